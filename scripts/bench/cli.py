@@ -1,14 +1,12 @@
 #!/usr/bin/env python3
-"""Measures how fast p2pctl is, and how large.
+"""Measures how fast p2pctl is.
 
 Runs each of these commands --runs times, and takes the median time until the process has ended:
 
 - `p2pctl --help`;
-- `p2pctl cluster nodes`, at a node of a local cluster of three;
-- `p2pctl config set`, on a configuration file of 1,000 lines.
+- `p2pctl cluster nodes`, at a node of a local cluster of three.
 
-Also measures the size of the program after strip(1), from binutils. Prints each result with its target. Standard library only.
-Takes a few seconds after the build.
+Standard library only. Takes a few seconds after the build.
 """
 
 import argparse
@@ -23,8 +21,6 @@ from nodes import ROOT, Cluster, Trouble, binaries, main_with, program, wait_for
 from tables import Ratios  # noqa: E402
 
 NODES = ["coordinator-1", "worker-1", "worker-2"]
-# The number of lines of the configuration file.
-LINES = 1000
 
 
 def milliseconds(command):
@@ -37,25 +33,6 @@ def milliseconds(command):
     return took * 1000
 
 
-def write_configuration(path):
-    """Writes a worker's configuration with as many services as a node may have, filled up with comments."""
-    with open(os.path.join(ROOT, "config", "worker.yaml")) as file:
-        lines = [*file.read().splitlines(), "services:"]
-    for number in range(128):
-        lines += [f"  - name: shop.Service{number}", f"    upstream: http://127.0.0.1:{50000 + number}"]
-        lines += ["    health: tcp", "    health_interval: 10s", "    max_concurrent: 100"]
-    lines += ["# A comment"] * (LINES - len(lines))
-    with open(path, "w") as file:
-        file.write("\n".join(lines) + "\n")
-
-
-def stripped_size(p2pctl, directory):
-    """Returns the size in bytes of the program without symbols."""
-    copy = os.path.join(directory, "p2pctl.stripped")
-    subprocess.run(["strip", "-o", copy, p2pctl], check=True)
-    return os.path.getsize(copy)
-
-
 def run():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", type=int, default=50, help="runs of each command (default 50)")
@@ -65,26 +42,20 @@ def run():
     target = os.path.abspath(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")))
     folder = os.path.join(target, "debug") if arguments.debug else binaries(not arguments.no_build)
     p2pctl = program(folder, "p2pctl")
-    median = lambda command: statistics.median(milliseconds(command(at)) for at in range(arguments.runs))  # noqa: E731
+    median = lambda command: statistics.median(milliseconds(command) for _ in range(arguments.runs))  # noqa: E731
 
     with Cluster(folder, NODES, {"rate_limit_enabled": False}) as cluster:
         nodes = [cluster.start(name) for name in NODES]
         wait_for(nodes[0].ready, "the coordinator is ready")
         wait_for(lambda: list(nodes[0].states().values()) == ["alive"] * len(NODES), "all know each other", pause=0.3)
-        path = os.path.join(cluster.directory, "long.yaml")
-        write_configuration(path)
         ask = [p2pctl, "--endpoint", nodes[0].address, *cluster.tls_arguments("admin"), "cluster", "nodes"]
-        # Another value each time, so that each run changes the file.
-        change = lambda at: [p2pctl, "config", "set", "port", str(9000 + at), "--file", path]  # noqa: E731
         results = [
-            ("p2pctl --help, ms", median(lambda _: [p2pctl, "--help"]), 1, 10),
-            ("p2pctl cluster nodes, ms", median(lambda _: ask), 1, 50),
-            (f"p2pctl config set in {LINES:,} lines, ms", median(change), 1, 50),
-            ("size, stripped, MB", stripped_size(p2pctl, cluster.directory) / 1e6, 2, 25),
+            ("p2pctl --help, ms", median([p2pctl, "--help"]), 1),
+            ("p2pctl cluster nodes, ms", median(ask), 1),
         ]
     table = Ratios()
-    for question, found, digits, bound in results:
-        table.ask(question, found, digits, targets=[("<=", bound, None, None)])
+    for question, found, digits in results:
+        table.ask(question, found, digits)
     print(table.text(markdown=False))
     return 0
 

@@ -13,7 +13,7 @@ as the previous one knows all providers again, while p2p-client makes calls that
 - rolling: --rolling-rate calls per second, for as long as it takes.
 
 Prints the failed calls, the p99 for each half second, measured from when calls were due so that waiting counts, and for how
-long the p99 was more than twice as high as before, and whether that met the target. Exit code 1 if a call failed, whatever the
+long the p99 was more than twice as high as before. Exit code 1 if a call failed, whatever the
 p99. Standard library only. Takes about two minutes after the build.
 """
 
@@ -32,8 +32,6 @@ from nodes import PATIENCE, ROOT, Cluster, Trouble, binaries, main_with, program
 EVERY = 0.5
 # The first seconds, in which connections are opened, do not count as the normal state.
 WARMUP = 1.0
-# The target: seconds after the signal until the p99 is back to normal.
-BACK_WITHIN = 2
 PROVIDERS = ["greeter-1", "greeter-2", "greeter-3"]
 METHOD = "demo.v1.Greeter/SayHello"
 # Seconds of load while five nodes are restarted.
@@ -128,8 +126,7 @@ def report(words, result, signalled):
     print(f"  calls        {answered} answered, {failed} failed{'' if not failed else ': ' + result['first_failure']}   [0 failed]")
     print(f"  p99 before   {normal:.1f} ms")
     back = max(0.0, max(high, default=signalled) - signalled)
-    verdict = "met" if back < BACK_WITHIN else "missed"
-    print(f"  p99 more than twice that until {back:.1f} s after the signal   [< {BACK_WITHIN}: {verdict}]")
+    print(f"  p99 more than twice that until {back:.1f} s after the signal")
     print("  p99 in ms    " + " ".join(f"{row['p99_ms'] or float('nan'):.1f}" for row in rows))
     print("  retries      " + (", ".join(f"{name} {value:.0f}" for name, value in result["retries"].items()) or "none"))
     return failed

@@ -6,7 +6,7 @@ traces) and gossip (compared with Serf, chitchat and foca).
     scripts/bench/run.py               runs everything, in about 40 minutes after the build
     scripts/bench/run.py --write       the same, and replaces the tables in docs/benchmarks.md
 
-Prints a row for each question: our figure, those of the others with ours as a multiple of each, and the target. The parts,
+Prints tables of our figures and those of the others, with ours as a multiple of each. The parts,
 scripts/bench/dataplane.py and scripts/bench/gossip.py, describe what they measure and how. Run alone, they have more options.
 Use a machine that does nothing else: the report says so if other programs took more than 5 % of its time.
 

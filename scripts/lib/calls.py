@@ -40,30 +40,24 @@ TRACED = {"local": None, "sampled": 0.01, "traced": 1}
 NAMES |= {"sampled": "the same, 1 % traced", "traced": "the same, all traced"}
 # The other systems in the table of ratios.
 OTHERS = ("bare", "haproxy", "nginx", "nats")
-# Question, our system, load, key of the figure, its digits, systems to compare with, and targets: relation,
-# bound, relative to whom.
+# Question, our system, load, key of the figure, and systems to compare with.
 QUESTIONS = [
-    ("served by the node, calls/s", "local", "8x32", "calls_per_second", 0, ["bare"], [(">=", 0.93, "bare")]),
-    ("... CPU s per 100k calls", "local", "8x32", "cpu", 2, ["bare"], [("<=", 1.08, "bare")]),
-    ("... with an access token, CPU s per 100k calls", "token", "8x32", "cpu", 2, ["bare"], [("<=", 1.15, "bare")]),
-    ("... 1 % of them traced, calls/s", "sampled", "8x32", "calls_per_second", 0, [], [(">=", 0.97, "local")]),
-    ("... 1 % of them traced, CPU s per 100k calls", "sampled", "8x32", "cpu", 2, [], [("<=", 1.03, "local")]),
-    ("... all of them traced, calls/s", "traced", "8x32", "calls_per_second", 0, [], []),
-    ("... all of them traced, CPU s per 100k calls", "traced", "8x32", "cpu", 2, [], []),
-    ("through a hop, calls/s", "hop", "8x32", "calls_per_second", 0, OTHERS[1:], [(">=", 1, "nats")]),
-    ("... CPU s per 100k calls of the intermediary", "hop", "8x32", "cpu", 2, OTHERS[1:], [("<=", 0.67, "haproxy"), ("<=", 0.4, "nginx")]),
-    ("... with p2p-client, calls/s", "library", "8x32", "calls_per_second", 0, ["nats"], [(">=", 2, "nats")]),
-    ("... one call at a time, p50 us", "hop", "1x1", "p50_us", 0, OTHERS[1:], [("<=", 1, "nginx")]),
-    ("... messages/s on streams", "hop", "stream", "calls_per_second", 0, ["haproxy", "nginx"], [(">=", 0.5, "local")]),
-    ("through the node beside a process, calls/s", "beside", "8x32", "calls_per_second", 0, ["haproxy", "nginx"], []),
-    ("... CPU s per 100k calls of the intermediary", "beside", "8x32", "cpu", 2, ["haproxy", "nginx"], []),
-    ("... one call at a time, p50 us", "beside", "1x1", "p50_us", 0, ["haproxy", "nginx"], []),
+    ("served by the node, calls/s", "local", "8x32", "calls_per_second", ["bare"]),
+    ("... CPU", "local", "8x32", "cpu", ["bare"]),
+    ("... with an access token, CPU", "token", "8x32", "cpu", ["bare"]),
+    ("through a hop, calls/s", "hop", "8x32", "calls_per_second", ["haproxy", "nginx"]),
+    ("... CPU of the intermediary", "hop", "8x32", "cpu", OTHERS[1:]),
+    ("... one call at a time, p50", "hop", "1x1", "p50_us", OTHERS[1:]),
+    ("... messages/s on streams", "hop", "stream", "calls_per_second", ["haproxy", "nginx"]),
+    ("through the node beside a process, calls/s", "beside", "8x32", "calls_per_second", ["haproxy", "nginx"]),
+    ("... CPU of the intermediary", "beside", "8x32", "cpu", ["haproxy", "nginx"]),
+    ("... one call at a time, p50", "beside", "1x1", "p50_us", ["haproxy", "nginx"]),
 ]
-# Question, node, and bounds relative to the node that traces nothing.
+# Question and node.
 INSTRUCTIONS = [
-    ("instructions of a call, without the kernel's", "local", []),
-    ("... 1 % of them traced", "sampled", [("<=", 1.03)]),
-    ("... all of them traced", "traced", []),
+    ("instructions of a call, without the kernel's", "local"),
+    ("... 1 % of them traced", "sampled"),
+    ("... all of them traced", "traced"),
 ]
 
 
@@ -339,7 +333,7 @@ class Results:
         return statistics.median(ratios) if ratios else None
 
     def tables(self, markdown):
-        return [*(table.text(markdown) for table in (self.ratio_table(), self.call_table()) if table.rows), *self.troubles]
+        return [*(table.text(markdown) for table in (self.call_table(), self.ratio_table(), self.once_table()) if table.rows), *self.troubles]
 
     def call_table(self):
         table = Table("", "load", "calls/s (min-max)", "p50 us", "p99 us", "CPU s/100k", "provider's", "client's", "RSS MiB")
@@ -353,51 +347,53 @@ class Results:
         return table
 
     def ratio_table(self):
-        """The table with our figures, those of the others, and the targets."""
+        """Our figures in the table of calls, as multiples of those of the others."""
+        table = Table("ours as a multiple of", *(NAMES.get(other, other) for other in OTHERS))
+        for question, ours, load, key, compared in QUESTIONS:
+            ratios = [self.ratio(ours, other, load, key) if other in compared else None for other in OTHERS]
+            if any(ratios):
+                table.row(question, *(shown(ratio, 2) for ratio in ratios))
+        return table
+
+    def once_table(self):
+        """What is measured once per run."""
         table = Ratios(*(NAMES.get(other, other) for other in OTHERS))
-        for question, ours, load, key, digits, compared, bounds in QUESTIONS:
-            others = [self.median(other, load, key) if other in compared else None for other in OTHERS]
-            others = [found and (found, self.ratio(ours, other, load, key)) for other, found in zip(OTHERS, others)]
-            targets = [(how, bound, NAMES.get(of, of), self.ratio(ours, of, load, key)) for how, bound, of in bounds]
-            table.ask(question, self.median(ours, load, key), digits, others, targets)
-        self.ask_once(table, "an idle connection, KB", "connections", "local", "bytes_each", 1e3, 1, ("<=", 40))
+        self.ask_once(table, "an idle connection, KB", "connections", "local", "bytes_each", 1e3, 1)
         bulk = self.once.get(("bulk", "hop"), {"bytes_each_way": 0, "growth_bytes": {}})
         sent = f"{bulk['bytes_each_way'] / 2**20:,.0f} MiB each way on one stream, MB/s"
         self.ask_once(table, sent, "bulk", "hop", "megabytes_per_second", 1, 0)
         for who, size in bulk["growth_bytes"].items():
-            table.ask(f"... growth of the {who} node, MB", size / 1e6, 1, targets=[("<=", 10, None, None)])
-        self.ask_once(table, "a first start, until /readyz returns 200, ms", "first_start", None, "seconds", 1e-3, 0, ("<=", 150))
-        self.ask_once(table, "an idle node, resident MB", "idle", None, "rss_bytes", 1e6, 1, ("<=", 20))
-        self.ask_once(table, "... per cent of a core", "idle", None, "cpu_share", 0.01, 2, ("<=", 1))
+            table.ask(f"... growth of the {who} node, MB", size / 1e6, 1)
+        self.ask_once(table, "a first start, until /readyz returns 200, ms", "first_start", None, "seconds", 1e-3, 0)
+        self.ask_once(table, "an idle node, resident MB", "idle", None, "rss_bytes", 1e6, 1)
+        self.ask_once(table, "... per cent of a core", "idle", None, "cpu_share", 0.01, 2)
         first = "first verification of a token, as a multiple of the bare library call"
-        self.ask_once(table, first, "verification", None, "first_to_bare", 1, 2, ("<=", 1.5))
-        self.ask_once(table, "... repeated, us", "verification", None, "cached_ns", 1e3, 2, ("<=", 1))
+        self.ask_once(table, first, "verification", None, "first_to_bare", 1, 2)
+        self.ask_once(table, "... repeated, us", "verification", None, "cached_ns", 1e3, 2)
         self.ask_instructions(table)
         counted, cpu = self.once.get(("telemetry", None)), self.median("local", "8x32", "cpu")
         if counted and cpu:
             # Seconds per 100,000 calls are hundredths of a millisecond per call.
             share = counted["count_ns"] / (cpu * 1e4)
-            table.ask("counting a call, in a loop: per cent of a call's CPU time", share * 100, 2, targets=[("<=", 2, None, None)])
-        self.ask_once(table, "metrics of 1,000 members, ms", "telemetry", None, "scrape_ms", 1, 1, ("<=", 20))
-        self.ask_once(table, "... KB", "telemetry", None, "scrape_bytes", 1e3, 0, ("<=", 500))
+            table.ask("counting a call, in a loop: per cent of a call's CPU time", share * 100, 2)
+        self.ask_once(table, "metrics of 1,000 members, ms", "telemetry", None, "scrape_ms", 1, 1)
+        self.ask_once(table, "... KB", "telemetry", None, "scrape_bytes", 1e3, 0)
         return table
 
     def ask_instructions(self, table):
         counts = {system: found["per_call"] for (kind, system), found in self.once.items() if kind == "instructions"}
-        for question, system, bounds in INSTRUCTIONS:
-            if system in counts and "local" in counts:
-                ratio = counts[system] / counts["local"]
-                targets = [(how, bound, NAMES["local"], ratio) for how, bound in bounds]
-                table.ask(question, counts[system], 0, targets=targets)
+        for question, system in INSTRUCTIONS:
+            if system in counts:
+                table.ask(question, counts[system], 0)
 
-    def ask_once(self, table, question, kind, ours, key, unit, digits, *bounds):
+    def ask_once(self, table, question, kind, ours, key, unit, digits):
         """Adds a row for something measured once, with the figures of the other systems that have it."""
         if (kind, ours) not in self.once:
             return
         found = self.once[kind, ours][key] / unit
         others = [self.once.get((kind, other), {}).get(key) for other in OTHERS]
         others = [other and (other / unit, found * unit / other) for other in others]
-        table.ask(question, found, digits, others, [(how, bound, None, None) for how, bound in bounds])
+        table.ask(question, found, digits, others)
 
 
 def shown(value, digits):

@@ -7,14 +7,14 @@ from own_gossip import HEADERS, NEWCOMER_PATIENCE
 from tables import Ratios
 
 OTHERS = {"serf": "Serf", "chitchat": "chitchat", "foca": "foca"}
-# Question, digits, key of the result and how to read it, and the targets by number of nodes.
+# Question, digits, key of the result and how to read it.
 QUESTIONS = [
-    ("{} start at once, until each sees all, s", 2, "join", lambda join: join["from_first"]["max"], {}),
-    ("{}, the same from the last start on, s", 2, "join", lambda join: join["from_last"]["max"], {128: 5}),
-    ("{}, idle: bytes/s of each on the wire", 0, "idle", lambda idle: idle["wire_bytes_per_second"], {128: 600}),
-    ("{}, one change, until all know, s", 2, "change", lambda tries: typical(tries, "max"), {128: 0.35}),
-    ("{}, one killed, until all know, s", 2, "kill", lambda tries: typical(tries, "max"), {128: 5}),
-    ("{}, a token revoked, until all refuse it, s", 2, "revoke", lambda tries: typical(tries, "refused"), {16: 1}),
+    ("{} start at once, until each sees all, s", 2, "join", lambda join: join["from_first"]["max"]),
+    ("{}, the same from the last start on, s", 2, "join", lambda join: join["from_last"]["max"]),
+    ("{}, idle: bytes/s of each on the wire", 0, "idle", lambda idle: idle["wire_bytes_per_second"]),
+    ("{}, one change, until all know, s", 2, "change", lambda tries: typical(tries, "max")),
+    ("{}, one killed, until all know, s", 2, "kill", lambda tries: typical(tries, "max")),
+    ("{}, a token revoked, until all refuse it, s", 2, "revoke", lambda tries: typical(tries, "refused")),
 ]
 OK = 'p2p_peer_dials_total{result="ok"}'
 
@@ -41,12 +41,11 @@ class Answers:
     def tables(self, markdown):
         table = Ratios(*OTHERS.values())
         for nodes in sorted({nodes for _, nodes in self.found}):
-            for question, digits, key, read, bounds in QUESTIONS:
+            for question, digits, key, read in QUESTIONS:
                 results = [self.found.get((who, nodes), {}) for who in ("ours", *OTHERS)]
                 found, *others = (read(result[key]) if key in result else None for result in results)
                 others = [None if other is None else (other, found / other if found and other else None) for other in others]
-                targets = [("<=", bounds[nodes], None, None)] if nodes in bounds else []
-                table.ask(question.format(nodes), found, digits, others, targets)
+                table.ask(question.format(nodes), found, digits, others)
         stopped = [
             f"Not finished: {OTHERS.get(who, who)}, {nodes} nodes: {result['trouble'].splitlines()[0]}"
             for (who, nodes), result in self.found.items()

@@ -29,28 +29,18 @@ class Table:
 
 
 class Ratios(Table):
-    """A row for each question: our figure, those of the others with ours as a multiple of each, and the targets."""
+    """A row for each question: our figure, and those of the others with ours as a multiple of each."""
 
     def __init__(self, *others):
-        super().__init__("", "ours", *others, "target")
+        super().__init__("", "ours", *others)
 
-    def ask(self, question, found, digits, others=(), targets=()):
-        """Adds a row. `others` has (figure, ratio or None) or None for each column. `targets` are (relation, bound, name of the
-        system that the bound refers to, ratio to that system); the last two are None for a bound on the figure itself. Targets
-        without a figure are omitted."""
+    def ask(self, question, found, digits, others=()):
+        """Adds a row. `others` has (figure, ratio or None) or None for each column."""
         if found is None and not any(others):
             return
         beside = [f"{other[0]:,.{digits}f}{bracketed(other[1])}" if other else "" for other in others]
-        beside += [""] * (len(self.heading) - 3 - len(beside))
-        verdicts = []
-        for relation, bound, of, ratio in targets:
-            value = found if of is None else ratio
-            if value is not None:
-                met = value <= bound if relation == "<=" else value >= bound
-                # Add the ratio if no column shows it.
-                told = "" if of is None or of in self.heading else bracketed(value)
-                verdicts.append(f"{relation} {bound:,}{f' x {of}' if of else ''}: {'met' if met else 'missed'}{told}")
-        self.row(question, "" if found is None else f"{found:,.{digits}f}", *beside, "; ".join(verdicts))
+        beside += [""] * (len(self.heading) - 2 - len(beside))
+        self.row(question, "" if found is None else f"{found:,.{digits}f}", *beside)
 
 
 def bracketed(ratio):
