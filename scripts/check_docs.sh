@@ -42,8 +42,8 @@ if [ -n "$clone" ]; then
 fi
 
 echo "==> links and blocks"
-python3 scripts/lib/check_links.py README.md ARCHITECTURE.md CONTRIBUTING.md deploy/README.md docs/*.md
-python3 scripts/lib/check_blocks.py README.md deploy/README.md docs/*.md
+python3 scripts/lib/check_links.py README.md ARCHITECTURE.md CONTRIBUTING.md deploy/README.md docs/*.md docs/design/*.md
+python3 scripts/lib/check_blocks.py README.md ARCHITECTURE.md deploy/README.md docs/*.md docs/design/*.md
 [ -z "$links_only" ] || exit 0
 
 if [ -n "$install" ]; then
@@ -54,6 +54,8 @@ fi
 if [ "$build" = yes ]; then
     if [ -n "$clone" ]; then
         echo "==> the builds of the pages"
+        # Keeps the README's `cargo install` out of the caller's ~/.cargo/bin.
+        export CARGO_INSTALL_ROOT="$work/installed"
         XDG_CONFIG_HOME=$work python3 scripts/lib/run_docs.py --only clone README.md docs/tutorial.md docs/calling.md docs/services.md
     fi
     set --
@@ -70,7 +72,7 @@ grpcurl=$(conda_program grpcurl "$tools")
 
 echo "==> verbs and flags"
 python3 scripts/lib/check_verbs.py "$bin/p2pctl" README.md CONTRIBUTING.md deploy/README.md docs/*.md deploy/prometheus/*.yml \
-    deploy/kubernetes/*.yaml
+    deploy/kubernetes/*.yaml ARCHITECTURE.md docs/design/*.md
 
 # The service that a guide builds needs no debug information.
 export CARGO_PROFILE_DEV_DEBUG=0

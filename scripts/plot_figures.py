@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Draws the plots of ARCHITECTURE.md from the simulator's figures, as SVG; plain Python, no packages.
+"""Draws the plots of docs/benchmarks.md from the simulator's figures, as SVG; plain Python, no packages.
 
     scripts/simulate.sh figures >figures.txt
     scripts/plot_figures.py figures.txt            writes docs/images/gossip-*.svg and docs/images/gossip.csv

@@ -9,7 +9,7 @@
 #   scripts/simulate.sh speed                         how long ten minutes of 1,000 nodes take
 #
 # A failing run prints its seed and its last events, and makes the exit code non-zero. scripts/plot_figures.py draws the
-# plots of ARCHITECTURE.md from the CSV.
+# plots of docs/benchmarks.md from the CSV.
 set -eu
 cd "$(dirname "$0")/.."
 
