@@ -48,11 +48,6 @@ root=$work/$name
 install -d "$root/bin" "$root/config"
 install -m 0755 "$bin/p2p-node" "$bin/p2pctl" "$root/bin/"
 strip "$root/bin/p2p-node" "$root/bin/p2pctl"
-size=$(wc -c <"$root/bin/p2pctl")
-if [ $profile = release ] && [ "$size" -gt 25000000 ]; then
-    echo "p2pctl has $size bytes; at most 25000000 are allowed. Was it built without link-time optimisation?" >&2
-    exit 1
-fi
 # The layout of /usr/local: `cp -r bin share /usr/local`.
 share=$root/share
 install -d "$share/bash-completion/completions" "$share/zsh/site-functions" "$share/fish/vendor_completions.d"

@@ -14,6 +14,6 @@ case ${1:-} in
     [0-9]*) seconds=$1; shift ;;
 esac
 
-CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}/fuzz
-export CARGO_TARGET_DIR
-exec cargo run --release --locked --quiet --manifest-path node/core/fuzz/Cargo.toml -- --seconds "$seconds" "$@"
+# The dev profile optimizes p2p-core and checks for overflows. With the whole workspace, the build of the tests is reused.
+cargo build --workspace --locked --quiet --example fuzz
+exec "${CARGO_TARGET_DIR:-target}/debug/examples/fuzz" --seconds "$seconds" "$@"

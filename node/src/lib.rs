@@ -1,50 +1,48 @@
 //! The daemon of P2P Core as a library: one TLS port that gossips, serves and routes.
 //!
-//! Modules, highest first. Each may use only those on lower lines, never its neighbours (`tests/imports.rs` enforces this):
+//! # Embedding a service
 //!
-//! | line | modules |
+//! A service in a process of its own needs nothing from here: `p2pctl services register` puts it behind a node. To compile a
+//! tonic service into the node instead:
+//!
+//! ```no_run
+//! use greeter_proto::{DESCRIPTORS, greeter_server::{Greeter, GreeterServer}};
+//! use p2p_node::{app, config::ConfigFile};
+//! use std::{path::PathBuf, process::ExitCode};
+//!
+//! fn run(greeter: impl Greeter) -> ExitCode {
+//!     let config = ConfigFile::new(PathBuf::from("node.yaml"), Vec::new());
+//!     app::run_with_services(config, |node| node.add_service(GreeterServer::new(greeter), DESCRIPTORS))
+//! }
+//! ```
+//!
+//! | to | use |
 //! |---|---|
-//! | [`app`] | builds and wires all parts; the only one that knows them all |
-//! | [`server`] | listener, TLS handshake, mux (gRPC or HTTP), the stack |
-//! | [`gateway`] | HTTP endpoints: the same information as the gRPC services |
-//! | [`rpc`] | gRPC services |
-//! | [`examine`] | the node's self-diagnosis |
-//! | [`router`] [`gossip`] [`enrol`] [`upstream`] | routing; the task driving `p2p-core`; joining; processes behind this node |
-//! | [`registry`] | the single method registry |
-//! | [`limit`] [`schema`] [`peer`] | rate limits; descriptors and JSON; connections to other nodes |
-//! | [`auth`] | authentication and authorization |
-//! | [`token`] [`revocation`] | signing and verification of access tokens; revocation lists and live connections |
-//! | [`identity`] | certificates, CA, trust, hot reload |
-//! | [`audit`] | the log of administrative acts |
-//! | [`telemetry`] [`persist`] | logs and metrics; state on disk |
-//! | [`pace`] | reads slowly from clients that are refused again and again |
-//! | [`error`] [`shutdown`] [`config`] [`tap`] [`cork`] | faults; stop signal; settings; intercepted reads; coalesced writes |
+//! | run a node as the whole process, with signals, logs and exit codes | [`app::run_with_services`] |
+//! | start and stop a node in a runtime of your own | [`app::NodeBuilder`], [`app::Node`] |
+//! | read its settings | [`config::ConfigFile`], [`config::Config`] |
+//! | call services of the cluster | [`p2p_client`] |
 //!
-//! The life of a request reads top to bottom in one file: [`server::stack`].
+//! `examples/greeter` is a complete program.
+//!
+//! # Internals
+//!
+//! This crate has the wiring ([`app`]), the listener ([`server`]), the built-in services ([`rpc`]), the HTTP [`gateway`] and
+//! self-diagnosis ([`examine`]). The other modules are re-exported from the crates below it, which ARCHITECTURE.md maps.
+//! A request's way reads top to bottom in [`server::stack`].
 
 pub mod app;
-pub mod audit;
-pub mod auth;
-pub mod config;
-pub mod cork;
-pub mod enrol;
-pub mod error;
 pub mod examine;
 pub mod gateway;
-pub mod gossip;
-pub mod identity;
-pub mod limit;
-pub mod pace;
-pub mod peer;
-pub mod persist;
-pub mod registry;
-pub mod revocation;
-pub mod router;
 pub mod rpc;
-pub mod schema;
 pub mod server;
-pub mod shutdown;
-pub mod tap;
-pub mod telemetry;
-pub mod token;
-pub mod upstream;
+
+#[doc(no_inline)]
+pub use {
+    p2p_auth::{audit, auth, revocation, token},
+    p2p_cluster::{enrol, gossip},
+    p2p_config as config, p2p_identity as identity, p2p_peer as peer, p2p_persist as persist,
+    p2p_proxy::{limit, registry, router, upstream},
+    p2p_runtime::{cork, error, pace, shutdown, tap, telemetry},
+    p2p_schema as schema,
+};

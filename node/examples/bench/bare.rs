@@ -1,12 +1,9 @@
 //! The greeter without a node: on tonic's own server, set up as in its documentation.
 
-use crate::{
-    TlsFiles,
-    proto::{self, greeter_server::GreeterServer},
-    service::Greetings,
-};
+use crate::{TlsFiles, service::Greetings};
 use anyhow::Context as _;
 use clap::Args;
+use greeter_proto::greeter_server::GreeterServer;
 use std::{
     fs,
     net::SocketAddr,
@@ -27,7 +24,7 @@ pub(crate) struct BareArgs {
 }
 
 pub(crate) fn run(args: BareArgs) -> anyhow::Result<()> {
-    fs::write(&args.descriptors, proto::DESCRIPTORS).context("cannot write the descriptors")?;
+    fs::write(&args.descriptors, greeter_proto::DESCRIPTORS).context("cannot write the descriptors")?;
     let read = |path: &Path| fs::read(path).with_context(|| path.display().to_string());
     // Client certificates are verified but optional, as on a node.
     let tls = ServerTlsConfig::new()

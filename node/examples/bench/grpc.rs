@@ -1,9 +1,10 @@
 //! The gRPC client of the load generators. It uses hyper instead of tonic, and one encoded message for all calls, so that it
 //! can saturate a server when both have one core.
 
-use crate::{TlsFiles, proto::HelloRequest};
+use crate::TlsFiles;
 use anyhow::{Context as _, ensure};
 use bytes::{BufMut as _, Bytes, BytesMut};
+use greeter_proto::HelloRequest;
 use http::{HeaderMap, Request, header};
 use hyper::{
     body::Body,

@@ -29,8 +29,6 @@ mod measure;
 mod nats;
 mod pace;
 mod process;
-#[path = "../greeter/proto.rs"]
-mod proto;
 mod revocations;
 #[path = "../greeter/service.rs"]
 mod service;

@@ -8,12 +8,11 @@
 //! All other nodes of the cluster then route calls to `demo.v1.Greeter` here. Callers need only the .proto, no special headers
 //! and no sidecar.
 
-mod proto;
 mod service;
 
 use clap::Parser;
+use greeter_proto::greeter_server::GreeterServer;
 use p2p_node::{app, config::ConfigFile};
-use proto::greeter_server::GreeterServer;
 use service::Greetings;
 use std::{path::PathBuf, process::ExitCode};
 
@@ -32,6 +31,6 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     app::run_with_services(ConfigFile::new(arguments.config, arguments.sets), |node| {
         let greetings = Greetings { node: node.config().node_id.to_string() };
-        node.add_service(GreeterServer::new(greetings), proto::DESCRIPTORS)
+        node.add_service(GreeterServer::new(greetings), greeter_proto::DESCRIPTORS)
     })
 }

@@ -1,6 +1,6 @@
 //! The implementation of the service, which is an ordinary tonic service.
 
-use crate::proto::{HelloReply, HelloRequest, RepeatRequest, greeter_server::Greeter};
+use greeter_proto::{HelloReply, HelloRequest, RepeatRequest, greeter_server::Greeter};
 use std::{pin::Pin, time::Duration};
 use tokio_stream::{Stream, StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataMap};

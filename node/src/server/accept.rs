@@ -6,7 +6,7 @@ use super::{
     ends::{Ends, Offence},
     expiry::Expiry,
     local::{self, Reread},
-    preface::{Missed, PrefaceDeadline},
+    preface::{Missed, Waiting},
     unparsed::Explained,
     unseen::watched,
     whole::WholeBody,
@@ -288,8 +288,8 @@ where
     let (speaker, activity) = (ticket.clone(), ticket.activity());
     let (timeout, of_http1) = (server.admission.limits().preface, (!http2).then(|| activity.clone()));
     let stream = Tap::through(stream, Paced::new(live.pace().clone(), server.metrics.rests.clone()));
-    let stream = PrefaceDeadline::new(stream, timeout, of_http1, move || speaker.speaks());
-    let heads = stream.heads();
+    let stream = Waiting::on(stream, timeout, of_http1, move || speaker.speaks());
+    let heads = stream.reading().heads();
     if connection.user.is_none() {
         ticket.rests_on(&live);
     }

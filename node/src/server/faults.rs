@@ -54,11 +54,11 @@ mod tests {
     }
 
     #[test]
-    fn the_table_of_the_architecture_is_this_one() {
-        let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../ARCHITECTURE.md");
+    fn the_documented_table_is_this_one() {
+        let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/design/errors.md");
         let page = std::fs::read_to_string(page).unwrap();
         let (_, section) = page.split_once("\n## Errors\n").unwrap();
-        let (section, _) = section.split_once("\n## ").unwrap();
+        let section = section.split("\n## ").next().unwrap();
         let told: Vec<&str> = section.lines().filter(|line| line.starts_with("| `")).collect();
         assert_eq!(told.len(), Reason::ALL.len());
         for (reason, told) in Reason::ALL.into_iter().zip(told) {

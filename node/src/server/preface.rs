@@ -77,15 +77,15 @@ pub(super) struct Waiting {
     on_spoken: Option<Box<dyn FnOnce() + Send>>,
 }
 
-impl<S> PrefaceDeadline<S> {
+impl Waiting {
     /// Reads `stream`. `calls` is given for HTTP/1 only.
-    pub(super) fn new(
+    pub(super) fn on<S>(
         stream: S,
         timeout: Duration,
         calls: Option<Activity>,
         on_spoken: impl FnOnce() + Send + 'static,
-    ) -> Self {
-        let waiting = Waiting {
+    ) -> PrefaceDeadline<S> {
+        let waiting = Self {
             read: 0,
             timeout,
             deadline: Some(Box::pin(tokio::time::sleep(timeout))),
@@ -93,12 +93,12 @@ impl<S> PrefaceDeadline<S> {
             calls,
             on_spoken: Some(Box::new(on_spoken)),
         };
-        Self::through(stream, waiting)
+        Tap::through(stream, waiting)
     }
 
     /// The state of request heads on this stream.
     pub(super) fn heads(&self) -> Arc<Heads> {
-        self.reading().heads.clone()
+        self.heads.clone()
     }
 }
 
@@ -172,15 +172,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_silent_client_is_cut_off_and_a_speaking_one_is_not() {
         let (mut client, server) = tokio::io::duplex(64);
-        let mut guarded = PrefaceDeadline::new(server, TIMEOUT, None, || ());
+        let mut guarded = Waiting::on(server, TIMEOUT, None, || ());
         client.write_all(b"too short").await.expect("written");
         let mut buf = [0; 64];
         assert_eq!(guarded.read(&mut buf).await.expect("the bytes"), 9);
         is_cut_off(&mut guarded).await;
-        assert_eq!(guarded.heads().missed(), Some(Missed::First));
+        assert_eq!(guarded.reading().heads().missed(), Some(Missed::First));
 
         let (mut client, server) = tokio::io::duplex(64);
-        let mut guarded = PrefaceDeadline::new(server, TIMEOUT, None, || ());
+        let mut guarded = Waiting::on(server, TIMEOUT, None, || ());
         client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("written");
         assert_eq!(guarded.read(&mut buf).await.expect("the bytes"), 24);
         tokio::time::advance(Duration::from_secs(60)).await;
@@ -193,8 +193,8 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(64);
         let ticket = admission(1, 1, 1).admit(A, false).expect("room");
         let calls = ticket.activity();
-        let mut guarded = PrefaceDeadline::new(server, TIMEOUT, Some(calls.clone()), || ());
-        let heads = guarded.heads();
+        let mut guarded = Waiting::on(server, TIMEOUT, Some(calls.clone()), || ());
+        let heads = guarded.reading().heads();
         let mut buf = [0; 64];
         client.write_all(b"GET /health HTTP/1.1\r\nhost: x\r\n").await.expect("written");
         assert_eq!(guarded.read(&mut buf).await.expect("the bytes"), 31);

@@ -107,7 +107,7 @@ fn revoke(engine: &mut p2p_core::gossip::Engine, ms: u64) {
     let subject = SubjectRevocation { subject: "ci".to_owned(), ..SubjectRevocation::default() };
     let node = NodeEviction { node_id: "n9".to_owned(), counter: 1, ..NodeEviction::default() };
     for what in [What::Token("0b5c".to_owned()), What::Subject(subject), What::Node(node)] {
-        let entry = Revocation { what: Some(what), expires_at, ..Revocation::default() };
+        let entry = Revocation { what: Some(what), expires_at };
         let made = engine.revoke(START_MS + ms, vec![entry], &[certificate("n0")]).expect("signed");
         engine.push_revocations(at_ms(ms), made);
     }

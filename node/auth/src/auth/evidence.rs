@@ -1,0 +1,309 @@
+//! Authentication: who makes a request, as far as it is proven.
+
+use super::metrics::ASSERTION;
+use crate::{
+    revocation::{LiveConnection, UsedToken},
+    token::{AccessToken, TokenRefusal, Verifier},
+};
+use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
+use p2p_core::{NodeId, Principal, SpiffeId};
+use p2p_identity::PeerCertificate;
+use p2p_runtime::{
+    error::{Fault, Reason},
+    pace::Pace,
+};
+use rustls_pki_types::UnixTime;
+use std::{net::IpAddr, sync::Arc, time::Instant};
+
+/// Set on calls between nodes: this call has made its one hop and must be served here.
+pub const HOP: HeaderName = HeaderName::from_static("p2p-hop");
+/// The caller that a forwarding node asserts: a SPIFFE id. Services find the caller here: a SPIFFE id, or the subject of an
+/// access token. Removed unless a node sets it.
+pub const PRINCIPAL: HeaderName = HeaderName::from_static("p2p-principal");
+/// The node where the call entered the cluster. Passed to services; removed unless a node sets it.
+pub const ENTRY_NODE: HeaderName = HeaderName::from_static("p2p-entry-node");
+/// The node whose service answered. Responses without it come from a node itself, and say why the call did not reach its service.
+pub const SERVED_BY: HeaderName = HeaderName::from_static("p2p-served-by");
+/// Identifies a call at each node that it passes, and in every response. Assigned where the call enters.
+pub const CALL_ID: HeaderName = HeaderName::from_static("p2p-call-id");
+/// Set by callers: only this node may serve the call.
+pub const TARGET_NODE: HeaderName = HeaderName::from_static("p2p-target-node");
+
+/// What a connection proved when it was opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Connection {
+    /// The peer's address.
+    pub address: IpAddr,
+    /// The principal that its certificate names.
+    pub principal: Principal,
+    /// The certificate, if there is one.
+    pub certificate: Option<Arc<PeerCertificate>>,
+    /// The principal as passed to services.
+    header: Option<HeaderValue>,
+    /// Closes the connection, for example when its credentials are revoked.
+    live: Option<LiveConnection>,
+    /// The user who opened it over the local socket, as reported by the system.
+    pub user: Option<LocalUser>,
+}
+
+/// A user of this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalUser {
+    /// The user id.
+    pub uid: u32,
+    /// Whether it operates the node: root, or the user that the node runs as.
+    pub operator: bool,
+}
+
+impl Connection {
+    /// A connection from `address`, authenticated as `principal`.
+    pub fn new(address: IpAddr, principal: Principal) -> Self {
+        let header = match &principal {
+            Principal::Anonymous => None,
+            Principal::Certificate(_) | Principal::Token(_) => {
+                HeaderValue::from_str(&principal.to_string()).ok()
+            }
+        };
+        Self { address, principal, certificate: None, header, live: None, user: None }
+    }
+
+    /// A connection from `address` that was opened with a verified `certificate`.
+    pub fn with_certificate(address: IpAddr, certificate: PeerCertificate) -> Self {
+        let principal = Principal::Certificate(certificate.spiffe.clone());
+        Self { certificate: Some(Arc::new(certificate)), ..Self::new(address, principal) }
+    }
+
+    /// Marks it as opened by a user of this host.
+    pub fn of_user(self, user: LocalUser) -> Self {
+        Self { user: Some(user), ..self }
+    }
+
+    /// The node at the other end. A user of this host who counts as its node is none.
+    pub fn peer(&self) -> Option<&NodeId> {
+        self.principal.node().filter(|_| self.user.is_none())
+    }
+
+    /// The same connection, coming from `address`.
+    pub fn from_address(&self, address: IpAddr) -> Self {
+        Self { address, ..self.clone() }
+    }
+
+    /// Whether its opener is trusted for being on this host, not for credentials.
+    pub fn is_believed_for_its_place(&self) -> bool {
+        self.user.is_some() || (self.certificate.is_none() && self.principal != Principal::Anonymous)
+    }
+
+    /// Sets what closes it when a token that was presented over it is revoked.
+    pub fn closed_by(self, live: LiveConnection) -> Self {
+        Self { live: Some(live), ..self }
+    }
+
+    /// The pace at which it is read, if it is open.
+    pub fn pace(&self) -> Option<&Arc<Pace>> {
+        self.live.as_ref().map(LiveConnection::pace)
+    }
+
+    /// Closes it, with all calls in progress on it. Returns whether it was open.
+    pub fn close(&self) -> bool {
+        self.live.as_ref().is_some_and(LiveConnection::close)
+    }
+
+    /// Makes the connection depend on `token` as well, and on those by which that was issued. A node's connection
+    /// carries the tokens of many callers and depends on none of them: the caller's own connection, where the call
+    /// entered, is closed instead.
+    fn rests_on(&self, token: &AccessToken) {
+        if let Some(live) = self.live.as_ref().filter(|_| self.peer().is_none()) {
+            for (holder, issued_at, signer) in token.lineage() {
+                live.note(holder, || UsedToken { holder: holder.clone(), issued_at, signer: signer.clone() });
+            }
+        }
+    }
+}
+
+/// A token as presented, and what it proves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Shown {
+    token: Arc<AccessToken>,
+    /// The value of `authorization`, marked as sensitive.
+    header: HeaderValue,
+}
+
+/// The caller of a request; every handler finds it in the request's extensions as `Arc<Caller>`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Caller {
+    /// The connection over which the request came.
+    pub connection: Arc<Connection>,
+    /// The origin of the request: the connection's address, or the one that a trusted proxy reports.
+    pub address: IpAddr,
+    /// Who calls: the holder of the token, or else the connection's principal, or the one that a forwarding node asserts.
+    pub principal: Principal,
+    /// The node that forwarded the call, if one did.
+    pub forwarded_by: Option<NodeId>,
+    /// When the request arrived.
+    pub arrived: Instant,
+    shown: Option<Shown>,
+    header: Option<HeaderValue>,
+}
+
+impl Caller {
+    /// `principal`, calling over its own connection.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn of(principal: Principal, address: IpAddr) -> Self {
+        let connection = Arc::new(Connection::new(address, principal.clone()));
+        let arrived = Instant::now();
+        Self { connection, address, principal, forwarded_by: None, arrived, shown: None, header: None }
+    }
+
+    /// The same, coming from `address`.
+    pub(super) fn coming_from(self, address: IpAddr) -> Self {
+        Self { address, ..self }
+    }
+
+    /// The token presented with the request.
+    pub fn token(&self) -> Option<&Arc<AccessToken>> {
+        self.shown.as_ref().map(|shown| &shown.token)
+    }
+
+    /// The user of this host who calls, unless the request has a token: explicit credentials take precedence.
+    pub fn user(&self) -> Option<LocalUser> {
+        self.connection.user.filter(|_| self.shown.is_none())
+    }
+
+    /// The caller, by credentials that this node has verified itself: the token, or else the connection's certificate.
+    pub fn proven(&self) -> &Principal {
+        if self.shown.is_some() { &self.principal } else { &self.connection.principal }
+    }
+
+    /// Whether the caller is an admin, or operates this node, by credentials that this node has verified itself.
+    pub fn is_in_charge(&self) -> bool {
+        self.proven().is_admin() || self.user().is_some_and(|user| user.operator)
+    }
+
+    /// Tells a service of this node who calls, and where the call entered the cluster: at the forwarding node, as proven by
+    /// its certificate, or else `here`. The token has been removed: it is for nodes only.
+    pub fn identify(&self, headers: &mut HeaderMap, here: &HeaderValue) {
+        match &self.header {
+            Some(header) => headers.insert(PRINCIPAL, header.clone()),
+            None => headers.remove(PRINCIPAL),
+        };
+        let forwarder = self.forwarded_by.as_ref().and_then(|node| HeaderValue::from_str(node.as_str()).ok());
+        headers.insert(ENTRY_NODE, forwarder.unwrap_or_else(|| here.clone()));
+    }
+
+    /// Tells the next node who calls: by the token, which it verifies itself, or else by name.
+    pub fn pass_on(&self, headers: &mut HeaderMap, here: &HeaderValue) {
+        self.identify(headers, here);
+        headers.insert(HOP, HeaderValue::from_static("1"));
+        if let Some(shown) = &self.shown {
+            headers.remove(PRINCIPAL);
+            headers.insert(AUTHORIZATION, shown.header.clone());
+        }
+    }
+}
+
+/// Why authentication failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error(transparent)]
+    Token(#[from] TokenRefusal),
+    #[error("p2p-principal is not a SPIFFE id of this cluster")]
+    Assertion,
+}
+
+impl Failure {
+    pub(super) fn word(&self) -> &'static str {
+        match self {
+            Self::Token(refusal) => refusal.word(),
+            Self::Assertion => ASSERTION,
+        }
+    }
+
+    pub(super) fn to_fault(&self) -> Fault {
+        match self {
+            Self::Assertion => Fault::new(Reason::InvalidArgument, self.to_string()),
+            Self::Token(refusal) => {
+                let mut fault = Fault::new(Reason::Unauthenticated, refusal.public());
+                fault.refused_token = true;
+                fault
+            }
+        }
+    }
+}
+
+/// Determines the caller. A token takes precedence over the certificate, and over what a forwarding node asserts.
+pub(super) fn authenticate(
+    connection: &Arc<Connection>,
+    headers: &mut HeaderMap,
+    verifier: &Verifier,
+    now: UnixTime,
+) -> Result<Caller, Failure> {
+    let (own, arrived) = (&connection.principal, Instant::now());
+    let forwarded_by = connection.peer().filter(|_| headers.contains_key(HOP)).cloned();
+    let asserted = headers.get(PRINCIPAL).cloned().filter(|_| forwarded_by.is_some());
+    for name in [HOP, PRINCIPAL, ENTRY_NODE] {
+        headers.remove(name);
+    }
+    let shown = match take_bearer(headers)? {
+        None => None,
+        Some(header) => {
+            let token = verifier.verify(bearer_text(&header), now)?;
+            connection.rests_on(&token);
+            // Checked again, because a revocation in between did not find this connection.
+            verifier.check(&token)?;
+            Some(Shown { token, header })
+        }
+    };
+    let (principal, header) = match (&shown, &forwarded_by, asserted) {
+        (Some(shown), _, _) => (shown.token.principal(), Some(shown.token.header.clone())),
+        (None, None, _) => (own.clone(), connection.header.clone()),
+        (None, Some(_), None) => (Principal::Anonymous, None),
+        (None, Some(_), Some(value)) => (Principal::Certificate(asserted_id(&value, own)?), Some(value)),
+    };
+    Ok(Caller {
+        connection: connection.clone(),
+        address: connection.address,
+        principal,
+        forwarded_by,
+        arrived,
+        shown,
+        header,
+    })
+}
+
+/// A node may assert members of its own cluster only.
+fn asserted_id(value: &HeaderValue, forwarder: &Principal) -> Result<SpiffeId, Failure> {
+    let id: Option<SpiffeId> = value.to_str().ok().and_then(|text| text.parse().ok());
+    let ours = |id: &SpiffeId| matches!(forwarder, Principal::Certificate(own) if own.cluster == id.cluster);
+    id.filter(ours).ok_or(Failure::Assertion)
+}
+
+const BEARER: &[u8] = b"bearer ";
+
+fn is_bearer(value: &HeaderValue) -> bool {
+    value.as_bytes().get(..BEARER.len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case(BEARER))
+}
+
+/// The token that was presented, if there is one.
+pub(super) fn shown(headers: &HeaderMap) -> Option<&str> {
+    headers.get_all(AUTHORIZATION).iter().find(|value| is_bearer(value)).map(bearer_text)
+}
+
+/// Removes and returns the header with the token. Other schemes are for services, and stay.
+fn take_bearer(headers: &mut HeaderMap) -> Result<Option<HeaderValue>, TokenRefusal> {
+    let values = headers.get_all(AUTHORIZATION);
+    if !values.iter().any(is_bearer) {
+        return Ok(None);
+    }
+    if values.iter().count() > 1 {
+        return Err(TokenRefusal::Malformed("there are several authorization headers"));
+    }
+    Ok(headers.remove(AUTHORIZATION).map(|mut header| {
+        header.set_sensitive(true);
+        header
+    }))
+}
+
+/// The token in the header; empty if it is not text.
+fn bearer_text(header: &HeaderValue) -> &str {
+    header.to_str().ok().and_then(|text| text.get(BEARER.len()..)).unwrap_or_default().trim()
+}

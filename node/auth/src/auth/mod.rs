@@ -1,0 +1,183 @@
+//! Authentication and authorization: who calls, and whether they may.
+//!
+//! | file | contents |
+//! |---|---|
+//! | [`evidence`] | from a connection and headers to a [`Caller`]: certificate, token, or what a node asserts |
+//! | [`policy`] | the table of who may call what, and the rules of `access:` that precede it |
+//! | `act` | how the audit log names callers and their acts |
+//! | [`mod@coordinators`] | the response of a node that is asked for what only coordinators do |
+//! | `proxies` | the address of a caller behind a proxy |
+//! | `metrics` | counters of refusals, by reason |
+//!
+//! Callers authenticate with the certificate of the connection, or the access token of the request. *Evidence travels, not
+//! claims*: a token is passed on to the provider, which verifies it again. A caller with a certificate is asserted by the
+//! forwarding node in `p2p-principal`. The assertion counts for user services only, never for `p2p.v1`, because a stolen
+//! node could assert anybody.
+
+mod act;
+pub mod coordinators;
+pub mod evidence;
+mod metrics;
+pub mod policy;
+mod proxies;
+#[cfg(test)]
+mod tests;
+
+pub use act::{audit_entry, is_audited};
+pub use coordinators::not_coordinator;
+pub use evidence::{
+    CALL_ID, Caller, Connection, ENTRY_NODE, HOP, LocalUser, PRINCIPAL, SERVED_BY, TARGET_NODE,
+};
+pub use policy::{Access, access_of};
+
+use crate::{
+    revocation::Revocations,
+    token::{TokenRefusal, Verifier},
+};
+use arc_swap::ArcSwap;
+use evidence::Failure;
+use http::HeaderMap;
+use metrics::AuthMetrics;
+use p2p_config::{AccessRules, Network};
+use p2p_core::Principal;
+use p2p_identity::schedule;
+use p2p_runtime::{error::Fault, telemetry::Metrics};
+use rustls_pki_types::UnixTime;
+use std::{
+    net::IpAddr,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
+
+/// How long a call may outlive its access token, unless the token is revoked: as long as revocations of it are kept, so that
+/// none comes too late.
+pub const OVERTIME: Duration = p2p_core::revocation::EXPIRY_GRACE;
+
+/// Resolves when a call must end, with the fault for its caller.
+pub type Withdrawn = Pin<Box<dyn Future<Output = Fault> + Send>>;
+
+/// Authentication and authorization at a node.
+#[derive(Debug)]
+pub struct Auth {
+    verifier: Arc<Verifier>,
+    revocations: Arc<Revocations>,
+    policy: ArcSwap<Policy>,
+    metrics: AuthMetrics,
+}
+
+/// The configured part of the policy, replaced as a whole.
+#[derive(Debug, Default)]
+struct Policy {
+    rules: AccessRules,
+    proxies: Vec<Network>,
+}
+
+impl Auth {
+    /// Verifies tokens with `verifier`, and checks them again when `revocations` change. Until [`Self::reconfigure`] is
+    /// called, only the built-in table applies, and no proxy is trusted.
+    pub fn new(verifier: Arc<Verifier>, revocations: Arc<Revocations>, metrics: &Metrics) -> Self {
+        let policy = ArcSwap::default();
+        Self { verifier, revocations, policy, metrics: metrics.register(AuthMetrics::register) }
+    }
+
+    /// Applies `rules` before the table, to calls that begin from now on, and trusts `proxies` to report where
+    /// requests come from.
+    pub fn reconfigure(&self, rules: AccessRules, proxies: Vec<Network>) {
+        if self.policy.load().rules != rules {
+            for (index, rule) in rules.iter().enumerate().filter(|(_, rule)| rule.widens()) {
+                p2p_runtime::warn!(
+                    rule = index + 1,
+                    methods = %rule.methods,
+                    "access: this rule lets in callers without credentials"
+                );
+            }
+        }
+        self.policy.store(Arc::new(Policy { rules, proxies }));
+    }
+
+    /// The verifier of tokens.
+    pub fn verifier(&self) -> &Arc<Verifier> {
+        &self.verifier
+    }
+
+    /// Determines the caller, and removes the token and the headers that only nodes may set.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::Unauthenticated`](p2p_runtime::error::Reason::Unauthenticated) for an invalid token, whatever other credentials
+    /// the caller has: explicit ones take precedence.
+    pub fn authenticate(
+        &self,
+        connection: &Arc<Connection>,
+        headers: &mut HeaderMap,
+    ) -> Result<Caller, Fault> {
+        let address = self.origin(connection, headers);
+        let caller = evidence::authenticate(connection, headers, &self.verifier, UnixTime::now());
+        caller.map(|caller| caller.coming_from(address)).map_err(|failure| {
+            self.metrics.failed(failure.word());
+            p2p_runtime::debug!(peer.address = %connection.address, error = %failure, "authentication failed");
+            failure.to_fault()
+        })
+    }
+
+    /// The address that a request over `connection` comes from.
+    pub fn origin(&self, connection: &Connection, headers: &HeaderMap) -> IpAddr {
+        proxies::origin(connection.address, headers, &self.policy.load().proxies)
+    }
+
+    /// Whether a token is presented whose signature has yet to be verified.
+    pub fn must_verify(&self, headers: &HeaderMap) -> bool {
+        evidence::shown(headers).is_some_and(|token| !self.verifier.remembers(token))
+    }
+
+    /// Resolves when the token of `caller` is revoked, or has been expired for [`OVERTIME`]. `None` for callers without a
+    /// token; those with a certificate lose their connection.
+    ///
+    /// Every node on a call's path ends the call and its response, so that neither continues where a stolen node
+    /// keeps its side open.
+    pub fn withdrawn(&self, caller: &Caller) -> Option<Withdrawn> {
+        let token = caller.token()?.clone();
+        let (verifier, revocations) = (self.verifier.clone(), self.revocations.clone());
+        let end = Duration::from_secs(token.expires_at).saturating_add(OVERTIME);
+        Some(Box::pin(async move {
+            let revoked = async {
+                loop {
+                    let mut changed = pin!(revocations.changed());
+                    changed.as_mut().enable();
+                    if let Err(refusal) = verifier.check(&token) {
+                        return refusal;
+                    }
+                    changed.await;
+                }
+            };
+            let refusal = tokio::select! {
+                refusal = revoked => refusal,
+                () = schedule::reached(UnixTime::since_unix_epoch(end)) => TokenRefusal::Expired,
+            };
+            Failure::from(refusal).to_fault()
+        }))
+    }
+
+    /// Checks whether `caller` may use the method `path` with the class `access`. Errors refer to it as `what`.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::Unauthenticated`](p2p_runtime::error::Reason::Unauthenticated) without credentials, and
+    /// [`Reason::Denied`](p2p_runtime::error::Reason::Denied) with a message that says what is missing.
+    pub fn authorize(&self, caller: &Caller, access: Access, path: &str, what: &str) -> Result<(), Fault> {
+        policy::authorize(&self.policy.load().rules, caller, access, path, what).inspect_err(|_| {
+            let evidence = match &caller.principal {
+                Principal::Anonymous => "none",
+                Principal::Certificate(_) => "certificate",
+                Principal::Token(_) => "token",
+            };
+            self.metrics.denied(access, evidence);
+        })
+    }
+
+    /// Like [`Self::authorize`], but a refusal does not count in metrics.
+    pub fn allows(&self, caller: &Caller, access: Access, path: &str) -> bool {
+        policy::authorize(&self.policy.load().rules, caller, access, path, path).is_ok()
+    }
+}

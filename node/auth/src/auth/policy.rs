@@ -1,0 +1,232 @@
+//! The single table of who may call what, and the rules of `access:` that precede it.
+//!
+//! | access | anonymous | node | admin | token |
+//! |---|---|---|---|---|
+//! | [`Access::Public`] | yes | yes | yes | yes |
+//! | [`Access::Proven`]: channels for calls that are checked one by one | | yes | yes | with any scope |
+//! | [`Access::Authenticated`]: user services | | yes, also if asserted | yes, also if asserted | if in its scope |
+//! | [`Access::Member`]: facts about the cluster | | yes | yes | if its scope names the method |
+//! | [`Access::Minter`]: acts that can be delegated | | | yes | if its scope names the method |
+//! | [`Access::Node`]: gossip | | yes | | |
+//! | [`Access::Admin`]: acts that change who may do what | | | yes | |
+//!
+//! The user who operates this node (root, or the one it runs as) may also do what affects only this node. No user of this
+//! host can act as a node towards others, even one who counts as this node. An admin or node that a forwarding node merely
+//! asserts counts for user services only. HTTP endpoints have the access class of the equivalent method: `/cluster/nodes`
+//! that of `ClusterService/ListNodes`.
+
+use super::evidence::{Caller, LocalUser};
+use p2p_config::{AccessRules, Allow, access::LOCAL_ACTS};
+use p2p_core::{Principal, scope::MethodGlob};
+use p2p_runtime::error::{Fault, Reason};
+use std::sync::LazyLock;
+
+/// Who may call a method or endpoint, unless a rule says otherwise. The table above explains each class.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Anybody.
+    Public,
+    /// Anybody with valid credentials: it opens a channel, and each call through it is checked.
+    Proven,
+    /// Members of the cluster, and tokens whose scope includes the method.
+    Authenticated,
+    /// Nodes and admins with their own credentials, and tokens whose scope names the method.
+    Member,
+    /// Admins with their own credentials, and tokens whose scope names the method.
+    Minter,
+    /// Nodes only.
+    Node,
+    /// Admins only, with their own credentials on this very connection.
+    Admin,
+}
+
+impl Access {
+    /// All classes.
+    pub(super) const ALL: [Self; 7] = [
+        Self::Public,
+        Self::Proven,
+        Self::Authenticated,
+        Self::Member,
+        Self::Minter,
+        Self::Node,
+        Self::Admin,
+    ];
+
+    /// Its name in metrics.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Public => "public",
+            Self::Proven => "proven",
+            Self::Authenticated => "authenticated",
+            Self::Member => "member",
+            Self::Minter => "minter",
+            Self::Node => "node",
+            Self::Admin => "admin",
+        }
+    }
+
+    /// What it requires, for error messages.
+    fn takes(self) -> &'static str {
+        match self {
+            Self::Node => "a node's certificate",
+            Self::Admin => "an admin's certificate, presented directly to the node that acts",
+            Self::Minter => {
+                "an admin's certificate, presented directly to the node that acts, or a token whose scope names it"
+            }
+            Self::Public | Self::Proven | Self::Authenticated | Self::Member => {
+                "a node's or an admin's certificate"
+            }
+        }
+    }
+}
+
+/// Every method; the first match counts. Methods without a row are for admins: a system method that somebody forgot to
+/// list must not be open.
+const TABLE: &[(&str, Access)] = &[
+    // It reveals the names of all services.
+    ("grpc.health.v1.Health/List", Access::Member),
+    ("grpc.health.v1.Health/*", Access::Public),
+    ("grpc.reflection.v1.ServerReflection/*", Access::Member),
+    ("grpc.reflection.v1alpha.ServerReflection/*", Access::Member),
+    ("p2p.v1.AuthService/IssueToken", Access::Minter),
+    ("p2p.v1.AuthService/ListRevocations", Access::Admin),
+    ("p2p.v1.AuthService/RevokeToken", Access::Admin),
+    ("p2p.v1.AuthService/VerifyToken", Access::Public),
+    ("p2p.v1.ClusterService/Events", Access::Member),
+    ("p2p.v1.ClusterService/Evict", Access::Admin),
+    ("p2p.v1.ClusterService/GetStatus", Access::Member),
+    ("p2p.v1.ClusterService/ListNodes", Access::Member),
+    ("p2p.v1.ClusterService/Readmit", Access::Admin),
+    ("p2p.v1.ClusterService/Why", Access::Member),
+    ("p2p.v1.EnrollmentService/CreateJoinToken", Access::Admin),
+    ("p2p.v1.EnrollmentService/Enroll", Access::Public),
+    ("p2p.v1.EnrollmentService/ListJoinTokens", Access::Admin),
+    ("p2p.v1.EnrollmentService/Recover", Access::Public),
+    ("p2p.v1.EnrollmentService/ReissueCa", Access::Node),
+    ("p2p.v1.EnrollmentService/Renew", Access::Node),
+    ("p2p.v1.EnrollmentService/RevokeJoinToken", Access::Admin),
+    ("p2p.v1.EnrollmentService/RotateCa", Access::Admin),
+    ("p2p.v1.GossipService/*", Access::Node),
+    ("p2p.v1.PeerService/Calls", Access::Node),
+    ("p2p.v1.PeerService/ClientCalls", Access::Proven),
+    ("p2p.v1.RegistryService/DeregisterService", Access::Admin),
+    // The handler checks the service: a token may read the schema of what it may call.
+    ("p2p.v1.RegistryService/GetDescriptors", Access::Proven),
+    ("p2p.v1.RegistryService/ListMethods", Access::Member),
+    ("p2p.v1.RegistryService/ListServices", Access::Member),
+    ("p2p.v1.RegistryService/RegisterService", Access::Admin),
+    ("p2p.v1.RegistryService/SetServiceState", Access::Admin),
+    ("p2p.v1.RpcService/Broadcast", Access::Member),
+    ("p2p.v1.RpcService/Call", Access::Member),
+    ("p2p.v1.SystemService/Echo", Access::Member),
+    ("p2p.v1.SystemService/Examine", Access::Admin),
+    ("p2p.v1.SystemService/GetConfig", Access::Admin),
+    ("p2p.v1.SystemService/GetInfo", Access::Member),
+    ("p2p.v1.SystemService/GetMetrics", Access::Member),
+    ("p2p.v1.SystemService/Reload", Access::Admin),
+    ("*", Access::Authenticated),
+];
+
+/// The access class of the method `path`, such as `shop.Orders/Get`, by the table.
+pub fn access_of(path: &str) -> Access {
+    row_of(path).unwrap_or(Access::Admin)
+}
+
+fn row_of(path: &str) -> Option<Access> {
+    static ROWS: LazyLock<Vec<(MethodGlob, Access)>> = LazyLock::new(|| {
+        TABLE.iter().filter_map(|(glob, access)| Some((glob.parse().ok()?, *access))).collect()
+    });
+    ROWS.iter().find(|(glob, _)| glob.matches(path)).map(|(_, access)| *access)
+}
+
+/// Checks whether `caller` may use `path`: by the first rule that applies, or else by `access`.
+pub(super) fn authorize(
+    rules: &AccessRules,
+    caller: &Caller,
+    access: Access,
+    path: &str,
+    what: &str,
+) -> Result<(), Fault> {
+    let reserved = path.starts_with("p2p.") || path.starts_with("grpc.");
+    // Assertions count for user services only; everything else needs credentials that this node has verified.
+    let principal = if reserved { caller.proven() } else { &caller.principal };
+    let in_scope = caller.token().is_some_and(|token| token.scope.matches(path));
+    let user = caller.user();
+    let (allowed, takes) = match rules.find(path) {
+        Some(rule) => {
+            let allowed = rule.allow.iter().any(|who| admits(who, principal, in_scope, user));
+            (allowed, "a caller that this node's `access` rules list for it")
+        }
+        None => {
+            let here = user.is_some_and(|user| user.operator) && LOCAL_ACTS.contains(&path);
+            let speaks_for_node = access == Access::Node && user.is_some();
+            (here || (grants(access, principal, in_scope) && !speaks_for_node), access.takes())
+        }
+    };
+    if allowed {
+        return Ok(());
+    }
+    Err(match principal {
+        Principal::Anonymous if let Some(user) = user => Fault::new(
+            Reason::Denied,
+            format!(
+                "user {0} of this host may not use {what}; root may, or list uid:{0} in `access`",
+                user.uid
+            ),
+        ),
+        Principal::Anonymous => Fault::new(
+            Reason::Unauthenticated,
+            format!(
+                "{what} needs a client certificate of this cluster or an access token; none was presented"
+            ),
+        ),
+        Principal::Token(_) if !in_scope && !matches!(access, Access::Node | Access::Admin) => {
+            Fault::new(Reason::Denied, format!("this token's scope does not include {path}"))
+        }
+        Principal::Token(_) | Principal::Certificate(_) => {
+            let message = format!("{principal} may not use {what}; it requires {takes}");
+            let mut fault = Fault::new(Reason::Denied, message);
+            // Tells this refusal, which another principal might not get, from those that concern the request itself.
+            fault.metadata = Some(Box::new(("principal", principal.to_string())));
+            fault
+        }
+    })
+}
+
+fn grants(access: Access, principal: &Principal, in_scope: bool) -> bool {
+    match (access, principal) {
+        (Access::Public, _) => true,
+        (_, Principal::Anonymous) => false,
+        (Access::Proven | Access::Authenticated | Access::Member, Principal::Certificate(id)) => {
+            id.role.is_node() || principal.is_admin()
+        }
+        (Access::Node, Principal::Certificate(id)) => id.role.is_node(),
+        (Access::Minter | Access::Admin, Principal::Certificate(_)) => principal.is_admin(),
+        (Access::Proven, Principal::Token(_)) => true,
+        (Access::Authenticated | Access::Member | Access::Minter, Principal::Token(_)) => in_scope,
+        (Access::Node | Access::Admin, Principal::Token(_)) => false,
+    }
+}
+
+/// Whether an entry of a rule admits the principal. A token never reaches beyond its scope, whoever is admitted.
+pub fn admits(who: &Allow, principal: &Principal, in_scope: bool, user: Option<LocalUser>) -> bool {
+    match (who, principal) {
+        (Allow::Anonymous, _) => true,
+        (Allow::User(uid), _) => user.is_some_and(|user| user.uid == *uid),
+        (_, Principal::Anonymous) => false,
+        (Allow::Authenticated, Principal::Certificate(id)) => id.role.is_node() || principal.is_admin(),
+        (Allow::Admin, Principal::Certificate(_)) => principal.is_admin(),
+        (Allow::Node, Principal::Certificate(id)) => id.role.is_node(),
+        (Allow::Certificate(glob), Principal::Certificate(id)) => glob.matches(id),
+        (Allow::Authenticated | Allow::Token, Principal::Token(_)) => in_scope,
+        (Allow::Subject(subject), Principal::Token(holder)) => in_scope && *subject == holder.subject,
+        (Allow::Token | Allow::Subject(_), Principal::Certificate(_))
+        | (Allow::Admin | Allow::Node | Allow::Certificate(_), Principal::Token(_)) => false,
+    }
+}
+
+/// Whether the table of access classes names the method at `path`.
+#[cfg(feature = "testing")]
+pub fn is_listed(path: &str) -> bool {
+    row_of(path).is_some()
+}

@@ -1,0 +1,13 @@
+//! Who calls, and whether they may. Certificates themselves are in `p2p-identity`, rate limits in `p2p-proxy`.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`auth`] | turns a request's credentials into a caller, and checks its access to a method |
+//! | [`token`] | signing and verification of access tokens |
+//! | [`revocation`] | revocation lists, and the open connections that they end |
+//! | [`audit`] | the log of administrative acts |
+
+pub mod audit;
+pub mod auth;
+pub mod revocation;
+pub mod token;

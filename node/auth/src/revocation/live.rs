@@ -1,0 +1,193 @@
+//! Open connections, and the certificates and tokens that they depend on.
+
+use p2p_core::{NodeId, Principal, TokenHolder};
+use p2p_identity::PeerCertificate;
+use p2p_runtime::pace::Pace;
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+use tokio_util::sync::CancellationToken;
+
+/// The maximum number of tokens remembered for each connection. Revoking one of them closes the connection; further
+/// tokens are still checked on every call.
+const TOKENS_MAX: usize = 32;
+
+/// The properties of an access token that revocations refer to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UsedToken {
+    /// `jti` and `sub`.
+    pub holder: TokenHolder,
+    /// `iat`, Unix seconds.
+    pub issued_at: u64,
+    /// The coordinator whose key signed it.
+    pub signer: NodeId,
+}
+
+#[derive(Debug)]
+struct Entry {
+    principal: Principal,
+    vouchers: Vec<NodeId>,
+    /// When the holder obtained its id, Unix seconds.
+    held_since: u64,
+    tokens: Mutex<Vec<UsedToken>>,
+    closed: CancellationToken,
+}
+
+type Entries = Mutex<HashMap<u64, Arc<Entry>>>;
+
+/// All open connections of this node, accepted and dialled.
+#[derive(Clone, Debug, Default)]
+pub struct Live {
+    entries: Arc<Entries>,
+    next: Arc<std::sync::atomic::AtomicU64>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Live {
+    /// Registers a connection that depends on the certificate of `principal` and on the coordinators `vouchers`. It
+    /// counts as open until the handle is dropped.
+    pub fn register(&self, principal: Principal, vouchers: Vec<NodeId>) -> LiveConnection {
+        self.add(principal, vouchers, u64::MAX)
+    }
+
+    /// Registers a connection that depends on `certificate`, which must have been parsed with its chain.
+    pub fn register_holder(&self, certificate: &PeerCertificate) -> LiveConnection {
+        let principal = Principal::Certificate(certificate.spiffe.clone());
+        self.add(principal, certificate.vouchers.clone(), certificate.held_since.as_secs())
+    }
+
+    fn add(&self, principal: Principal, vouchers: Vec<NodeId>, held_since: u64) -> LiveConnection {
+        let number = self.next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let entry = Arc::new(Entry {
+            principal,
+            vouchers,
+            held_since,
+            tokens: Mutex::default(),
+            closed: CancellationToken::new(),
+        });
+        locked(&self.entries).insert(number, entry.clone());
+        LiveConnection(Arc::new(Handle {
+            entries: self.entries.clone(),
+            number,
+            entry,
+            pace: Arc::default(),
+        }))
+    }
+
+    /// The number of open connections.
+    pub fn len(&self) -> usize {
+        locked(&self.entries).len()
+    }
+
+    /// Whether no connection is open.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Closes the connections of one node, with all calls in progress on them.
+    pub fn close_of(&self, node: &NodeId) {
+        for entry in locked(&self.entries).values().filter(|entry| entry.principal.node() == Some(node)) {
+            entry.closed.cancel();
+        }
+    }
+
+    /// Closes the connections of nodes that have lost their id. `held_since` contains the time at which the present
+    /// holder obtained each id. Returns the number of connections closed.
+    pub(super) fn close_former(&self, held_since: &BTreeMap<NodeId, u64>) -> usize {
+        let entries = locked(&self.entries);
+        let former = entries.values().filter(|entry| {
+            let since = entry.principal.node().and_then(|node| held_since.get(node));
+            since.is_some_and(|since| entry.held_since < *since) && !entry.closed.is_cancelled()
+        });
+        former.map(|entry| entry.closed.cancel()).count()
+    }
+
+    /// Closes connections that depend on a `banned` node, as the holder of the certificate or as a voucher, or on a
+    /// `revoked` token. Returns the number of connections closed.
+    pub(super) fn close_if(
+        &self,
+        banned: impl Fn(&NodeId) -> bool,
+        revoked: impl Fn(&UsedToken) -> bool,
+    ) -> usize {
+        // Evaluated without holding the lock that every new connection takes.
+        let open: Vec<Arc<Entry>> = locked(&self.entries).values().cloned().collect();
+        let doomed = open.iter().filter(|entry| !entry.closed.is_cancelled());
+        let doomed = doomed.filter(|entry| {
+            entry.principal.node().into_iter().chain(&entry.vouchers).any(&banned)
+                || locked(&entry.tokens).iter().any(&revoked)
+        });
+        doomed.map(|entry| entry.closed.cancel()).count()
+    }
+}
+
+#[derive(Debug)]
+struct Handle {
+    entries: Arc<Entries>,
+    number: u64,
+    entry: Arc<Entry>,
+    pace: Arc<Pace>,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        locked(&self.entries).remove(&self.number);
+    }
+}
+
+impl PartialEq for LiveConnection {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.number == other.0.number
+    }
+}
+
+impl Eq for LiveConnection {}
+
+/// A handle to an open connection. The connection is unregistered when the last clone is dropped.
+#[derive(Clone, Debug)]
+pub struct LiveConnection(Arc<Handle>);
+
+impl LiveConnection {
+    /// The pace at which the connection is read.
+    pub fn pace(&self) -> &Arc<Pace> {
+        &self.0.pace
+    }
+
+    /// Remembers that a call on this connection used the token of `holder`. `used` is only called if the token is new.
+    pub fn note(&self, holder: &TokenHolder, used: impl FnOnce() -> UsedToken) {
+        let mut tokens = locked(&self.0.entry.tokens);
+        if tokens.len() < TOKENS_MAX && !tokens.iter().any(|known| known.holder.jti == holder.jti) {
+            tokens.push(used());
+        }
+    }
+
+    /// Whether neither a certificate nor a token was presented on this connection.
+    pub fn is_of_nobody(&self) -> bool {
+        self.0.entry.principal == Principal::Anonymous && locked(&self.0.entry.tokens).is_empty()
+    }
+
+    /// The node whose certificate was presented when the connection was opened.
+    pub fn node(&self) -> Option<&NodeId> {
+        self.0.entry.principal.node()
+    }
+
+    /// Closes the connection, with all calls in progress on it. Returns whether it was open.
+    pub fn close(&self) -> bool {
+        let open = !self.is_closed();
+        self.0.entry.closed.cancel();
+        open
+    }
+
+    /// Waits until the connection has to be closed.
+    pub async fn closed(&self) {
+        self.0.entry.closed.cancelled().await;
+    }
+
+    /// Whether the connection has to be closed.
+    pub fn is_closed(&self) -> bool {
+        self.0.entry.closed.is_cancelled()
+    }
+}

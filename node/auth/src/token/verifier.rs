@@ -1,0 +1,265 @@
+//! Verification of access tokens.
+
+use super::{
+    LEEWAY, MAX_ISSUED_AHEAD, MAX_MINTERS, MAX_TOKEN_BYTES, TYPE,
+    claims::{Claims, Header, MinterClaims, Parts},
+    refusal::TokenRefusal,
+    signers::{Signer, Signers},
+};
+use aws_lc_rs::digest::{SHA256, digest};
+use http::HeaderValue;
+use p2p_core::{NodeId, Principal, Scope, Subject, TokenHolder};
+use p2p_identity::UnixTime;
+use p2p_runtime::telemetry::Metrics;
+use prometheus_client::metrics::counter::Counter;
+use quick_cache::sync::Cache;
+use std::{
+    borrow::Cow,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+/// The maximum number of verified tokens to cache; the least useful are evicted.
+pub const CACHE_LIMIT: usize = 65_536;
+/// The maximum length of a token's id, in bytes. Ours are 128 random bits in hexadecimal.
+const MAX_JTI_LEN: usize = 64;
+
+/// A token with which another one was issued.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Minter {
+    /// Its subject and id.
+    pub holder: TokenHolder,
+    /// When it was issued, Unix seconds.
+    pub issued_at: u64,
+    /// The coordinator whose key signed it.
+    pub signer: NodeId,
+}
+
+/// A verified token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccessToken {
+    /// Its subject and id.
+    pub holder: TokenHolder,
+    /// When it was issued, Unix seconds.
+    pub issued_at: u64,
+    /// Its last second of validity, Unix seconds.
+    pub expires_at: u64,
+    /// The calls that it allows.
+    pub scope: Scope,
+    /// The coordinator whose key signed it.
+    pub signer: NodeId,
+    /// The id of that key.
+    pub kid: Box<str>,
+    /// The tokens with which it was issued, the most recent first. Revoking any of them revokes it, too.
+    pub minters: Vec<Minter>,
+    /// Its subject as a header value for services.
+    pub(crate) header: HeaderValue,
+}
+
+impl AccessToken {
+    /// The principal that it authenticates.
+    pub fn principal(&self) -> Principal {
+        Principal::Token(self.holder.clone())
+    }
+
+    /// The subject for which it was issued.
+    pub fn subject(&self) -> &Subject {
+        &self.holder.subject
+    }
+
+    /// Everything by which it can be revoked, itself first: the holder, issue time and signer of each token in its lineage.
+    pub fn lineage(&self) -> impl Iterator<Item = (&TokenHolder, u64, &NodeId)> {
+        let minters = self.minters.iter().map(|minter| (&minter.holder, minter.issued_at, &minter.signer));
+        std::iter::once((&self.holder, self.issued_at, &self.signer)).chain(minters)
+    }
+
+    /// The minters for a token that is issued with this one.
+    pub fn minters_below(&self) -> Vec<Minter> {
+        let lineage = self.lineage().map(|(holder, issued_at, signer)| Minter {
+            holder: holder.clone(),
+            issued_at,
+            signer: signer.clone(),
+        });
+        lineage.collect()
+    }
+
+    fn is_over(&self, now: u64) -> bool {
+        self.expires_at.saturating_add(LEEWAY) < now
+    }
+}
+
+impl std::fmt::Debug for Verifier {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Verifier").field("signers", &self.signers).finish_non_exhaustive()
+    }
+}
+
+/// Decides whether a genuine token is refused, because it was revoked.
+pub type Objection = dyn Fn(&AccessToken) -> Option<TokenRefusal> + Send + Sync;
+
+/// Verifies tokens and caches the results.
+pub struct Verifier {
+    signers: Signers,
+    /// Called for each verification, including cached tokens.
+    objection: Box<Objection>,
+    /// Verified tokens with their generation, by SHA-256 of the compact text. Entries of an earlier generation are ignored.
+    cache: Cache<[u8; 32], (u64, Arc<AccessToken>)>,
+    generation: AtomicU64,
+    cached: Counter,
+    verified: Counter,
+}
+
+impl Verifier {
+    /// Creates a verifier with the keys of `signers` that refuses tokens to which `objection` objects.
+    pub fn new(signers: Signers, objection: Box<Objection>, metrics: &Metrics) -> Self {
+        let (cached, verified) = (Counter::default(), Counter::default());
+        metrics.register(|registry| {
+            registry.register("token_cache_hits", "Access tokens found in the cache", cached.clone());
+            registry.register(
+                "tokens_verified",
+                "Access tokens verified, cache hits excluded",
+                verified.clone(),
+            );
+            registry.register("token_signers", "Keys that verify access tokens", signers.count());
+        });
+        let cache = Cache::new(CACHE_LIMIT);
+        Self { signers, objection, cache, generation: AtomicU64::new(0), cached, verified }
+    }
+
+    /// The keys.
+    pub fn signers(&self) -> &Signers {
+        &self.signers
+    }
+
+    /// Verifies the token `compact` at `now`.
+    ///
+    /// # Errors
+    ///
+    /// The first problem found. Cheap checks come first, and the time after the signature, so that
+    /// [`TokenRefusal::Expired`] implies that the token was genuine.
+    pub fn verify(&self, compact: &str, now: UnixTime) -> Result<Arc<AccessToken>, TokenRefusal> {
+        if compact.len() > MAX_TOKEN_BYTES {
+            return Err(TokenRefusal::TooLarge(compact.len()));
+        }
+        let now = now.as_secs();
+        let key = sha256(compact);
+        // Read first, so that a result based on older keys is not cached as newer.
+        let generation = self.generation.load(Ordering::Acquire);
+        if let Some((_, token)) = self.cache.get(&key).filter(|(known, _)| *known == generation) {
+            if !token.is_over(now) {
+                self.cached.inc();
+                self.check(&token)?;
+                return Ok(token);
+            }
+            self.cache.remove(&key);
+            return Err(TokenRefusal::Expired);
+        }
+        let token = Arc::new(self.verify_anew(compact, now)?);
+        self.verified.inc();
+        self.cache.insert(key, (generation, token.clone()));
+        self.check(&token)?;
+        Ok(token)
+    }
+
+    /// Whether the token `compact` is in the cache, so that its signature need not be verified.
+    pub fn remembers(&self, compact: &str) -> bool {
+        let generation = self.generation.load(Ordering::Acquire);
+        compact.len() <= MAX_TOKEN_BYTES
+            && self.cache.get(&sha256(compact)).is_some_and(|(known, _)| known == generation)
+    }
+
+    /// Refuses a verified token that was revoked since.
+    ///
+    /// # Errors
+    ///
+    /// [`TokenRefusal::Revoked`], [`TokenRefusal::StateLost`].
+    pub fn check(&self, token: &AccessToken) -> Result<(), TokenRefusal> {
+        (self.objection)(token).map_or(Ok(()), Err)
+    }
+
+    /// Clears the cache, so that every token is verified again. Call it when something is revoked.
+    pub fn forget(&self) {
+        self.generation.fetch_add(1, Ordering::AcqRel);
+        self.cache.clear();
+    }
+
+    fn verify_anew(&self, compact: &str, now: u64) -> Result<AccessToken, TokenRefusal> {
+        let parts = Parts::split(compact)?;
+        let header = Header::read(&parts.header)?;
+        if header.typ.as_deref() != Some(TYPE) {
+            return Err(TokenRefusal::Type);
+        }
+        if !matches!(&*header.alg, "EdDSA" | "ES256") {
+            return Err(TokenRefusal::Algorithm);
+        }
+        // The key id is only used for this lookup; it is never a path, URL or query.
+        let kid = header.kid.ok_or(TokenRefusal::UnknownKey)?;
+        let signer = self.signers.find(&kid, now).ok_or(TokenRefusal::UnknownKey)?;
+        if !signer.key.is_for(&header.alg) {
+            return Err(TokenRefusal::Algorithm);
+        }
+        if !signer.key.verify(parts.signed, parts.signature) {
+            return Err(TokenRefusal::Signature);
+        }
+        self.read_claims(&parts.claims, &signer, now)
+    }
+
+    fn read_claims(&self, json: &[u8], signer: &Signer, now: u64) -> Result<AccessToken, TokenRefusal> {
+        let claims = Claims::read(json)?;
+        let text =
+            |claim: Option<Cow<'_, str>>, name| claim.map(Cow::into_owned).ok_or(TokenRefusal::Missing(name));
+        if text(claims.iss, "iss")? != signer.issuer.to_string() {
+            return Err(TokenRefusal::Issuer);
+        }
+        if text(claims.aud, "aud")? != signer.issuer.cluster.as_str() {
+            return Err(TokenRefusal::Audience);
+        }
+        let expires_at = claims.exp.ok_or(TokenRefusal::Missing("exp"))?;
+        let issued_at = claims.iat.ok_or(TokenRefusal::Missing("iat"))?;
+        let (subject, jti) = (text(claims.sub, "sub")?, text(claims.jti, "jti")?);
+        let scope = text(claims.scope, "scope")?;
+        if expires_at <= issued_at {
+            return Err(TokenRefusal::Malformed("it expires before it was issued"));
+        }
+        if expires_at.saturating_add(LEEWAY) < now {
+            return Err(TokenRefusal::Expired);
+        }
+        let begins = claims.nbf.unwrap_or(0);
+        if begins > now.saturating_add(LEEWAY) || issued_at > now.saturating_add(MAX_ISSUED_AHEAD) {
+            return Err(TokenRefusal::NotYetValid);
+        }
+        let holder = holder(&subject, &jti)?;
+        let header = HeaderValue::from_str(holder.subject.as_str())
+            .map_err(|_| TokenRefusal::Malformed("its subject cannot be sent as a header"))?;
+        if claims.minters.len() > MAX_MINTERS {
+            return Err(TokenRefusal::Malformed("it names more than 8 tokens with which it was issued"));
+        }
+        Ok(AccessToken {
+            holder,
+            issued_at,
+            expires_at,
+            scope: scope.parse().map_err(TokenRefusal::Scope)?,
+            signer: signer.issuer.name.clone(),
+            kid: signer.key.kid().into(),
+            minters: claims.minters.into_iter().map(minter).collect::<Result<_, _>>()?,
+            header,
+        })
+    }
+}
+
+fn holder(subject: &str, jti: &str) -> Result<TokenHolder, TokenRefusal> {
+    if jti.is_empty() || jti.len() > MAX_JTI_LEN || !jti.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(TokenRefusal::Malformed("its jti is not 1 to 64 visible ASCII characters"));
+    }
+    Ok(TokenHolder { subject: subject.parse()?, jti: jti.into() })
+}
+
+fn minter(claims: MinterClaims) -> Result<Minter, TokenRefusal> {
+    Ok(Minter { holder: holder(&claims.sub, &claims.jti)?, issued_at: claims.iat, signer: claims.signer })
+}
+
+fn sha256(text: &str) -> [u8; 32] {
+    digest(&SHA256, text.as_bytes()).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}

@@ -1,0 +1,263 @@
+//! The coordinator's side: creates join tokens, and issues certificates to nodes that redeem them.
+
+mod admin;
+mod authority;
+mod redeem;
+mod reissue;
+
+pub use admin::NewToken;
+pub use redeem::Request;
+pub use reissue::{RecoverRequest, RenewRequest};
+
+use super::{attempts::Attempts, metrics::EnrolMetrics, names::Names, refusal::Refusal, store::TokenStore};
+use p2p_auth::{
+    revocation::Revocations,
+    token::{KeepSigners, StoredSigner},
+};
+use p2p_core::{
+    NodeId, Role,
+    gossip::{MemberView, View},
+};
+use p2p_identity::{Ca, CaError, Identity, IdentityStore, LeafRequest, PeerCertificate, San, UnixTime};
+use p2p_persist::PersistError;
+use p2p_proto::v1::MemberState;
+use p2p_runtime::{
+    error::{Fault, Reason},
+    telemetry::Metrics,
+};
+use std::{
+    collections::BTreeSet,
+    fmt,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+use tokio::sync::{Semaphore, watch};
+
+/// The maximum number of new nodes that are dialled at once.
+const DIAL_BACKS_MAX: usize = 64;
+
+/// The policy for certificates issued to nodes.
+#[derive(Clone, Copy, Debug)]
+pub struct IssuePolicy {
+    /// `enrolled_certificate_ttl`: the lifetime of the certificates.
+    pub ttl: Duration,
+    /// `recover_window`: how long after its expiry a certificate can still be used to request a new one.
+    pub recover_window: Duration,
+}
+
+/// Voids all certificates of a worker's id whose holders obtained it before the given Unix time. Blocks until that is on disk.
+pub type HandOver = dyn Fn(&NodeId, u64) -> Result<(), Fault> + Send + Sync;
+
+/// The parts that enrolment needs.
+pub struct Issuing {
+    /// This node's certificates and the files of its CA.
+    pub identity: Arc<IdentityStore>,
+    /// The join tokens.
+    pub store: TokenStore,
+    /// This node's view of the cluster.
+    pub view: watch::Receiver<Arc<View>>,
+    /// This node's advertised addresses, most preferred first.
+    pub advertised: Vec<SocketAddr>,
+    /// The policy for issued certificates.
+    pub policy: IssuePolicy,
+    /// The evicted nodes.
+    pub revocations: Arc<Revocations>,
+    /// Announces to the cluster that an id was handed over.
+    pub hand_over: Box<HandOver>,
+}
+
+/// Enrolment on one node. On a node that cannot issue certificates, every token is unknown.
+pub struct Enrolment {
+    identity: Arc<IdentityStore>,
+    store: Mutex<TokenStore>,
+    view: watch::Receiver<Arc<View>>,
+    advertised: Vec<SocketAddr>,
+    policy: IssuePolicy,
+    revocations: Arc<Revocations>,
+    hand_over: Box<HandOver>,
+    /// Held while a token is redeemed, so that of two concurrent requests with one token, the second does not void the
+    /// certificate of the first.
+    alone: Mutex<()>,
+    attempts: Mutex<Attempts>,
+    dial_backs: Semaphore,
+    metrics: EnrolMetrics,
+}
+
+impl fmt::Debug for Enrolment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Enrolment(..)")
+    }
+}
+
+impl Enrolment {
+    /// Creates an enrolment service from its parts.
+    pub fn new(issuing: Issuing, metrics: &Metrics) -> Arc<Self> {
+        let metrics = metrics.register(EnrolMetrics::register);
+        let enrolment = Self {
+            identity: issuing.identity,
+            store: Mutex::new(issuing.store),
+            view: issuing.view,
+            advertised: issuing.advertised,
+            policy: issuing.policy,
+            revocations: issuing.revocations,
+            hand_over: issuing.hand_over,
+            alone: Mutex::default(),
+            attempts: Mutex::new(Attempts::new(Instant::now())),
+            dial_backs: Semaphore::new(DIAL_BACKS_MAX),
+            metrics,
+        };
+        enrolment.show_tokens();
+        Arc::new(enrolment)
+    }
+
+    fn store(&self) -> MutexGuard<'_, TokenStore> {
+        self.store.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn show_tokens(&self) {
+        self.metrics.tokens.set(i64::try_from(self.store().tokens().len()).unwrap_or(i64::MAX));
+    }
+
+    fn attempts(&self) -> MutexGuard<'_, Attempts> {
+        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Charges one attempt to `from`.
+    fn charge(&self, from: IpAddr) -> Result<(), Refusal> {
+        let charged = self.attempts().take(from, Instant::now());
+        charged.map_err(|retry_after| Refusal::TooMany { retry_after })
+    }
+
+    /// Fails if no certificate may be issued to `node`, whether by enrolment, renewal or recovery.
+    fn may_issue(&self, node: &NodeId) -> Result<(), Refusal> {
+        match self.revocations.is_evicted(node) {
+            true => Err(Refusal::Evicted { node: node.clone() }),
+            false => Ok(()),
+        }
+    }
+
+    /// The certificate that `node` publishes, if known here.
+    fn published(&self, node: &NodeId) -> Option<PeerCertificate> {
+        let view = self.view.borrow();
+        let record = &view.members.get(node)?.records.node;
+        PeerCertificate::parse(record.certificate_chain.first()?).ok()
+    }
+
+    /// Certificates that expired before this Unix time can no longer be recovered, so they are forgotten.
+    fn forget_before(&self, now: UnixTime) -> u64 {
+        now.as_secs().saturating_sub(self.policy.recover_window.as_secs())
+    }
+
+    /// The names that belong to other nodes when `node` requests a certificate at `now` from the address `from`.
+    fn names(&self, identity: &Identity, node: &NodeId, from: IpAddr, now: UnixTime) -> Names {
+        let own = identity.certificate().names.iter().cloned().collect();
+        let mut names = Names { from, coordinators: own, workers: BTreeSet::new() };
+        let view = self.view.borrow().clone();
+        let others = view.members.iter().filter(|(other, member)| *other != node && has_names(member, now));
+        for (other, member) in others {
+            let record = &member.records.node;
+            let addresses = record.addresses.iter().filter_map(|text| text.parse().ok());
+            let addresses = addresses.map(|address: SocketAddr| San::from(address.ip()));
+            let known = addresses.chain([San::Dns(other.to_string())]);
+            if member.role() == Role::Coordinator {
+                let leaf = record.certificate_chain.first();
+                let certificate = leaf.and_then(|leaf| PeerCertificate::parse(leaf).ok());
+                names.coordinators.extend(known.chain(certificate.into_iter().flat_map(|leaf| leaf.names)));
+            } else {
+                names.workers.extend(known);
+            }
+        }
+        names
+    }
+
+    pub(super) fn identity(&self) -> Arc<Identity> {
+        self.identity.current()
+    }
+
+    /// This coordinator's CA, for requests from the network.
+    pub(super) fn issuing_ca(&self, now: UnixTime) -> Result<Ca, Fault> {
+        let ca = self.ca(&self.identity.current(), now);
+        ca.map_err(|error| Fault::new(Reason::Precondition, format!("this node has no usable CA: {error}")))
+    }
+
+    /// Whether this node's CA is a root, rather than a coordinator's own CA below one.
+    pub fn holds_root(&self) -> bool {
+        let files = self.identity.files();
+        files.ca_key.exists() && !files.issuer_cert().exists()
+    }
+
+    /// This coordinator's CA, read from disk each time because it may have been replaced.
+    fn ca(&self, identity: &Identity, now: UnixTime) -> Result<Ca, CaError> {
+        let files = self.identity.files();
+        if identity.spiffe().role != Role::Coordinator {
+            return Err(CaError::NotCa(identity.spiffe().to_string()));
+        }
+        let ca = Ca::load(&files.ca_cert, &files.ca_key)?;
+        ca.check(identity.cluster_id(), now)?;
+        Ok(ca)
+    }
+}
+
+/// `identity_state.json` has a single owner, so that nobody overwrites what others store there.
+impl KeepSigners for Enrolment {
+    fn signers(&self) -> Vec<StoredSigner> {
+        self.store().signers()
+    }
+
+    fn keep_signers(&self, signers: Vec<StoredSigner>) -> Result<(), PersistError> {
+        self.store().keep_signers(signers)
+    }
+}
+
+/// Whether a member is currently in the cluster. Evicted ones count as down.
+fn is_there(member: &MemberView) -> bool {
+    match member.state {
+        MemberState::Alive | MemberState::Suspect => true,
+        MemberState::Down | MemberState::Left | MemberState::Unspecified => false,
+    }
+}
+
+/// Whether a member is present, or can return with its current certificate.
+fn holds_id(member: &MemberView, now: UnixTime) -> bool {
+    is_there(member) || u64::try_from(member.records.signer.expires_at).is_ok_and(|end| end >= now.as_secs())
+}
+
+/// Whether a member still owns its names. Those of an absent worker are free. A coordinator may return at any moment,
+/// and nobody must be able to impersonate it then, so its names are free only once it is evicted or its certificate has
+/// expired.
+fn has_names(member: &MemberView, now: UnixTime) -> bool {
+    match member.role() {
+        Role::Coordinator => !member.evicted && holds_id(member, now),
+        Role::Worker | Role::Admin | Role::TokenSigner => is_there(member),
+    }
+}
+
+/// Issues a certificate and parses it. `held_since`: when the holder obtained its id, if not with this certificate.
+fn certify(
+    ca: &Ca,
+    request: &LeafRequest,
+    held_since: Option<UnixTime>,
+    public_key: &[u8],
+) -> Result<(Vec<u8>, PeerCertificate), CaError> {
+    let certificate = ca.certify_since(request, held_since, public_key)?.to_vec();
+    let said = PeerCertificate::parse(&certificate)?;
+    Ok((certificate, said))
+}
+
+/// Text from an untrusted peer, shortened and cleaned for a log line.
+fn shown(text: &str) -> String {
+    text.chars().take(64).filter(|c| !c.is_control()).collect()
+}
+
+/// Runs work that blocks on the disk or takes long to compute on a blocking thread.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Fault> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|_| Fault::new(Reason::ShuttingDown, "this node is shutting down"))
+}
+
+#[cfg(test)]
+mod tests;

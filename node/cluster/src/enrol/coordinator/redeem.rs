@@ -1,0 +1,304 @@
+//! Redeeming a join token: verifies the request, dials the node back, then issues and records the certificate.
+
+use super::{Enrolment, authority, blocking, certify, holds_id, shown};
+use crate::enrol::{
+    refusal::Refusal,
+    store::TokenStore,
+    token::{Base64, Newest, Redeemable, StoredToken, Use, check_secret, hash},
+};
+use p2p_config::AdvertiseAddress;
+use p2p_core::{NodeId, Role, SpiffeId, grant::Grant};
+use p2p_identity::{Enrolled, LeafRequest, TokenId, TokenSecret, UnixTime, Validity, proven_key};
+use p2p_proto::{Timestamp, v1::JoinTokenState};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, PoisonError},
+    time::{Duration, Instant},
+};
+use tokio::net::TcpStream;
+
+/// How long to wait for a connection to the new node.
+const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How far in the future an id may be obtained. A clock may once have been wrong by years, but if a stolen coordinator
+/// announces the end of time, the id must remain free for later holders.
+const AHEAD_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+
+/// An enrolment request as received.
+#[derive(Clone)]
+pub struct Request {
+    /// The sender's address.
+    pub from: IpAddr,
+    /// Whether another node forwarded it.
+    pub forwarded: bool,
+    /// Should be a [`TokenId`].
+    pub token_id: Vec<u8>,
+    /// Should be a [`TokenSecret`].
+    pub secret: Vec<u8>,
+    /// PKCS #10, DER.
+    pub csr: Vec<u8>,
+    /// Should be a node id.
+    pub node_id: String,
+    /// Should be `ip:port`.
+    pub advertise_address: String,
+    /// Names for the certificate.
+    pub sans: Vec<String>,
+    /// PKCS #10, DER, for a coordinator's own CA; otherwise empty.
+    pub ca_csr: Vec<u8>,
+}
+
+/// A verified request.
+pub(super) struct Proven {
+    token: TokenId,
+    public_key: Vec<u8>,
+    /// The public key for a coordinator's own CA.
+    ca_key: Option<Vec<u8>>,
+    node: NodeId,
+    address: SocketAddr,
+}
+
+pub(super) enum Step {
+    Again(Box<Use>),
+    DialBack(Proven),
+}
+
+impl Enrolment {
+    /// Redeems a token. Returns the certificate and the cluster's roots, after recording them.
+    ///
+    /// # Errors
+    ///
+    /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
+    pub async fn enrol(self: &Arc<Self>, request: Request) -> Result<Enrolled, Refusal> {
+        let (from, node) = (request.from, shown(&request.node_id));
+        let token = token_id(&request).map(|id| id.to_string()).unwrap_or_default();
+        let result = self.enrol_charged(request).await;
+        match &result {
+            Ok((_, word)) => {
+                self.metrics.count(word);
+                p2p_runtime::info!(peer.address = %from, member = node, token.id = token, result = word, "node enrolled");
+            }
+            Err(refusal) => {
+                self.metrics.count(refusal.word());
+                p2p_runtime::warn!(
+                    peer.address = %from, member = node, token.id = token,
+                    reason = refusal.word(), error = %refusal, "enrolment refused"
+                );
+            }
+        }
+        result.map(|(enrolled, _)| enrolled)
+    }
+
+    async fn enrol_charged(self: &Arc<Self>, request: Request) -> Result<(Enrolled, &'static str), Refusal> {
+        let from = request.from;
+        self.charge(from)?;
+        let enrolled = self.enrol_proven(request).await?;
+        self.attempts().give_back(from, Instant::now());
+        Ok(enrolled)
+    }
+
+    async fn enrol_proven(self: &Arc<Self>, request: Request) -> Result<(Enrolled, &'static str), Refusal> {
+        if request.forwarded {
+            return Err(Refusal::Forwarded);
+        }
+        let (this, proving) = (self.clone(), request.clone());
+        let step = blocking(move || this.prove(&proving, UnixTime::now()));
+        let proven = match step.await.map_err(|_| Refusal::Interrupted)?? {
+            Step::Again(before) => return Ok((self.answer(*before), "again")),
+            Step::DialBack(proven) => proven,
+        };
+        self.dial_back(proven.address).await?;
+        let this = self.clone();
+        let issued = blocking(move || this.issue(&proven, &request, UnixTime::now()));
+        let issued = issued.await.map_err(|_| Refusal::Interrupted)??;
+        Ok((self.answer(issued), "ok"))
+    }
+
+    fn answer(&self, given: Use) -> Enrolled {
+        let trust = self.identity.current().trust();
+        let below =
+            |first: Base64| std::iter::once(first).chain(given.chain.clone()).map(|der| der.0).collect();
+        Enrolled {
+            chain: below(given.certificate),
+            roots: trust.roots().iter().map(|root| root.to_vec()).collect(),
+            ca_chain: given.ca_certificate.map(below).unwrap_or_default(),
+        }
+    }
+
+    /// Checks everything that does not require dialling. Up to the secret, every request costs the same work.
+    pub(super) fn prove(&self, request: &Request, now: UnixTime) -> Result<Step, Refusal> {
+        let csr = proven_key(&request.csr);
+        let secret = request.secret.as_slice().try_into().map(TokenSecret::new);
+        let store = self.store();
+        let found = token_id(request).as_ref().and_then(|id| store.find(id));
+        check_secret(found, &secret.unwrap_or(TokenSecret::new([0; 32])))?;
+        let token = found.ok_or(Refusal::Unknown)?;
+        // The state comes first: the holder of an expired or revoked token learns no more than a stranger.
+        match token.state(now) {
+            JoinTokenState::Revoked => return Err(Refusal::Revoked),
+            JoinTokenState::Expired => return Err(Refusal::Expired),
+            JoinTokenState::Unspecified | JoinTokenState::Valid | JoinTokenState::Used => {}
+        }
+        let public_key = match csr {
+            Ok(public_key) => public_key,
+            Err(_) if token.uses_left() == 0 => return Err(Refusal::Used),
+            Err(error) => return Err(error.into()),
+        };
+        let redeemable = token.redeem(&public_key, now)?;
+        let node = node_for(token, &request.node_id)?;
+        self.may_join(token, &node)?;
+        let ca_key = authority::ca_key(token.role, &request.ca_csr, &public_key)?;
+        if let Redeemable::Again(before) = redeemable {
+            authority::check_same(&before, ca_key.as_deref())?;
+            return Ok(Step::Again(before));
+        }
+        self.check_free(&store, token, &node, &public_key, now)?;
+        let address = advertised(&request.advertise_address)?;
+        Ok(Step::DialBack(Proven { token: token.id, public_key, ca_key, node, address }))
+    }
+
+    /// Fails if no certificate may be issued to `node`. An evicted node's id is handed over only by a token that names
+    /// it: a token for several nodes, found on a stolen host, must not bring that host back.
+    fn may_join(&self, token: &StoredToken, node: &NodeId) -> Result<(), Refusal> {
+        if hands_over(token) && token.node_id.is_some() { Ok(()) } else { self.may_issue(node) }
+    }
+
+    /// Fails if somebody else has the id, unless the token hands it over. A coordinator's id is never handed to a worker.
+    fn check_free(
+        &self,
+        store: &TokenStore,
+        token: &StoredToken,
+        node: &NodeId,
+        public_key: &[u8],
+        now: UnixTime,
+    ) -> Result<(), Refusal> {
+        let taken = |holder: String| Err(Refusal::NodeIdTaken { node: node.clone(), holder });
+        let view = self.view.borrow();
+        let member = view.members.get(node);
+        let is_coordinators = member.is_some_and(|member| member.role() == Role::Coordinator);
+        if *node == self.identity.current().spiffe().name
+            || (token.role != Role::Coordinator && is_coordinators)
+        {
+            return Err(Refusal::CoordinatorsId(node.clone()));
+        }
+        if token.replace {
+            return Ok(());
+        }
+        if let Some(member) = member.filter(|member| holds_id(member, now)) {
+            let until = until(member.records.signer.expires_at);
+            return taken(format!(
+                "a member that is {} has a certificate until {until}",
+                member.state.word()
+            ));
+        }
+        let key = hash(public_key);
+        let used = store.issued_to(node).map(|used| (&used.key_sha256, used.not_after));
+        let newest = store.newest(node).map(|newest| (&newest.key_sha256, newest.not_after));
+        let mut issued = used.chain(newest);
+        match issued.find(|(holder, not_after)| *not_after >= now.as_secs() && **holder != key) {
+            Some((_, not_after)) => taken(format!(
+                "a node that joined with another key has a certificate until {}",
+                until(i64::try_from(not_after).unwrap_or(i64::MAX))
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if the address that the new node advertises does not accept connections.
+    async fn dial_back(&self, address: SocketAddr) -> Result<(), Refusal> {
+        let unreachable = |why: String| Refusal::Unreachable { address, why };
+        let _permit = self.dial_backs.acquire().await.map_err(|_| Refusal::Interrupted)?;
+        match tokio::time::timeout(DIAL_BACK_TIMEOUT, TcpStream::connect(address)).await {
+            Ok(Ok(_stream)) => Ok(()),
+            Ok(Err(error)) => Err(unreachable(error.to_string())),
+            Err(_elapsed) => Err(unreachable(format!("no answer within {} s", DIAL_BACK_TIMEOUT.as_secs()))),
+        }
+    }
+
+    /// Issues and records the certificate. The token is checked again, since others may have used it up in the meantime.
+    fn issue(&self, proven: &Proven, asked: &Request, now: UnixTime) -> Result<Use, Refusal> {
+        let _alone = self.alone.lock().unwrap_or_else(PoisonError::into_inner);
+        let identity = self.identity.current();
+        let names = self.names(&identity, &proven.node, asked.from, now);
+        let ca = self.ca(&identity, now)?;
+        let store = self.store();
+        let token = store.find(&proven.token).ok_or(Refusal::Unknown)?;
+        self.may_join(token, &proven.node)?;
+        if let Redeemable::Again(before) = token.redeem(&proven.public_key, now)? {
+            authority::check_same(&before, proven.ca_key.as_deref())?;
+            return Ok(*before);
+        }
+        self.check_free(&store, token, &proven.node, &proven.public_key, now)?;
+        let grant = token.grant.as_ref().map(|globs| Grant::parse(globs)).transpose()?;
+        let spiffe = SpiffeId::new(identity.cluster_id().clone(), token.role, proven.node.clone());
+        let (sans, left_out) = names.choose(proven.address.ip(), &asked.sans);
+        if !left_out.is_empty() {
+            p2p_runtime::warn!(member = %proven.node, names = ?left_out, "names left out of the certificate: not valid, or another node's");
+        }
+        let hands_over = hands_over(token);
+        let validity = Validity::lasting(now, self.policy.ttl);
+        let held_since = self.held_since(&proven.node, hands_over, now);
+        let held_since = Some(held_since).filter(|since| *since > validity.not_before);
+        let request = LeafRequest { spiffe, sans, grant, vouchers: Vec::new(), validity };
+        let (certificate, said) = certify(&ca, &request, held_since, &proven.public_key)?;
+        let own_ca = proven.ca_key.as_deref();
+        let own_ca = own_ca.map(|key| ca.certify_coordinator(identity.cluster_id(), &proven.node, key, now));
+        let own_ca = own_ca.transpose()?.map(|der| der.to_vec());
+        let redemption = Use::new(proven.node.clone(), &proven.public_key, &certificate, said.not_after)
+            .with_authority(ca.chain(), own_ca);
+        // Released during the handover, since others that wait for the store could hold up gossip.
+        drop(store);
+        if hands_over {
+            (self.hand_over)(&proven.node, said.held_since.as_secs()).map_err(Refusal::HandOver)?;
+        }
+        let newest = Newest::of(&said);
+        self.store().record(&proven.token, redemption.clone(), newest, self.forget_before(now))?;
+        Ok(redemption)
+    }
+
+    /// When `node` obtains its id at the earliest: later than its former holder, whose first certificate may have been issued
+    /// within this very second, or with a clock that was ahead.
+    fn held_since(&self, node: &NodeId, hands_over: bool, now: UnixTime) -> UnixTime {
+        let announced = self.identity.bans().held_since(node);
+        let earliest = match hands_over {
+            true => {
+                let holder = self.published(node).map_or(0, |holder| holder.held_since.as_secs());
+                holder.max(announced).saturating_add(1)
+            }
+            false => announced,
+        };
+        let latest = now.as_secs().saturating_add(AHEAD_MAX.as_secs());
+        UnixTime::since_unix_epoch(Duration::from_secs(earliest.min(latest)))
+    }
+}
+
+/// Whether the token hands over the id from all former holders. That is impossible for a coordinator's id: with its CA
+/// key, the former holder can issue itself another certificate.
+fn hands_over(token: &StoredToken) -> bool {
+    token.replace && token.role == Role::Worker
+}
+
+fn token_id(request: &Request) -> Option<TokenId> {
+    request.token_id.as_slice().try_into().ok().map(TokenId::new)
+}
+
+/// The node id for the certificate.
+fn node_for(token: &StoredToken, asked: &str) -> Result<NodeId, Refusal> {
+    let malformed = |error| Refusal::Malformed(format!("the node id {:?} is invalid: {error}", shown(asked)));
+    let asked: NodeId = asked.parse().map_err(malformed)?;
+    match &token.node_id {
+        Some(bound) if *bound != asked => Err(Refusal::OtherNode { bound: bound.clone(), asked }),
+        Some(_) | None => Ok(asked),
+    }
+}
+
+fn advertised(text: &str) -> Result<SocketAddr, Refusal> {
+    let malformed =
+        |why: String| Refusal::Malformed(format!("the address {:?} cannot be dialled: {why}", shown(text)));
+    let address: SocketAddr =
+        text.parse().map_err(|_| malformed("it is not of the form ip:port".to_owned()))?;
+    let checked: Result<AdvertiseAddress, _> = text.parse();
+    checked.map(|_| address).map_err(|error| malformed(error.to_string()))
+}
+
+fn until(seconds: i64) -> Timestamp {
+    Timestamp { seconds, nanos: 0 }
+}

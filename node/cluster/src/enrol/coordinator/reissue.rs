@@ -1,0 +1,220 @@
+//! Reissuing a node's certificate for a new key: renewal before it expires, recovery afterwards.
+//!
+//! Both copy id, role, grant and names from the node's existing certificate. From the request, they use only a verified
+//! key and the sender's address. So a node keeps what its token granted, and cannot extend it.
+
+use super::{Enrolment, blocking, certify, shown};
+use crate::enrol::{
+    refusal::Refusal,
+    token::{Newest, hash},
+};
+use p2p_core::Role;
+use p2p_identity::{
+    CaError, Enrolled, LeafRequest, PeerCertificate, TrustError, UnixTime, Validity, proven_key,
+    recovery_message,
+};
+use std::{net::IpAddr, sync::Arc};
+
+/// A renewal request as received.
+#[derive(Clone, Debug)]
+pub struct RenewRequest {
+    /// The sender's address.
+    pub from: IpAddr,
+    /// Whether another node forwarded it.
+    pub forwarded: bool,
+    /// The client certificate of the connection, verified when that was opened.
+    pub presented: Option<Arc<PeerCertificate>>,
+    /// PKCS #10, DER.
+    pub csr: Vec<u8>,
+}
+
+/// A recovery request as received.
+#[derive(Clone, Debug)]
+pub struct RecoverRequest {
+    /// The sender's address.
+    pub from: IpAddr,
+    /// Whether another node forwarded it.
+    pub forwarded: bool,
+    /// Should be an expired certificate of this cluster, DER, and its intermediates.
+    pub chain: Vec<Vec<u8>>,
+    /// PKCS #10, DER.
+    pub csr: Vec<u8>,
+    /// Should be made over [`recovery_message`] with the expired certificate's key.
+    pub signature: Vec<u8>,
+}
+
+impl Enrolment {
+    /// Renews the certificate of the node that asks.
+    ///
+    /// # Errors
+    ///
+    /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
+    pub async fn renew(self: &Arc<Self>, request: RenewRequest) -> Result<Enrolled, Refusal> {
+        let from = request.from;
+        let node = request.presented.as_ref().map(|certificate| certificate.spiffe.to_string());
+        let result = self.issue_anew(from, move |this| this.renew_now(&request, UnixTime::now())).await;
+        self.tell("renewed", from, &node.unwrap_or_default(), result)
+    }
+
+    /// Issues a new certificate to a node whose certificate has expired.
+    ///
+    /// # Errors
+    ///
+    /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
+    pub async fn recover(self: &Arc<Self>, request: RecoverRequest) -> Result<Enrolled, Refusal> {
+        let from = request.from;
+        // Unverified, only for the log.
+        let named = request.chain.first().and_then(|der| PeerCertificate::parse(der).ok());
+        let node = named.map(|certificate| shown(&certificate.spiffe.to_string())).unwrap_or_default();
+        let result = self.issue_anew(from, move |this| this.recover_now(&request, UnixTime::now())).await;
+        self.tell("recovered", from, &node, result)
+    }
+
+    /// Charges an attempt even for a request that succeeds: nobody needs many, and each waits for the disk.
+    async fn issue_anew(
+        self: &Arc<Self>,
+        from: IpAddr,
+        work: impl FnOnce(&Self) -> Result<Vec<Vec<u8>>, Refusal> + Send + 'static,
+    ) -> Result<Vec<Vec<u8>>, Refusal> {
+        self.charge(from)?;
+        let this = self.clone();
+        blocking(move || work(&this)).await.map_err(|_| Refusal::Interrupted)?
+    }
+
+    fn tell(
+        &self,
+        word: &'static str,
+        from: IpAddr,
+        node: &str,
+        result: Result<Vec<Vec<u8>>, Refusal>,
+    ) -> Result<Enrolled, Refusal> {
+        match result {
+            Ok(chain) => {
+                self.metrics.count(word);
+                p2p_runtime::info!(peer.address = %from, member = node, result = word, "certificate reissued");
+                let trust = self.identity.current().trust();
+                let roots = trust.roots().iter().map(|root| root.to_vec()).collect();
+                Ok(Enrolled { chain, roots, ca_chain: Vec::new() })
+            }
+            Err(refusal) => {
+                self.metrics.count(refusal.word());
+                p2p_runtime::warn!(
+                    peer.address = %from, member = node, reason = refusal.word(), error = %refusal,
+                    "renewal or recovery refused"
+                );
+                Err(refusal)
+            }
+        }
+    }
+
+    pub(super) fn renew_now(&self, request: &RenewRequest, now: UnixTime) -> Result<Vec<Vec<u8>>, Refusal> {
+        if request.forwarded {
+            return Err(Refusal::Forwarded);
+        }
+        let presented = request.presented.as_ref().ok_or(TrustError::NoCertificate)?;
+        if !presented.is_in_time(now) {
+            return Err(Refusal::Lapsed(presented.spiffe.clone()));
+        }
+        let public_key = proven_key(&request.csr)?;
+        self.reissue(presented, &public_key, request.from, now)
+    }
+
+    pub(super) fn recover_now(
+        &self,
+        request: &RecoverRequest,
+        now: UnixTime,
+    ) -> Result<Vec<Vec<u8>>, Refusal> {
+        if request.forwarded {
+            return Err(Refusal::Forwarded);
+        }
+        let public_key = proven_key(&request.csr)?;
+        let trust = self.identity.current().trust();
+        let message = recovery_message(trust.cluster_id(), &request.csr);
+        let presented = match trust.verify_signed(&request.chain, &message, &request.signature, now) {
+            // Still valid by this node's clock, and no weaker a proof for that.
+            Ok(certificate) => certificate,
+            Err(TrustError::Expired(certificate)) => *certificate,
+            Err(
+                error @ (TrustError::NoCertificate
+                | TrustError::LongChain(_)
+                | TrustError::Certificate(_)
+                | TrustError::OtherCluster { .. }
+                | TrustError::WrongRole { .. }
+                | TrustError::OtherCa { .. }
+                | TrustError::OtherCoordinator { .. }
+                | TrustError::Banned(_)
+                | TrustError::NotYetValid(_)
+                | TrustError::Chain { .. }
+                | TrustError::Signature(_)),
+            ) => return Err(error.into()),
+        };
+        let window = self.policy.recover_window;
+        if presented.not_after.as_secs().saturating_add(window.as_secs()) < now.as_secs() {
+            let (spiffe, ended) = (presented.spiffe, presented.not_after.as_secs());
+            return Err(Refusal::TooOld { spiffe, ended, window });
+        }
+        self.reissue(&presented, &public_key, request.from, now)
+    }
+
+    /// Reissues the certificate `presented` for `public_key`, and returns it with its chain. `from` is the sender's address.
+    fn reissue(
+        &self,
+        presented: &PeerCertificate,
+        public_key: &[u8],
+        from: IpAddr,
+        now: UnixTime,
+    ) -> Result<Vec<Vec<u8>>, Refusal> {
+        let identity = self.identity.current();
+        if identity.spiffe().role != Role::Coordinator {
+            let why = CaError::NotCa(identity.spiffe().to_string());
+            return Err(Refusal::NotHere(self.not_here(&why).message));
+        }
+        let node = &presented.spiffe.name;
+        if presented.spiffe.role != Role::Worker {
+            return Err(Refusal::NoWorker(presented.spiffe.clone()));
+        }
+        self.may_issue(node)?;
+        let ca = self.ca(&identity, now)?;
+        let names = self.names(&identity, node, from, now);
+        let mut store = self.store();
+        self.check_newest(store.newest(node), presented, public_key)?;
+        let request = LeafRequest {
+            spiffe: presented.spiffe.clone(),
+            sans: names.keep(&presented.names),
+            grant: presented.grant.clone(),
+            // Evicting any of them also bans this certificate, wherever it was issued.
+            vouchers: presented.vouchers.clone(),
+            validity: Validity::lasting(now, self.policy.ttl),
+        };
+        // Keeps the time at which the id was obtained, so that a former holder cannot regain it by renewing at a
+        // coordinator that has not heard of the handover yet.
+        let (certificate, said) = certify(&ca, &request, Some(presented.held_since), public_key)?;
+        store.record_newest(node, Newest::of(&said), self.forget_before(now))?;
+        Ok(std::iter::once(certificate).chain(ca.chain().iter().map(|der| der.to_vec())).collect())
+    }
+
+    /// Fails unless `presented` is the newest certificate of its id that is known here or through gossip. Otherwise its
+    /// holder was replaced, or runs on a copy of old files. A newer certificate for the requesting key is fine: the
+    /// answer to an earlier request was lost. So is one of a former holder, who may have renewed it here before the
+    /// handover was known.
+    fn check_newest(
+        &self,
+        issued: Option<&Newest>,
+        presented: &PeerCertificate,
+        public_key: &[u8],
+    ) -> Result<(), Refusal> {
+        let node = &presented.spiffe.name;
+        let published = self.published(node).map(|certificate| Newest::of(&certificate));
+        let keys = [hash(&presented.public_key), hash(public_key)];
+        let handed_over = self.identity.bans().held_since(node);
+        let newer = |newest: &&Newest| {
+            newest.not_before > presented.not_before.as_secs()
+                && newest.held_since >= handed_over
+                && !keys.contains(&newest.key_sha256)
+        };
+        match issued.into_iter().chain(&published).find(newer) {
+            Some(_) => Err(Refusal::Superseded(node.clone())),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! The new node's side: connects to a coordinator named in the token and verifies it before sending anything.
+
+use super::source::SourceError;
+use p2p_auth::revocation::Live;
+use p2p_config::{SeedAddress, resolve};
+use p2p_identity::{
+    Enrolled, EnrolledError, JoinToken, Joining, NotTheCoordinator, PinnedCoordinator, UnfitToken, UnixTime,
+};
+use p2p_peer::{DIAL_TIMEOUT, DialError, dial};
+use p2p_proto::v1::{EnrollRequest, enrollment_service_client::EnrollmentServiceClient};
+use std::{net::SocketAddr, time::Duration};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+use tonic_types::StatusExt as _;
+
+/// How long to keep trying to reach a coordinator.
+const DEADLINE: Duration = Duration::from_secs(60);
+/// How long to wait for a coordinator's answer; it dials us back within 3 s.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The pause after the first round of addresses; doubles after each round.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+/// The maximum pause.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// Why the node did not join. It has no certificate; the same token can be tried again unless the variant says otherwise.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// The token cannot be read.
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    /// The token is not for this node.
+    #[error(transparent)]
+    Token(#[from] UnfitToken),
+    /// The keys or files are unusable, or the answer was rejected.
+    #[error(transparent)]
+    Files(#[from] EnrolledError),
+    /// No peer that answered is the coordinator. Nothing was sent.
+    #[error("{address} is not the coordinator that the join token is for: {why}. Nothing was sent")]
+    Untrusted {
+        /// The peer's address.
+        address: SocketAddr,
+        /// Why it is not the coordinator.
+        why: Box<NotTheCoordinator>,
+    },
+    /// The coordinator refused.
+    #[error("the coordinator at {address} refused: {message}")]
+    Refused {
+        /// The coordinator's address.
+        address: SocketAddr,
+        /// Its reason.
+        message: String,
+    },
+    /// The time limit was reached.
+    #[error("no coordinator could be joined within {} s; the last try: {last}", DEADLINE.as_secs())]
+    GaveUp {
+        /// The last error.
+        last: String,
+    },
+    /// A task was cancelled or panicked.
+    #[error("joining was interrupted: {0}")]
+    Interrupted(#[from] tokio::task::JoinError),
+    /// TLS cannot be set up, which is a bug.
+    #[error("TLS cannot be set up: {0}")]
+    Tls(#[from] rustls::Error),
+}
+
+/// Why an attempt at one address failed.
+enum Failed {
+    /// Another attempt may succeed, after this pause if one is given.
+    Later(String, Option<Duration>),
+    /// The peer is not the coordinator.
+    Untrusted(NotTheCoordinator),
+    /// Further attempts are pointless.
+    Never(String),
+}
+
+/// Joins the cluster of `token` and writes certificate, key and CA certificate to their files.
+///
+/// Unreachable coordinators are tried for 60 s; a refusal ends the join at once.
+///
+/// # Errors
+///
+/// Every error says what to do; no certificate file was changed.
+pub async fn join(token: &JoinToken, joining: Joining) -> Result<(), JoinError> {
+    joining.check(token, UnixTime::now())?;
+    let (preparing, redeemed) = (joining.clone(), token.clone());
+    let key = tokio::task::spawn_blocking(move || preparing.prepare(&redeemed)).await??;
+    p2p_runtime::info!(cluster = %token.cluster, token.id = %token.id, node = %joining.node, "joining with a token");
+    let request = joining.request(token, &key);
+    let enrolled = ask(token, &request).await?;
+    let (token, node) = (token.clone(), joining.node.clone());
+    let install = move || joining.install(&token, key, &enrolled, UnixTime::now());
+    tokio::task::spawn_blocking(install).await??;
+    p2p_runtime::info!(%node, "joined; certificate, key and CA certificate are written");
+    Ok(())
+}
+
+/// Sends the request to the token's coordinators in turn until one accepts.
+async fn ask(token: &JoinToken, request: &EnrollRequest) -> Result<Enrolled, JoinError> {
+    let give_up = Instant::now() + DEADLINE;
+    let mut pause = PAUSE_MIN;
+    loop {
+        let round = tokio::time::timeout_at(give_up, ask_each(token, request)).await;
+        let (last, least) = match round {
+            Ok(Ok(enrolled)) => return Ok(enrolled),
+            Ok(Err(Round::Over(error))) => return Err(error),
+            Ok(Err(Round::Again(last, least))) => (last, least),
+            Err(_elapsed) => return Err(JoinError::GaveUp { last: "no answer".to_owned() }),
+        };
+        let jitter = rand::random_range(0.75..1.25);
+        let wait = pause.mul_f64(jitter).max(least);
+        if Instant::now() + wait >= give_up {
+            return Err(JoinError::GaveUp { last });
+        }
+        tokio::time::sleep(wait).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// Why a round of all addresses failed.
+enum Round {
+    Again(String, Duration),
+    Over(JoinError),
+}
+
+async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<Enrolled, Round> {
+    let mut last = ("no coordinator's host name could be resolved".to_owned(), Duration::ZERO);
+    let (mut untrusted, mut others) = (None, token.coordinators.is_empty());
+    for seed in &token.coordinators {
+        let addresses = resolve(seed).await;
+        others |= addresses.is_empty();
+        for address in addresses {
+            match ask_one(token, seed, address, request).await {
+                Ok(enrolled) => return Ok(enrolled),
+                Err(Failed::Never(message)) => {
+                    return Err(Round::Over(JoinError::Refused { address, message }));
+                }
+                Err(Failed::Untrusted(why)) => {
+                    p2p_runtime::error!(%address, error = %why, "not the coordinator of the join token; nothing was sent");
+                    untrusted = Some(JoinError::Untrusted { address, why: Box::new(why) });
+                }
+                Err(Failed::Later(why, least)) => {
+                    p2p_runtime::warn!(%address, error = why, "coordinator not joined yet; trying again");
+                    others = true;
+                    last = (why, least.unwrap_or_default().max(last.1));
+                }
+            }
+        }
+    }
+    match untrusted {
+        Some(error) if !others => Err(Round::Over(error)),
+        Some(error) => Err(Round::Again(format!("{}; {error}", last.0), last.1)),
+        None => Err(Round::Again(last.0, last.1)),
+    }
+}
+
+async fn ask_one(
+    token: &JoinToken,
+    seed: &SeedAddress,
+    address: SocketAddr,
+    request: &EnrollRequest,
+) -> Result<Enrolled, Failed> {
+    let later = |why: String| Failed::Later(why, None);
+    let verifier = PinnedCoordinator::new(token);
+    let config = verifier.client_config().map_err(|error| Failed::Never(error.to_string()))?;
+    let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial(address, config, &Live::default())).await;
+    let dialled = dialled.unwrap_or(Err(DialError::Timeout { address }));
+    let connection = match (dialled, verifier.take_refusal()) {
+        (Ok(connection), _) => connection,
+        (Err(_), Some(refused)) => return Err(Failed::Untrusted(refused)),
+        (Err(error), None) => return Err(later(error.to_string())),
+    };
+    let origin = http::Uri::builder().scheme("https").authority(seed.to_string()).path_and_query("/").build();
+    let origin = origin.map_err(|error| Failed::Never(error.to_string()))?;
+    let mut client = EnrollmentServiceClient::with_origin(connection, origin);
+    let call = client.enroll(request.clone());
+    let answer = match tokio::time::timeout(CALL_TIMEOUT, call).await {
+        Ok(answer) => answer.map_err(|status| failed(&status))?.into_inner(),
+        Err(_elapsed) => return Err(later(format!("{address} did not answer in time"))),
+    };
+    Ok(answer.into())
+}
+
+/// Decides whether another attempt may succeed after this status. Repeating is safe: the same key gets the same certificate.
+fn failed(status: &Status) -> Failed {
+    let message = status.message().to_owned();
+    match status.code() {
+        Code::Unavailable
+        | Code::ResourceExhausted
+        | Code::DeadlineExceeded
+        | Code::Aborted
+        | Code::Cancelled => {
+            let pause = status.get_details_retry_info().and_then(|info| info.retry_delay);
+            Failed::Later(message, pause)
+        }
+        // hyper's status for a broken connection.
+        Code::Unknown if std::error::Error::source(status).is_some() => Failed::Later(message, None),
+        Code::Ok
+        | Code::Unknown
+        | Code::InvalidArgument
+        | Code::NotFound
+        | Code::AlreadyExists
+        | Code::PermissionDenied
+        | Code::FailedPrecondition
+        | Code::OutOfRange
+        | Code::Unimplemented
+        | Code::Internal
+        | Code::DataLoss
+        | Code::Unauthenticated => Failed::Never(message),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_core::Role;
+    use p2p_identity::{IdentityFiles, TokenId, TokenSecret};
+
+    fn token(address: SocketAddr) -> JoinToken {
+        JoinToken {
+            id: TokenId::new([1; 16]),
+            secret: TokenSecret::new([2; 32]),
+            pins: vec![[3; 32]],
+            cluster: "shop".parse().unwrap(),
+            coordinators: vec![address.to_string().parse().unwrap()],
+            role: Role::Worker,
+            node: None,
+            expires: UnixTime::since_unix_epoch(Duration::from_secs(u32::MAX.into())),
+        }
+    }
+
+    fn joining(directory: &std::path::Path) -> Joining {
+        let at = |name: &str| directory.join(name);
+        Joining {
+            node: "w".parse().unwrap(),
+            role: Role::Worker,
+            cluster: Some("shop".parse().unwrap()),
+            files: IdentityFiles {
+                cert: at("cert"),
+                key: at("key"),
+                ca_cert: at("ca"),
+                ca_key: at("ca_key"),
+            },
+            advertise: ([127, 0, 0, 1], 1).into(),
+            sans: vec![],
+        }
+    }
+
+    /// An address on which nobody listens.
+    fn nowhere() -> SocketAddr {
+        std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_coordinator_that_is_away_is_tried_for_a_minute() {
+        let (directory, address, since) = (tempfile::tempdir().unwrap(), nowhere(), Instant::now());
+        let error = join(&token(address), joining(directory.path())).await.unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            format!(
+                "no coordinator could be joined within 60 s; the last try: {address} refuses connections; is the node \
+                 running there?"
+            )
+        );
+        let tried = since.elapsed();
+        assert!(tried > DEADLINE - PAUSE_MAX.mul_f64(1.5) && tried <= DEADLINE, "{tried:?}");
+    }
+
+    #[tokio::test]
+    async fn what_cannot_work_is_not_even_tried() {
+        let (directory, good) = (tempfile::tempdir().unwrap(), token(nowhere()));
+        for (token, says) in [
+            (
+                JoinToken { role: Role::Coordinator, ..good.clone() },
+                "the join token is for a coordinator, and this node is a worker (coordinator_mode: false)",
+            ),
+            (JoinToken { node: Some("x".parse().unwrap()), ..good.clone() }, "for node x, and node_id is w"),
+            (
+                JoinToken { cluster: "other".parse().unwrap(), ..good.clone() },
+                "for cluster other, and cluster_id is shop",
+            ),
+            (
+                JoinToken { expires: UnixTime::since_unix_epoch(DEADLINE), ..good.clone() },
+                "the join token has expired",
+            ),
+        ] {
+            let error = join(&token, joining(directory.path())).await.unwrap_err().to_string();
+            assert!(error.contains(says), "{error}");
+        }
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,198 @@
+//! Reissuing a coordinator's own CA: the holder of the root does so when the CA is about to expire, and when another
+//! root becomes the issuing one.
+//!
+//! The coordinator proves possession of its CA with a certificate that the CA has just issued. It only gets the same
+//! key certified again under the same name, so there is nothing to gain by impersonating it: evicting the coordinator
+//! bans the new certificate just like the old one.
+
+use super::{CaMetrics, Enrolment, coordinator::blocking};
+use p2p_core::{NodeId, Role, SpiffeId, gossip::View};
+use p2p_identity::{
+    Anchors, IdentityStore, Reloaded, UnixTime,
+    authority::{self, OwnCa},
+    ca_key_of, coordinator_of,
+    rotation::reissue_own,
+    trust::Usage,
+};
+use p2p_peer::PeerPool;
+use p2p_proto::v1::{MemberState, ReissueCaRequest, enrollment_service_client::EnrollmentServiceClient};
+use p2p_runtime::error::{Fault, Reason};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use tokio::sync::watch;
+
+/// The pause between two checks of the CA.
+const LOOK: Duration = Duration::from_secs(60 * 60);
+/// The pause after a failed attempt.
+const RETRY: Duration = Duration::from_secs(10);
+/// How long to wait for an answer.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Enrolment {
+    /// Reissues the CA of `coordinator`. `proof` is a chain whose leaf was issued to the coordinator by that CA.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::Denied`] for an invalid proof, [`Reason::Precondition`] on a node without a root's key.
+    pub async fn reissue_ca(
+        self: &Arc<Self>,
+        coordinator: SpiffeId,
+        proof: Vec<Vec<u8>>,
+    ) -> Result<Vec<Vec<u8>>, Fault> {
+        let this = self.clone();
+        blocking(move || this.reissue_now(&coordinator, &proof, UnixTime::now())).await?
+    }
+
+    fn reissue_now(
+        &self,
+        coordinator: &SpiffeId,
+        proof: &[Vec<u8>],
+        now: UnixTime,
+    ) -> Result<Vec<Vec<u8>>, Fault> {
+        let denied =
+            |why: String| Fault::new(Reason::Denied, format!("no proof of {coordinator}'s CA: {why}"));
+        let identity = self.identity();
+        let peer =
+            identity.trust().verify(proof, Usage::Server, now).map_err(|error| denied(error.to_string()))?;
+        // Exactly these two: a path through another CA would prove nothing about this one.
+        if proof.len() != 2 {
+            return Err(denied("a proof consists of a certificate and the CA that issued it".to_owned()));
+        }
+        let own = proof.get(1).filter(|der| coordinator_of(der).as_ref() == Some(&coordinator.name));
+        let key = own.and_then(|der| ca_key_of(der));
+        // Whether the verified path leads through this CA.
+        let proven = peer.vouchers.contains(&coordinator.name);
+        let key =
+            key.filter(|_| proven && peer.spiffe == *coordinator && coordinator.role == Role::Coordinator);
+        let key =
+            key.ok_or_else(|| denied("the certificate or its CA belongs to somebody else".to_owned()))?;
+        let ca = self.issuing_ca(now)?;
+        let issued = ca.certify_coordinator(identity.cluster_id(), &coordinator.name, &key, now);
+        let issued = issued.map_err(|error| Fault::new(Reason::Precondition, error.to_string()))?;
+        p2p_runtime::info!(member = %coordinator.name, "reissued the CA of a coordinator");
+        Ok(std::iter::once(&issued).chain(ca.chain()).map(|der| der.to_vec()).collect())
+    }
+}
+
+/// Keeps this coordinator's own CA valid and below the issuing root. Does nothing on other nodes.
+#[derive(Clone, Debug)]
+pub struct CaKeeper {
+    /// This node's certificates.
+    pub identity: Arc<IdentityStore>,
+    /// The trust bundle in force.
+    pub anchors: Arc<Anchors>,
+    /// Connections to other nodes.
+    pub pool: Arc<PeerPool>,
+    /// This node's view of the cluster.
+    pub view: watch::Receiver<Arc<View>>,
+    /// The expiry of the CA.
+    pub metrics: CaMetrics,
+}
+
+impl CaKeeper {
+    /// Runs until the node shuts down.
+    pub async fn run(self) {
+        let mut trust = self.anchors.subscribe();
+        let this = Arc::new(self);
+        loop {
+            let pause = match this.clone().keep().await {
+                Ok(()) => LOOK,
+                Err(error) => {
+                    p2p_runtime::warn!(
+                        error,
+                        "this coordinator's own CA could not be reissued; trying again"
+                    );
+                    RETRY
+                }
+            };
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                changed = trust.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn keep(self: Arc<Self>) -> Result<(), String> {
+        let text = |fault: Fault| fault.to_string();
+        let this = self.clone();
+        let Some(own) = blocking(move || this.wanted(UnixTime::now())).await.map_err(text)?? else {
+            return Ok(());
+        };
+        let mut last = "no other coordinator is alive".to_owned();
+        for (node, address) in self.coordinators() {
+            match self.ask(&node, address, own.proof().to_vec()).await {
+                Ok(chain) => {
+                    let this = self.clone();
+                    let install = move || this.install(&own, &chain, UnixTime::now());
+                    return blocking(install).await.map_err(text)?;
+                }
+                Err(why) => last = format!("{node}: {why}"),
+            }
+        }
+        Err(last)
+    }
+
+    /// Our own CA with a proof of possession, if it should be reissued.
+    fn wanted(&self, now: UnixTime) -> Result<Option<OwnCa>, String> {
+        self.report_expiry();
+        let identity = self.identity.current();
+        let own =
+            OwnCa::load(self.identity.files(), identity.spiffe(), now).map_err(|error| error.to_string())?;
+        Ok(own.filter(|own| {
+            own.is_old(now) || self.anchors.bundle().is_some_and(|bundle| own.is_below_another(&bundle, now))
+        }))
+    }
+
+    /// Updates the metric. It must not depend on whether the CA can be used: an expired one cannot.
+    fn report_expiry(&self) {
+        let is_coordinator = self.identity.current().spiffe().role == Role::Coordinator;
+        let not_after = authority::issuer_not_after(&self.identity.files().ca_key);
+        self.metrics.expires(not_after.filter(|_| is_coordinator));
+    }
+
+    fn coordinators(&self) -> Vec<(NodeId, SocketAddr)> {
+        let own = self.identity.current().spiffe().name.clone();
+        let view = self.view.borrow();
+        let others = view.members.iter().filter(|(node, member)| {
+            **node != own && member.role() == Role::Coordinator && member.state == MemberState::Alive
+        });
+        others.filter_map(|(node, member)| Some((node.clone(), member.address?))).collect()
+    }
+
+    async fn ask(
+        &self,
+        node: &NodeId,
+        address: SocketAddr,
+        proof: Vec<Vec<u8>>,
+    ) -> Result<Vec<Vec<u8>>, String> {
+        let connection = self.pool.get(node, address).await.map_err(|error| error.to_string())?;
+        let origin = http::Uri::builder().scheme("https").authority(address.to_string()).path_and_query("/");
+        let origin = origin.build().map_err(|error| error.to_string())?;
+        let mut client = EnrollmentServiceClient::with_origin(connection, origin);
+        let request = ReissueCaRequest { proof: proof.into_iter().map(Into::into).collect() };
+        let answer = tokio::time::timeout(CALL_TIMEOUT, client.reissue_ca(request)).await;
+        let answer = answer.map_err(|_elapsed| "no answer in time".to_owned())?;
+        let answer = answer.map_err(|status| status.message().to_owned())?.into_inner();
+        Ok(answer.ca_certificate_chain.into_iter().map(Vec::from).collect())
+    }
+
+    /// Checks and writes the CA's new certificate, then reissues our own certificate if necessary.
+    fn install(&self, own: &OwnCa, chain: &[Vec<u8>], now: UnixTime) -> Result<(), String> {
+        let (files, bundle) = (self.identity.files(), self.anchors.bundle());
+        let issued = self.identity.rewrite(now, |present| {
+            authority::install(files, own, chain, &present.trust(), now)
+                .map_err(|error| error.to_string())?;
+            p2p_runtime::info!("this coordinator's own CA was reissued");
+            let Some(bundle) = &bundle else { return Ok(()) };
+            reissue_own(files, present, bundle, now).map_err(|error| error.to_string())
+        })?;
+        self.report_expiry();
+        if issued.map_err(|error| error.to_string())? == Reloaded::Replaced {
+            self.anchors.touch();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,375 @@
+//! A running node's side of renewal: gets a new certificate before the present one expires, or afterwards if no
+//! coordinator could be reached in time.
+//!
+//! ```text
+//! coordinator with the CA's key ─▶ signs its own
+//! worker, certificate valid     ─▶ Renew over mTLS, from a live coordinator, else from a seed
+//! worker, certificate expired   ─▶ Recover over anonymous TLS (`recover`)
+//! ```
+
+use super::recover;
+use p2p_config::{SeedAddress, resolve};
+use p2p_core::{NodeId, Role, gossip::View};
+use p2p_identity::{
+    Bundle, Ca, CaError, Enrolled, EnrolledError, Identity, IdentityFiles, IdentityStore, InvalidCsr,
+    LeafRequest, RenewalKey, San, UnixTime, Validity, coordinator_of, proven_key,
+};
+use p2p_peer::{PeerConnection, PeerPool};
+use p2p_proto::v1::{
+    EnrollResponse, MemberState, RenewRequest, enrollment_service_client::EnrollmentServiceClient,
+};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use tokio::sync::watch;
+use tonic::{Code, Status};
+
+/// How long to wait for a coordinator's answer.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of addresses to try in one attempt.
+const ADDRESSES_MAX: usize = 16;
+
+/// Why there is no new certificate. The present one stays in use; another attempt may succeed.
+#[derive(Debug, thiserror::Error)]
+pub enum RenewError {
+    /// No coordinator is known.
+    #[error("no coordinator is known; coordinator_addresses should name one")]
+    Nobody,
+    /// No coordinator that can issue certificates was reached.
+    #[error("no coordinator could renew it; the last try: {last}")]
+    Away {
+        /// The last error.
+        last: String,
+    },
+    /// Every coordinator refused for good.
+    #[error("the coordinator at {address} refused: {message}")]
+    Refused {
+        /// The coordinator's address.
+        address: SocketAddr,
+        /// Its reason.
+        message: String,
+    },
+    /// The keys or files are unusable, or the answer was rejected.
+    #[error(transparent)]
+    Files(#[from] EnrolledError),
+    /// This coordinator cannot sign its own certificate.
+    #[error("this coordinator cannot issue its own certificate: {0}")]
+    Ca(#[from] CaError),
+    /// The node is shutting down.
+    #[error("interrupted: {0}")]
+    Interrupted(#[from] tokio::task::JoinError),
+    /// TLS cannot be set up, which is a bug.
+    #[error("TLS cannot be set up: {0}")]
+    Tls(#[from] rustls::Error),
+}
+
+impl From<InvalidCsr> for RenewError {
+    fn from(_: InvalidCsr) -> Self {
+        Self::Ca(CaError::PublicKey)
+    }
+}
+
+impl RenewError {
+    /// The label value in metrics.
+    pub fn word(&self) -> &'static str {
+        match self {
+            Self::Nobody | Self::Away { .. } => "unreachable",
+            Self::Refused { .. } => "refused",
+            Self::Ca(_) => "ca",
+            Self::Files(
+                EnrolledError::File(_)
+                | EnrolledError::PendingKey { .. }
+                | EnrolledError::OtherCa(_)
+                | EnrolledError::Make(_)
+                | EnrolledError::Write(_)
+                | EnrolledError::CaKeyExists(_)
+                | EnrolledError::NoCa
+                | EnrolledError::Ca(_),
+            )
+            | Self::Interrupted(_)
+            | Self::Tls(_) => "files",
+            Self::Files(
+                EnrolledError::NoPinnedRoot
+                | EnrolledError::Roots(_)
+                | EnrolledError::Certificate(_)
+                | EnrolledError::OtherKey
+                | EnrolledError::OtherNode { .. }
+                | EnrolledError::OtherCoordinator { .. }
+                | EnrolledError::NoGain(_)
+                | EnrolledError::Untrusted(_),
+            ) => "invalid",
+        }
+    }
+}
+
+/// How a new certificate was obtained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum How {
+    /// From a coordinator before the old one expired, or from the node's own CA.
+    Renewed,
+    /// From a coordinator, after the old one had expired.
+    Recovered,
+}
+
+impl How {
+    /// The label value in metrics.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Renewed => "ok",
+            Self::Recovered => "recovered",
+        }
+    }
+}
+
+/// Every value of [`How::word`] and [`RenewError::word`].
+pub(super) const WORDS: [&str; 7] = ["ok", "recovered", "unreachable", "refused", "invalid", "files", "ca"];
+
+/// A new certificate that is not yet checked or written.
+#[derive(Debug)]
+pub struct Renewal {
+    pub(super) key: RenewalKey,
+    pub(super) answer: Enrolled,
+    /// How it was obtained.
+    pub how: How,
+}
+
+impl Renewal {
+    /// Checks it against the `present` identity and replaces the files. With `root`, it must lead to that bundle's
+    /// issuing root. Blocks on the disk.
+    ///
+    /// # Errors
+    ///
+    /// As [`RenewalKey::install`].
+    pub fn install(
+        self,
+        files: &IdentityFiles,
+        present: &Identity,
+        root: Option<&Bundle>,
+        now: UnixTime,
+    ) -> Result<How, EnrolledError> {
+        self.key.install(files, present, &self.answer, root, now)?;
+        Ok(self.how)
+    }
+}
+
+/// The parts that renewal needs.
+#[derive(Debug)]
+pub struct Renewer {
+    /// Its identity.
+    pub identity: Arc<IdentityStore>,
+    /// Connections to others.
+    pub pool: Arc<PeerPool>,
+    /// The node's view of the cluster.
+    pub view: watch::Receiver<Arc<View>>,
+    /// Addresses to try when no coordinator is alive in the view.
+    pub seeds: Vec<SeedAddress>,
+    /// Names for a coordinator's own certificate, in addition to those of the present one.
+    pub names: Vec<San>,
+    /// `enrolled_certificate_ttl`, for a coordinator's own certificate.
+    pub ttl: Duration,
+}
+
+impl Renewer {
+    /// Requests a new certificate without installing it.
+    ///
+    /// # Errors
+    ///
+    /// Why there is no new certificate.
+    pub async fn ask(&self) -> Result<Renewal, RenewError> {
+        let identity = self.identity.current();
+        let (files, node) = (self.identity.files().clone(), identity.spiffe().name.clone());
+        if identity.spiffe().role == Role::Coordinator {
+            let (names, ttl) = (names(&identity, &self.names), self.ttl);
+            let own = move || own(&identity, &files, &names, ttl, UnixTime::now());
+            return tokio::task::spawn_blocking(own).await?;
+        }
+        let key = tokio::task::spawn_blocking(move || RenewalKey::prepare(&files, &node)).await??;
+        let addresses = self.addresses().await;
+        if UnixTime::now() > identity.not_after() {
+            let addresses: Vec<SocketAddr> = addresses.into_iter().map(|(_, address)| address).collect();
+            let answer = recover::ask(&identity, key.csr(), &addresses).await?;
+            return Ok(Renewal { key, answer, how: How::Recovered });
+        }
+        let request = RenewRequest { csr: key.csr().to_vec().into() };
+        let mut tries = Tries::default();
+        for (node, address) in addresses {
+            let dialled = match &node {
+                Some(node) => self.pool.get(node, address).await.map_err(|error| error.to_string()),
+                None => self.pool.get_any(address).await.map_err(|error| error.to_string()),
+            };
+            let answer = match dialled {
+                Ok(connection) => renew_at(connection, request.clone()).await,
+                Err(why) => Err(Failed::Later(why)),
+            };
+            match answer {
+                Ok(answer) => return Ok(Renewal { key, answer, how: How::Renewed }),
+                Err(failed) => tries.note(address, failed),
+            }
+        }
+        Err(tries.into_error())
+    }
+
+    /// Whether the present certificate was issued by this coordinator: with its own CA, or with the root whose key it has.
+    fn issued_by(&self, coordinator: &NodeId) -> bool {
+        let chain = self.identity.current();
+        match chain.chain_der().get(1) {
+            Some(ca) => coordinator_of(ca).as_ref() == Some(coordinator),
+            None => {
+                let view = self.view.borrow();
+                view.members
+                    .get(coordinator)
+                    .is_some_and(|member| member.records.node.certificate_chain.len() == 1)
+            }
+        }
+    }
+
+    /// The addresses to try: live coordinators in random order, then the seeds.
+    async fn addresses(&self) -> Vec<(Option<NodeId>, SocketAddr)> {
+        let mut coordinators: Vec<(Option<NodeId>, SocketAddr)> = {
+            let view = self.view.borrow();
+            let members = view.members.iter().filter(|(_, member)| {
+                member.role() == Role::Coordinator && member.state == MemberState::Alive
+            });
+            members.filter_map(|(node, member)| Some((Some(node.clone()), member.address?))).collect()
+        };
+        if !coordinators.is_empty() {
+            let first = rand::random_range(0..coordinators.len());
+            coordinators.rotate_left(first);
+        }
+        // The issuer of the present certificate comes first: evicting a coordinator bans everything that it issued, so
+        // it should not also issue for nodes that it never enrolled.
+        coordinators.sort_by_key(|(node, _)| node.as_ref().is_none_or(|node| !self.issued_by(node)));
+        let mut known: BTreeSet<SocketAddr> = coordinators.iter().map(|(_, address)| *address).collect();
+        for address in resolve_all(&self.seeds).await {
+            if known.insert(address) {
+                coordinators.push((None, address));
+            }
+        }
+        coordinators.truncate(ADDRESSES_MAX);
+        coordinators
+    }
+}
+
+/// Issues a coordinator's own new certificate, with the CA whose key it has.
+pub(super) fn own(
+    identity: &Identity,
+    files: &IdentityFiles,
+    names: &[San],
+    ttl: Duration,
+    now: UnixTime,
+) -> Result<Renewal, RenewError> {
+    let ca = Ca::load(&files.ca_cert, &files.ca_key)?;
+    ca.check(identity.cluster_id(), now)?;
+    let key = RenewalKey::prepare(files, &identity.spiffe().name)?;
+    let request = LeafRequest {
+        spiffe: identity.spiffe().clone(),
+        sans: names.to_vec(),
+        grant: identity.certificate().grant.clone(),
+        vouchers: Vec::new(),
+        validity: Validity::lasting(now, ttl),
+    };
+    let certificate = ca.certify(&request, &proven_key(key.csr())?)?;
+    let chain = std::iter::once(&certificate).chain(ca.chain()).map(|der| der.to_vec()).collect();
+    let answer = Enrolled { chain, roots: Vec::new(), ca_chain: Vec::new() };
+    Ok(Renewal { key, answer, how: How::Renewed })
+}
+
+/// The names in the present certificate and those from the configuration.
+pub(super) fn names(identity: &Identity, configured: &[San]) -> Vec<San> {
+    let names: BTreeSet<&San> = identity.certificate().names.iter().chain(configured).collect();
+    names.into_iter().cloned().collect()
+}
+
+/// The addresses of all seeds, without duplicates.
+pub(super) async fn resolve_all(seeds: &[SeedAddress]) -> Vec<SocketAddr> {
+    let mut addresses = Vec::new();
+    for seed in seeds {
+        for address in resolve(seed).await {
+            if !addresses.contains(&address) && addresses.len() < ADDRESSES_MAX {
+                addresses.push(address);
+            }
+        }
+    }
+    addresses
+}
+
+async fn renew_at(connection: PeerConnection, request: RenewRequest) -> Result<Enrolled, Failed> {
+    let address = connection.address;
+    let mut client = client(connection)?;
+    answer(address, client.renew(request)).await
+}
+
+/// A client of the coordinator at the other end of `connection`.
+pub(super) fn client(connection: PeerConnection) -> Result<EnrollmentServiceClient<PeerConnection>, Failed> {
+    let origin =
+        http::Uri::builder().scheme("https").authority(connection.address.to_string()).path_and_query("/");
+    let origin = origin.build().map_err(|error| Failed::Later(error.to_string()))?;
+    Ok(EnrollmentServiceClient::with_origin(connection, origin))
+}
+
+/// Waits for an answer, up to [`CALL_TIMEOUT`].
+pub(super) async fn answer(
+    address: SocketAddr,
+    call: impl Future<Output = Result<tonic::Response<EnrollResponse>, Status>>,
+) -> Result<Enrolled, Failed> {
+    let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
+    let answer = answer.map_err(|_elapsed| Failed::Later(format!("{address} did not answer in time")))?;
+    let answer = answer.map_err(|status| failed(address, &status))?.into_inner();
+    let bytes = |list: Vec<bytes::Bytes>| list.into_iter().map(Vec::from).collect();
+    let (chain, roots) = (bytes(answer.certificate_chain), bytes(answer.roots));
+    Ok(Enrolled { chain, roots, ca_chain: Vec::new() })
+}
+
+/// Why an attempt at one address failed.
+#[derive(Debug)]
+pub(super) enum Failed {
+    /// Another attempt may succeed, later or elsewhere.
+    Later(String),
+    /// The coordinator identified the caller and refused.
+    Denied(String),
+}
+
+fn failed(address: SocketAddr, status: &Status) -> Failed {
+    match status.code() {
+        Code::PermissionDenied => Failed::Denied(status.message().to_owned()),
+        Code::Ok
+        | Code::Cancelled
+        | Code::Unknown
+        | Code::InvalidArgument
+        | Code::DeadlineExceeded
+        | Code::NotFound
+        | Code::AlreadyExists
+        | Code::ResourceExhausted
+        | Code::FailedPrecondition
+        | Code::Aborted
+        | Code::OutOfRange
+        | Code::Unimplemented
+        | Code::Internal
+        | Code::Unavailable
+        | Code::DataLoss
+        | Code::Unauthenticated => Failed::Later(format!("{address}: {}", status.message())),
+    }
+}
+
+/// The failures at all addresses.
+#[derive(Debug, Default)]
+pub(super) struct Tries {
+    last: Option<String>,
+    denied: Option<(SocketAddr, String)>,
+}
+
+impl Tries {
+    pub(super) fn note(&mut self, address: SocketAddr, failed: Failed) {
+        match failed {
+            Failed::Later(why) => self.last = Some(why),
+            Failed::Denied(why) => self.denied = Some((address, why)),
+        }
+    }
+
+    /// A refusal is final only if no other coordinator might decide otherwise.
+    pub(super) fn into_error(self) -> RenewError {
+        match (self.last, self.denied) {
+            (Some(last), _) => RenewError::Away { last },
+            (None, Some((address, message))) => RenewError::Refused { address, message },
+            (None, None) => RenewError::Nobody,
+        }
+    }
+}

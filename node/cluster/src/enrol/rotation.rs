@@ -1,0 +1,380 @@
+//! Replaces the root CA without an outage, driven by the coordinator that holds the root's key.
+//!
+//! ```text
+//! spreading   bundle n   {old, new}   until every member trusts both
+//! reissuing   bundle n+1 {new, old}   the new root issues; until every member's certificate leads to it
+//! done        bundle n+2 {new}        the old root is dropped; its key is kept under another name
+//! ```
+//!
+//! Present coordinators sign their revocations again below the new root. This coordinator takes over those of absent
+//! ones before the old root is dropped, since nodes that join later could not verify the old signatures.
+//!
+//! Each call advances the rotation as far as possible and returns the members that it waits for. Progress is stored on
+//! disk (`ca_rotation.json`), so a call that was interrupted can be repeated, even after a restart. Members that were
+//! seen once are waited for during `REMEMBER_SECONDS`, even when the view has forgotten them, so that a node that
+//! returns after a week still finds its cluster; naming them explicitly skips them.
+
+use p2p_auth::auth::not_coordinator;
+use p2p_core::{
+    NodeId, Role,
+    gossip::{MemberView, View},
+};
+use p2p_identity::{
+    Anchors, IdentityStore, Reloaded, UnixTime, Usage,
+    bundle::{Bundle, RootKey, leads_to, leads_to_for},
+    pem,
+    rotation::{self as files, StepError},
+};
+use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
+use p2p_proto::v1::{MemberState, RotateCaStatus, RotationStep};
+use p2p_runtime::error::{Fault, Reason};
+use rustls_pki_types::CertificateDer;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::{Arc, Mutex, PoisonError},
+};
+use tokio::sync::watch;
+
+/// How long to wait for a member that was seen, in seconds: 30 days.
+const REMEMBER_SECONDS: u64 = 30 * 24 * 60 * 60;
+/// The maximum number of members to wait for.
+const MAX_WAITED_FOR: usize = 16_384;
+/// The file's name in the state directory.
+const FILE: &str = "ca_rotation.json";
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct RotationState {
+    running: Option<Running>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Running {
+    step: Step,
+    /// The serial of the first bundle.
+    serial: u64,
+    old_root: String,
+    new_root: String,
+    /// The members that are not ready for the next step, and when each was last seen, in Unix seconds.
+    waiting_for: BTreeMap<NodeId, u64>,
+    #[serde(flatten)]
+    unknown: Map<String, Value>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Step {
+    Spreading,
+    Reissuing,
+}
+
+/// Why a rotation cannot continue. The call can be repeated.
+#[derive(Debug, thiserror::Error)]
+pub enum RotationError {
+    /// This node is not a coordinator.
+    #[error("{0} is not a coordinator; rotate the CA at the coordinator that holds the root's key")]
+    NoCoordinator(NodeId),
+    /// A node to be left behind is not known.
+    #[error("no node {0} is known here, so it cannot be left behind; `p2pctl cluster nodes` lists them")]
+    Unknown(NodeId),
+    /// The revocations of absent coordinators could not be taken over. The old root is kept until that succeeds.
+    #[error("the revocations of coordinators that are gone could not be taken over: {0}")]
+    Inherit(Fault),
+    /// A step failed.
+    #[error(transparent)]
+    Step(#[from] StepError),
+    /// The state could not be written.
+    #[error(transparent)]
+    State(#[from] PersistError),
+}
+
+impl RotationError {
+    /// The error to return to the caller.
+    pub fn to_fault(&self) -> Fault {
+        match self {
+            Self::Unknown(_) => Fault::new(Reason::NotFound, self.to_string()),
+            Self::NoCoordinator(_) | Self::Step(_) => Fault::new(Reason::Precondition, self.to_string()),
+            Self::Inherit(fault) => Fault::new(fault.reason, self.to_string()),
+            Self::State(error) => Fault::internal(error.to_string()),
+        }
+    }
+}
+
+impl From<p2p_identity::bundle::BundleError> for RotationError {
+    fn from(error: p2p_identity::bundle::BundleError) -> Self {
+        Self::Step(error.into())
+    }
+}
+
+/// What to do with a rotation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Only report the status.
+    Look,
+    /// Continue one that was started.
+    GoOn,
+    /// Continue one, or start one.
+    Begin,
+}
+
+/// Takes over the revocations of coordinators that are gone or are named here. Blocks until that is on disk.
+pub type Inherit = dyn Fn(&BTreeSet<NodeId>) -> Result<(), Fault> + Send + Sync;
+
+/// The rotation of this coordinator's root.
+pub struct Rotation {
+    identity: Arc<IdentityStore>,
+    anchors: Arc<Anchors>,
+    view: watch::Receiver<Arc<View>>,
+    inherit: Box<Inherit>,
+    kept: Mutex<(StateFile<RotationState>, RotationState)>,
+}
+
+impl fmt::Debug for Rotation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Rotation").field("kept", &self.kept).finish_non_exhaustive()
+    }
+}
+
+/// `ca_rotation.json`, read at startup.
+#[derive(Debug)]
+pub struct RotationFile(StateFile<RotationState>, RotationState);
+
+impl RotationFile {
+    /// Reads the file in `directory`.
+    ///
+    /// # Errors
+    ///
+    /// If the file exists but cannot be read.
+    pub fn load(directory: &StateDirectory) -> Result<Self, PersistError> {
+        let (file, loaded) = StateFile::load(directory, FILE)?;
+        let state = match loaded {
+            Loaded::Ok(state) => state,
+            Loaded::Missing => RotationState::default(),
+            Loaded::Corrupt { moved_to } => {
+                p2p_runtime::error!(moved_to = %moved_to.display(), "the progress of the CA's rotation is lost; start it again");
+                RotationState::default()
+            }
+        };
+        Ok(Self(file, state))
+    }
+}
+
+impl Rotation {
+    /// Restores the rotation from `file`.
+    pub fn new(
+        file: RotationFile,
+        identity: Arc<IdentityStore>,
+        anchors: Arc<Anchors>,
+        view: watch::Receiver<Arc<View>>,
+        inherit: Box<Inherit>,
+    ) -> Arc<Self> {
+        Arc::new(Self { identity, anchors, view, inherit, kept: Mutex::new((file.0, file.1)) })
+    }
+
+    /// Advances the rotation as far as possible without waiting for the nodes in `forced`, on a blocking thread.
+    ///
+    /// # Errors
+    ///
+    /// If the rotation cannot continue; steps already done are kept.
+    pub async fn run(
+        self: &Arc<Self>,
+        action: Action,
+        forced: BTreeSet<NodeId>,
+    ) -> Result<RotateCaStatus, Fault> {
+        let this = self.clone();
+        let run = move || this.run_now(action, &forced, UnixTime::now());
+        let done = tokio::task::spawn_blocking(run).await;
+        let done = done.map_err(|_| Fault::new(Reason::ShuttingDown, "this node is shutting down"))?;
+        done.map_err(|error| {
+            p2p_runtime::warn!(%error, "the CA's rotation cannot continue");
+            match &error {
+                RotationError::NoCoordinator(_) => {
+                    not_coordinator(self.identity.current().spiffe(), "", &self.view.borrow())
+                }
+                RotationError::Unknown(_)
+                | RotationError::Inherit(_)
+                | RotationError::Step(_)
+                | RotationError::State(_) => error.to_fault(),
+            }
+        })
+    }
+
+    fn run_now(
+        &self,
+        action: Action,
+        forced: &BTreeSet<NodeId>,
+        now: UnixTime,
+    ) -> Result<RotateCaStatus, RotationError> {
+        let identity = self.identity.current();
+        if identity.spiffe().role != Role::Coordinator {
+            return Err(RotationError::NoCoordinator(identity.spiffe().name.clone()));
+        }
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_known = |node: &&NodeId| {
+            let waits =
+                kept.1.running.as_ref().is_some_and(|running| running.waiting_for.contains_key(*node));
+            waits || self.view.borrow().members.contains_key(*node)
+        };
+        if action == Action::Begin
+            && let Some(node) = forced.iter().find(|node| !is_known(node))
+        {
+            return Err(RotationError::Unknown(node.clone()));
+        }
+        if kept.1.running.is_none() && action == Action::Begin {
+            let staged = files::stage(self.identity.files(), identity.cluster_id(), now)?;
+            let running = Running {
+                step: Step::Spreading,
+                serial: self.anchors.serial() + 1,
+                old_root: staged.old,
+                new_root: staged.new,
+                waiting_for: BTreeMap::new(),
+                unknown: Map::new(),
+            };
+            save(&mut kept, Some(running))?;
+            p2p_runtime::info!(serial = self.anchors.serial() + 1, "rotation of the CA begun");
+        }
+        let Some(mut running) = kept.1.running.clone() else { return Ok(self.status(None, forced)) };
+        if action == Action::Look {
+            return Ok(self.status(Some(&running), forced));
+        }
+        if running.step == Step::Spreading {
+            self.spread(&mut running, now)?;
+            if waits(&running, forced) {
+                save(&mut kept, Some(running.clone()))?;
+                return Ok(self.status(Some(&running), forced));
+            }
+            running.step = Step::Reissuing;
+            running.waiting_for.clear();
+            save(&mut kept, Some(running.clone()))?;
+            p2p_runtime::info!("every member trusts the new root; it issues from now on");
+        }
+        self.reissue(&mut running, now)?;
+        if waits(&running, forced) {
+            save(&mut kept, Some(running.clone()))?;
+            return Ok(self.status(Some(&running), forced));
+        }
+        (self.inherit)(forced).map_err(RotationError::Inherit)?;
+        self.put_in_force(&running, 2, now)?;
+        save(&mut kept, None)?;
+        p2p_runtime::info!(
+            serial = self.anchors.serial(),
+            "rotation of the CA done; the old root is dropped"
+        );
+        Ok(RotateCaStatus { step: RotationStep::Done.into(), ..self.status(None, forced) })
+    }
+
+    /// Makes this node trust both roots, and updates who else does.
+    fn spread(&self, running: &mut Running, now: UnixTime) -> Result<(), RotationError> {
+        self.put_in_force(running, 0, now)?;
+        let serial = running.serial;
+        let own = self.identity.current().spiffe().name.clone();
+        self.look(running, now, |node, member| *node == own || member.records.node.bundle_serial >= serial);
+        Ok(())
+    }
+
+    /// Makes the new root the issuing one, reissues this coordinator's certificate, and updates whose certificates lead
+    /// to the new root.
+    fn reissue(&self, running: &mut Running, now: UnixTime) -> Result<(), RotationError> {
+        files::switch(self.identity.files(), running.serial)?;
+        self.put_in_force(running, 1, now)?;
+        let identity = self.identity.current();
+        if let Some(bundle) = self.anchors.bundle() {
+            let files = self.identity.files();
+            let issued = self.identity.rewrite(now, |own| files::reissue_own(files, own, &bundle, now))?;
+            if issued.map_err(|error| StepError::Reload(error.into()))? == Reloaded::Replaced {
+                self.anchors.touch();
+            }
+        }
+        let root = der(&running.new_root)?;
+        let cluster = identity.cluster_id().clone();
+        let own = &identity.spiffe().name;
+        self.look(running, now, |node, member| {
+            let record = &member.records.node;
+            // Token signers must be below the new root as well, or their tokens would become invalid with the old one.
+            let signers = record.token_signers.iter().all(|signer| {
+                leads_to_for(&signer.certificate_chain, &cluster, &root, Usage::TokenSigning, now)
+            });
+            signers && (node == own || leads_to(&record.certificate_chain, &cluster, &root, now))
+        });
+        Ok(())
+    }
+
+    /// Signs and adopts the bundle `serial + ahead` of this rotation, unless it is already in force.
+    fn put_in_force(&self, running: &Running, ahead: u64, now: UnixTime) -> Result<(), RotationError> {
+        let serial = running.serial + ahead;
+        if self.anchors.serial() >= serial {
+            return Ok(());
+        }
+        let root = |pem: &str| files::root(self.identity.files(), pem, running.serial);
+        let (old, new) = (RootKey::of(&root(&running.old_root)?)?, RootKey::of(&root(&running.new_root)?)?);
+        let (first, second) = (old.root().clone(), new.root().clone());
+        let roots = match ahead {
+            0 => vec![first, second],
+            1 => vec![second, first],
+            _ => vec![second],
+        };
+        let identity = self.identity.current();
+        let bundle = Bundle::sign(identity.cluster_id(), serial, &roots, &[&old, &new])?;
+        self.anchors.accept(bundle.wire(), now)?;
+        Ok(())
+    }
+
+    /// Updates the list of members to wait for: those that were seen and are not `ready`.
+    fn look(&self, running: &mut Running, now: UnixTime, ready: impl Fn(&NodeId, &MemberView) -> bool) {
+        let view = self.view.borrow().clone();
+        for (node, member) in &view.members {
+            // Evicted nodes must not come back, so nobody waits for them.
+            if member.evicted || ready(node, member) {
+                running.waiting_for.remove(node);
+            } else if running.waiting_for.len() < MAX_WAITED_FOR {
+                let seen = match member.state {
+                    MemberState::Alive | MemberState::Suspect => now.as_secs(),
+                    MemberState::Down | MemberState::Left | MemberState::Unspecified => {
+                        member.since_unix_ms / 1000
+                    }
+                };
+                running.waiting_for.insert(node.clone(), seen);
+            }
+        }
+        running.waiting_for.retain(|_, seen| seen.saturating_add(REMEMBER_SECONDS) >= now.as_secs());
+    }
+
+    fn status(&self, running: Option<&Running>, forced: &BTreeSet<NodeId>) -> RotateCaStatus {
+        let step = match running.map(|running| running.step) {
+            None => RotationStep::Idle,
+            Some(Step::Spreading) => RotationStep::Spreading,
+            Some(Step::Reissuing) => RotationStep::Reissuing,
+        };
+        let waiting = running.map(|running| &running.waiting_for).into_iter().flatten();
+        let waiting = waiting.filter(|(node, _)| !forced.contains(*node));
+        RotateCaStatus {
+            step: step.into(),
+            waiting_for: waiting.map(|(node, _)| node.to_string()).collect(),
+            serial: self.anchors.serial(),
+        }
+    }
+}
+
+fn waits(running: &Running, forced: &BTreeSet<NodeId>) -> bool {
+    running.waiting_for.keys().any(|node| !forced.contains(node))
+}
+
+fn der(cert_pem: &str) -> Result<CertificateDer<'static>, RotationError> {
+    let all = pem::certificates(cert_pem.as_bytes()).map_err(p2p_identity::CaError::from);
+    Ok(all.map_err(StepError::from)?.swap_remove(0))
+}
+
+fn save(
+    kept: &mut (StateFile<RotationState>, RotationState),
+    running: Option<Running>,
+) -> Result<(), PersistError> {
+    let state = RotationState { running };
+    kept.0.save(&state)?;
+    kept.1 = state;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

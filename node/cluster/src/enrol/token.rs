@@ -1,0 +1,233 @@
+//! A join token as stored by its coordinator: without the secret, but with the node and certificate of each use.
+
+use super::refusal::Refusal;
+use aws_lc_rs::{
+    constant_time::verify_slices_are_equal,
+    digest::{SHA256, digest},
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use p2p_core::{NodeId, Role};
+use p2p_identity::{PeerCertificate, TokenId, TokenSecret, UnixTime};
+use p2p_proto::{
+    Timestamp,
+    v1::{JoinTokenInfo, JoinTokenState},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// Bytes that are base64 in JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub(super) struct Base64(pub(super) Vec<u8>);
+
+impl TryFrom<String> for Base64 {
+    type Error = base64::DecodeError;
+    fn try_from(text: String) -> Result<Self, base64::DecodeError> {
+        STANDARD.decode(text).map(Self)
+    }
+}
+
+impl From<Base64> for String {
+    fn from(bytes: Base64) -> String {
+        STANDARD.encode(bytes.0)
+    }
+}
+
+/// SHA-256.
+pub(super) fn hash(bytes: &[u8]) -> Base64 {
+    Base64(digest(&SHA256, bytes).as_ref().to_vec())
+}
+
+/// One redemption of a token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Use {
+    /// The node that joined.
+    pub(super) node_id: NodeId,
+    /// SHA-256 of the node's SubjectPublicKeyInfo.
+    pub(super) key_sha256: Base64,
+    /// The certificate issued to it, DER.
+    pub(super) certificate: Base64,
+    /// The chain to append to `certificate` and to `ca_certificate`, up to but not including the root, DER.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) chain: Vec<Base64>,
+    /// The certificate of its own CA, DER, if it joined as a coordinator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) ca_certificate: Option<Base64>,
+    /// The last second of `certificate`, Unix time.
+    pub(super) not_after: u64,
+    #[serde(flatten)]
+    unknown: Map<String, Value>,
+}
+
+impl Use {
+    pub(super) fn new(node_id: NodeId, public_key: &[u8], certificate: &[u8], not_after: UnixTime) -> Self {
+        Self {
+            node_id,
+            key_sha256: hash(public_key),
+            certificate: Base64(certificate.to_vec()),
+            chain: Vec::new(),
+            ca_certificate: None,
+            not_after: not_after.as_secs(),
+            unknown: Map::new(),
+        }
+    }
+}
+
+/// The newest certificate that was issued to a node, whether it joined or renewed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Newest {
+    /// SHA-256 of its SubjectPublicKeyInfo.
+    pub(super) key_sha256: Base64,
+    /// The first second of its validity, Unix time.
+    pub(super) not_before: u64,
+    /// The last second of its validity, Unix time.
+    pub(super) not_after: u64,
+    /// When its holder obtained the id, Unix time.
+    #[serde(default)]
+    pub(super) held_since: u64,
+    #[serde(flatten)]
+    unknown: Map<String, Value>,
+}
+
+impl Newest {
+    /// The relevant facts of a certificate.
+    pub(super) fn of(certificate: &PeerCertificate) -> Self {
+        Self {
+            key_sha256: hash(&certificate.public_key),
+            not_before: certificate.not_before.as_secs(),
+            not_after: certificate.not_after.as_secs(),
+            held_since: certificate.held_since.as_secs(),
+            unknown: Map::new(),
+        }
+    }
+}
+
+impl Use {
+    /// Adds the chain of the certificates and a coordinator's own CA.
+    pub(super) fn with_authority<C: AsRef<[u8]>>(self, chain: &[C], ca_certificate: Option<Vec<u8>>) -> Self {
+        let chain = chain.iter().map(|der| Base64(der.as_ref().to_vec())).collect();
+        Self { chain, ca_certificate: ca_certificate.map(Base64), ..self }
+    }
+}
+
+/// A join token without its secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredToken {
+    /// Its public name.
+    pub id: TokenId,
+    pub(super) secret_sha256: Base64,
+    /// The role that its certificates grant.
+    #[serde(with = "role_word")]
+    pub role: Role,
+    /// The only node that may redeem it, if restricted.
+    pub node_id: Option<NodeId>,
+    /// Globs of the services that its certificates may provide; `None` for all except the reserved ones.
+    pub grant: Option<Vec<String>>,
+    /// Whether it may take over the id of a node whose certificate is still valid.
+    pub replace: bool,
+    /// How many nodes may redeem it.
+    pub uses: u32,
+    /// When it was created, Unix seconds.
+    pub created_at: u64,
+    /// The last second in which it can be redeemed, Unix time.
+    pub expires_at: u64,
+    /// The SPIFFE id of the admin who created it.
+    pub created_by: String,
+    /// Whether an admin revoked it.
+    pub revoked: bool,
+    pub(super) used: Vec<Use>,
+    #[serde(flatten)]
+    pub(super) unknown: Map<String, Value>,
+}
+
+mod role_word {
+    use p2p_core::Role;
+    use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
+
+    pub(super) fn serialize<S: Serializer>(role: &Role, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(role.as_str())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Role, D::Error> {
+        String::deserialize(from)?.parse().map_err(D::Error::custom)
+    }
+}
+
+/// What a token's holder is entitled to.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Redeemable {
+    /// A new certificate.
+    Anew,
+    /// The certificates that this key received earlier.
+    Again(Box<Use>),
+}
+
+/// A stand-in for the hash of unknown tokens, so that they cost a stranger the same time.
+const NOBODYS_HASH: [u8; 32] = [0; 32];
+
+/// Checks the secret of a token. Takes the same time whatever it is, and even if the token is unknown.
+pub(super) fn check_secret(token: Option<&StoredToken>, secret: &TokenSecret) -> Result<(), Refusal> {
+    let expected = token.map_or(NOBODYS_HASH.as_slice(), |token| &token.secret_sha256.0);
+    let equal = verify_slices_are_equal(expected, &hash(secret.expose()).0).is_ok();
+    match (token, equal) {
+        (None, _) => Err(Refusal::Unknown),
+        (Some(_), false) => Err(Refusal::WrongSecret),
+        (Some(_), true) => Ok(()),
+    }
+}
+
+impl StoredToken {
+    /// How many nodes may still redeem it, whatever its state.
+    pub fn uses_left(&self) -> u32 {
+        self.uses.saturating_sub(u32::try_from(self.used.len()).unwrap_or(u32::MAX))
+    }
+
+    /// Its state at `now`.
+    pub fn state(&self, now: UnixTime) -> JoinTokenState {
+        if self.revoked {
+            JoinTokenState::Revoked
+        } else if now.as_secs() > self.expires_at {
+            JoinTokenState::Expired
+        } else if self.uses_left() == 0 {
+            JoinTokenState::Used
+        } else {
+            JoinTokenState::Valid
+        }
+    }
+
+    /// What a holder of the secret who has proven possession of `public_key` is entitled to at `now`.
+    pub(super) fn redeem(&self, public_key: &[u8], now: UnixTime) -> Result<Redeemable, Refusal> {
+        let state = self.state(now);
+        if state == JoinTokenState::Revoked {
+            return Err(Refusal::Revoked);
+        }
+        if state == JoinTokenState::Expired {
+            return Err(Refusal::Expired);
+        }
+        let key = hash(public_key);
+        if let Some(again) = self.used.iter().find(|used| used.key_sha256 == key) {
+            return Ok(Redeemable::Again(Box::new(again.clone())));
+        }
+        if state == JoinTokenState::Used { Err(Refusal::Used) } else { Ok(Redeemable::Anew) }
+    }
+
+    /// The token's description for admins at `now`.
+    pub fn info(&self, now: UnixTime) -> JoinTokenInfo {
+        let time =
+            |seconds: u64| Some(Timestamp { seconds: i64::try_from(seconds).unwrap_or(i64::MAX), nanos: 0 });
+        JoinTokenInfo {
+            id: self.id.to_string(),
+            role: self.role.to_string(),
+            node_id: self.node_id.as_ref().map(ToString::to_string).unwrap_or_default(),
+            state: self.state(now).into(),
+            uses_left: self.uses_left(),
+            uses: self.uses,
+            expires_at: time(self.expires_at),
+            created_at: time(self.created_at),
+            created_by: self.created_by.clone(),
+            allow_services: self.grant.clone().unwrap_or_default(),
+            replace: self.replace,
+            joined: self.used.iter().map(|used| used.node_id.to_string()).collect(),
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Logging of engine events.
+
+use p2p_core::gossip::Event;
+use p2p_proto::v1::MemberState;
+
+pub(super) fn log(event: &Event) {
+    match event {
+        Event::Member { node, from, to } => {
+            let from = from.map_or("unknown", MemberState::word);
+            p2p_runtime::info!(member = %node, from, to = to.word(), "member changed state");
+        }
+        Event::Evidence(evidence) => {
+            let from = evidence.from.map_or("unknown", MemberState::word);
+            let (member, to, reason) = (&evidence.node, evidence.to.word(), &evidence.reason);
+            match evidence.to {
+                MemberState::Suspect | MemberState::Down => {
+                    p2p_runtime::info!(%member, from, to, %reason, "evidence about a member");
+                }
+                MemberState::Alive | MemberState::Left | MemberState::Unspecified => {
+                    p2p_runtime::debug!(%member, from, to, %reason, "evidence about a member");
+                }
+            }
+        }
+        Event::Refused { from, refusal, again: false } => {
+            p2p_runtime::warn!(peer.id = %from, error = %refusal, "records refused");
+        }
+        Event::Refused { from, refusal, again: true } => {
+            p2p_runtime::debug!(peer.id = %from, error = %refusal, "records refused again");
+        }
+        Event::RevocationsRefused { from, refusal } => {
+            p2p_runtime::warn!(peer.id = %from, error = %refusal, "revocations refused");
+        }
+        Event::RevocationsReissued => p2p_runtime::warn!(
+            "other nodes hold revocations by this coordinator that it does not know: its state was restored from an \
+             older copy, and it has re-signed its own revocations"
+        ),
+        Event::Evicted => p2p_runtime::error!(
+            "this node is evicted: other nodes refuse it until an admin runs `p2pctl cluster readmit` for it"
+        ),
+        Event::Readmitted => p2p_runtime::warn!("this node is no longer evicted"),
+        Event::NotGranted { owner, services } => {
+            p2p_runtime::warn!(member = %owner, ?services, "services hidden: the owner's certificate does not grant them");
+        }
+        Event::Renewed => {
+            p2p_runtime::warn!("other nodes had declared this node down; it has renewed its membership");
+        }
+        Event::EpochRaised { to } => {
+            p2p_runtime::warn!(epoch = %to, "the cluster knows a later start of this node; took a higher epoch");
+        }
+        Event::DuplicateNode => p2p_runtime::error!(
+            "another live node holds this node's id and certificate; give one of them a certificate of its own"
+        ),
+        Event::Overflow => p2p_runtime::error!("gossip queue overflowed; effects were dropped"),
+    }
+}

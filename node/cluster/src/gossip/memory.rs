@@ -1,0 +1,167 @@
+//! The members' addresses, saved for the next start of this node, and for the end of a partition: members that were out of
+//! reach for so long that they are forgotten are still looked for.
+
+use p2p_core::{NodeId, gossip::View};
+use p2p_persist::{GossipFile, KnownMember, PersistError};
+use p2p_proto::v1::MemberState;
+use rand::seq::SliceRandom as _;
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+use tokio::sync::watch;
+
+/// The maximum number of members saved: more than a node needs to find one that answers.
+const MEMBERS_MAX: usize = 4096;
+/// How many of them may be forgotten ones.
+const FORGOTTEN_MAX: usize = MEMBERS_MAX / 2;
+/// How long the address of a forgotten member is kept.
+const FORGOTTEN_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// Saves the members of a cluster to disk.
+#[derive(Clone, Debug)]
+pub struct Memory {
+    file: Arc<GossipFile>,
+    own: NodeId,
+    view: watch::Receiver<Arc<View>>,
+}
+
+impl Memory {
+    /// Saves the members of `view` except `own` to `file`.
+    pub fn new(file: Arc<GossipFile>, own: NodeId, view: watch::Receiver<Arc<View>>) -> Self {
+        Self { file, own, view }
+    }
+
+    /// Saves the members at the interval `every` if they have changed. Never returns.
+    pub async fn keep(self, every: Duration) {
+        loop {
+            tokio::time::sleep(every).await;
+            self.save().await;
+        }
+    }
+
+    /// Saves the members now. A failure is only logged: the next save tries again, and the node still has its seeds.
+    pub async fn save(&self) {
+        let unix_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let Some(members) = known(&self.view.borrow(), &self.own, self.file.members(), unix_s) else {
+            return;
+        };
+        let file = self.file.clone();
+        let saved = tokio::task::spawn_blocking(move || file.remember(members)).await;
+        if let Some(error) = failure(saved) {
+            p2p_runtime::error!(error, "the members could not be saved; trying again");
+        }
+    }
+}
+
+fn failure(saved: Result<Result<bool, PersistError>, tokio::task::JoinError>) -> Option<String> {
+    match saved {
+        Ok(Ok(_)) => None,
+        Ok(Err(error)) => Some(error.to_string()),
+        Err(error) => Some(error.to_string()),
+    }
+}
+
+/// The members worth dialling later, given those saved `before`. `None` while no other member is alive: the view then says
+/// nothing about the cluster, and an isolated node keeps what it has.
+fn known(view: &View, own: &NodeId, before: Vec<KnownMember>, unix_s: u64) -> Option<Vec<KnownMember>> {
+    let others = || view.members.iter().filter(|(node, _)| *node != own);
+    if !others().any(|(_, member)| member.state == MemberState::Alive) {
+        return None;
+    }
+    let mut known: BTreeMap<NodeId, KnownMember> =
+        before.into_iter().map(|member| (member.node_id.clone(), member)).collect();
+    for (node, member) in others() {
+        if member.state == MemberState::Left || member.evicted {
+            known.remove(node);
+        } else if let Some(address) = member.address {
+            let (node_id, epoch) = (node.clone(), member.epoch);
+            known.insert(node.clone(), KnownMember { node_id, epoch, address, forgotten_at: 0 });
+        }
+    }
+    let (present, mut forgotten): (Vec<_>, Vec<_>) =
+        known.into_values().partition(|member| view.members.contains_key(&member.node_id));
+    for member in forgotten.iter_mut().filter(|member| member.forgotten_at == 0) {
+        member.forgotten_at = unix_s;
+    }
+    forgotten.retain(|member| unix_s.saturating_sub(member.forgotten_at) < FORGOTTEN_KEPT.as_secs());
+    if forgotten.len() > FORGOTTEN_MAX {
+        // At random, so that no kind of name can crowd out the others.
+        forgotten.shuffle(&mut rand::rng());
+        forgotten.truncate(FORGOTTEN_MAX);
+    }
+    Some(forgotten.into_iter().chain(present).take(MEMBERS_MAX).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_core::{
+        Epoch,
+        gossip::MemberView,
+        membership::Rtt,
+        record::{RecordView, Signer},
+    };
+    use p2p_proto::v1::NodeRecord;
+
+    const DAY: u64 = 24 * 60 * 60;
+
+    /// A view of members, each at port 1 of 10.0.0.1. The one called `thief` is evicted.
+    fn view(members: &[(&str, MemberState)]) -> View {
+        let member = |(name, state): &(&str, MemberState)| {
+            let id = format!("spiffe://prod/worker/{name}").parse().unwrap();
+            let records = RecordView {
+                node: NodeRecord::default(),
+                services: Default::default(),
+                not_granted: Vec::new(),
+                signer: Signer { id, grant: None, expires_at: i64::MAX },
+            };
+            let member = MemberView {
+                evicted: *name == "thief",
+                state: *state,
+                since_unix_ms: 0,
+                epoch: Epoch(1),
+                current: true,
+                address: Some(([10, 0, 0, 1], 1).into()),
+                rtt: Rtt::default(),
+                records: Arc::new(records),
+            };
+            (name.parse().unwrap(), member)
+        };
+        members.iter().map(member).collect()
+    }
+
+    fn saved(view: &View, before: &[KnownMember], unix_s: u64) -> Option<Vec<KnownMember>> {
+        known(view, &"own".parse().unwrap(), before.to_vec(), unix_s)
+    }
+
+    fn names(known: &[KnownMember]) -> Vec<&str> {
+        known.iter().map(|member| member.node_id.as_str()).collect()
+    }
+
+    #[test]
+    fn a_forgotten_member_is_looked_for_until_it_was_away_for_a_month() {
+        use MemberState::{Alive, Down, Left};
+        let whole = view(&[("own", Alive), ("a", Alive), ("far", Alive), ("gone", Alive), ("thief", Down)]);
+        let before = saved(&whole, &[], 0).unwrap();
+        assert_eq!(names(&before), ["a", "far", "gone"]);
+        let split = view(&[("own", Alive), ("a", Alive), ("far", Down), ("gone", Left)]);
+        let before = saved(&split, &before, DAY).unwrap();
+        assert_eq!(names(&before), ["a", "far"]);
+
+        let half = view(&[("own", Alive), ("a", Alive)]);
+        let before = saved(&half, &before, 2 * DAY).unwrap();
+        assert_eq!(names(&before), ["far", "a"]);
+        assert_eq!(saved(&half, &before, 32 * DAY - 1).unwrap(), before, "nothing to write");
+        assert_eq!(names(&saved(&half, &before, 32 * DAY).unwrap()), ["a"]);
+        let reunited = view(&[("own", Alive), ("a", Alive), ("far", Alive)]);
+        assert_eq!(names(&saved(&reunited, &before, 3 * DAY).unwrap()), ["a", "far"]);
+    }
+
+    #[test]
+    fn an_isolated_node_keeps_what_it_has() {
+        use MemberState::{Alive, Down};
+        assert_eq!(saved(&view(&[("own", Alive), ("a", Down)]), &[], 0), None);
+    }
+}

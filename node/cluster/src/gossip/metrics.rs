@@ -1,0 +1,371 @@
+//! Metrics of gossip.
+
+use super::handle::GossipCost;
+use p2p_core::{
+    gossip::{Event, View},
+    membership::{MAX_LIVES, Reason},
+};
+use p2p_proto::v1::{GossipFrame, MemberState, gossip_message::Kind};
+use p2p_runtime::telemetry::Durations;
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    registry::{Registry, Unit},
+};
+use prost::Message as _;
+use std::{sync::atomic::AtomicU64, time::Duration};
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(super) struct FrameLabels {
+    pub direction: &'static str,
+    pub kind: &'static str,
+    pub encoding: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(super) struct DirectionLabels {
+    pub direction: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(super) struct StateLabels {
+    pub state: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(super) struct ReasonLabels {
+    pub reason: &'static str,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct GossipMetrics {
+    members: Family<StateLabels, Gauge>,
+    transitions: Family<StateLabels, Counter>,
+    frames: Family<FrameLabels, Counter>,
+    bytes: Family<DirectionLabels, Counter>,
+    uncompressed_bytes: Family<DirectionLabels, Counter>,
+    interval: Gauge<f64, AtomicU64>,
+    load: Gauge<f64, AtomicU64>,
+    pub(super) dropped: Counter,
+    pub(super) slowed: Counter,
+    pub(super) links: Gauge,
+    refused: Family<ReasonLabels, Counter>,
+    renewals: Counter,
+    conflicts: Counter,
+    evidence: Family<ReasonLabels, Counter>,
+    differs: Gauge<f64, AtomicU64>,
+    late: Counter,
+    local_health: Gauge,
+    /// How far the clocks of other nodes are ahead.
+    pub(super) skew: Gauge<f64, AtomicU64>,
+    pub(super) revocation_delay: Durations,
+}
+
+/// Upper bounds of the histogram's buckets. Timestamps of revocations have a resolution of one second.
+const DELAYS: [Duration; 8] = [
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+    Duration::from_secs(5),
+    Duration::from_secs(10),
+    Duration::from_secs(30),
+    Duration::from_mins(1),
+    Duration::from_mins(10),
+    Duration::from_hours(1),
+];
+
+const STATES: [MemberState; 4] =
+    [MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Left];
+
+/// All label values, so that every series exists from the start.
+const KINDS: [&str; 11] = [
+    "hello",
+    "membership",
+    "states",
+    "digest",
+    "states_request",
+    "revocations",
+    "revocation_positions",
+    "trust_bundle",
+    "accusation",
+    "member_list",
+    "unknown",
+];
+const ENCODINGS: [&str; 2] = [PLAIN, LZ4];
+const PLAIN: &str = "plain";
+const LZ4: &str = "lz4";
+const REFUSALS: [&str; 22] = [
+    "hello",
+    "frame",
+    "flood",
+    "stalled",
+    "malformed",
+    "envelope",
+    "bomb",
+    "length",
+    "lz4",
+    "not_granted",
+    "cluster",
+    "owner",
+    "untrusted",
+    "records",
+    "too_large",
+    "epoch_ahead",
+    "role",
+    "full",
+    "evicted",
+    "signer",
+    "ahead",
+    "trust_bundle",
+];
+
+/// The size of a frame, with and without compression.
+#[derive(Debug)]
+pub(super) struct FrameSize {
+    wire: usize,
+    plain: usize,
+    encoding: &'static str,
+}
+
+impl FrameSize {
+    /// For a received frame, call it only after decoding: until then the claimed length is unverified.
+    pub(super) fn of(frame: &GossipFrame) -> Self {
+        let wire = frame.encoded_len();
+        if frame.lz4.is_empty() {
+            return Self { wire, plain: wire, encoding: PLAIN };
+        }
+        let message = frame.uncompressed_length as usize;
+        // One byte for the field's tag.
+        let plain = 1 + prost::length_delimiter_len(message) + message;
+        Self { wire, plain, encoding: LZ4 }
+    }
+}
+
+impl Default for GossipMetrics {
+    fn default() -> Self {
+        Self {
+            members: Family::default(),
+            transitions: Family::default(),
+            frames: Family::default(),
+            bytes: Family::default(),
+            uncompressed_bytes: Family::default(),
+            interval: Gauge::default(),
+            load: Gauge::default(),
+            dropped: Counter::default(),
+            slowed: Counter::default(),
+            links: Gauge::default(),
+            refused: Family::default(),
+            renewals: Counter::default(),
+            conflicts: Counter::default(),
+            evidence: Family::default(),
+            differs: Gauge::default(),
+            late: Counter::default(),
+            local_health: Gauge::default(),
+            skew: Gauge::default(),
+            revocation_delay: Durations::new(&DELAYS),
+        }
+    }
+}
+
+impl GossipMetrics {
+    /// Registers the metrics; `links_max` is the limit of peers with a stream.
+    pub(super) fn register(registry: &mut Registry, links_max: usize) -> Self {
+        let metrics = Self::default();
+        metrics.register_health(registry, links_max);
+        for state in STATES {
+            drop(metrics.members.get_or_create(&StateLabels { state: state.word() }));
+            drop(metrics.transitions.get_or_create(&StateLabels { state: state.word() }));
+        }
+        for direction in ["sent", "received"] {
+            drop(metrics.bytes.get_or_create(&DirectionLabels { direction }));
+            drop(metrics.uncompressed_bytes.get_or_create(&DirectionLabels { direction }));
+            for (kind, encoding) in
+                KINDS.into_iter().flat_map(|kind| ENCODINGS.map(|encoding| (kind, encoding)))
+            {
+                drop(metrics.frames.get_or_create(&FrameLabels { direction, kind, encoding }));
+            }
+        }
+        for reason in REFUSALS {
+            drop(metrics.refused.get_or_create(&ReasonLabels { reason }));
+        }
+        registry.register("members", "Members by state as this node sees them", metrics.members.clone());
+        registry.register(
+            "member_transitions",
+            "State changes of members by new state",
+            metrics.transitions.clone(),
+        );
+        registry.register(
+            "gossip_frames",
+            "Gossip frames by direction, kind and encoding",
+            metrics.frames.clone(),
+        );
+        registry.register_with_unit(
+            "gossip",
+            "Encoded gossip frames by direction",
+            Unit::Bytes,
+            metrics.bytes.clone(),
+        );
+        registry.register_with_unit(
+            "gossip_uncompressed",
+            "What gossip_bytes would be without compression",
+            Unit::Bytes,
+            metrics.uncompressed_bytes.clone(),
+        );
+        registry.register_with_unit(
+            "gossip_interval",
+            "Pause between comparisons of records with a peer",
+            Unit::Seconds,
+            metrics.interval.clone(),
+        );
+        registry.register(
+            "gossip_load",
+            "Gossip frames received per second over the last minute, excluding failure detection",
+            metrics.load.clone(),
+        );
+        registry.register(
+            "gossip_dropped_frames",
+            "Frames not sent because a queue was full",
+            metrics.dropped.clone(),
+        );
+        registry.register(
+            "gossip_slowed_frames",
+            "Frames delayed because their peer sends more than its share",
+            metrics.slowed.clone(),
+        );
+        registry.register("gossip_links", "Open gossip streams", metrics.links.clone());
+        registry.register("gossip_refused", "Frames and states refused by reason", metrics.refused.clone());
+        registry.register(
+            "gossip_identity_renewals",
+            "Times this node was declared down while it was alive",
+            metrics.renewals.clone(),
+        );
+        registry.register(
+            "gossip_identity_conflicts",
+            "Times another live process was found using this node's id",
+            metrics.conflicts.clone(),
+        );
+        metrics
+    }
+
+    /// Registers the metrics that show how well this node keeps up with the others.
+    fn register_health(&self, registry: &mut Registry, links_max: usize) {
+        for reason in Reason::WORDS {
+            drop(self.evidence.get_or_create(&ReasonLabels { reason }));
+        }
+        registry.register(
+            "member_evidence",
+            "Evidence for or against members by reason; many refuted suspicions point to a slow network or busy hosts",
+            self.evidence.clone(),
+        );
+        for (name, help, limit) in [
+            ("members_limit", "Limit on known members", MAX_LIVES),
+            ("gossip_links_limit", "Limit on peers with a gossip stream (peer_connections_max)", links_max),
+        ] {
+            let gauge = Gauge::<i64>::default();
+            gauge.set(i64::try_from(limit).unwrap_or(i64::MAX));
+            registry.register(name, help, gauge);
+        }
+        registry.register_with_unit(
+            "gossip_difference",
+            "How long every comparison with other nodes has found differences; minutes mean that updates do not arrive here",
+            Unit::Seconds,
+            self.differs.clone(),
+        );
+        registry.register(
+            "gossip_late_wakeups",
+            "Times this node woke at least 0.1 s late and therefore suspected nobody; many mean that its host is too busy",
+            self.late.clone(),
+        );
+        registry.register(
+            "gossip_local_health",
+            "Lifeguard's health score of this node: 0 is healthy; near 8, its own host or network is the problem, not its peers",
+            self.local_health.clone(),
+        );
+        registry.register_with_unit(
+            "clock_skew",
+            "Median lead of other nodes' clocks over this node's clock; beyond 60 s, tokens fail",
+            Unit::Seconds,
+            self.skew.clone(),
+        );
+        registry.register_with_unit(
+            "revocation_delay",
+            "Time from the signing of other nodes' revocations to their enforcement here, in whole seconds",
+            Unit::Seconds,
+            self.revocation_delay.clone(),
+        );
+    }
+
+    pub(super) fn health(&self, differs: Duration, late: u64, local: u8) {
+        self.differs.set(differs.as_secs_f64());
+        self.late.inc_by(late.saturating_sub(self.late.get()));
+        self.local_health.set(local.into());
+    }
+
+    pub(super) fn frame(&self, direction: &'static str, kind: &'static str, size: &FrameSize) {
+        self.frames.get_or_create(&FrameLabels { direction, kind, encoding: size.encoding }).inc();
+        self.bytes.get_or_create(&DirectionLabels { direction }).inc_by(size.wire as u64);
+        self.uncompressed_bytes.get_or_create(&DirectionLabels { direction }).inc_by(size.plain as u64);
+    }
+
+    pub(super) fn interval(&self, interval: Duration, load: f64) {
+        self.interval.set(interval.as_secs_f64());
+        self.load.set(load);
+    }
+
+    pub(super) fn cost(&self) -> GossipCost {
+        let bytes = |direction| self.bytes.get_or_create(&DirectionLabels { direction }).get();
+        let interval = Duration::try_from_secs_f64(self.interval.get()).unwrap_or_default();
+        GossipCost { interval, sent: bytes("sent"), received: bytes("received") }
+    }
+
+    pub(super) fn refused(&self, reason: &'static str) {
+        self.refused.get_or_create(&ReasonLabels { reason }).inc();
+    }
+
+    pub(super) fn view(&self, view: &View) {
+        for state in STATES {
+            let count = i64::try_from(view.count(state)).unwrap_or(i64::MAX);
+            self.members.get_or_create(&StateLabels { state: state.word() }).set(count);
+        }
+    }
+
+    pub(super) fn event(&self, event: &Event) {
+        match event {
+            Event::Member { to, .. } => {
+                self.transitions.get_or_create(&StateLabels { state: to.word() }).inc();
+            }
+            Event::Refused { refusal, .. } => self.refused(refusal.reason()),
+            Event::RevocationsRefused { refusal, .. } => self.refused(refusal.reason()),
+            Event::NotGranted { .. } => self.refused("not_granted"),
+            Event::Evidence(evidence) => {
+                self.evidence.get_or_create(&ReasonLabels { reason: evidence.reason.word() }).inc();
+            }
+            // The log reports these; the gauge of evicted nodes shows the rest.
+            Event::RevocationsReissued | Event::Evicted | Event::Readmitted => {}
+            Event::Renewed => {
+                self.renewals.inc();
+            }
+            Event::EpochRaised { .. } | Event::DuplicateNode => {
+                self.conflicts.inc();
+            }
+            Event::Overflow => {
+                self.dropped.inc();
+            }
+        }
+    }
+}
+
+/// The label for a kind of message.
+pub(super) fn kind_word(kind: &Kind) -> &'static str {
+    match kind {
+        Kind::Hello(_) => "hello",
+        Kind::Membership(_) => "membership",
+        Kind::States(_) => "states",
+        Kind::Digest(_) => "digest",
+        Kind::StatesRequest(_) => "states_request",
+        Kind::Revocations(_) => "revocations",
+        Kind::RevocationPositions(_) => "revocation_positions",
+        Kind::TrustBundle(_) => "trust_bundle",
+        Kind::MemberList(_) => "member_list",
+        Kind::Accusation(_) => "accusation",
+    }
+}

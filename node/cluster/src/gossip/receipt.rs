@@ -1,0 +1,105 @@
+//! Eviction receipts: every live member is told of an eviction directly and confirms that it is in force.
+
+use super::{
+    Gossip,
+    frame::Outgoing,
+    metrics::{FrameSize, GossipMetrics},
+};
+use futures_util::{StreamExt as _, stream};
+use p2p_core::NodeId;
+use p2p_peer::PeerPool;
+use p2p_proto::v1::{
+    EnforceReceipt, GossipFrame, MemberState, RevocationSegment, RevocationSegments, gossip_message::Kind,
+    gossip_service_client::GossipServiceClient,
+};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+
+/// Timeout for all members together. Those that do not answer learn of the eviction by gossip.
+const RECEIPTS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Members that are told concurrently.
+const AT_ONCE: usize = 64;
+
+/// Confirmation of who enforces a revocation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Receipt {
+    /// Live members, including this node.
+    pub nodes: u32,
+    /// How many of them enforce it.
+    pub enforced: u32,
+    /// Connections that they closed.
+    pub connections_closed: u32,
+    /// Members that refused, could not be reached or did not answer in time.
+    pub missing: Vec<NodeId>,
+}
+
+impl Gossip {
+    /// Sends `segments` to every live member except `but`, and waits for their answers. `closed_here` is the number of
+    /// connections closed on this node.
+    pub async fn enforce_everywhere(
+        &self,
+        segments: &[Arc<RevocationSegment>],
+        but: &BTreeSet<NodeId>,
+        closed_here: u32,
+    ) -> Receipt {
+        let own = self.own.borrow().node.clone();
+        let others: Vec<(NodeId, Option<SocketAddr>)> = self
+            .view
+            .borrow()
+            .members
+            .iter()
+            .filter(|(node, member)| {
+                member.state == MemberState::Alive && !member.evicted && **node != own && !but.contains(*node)
+            })
+            .map(|(node, member)| (node.clone(), member.address))
+            .collect();
+        let nodes = u32::try_from(others.len()).unwrap_or(u32::MAX).saturating_add(1);
+        let mut receipt =
+            Receipt { nodes, enforced: 1, connections_closed: closed_here, missing: Vec::new() };
+        let segments = segments.iter().map(|segment| (**segment).clone()).collect();
+        let frame = Outgoing::of(Kind::Revocations(RevocationSegments { segments })).seal(None);
+        let deadline = tokio::time::Instant::now() + RECEIPTS_TIMEOUT;
+        let told = others.into_iter().map(|(node, address)| {
+            let (pool, metrics, frame) = (self.pool.clone(), self.inbox.metrics.clone(), frame.clone());
+            async move {
+                let told = tell(&pool, &metrics, &node, address, frame);
+                let told = tokio::time::timeout_at(deadline, told).await;
+                (node, told.unwrap_or_else(|_elapsed| Err("no answer in time".to_owned())))
+            }
+        });
+        let mut told = stream::iter(told).buffer_unordered(AT_ONCE);
+        while let Some((node, result)) = told.next().await {
+            match result {
+                Ok(answer) if !answer.in_force => {
+                    p2p_runtime::warn!(peer.id = %node, "a member refused a revocation; its log says why");
+                    receipt.missing.push(node);
+                }
+                Ok(answer) => {
+                    receipt.enforced += 1;
+                    receipt.connections_closed += answer.connections_closed;
+                }
+                Err(error) => {
+                    p2p_runtime::warn!(peer.id = %node, %error, "a member did not confirm a revocation; gossip will deliver it");
+                    receipt.missing.push(node);
+                }
+            }
+        }
+        receipt.missing.sort();
+        receipt
+    }
+}
+
+async fn tell(
+    pool: &Arc<PeerPool>,
+    metrics: &GossipMetrics,
+    node: &NodeId,
+    address: Option<SocketAddr>,
+    frame: GossipFrame,
+) -> Result<EnforceReceipt, String> {
+    let address = address.ok_or("no address is known")?;
+    let connection = pool.get(node, address).await.map_err(|error| error.to_string())?;
+    let origin =
+        http::Uri::builder().scheme("https").authority(address.to_string()).path_and_query("/").build();
+    let mut client = GossipServiceClient::with_origin(connection, origin.unwrap_or_default());
+    metrics.frame("sent", "revocations", &FrameSize::of(&frame));
+    client.enforce(frame).await.map(tonic::Response::into_inner).map_err(|status| status.to_string())
+}

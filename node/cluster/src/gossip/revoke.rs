@@ -1,0 +1,142 @@
+//! Revocations as callers ask for them: signed in this coordinator's name, inherited from others, or enforced at once.
+
+use super::{
+    frame,
+    handle::{Command, Gossip},
+    inbox::Room,
+    metrics::kind_word,
+};
+use p2p_auth::revocation::{Keeper, Kept, Revocations};
+use p2p_core::{NodeId, revocation::MAX_ENTRIES};
+use p2p_proto::v1::{GossipFrame, Revocation, RevocationSegment, RevocationSegments, gossip_message::Kind};
+use p2p_runtime::error::{Fault, Reason};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::sync::oneshot;
+
+/// What gossip needs to enforce and persist revocations.
+#[derive(Debug)]
+pub struct Revoking {
+    /// The revocations in force.
+    pub table: Arc<Revocations>,
+    /// Writes revocations to disk.
+    pub keeper: Keeper,
+    /// What was on disk at the start.
+    pub kept: Kept,
+    /// Pause between saves.
+    pub autosave: Duration,
+}
+
+/// Something to revoke.
+#[derive(Clone, Debug)]
+pub enum Revoke {
+    /// A token or subject.
+    Entry(Revocation),
+    /// Bans a node or lifts its ban, overriding all earlier statements.
+    Node {
+        /// The node.
+        node: NodeId,
+        /// Whether to lift the ban.
+        readmit: bool,
+    },
+    /// Hands the id of a worker, banned or not, over to a new holder. Certificates of earlier holders become void.
+    HandOver {
+        /// The id.
+        node: NodeId,
+        /// When the new holder received it, in Unix seconds.
+        held_since: u64,
+    },
+}
+
+/// The outcome of enforcing segments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Enforced {
+    /// Whether all of them are in force.
+    pub all: bool,
+    /// How many connections were closed by that.
+    pub connections_closed: u32,
+}
+
+pub(super) type Answer = oneshot::Sender<Result<Vec<Arc<RevocationSegment>>, Fault>>;
+
+impl Gossip {
+    /// Revokes in this coordinator's name. When it returns, the revocation is on disk, enforced here and being sent to others.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::Precondition`] if this node is not a coordinator, [`Reason::Internal`] if the disk write fails.
+    pub async fn revoke(&self, what: Revoke) -> Result<Vec<Arc<RevocationSegment>>, Fault> {
+        let (done, answer) = oneshot::channel();
+        self.tell(Command::Revoke { what, done }).await;
+        answer.await.unwrap_or_else(|_stopped| Err(stopped()))
+    }
+
+    /// Re-signs in this coordinator's name the revocations of coordinators that are gone or `left_behind`, so that they
+    /// remain verifiable once the root behind their signatures is dropped. They are on disk when it returns.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::revoke`]. It can be repeated: revocations that are already re-signed are skipped.
+    pub async fn inherit(&self, left_behind: &BTreeSet<NodeId>) -> Result<(), Fault> {
+        let (done, answer) = oneshot::channel();
+        self.tell(Command::Orphaned { left_behind: left_behind.clone(), done }).await;
+        let orphaned = answer.await.map_err(|_stopped| stopped())?;
+        for batch in orphaned.chunks(MAX_ENTRIES) {
+            let signed = batch.iter().map(|entry| self.revoke(Revoke::Entry(entry.clone())));
+            futures_util::future::try_join_all(signed).await?;
+        }
+        if !orphaned.is_empty() {
+            p2p_runtime::info!(
+                entries = orphaned.len(),
+                "re-signed the revocations of coordinators that are gone"
+            );
+        }
+        Ok(())
+    }
+
+    /// Enforces the segments in a frame from `peer` before returning.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::InvalidArgument`] if the frame holds no segments, [`Reason::ShuttingDown`].
+    pub async fn enforce_frame(&self, peer: NodeId, frame: GossipFrame) -> Result<Enforced, Fault> {
+        // Before decoding: however many calls wait, each holds no more than was sent.
+        let allowance = self.inbox.allowance(&peer);
+        let room = self.inbox.room(&peer, &allowance, &frame).await.ok_or_else(stopped)?;
+        let refused = |reason: &'static str, why: String| {
+            self.inbox.metrics.refused(reason);
+            Fault::new(Reason::InvalidArgument, why)
+        };
+        let (message, size) =
+            frame::read(frame).map_err(|error| refused(error.reason(), error.to_string()))?;
+        self.inbox.metrics.frame("received", message.as_ref().map_or("unknown", kind_word), &size);
+        let Some(Kind::Revocations(segments)) = message else {
+            return Err(refused("frame", "the frame holds no revocations".to_owned()));
+        };
+        self.enforce(peer, segments, Some(room)).await
+    }
+
+    /// How many connections the latest revocations closed on this node.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::ShuttingDown`].
+    pub async fn closed_here(&self) -> Result<u32, Fault> {
+        let own = self.own.borrow().node.clone();
+        Ok(self.enforce(own, RevocationSegments::default(), None).await?.connections_closed)
+    }
+
+    async fn enforce(
+        &self,
+        peer: NodeId,
+        segments: RevocationSegments,
+        room: Option<Room>,
+    ) -> Result<Enforced, Fault> {
+        let (done, answer) = oneshot::channel();
+        self.tell(Command::Enforce { peer, segments, done, _room: room }).await;
+        answer.await.map_err(|_stopped| stopped())
+    }
+}
+
+fn stopped() -> Fault {
+    Fault::new(Reason::ShuttingDown, "this node is shutting down")
+}

@@ -1,0 +1,345 @@
+//! The event loop that drives the engine.
+
+mod links;
+mod revocations;
+mod seeds;
+mod trust;
+
+use super::{
+    events::log,
+    frame::Outgoing,
+    handle::{BundleTaken, Command, Gossip},
+    inbox::Inbox,
+    keyring::NodeKeyring,
+    metrics::GossipMetrics,
+    revoke::Revoking,
+    zones::Zones,
+};
+use links::PeerLinks;
+use p2p_config::SeedAddress;
+use p2p_core::{
+    ClusterId, Epoch, Moment, NodeId,
+    gossip::{Effect, Engine, EngineConfig, Event, Evidence, FrameError, IntervalSettings, View},
+    membership::Identity,
+};
+use p2p_identity::{Anchors, IdentityStore};
+use p2p_peer::PeerPool;
+use p2p_persist::GossipFile;
+use p2p_proto::v1::gossip_message::Kind;
+use p2p_runtime::telemetry::Metrics;
+use rand::SeedableRng as _;
+use revocations::Batches;
+use std::{
+    collections::{HashMap, HashSet, VecDeque},
+    sync::Arc,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
+
+/// Commands that may wait for the task. When the queue is full, stream readers wait, which slows down their peers.
+const COMMANDS: usize = 1024;
+/// Minimum pause between published views, so that watchers run less often while many members change at once.
+const VIEW_PAUSE: Duration = Duration::from_millis(20);
+/// Commands handled before timers run: all that are waiting, so that no probe fails whose answer is already queued.
+const BATCH: usize = COMMANDS;
+/// Evidence that may wait for a subscriber; a slower one is told how much it missed.
+const EVIDENCE_QUEUE: usize = 1024;
+/// Pause between warnings about refused frames.
+const WARNING_PAUSE: Duration = Duration::from_secs(1);
+
+/// What gossip needs to start.
+#[derive(Debug)]
+pub struct GossipSetup {
+    /// The cluster's id.
+    pub cluster: ClusterId,
+    /// The identity of this start of the node.
+    pub own: Identity,
+    /// Certificates.
+    pub identity: Arc<IdentityStore>,
+    /// The trust bundle in force.
+    pub anchors: Arc<Anchors>,
+    /// Connections to other nodes.
+    pub pool: Arc<PeerPool>,
+    /// Addresses at which to look for other nodes.
+    pub seeds: Vec<SeedAddress>,
+    /// Pause between digest exchanges.
+    pub interval: IntervalSettings,
+    /// Messages larger than this many bytes are compressed for peers that support it; `None` disables compression.
+    pub compression: Option<usize>,
+    /// The maximum number of peers with an open stream.
+    pub links_max: usize,
+    /// Whether there may be other members. If so, the last addresses of lost ones are dialled like seeds, one at a time while
+    /// live members are known.
+    pub may_have_peers: bool,
+    /// The file that stores the epoch, and the members' addresses.
+    pub file: Arc<GossipFile>,
+    /// The revocations and their storage.
+    pub revoking: Revoking,
+}
+
+/// Starts the task.
+pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::JoinHandle<()>) {
+    let (commands, receiver) = mpsc::channel(COMMANDS);
+    let (view_sender, view) = watch::channel(Arc::default());
+    let (own_sender, own) = watch::channel(setup.own.clone());
+    let (twin_sender, twin_noticed) = watch::channel(None);
+    let start = Instant::now();
+    let metrics = metrics.register(|registry| {
+        registry.register_collector(Box::new(Zones { view: view.clone(), start }));
+        GossipMetrics::register(registry, setup.links_max)
+    });
+    let gossip = Gossip {
+        commands: commands.clone(),
+        view,
+        own,
+        cluster: setup.cluster.clone(),
+        inbox: Inbox::new(commands.clone(), metrics.clone()),
+        pool: setup.pool.clone(),
+        twin_noticed,
+    };
+    let config = EngineConfig::new(setup.cluster.clone(), setup.interval);
+    let keyring = Arc::new(NodeKeyring(setup.identity.clone()));
+    let rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
+    let engine = Engine::new(config, setup.own.clone(), unix_ms(), keyring, rng);
+    let mut task = Task {
+        engine,
+        start,
+        commands,
+        inbox: gossip.inbox.clone(),
+        view: view_sender,
+        own: own_sender,
+        twin: twin_sender,
+        links: HashMap::new(),
+        dialling: HashMap::new(),
+        seeds_running: false,
+        complaints: HashSet::new(),
+        estranged: HashSet::new(),
+        idle_at: Instant::now(),
+        show_at: Instant::now(),
+        leaving: false,
+        batches: Batches::default(),
+        taking_bundle: false,
+        bundle_refused: None,
+        repair_at: Instant::now(),
+        warned_at: None,
+        evidence: broadcast::Sender::new(EVIDENCE_QUEUE),
+        metrics,
+        setup,
+    };
+    // Before the first call is served.
+    task.load_revocations();
+    (gossip, tokio::spawn(task.run(receiver)))
+}
+
+pub(super) fn unix_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
+struct Task {
+    engine: Engine,
+    start: Instant,
+    setup: GossipSetup,
+    commands: mpsc::Sender<Command>,
+    inbox: Inbox,
+    view: watch::Sender<Arc<View>>,
+    own: watch::Sender<Identity>,
+    /// When another live process was last found using this node's id.
+    twin: watch::Sender<Option<SystemTime>>,
+    links: HashMap<NodeId, PeerLinks>,
+    /// Messages waiting for a dial in progress.
+    dialling: HashMap<NodeId, VecDeque<Outgoing>>,
+    seeds_running: bool,
+    /// Seeds that were already warned about. Cleared when one answers.
+    complaints: HashSet<String>,
+    /// Peers already reported as not gossiping with this node, until they do. No more than there are members.
+    estranged: HashSet<NodeId>,
+    idle_at: Instant,
+    /// When the view may next be published.
+    show_at: Instant,
+    leaving: bool,
+    batches: Batches,
+    /// Whether a received trust bundle is being processed.
+    taking_bundle: bool,
+    /// Why the last one was refused, if it was.
+    bundle_refused: Option<String>,
+    repair_at: Instant,
+    /// When a refused frame was last warned about.
+    warned_at: Option<Moment>,
+    /// For subscribers to the evidence about members.
+    evidence: broadcast::Sender<Arc<Evidence>>,
+    metrics: GossipMetrics,
+}
+
+impl Task {
+    async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
+        let mut trust = self.setup.anchors.subscribe();
+        loop {
+            let deadline = self.engine.next_deadline();
+            let deadline = self.tidy_deadline().map_or(deadline, |tidy| deadline.min(tidy));
+            let mut wake = (self.start + deadline.elapsed()).min(self.repair_at);
+            if self.engine.view_changed() {
+                wake = wake.min(self.show_at);
+            }
+            let command = tokio::select! {
+                command = commands.recv() => command,
+                changed = trust.changed() => {
+                    // Never an error: the setup holds the sender.
+                    if changed.is_ok() {
+                        self.push_bundle();
+                        self.tidy_soon();
+                    }
+                    None
+                }
+                () = tokio::time::sleep_until(wake.into()) => None,
+            };
+            let mut left = None;
+            let mut next = command;
+            for _ in 0..BATCH {
+                let Some(command) = next else { break };
+                left = self.handle(command).or(left);
+                next = commands.try_recv().ok();
+            }
+            if let Some(command) = next {
+                left = self.handle(command).or(left);
+            }
+            self.advance().await;
+            if let Some(done) = left {
+                self.links.clear();
+                self.save_revocations().await;
+                if done.send(()).is_err() {
+                    p2p_runtime::debug!("nobody is waiting for the leave to finish");
+                }
+                return;
+            }
+        }
+    }
+
+    fn now(&self) -> Moment {
+        Moment::at(self.start.elapsed())
+    }
+
+    /// Runs due timers and carries out the engine's effects.
+    async fn advance(&mut self) {
+        let now = self.now();
+        self.repair_bundle();
+        self.engine.tick(now);
+        self.tidy_revocations();
+        self.engine.settle(now, unix_ms());
+        while let Some(effect) = self.engine.next_effect() {
+            match effect {
+                Effect::Send { to, address, message } => self.send(to, address, message),
+                Effect::DialSeeds => self.dial_seeds(),
+                Effect::PersistEpoch(epoch) => self.persist(epoch).await,
+                Effect::Revoked { segment, entries, signed_at } => self.revoked(segment, &entries, signed_at),
+                Effect::Banned(banned) => self.banned(banned),
+            }
+        }
+        self.give_receipts();
+        self.make_good();
+        self.close_idle();
+        while let Some(event) = self.engine.next_event() {
+            self.metrics.event(&event);
+            log(&event);
+            if event == Event::DuplicateNode {
+                self.twin.send_replace(Some(SystemTime::now()));
+            }
+            if let Event::Evidence(evidence) = event
+                && self.evidence.send(evidence).is_err()
+            {
+                p2p_runtime::trace!("nobody follows the members");
+            }
+        }
+        self.show();
+        let own = self.engine.own();
+        self.own.send_if_modified(|known| {
+            let changed = known != own;
+            known.clone_from(own);
+            changed
+        });
+        self.metrics.interval(self.engine.interval(), self.engine.load());
+        let engine = &self.engine;
+        self.metrics.health(engine.differs_for(now), engine.times_late(), engine.local_health());
+        self.metrics.links.set(i64::try_from(self.links.len()).unwrap_or(i64::MAX));
+    }
+
+    /// Publishes the view if it has changed and the pause is over.
+    fn show(&mut self) {
+        if Instant::now() < self.show_at || !self.engine.view_changed() {
+            return;
+        }
+        self.show_at = Instant::now() + VIEW_PAUSE;
+        let view = self.engine.view();
+        self.metrics.view(view);
+        self.view.send_replace(view.clone());
+    }
+
+    /// Handles one command. Returns the waiter if the task is to end.
+    fn handle(&mut self, command: Command) -> Option<oneshot::Sender<()>> {
+        let now = self.now();
+        match command {
+            Command::Linked(link) => self.linked(link),
+            Command::Dialled { node, result } => self.dialled(&node, result),
+            Command::SeedAnswered(connection) => self.seed_answered(connection),
+            Command::SeedsDone => self.seeds_running = false,
+            Command::BundleTaken(taken) => self.bundle_taken(&taken),
+            Command::ReceivedUnknown => self.engine.received_elsewhere(),
+            Command::Received { peer, message: Kind::TrustBundle(bundle), .. } => {
+                self.engine.received_elsewhere();
+                self.bundle_received(peer, bundle);
+            }
+            Command::Received { peer, message, .. } => {
+                self.heard(&peer);
+                if let Err(error) = self.engine.receive(now, unix_ms(), &peer, message) {
+                    self.refused(&peer, &error);
+                }
+            }
+            Command::Unlinked { peer, id, broke } => self.unlinked(&peer, id, broke),
+            Command::Publish { records, done } => {
+                answer(done, self.engine.publish(now, unix_ms(), *records));
+            }
+            Command::AnnounceLeaving { done } => {
+                self.leaving = true;
+                answer(done, self.engine.announce_leaving(now, unix_ms()));
+            }
+            Command::Revoke { what, done } => self.revoke(what, done),
+            Command::Orphaned { left_behind, done } => {
+                answer(done, self.engine.orphaned_revocations(&left_behind));
+            }
+            Command::Kept { made, waiters, result } => self.kept(made, waiters, result),
+            Command::Enforce { peer, segments, done, .. } => self.enforce(&peer, segments, done),
+            Command::Why { node, done } => answer(done, self.engine.evidence(&node)),
+            Command::Watch { done } => answer(done, (self.engine.timeline(), self.evidence.subscribe())),
+            Command::Leave { done } => {
+                self.leaving = true;
+                self.engine.leave(now);
+                return Some(done);
+            }
+        }
+        None
+    }
+
+    /// Reports a refused frame of `peer`. Every one is counted, but warnings are rate-limited so that no peer can fill the log.
+    fn refused(&mut self, peer: &NodeId, error: &FrameError) {
+        self.metrics.refused(error.reason());
+        let now = self.now();
+        if self.warned_at.is_some_and(|at| now.since(at) < WARNING_PAUSE) {
+            p2p_runtime::debug!(peer.id = %peer, %error, "gossip frame refused");
+        } else {
+            self.warned_at = Some(now);
+            p2p_runtime::warn!(peer.id = %peer, %error, "gossip frame refused");
+        }
+    }
+
+    async fn persist(&mut self, epoch: Epoch) {
+        if let Err(error) = self.setup.file.raise(epoch) {
+            p2p_runtime::error!(%error, %epoch, "the new epoch could not be stored; a restart may have to raise it again");
+        }
+    }
+}
+
+fn answer<T>(to: oneshot::Sender<T>, value: T) {
+    if to.send(value).is_err() {
+        p2p_runtime::debug!("nobody is waiting for gossip's answer");
+    }
+}

@@ -1,0 +1,227 @@
+//! Gossip streams with other nodes: opening, closing and sending.
+
+use super::{super::handle::introduction, Task};
+use crate::gossip::{
+    frame::Outgoing,
+    handle::{Command, DialFailure},
+    link::{self, Introduction, Link, LinkError},
+    metrics::FrameSize,
+    outbox::Room,
+    skew,
+};
+use p2p_core::NodeId;
+use p2p_peer::DialError;
+use p2p_proto::v1::gossip_message::Kind;
+use std::{
+    collections::VecDeque,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+/// Frames queued for a peer while it is being dialled.
+const PENDING: usize = 64;
+/// The maximum number of streams with one peer. There is one each way when both sides dial at once.
+const LINKS_PER_PEER: usize = 3;
+/// How long an idle stream stays open. Peers in an active view are probed more often than that.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+/// Pause between checks for idle streams.
+const IDLE_PAUSE: Duration = Duration::from_secs(15);
+
+/// The streams with one peer.
+pub(super) struct PeerLinks {
+    pub(super) links: VecDeque<Link>,
+    /// When the last frame was sent or received.
+    last_used: Instant,
+}
+
+impl Default for PeerLinks {
+    fn default() -> Self {
+        Self { links: VecDeque::new(), last_used: Instant::now() }
+    }
+}
+
+impl Task {
+    pub(super) fn linked(&mut self, link: Link) {
+        let node = link.peer.identity.node.clone();
+        // Also for a banned node: an entry here prevents it from being dialled again.
+        let waiting = self.dialling.remove(&node).unwrap_or_default();
+        if self.engine.is_banned(&node) {
+            return;
+        }
+        p2p_runtime::debug!(peer.id = %node, peer.address = %link.peer.identity.address, "gossip stream open");
+        self.estranged.remove(&node);
+        self.make_room(&node);
+        let peer = link.peer.clone();
+        let entry = self.links.entry(node.clone()).or_default();
+        entry.last_used = Instant::now();
+        // Streams to another process of that node are dead, or lead to a duplicate.
+        let instance = link.peer.identity.instance;
+        entry.links.retain(|older| older.peer.identity.instance == instance);
+        entry.links.push_back(link);
+        if entry.links.len() > LINKS_PER_PEER {
+            entry.links.pop_front();
+        }
+        let clocks = self.links.values().filter_map(|entry| entry.links.back()?.ahead);
+        self.metrics.skew.set(skew::median(clocks.collect()));
+        // The peer's hello.
+        self.engine.received_elsewhere();
+        self.engine.connected(self.now(), &peer);
+        for outgoing in waiting {
+            self.send_linked(&node, outgoing);
+        }
+    }
+
+    /// Closes the streams of the least recently used peer if there are too many.
+    fn make_room(&mut self, newcomer: &NodeId) {
+        if self.links.len() < self.setup.links_max || self.links.contains_key(newcomer) {
+            return;
+        }
+        let idle = self.links.iter().min_by_key(|(_, entry)| entry.last_used).map(|(node, _)| node.clone());
+        if let Some(idle) = idle {
+            self.links.remove(&idle);
+        }
+    }
+
+    /// Closes all streams with `node`.
+    pub(super) fn hang_up(&mut self, node: &NodeId) {
+        self.links.remove(node);
+    }
+
+    /// Records that a frame has arrived from `peer`.
+    pub(super) fn heard(&mut self, peer: &NodeId) {
+        if let Some(entry) = self.links.get_mut(peer) {
+            entry.last_used = Instant::now();
+        }
+    }
+
+    /// Closes idle streams that this side opened, such as those with members that have left the active view or were only
+    /// contacted once.
+    pub(super) fn close_idle(&mut self) {
+        let now = Instant::now();
+        if now < self.idle_at {
+            return;
+        }
+        self.idle_at = now + IDLE_PAUSE;
+        for entry in self.links.values_mut().filter(|entry| now.duration_since(entry.last_used) >= IDLE_MAX) {
+            entry.links.retain(|link| !link.dialled);
+        }
+        self.links.retain(|_, entry| !entry.links.is_empty());
+    }
+
+    pub(super) fn unlinked(&mut self, peer: &NodeId, id: u64, broke: bool) {
+        let Some(entry) = self.links.get_mut(peer) else { return };
+        entry.links.retain(|link| link.id != id);
+        if !entry.links.is_empty() {
+            return;
+        }
+        self.links.remove(peer);
+        // If the last stream of a live member broke, dial at once: a refused connection is evidence. If the peer closed the
+        // stream, it did so to make room for others; dialling again would evict another peer, which would do the same.
+        let alive = self.engine.members().get(peer).filter(|member| broke && member.serves());
+        if let Some(address) = alive.and_then(|member| member.address)
+            && !self.leaving
+        {
+            self.start_dial(peer.clone(), address);
+        }
+    }
+
+    pub(super) fn send(&mut self, to: NodeId, address: SocketAddr, message: Kind) {
+        let outgoing = Outgoing::of(message);
+        if self.links.contains_key(&to) {
+            self.send_linked(&to, outgoing);
+        } else if let Some(waiting) = self.dialling.get_mut(&to) {
+            if waiting.len() < PENDING {
+                waiting.push_back(outgoing);
+            } else {
+                self.metrics.dropped.inc();
+            }
+        } else if address.port() == 0 || self.leaving {
+            self.metrics.dropped.inc();
+        } else {
+            self.start_dial(to.clone(), address);
+            self.dialling.entry(to).or_default().push_back(outgoing);
+        }
+    }
+
+    /// Sends over an open stream, compressed if that is enabled and the peer supports it. Compression runs inline: the
+    /// engine's largest message takes well below a millisecond.
+    pub(super) fn send_linked(&mut self, to: &NodeId, outgoing: Outgoing) {
+        let Some(entry) = self.links.get_mut(to) else { return };
+        entry.last_used = Instant::now();
+        // A stream may break before its link is stored; the next frame then dials anew.
+        while entry.links.pop_back_if(|link| link.frames.is_closed()).is_some() {}
+        let sent = match entry.links.back_mut().map(|link| (link.frames.room(Instant::now()), link)) {
+            Some((Room::Free, link)) => {
+                let word = outgoing.word;
+                let frame = outgoing.seal(self.setup.compression.filter(|_| link.peer.lz4));
+                self.metrics.frame("sent", word, &FrameSize::of(&frame));
+                link.frames.send(frame)
+            }
+            Some((Room::Stalled, _)) => {
+                p2p_runtime::warn!(peer.id = %to, "the peer has stopped reading gossip; closing its connections");
+                self.metrics.refused("stalled");
+                entry.links.clear();
+                // That frees their queues.
+                self.setup.revoking.table.live().close_of(to);
+                false
+            }
+            Some((Room::Full, _)) | None => false,
+        };
+        if entry.links.is_empty() {
+            self.links.remove(to);
+        }
+        if !sent {
+            self.metrics.dropped.inc();
+        }
+    }
+
+    fn introduction(&self, peer: &NodeId) -> Introduction {
+        introduction(&self.setup.cluster, self.engine.own(), self.engine.known_epoch(peer))
+    }
+
+    pub(super) fn start_dial(&mut self, node: NodeId, address: SocketAddr) {
+        if self.dialling.contains_key(&node) {
+            return;
+        }
+        self.dialling.insert(node.clone(), VecDeque::new());
+        let introduction = self.introduction(&node);
+        let (pool, commands, inbox) = (self.setup.pool.clone(), self.commands.clone(), self.inbox.clone());
+        tokio::spawn(async move {
+            let result = match pool.get(&node, address).await {
+                Err(error) => Err(DialFailure::Dial(error)),
+                Ok(connection) => {
+                    link::open(connection, introduction, inbox).await.map_err(DialFailure::Link)
+                }
+            };
+            if commands.send(Command::Dialled { node, result }).await.is_err() {
+                p2p_runtime::debug!("gossip has stopped during a dial");
+            }
+        });
+    }
+
+    pub(super) fn dialled(&mut self, node: &NodeId, result: Result<Link, DialFailure>) {
+        match result {
+            Ok(link) => self.linked(link),
+            Err(failure) => {
+                self.dialling.remove(node);
+                if matches!(failure, DialFailure::Link(LinkError::Mismatch(_) | LinkError::NoHello { .. })) {
+                    self.metrics.refused("hello");
+                }
+                // It answered but will not gossip with this node. That does not resolve itself, so warn, but only once.
+                match &failure {
+                    DialFailure::Link(error) if self.estranged.insert(node.clone()) => {
+                        p2p_runtime::warn!(peer.id = %node, %error, "the peer answers but does not gossip with this node");
+                    }
+                    DialFailure::Link(_) | DialFailure::Dial(_) => {
+                        p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not reached");
+                    }
+                }
+                if let DialFailure::Dial(error) = failure
+                    && matches!(*error, DialError::Refused { .. })
+                {
+                    self.engine.refused(self.now(), node);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Discovery of the cluster through the configured seeds and the last addresses of members. The latter also reunite a cluster
+//! that was partitioned for so long that the halves have forgotten each other, even if no seed is left.
+
+use super::Task;
+use crate::gossip::handle::Command;
+use futures_util::{StreamExt as _, stream};
+use p2p_config::{SeedAddress, resolve};
+use p2p_core::gossip::{MemberView, Peer};
+use p2p_peer::{PeerConnection, PeerPool};
+use p2p_proto::v1::MemberState;
+use rand::seq::IndexedRandom as _;
+use std::{collections::HashSet, net::SocketAddr, sync::Arc};
+use tokio::sync::mpsc;
+
+/// Addresses dialled concurrently, so that a silent one does not hold up the others.
+const AT_ONCE: usize = 8;
+/// Remembered addresses dialled per round while no live member is known; otherwise it is one.
+const REMEMBERED: usize = 16;
+
+/// An address, or a name that resolves to some, to dial.
+enum Place {
+    Seed {
+        seed: SeedAddress,
+        /// Whether a failure has not been warned about yet.
+        first: bool,
+    },
+    Remembered(SocketAddr),
+}
+
+/// One round of dials.
+struct Round {
+    pool: Arc<PeerPool>,
+    commands: mpsc::Sender<Command>,
+    /// Addresses of live members.
+    reached: HashSet<SocketAddr>,
+}
+
+impl Task {
+    /// Dials the seeds and some remembered addresses, except where a live member is.
+    pub(super) fn dial_seeds(&mut self) {
+        let own = self.engine.own();
+        let live = |member: &&Arc<MemberView>| member.state == MemberState::Alive;
+        let reached: HashSet<SocketAddr> = (self.engine.members().values().filter(live))
+            .filter_map(|member| member.address)
+            .chain([own.address])
+            .collect();
+        let alone = !self.engine.members().iter().any(|(node, member)| *node != own.node && live(&member));
+        let members = if self.setup.may_have_peers { self.setup.file.members() } else { Vec::new() };
+        let remembered = lost(members.iter().map(|member| member.address), &reached, alone);
+        if self.seeds_running || self.leaving || (self.setup.seeds.is_empty() && remembered.is_empty()) {
+            return;
+        }
+        self.seeds_running = true;
+        let mut places: Vec<Place> = Vec::new();
+        for seed in self.setup.seeds.clone() {
+            let first = self.complaints.insert(seed.to_string());
+            places.push(Place::Seed { seed, first });
+        }
+        places.extend(remembered.into_iter().map(Place::Remembered));
+        let round = Round { pool: self.setup.pool.clone(), commands: self.commands.clone(), reached };
+        tokio::spawn(async move {
+            let round = &round;
+            stream::iter(places).for_each_concurrent(AT_ONCE, |place| round.look_at(place)).await;
+            if round.commands.send(Command::SeedsDone).await.is_err() {
+                p2p_runtime::debug!("gossip has stopped while seeds were dialled");
+            }
+        });
+    }
+
+    pub(super) fn seed_answered(&mut self, connection: PeerConnection) {
+        let node = connection.node.clone();
+        if node == self.engine.own().node {
+            return;
+        }
+        self.complaints.clear();
+        let known: Option<Peer> =
+            self.links.get(&node).and_then(|entry| entry.links.back()).map(|link| link.peer.clone());
+        match known {
+            Some(peer) => self.engine.connected(self.now(), &peer),
+            None => self.start_dial(node, connection.address),
+        }
+    }
+}
+
+/// A random sample of the `remembered` addresses without a live member.
+fn lost(
+    remembered: impl Iterator<Item = SocketAddr>,
+    reached: &HashSet<SocketAddr>,
+    alone: bool,
+) -> Vec<SocketAddr> {
+    let lost: Vec<SocketAddr> = remembered.filter(|address| !reached.contains(address)).collect();
+    lost.sample(&mut rand::rng(), if alone { REMEMBERED } else { 1 }).copied().collect()
+}
+
+impl Round {
+    async fn look_at(&self, place: Place) {
+        match place {
+            Place::Seed { seed, first } => {
+                for address in resolve(&seed).await {
+                    if let Err(error) = self.dial(address).await {
+                        if first {
+                            p2p_runtime::warn!(seed = %seed, %error, "seed not reached; trying again");
+                        } else {
+                            p2p_runtime::debug!(seed = %seed, %error, "seed not reached");
+                        }
+                    }
+                }
+            }
+            Place::Remembered(address) => {
+                if let Err(error) = self.dial(address).await {
+                    p2p_runtime::debug!(peer.address = %address, %error, "no answer at a member's earlier address");
+                }
+            }
+        }
+    }
+
+    /// Dials one address, unless a live member is there, and reports who answered to the task.
+    async fn dial(&self, address: SocketAddr) -> Result<(), Arc<p2p_peer::DialError>> {
+        if !self.reached.contains(&address) {
+            let connection = self.pool.get_any(address).await?;
+            if self.commands.send(Command::SeedAnswered(connection)).await.is_err() {
+                p2p_runtime::debug!("gossip has stopped while seeds were dialled");
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_knows_others_still_looks_for_a_member_that_was_lost() {
+        let at = |port| SocketAddr::from(([10, 0, 0, 1], port));
+        let reached: HashSet<SocketAddr> = (1..40).map(at).collect();
+        let remembered = || (1..41).map(at);
+        assert_eq!(lost(remembered(), &reached, false), [at(40)]);
+        assert_eq!(lost(remembered(), &HashSet::new(), false).len(), 1);
+        assert_eq!(lost(remembered(), &HashSet::new(), true).len(), REMEMBERED);
+        assert!(lost(remembered().take(39), &reached, true).is_empty());
+    }
+}

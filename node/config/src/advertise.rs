@@ -1,0 +1,126 @@
+//! The addresses to advertise, as far as the host itself can determine them.
+
+use super::{Config, SeedAddress, SeedHost, resolve::resolve};
+use futures_util::future::join_all;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+
+/// An address of the documentation range (RFC 5737), which no host has: the route to it reveals the source address of the
+/// default route. Nothing is sent.
+const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+
+/// The addresses to advertise for a node that listens on `listening`, most preferred first: the configured ones;
+/// otherwise the bound address, unless it is unspecified; otherwise the source address towards a seed or of the default
+/// route; otherwise loopback.
+pub async fn addresses(config: &Config, listening: SocketAddr) -> Vec<SocketAddr> {
+    let port = listening.port();
+    if !config.advertise_addresses.is_empty() {
+        return config.advertise_addresses.iter().map(|address| address.socket_addr(port)).collect();
+    }
+    if !listening.ip().is_unspecified() {
+        return vec![listening];
+    }
+    let seeds = &config.coordinator_addresses;
+    // In parallel, so that silent name servers cost only one timeout.
+    let resolved = join_all(seeds.iter().map(resolve)).await.concat();
+    let found = towards_others(listening, seeds, resolved, source_towards);
+    if found.is_none() {
+        p2p_runtime::warn!(
+            "no route to other hosts; advertising loopback, which they cannot reach (set advertise_addresses instead)"
+        );
+    }
+    vec![SocketAddr::new(found.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port)]
+}
+
+/// The `source` address towards other nodes: that of the route to one of `resolved`, the addresses of `seeds`, or else of
+/// the default route. Loopback counts only if all seeds name it, as in a cluster on one host. A host name that resolves to
+/// loopback is this host's own (Debian's /etc/hosts maps it to 127.0.1.1); if we advertised that, others would dial
+/// themselves.
+fn towards_others(
+    listening: SocketAddr,
+    seeds: &[SeedAddress],
+    resolved: Vec<SocketAddr>,
+    source: impl Fn(SocketAddr) -> Option<IpAddr>,
+) -> Option<IpAddr> {
+    let on_one_host = !seeds.is_empty() && seeds.iter().all(says_loopback);
+    // A socket on [::] accepts IPv4, too.
+    let heard = |target: &SocketAddr| listening.is_ipv6() || target.is_ipv4();
+    let mut sources = resolved.into_iter().chain([NOWHERE]).filter(heard).filter_map(source);
+    sources.find(|ip| on_one_host || !ip.is_loopback())
+}
+
+fn says_loopback(seed: &SeedAddress) -> bool {
+    match &seed.host {
+        SeedHost::Ip(ip) => ip.is_loopback(),
+        SeedHost::Name(name) => name == "localhost",
+    }
+}
+
+/// The source address that the system uses towards `target`. Connecting a UDP socket sends nothing.
+fn source_towards(target: SocketAddr) -> Option<IpAddr> {
+    let any: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0_u16; 8], 0).into() };
+    let socket = UdpSocket::bind(any).ok()?;
+    socket.connect(target).ok()?;
+    socket.local_addr().ok().map(|address| address.ip()).filter(|ip| !ip.is_unspecified())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(yaml: &str) -> Config {
+        Config::from_yaml(&format!("node_id: a\n{yaml}"), "test").expect("valid")
+    }
+
+    #[tokio::test]
+    async fn what_is_configured_or_bound_is_advertised_with_the_real_port() {
+        let any: SocketAddr = "0.0.0.0:4321".parse().expect("address");
+        let configured = config("advertise_addresses: [10.0.0.5, '10.0.0.6:99']");
+        let expected: Vec<SocketAddr> =
+            ["10.0.0.5:4321", "10.0.0.6:99"].iter().map(|text| text.parse().expect("address")).collect();
+        assert_eq!(addresses(&configured, any).await, expected);
+        let bound: SocketAddr = "127.0.0.1:4321".parse().expect("address");
+        assert_eq!(addresses(&config(""), bound).await, vec![bound]);
+    }
+
+    #[tokio::test]
+    async fn an_unspecified_address_is_never_advertised() {
+        let towards_seed = config("coordinator_addresses: ['127.0.0.1:8001']");
+        let any: SocketAddr = "0.0.0.0:4321".parse().expect("address");
+        assert_eq!(addresses(&towards_seed, any).await, vec!["127.0.0.1:4321".parse().expect("address")]);
+    }
+
+    /// The address advertised by a host that others reach at 10.0.0.1 and fd00::1.
+    fn found(listening: &str, seeds: &[&str], resolved: &[&str]) -> String {
+        let seeds: Vec<SeedAddress> = seeds.iter().map(|seed| seed.parse().expect("a seed")).collect();
+        let resolved: Vec<SocketAddr> =
+            resolved.iter().map(|address| address.parse().expect("an address")).collect();
+        let source = |target: SocketAddr| {
+            let own = match target.ip() {
+                ip if ip.is_loopback() => "127.0.0.1",
+                IpAddr::V4(_) => "10.0.0.1",
+                IpAddr::V6(_) => "fd00::1",
+            };
+            own.parse::<IpAddr>().ok()
+        };
+        let found = towards_others(listening.parse().expect("an address"), &seeds, resolved, source);
+        found.expect("there is a route").to_string()
+    }
+
+    #[test]
+    fn a_name_that_leads_to_this_host_itself_tells_nobody_where_it_is() {
+        let (any, both) = ("0.0.0.0:8001", &["127.0.1.1:8001", "10.0.0.2:8001"]);
+        assert_eq!(found(any, both, both), "10.0.0.1");
+        assert_eq!(found(any, &["c-1:8001", "c-2:8001"], both), "10.0.0.1");
+        assert_eq!(found(any, &["c-1:8001"], &["127.0.1.1:8001"]), "10.0.0.1");
+        // A cluster on one host.
+        let here = &["127.0.0.1:8001", "127.0.0.1:8002"];
+        assert_eq!(found(any, &["127.0.0.1:8001", "localhost:8002"], here), "127.0.0.1");
+    }
+
+    #[test]
+    fn an_address_is_advertised_where_the_node_listens() {
+        let resolved = &["[fd00::2]:8001", "10.0.0.2:8001"];
+        assert_eq!(found("0.0.0.0:8001", &["c-2:8001"], resolved), "10.0.0.1");
+        assert_eq!(found("[::]:8001", &["c-2:8001"], resolved), "fd00::1");
+    }
+}

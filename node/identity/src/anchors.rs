@@ -1,0 +1,161 @@
+//! The trust bundle in force at this node, its acceptance rules and its files.
+//!
+//! ```text
+//! 1. ssl_ca_cert_file      the bundle's roots, and the standalone certificates that were listed there
+//! 2. trust_bundle.json     the signed bundle, to pass on; a lower serial is never accepted again
+//! 3. the identity is reloaded: handshakes and records are verified with the new roots
+//! ```
+//!
+//! If interrupted after the first step, the node trusts the new roots and accepts the bundle again.
+
+use super::{
+    bundle::{Bundle, BundleError, leads_to},
+    certificate,
+    local::Identity,
+    pem,
+    store::IdentityStore,
+    write::{NewFile, write_all},
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
+use p2p_proto::v1::TrustBundle;
+use prost::Message as _;
+use rustls_pki_types::UnixTime;
+use serde::{Deserialize, Serialize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
+
+/// The file's name in the state directory.
+const FILE: &str = "trust_bundle.json";
+
+/// The contents of the file.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Kept {
+    serial: u64,
+    /// The encoded [`TrustBundle`], base64.
+    bundle: String,
+}
+
+/// `trust_bundle.json`, read at startup.
+#[derive(Debug)]
+pub struct AnchorsFile {
+    file: StateFile<Kept>,
+    bundle: Option<Bundle>,
+}
+
+impl AnchorsFile {
+    /// Reads the file in `directory`. If it is damaged, it is moved aside, and gossip delivers the bundle again.
+    ///
+    /// # Errors
+    ///
+    /// If the file exists but cannot be read.
+    pub fn load(directory: &StateDirectory) -> Result<Self, PersistError> {
+        let (file, loaded) = StateFile::<Kept>::load(directory, FILE)?;
+        let kept = match loaded {
+            Loaded::Ok(kept) => Some(kept),
+            Loaded::Missing => None,
+            Loaded::Corrupt { moved_to } => {
+                p2p_runtime::error!(moved_to = %moved_to.display(), "the trust bundle is lost until another node sends it again");
+                None
+            }
+        };
+        let bundle = kept.and_then(|kept| {
+            let wire = TrustBundle::decode(STANDARD.decode(kept.bundle).ok()?.as_slice()).ok()?;
+            Bundle::parse(&wire).ok()
+        });
+        Ok(Self { file, bundle })
+    }
+}
+
+/// The bundle in force, shared by gossip, which spreads it, and the rotation of the CA.
+#[derive(Debug)]
+pub struct Anchors {
+    identity: Arc<IdentityStore>,
+    kept: Mutex<AnchorsFile>,
+    changes: watch::Sender<u64>,
+}
+
+impl Anchors {
+    /// Starts with the bundle in `file`, for the node with this identity.
+    pub fn new(file: AnchorsFile, identity: Arc<IdentityStore>) -> Arc<Self> {
+        let serial = file.bundle.as_ref().map_or(0, Bundle::serial);
+        let (changes, _) = watch::channel(serial);
+        Arc::new(Self { identity, kept: Mutex::new(file), changes })
+    }
+
+    fn kept(&self) -> MutexGuard<'_, AnchorsFile> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The serial in force; 0 before the first rotation.
+    pub fn serial(&self) -> u64 {
+        *self.changes.borrow()
+    }
+
+    /// The bundle in force; `None` before the first rotation.
+    pub fn bundle(&self) -> Option<Bundle> {
+        self.kept().bundle.clone()
+    }
+
+    /// Receives the serial whenever it changes, and also when our own certificate was reissued.
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// Notifies all [subscribers](Self::subscribe) that there is something to publish.
+    pub fn touch(&self) {
+        self.changes.send_modify(|_| {});
+    }
+
+    /// Adopts a bundle if it is newer than the current one and signed by a root that is trusted here. Returns whether
+    /// it was newer. Blocks on the disk.
+    ///
+    /// # Errors
+    ///
+    /// If the bundle is not trusted or cannot be stored; the current roots are kept.
+    pub fn accept(&self, wire: &TrustBundle, now: UnixTime) -> Result<bool, BundleError> {
+        let bundle = Bundle::parse(wire)?;
+        let mut kept = self.kept();
+        let identity = self.identity.current();
+        if bundle.cluster_id() != identity.cluster_id() {
+            let (theirs, ours) = (bundle.cluster_id().clone(), identity.cluster_id().clone());
+            return Err(BundleError::OtherCluster { theirs, ours });
+        }
+        let serial = bundle.serial();
+        if let Some(present) = &kept.bundle {
+            if serial == present.serial() && bundle.wire().body != present.wire().body {
+                return Err(BundleError::OtherContent(serial));
+            }
+            if serial <= present.serial() {
+                return Ok(false);
+            }
+        }
+        let reloaded = self.identity.rewrite(now, |identity| {
+            let roots = trusted(&bundle, identity, now)?;
+            write_all(vec![NewFile::certificate(self.identity.files().ca_cert.clone(), roots, true)])?;
+            kept.file.save(&Kept { serial, bundle: STANDARD.encode(bundle.wire().encode_to_vec()) })?;
+            kept.bundle = Some(bundle);
+            Ok::<_, BundleError>(())
+        })?;
+        drop(kept);
+        self.changes.send_replace(serial);
+        p2p_runtime::info!(serial, "new trust bundle in force");
+        reloaded.map(|_| true).map_err(|error| Box::new(error).into())
+    }
+}
+
+/// The certificates that the node trusts once `bundle` is adopted, as PEM: the bundle's roots and the existing
+/// standalone certificates.
+fn trusted(bundle: &Bundle, identity: &Identity, now: UnixTime) -> Result<String, BundleError> {
+    let trust = identity.trust();
+    if !bundle.is_signed_by(trust.roots()) {
+        return Err(BundleError::Signature(bundle.serial()));
+    }
+    let (chain, cluster) = (identity.chain_der(), identity.cluster_id());
+    if !bundle.roots().iter().any(|root| leads_to(chain, cluster, root, now)) {
+        return Err(BundleError::OwnCertificate(bundle.serial()));
+    }
+    let is_alone = |der: &[u8]| certificate::parse_x509(der).is_ok_and(|x509| !certificate::is_ca(&x509));
+    let alone = trust.roots().iter().filter(|root| is_alone(root));
+    Ok(bundle.roots().iter().chain(alone).map(|root| pem::to_text(root)).collect())
+}

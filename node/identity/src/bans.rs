@@ -1,0 +1,76 @@
+//! Bans: nodes that were evicted, and former holders of an id that was handed over. Certificates of evicted nodes, and
+//! those that their CAs issued, are not trusted.
+
+use super::PeerCertificate;
+use arc_swap::ArcSwap;
+use p2p_core::{NodeId, Role};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// The evicted nodes and handed-over ids, each set replaced as a whole. All clones share them, so certificate
+/// verification follows every change. Empty at first; kept when certificates are reloaded.
+#[derive(Clone, Debug, Default)]
+pub struct Bans {
+    evicted: Arc<ArcSwap<BTreeSet<NodeId>>>,
+    /// For each id that was handed over, when its present holder obtained it, in Unix seconds.
+    held_since: Arc<ArcSwap<BTreeMap<NodeId, u64>>>,
+}
+
+impl Bans {
+    /// Replaces the set of evicted nodes. Closing their open connections is up to the caller.
+    pub fn set(&self, nodes: BTreeSet<NodeId>) {
+        self.evicted.store(Arc::new(nodes));
+    }
+
+    /// Replaces the handed-over ids, each with the Unix time at which its present holder obtained it. Returns the
+    /// previous ones.
+    pub fn hand_over(&self, held_since: BTreeMap<NodeId, u64>) -> Arc<BTreeMap<NodeId, u64>> {
+        self.held_since.swap(Arc::new(held_since))
+    }
+
+    /// When the present holder of a worker's id obtained it, in Unix seconds; 0 if the id was never handed over.
+    pub fn held_since(&self, node: &NodeId) -> u64 {
+        self.held_since.load().get(node).copied().unwrap_or(0)
+    }
+
+    /// The current set of evicted nodes: a new `Arc` after each change.
+    pub fn snapshot(&self) -> Arc<BTreeSet<NodeId>> {
+        self.evicted.load_full()
+    }
+
+    /// Whether the node is evicted.
+    pub fn contains(&self, node: &NodeId) -> bool {
+        self.evicted.load().contains(node)
+    }
+
+    /// The banned node that a chain (leaf first, DER) depends on: the holder of the leaf if it was evicted or has lost
+    /// its id, or an evicted coordinator whose CA is in the chain. For chains that were verified earlier, such as those
+    /// of open connections and resumed TLS sessions; [`Trust`](super::Trust) checks this itself.
+    pub fn banned_in<C: AsRef<[u8]>>(&self, chain: &[C]) -> Option<NodeId> {
+        if self.evicted.load().is_empty() && self.held_since.load().is_empty() {
+            return None;
+        }
+        self.banned_of(&PeerCertificate::parse_chain(chain).ok()?)
+    }
+
+    /// The banned node that a certificate depends on: its holder if it was evicted or has lost its id, or an evicted voucher.
+    pub fn banned_of(&self, certificate: &PeerCertificate) -> Option<NodeId> {
+        let id = &certificate.spiffe;
+        if certificate.held_since.as_secs() < self.held_since(&id.name) {
+            return Some(id.name.clone());
+        }
+        let holder = Some(id).filter(|id| names_a_node(id.role)).map(|id| &id.name);
+        holder.into_iter().chain(&certificate.vouchers).find(|node| self.contains(node)).cloned()
+    }
+}
+
+/// Whether the name in a certificate of this role is a node's. A token signer has its coordinator's name; an admin may
+/// share a name with a node by coincidence.
+pub(super) fn names_a_node(role: Role) -> bool {
+    match role {
+        Role::Coordinator | Role::Worker | Role::TokenSigner => true,
+        Role::Admin => false,
+    }
+}

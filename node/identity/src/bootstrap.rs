@@ -1,0 +1,157 @@
+//! Startup of a node that has no certificate yet.
+
+use super::{
+    ca::{LeafRequest, San, Validity, self_signed},
+    error::IdentityError,
+    files::{GenerateError, ca_files, cluster_of, load_ca, node_sans},
+    local::IdentityFiles,
+    write::{NewFile, write_all},
+};
+use p2p_core::{ClusterId, NodeId, Role, SpiffeId};
+use rustls_pki_types::UnixTime;
+
+/// Validity of certificates created at startup, in days.
+const DAYS: u32 = 10 * 365;
+
+/// What the configuration allows a node that has no certificate.
+#[derive(Clone, Debug)]
+pub struct BootstrapPolicy {
+    /// `node_id`.
+    pub node_id: NodeId,
+    /// `cluster_id`, if set; otherwise the CA's, otherwise [`DEFAULT_CLUSTER_ID`](super::DEFAULT_CLUSTER_ID).
+    pub cluster_id: Option<ClusterId>,
+    /// `coordinator_mode`: the node may create a CA and issue its own certificate.
+    pub coordinator: bool,
+    /// `ssl_verify`; if off, a worker may sign its own certificate and run standalone.
+    pub ssl_verify: bool,
+    /// Whether a join token was given. A worker then enrols, and so does a coordinator without a CA key.
+    pub has_join_token: bool,
+    /// Names of the node in addition to [`node_sans`].
+    pub sans: Vec<San>,
+}
+
+/// The outcome of [`ensure`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Created {
+    /// Certificate and key already existed.
+    Nothing,
+    /// A coordinator issued its own certificate.
+    Certificate {
+        /// Whether the CA was created as well.
+        new_ca: bool,
+    },
+    /// A self-signed certificate was created; the node runs standalone.
+    SelfSigned,
+    /// Nothing: the node has a join token and must enrol.
+    MustEnrol,
+}
+
+/// How a starting node gets its certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Need {
+    /// Certificate and key already exist.
+    Nothing,
+    /// Redeem the join token.
+    Join,
+    /// Issue it with the coordinator's CA.
+    Issue,
+    /// Create a self-signed one.
+    StandAlone,
+}
+
+/// What the node needs, as far as the policy allows it.
+pub(super) fn need(files: &IdentityFiles, policy: &BootstrapPolicy) -> Result<Need, IdentityError> {
+    if files.are_there()? {
+        return Ok(Need::Nothing);
+    }
+    let has_ca = policy.coordinator && files.ca_key.exists();
+    if policy.has_join_token && !has_ca {
+        Ok(Need::Join)
+    } else if policy.coordinator {
+        Ok(Need::Issue)
+    } else if !policy.ssl_verify {
+        Ok(Need::StandAlone)
+    } else {
+        Err(IdentityError::NoCertificate { node: policy.node_id.clone(), path: files.cert.clone() })
+    }
+}
+
+/// Makes sure that the node has a certificate, unless it first has to enrol. Never overwrites a file.
+///
+/// A coordinator creates its certificate, and a CA if there is none. A worker enrols if it has a join token, and signs
+/// its own certificate if `ssl_verify` is off; otherwise the error says what to run.
+pub fn ensure(
+    files: &IdentityFiles,
+    policy: &BootstrapPolicy,
+    now: UnixTime,
+) -> Result<Created, IdentityError> {
+    match need(files, policy)? {
+        Need::Nothing => Ok(Created::Nothing),
+        Need::Join => Ok(Created::MustEnrol),
+        Need::Issue => issue_for_coordinator(files, policy, now),
+        Need::StandAlone => stand_alone(files, policy, now),
+    }
+}
+
+fn issue_for_coordinator(
+    files: &IdentityFiles,
+    policy: &BootstrapPolicy,
+    now: UnixTime,
+) -> Result<Created, IdentityError> {
+    let made = || -> Result<Created, GenerateError> {
+        let validity = Validity::days(now, DAYS)?;
+        let existing = load_ca(&files.ca_cert, &files.ca_key)?;
+        let cluster = cluster_of(policy.cluster_id.as_ref(), existing.as_ref());
+        let new_ca = existing.is_none();
+        let ca = match existing {
+            Some(ca) => ca,
+            None => super::Ca::generate(&cluster, validity)?,
+        };
+        ca.check(&cluster, now)?;
+        let issued = ca.issue(&leaf(policy, cluster, Role::Coordinator, validity))?;
+        let mut new = Vec::new();
+        if new_ca {
+            new.extend(ca_files(&ca, files.ca_cert.clone(), files.ca_key.clone()));
+        }
+        new.push(NewFile::key(files.key.clone(), issued.key_pem, false));
+        new.push(NewFile::certificate(files.cert.clone(), issued.cert_pem, false));
+        write_all(new)?;
+        Ok(Created::Certificate { new_ca })
+    };
+    let created = made()?;
+    p2p_runtime::info!(?created, cert = %files.cert.display(), "coordinator issued its own certificate");
+    Ok(created)
+}
+
+fn stand_alone(
+    files: &IdentityFiles,
+    policy: &BootstrapPolicy,
+    now: UnixTime,
+) -> Result<Created, IdentityError> {
+    let made = || -> Result<(), GenerateError> {
+        let cluster = cluster_of(policy.cluster_id.as_ref(), None);
+        let issued = self_signed(&leaf(policy, cluster, Role::Worker, Validity::days(now, DAYS)?))?;
+        write_all(vec![
+            NewFile::key(files.key.clone(), issued.key_pem, false),
+            NewFile::certificate(files.cert.clone(), issued.cert_pem, false),
+        ])?;
+        Ok(())
+    };
+    made()?;
+    p2p_runtime::warn!(
+        cert = %files.cert.display(),
+        "ssl_verify is off and there was no certificate: created a self-signed one that no other node trusts; this \
+         node stands alone and joins no cluster"
+    );
+    Ok(Created::SelfSigned)
+}
+
+fn leaf(policy: &BootstrapPolicy, cluster: ClusterId, role: Role, validity: Validity) -> LeafRequest {
+    LeafRequest {
+        spiffe: SpiffeId::new(cluster, role, policy.node_id.clone()),
+        sans: node_sans(&policy.node_id, &policy.sans),
+        grant: None,
+        vouchers: Vec::new(),
+        validity,
+    }
+}

@@ -1,0 +1,251 @@
+//! The files of an enrolling node: its key while it waits for the certificate, and the three identity files afterwards.
+//!
+//! ```text
+//! 1. <ssl_key_file>.joining   the key, 0600; kept after a failure, so that a retry presents the same key
+//! 2. ssl_ca_cert_file         the pinned roots, unless the file already contains them
+//! 3. ssl_cert_file            the certificate; on a coordinator, after that of its CA (`ca_issuer_cert.pem`)
+//! 4. <ssl_key_file>.joining → ssl_key_file, by renaming; on a coordinator, after ssl_ca_key_file. If the
+//!    process ends before this last step, the next start completes it
+//! ```
+
+use super::{
+    authority::{self, PendingCa},
+    ca::CaError,
+    certificate::{InvalidCertificate, PeerCertificate},
+    csr, instant,
+    key::{InvalidKey, NodeKey},
+    local::IdentityFiles,
+    pem::{self, FileError},
+    pinned::pin_of,
+    renewed,
+    trust::{InvalidRoots, Trust, TrustError, Usage},
+    write::{NewFile, WriteError, rename, write_all},
+};
+use crate::{JoinToken, RootPin};
+use p2p_core::{NodeId, SpiffeId};
+use rcgen::KeyPair;
+use rustls_pki_types::{CertificateDer, UnixTime};
+use std::path::{Path, PathBuf};
+
+/// Why an enrolment could not be prepared, or the answer was rejected. Certificate files are unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum EnrolledError {
+    /// Reading a file failed.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The key of an earlier attempt is unusable.
+    #[error("the key {} of an earlier attempt is unusable ({reason}); remove the file", path.display())]
+    PendingKey {
+        /// The file.
+        path: PathBuf,
+        /// The reason.
+        reason: InvalidKey,
+    },
+    /// Trusted certificates of another cluster already exist.
+    #[error("{} (ssl_ca_cert_file) exists and holds no CA that the join token pins; move it away to join another cluster", .0.display())]
+    OtherCa(PathBuf),
+    /// A CA key already exists.
+    #[error(
+        "{} (ssl_ca_key_file) exists, and a joining coordinator creates its own CA key; move it away to join",
+        .0.display()
+    )]
+    CaKeyExists(PathBuf),
+    /// The answer contains no CA.
+    #[error("the coordinator's answer holds no CA certificate for this node; its release is too old")]
+    NoCa,
+    /// The CA certificate in the answer is unusable.
+    #[error("the CA certificate in the coordinator's answer is unusable: {0}")]
+    Ca(#[from] CaError),
+    /// The CA belongs to another coordinator.
+    #[error("the CA certificate in the coordinator's answer does not belong to coordinator {node}")]
+    OtherCoordinator {
+        /// The coordinator that it should belong to.
+        node: NodeId,
+    },
+    /// Generating the key failed.
+    #[error("the key could not be generated: {0}")]
+    Make(#[from] rcgen::Error),
+    /// Writing failed; files newly created by the same step were removed.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// None of the roots in the answer is pinned.
+    #[error("the coordinator's answer holds no CA certificate that the join token pins")]
+    NoPinnedRoot,
+    /// The roots are unusable.
+    #[error("the coordinator's answer is unusable: {0}")]
+    Roots(#[from] InvalidRoots),
+    /// The certificate is unusable.
+    #[error("the certificate in the coordinator's answer is unusable: {0}")]
+    Certificate(#[from] InvalidCertificate),
+    /// The certificate is for another key.
+    #[error("the coordinator answered with a certificate for another key, not this node's")]
+    OtherKey,
+    /// The certificate is another node's.
+    #[error("the coordinator answered with the certificate of {found}, expected {expected}")]
+    OtherNode {
+        /// The holder of the certificate.
+        found: SpiffeId,
+        /// The expected holder.
+        expected: SpiffeId,
+    },
+    /// The certificate is no improvement on the present one, and expires no later.
+    #[error("the new certificate expires on {}, no later than the present one; is the CA itself about to expire, or is a clock wrong?", instant::rfc3339(*.0))]
+    NoGain(UnixTime),
+    /// The certificate does not chain to a trusted root.
+    #[error("the certificate in the coordinator's answer cannot be trusted: {0}")]
+    Untrusted(#[from] TrustError),
+}
+
+/// A node's key while it waits for its certificate.
+#[derive(Debug)]
+pub struct PendingKey {
+    path: PathBuf,
+    key: NodeKey,
+    csr: Vec<u8>,
+    ca: Option<PendingCa>,
+}
+
+impl PendingKey {
+    /// The key of an earlier attempt, or a new one, durable when this returns; with the signing request for `node`.
+    /// Refuses to start if there are trusted certificates of another cluster.
+    ///
+    /// # Errors
+    ///
+    /// [`EnrolledError::OtherCa`], [`EnrolledError::PendingKey`], or a failure to read or write.
+    pub fn prepare(files: &IdentityFiles, node: &NodeId, pins: &[RootPin]) -> Result<Self, EnrolledError> {
+        if files.ca_cert.exists() && !holds_pinned(&pem::read_certificates(&files.ca_cert)?, pins) {
+            return Err(EnrolledError::OtherCa(files.ca_cert.clone()));
+        }
+        let path = pending(&files.key);
+        let (key, csr) = kept_key(&path, node)?;
+        Ok(Self { path, key, csr, ca: None })
+    }
+
+    /// Adds the coordinator's own CA.
+    pub fn with_ca(self, ca: PendingCa) -> Self {
+        Self { ca: Some(ca), ..self }
+    }
+
+    /// The certificate signing request for the coordinator's own CA, DER; empty for a worker.
+    pub fn ca_csr(&self) -> &[u8] {
+        self.ca.as_ref().map_or(&[], PendingCa::csr)
+    }
+
+    /// The certificate signing request for the node's key, DER.
+    pub fn csr(&self) -> &[u8] {
+        &self.csr
+    }
+
+    /// Checks the coordinator's answer and writes the node's files, in the order shown at the top of this file.
+    ///
+    /// # Errors
+    ///
+    /// If the answer is invalid or writing fails. If the certificate was written but its key was not, the next start
+    /// completes the step.
+    pub fn install(
+        self,
+        files: &IdentityFiles,
+        token: &JoinToken,
+        node: &NodeId,
+        answer: &Enrolled,
+        now: UnixTime,
+    ) -> Result<(), EnrolledError> {
+        let pinned = |der: &&Vec<u8>| pin_of(der).is_some_and(|pin| token.pins.contains(&pin));
+        let roots: Vec<CertificateDer<'static>> =
+            answer.roots.iter().filter(pinned).map(|der| CertificateDer::from(der.clone())).collect();
+        if roots.is_empty() {
+            return Err(EnrolledError::NoPinnedRoot);
+        }
+        let leaf = answer.chain.first().ok_or(TrustError::NoCertificate)?;
+        let certificate = PeerCertificate::parse(leaf)?;
+        if !self.key.belongs_to(&certificate.public_key) {
+            return Err(EnrolledError::OtherKey);
+        }
+        let expected = SpiffeId::new(token.cluster.clone(), token.role, node.clone());
+        if certificate.spiffe != expected {
+            return Err(EnrolledError::OtherNode { found: certificate.spiffe, expected });
+        }
+        let ca_pem: String = roots.iter().map(|root| pem::to_text(root)).collect();
+        let trust = Trust::new(token.cluster.clone(), roots)?;
+        for usage in [Usage::Client, Usage::Server] {
+            trust.verify(&answer.chain, usage, now)?;
+        }
+        let ca = self.ca.as_ref().map(|ca| ca.check(&answer.ca_chain, node, &trust, now)).transpose()?;
+        let chain_pem: String = answer.chain.iter().map(|der| pem::to_text(der)).collect();
+        let mut new = Vec::new();
+        if !files.ca_cert.exists() {
+            new.push(NewFile::certificate(files.ca_cert.clone(), ca_pem, false));
+        }
+        // A leftover of an earlier attempt is useless, since its key is not in place yet; so it may be replaced.
+        new.extend(ca.map(|pem| NewFile::certificate(files.issuer_cert(), pem, true)));
+        new.push(NewFile::certificate(files.cert.clone(), chain_pem, false));
+        write_all(new)?;
+        if let Some(ca) = &self.ca {
+            rename(ca.path(), &files.ca_key)?;
+        }
+        Ok(rename(&self.path, &files.key)?)
+    }
+}
+
+/// A coordinator's answer to an enrolment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Enrolled {
+    /// DER, the node's certificate first.
+    pub chain: Vec<Vec<u8>>,
+    /// DER.
+    pub roots: Vec<Vec<u8>>,
+    /// DER, the certificate of the coordinator's own CA first; empty for a worker.
+    pub ca_chain: Vec<Vec<u8>>,
+}
+
+/// The key in `path`, created if missing, and the signing request of `node` for it.
+pub(super) fn kept_key(path: &Path, node: &NodeId) -> Result<(NodeKey, Vec<u8>), EnrolledError> {
+    let pem = if path.exists() {
+        String::from_utf8_lossy(&pem::read(path)?).into_owned()
+    } else {
+        let pem = KeyPair::generate()?.serialize_pem();
+        write_all(vec![NewFile::key(path.to_owned(), pem.clone(), false)])?;
+        pem
+    };
+    let unusable = |reason| EnrolledError::PendingKey { path: path.to_owned(), reason };
+    let key = NodeKey::from_pem(pem.as_bytes()).map_err(unusable)?;
+    let pair = KeyPair::from_pem(&pem).map_err(|_| unusable(InvalidKey::Kind))?;
+    Ok((key, csr::request(node, &pair)?))
+}
+
+/// Completes an enrolment or renewal that was interrupted before its last step, when the certificate is in place but
+/// the key still has its temporary name. Returns whether there was one.
+///
+/// # Errors
+///
+/// If the files cannot be read or renamed.
+pub fn complete(files: &IdentityFiles) -> Result<bool, EnrolledError> {
+    let ca = authority::complete(files)?;
+    let path = pending(&files.key);
+    if !files.cert.exists() || files.key.exists() || !path.exists() {
+        return Ok(renewed::complete(files)? || ca);
+    }
+    let chain = pem::read_certificates(&files.cert)?;
+    let key = NodeKey::from_pem(&pem::read(&path)?)
+        .map_err(|reason| EnrolledError::PendingKey { path: path.clone(), reason })?;
+    if !key.belongs_to(&PeerCertificate::parse(&chain[0])?.public_key) {
+        return Ok(ca);
+    }
+    rename(&path, &files.key)?;
+    Ok(true)
+}
+
+/// Whether an enrolment or renewal is unfinished, with a key that still has its temporary name.
+pub(super) fn is_unfinished(files: &IdentityFiles) -> bool {
+    pending(&files.key).exists() || renewed::is_unfinished(files)
+}
+
+fn pending(key: &Path) -> PathBuf {
+    let mut name = key.as_os_str().to_owned();
+    name.push(".joining");
+    PathBuf::from(name)
+}
+
+fn holds_pinned(roots: &[CertificateDer<'_>], pins: &[RootPin]) -> bool {
+    roots.iter().any(|root| pin_of(root).is_some_and(|pin| pins.contains(&pin)))
+}

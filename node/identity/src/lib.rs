@@ -1,0 +1,104 @@
+//! Node identity and trust: certificates, the CA, SPIFFE ids and TLS.
+//!
+//! | file | contents |
+//! |---|---|
+//! | [`certificate`] | parsing a certificate: SPIFFE id, names, validity, service grant |
+//! | [`grant`] | the X.509 extension with the services that a certificate may provide |
+//! | [`key`] [`pem`] `instant` | private keys, PEM files with limits, formatting of times |
+//! | [`ca`] `san` | issuing: the CA of a cluster and the leaves below it |
+//! | [`bundle`] [`anchors`] | the signed trust bundle; the one in force |
+//! | [`rotation`] | the files of a root rotation |
+//! | [`authority`] | CAs of coordinators, below the root |
+//! | [`backup`] | the contents of a CA backup |
+//! | [`bans`] [`vouchers`] | evicted nodes; the coordinators that a certificate depends on |
+//! | [`files`] `write` | `certs generate`: checks everything, then writes |
+//! | [`mod@inspect`] | `certs inspect` and `certs verify` |
+//! | [`trust`] `signatures` | roots + cluster id: verifies chains and signed messages; each certificate's signature once |
+//! | [`tls`] [`explain`] | rustls configurations with our verifiers; readable messages for failed handshakes |
+//! | [`local`] `error` [`store`] | this node's own identity, loaded and checked; its errors; hot reload |
+//! | [`bootstrap`] | startup without a certificate |
+//! | [`configured`] | the identity settings of a configuration, and a check of the files that they name |
+//! | [`join_token`] | the text of a join token |
+//! | [`joining`] | a join without its connection: checks, request, installation |
+//! | [`csr`] [`pinned`] [`enrolled`] | a new node's request, its TLS before it has a root, its files afterwards |
+//! | [`schedule`] [`renewed`] [`watch`] | when certificates are renewed; installing the new files; detecting changed files |
+//!
+//! Not here: admission of nodes (`enrol`), access tokens, revocations. They build on this module, which imports nothing
+//! of this crate but [`p2p_config`] and the state files of [`p2p_persist`].
+//!
+//! Data flows one way: files → [`Identity`] → [`rustls::ServerConfig`] / [`rustls::ClientConfig`] for connections and
+//! [`Trust`] for signed messages. [`IdentityStore`] swaps the whole [`Identity`] at once, so new handshakes use a
+//! renewed certificate while open connections are left alone.
+//!
+//! All cryptography is aws-lc's, passed to rustls explicitly ([`tls::provider`]): no process-wide default is read or
+//! set. Decisions that depend on the time take it as an argument; only rustls reads a clock by itself.
+
+pub mod anchors;
+pub mod authority;
+pub mod backup;
+pub mod bans;
+pub mod bootstrap;
+pub mod bundle;
+pub mod ca;
+pub mod certificate;
+pub mod configured;
+pub mod csr;
+pub mod enrolled;
+mod error;
+pub mod explain;
+pub mod files;
+pub mod grant;
+pub mod inspect;
+mod instant;
+pub mod join_token;
+pub mod joining;
+pub mod key;
+pub mod local;
+pub mod pem;
+pub mod pinned;
+pub mod renewed;
+pub mod rotation;
+mod san;
+pub mod schedule;
+mod signatures;
+pub mod store;
+pub mod tls;
+pub mod trust;
+pub mod vouchers;
+pub mod watch;
+mod write;
+
+#[cfg(test)]
+mod tests;
+
+pub use anchors::{Anchors, AnchorsFile};
+pub use authority::PendingCa;
+pub use bans::Bans;
+pub use bootstrap::{BootstrapPolicy, Created, ensure};
+pub use bundle::{Bundle, leads_to_for, needs_reissue};
+pub use ca::{Ca, CaError, Issued, LeafRequest, San, Validity, self_signed};
+pub use certificate::{InvalidCertificate, PeerCertificate, ca_key_of, coordinator_of};
+pub use csr::{InvalidCsr, proven_key};
+pub use enrolled::{Enrolled, EnrolledError, PendingKey};
+pub use error::{IdentityError, Warning, WhichFile};
+
+pub use files::{AdminRequest, GenerateError, GenerateRequest, generate, issue_admin};
+pub use inspect::{CertificateInfo, VerifyError, inspect, verify};
+pub use join_token::{InvalidJoinToken, InvalidTokenId, JoinToken, RootPin, TokenId, TokenSecret};
+pub use joining::{Joining, UnfitToken};
+pub use local::{Expected, Identity, IdentityFiles};
+pub use pem::FileError;
+pub use pinned::{NotTheCoordinator, PinnedCoordinator};
+pub use renewed::{RenewalKey, recovery_message};
+pub use store::{IdentityStore, Reloaded};
+pub use trust::{Trust, TrustError, Usage};
+pub use watch::FileWatch;
+pub use write::WriteError;
+
+/// A point in time: whole seconds since 1970.
+pub use rustls_pki_types::UnixTime;
+
+/// The default cluster id, for when neither the caller nor an existing CA names one.
+pub const DEFAULT_CLUSTER_ID: &str = "p2p-core";
+#[doc(hidden)]
+pub use instant::rfc3339;

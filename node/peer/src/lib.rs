@@ -1,0 +1,322 @@
+//! Connections to other nodes: dialling, authentication of the peer, and the pool that all calls share.
+//!
+//! A single HTTP/2 connection per peer carries gossip, passed-through calls and the peer stream ([`stream`]); more connections
+//! measurably cost CPU. It is dialled on first use, by one dialler at a time, within [`DIAL_TIMEOUT`]. The pool drops it when
+//! it breaks, one of its certificates expires or is replaced, or it has been unused for [`IDLE_MAX`]. Beyond
+//! `peer_connections_max` idle connections, the least recently used are dropped. A dropped connection closes once its last call
+//! has ended.
+
+mod dial;
+mod send;
+mod severable;
+pub mod stream;
+#[cfg(test)]
+mod tests;
+
+pub use dial::{CONNECTION_WINDOW, DialError, OVERTIME, PeerConnection, STREAM_WINDOW, dial, error_chain};
+pub use send::{SendError, address, send};
+pub use stream::{PeerStream, Streams, Unanswered as StreamUnanswered, Way};
+
+use p2p_auth::revocation::Revocations;
+use p2p_core::NodeId;
+use p2p_identity::{Identity, IdentityStore};
+use p2p_runtime::telemetry::Metrics;
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
+};
+use std::{
+    collections::HashMap,
+    io,
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+use tokio::sync::{OwnedMutexGuard, oneshot};
+
+/// Timeout of a dial: TCP, TLS and the HTTP/2 preface.
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long later callers share the error of a dial that timed out, instead of waiting for [`DIAL_TIMEOUT`] themselves.
+const TIMEOUT_SHARED: Duration = Duration::from_secs(1);
+/// How long a connection without gossip or new calls is kept.
+pub const IDLE_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct DialLabels {
+    result: &'static str,
+}
+
+#[derive(Debug, Default)]
+struct Slot {
+    connection: Mutex<Option<PeerConnection>>,
+    /// The last failed dial. Locked while dialling, so that all waiting callers share one dial and its error.
+    dialling: Arc<tokio::sync::Mutex<Option<Failure>>>,
+    /// In milliseconds since the pool was created.
+    last_used: AtomicU64,
+}
+
+impl Slot {
+    fn connection(&self) -> MutexGuard<'_, Option<PeerConnection>> {
+        self.connection.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn usable_at(&self, address: SocketAddr, present: &Identity) -> Option<PeerConnection> {
+        self.connection().as_ref().filter(|open| open.is_usable_at(address, present)).cloned()
+    }
+
+    fn is_in_use(&self) -> bool {
+        self.dialling.try_lock().is_err() || self.connection().as_ref().is_some_and(PeerConnection::is_held)
+    }
+}
+
+/// A failed dial.
+#[derive(Debug)]
+struct Failure {
+    at: Instant,
+    error: Arc<DialError>,
+}
+
+impl Failure {
+    /// Whether the error also applies to a caller that asked at `asked`.
+    fn answers(&self, asked: Instant) -> bool {
+        let timed_out = matches!(*self.error, DialError::Timeout { .. });
+        let shared_for = if timed_out { TIMEOUT_SHARED } else { Duration::ZERO };
+        self.at + shared_for >= asked
+    }
+}
+
+/// A node and the address at which it is dialled.
+type Place = (NodeId, SocketAddr);
+
+/// Open connections to other nodes.
+#[derive(Debug)]
+pub struct PeerPool {
+    identity: Arc<IdentityStore>,
+    revocations: Arc<Revocations>,
+    limit: usize,
+    start: Instant,
+    /// By node and address, so that callers of a node that has moved neither wait for a dial of its old address nor share its
+    /// error.
+    slots: Mutex<HashMap<Place, Arc<Slot>>>,
+    streams: Arc<Streams>,
+    open: Gauge,
+    dials: Family<DialLabels, Counter>,
+}
+
+impl PeerPool {
+    /// An empty pool that keeps at most `limit` idle connections.
+    pub fn new(
+        identity: Arc<IdentityStore>,
+        revocations: Arc<Revocations>,
+        limit: usize,
+        metrics: &Metrics,
+    ) -> Self {
+        let open = Gauge::default();
+        let dials = Family::<DialLabels, Counter>::default();
+        for result in ["ok"].into_iter().chain(DialError::WORDS) {
+            drop(dials.get_or_create(&DialLabels { result }));
+        }
+        metrics.register(|registry| {
+            registry.register("peer_connections", "Peers with a connection from this node", open.clone());
+            let most = Gauge::<i64>::default();
+            most.set(i64::try_from(limit).unwrap_or(i64::MAX));
+            let help = "Limit on idle connections to peers (peer_connections_max); the least recently used beyond it are closed";
+            registry.register("peer_connections_limit", help, most);
+            registry.register("peer_dials", "Dials of other nodes by result", dials.clone());
+        });
+        let (streams, start, slots) = (Streams::new(metrics), Instant::now(), Mutex::default());
+        Self { identity, revocations, limit, start, slots, streams, open, dials }
+    }
+
+    /// The identity that it dials with.
+    pub fn identity(&self) -> &IdentityStore {
+        &self.identity
+    }
+
+    /// Peer streams.
+    pub fn streams(&self) -> &Arc<Streams> {
+        &self.streams
+    }
+
+    /// An open peer stream to `node`, preferably over a connection that this side dialled. Never dials.
+    pub fn stream(&self, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
+        let place = (node.clone(), address);
+        let slot = self.slots().get(&place).cloned();
+        let ours = slot.and_then(|slot| {
+            slot.last_used.store(self.now(), Ordering::Relaxed);
+            let present = self.identity.current();
+            let connection = slot.connection();
+            connection.as_ref().filter(|open| open.is_usable_at(address, &present))?.stream(&self.streams)
+        });
+        ours.or_else(|| self.streams.accepted(node, address))
+    }
+
+    fn slots(&self) -> MutexGuard<'_, HashMap<Place, Arc<Slot>>> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the connection to `node`, dialling `address` if there is none. The dial continues even if its caller gives up,
+    /// because the next caller can use its result.
+    ///
+    /// # Errors
+    ///
+    /// If nobody answers at `address`, or a node other than `node` does. Nothing was sent in that case.
+    pub async fn get(
+        self: &Arc<Self>,
+        node: &NodeId,
+        address: SocketAddr,
+    ) -> Result<PeerConnection, Arc<DialError>> {
+        let asked = Instant::now();
+        let place = (node.clone(), address);
+        let slot = self.slot(&place);
+        if let Some(open) = slot.usable_at(address, &self.identity.current()) {
+            return Ok(open);
+        }
+        let failure = slot.dialling.clone().lock_owned().await;
+        if let Some(open) = slot.usable_at(address, &self.identity.current()) {
+            return Ok(open);
+        }
+        if let Some(failure) = failure.as_ref().filter(|failure| failure.answers(asked)) {
+            return Err(failure.error.clone());
+        }
+        *slot.connection() = None;
+        let (result, dialled) = oneshot::channel();
+        tokio::spawn(self.clone().fill(place, slot, failure, result));
+        let panicked = |_| {
+            let error = io::Error::other("its dial ended without a result");
+            Err(Arc::new(DialError::Network { address, error }))
+        };
+        dialled.await.unwrap_or_else(panicked)
+    }
+
+    /// Dials for a slot whose `last` failure is locked, and sends the outcome to `result`.
+    async fn fill(
+        self: Arc<Self>,
+        place: Place,
+        slot: Arc<Slot>,
+        mut last: OwnedMutexGuard<Option<Failure>>,
+        result: oneshot::Sender<Result<PeerConnection, Arc<DialError>>>,
+    ) {
+        let (node, address) = &place;
+        // Errors of sending mean that nobody is waiting any more.
+        match self.dial(*address).await.and_then(|dialled| dialled.expect(node)) {
+            Ok(dialled) => {
+                *slot.connection() = Some(dialled.clone());
+                result.send(Ok(dialled)).ok();
+            }
+            Err(error) => {
+                let error = Arc::new(error);
+                result.send(Err(error.clone())).ok();
+                let timed_out = matches!(*error, DialError::Timeout { .. });
+                *last = Some(Failure { at: Instant::now(), error });
+                drop(last);
+                if timed_out {
+                    tokio::time::sleep(TIMEOUT_SHARED).await;
+                }
+                self.forget(&place, &slot);
+            }
+        }
+    }
+
+    /// Dials an address whose node is not known, such as a seed's. The returned connection names the node that answered, and
+    /// joins the pool.
+    pub async fn get_any(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
+        let dialled = self.dial(address).await?;
+        if dialled.node == self.identity.current().spiffe().name {
+            return Ok(dialled);
+        }
+        let slot = self.slot(&(dialled.node.clone(), address));
+        let _nobody_else = slot.dialling.lock().await;
+        if let Some(open) = slot.usable_at(address, &self.identity.current()) {
+            return Ok(open);
+        }
+        *slot.connection() = Some(dialled.clone());
+        Ok(dialled)
+    }
+
+    /// Drops every connection; those in use close when their calls end.
+    pub fn close(&self) {
+        self.slots().clear();
+        self.open.set(0);
+    }
+
+    /// Drops connections that have been idle for [`IDLE_MAX`]. Call it periodically.
+    pub fn close_idle(&self) {
+        let idle_since = self.now().saturating_sub(u64::try_from(IDLE_MAX.as_millis()).unwrap_or(u64::MAX));
+        let mut slots = self.slots();
+        slots.retain(|_, slot| {
+            let recent = slot.last_used.load(Ordering::Relaxed) > idle_since;
+            recent || slot.is_in_use()
+        });
+        self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
+    }
+
+    fn now(&self) -> u64 {
+        u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Drops the connections to a node; calls in flight may finish.
+    pub fn let_go(&self, node: &NodeId) {
+        let mut slots = self.slots();
+        slots.retain(|(peer, _), _| peer != node);
+        self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
+    }
+
+    async fn dial(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
+        let present = self.identity.current();
+        let dialling = dial(address, present.peer_client_config(), self.revocations.live());
+        let is_banned = |dialled: &PeerConnection| {
+            let certificate = dialled.caller.certificate.as_ref();
+            certificate.is_some_and(|certificate| self.identity.bans().banned_of(certificate).is_some())
+        };
+        let result = match tokio::time::timeout(DIAL_TIMEOUT, dialling).await {
+            // Checked after the connection was registered: an eviction after this check closes it.
+            Ok(Ok(dialled)) if is_banned(&dialled) => Err(DialError::Evicted { address, node: dialled.node }),
+            Ok(result) => result.map(|connection| connection.until(present.not_after())),
+            Err(_elapsed) => Err(DialError::Timeout { address }),
+        };
+        let word = result.as_ref().map_or_else(DialError::word, |_| "ok");
+        self.dials.get_or_create(&DialLabels { result: word }).inc();
+        result
+    }
+
+    /// The slot of a node at an address, created if there is none.
+    fn slot(&self, place: &Place) -> Arc<Slot> {
+        let now = self.now();
+        let mut slots = self.slots();
+        if !slots.contains_key(place) && slots.len() >= self.limit {
+            self.make_room(&mut slots);
+        }
+        let slot = slots.entry(place.clone()).or_default().clone();
+        slot.last_used.store(now, Ordering::Relaxed);
+        self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
+        slot
+    }
+
+    /// Drops the least recently used idle connections until there is room for one more. Connections in use, including those
+    /// used by gossip, do not count: dropping one would not close it, and a second one would be dialled beside it.
+    fn make_room(&self, slots: &mut HashMap<Place, Arc<Slot>>) {
+        let idle = slots.iter().filter(|(_, slot)| !slot.is_in_use());
+        let mut idle: Vec<_> =
+            idle.map(|(place, slot)| (slot.last_used.load(Ordering::Relaxed), place.clone())).collect();
+        idle.sort_unstable_by_key(|(last_used, _)| *last_used);
+        let excess = (idle.len() + 1).saturating_sub(self.limit);
+        for (_, place) in idle.iter().take(excess) {
+            slots.remove(place);
+        }
+    }
+
+    /// Drops the slot of a failed dial, unless somebody is waiting for another dial or has connected since.
+    fn forget(&self, place: &Place, slot: &Arc<Slot>) {
+        let mut slots = self.slots();
+        let ours = slots.get(place).is_some_and(|kept| Arc::ptr_eq(kept, slot));
+        // Two references: the map's and ours. A caller waiting for a dial holds a third.
+        if ours && Arc::strong_count(slot) <= 2 && slot.connection().is_none() {
+            slots.remove(place);
+        }
+        self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
+    }
+}

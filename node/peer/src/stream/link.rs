@@ -1,0 +1,227 @@
+//! The life cycle of one stream: a hello each way, frames both ways, and its end.
+
+use super::{Serving, StreamMetrics, guest::Guest, shared::Shared};
+use crate::PeerConnection;
+use p2p_auth::auth::Connection;
+use p2p_client::stream::{FRAME_MAX, Outflow, Queue, queue};
+use p2p_core::calls::{CALLS_MAX, Violation};
+use p2p_identity::{UnixTime, schedule};
+use p2p_proto::v1::{PeerFrame, PeerHello, peer_frame::Kind, peer_service_client::PeerServiceClient};
+use p2p_runtime::shutdown::Phase;
+use std::{pin::pin, sync::Arc, time::Duration};
+use tonic::{Code, Status, Streaming};
+
+/// Longest wait for the other side's hello.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause between checks for progress. A stream that has stood still for two checks is ended: frames wait but none leaves, the
+/// peer does not acknowledge the closing, or it does not end a finished stream.
+const LOOK: Duration = Duration::from_secs(10);
+/// Frames read in a row before the stream's own end and the thread's other tasks get a turn. Otherwise a peer that sends
+/// without pause would starve them.
+const ROW_MAX: u32 = 128;
+
+/// Why a stream did not open, or ended before its calls.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Fault {
+    #[error("no hello within {}s", HELLO_TIMEOUT.as_secs())]
+    NoHello,
+    #[error("{}", .0.message())]
+    Status(Status),
+    #[error("the peer closed it")]
+    Ended,
+    #[error("the peer broke a rule: {0}")]
+    Violation(#[from] Violation),
+    #[error("the peer has stopped responding")]
+    Stalled,
+}
+
+impl Fault {
+    /// All words, so that every series exists from the start.
+    pub(super) const WORDS: [&str; 6] =
+        ["no_hello", "unimplemented", "broken", "ended", "violation", "stalled"];
+
+    /// The label for metrics, one of `WORDS`.
+    pub(super) fn word(&self) -> &'static str {
+        match self {
+            Self::NoHello => "no_hello",
+            // The peer's release has no peer streams, or they are switched off.
+            Self::Status(status) if status.code() == Code::Unimplemented => "unimplemented",
+            Self::Status(_) => "broken",
+            Self::Ended => "ended",
+            Self::Violation(_) => "violation",
+            Self::Stalled => "stalled",
+        }
+    }
+
+    fn to_status(&self) -> Option<Status> {
+        match self {
+            Self::NoHello => Some(Status::deadline_exceeded(self.to_string())),
+            Self::Violation(_) => Some(Status::invalid_argument(self.to_string())),
+            Self::Stalled => Some(Status::resource_exhausted(self.to_string())),
+            Self::Status(_) | Self::Ended => None,
+        }
+    }
+}
+
+/// A stream after the exchange of hellos.
+pub(super) struct Opened {
+    pub(super) shared: Arc<Shared>,
+    /// The address at which the peer claims to accept connections.
+    pub(super) address: String,
+    frames: Streaming<PeerFrame>,
+}
+
+/// Creates a queue whose first frame is this node's hello.
+pub(super) fn greeting(serving: &Serving) -> (Queue, Outflow) {
+    let (queue, flow) = queue();
+    let address = serving.address.to_string();
+    let hello = PeerHello { address, calls_max: CALLS_MAX, features: Vec::new() };
+    queue.send(0, Kind::Hello(hello), None);
+    (queue, flow)
+}
+
+/// Opens a stream over a dialled connection.
+pub(super) async fn open(
+    connection: &PeerConnection,
+    serving: &Serving,
+    metrics: &Arc<StreamMetrics>,
+) -> Result<Opened, Fault> {
+    let (queue, flow) = greeting(serving);
+    let origin =
+        http::Uri::builder().scheme("https").authority(connection.address.to_string()).path_and_query("/");
+    let origin = origin.build().map_err(|error| Fault::Status(Status::internal(error.to_string())))?;
+    let client = PeerServiceClient::with_origin(connection.clone(), origin);
+    let mut client = client.max_decoding_message_size(FRAME_MAX);
+    let flow = tokio_stream::StreamExt::map_while(flow, Result::ok);
+    let answer = tokio::time::timeout(HELLO_TIMEOUT, client.calls(flow)).await;
+    let frames = answer.map_err(|_elapsed| Fault::NoHello)?.map_err(Fault::Status)?.into_inner();
+    greet((connection.node.as_str(), connection.caller.clone(), None), frames, queue, serving, metrics).await
+}
+
+/// Reads the peer's hello. The peer calls over `connection`; if it is a client, `guest` is given.
+pub(super) async fn greet(
+    (peer, connection, guest): (&str, Arc<Connection>, Option<Guest>),
+    mut frames: Streaming<PeerFrame>,
+    queue: Queue,
+    serving: &Serving,
+    metrics: &Arc<StreamMetrics>,
+) -> Result<Opened, Fault> {
+    let first = match tokio::time::timeout(HELLO_TIMEOUT, frames.message()).await {
+        Err(_elapsed) => Err(Fault::NoHello),
+        Ok(Err(status)) => Err(Fault::Status(status)),
+        Ok(Ok(frame)) => match frame.and_then(|frame| frame.kind) {
+            Some(Kind::Hello(hello)) => Ok(hello),
+            Some(_) | None => Err(Fault::Violation(Violation::Hello)),
+        },
+    };
+    match first {
+        Ok(hello) => {
+            let from = (serving.service.clone(), connection);
+            let shared = Shared::new(peer, hello.calls_max, queue, from, guest, metrics.clone());
+            Ok(Opened { shared, address: hello.address, frames })
+        }
+        Err(fault) => {
+            queue.end(fault.to_status());
+            Err(fault)
+        }
+    }
+}
+
+/// Carries calls until the stream ends. The stream closes, ending with its last call, when this node drains or the
+/// connection's certificates `expire`.
+pub(super) async fn run(opened: Opened, expire: Option<UnixTime>, serving: &Serving) {
+    let Opened { shared, mut frames, .. } = opened;
+    let _read = Read(shared.clone());
+    let mut shutdown = serving.shutdown.clone();
+    let mut closing = pin!(async move {
+        let expired = async {
+            match expire {
+                Some(at) => schedule::reached(at).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = expired => {}
+            () = shutdown.reached(Phase::Draining) => {}
+        }
+    });
+    let mut looks = tokio::time::interval(LOOK);
+    let (mut told, mut heard, mut row, mut still) = (false, 0, 0, Still::default());
+    let ended = loop {
+        let read = tokio::select! {
+            biased;
+            read = frames.message(), if row < ROW_MAX => read,
+            () = &mut closing, if !told => {
+                told = true;
+                shared.close();
+                continue;
+            }
+            _ = looks.tick() => match still.look(&shared, heard) {
+                true => break Err(Fault::Stalled),
+                false => continue,
+            },
+            () = tokio::task::yield_now(), if row == ROW_MAX => {
+                row = 0;
+                continue;
+            }
+        };
+        (heard, row) = (heard + 1, row + 1);
+        let received = match read {
+            Ok(Some(frame)) => shared.received(frame).map_err(Fault::Violation),
+            Ok(None) if shared.is_over() => break Ok(()),
+            Ok(None) => Err(Fault::Ended),
+            Err(_) if shared.is_over() => break Ok(()),
+            Err(status) => Err(Fault::Status(status)),
+        };
+        if let Err(fault) = received {
+            break Err(fault);
+        }
+    };
+    match ended {
+        Ok(()) => shared.fail("it is closed", None),
+        Err(fault) => {
+            shared.metrics.fault(fault.word());
+            match &fault {
+                Fault::Violation(_) | Fault::Stalled => {
+                    p2p_runtime::warn!(peer.id = shared.asking.peer(), %fault, "peer stream ended");
+                }
+                Fault::NoHello | Fault::Status(_) | Fault::Ended => {
+                    p2p_runtime::debug!(peer.id = shared.asking.peer(), %fault, "peer stream ended");
+                }
+            }
+            shared.fail(&fault.to_string(), fault.to_status());
+        }
+    }
+}
+
+/// Held by the reader of a stream. Fails the stream when the reader ends for whatever reason, since its callers would wait in
+/// vain.
+struct Read(Arc<Shared>);
+
+impl Drop for Read {
+    fn drop(&mut self) {
+        self.0.fail("nobody is reading it any more", None);
+    }
+}
+
+/// The state of a stream at the last check for progress.
+#[derive(Default)]
+struct Still {
+    left: Option<u64>,
+    /// The number of received frames, if the peer has yet to acknowledge the closing.
+    unanswered: Option<u64>,
+    over: bool,
+}
+
+impl Still {
+    /// Returns whether the stream has stood still since the last check. `heard` is the number of received frames.
+    fn look(&mut self, shared: &Shared, heard: u64) -> bool {
+        let (left, over) = (shared.asking.queue().left_while_waiting(), shared.is_over());
+        let unanswered = shared.is_unanswered().then_some(heard);
+        let stands = (left.is_some() && left == self.left)
+            || (unanswered.is_some() && unanswered == self.unanswered)
+            || (over && self.over);
+        *self = Self { left, unanswered, over };
+        stands
+    }
+}

@@ -1,0 +1,145 @@
+//! Metrics of peer streams.
+
+use super::link::Fault;
+use p2p_client::stream::Excess;
+use p2p_core::calls::CALLS_MAX;
+use p2p_proto::v1::PeerRefusalReason;
+use p2p_runtime::telemetry::Metrics;
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{
+        counter::Counter,
+        family::Family,
+        gauge::{ConstGauge, Gauge},
+    },
+};
+
+/// How a call goes to another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Way {
+    /// As frames of the peer stream.
+    Stream,
+    /// As a separate HTTP/2 stream.
+    Passthrough,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct WayLabels {
+    way: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ReasonLabels {
+    reason: &'static str,
+}
+
+#[derive(Debug)]
+pub(super) struct StreamMetrics {
+    pub(super) open: Gauge,
+    by_stream: Counter,
+    passed_through: Counter,
+    excess: Family<ReasonLabels, Counter>,
+    refused: Family<ReasonLabels, Counter>,
+    faults: Family<ReasonLabels, Counter>,
+}
+
+impl StreamMetrics {
+    pub(super) fn register(metrics: &Metrics) -> Self {
+        let ways = Family::<WayLabels, Counter>::default();
+        let of = |way| ways.get_or_create_owned(&WayLabels { way });
+        let (by_stream, passed_through) = (of("stream"), of("passthrough"));
+        let open = Gauge::default();
+        let refusals = REFUSALS.map(word);
+        let excess = by_reason(EXCESS.into_iter().chain(refusals));
+        let refused = by_reason(refusals);
+        let faults = by_reason(Fault::WORDS.into_iter().chain([TOO_MANY, NO_CREDIT]));
+        metrics.register(|registry| {
+            registry.register("peer_calls", "Calls sent to other nodes, by way", ways.clone());
+            registry.register("peer_streams", "Open peer streams, whichever side opened them", open.clone());
+            registry.register(
+                "peer_stream_calls_limit",
+                "Limit on calls in flight on one peer stream in each direction; more are passed through",
+                ConstGauge::new(i64::from(CALLS_MAX)),
+            );
+            registry.register(
+                "peer_stream_excess",
+                "Unary calls passed through because an open peer stream did not take them",
+                excess.clone(),
+            );
+            registry.register(
+                "peer_stream_refusals",
+                "Calls on peer streams that this node refused without processing them",
+                refused.clone(),
+            );
+            registry.register(
+                "peer_stream_faults",
+                "Peer streams that failed to open or ended before their calls, and answers abandoned because nobody read them (no_credit)",
+                faults.clone(),
+            );
+        });
+        Self { open, by_stream, passed_through, excess, refused, faults }
+    }
+
+    pub(super) fn sent(&self, way: Way) {
+        match way {
+            Way::Stream => self.by_stream.inc(),
+            Way::Passthrough => self.passed_through.inc(),
+        };
+    }
+
+    pub(super) fn excess(&self, why: Excess) {
+        let reason = excess_word(why);
+        self.excess.get_or_create(&ReasonLabels { reason }).inc();
+    }
+
+    pub(super) fn refused(&self, reason: PeerRefusalReason) {
+        self.refused.get_or_create(&ReasonLabels { reason: word(reason) }).inc();
+    }
+
+    pub(super) fn fault(&self, reason: &'static str) {
+        self.faults.get_or_create(&ReasonLabels { reason }).inc();
+    }
+}
+
+/// All reasons for refusing a call on a stream.
+const REFUSALS: [PeerRefusalReason; 4] = [
+    PeerRefusalReason::Unspecified,
+    PeerRefusalReason::Busy,
+    PeerRefusalReason::Stopping,
+    PeerRefusalReason::NotUnary,
+];
+/// The labels of the reasons for excess that arise on this side.
+const EXCESS: [&str; 5] = ["body", "headers", "calls", "bytes", "closing"];
+/// The reason for refusing a stream of a peer that has too many.
+pub(super) const TOO_MANY: &str = "too_many";
+/// The reason for abandoning an answer whose caller has stopped reading. The stream continues.
+pub(super) const NO_CREDIT: &str = "no_credit";
+
+fn excess_word(why: Excess) -> &'static str {
+    match why {
+        Excess::Body => "body",
+        Excess::Headers => "headers",
+        Excess::Calls => "calls",
+        Excess::Bytes => "bytes",
+        Excess::Closing => "closing",
+        Excess::Refused(reason) => word(reason),
+    }
+}
+
+/// A family with all its series at zero.
+fn by_reason(reasons: impl IntoIterator<Item = &'static str>) -> Family<ReasonLabels, Counter> {
+    let family = Family::default();
+    for reason in reasons {
+        drop(family.get_or_create(&ReasonLabels { reason }));
+    }
+    family
+}
+
+fn word(reason: PeerRefusalReason) -> &'static str {
+    match reason {
+        PeerRefusalReason::Unspecified => "other",
+        PeerRefusalReason::Busy => "busy",
+        PeerRefusalReason::Stopping => "stopping",
+        PeerRefusalReason::NotUnary => "not_unary",
+    }
+}

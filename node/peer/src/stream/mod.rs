@@ -1,0 +1,322 @@
+//! Peer streams: small unary calls between two nodes as frames of one long-lived gRPC stream.
+//!
+//! A call takes two frames, written together with those of other calls, instead of its own HTTP/2 stream. The first unary call
+//! to a node opens the peer stream over the pooled connection; both sides then send their calls over it. Calls that it does not
+//! take (large requests, streaming, calls beyond its limits) are passed through over HTTP/2, as are all calls while no stream is
+//! open. A call that arrives over a stream enters this node's stack like any other request.
+//!
+//! | file | what it holds |
+//! |---|---|
+//! | `link` | the life cycle of a stream: hello, reading, end |
+//! | `shared` | the state of a stream, and the handling of each frame |
+//! | `serve` | the provider's half |
+//! | `guest` | additional rules for clients' streams |
+//! | `metrics` | metrics |
+//!
+//! The caller's half is `p2p_client::stream`, which clients use as well: they open their own streams to their entry node
+//! ([`Opener::Client`]). The rules of calls and credit are in `p2p_core::calls`.
+//!
+//! **Limits**: calls in flight each way (1,024), bytes waiting to be sent (1 MiB), bytes of an answer that its caller has not
+//! taken (64 KiB), streams opened by one node (`ACCEPTED_MAX`). The reader never waits for a call: what it hands on is bounded
+//! by credit.
+//!
+//! **Closing**: a side that drains, drops the connection, reaches the end of a certificate or learns that the peer has restarted
+//! announces that it makes no more calls, and refuses calls that cross with this. The other side does the same, and the stream
+//! ends with the last call in flight. So no call is lost, unless the other side has gone silent.
+
+mod guest;
+mod link;
+mod metrics;
+mod serve;
+mod shared;
+#[cfg(test)]
+mod tests;
+
+pub use guest::IsUnary;
+pub use metrics::Way;
+pub use p2p_client::stream::{FRAME_MAX, Outflow, Unanswered};
+pub use shared::Shared;
+
+use super::PeerConnection;
+use futures_util::future::BoxFuture;
+use guest::Guest;
+use http::{Request, Response};
+use metrics::StreamMetrics;
+use p2p_auth::auth::Connection;
+use p2p_client::stream::lock;
+use p2p_core::{NodeId, gossip::View};
+use p2p_proto::v1::PeerFrame;
+use p2p_runtime::{shutdown::ShutdownWatch, telemetry::Metrics};
+use std::{
+    collections::HashMap,
+    fmt,
+    net::SocketAddr,
+    sync::{Arc, Mutex, OnceLock},
+    time::{Duration, Instant},
+};
+use tokio_util::task::TaskTracker;
+use tonic::{Status, Streaming, body::Body};
+
+/// Streams that one node, or one client's connection, may have open here, including closing ones. An honest peer has one per
+/// connection.
+const ACCEPTED_MAX: usize = 8;
+/// Pause before reopening a stream over a connection where it has failed to open, or ended.
+const RETRY: Duration = Duration::from_secs(30);
+
+/// Answers calls that arrive over a stream: this node's stack.
+pub type Service =
+    Arc<dyn Fn(Arc<Connection>, Box<Request<Body>>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
+
+/// An open stream to a node.
+pub type PeerStream = p2p_client::stream::PeerStream<Shared>;
+
+fn stream_of(shared: &Arc<Shared>) -> PeerStream {
+    p2p_client::stream::PeerStream(shared.clone())
+}
+
+/// The peer that opened a stream to this node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Opener {
+    /// A node, which also takes calls over the stream.
+    Node(NodeId),
+    /// A client, identified by the address in memory of its connection's state while that is open.
+    Client(usize),
+}
+
+impl Opener {
+    /// The client at the other end of `connection`.
+    pub fn client(connection: &Arc<Connection>) -> Self {
+        Self::Client(Arc::as_ptr(connection).addr())
+    }
+}
+
+/// What all streams of a node share.
+struct Serving {
+    service: Service,
+    is_unary: IsUnary,
+    address: SocketAddr,
+    shutdown: ShutdownWatch,
+}
+
+/// A stream that another node has opened, and the address at which that node accepts connections.
+struct Accepted {
+    shared: Arc<Shared>,
+    address: Option<SocketAddr>,
+}
+
+/// The peer streams of one node.
+pub struct Streams {
+    /// Unset while peer streams are switched off.
+    serving: OnceLock<Serving>,
+    /// The streams that others opened.
+    accepted: Mutex<HashMap<Opener, Vec<Accepted>>>,
+    tasks: TaskTracker,
+    metrics: Arc<StreamMetrics>,
+}
+
+impl fmt::Debug for Streams {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Streams").field("on", &self.serving.get().is_some()).finish_non_exhaustive()
+    }
+}
+
+impl Streams {
+    /// No streams, and none are opened before [`Self::switch_on`].
+    pub(super) fn new(metrics: &Metrics) -> Arc<Self> {
+        Arc::new(Self {
+            serving: OnceLock::new(),
+            accepted: Mutex::default(),
+            tasks: TaskTracker::new(),
+            metrics: Arc::new(StreamMetrics::register(metrics)),
+        })
+    }
+
+    /// Starts opening and accepting streams. `service` answers their calls, but those of clients only if the method
+    /// `is_unary`. `address` is this node's address as the cluster knows it.
+    pub fn switch_on(
+        &self,
+        service: Service,
+        is_unary: IsUnary,
+        address: SocketAddr,
+        shutdown: ShutdownWatch,
+    ) {
+        // Calling it again has no effect.
+        drop(self.serving.set(Serving { service, is_unary, address, shutdown }));
+    }
+
+    /// Counts a call that was sent to another node.
+    pub fn sent(&self, way: Way) {
+        self.metrics.sent(way);
+    }
+
+    /// Waits until all streams have ended, which they do once this node drains.
+    pub async fn ended(&self) {
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    /// Accepts a stream that `opener` opens over `connection`.
+    ///
+    /// # Errors
+    ///
+    /// UNIMPLEMENTED while peer streams are switched off. If the peer has too many, the stream ends with RESOURCE_EXHAUSTED.
+    pub fn accept(
+        self: &Arc<Self>,
+        opener: Opener,
+        connection: Arc<Connection>,
+        frames: Streaming<PeerFrame>,
+    ) -> Result<Outflow, Status> {
+        let serving = self.serving.get();
+        let serving =
+            serving.ok_or_else(|| Status::unimplemented("peer_stream_enabled is off at this node"))?;
+        let (queue, flow) = link::greeting(serving);
+        let streams = self.clone();
+        self.tasks.spawn(async move {
+            let Some(serving) = streams.serving.get() else { return };
+            let expires = connection.certificate.as_ref().map(|certificate| certificate.not_after);
+            let peer = connection.principal.to_string();
+            let peer = connection.peer().map_or(peer.as_str(), NodeId::as_str);
+            let guest = match &opener {
+                Opener::Node(_) => None,
+                Opener::Client(_) => Some(Guest::new(serving.is_unary.clone())),
+            };
+            let end = (peer, connection.clone(), guest);
+            let greeted = link::greet(end, frames, queue, serving, &streams.metrics).await;
+            let opened = match greeted {
+                Ok(opened) => opened,
+                Err(fault) => return streams.metrics.fault(fault.word()),
+            };
+            let shared = opened.shared.clone();
+            if streams.keep(&opener, &shared, opened.address.parse().ok()) {
+                let _place = Place { streams: &streams, opener, shared };
+                link::run(opened, expires, serving).await;
+            } else {
+                streams.metrics.fault(metrics::TOO_MANY);
+                let why = "too many peer streams are open from this peer";
+                shared.fail(why, Some(Status::resource_exhausted(why)));
+            }
+        });
+        Ok(flow)
+    }
+
+    fn keep(&self, opener: &Opener, shared: &Arc<Shared>, address: Option<SocketAddr>) -> bool {
+        let mut accepted = lock(&self.accepted);
+        let of_peer = accepted.entry(opener.clone()).or_default();
+        let room = of_peer.len() < ACCEPTED_MAX;
+        if room {
+            of_peer.push(Accepted { shared: shared.clone(), address });
+        }
+        room
+    }
+
+    fn forget(&self, opener: &Opener, shared: &Arc<Shared>) {
+        let mut accepted = lock(&self.accepted);
+        if let Some(of_peer) = accepted.get_mut(opener) {
+            of_peer.retain(|kept| !Arc::ptr_eq(&kept.shared, shared));
+            if of_peer.is_empty() {
+                accepted.remove(opener);
+            }
+        }
+    }
+
+    /// Closes the streams of nodes that have restarted between two views: the process that opened them is gone, and if a
+    /// firewall drops packets to it, nothing else would reveal that. A stream that the new process has already opened is
+    /// closed gracefully, and reopened.
+    pub fn close_earlier(&self, before: &View, now: &View) {
+        let has_restarted = |node: &NodeId| {
+            let start = |view: &View| view.members.get(node).map(|member| member.epoch);
+            start(before).is_some_and(|known| start(now) > Some(known))
+        };
+        for (opener, of_peer) in lock(&self.accepted).iter() {
+            if matches!(opener, Opener::Node(node) if has_restarted(node)) {
+                of_peer.iter().for_each(|kept| kept.shared.close());
+            }
+        }
+    }
+
+    /// An open stream that `node` at `address` has opened.
+    pub(super) fn accepted(&self, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
+        let accepted = lock(&self.accepted);
+        let open = |kept: &&Accepted| kept.address == Some(address) && !kept.shared.is_closing();
+        let of_node = accepted.get(&Opener::Node(node.clone()))?;
+        of_node.iter().rev().find(open).map(|kept| stream_of(&kept.shared))
+    }
+}
+
+/// The peer stream over a dialled connection. Dropped with the last reference to the connection, it ends with its last call.
+#[derive(Debug, Default)]
+pub(super) struct Slot(Mutex<State>);
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Untried,
+    Opening,
+    Open(PeerStream),
+    Failed(Instant),
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        if let State::Open(stream) = &*lock(&self.0) {
+            stream.0.close();
+        }
+    }
+}
+
+impl PeerConnection {
+    /// The stream over this connection. If there is none, starts opening one for later calls.
+    pub(super) fn stream(&self, streams: &Arc<Streams>) -> Option<PeerStream> {
+        let serving = streams.serving.get()?;
+        let mut state = lock(&self.stream.0);
+        match &*state {
+            State::Open(stream) if !stream.0.is_closing() => return Some(stream.clone()),
+            State::Open(_) => {
+                *state = State::Failed(Instant::now());
+                return None;
+            }
+            State::Failed(at) if at.elapsed() < RETRY => return None,
+            State::Opening => return None,
+            State::Untried | State::Failed(_) => {}
+        }
+        if serving.shutdown.phase() >= p2p_runtime::shutdown::Phase::Draining {
+            return None;
+        }
+        *state = State::Opening;
+        drop(state);
+        let (connection, streams) = (self.clone(), streams.clone());
+        streams.tasks.clone().spawn(async move {
+            let Some(serving) = streams.serving.get() else { return };
+            let opened = link::open(&connection, serving, &streams.metrics).await;
+            let (now, opened) = match opened {
+                Ok(opened) => (State::Open(stream_of(&opened.shared)), Some(opened)),
+                Err(fault) => {
+                    p2p_runtime::debug!(peer.id = %connection.node, %fault, "no peer stream; calls are passed through");
+                    streams.metrics.fault(fault.word());
+                    (State::Failed(Instant::now()), None)
+                }
+            };
+            *lock(&connection.stream.0) = now;
+            let expires = connection.expires;
+            // Released, so that the pool decides how long the connection stays open.
+            drop(connection);
+            if let Some(opened) = opened {
+                link::run(opened, Some(expires), serving).await;
+            }
+        });
+        None
+    }
+}
+
+/// The entry of an accepted stream, removed on drop however its reader ends.
+struct Place<'a> {
+    streams: &'a Streams,
+    opener: Opener,
+    shared: Arc<Shared>,
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.streams.forget(&self.opener, &self.shared);
+    }
+}

@@ -1,0 +1,202 @@
+//! The state of one stream: its calls, its queue, and its end.
+
+use super::{
+    Service, StreamMetrics,
+    guest::Guest,
+    metrics::Way,
+    serve::{self, Serving},
+};
+use p2p_auth::auth::Connection;
+use p2p_client::stream::{Asking, Carrier, Excess, Queue, lock, request};
+use p2p_core::calls::{CALLS_MAX, Served, Violation};
+use p2p_proto::v1::{PeerCall, PeerFrame, PeerRefusal, PeerRefusalReason, peer_frame::Kind};
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+/// One end of a stream, shared by its tasks.
+pub struct Shared {
+    /// The calls that this side makes, and the queue to the peer.
+    pub(super) asking: Asking,
+    pub(super) served: Mutex<Served<Serving>>,
+    /// Limits the refusals that wait to be sent to the number of calls of an honest peer.
+    refusals: Arc<Semaphore>,
+    closing: AtomicBool,
+    peer_closed: AtomicBool,
+    over: AtomicBool,
+    /// Answers calls, as calls that arrive over `connection`.
+    pub(super) service: Service,
+    pub(super) connection: Arc<Connection>,
+    guest: Option<Guest>,
+    pub(super) metrics: Arc<StreamMetrics>,
+}
+
+impl fmt::Debug for Shared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PeerStream").field("peer", &self.asking.peer()).finish_non_exhaustive()
+    }
+}
+
+impl Carrier for Shared {
+    fn asking(&self) -> &Asking {
+        &self.asking
+    }
+
+    fn sent(&self) {
+        self.metrics.sent(Way::Stream);
+    }
+
+    fn excess(&self, why: Excess) {
+        self.metrics.excess(why);
+    }
+
+    fn ended(&self) {
+        self.end_if_over();
+    }
+}
+
+impl Shared {
+    pub(super) fn new(
+        peer: &str,
+        calls_max: u32,
+        queue: Queue,
+        (service, connection): (Service, Arc<Connection>),
+        guest: Option<Guest>,
+        metrics: Arc<StreamMetrics>,
+    ) -> Arc<Self> {
+        metrics.open.inc();
+        Arc::new(Self {
+            asking: Asking::new(peer, calls_max, queue),
+            served: Mutex::new(Served::new(CALLS_MAX as usize)),
+            refusals: Arc::new(Semaphore::new(CALLS_MAX as usize)),
+            closing: AtomicBool::new(false),
+            peer_closed: AtomicBool::new(false),
+            over: AtomicBool::new(false),
+            service,
+            connection,
+            guest,
+            metrics,
+        })
+    }
+
+    /// Handles a received frame. Never waits.
+    pub(super) fn received(self: &Arc<Self>, frame: PeerFrame) -> Result<(), Violation> {
+        let call = frame.call;
+        match frame.kind {
+            Some(Kind::Request(request)) => self.called(call, request),
+            Some(Kind::Answer(answer)) => {
+                self.asking.answered(call, answer)?;
+                self.end_if_over();
+                Ok(())
+            }
+            Some(Kind::Credit(bytes)) => match lock(&self.served).get(call)? {
+                Some(serving) => serving.credit.grant(bytes),
+                None => Ok(()),
+            },
+            Some(Kind::Cancel(_)) => {
+                if let Some(serving) = lock(&self.served).cancelled(call)? {
+                    serving.task.abort();
+                    if self.guest.as_ref().is_some_and(|guest| guest.takes_back(serving.began)) {
+                        return Err(Violation::Resets);
+                    }
+                }
+                self.end_if_over();
+                Ok(())
+            }
+            Some(Kind::Refusal(refusal)) => {
+                self.asking.refused(call, refusal.reason())?;
+                self.end_if_over();
+                Ok(())
+            }
+            Some(Kind::Closing(_)) => {
+                self.peer_closed.store(true, Ordering::Release);
+                self.close();
+                Ok(())
+            }
+            Some(Kind::Hello(_)) => Err(Violation::Hello),
+            None => Ok(()),
+        }
+    }
+
+    fn called(self: &Arc<Self>, number: u64, call: PeerCall) -> Result<(), Violation> {
+        if self.peer_closed.load(Ordering::Acquire) {
+            return Err(Violation::AfterClosing);
+        }
+        let mut request = request(call)?;
+        let may_call = self.guest.as_ref().is_none_or(|guest| {
+            guest.strip(request.headers_mut());
+            guest.may_call(request.uri().path())
+        });
+        let mut served = lock(&self.served);
+        let refusal = match (served.admit(number)?, self.is_closing()) {
+            (_, true) => PeerRefusalReason::Stopping,
+            (_, false) if !may_call => PeerRefusalReason::NotUnary,
+            (false, false) => PeerRefusalReason::Busy,
+            (true, false) => {
+                served.begin(number, serve::spawn(self, number, request));
+                return Ok(());
+            }
+        };
+        drop(served);
+        let permit = self.refusals.clone().try_acquire_owned().map_err(|_| Violation::Flood)?;
+        self.metrics.refused(refusal);
+        self.asking.queue().send(number, Kind::Refusal(PeerRefusal { reason: refusal.into() }), Some(permit));
+        Ok(())
+    }
+
+    /// Stops making and accepting calls. The stream ends with the last call in flight in either direction.
+    pub(super) fn close(&self) {
+        self.asking.close();
+        self.closing.store(true, Ordering::Release);
+        self.end_if_over();
+    }
+
+    pub(super) fn is_closing(&self) -> bool {
+        self.closing.load(Ordering::Acquire)
+    }
+
+    /// Whether the peer has yet to acknowledge the closing, which it should do at once.
+    pub(super) fn is_unanswered(&self) -> bool {
+        self.is_closing() && !self.peer_closed.load(Ordering::Acquire)
+    }
+
+    /// Whether this side has ended.
+    pub(super) fn is_over(&self) -> bool {
+        self.over.load(Ordering::Acquire)
+    }
+
+    /// Ends this side if both sides are closing and no call is in flight, so that nothing more will be sent.
+    pub(super) fn end_if_over(&self) {
+        if !self.is_closing() || !self.peer_closed.load(Ordering::Acquire) {
+            return;
+        }
+        let idle = self.asking.is_idle() && lock(&self.served).is_empty();
+        if idle && !self.over.swap(true, Ordering::AcqRel) {
+            self.asking.queue().end(None);
+        }
+    }
+
+    /// Fails every pending call with `why` and stops answering, because the stream has ended.
+    pub(super) fn fail(&self, why: &str, status: Option<Status>) {
+        self.closing.store(true, Ordering::Release);
+        self.asking.fail(why);
+        for serving in lock(&self.served).drain() {
+            serving.task.abort();
+        }
+        if !self.over.swap(true, Ordering::AcqRel) {
+            self.asking.queue().end(status);
+        }
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.metrics.open.dec();
+    }
+}

@@ -1,0 +1,68 @@
+//! The operations that change the disk. This whole module uses them, so that tests can make each one fail.
+
+#[cfg(any(test, feature = "testing"))]
+pub mod faults;
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, Seek as _, SeekFrom, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
+};
+
+/// Creates a new file that only this user can access.
+pub(super) fn create_new(path: &Path) -> io::Result<File> {
+    #[cfg(any(test, feature = "testing"))]
+    faults::step()?;
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+}
+
+/// Opens a file for reading and writing, and creates it if missing.
+pub(super) fn open_or_create(path: &Path) -> io::Result<File> {
+    #[cfg(any(test, feature = "testing"))]
+    faults::step()?;
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
+}
+
+/// Writes all of `bytes`.
+pub(super) fn write(file: &mut File, bytes: &[u8]) -> io::Result<()> {
+    #[cfg(any(test, feature = "testing"))]
+    faults::write(file, bytes)?;
+    file.write_all(bytes)
+}
+
+/// Truncates `file` to `len` bytes, and continues writing there.
+pub(super) fn cut(file: &mut File, len: u64) -> io::Result<()> {
+    #[cfg(any(test, feature = "testing"))]
+    faults::step()?;
+    file.set_len(len)?;
+    file.seek(SeekFrom::Start(len)).map(drop)
+}
+
+/// Waits until the contents and metadata of `file` are on disk.
+pub(super) fn sync(file: &File) -> io::Result<()> {
+    #[cfg(any(test, feature = "testing"))]
+    faults::step()?;
+    file.sync_all()
+}
+
+/// Waits until the contents of `file` are on disk, without its timestamps.
+pub(super) fn sync_data(file: &File) -> io::Result<()> {
+    #[cfg(any(test, feature = "testing"))]
+    faults::step()?;
+    file.sync_data()
+}
+
+/// Renames `from` to `to`, replacing it.
+pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    #[cfg(any(test, feature = "testing"))]
+    faults::step()?;
+    fs::rename(from, to)
+}
+
+/// Makes creations and renames in a directory durable.
+pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
+    #[cfg(any(test, feature = "testing"))]
+    faults::step()?;
+    File::open(path)?.sync_all()
+}

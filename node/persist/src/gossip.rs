@@ -1,0 +1,150 @@
+//! The durable state of gossip: the epoch, which rises at each start of the node and is on disk before anyone sees it;
+//! and the last addresses of other members, so that a restarted node finds them even if every seed is gone.
+
+use super::{Loaded, PersistError, StateDirectory, StateFile};
+use arc_swap::ArcSwap;
+use p2p_core::{Epoch, NodeId};
+use serde::{Deserialize, Serialize};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct GossipState {
+    node_id: NodeId,
+    epoch: Epoch,
+    #[serde(default)]
+    members: Vec<KnownMember>,
+}
+
+/// The last known address of a member. Whether it is alive is for the node at that address to tell.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownMember {
+    /// The member's id.
+    pub node_id: NodeId,
+    /// Its epoch at that time.
+    pub epoch: Epoch,
+    /// The address where it accepted connections.
+    pub address: SocketAddr,
+    /// When this node forgot the member because it had been down for long, in Unix seconds; 0 while it is remembered.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub forgotten_at: u64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature that serde calls")]
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+/// `gossip_state.json`: the epoch of the current start, from which the next one is derived, and the members.
+#[derive(Debug)]
+pub struct GossipFile {
+    file: StateFile<GossipState>,
+    /// The state on disk.
+    state: ArcSwap<GossipState>,
+    /// Held while the state is replaced.
+    change: Mutex<()>,
+    moved_aside: Option<PathBuf>,
+}
+
+impl GossipFile {
+    /// Determines the epoch of a new start of `node_id`: higher than every earlier one, and durable when this returns.
+    ///
+    /// If the file is missing or damaged, the epoch is taken from the clock (`unix_ms`). That is higher than the
+    /// previous one unless the clock was set back; in that case, peers report the higher epoch that they remember, and
+    /// [`Self::raise`] adopts it.
+    ///
+    /// # Errors
+    ///
+    /// [`PersistError::OtherNode`] if the directory belongs to another node, or any error of loading and saving.
+    /// Without a stored epoch, a node must not start.
+    pub fn start(
+        directory: &StateDirectory,
+        file_name: impl AsRef<Path>,
+        node_id: &NodeId,
+        unix_ms: u64,
+    ) -> Result<Self, PersistError> {
+        let (file, loaded) = StateFile::<GossipState>::load(directory, file_name)?;
+        let (stored, moved_aside) = match loaded {
+            Loaded::Missing => (None, None),
+            Loaded::Corrupt { moved_to } => (None, Some(moved_to)),
+            Loaded::Ok(state) if state.node_id != *node_id => {
+                return Err(PersistError::OtherNode {
+                    path: file.path(),
+                    found: state.node_id,
+                    expected: node_id.clone(),
+                });
+            }
+            Loaded::Ok(state) => (Some(state), None),
+        };
+        let last = stored.as_ref().map(|state| state.epoch);
+        let epoch = Epoch::next(last, unix_ms);
+        if last == Some(epoch) {
+            return Err(PersistError::EpochExhausted { path: file.path() });
+        }
+        if epoch.is_too_far_ahead(unix_ms) {
+            p2p_runtime::warn!(
+                epoch = epoch.0,
+                unix_ms,
+                file = %file.path().display(),
+                "the stored epoch is more than a day ahead of this host's clock, and peers refuse this node. If the clock is \
+                 right, it was wrong at an earlier start: stop the node, remove the file and start it again",
+            );
+        }
+        let members = stored.map(|state| state.members).unwrap_or_default();
+        let state = GossipState { node_id: node_id.clone(), epoch, members };
+        file.save(&state)?;
+        Ok(Self { file, state: ArcSwap::from_pointee(state), change: Mutex::new(()), moved_aside })
+    }
+
+    /// The epoch of this start.
+    pub fn epoch(&self) -> Epoch {
+        self.state.load().epoch
+    }
+
+    /// The new path of the damaged file, if the epoch was taken from the clock because of one.
+    pub fn moved_aside(&self) -> Option<&Path> {
+        self.moved_aside.as_deref()
+    }
+
+    /// Adopts `epoch`, which is durable when this returns. An epoch lower than ours changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// If saving fails; our epoch is then unchanged, and `epoch` must not be used.
+    pub fn raise(&self, epoch: Epoch) -> Result<(), PersistError> {
+        self.replace(|state| state.epoch = state.epoch.max(epoch)).map(drop)
+    }
+
+    /// The members that were last stored. Never waits for the disk.
+    pub fn members(&self) -> Vec<KnownMember> {
+        self.state.load().members.clone()
+    }
+
+    /// Replaces the stored members; durable when this returns. Returns whether anything was written, which is not the
+    /// case if nothing has changed.
+    ///
+    /// # Errors
+    ///
+    /// If saving fails; the previous members are kept.
+    pub fn remember(&self, members: Vec<KnownMember>) -> Result<bool, PersistError> {
+        self.replace(|state| state.members = members)
+    }
+
+    /// Applies `change` to a copy of the state and saves it if it differs. The new state is adopted once it is durable.
+    fn replace(&self, change: impl FnOnce(&mut GossipState)) -> Result<bool, PersistError> {
+        // Guards no data, so it is usable even after a panic.
+        let _changing = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.load_full();
+        let mut changed = GossipState::clone(&state);
+        change(&mut changed);
+        if changed == *state {
+            return Ok(false);
+        }
+        self.file.save(&changed)?;
+        self.state.store(Arc::new(changed));
+        Ok(true)
+    }
+}

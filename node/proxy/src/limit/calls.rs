@@ -1,0 +1,382 @@
+//! Limits on concurrent calls, in total and per client.
+
+use super::{
+    count::{Count, Full},
+    keys::Key,
+};
+use p2p_runtime::error::{Fault, Reason};
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    registry::Registry,
+};
+use std::{
+    hash::Hash,
+    num::NonZeroU32,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+/// When a client with too many calls should retry: about when one of them may have ended.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Maximum number of streams that watch health, in total and per client. They do not count as calls: unauthenticated clients
+/// may keep them open as long as they like, and could use up all capacity.
+const WATCHES_MAX: usize = 1024;
+const WATCHES_PER_CLIENT: usize = 128;
+/// Admins have additional capacity, this fraction (1/n) of the usual one, so that they can evict whoever has filled the rest.
+const ADMINS_PART: usize = 16;
+/// Maximum number of vital calls per client, far more than anybody needs. They do not count as calls either, and nodes
+/// have no stream limit.
+const VITAL_PER_CLIENT: usize = 1024;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Labels {
+    limit: &'static str,
+}
+
+/// How a call counts towards the limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Weight {
+    /// A call by a client.
+    Client,
+    /// A call by an unauthenticated client. Such calls may fill only half of the node's capacity, so they never keep out
+    /// authenticated clients.
+    Stranger,
+    /// A call by an admin, or by a user who operates this node. It gets through when all others are refused.
+    Admin,
+    /// A call that a node forwards, or makes for itself. Its client was counted where the call entered, but nodes may lie,
+    /// so each gets only half of this node's capacity.
+    Forwarded,
+    /// A stream that watches health.
+    Watch,
+    /// A call that must get through when all others are refused: health checks, metrics, and traffic between nodes. Only a
+    /// client with very many of them is refused.
+    Vital,
+}
+
+/// The calls in progress.
+#[derive(Debug)]
+pub(super) struct Calls {
+    all_max: AtomicUsize,
+    client_max: AtomicUsize,
+    /// The limits as metrics.
+    shown: [Gauge; 2],
+    calls: Count,
+    watches: Count,
+    vital: Count,
+    watching: Gauge,
+    refused: Family<Labels, Counter>,
+    under_way: Gauge,
+}
+
+impl Calls {
+    /// Admits no calls until [`Self::limit_to`] sets the limits.
+    pub(super) fn register(registry: &mut Registry) -> Arc<Self> {
+        let refused = Family::<Labels, Counter>::default();
+        for limit in ["node", "client", "connection", "peer", "strangers", "watches", "vital"] {
+            drop(refused.get_or_create(&Labels { limit }));
+        }
+        let under_way = Gauge::default();
+        registry.register(
+            "calls_under_way",
+            "Calls and requests in progress, without health checks, scrapes and gossip",
+            under_way.clone(),
+        );
+        let shown = [
+            ("calls_limit", "Maximum number of calls and requests in progress (calls_max)"),
+            (
+                "calls_per_client_limit",
+                "Maximum number of calls in progress per client (calls_per_client_max)",
+            ),
+        ]
+        .map(|(name, help)| {
+            let limit = Gauge::default();
+            registry.register(name, help, limit.clone());
+            limit
+        });
+        let watching = Gauge::default();
+        registry.register("health_watches", "Streams that watch health", watching.clone());
+        for (name, help, limit) in [
+            ("health_watches_limit", "Maximum number of streams that watch health", WATCHES_MAX),
+            (
+                "health_watches_per_client_limit",
+                "Maximum number of streams per client that watch health",
+                WATCHES_PER_CLIENT,
+            ),
+            (
+                "calls_vital_per_client_limit",
+                "Maximum number of health checks, scrapes and calls that only nodes may make, in progress per client",
+                VITAL_PER_CLIENT,
+            ),
+        ] {
+            let gauge = Gauge::<i64>::default();
+            gauge.set(i64::try_from(limit).unwrap_or(i64::MAX));
+            registry.register(name, help, gauge);
+        }
+        registry.register(
+            "calls_refused",
+            "Calls refused because too many were in progress, by the limit that was reached",
+            refused.clone(),
+        );
+        Arc::new(Self {
+            all_max: AtomicUsize::new(0),
+            client_max: AtomicUsize::new(0),
+            shown,
+            calls: Count::default(),
+            watches: Count::default(),
+            vital: Count::default(),
+            watching,
+            refused,
+            under_way,
+        })
+    }
+
+    /// Allows `all_max` calls, and `client_max` per client, from now on. Calls in progress continue.
+    pub(super) fn limit_to(&self, all_max: NonZeroU32, client_max: NonZeroU32) {
+        for (limit, value) in [(&self.all_max, all_max), (&self.client_max, client_max)] {
+            limit.store(value.get() as usize, Ordering::Relaxed);
+        }
+        for (gauge, value) in self.shown.iter().zip([all_max, client_max]) {
+            gauge.set(value.get().into());
+        }
+    }
+
+    /// Counts a call until the slot is dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::TooManyCalls`] at the client's limit, which is checked first, and [`Reason::Overloaded`] at the node's. A
+    /// node that has used its share also gets the latter, because its clients' calls can go elsewhere.
+    pub(super) fn enter(self: &Arc<Self>, weight: Weight, client: impl Hash) -> Result<Slot, Fault> {
+        let [all_max, client_max] =
+            [&self.all_max, &self.client_max].map(|limit| limit.load(Ordering::Relaxed));
+        let half = all_max.div_ceil(2);
+        let (room, own) = match weight {
+            Weight::Vital => return self.vital(client),
+            Weight::Watch => return self.watch(client),
+            Weight::Admin => (all_max.saturating_add(all_max.div_ceil(ADMINS_PART)), client_max),
+            Weight::Forwarded => (all_max, half),
+            Weight::Client => (all_max, client_max),
+            Weight::Stranger => (half, client_max),
+        };
+        match self.calls.enter(client, room, own) {
+            Ok(key) => {
+                self.under_way.inc();
+                Ok(Slot { calls: self.clone(), kind: Kind::Call, key })
+            }
+            Err(Full::Client) if weight == Weight::Forwarded => Err(self.refuse(
+                "peer",
+                Reason::Overloaded,
+                format!("this node has {half} calls from your node in progress, the maximum per node (half of calls_max); try another"),
+            )),
+            Err(Full::Client) => Err(self.refuse(
+                "client",
+                Reason::TooManyCalls,
+                format!("this client has {client_max} calls in progress, the maximum per client (calls_per_client_max)"),
+            )),
+            Err(Full::All) if room < all_max => Err(self.refuse(
+                "strangers",
+                Reason::Overloaded,
+                format!(
+                    "this node has {room} calls in progress, and reserves the other half of calls_max for callers with a certificate or token; try another"
+                ),
+            )),
+            Err(Full::All) => Err(self.refuse(
+                "node",
+                Reason::Overloaded,
+                format!(
+                    "this node has {all_max} calls in progress, its maximum (calls_max); try another"
+                ),
+            )),
+        }
+    }
+
+    fn watch(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
+        let refused = |reason, message| Err(self.refuse("watches", reason, message));
+        match self.watches.enter(client, WATCHES_MAX, WATCHES_PER_CLIENT) {
+            Ok(key) => {
+                self.watching.inc();
+                Ok(Slot { calls: self.clone(), kind: Kind::Watch, key })
+            }
+            Err(Full::Client) => refused(
+                Reason::TooManyCalls,
+                format!(
+                    "this client has {WATCHES_PER_CLIENT} streams that watch health, the maximum per client; use Check"
+                ),
+            ),
+            Err(Full::All) => refused(
+                Reason::Overloaded,
+                format!(
+                    "this node has {WATCHES_MAX} streams that watch health, its maximum; try another, or use Check"
+                ),
+            ),
+        }
+    }
+
+    fn vital(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
+        match self.vital.enter(client, usize::MAX, VITAL_PER_CLIENT) {
+            Ok(key) => Ok(Slot { calls: self.clone(), kind: Kind::Vital, key }),
+            Err(Full::Client | Full::All) => Err(self.refuse(
+                "vital",
+                Reason::TooManyCalls,
+                format!("this client has {VITAL_PER_CLIENT} such calls in progress, the maximum per client"),
+            )),
+        }
+    }
+
+    /// Counts a call above the limit of its connection, which is refused before it gets here.
+    pub(super) fn note_refused_stream(&self) {
+        self.refused.get_or_create(&Labels { limit: "connection" }).inc();
+    }
+
+    fn refuse(&self, limit: &'static str, reason: Reason, message: String) -> Fault {
+        self.refused.get_or_create(&Labels { limit }).inc();
+        let mut fault = Fault::new(reason, message);
+        fault.retry_after = (reason == Reason::TooManyCalls).then_some(PAUSE);
+        fault
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Call,
+    Watch,
+    Vital,
+}
+
+/// A call in progress, until this is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct Slot {
+    calls: Arc<Calls>,
+    kind: Kind,
+    key: Key,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let (calls, key) = (&self.calls, self.key);
+        match self.kind {
+            Kind::Call => {
+                calls.under_way.dec();
+                calls.calls.leave(key);
+            }
+            Kind::Watch => {
+                calls.watching.dec();
+                calls.watches.leave(key);
+            }
+            Kind::Vital => calls.vital.leave(key),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn calls(all: u32, client: u32) -> Arc<Calls> {
+        let calls = Calls::register(&mut Registry::default());
+        limit(&calls, all, client);
+        calls
+    }
+
+    fn limit(calls: &Calls, all: u32, client: u32) {
+        let number = |number| NonZeroU32::new(number).expect("above zero");
+        calls.limit_to(number(all), number(client));
+    }
+
+    fn reason(refused: Result<Slot, Fault>) -> Reason {
+        refused.expect_err("refused").reason
+    }
+
+    #[test]
+    fn a_client_reaches_its_own_limit_and_leaves_room_for_others() {
+        let calls = calls(3, 2);
+        let first = calls.enter(Weight::Client, "a").expect("room");
+        let _second = calls.enter(Weight::Client, "a").expect("room");
+        let refused = calls.enter(Weight::Client, "a").expect_err("too many");
+        assert_eq!((refused.reason, refused.retry_after), (Reason::TooManyCalls, Some(PAUSE)));
+        let _other = calls.enter(Weight::Client, "b").expect("room");
+        assert_eq!(reason(calls.enter(Weight::Client, "c")), Reason::Overloaded);
+        drop(first);
+        let _again = calls.enter(Weight::Client, "a").expect("room again");
+        assert_eq!(calls.refused.get_or_create(&Labels { limit: "client" }).get(), 1);
+        assert_eq!(calls.refused.get_or_create(&Labels { limit: "node" }).get(), 1);
+    }
+
+    #[test]
+    fn a_lower_limit_counts_from_the_next_call_on() {
+        let calls = calls(3, 2);
+        let _slots = [calls.enter(Weight::Client, "a"), calls.enter(Weight::Client, "a")].map(Result::unwrap);
+        limit(&calls, 3, 1);
+        assert_eq!(reason(calls.enter(Weight::Client, "a")), Reason::TooManyCalls);
+        assert!(calls.enter(Weight::Client, "b").is_ok());
+        limit(&calls, 2, 1);
+        assert_eq!(reason(calls.enter(Weight::Client, "b")), Reason::Overloaded);
+        assert_eq!(calls.shown.clone().map(|limit| limit.get()), [2, 1]);
+    }
+
+    #[test]
+    fn a_node_leaves_half_of_the_room_to_others_and_admins_find_some_beyond_it() {
+        let calls = calls(4, 1);
+        let enter = |weight, client| calls.enter(weight, client).expect("room");
+        let mut slots = vec![enter(Weight::Forwarded, "n"), enter(Weight::Forwarded, "n")];
+        assert_eq!(reason(calls.enter(Weight::Forwarded, "n")), Reason::Overloaded);
+        slots.extend([enter(Weight::Forwarded, "m"), enter(Weight::Client, "a")]);
+        assert_eq!(reason(calls.enter(Weight::Client, "b")), Reason::Overloaded);
+        slots.push(enter(Weight::Admin, "admin"));
+        assert_eq!(reason(calls.enter(Weight::Admin, "another")), Reason::Overloaded);
+        let counted = ["peer", "node"].map(|limit| calls.refused.get_or_create(&Labels { limit }).get());
+        assert_eq!(counted, [1, 2]);
+        // Health checks and gossip always get through.
+        slots.push(enter(Weight::Vital, "n"));
+        drop(slots);
+        assert!(calls.calls.is_empty(), "nothing is kept of calls that have ended");
+    }
+
+    #[test]
+    fn nobody_holds_vital_calls_without_end() {
+        let calls = calls(1, 1);
+        let mut slots: Vec<_> =
+            (0..VITAL_PER_CLIENT).map(|_| calls.enter(Weight::Vital, "n").expect("room")).collect();
+        assert_eq!(reason(calls.enter(Weight::Vital, "n")), Reason::TooManyCalls);
+        assert_eq!(calls.refused.get_or_create(&Labels { limit: "vital" }).get(), 1);
+        slots.push(calls.enter(Weight::Vital, "m").expect("others have their own"));
+        slots.push(calls.enter(Weight::Client, "n").expect("and calls theirs"));
+        drop(slots);
+        assert!(calls.vital.is_empty());
+    }
+
+    #[test]
+    fn strangers_leave_half_of_the_room_to_others() {
+        let calls = calls(4, 4);
+        let _strangers = [(); 2].map(|()| calls.enter(Weight::Stranger, "s").expect("room"));
+        assert_eq!(reason(calls.enter(Weight::Stranger, "t")), Reason::Overloaded);
+        let _known = [(); 2].map(|()| calls.enter(Weight::Client, "a").expect("room"));
+        assert_eq!(reason(calls.enter(Weight::Client, "b")), Reason::Overloaded);
+        let counted = ["strangers", "node"].map(|limit| calls.refused.get_or_create(&Labels { limit }).get());
+        assert_eq!(counted, [1, 1]);
+    }
+
+    #[test]
+    fn who_watches_health_takes_no_room_of_calls_and_not_all_of_those_who_watch() {
+        let calls = calls(1, 1);
+        let watch = |client: usize| calls.enter(Weight::Watch, client);
+        let mut slots: Vec<_> = (0..WATCHES_PER_CLIENT).map(|_| watch(0).expect("room")).collect();
+        assert_eq!(reason(watch(0)), Reason::TooManyCalls);
+        let _call = calls.enter(Weight::Client, 0).expect("a call is no watch");
+        for client in 1..WATCHES_MAX / WATCHES_PER_CLIENT {
+            slots.extend((0..WATCHES_PER_CLIENT).map(|_| watch(client).expect("room")));
+        }
+        assert_eq!(reason(watch(usize::MAX)), Reason::Overloaded);
+        assert_eq!(calls.refused.get_or_create(&Labels { limit: "watches" }).get(), 2);
+        slots.pop();
+        drop(watch(usize::MAX).expect("room again"));
+        assert_eq!(calls.watching.get(), slots.len() as i64);
+        drop(slots);
+        assert!(calls.watches.is_empty() && calls.watching.get() == 0);
+    }
+}

@@ -1,0 +1,209 @@
+//! Delays refusals to clients that are refused again and again.
+//!
+//! Refusing a call costs a node as much as serving a small one. So a client that retries at once whenever it
+//! is refused takes the processor from all others, whatever its limit is. Beyond [`PER_SECOND`] refusals a second, each is
+//! delayed by about half a second ([`LATE`]): a client has a limited number of calls in flight, so it cannot send faster than
+//! it is answered. The delays are random: a thousand refusals sent at once would be retried at once. If it still causes more than
+//! [`LATE_PER_SECOND`], its connections are read more slowly ([`p2p_runtime::pace`]).
+//!
+//! Delayed refusals take memory, so only [`WAITING_MAX`] can wait. A client with many connections could take all these places,
+//! and further refusals would be sent at once. So whoever is refused thousands of times a second loses its connections.
+
+use super::{
+    Client,
+    budget::{Budget, Ledger, Spacing},
+    retry_in,
+};
+use governor::clock::Clock;
+use p2p_auth::auth::Connection;
+use p2p_runtime::error::Fault;
+use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge},
+    registry::Registry,
+};
+use std::{ops::Range, pin::Pin, time::Duration};
+use tokio::time::Sleep;
+
+/// Refusals per second, and burst, that a client receives without delay.
+const PER_SECOND: u32 = 100;
+/// The delay of further ones.
+const LATE: Range<Duration> = Duration::from_millis(250)..Duration::from_millis(750);
+/// Maximum number of delayed refusals per second for which the connections of one client are read.
+pub const LATE_PER_SECOND: u32 = 1024;
+/// The longest time for which a connection is not read.
+const REST_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of delayed refusals; more are sent at once.
+const WAITING_MAX: i64 = 16_384;
+/// Delayed refusals per second, and burst, beyond which a client's connection is closed. With delays of up to 750 ms, one client
+/// takes at most half of [`WAITING_MAX`].
+const MOST_PER_SECOND: u32 = 8192;
+const MOST_AT_ONCE: u32 = 2048;
+
+/// Decides which refusals are delayed.
+pub struct Refusals<C: Clock> {
+    budget: Option<Budget<C>>,
+    /// The budget of delayed refusals.
+    most: Option<Budget<C>>,
+    /// Keeps to [`LATE_PER_SECOND`].
+    spacing: Spacing,
+    waiting: Gauge,
+    closed: Counter,
+}
+
+impl<C: Clock + Clone> Refusals<C> {
+    pub(super) fn register(registry: &mut Registry, ledger: &Ledger<C>) -> Self {
+        let [waiting, limit] = [Gauge::default(), Gauge::default()];
+        let closed = Counter::default();
+        limit.set(WAITING_MAX);
+        registry.register(
+            "rate_limit_refusals_waiting",
+            "Refusals that are being delayed because their clients are refused again and again",
+            waiting.clone(),
+        );
+        registry.register(
+            "rate_limit_refusals_waiting_limit",
+            "Maximum number of delayed refusals; more are sent at once",
+            limit,
+        );
+        registry.register(
+            "rate_limit_connections_closed",
+            "Connections closed because their clients were refused thousands of times a second",
+            closed.clone(),
+        );
+        let budget = Budget::new(PER_SECOND * 60, PER_SECOND, ledger);
+        let most = Budget::new(MOST_PER_SECOND * 60, MOST_AT_ONCE, ledger);
+        let spacing = Spacing::new(LATE_PER_SECOND, REST_MAX, ledger);
+        Self { budget, most, spacing, waiting, closed }
+    }
+
+    /// Counts a refusal of `client`, and delays it if there are too many. If there are far too many, `connection` is closed
+    /// instead.
+    pub(super) fn note(
+        &self,
+        client: &Client,
+        connection: Option<&Connection>,
+        mut fault: Fault,
+        ledger: &Ledger<C>,
+    ) -> Fault {
+        let is_over = |budget: &Option<Budget<C>>| {
+            budget.as_ref().is_some_and(|budget| budget.take(client, ledger).is_err())
+        };
+        if !is_over(&self.budget) {
+            return fault;
+        }
+        if is_over(&self.most) {
+            if connection.is_some_and(Connection::close) {
+                self.closed.inc();
+            }
+        } else if self.waiting.get() < WAITING_MAX {
+            if let Some(pace) = connection.and_then(Connection::pace) {
+                pace.rest(self.spacing.note(client, ledger));
+            }
+            delay(&mut fault, rand::random_range(LATE));
+        }
+        fault
+    }
+
+    /// The delay before `fault` is sent, if it has one.
+    pub fn wait(&self, fault: &Fault) -> Option<Wait> {
+        fault.late.map(|late| {
+            self.waiting.inc();
+            Wait { sleep: Box::pin(tokio::time::sleep(late)), waiting: self.waiting.clone() }
+        })
+    }
+}
+
+/// Delays `fault`. The time to wait that it names, also in its message, then counts from the end of the delay.
+fn delay(fault: &mut Fault, late: Duration) {
+    fault.late = Some(late);
+    if let Some(pause) = fault.retry_after {
+        let rest = pause.saturating_sub(late);
+        fault.retry_after = Some(rest);
+        if let Some(what) = fault.message.strip_suffix(&retry_in(pause)) {
+            fault.message = format!("{what}{}", retry_in(rest));
+        }
+    }
+}
+
+/// The delay of one refusal.
+#[derive(Debug)]
+pub struct Wait {
+    sleep: Pin<Box<Sleep>>,
+    waiting: Gauge,
+}
+
+impl Future for Wait {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut std::task::Context<'_>) -> std::task::Poll<()> {
+        self.sleep.as_mut().poll(context)
+    }
+}
+
+impl Drop for Wait {
+    fn drop(&mut self) {
+        self.waiting.dec();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limit::{keys::Keys, limited};
+    use governor::clock::FakeRelativeClock;
+    use p2p_auth::revocation::Live;
+    use p2p_core::Principal;
+    use p2p_runtime::error::Reason;
+
+    #[tokio::test(start_paused = true)]
+    async fn who_is_refused_again_and_again_hears_of_it_late_and_nobody_else() {
+        let clock = FakeRelativeClock::default();
+        let ledger = Ledger::new(Keys::with_capacity(1024), clock.clone());
+        let refusals = Refusals::register(&mut Registry::default(), &ledger);
+        let refuse = |address: [u8; 4]| {
+            let fault = limited("too many", "key", Duration::from_secs(7));
+            refusals.note(&Client::at(address.into()), None, fault, &ledger)
+        };
+        let flooder = [192, 0, 2, 1];
+        for _ in 0..PER_SECOND {
+            assert!(refusals.wait(&refuse(flooder)).is_none());
+        }
+        let fault = refuse(flooder);
+        let late = fault.late.expect("late");
+        assert!(LATE.contains(&late), "{late:?}");
+        let rest = Duration::from_secs(7) - late;
+        assert_eq!(fault.retry_after, Some(rest), "from when it is told");
+        assert_eq!(fault.message, format!("too many (key); retry in {:.1} s", rest.as_secs_f64()));
+        assert_ne!(refuse(flooder).late, fault.late, "each has a time of its own");
+        assert!(refusals.wait(&refuse([192, 0, 2, 2])).is_none(), "somebody else");
+        let (since, wait) = (tokio::time::Instant::now(), refusals.wait(&fault).expect("late"));
+        assert_eq!(refusals.waiting.get(), 1);
+        wait.await;
+        assert!((late..late + Duration::from_millis(2)).contains(&since.elapsed()));
+        assert_eq!(refusals.waiting.get(), 0);
+        clock.advance(Duration::from_secs(1));
+        assert!(refusals.wait(&refuse(flooder)).is_none(), "it has slowed down");
+    }
+
+    #[test]
+    fn who_is_refused_thousands_of_times_a_second_loses_its_connection() {
+        let ledger = Ledger::new(Keys::with_capacity(1024), FakeRelativeClock::default());
+        let refusals = Refusals::register(&mut Registry::default(), &ledger);
+        let address = [192, 0, 2, 1].into();
+        let live = Live::default().register(Principal::Anonymous, Vec::new());
+        let connection = Connection::new(address, Principal::Anonymous).closed_by(live.clone());
+        let refuse = |connection| {
+            let fault = Fault::new(Reason::RateLimited, "too many");
+            refusals.note(&Client::at(address), connection, fault, &ledger)
+        };
+        for _ in 0..PER_SECOND + MOST_AT_ONCE {
+            refuse(Some(&connection));
+        }
+        assert!(refuse(None).late.is_none(), "it has no more places");
+        assert!(!live.is_closed(), "others use the connection, too");
+        refuse(Some(&connection));
+        refuse(Some(&connection));
+        assert!(live.is_closed());
+        assert_eq!(refusals.closed.get(), 1);
+    }
+}

@@ -1,0 +1,343 @@
+//! Metrics of requests, by method.
+//!
+//! The counters of a method are looked up once, when the table is built; each request then costs a few additions and takes no
+//! lock. Only methods in the registry are counted by name, and at most [`METHODS_MAX`] of them, so that whatever the cluster
+//! publishes cannot exhaust the memory of the monitoring system.
+
+use super::{
+    ages::{Ages, Place},
+    traffic::Traffic,
+};
+use p2p_core::method::{MethodInfo, StreamingKind};
+use p2p_runtime::telemetry::{Durations, code_word};
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, EncodeMetric},
+    metrics::{
+        MetricType,
+        counter::{ConstCounter, Counter},
+        gauge::{ConstGauge, Gauge},
+    },
+    registry::{Registry, Unit},
+};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+use tonic::Code;
+
+/// The maximum number of methods that are counted by name.
+const METHODS_MAX: usize = 512;
+/// The label of all others.
+const OTHER: &str = "other";
+/// The number of gRPC codes, 0 to 16.
+const CODES: usize = 17;
+/// Codes that indicate a defect rather than a mistake of the caller. deploy/prometheus/rules.yml lists them, too.
+const FAULTS: [Code; 5] =
+    [Code::Unknown, Code::DeadlineExceeded, Code::Internal, Code::Unavailable, Code::DataLoss];
+/// Upper bounds of the histogram's buckets. Each is a line for each called method, which is most of a large cluster's metrics;
+/// hence only one bound above a second.
+const BOUNDS: [Duration; 9] = [
+    Duration::from_micros(300),
+    Duration::from_millis(1),
+    Duration::from_millis(3),
+    Duration::from_millis(10),
+    Duration::from_millis(30),
+    Duration::from_millis(100),
+    Duration::from_millis(300),
+    Duration::from_secs(1),
+    Duration::from_secs(10),
+];
+
+/// This node's role for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// The request entered the cluster here.
+    Entry,
+    /// Another node forwarded the request here.
+    Provider,
+}
+
+const PARTS: [(Part, &str); 2] = [(Part::Entry, "entry"), (Part::Provider, "provider")];
+
+/// Metrics of all requests at this node.
+#[derive(Clone, Debug)]
+pub(super) struct RequestMetrics {
+    methods: Arc<Mutex<BTreeMap<Arc<str>, MethodMetrics>>>,
+    /// The counts of all methods beyond [`METHODS_MAX`].
+    other: MethodMetrics,
+    under_way: Arc<UnderWay>,
+    pub(super) traffic: Arc<Traffic>,
+    pub(super) disputed: Gauge,
+    pub(super) conflicting: Gauge,
+    pub(super) unknown: Counter,
+    pub(super) ejections: Counter,
+    unnamed: Gauge,
+}
+
+/// Requests that have not been answered completely.
+#[derive(Debug, Default)]
+struct UnderWay {
+    unary: Ages,
+    streams: AtomicU32,
+}
+
+/// The counts of a method. They are kept across tables for as long as the method exists.
+#[derive(Clone, Debug)]
+pub struct MethodMetrics(Arc<Counts>);
+
+#[derive(Debug)]
+struct Counts {
+    of: [OfPart; PARTS.len()],
+    /// Whether this node provides the method, so that other nodes may forward requests here.
+    provided: AtomicBool,
+    streaming: StreamingKind,
+    /// Counts the traffic of users, if the method belongs to it.
+    traffic: Option<Arc<Traffic>>,
+    under_way: Arc<UnderWay>,
+}
+
+#[derive(Debug)]
+struct OfPart {
+    codes: [AtomicU64; CODES],
+    durations: Durations,
+}
+
+impl OfPart {
+    fn faults(&self) -> u64 {
+        FAULTS.iter().map(|code| self.codes[*code as usize].load(Ordering::Relaxed)).sum()
+    }
+}
+
+/// A request that has begun.
+#[derive(Debug)]
+pub struct Begun {
+    part: Part,
+    /// The slot that tracks its age, if it is unary.
+    place: Option<Place>,
+}
+
+impl MethodMetrics {
+    fn new(streaming: StreamingKind, traffic: Option<Arc<Traffic>>, under_way: Arc<UnderWay>) -> Self {
+        let of_part = |_| OfPart {
+            codes: std::array::from_fn(|_| AtomicU64::new(0)),
+            durations: Durations::new(&BOUNDS),
+        };
+        let of = std::array::from_fn(of_part);
+        Self(Arc::new(Counts { of, provided: AtomicBool::new(false), streaming, traffic, under_way }))
+    }
+
+    /// Records the start of a request. Pass the result to [`Self::ended`].
+    pub fn begin(&self, part: Part, now: Instant) -> Begun {
+        let UnderWay { unary, streams } = &*self.0.under_way;
+        let place = match self.0.streaming {
+            StreamingKind::Unary => Some(unary.begin(now)),
+            StreamingKind::Server
+            | StreamingKind::Client
+            | StreamingKind::Bidi
+            | StreamingKind::Unspecified => {
+                streams.fetch_add(1, Ordering::Relaxed);
+                None
+            }
+        };
+        Begun { part, place }
+    }
+
+    /// Counts a request that has ended.
+    pub fn ended(&self, begun: &Begun, code: Code, duration: Duration) {
+        let UnderWay { unary, streams } = &*self.0.under_way;
+        match begun.place {
+            Some(place) => unary.end(place),
+            None => drop(streams.fetch_sub(1, Ordering::Relaxed)),
+        }
+        let of = &self.0.of[begun.part as usize];
+        of.codes[code as usize].fetch_add(1, Ordering::Relaxed);
+        of.durations.observe(duration);
+        self.called(code, duration);
+    }
+
+    /// Counts a call that arrived as part of a request for another method: a generic call.
+    pub fn called(&self, code: Code, duration: Duration) {
+        if let Some(traffic) = &self.0.traffic {
+            traffic.ended(self.0.streaming, code, duration);
+        }
+    }
+
+    /// Sets whether this node provides the method.
+    pub(super) fn provided(self, provided: bool) -> Self {
+        self.0.provided.store(provided, Ordering::Relaxed);
+        self
+    }
+
+    /// The roles to report: those in which requests may arrive, and those in which some have.
+    fn parts(&self) -> impl Iterator<Item = (&'static str, &OfPart)> {
+        let provided = self.0.provided.load(Ordering::Relaxed);
+        let shown = move |part, of: &OfPart| part == Part::Entry || provided || !of.durations.is_empty();
+        PARTS
+            .into_iter()
+            .zip(&self.0.of)
+            .filter(move |((part, _), of)| shown(*part, of))
+            .map(|((_, word), of)| (word, of))
+    }
+}
+
+impl RequestMetrics {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let under_way = Arc::<UnderWay>::default();
+        let metrics = Self {
+            methods: Arc::default(),
+            other: MethodMetrics::new(StreamingKind::Unspecified, None, under_way.clone()),
+            under_way,
+            traffic: Arc::default(),
+            disputed: Gauge::default(),
+            conflicting: Gauge::default(),
+            unknown: Counter::default(),
+            ejections: Counter::default(),
+            unnamed: Gauge::default(),
+        };
+        registry.register(
+            "services_disputed",
+            "Services whose providers publish different descriptors; those of the majority count",
+            metrics.disputed.clone(),
+        );
+        registry.register(
+            "methods_conflicting",
+            "Methods with a different streaming kind at some providers; those providers get no calls of them",
+            metrics.conflicting.clone(),
+        );
+        registry.register(
+            "requests_unknown_method",
+            "Requests for methods that no node provides",
+            metrics.unknown.clone(),
+        );
+        registry.register(
+            "provider_ejections",
+            "Times a provider was ejected from load balancing because its calls failed",
+            metrics.ejections.clone(),
+        );
+        registry.register(
+            "methods_unnamed",
+            "Methods beyond methods_limit, whose requests count as method \"other\"",
+            metrics.unnamed.clone(),
+        );
+        registry.register_collector(Box::new(metrics.clone()));
+        metrics
+    }
+
+    fn methods(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, MethodMetrics>> {
+        self.methods.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The counts of a method: its existing ones, new ones, or the shared ones if there are too many methods.
+    pub(super) fn of(&self, info: &MethodInfo) -> MethodMetrics {
+        let (name, mut methods) = (info.path.as_str(), self.methods());
+        if let Some(known) = methods.get(name).filter(|known| known.0.streaming == info.streaming) {
+            return known.clone();
+        }
+        if methods.len() >= METHODS_MAX && !methods.contains_key(name) {
+            return self.other.clone();
+        }
+        let traffic = Traffic::counts(&info.path).then(|| self.traffic.clone());
+        let new = MethodMetrics::new(info.streaming, traffic, self.under_way.clone());
+        methods.insert(name.into(), new.clone());
+        new
+    }
+
+    /// Forgets methods that are not in the current table, which has methods with the counts `present`; the previous table must
+    /// be dropped already. Returns whether there is room again for methods that share counts.
+    pub(super) fn tidy<'a>(&self, present: impl Iterator<Item = &'a MethodMetrics>) -> bool {
+        let unnamed = present.filter(|counts| Arc::ptr_eq(&counts.0, &self.other.0)).count();
+        self.unnamed.set(i64::try_from(unnamed).unwrap_or(i64::MAX));
+        let mut methods = self.methods();
+        methods.retain(|_, counts| Arc::strong_count(&counts.0) > 1);
+        unnamed > 0 && methods.len() < METHODS_MAX
+    }
+}
+
+fn gauge(value: usize) -> ConstGauge<i64> {
+    ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+/// A method's name and counts.
+type Named = (Arc<str>, MethodMetrics);
+
+fn encode_requests(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    let help = "Requests by method, gRPC code, and whether they entered here or came from another node.";
+    let mut family = encoder.encode_descriptor("requests", help, None, MetricType::Counter)?;
+    for (name, counts) in methods {
+        for (part, of) in counts.parts() {
+            for (code, count) in of.codes.iter().enumerate() {
+                let count = count.load(Ordering::Relaxed);
+                if count > 0 || code == Code::Ok as usize {
+                    let code = code_word(Code::from_i32(code as i32));
+                    let labels = [("method", &**name), ("at", part), ("code", code)];
+                    ConstCounter::<u64>::new(count).encode(family.encode_family(&labels)?)?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Encodes one series per method for all codes of [`FAULTS`], which exists from the start. The series of a code appears only with
+/// its first request, and `rate()` ignores a series' initial value. A series for each code would be too many.
+fn encode_faults(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    let help = "Requests that entered here and failed through no fault of their caller: with UNKNOWN, DEADLINE_EXCEEDED, \
+                INTERNAL, UNAVAILABLE or DATA_LOSS.";
+    let mut family = encoder.encode_descriptor("requests_failed", help, None, MetricType::Counter)?;
+    for (name, counts) in methods {
+        let failed = counts.0.of[Part::Entry as usize].faults();
+        let labels = [("method", &**name)];
+        ConstCounter::<u64>::new(failed).encode(family.encode_family(&labels)?)?;
+    }
+    Ok(())
+}
+
+fn encode_durations(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    let help = "Time from a request's headers to the end of its answer, for methods that were called.";
+    let seconds = Some(&Unit::Seconds);
+    let mut family = encoder.encode_descriptor("request_duration", help, seconds, MetricType::Histogram)?;
+    for (name, counts) in methods {
+        for (part, of) in counts.parts().filter(|(_, of)| !of.durations.is_empty()) {
+            let labels = [("method", &**name), ("at", part)];
+            of.durations.encode(family.encode_family(&labels)?)?;
+        }
+    }
+    Ok(())
+}
+
+impl Collector for RequestMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let mut methods: Vec<_> =
+            self.methods().iter().map(|(name, counts)| (name.clone(), counts.clone())).collect();
+        let named = methods.len();
+        methods.push((OTHER.into(), self.other.clone()));
+        encode_requests(&methods, &mut encoder)?;
+        encode_faults(&methods, &mut encoder)?;
+        encode_durations(&methods, &mut encoder)?;
+        let unnamed = self.other.0.of.iter().flat_map(|of| &of.codes);
+        let unnamed = ConstCounter::<u64>::new(unnamed.map(|count| count.load(Ordering::Relaxed)).sum());
+        let help = "Requests counted as method \"other\", because methods_limit was reached.";
+        unnamed.encode(encoder.encode_descriptor("requests_unnamed", help, None, MetricType::Counter)?)?;
+        let (unary, age) = self.under_way.unary.now(Instant::now());
+        let streams = self.under_way.streams.load(Ordering::Relaxed);
+        let under_way = usize::try_from(unary).unwrap_or(usize::MAX).saturating_add(streams as usize);
+        for (name, help, value) in [
+            ("requests_in_flight", "Requests being served, including streams and gossip.", under_way),
+            ("methods", "Methods whose requests are counted by name.", named),
+            ("methods_limit", "Limit on methods counted by name.", METHODS_MAX),
+        ] {
+            let value = gauge(value);
+            value.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+        }
+        let help = "Age of the oldest unary request being served; far above rpc_default_timeout, it hangs.";
+        let age = ConstGauge::<f64>::new(age.as_secs_f64());
+        let seconds = Some(&Unit::Seconds);
+        age.encode(encoder.encode_descriptor("request_oldest", help, seconds, MetricType::Gauge)?)
+    }
+}

@@ -1,0 +1,271 @@
+//! The method registry: the only list of methods that this node can serve or route.
+//!
+//! It has two sources: this node's services ([`Registry::install`], and [`Registry::host`] for those of upstreams, which come
+//! and go), and the view of the cluster ([`Registry::update`]). They are combined into one immutable [`Table`], which is swapped
+//! as a whole. Routing, health, reflection, `/rpc`, metric labels and rate limits all read it.
+
+mod ages;
+mod kinds;
+mod metrics;
+mod provider;
+mod releases;
+mod service;
+mod table;
+#[cfg(test)]
+mod tests;
+mod traffic;
+
+pub use metrics::{Begun, MethodMetrics, Part};
+pub use p2p_runtime::telemetry::code_word;
+pub use provider::{Provider, Snapshot};
+pub use service::{Handler, LocalService, Refused, ServiceError};
+pub use table::{LocalHandler, Method, Table};
+pub use traffic::CallCounts;
+
+use arc_swap::ArcSwap;
+use metrics::RequestMetrics;
+use p2p_core::{MethodPath, NodeId, ServiceName, gossip::View, method::MethodInfo, suggest};
+use p2p_proto::v1::ServiceRecord;
+use p2p_runtime::{
+    error::{Fault, Reason},
+    telemetry::Metrics,
+};
+use p2p_schema::SchemaCache;
+use std::{
+    collections::BTreeMap,
+    net::Ipv4Addr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+use tokio::sync::watch;
+
+/// The services of a node, by name.
+pub type LocalServices = BTreeMap<ServiceName, LocalService>;
+
+/// The registry of one node.
+#[derive(Debug)]
+pub struct Registry {
+    node: NodeId,
+    local: ArcSwap<LocalServices>,
+    metrics: RequestMetrics,
+    table: ArcSwap<Table>,
+    /// The view of the cluster from which the table was built. Locked while the table is rebuilt.
+    view: Mutex<Arc<View>>,
+    updated: watch::Sender<()>,
+    local_changed: watch::Sender<()>,
+    schemas: SchemaCache,
+}
+
+impl Registry {
+    /// An empty registry for `node`.
+    pub fn new(node: NodeId, metrics: &Metrics) -> Self {
+        Self {
+            node,
+            local: ArcSwap::default(),
+            metrics: metrics.register(RequestMetrics::register),
+            table: ArcSwap::default(),
+            view: Mutex::default(),
+            updated: watch::Sender::new(()),
+            local_changed: watch::Sender::new(()),
+            schemas: SchemaCache::default(),
+        }
+    }
+
+    /// Installs the services that this node implements itself. Call it once, before serving. It is separate from [`Self::new`]
+    /// because services may need the router, and the router needs the registry.
+    ///
+    /// # Errors
+    ///
+    /// If two services have the same name.
+    pub fn install(&self, services: Vec<LocalService>) -> Result<(), DuplicateService> {
+        let view = self.view();
+        let mut local = LocalServices::clone(&self.local());
+        for service in services {
+            let name = service.name.clone();
+            if local.insert(name.clone(), service).is_some() {
+                return Err(DuplicateService(name));
+            }
+        }
+        self.local.store(Arc::new(local));
+        self.rebuild(&view);
+        Ok(())
+    }
+
+    /// Adds or replaces a service of an upstream, and triggers its publication.
+    ///
+    /// # Errors
+    ///
+    /// If this node implements a service of that name itself.
+    pub fn host(&self, mut service: LocalService) -> Result<(), DuplicateService> {
+        let view = self.view();
+        let mut local = LocalServices::clone(&self.local());
+        if local.get(&service.name).is_some_and(|known| !known.upstream) {
+            return Err(DuplicateService(service.name));
+        }
+        // Gives the process a circuit breaker like that of any other provider. The address is never dialled.
+        let process = Provider::new(self.node.clone(), (Ipv4Addr::UNSPECIFIED, 0).into());
+        let process = process.of(Some(service.name.clone()), self.metrics.ejections.clone());
+        service.process = Some(Arc::new(process));
+        local.insert(service.name.clone(), service);
+        self.local.store(Arc::new(local));
+        self.rebuild(&view);
+        self.local_changed.send_replace(());
+        Ok(())
+    }
+
+    /// Removes a service of an upstream.
+    pub fn withdraw(&self, name: &ServiceName) {
+        let view = self.view();
+        let mut local = LocalServices::clone(&self.local());
+        if local.get(name).is_some_and(|known| known.upstream) {
+            local.remove(name);
+            self.local.store(Arc::new(local));
+            self.rebuild(&view);
+            self.local_changed.send_replace(());
+        }
+    }
+
+    /// Notifies of changes to this node's services, which must be published.
+    pub fn local_changes(&self) -> watch::Receiver<()> {
+        self.local_changed.subscribe()
+    }
+
+    /// Why this node cannot provide `methods`: another node provides one of them with a different streaming kind. Methods that
+    /// this node already hosts do not conflict. Otherwise a provider that took over while their process was restarting would
+    /// keep them out.
+    pub fn conflict(&self, methods: &[MethodInfo]) -> Option<String> {
+        let (table, local) = (self.table(), self.local());
+        let is_hosted = |ours: &MethodInfo| {
+            let same = |known: &MethodInfo| known.path == ours.path && known.streaming == ours.streaming;
+            local.get(ours.path.service()).is_some_and(|service| service.methods.iter().any(same))
+        };
+        methods.iter().find_map(|ours| {
+            let known = table.methods.get(ours.path.as_wire())?;
+            let other = known.providers.first()?;
+            (known.info.streaming != ours.streaming && !is_hosted(ours)).then(|| {
+                format!(
+                    "{} is {} here and {} at node {}; callers could not use both",
+                    ours.path,
+                    ours.streaming.word(),
+                    known.info.streaming.word(),
+                    other.node
+                )
+            })
+        })
+    }
+
+    /// The current methods and providers.
+    pub fn table(&self) -> arc_swap::Guard<Arc<Table>> {
+        self.table.load()
+    }
+
+    /// The current view of the cluster.
+    pub fn cluster(&self) -> Arc<View> {
+        self.view().clone()
+    }
+
+    /// Updates the providers from a new view of the cluster.
+    pub fn update(&self, view: Arc<View>) {
+        let mut present = self.view();
+        *present = view;
+        self.rebuild(&present);
+    }
+
+    fn view(&self) -> MutexGuard<'_, Arc<View>> {
+        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn rebuild(&self, view: &View) {
+        let swap = || {
+            let table = Table::build(&self.node, &self.local(), view, &self.table.load(), &self.metrics);
+            self.table.store(Arc::new(table));
+            self.metrics.tidy(self.table().methods.values().map(|method| &method.metrics))
+        };
+        // If methods that are gone have made room for metrics, a second build assigns it to methods that had none.
+        if swap() {
+            swap();
+        }
+        self.updated.send_replace(());
+    }
+
+    /// Notifies of each update, once it is in the table.
+    pub fn updates(&self) -> watch::Receiver<()> {
+        self.updated.subscribe()
+    }
+
+    /// The node whose registry this is.
+    pub fn node(&self) -> &NodeId {
+        &self.node
+    }
+
+    /// The current services of this node, by name.
+    pub fn local(&self) -> Arc<LocalServices> {
+        self.local.load_full()
+    }
+
+    /// Schemas fetched from other nodes.
+    pub fn schemas(&self) -> &SchemaCache {
+        &self.schemas
+    }
+
+    /// Finds a method by its wire path, `/package.Service/Method`.
+    pub fn find(&self, path: &str) -> Option<Arc<Method>> {
+        self.table.load().methods.get(path).cloned()
+    }
+
+    /// Like [`Self::find`], for callers that may learn the names of methods: the error suggests the nearest one.
+    pub fn resolve(&self, path: &str) -> Result<Arc<Method>, Fault> {
+        self.find(path).ok_or_else(|| self.unknown(path))
+    }
+
+    /// Whether the method at `path` is known and unary.
+    pub fn is_unary(&self, path: &str) -> bool {
+        let table = self.table.load();
+        table
+            .methods
+            .get(path)
+            .is_some_and(|method| method.info.streaming == p2p_core::method::StreamingKind::Unary)
+    }
+
+    /// The error for strangers that call an unknown method. It suggests no name, and none is searched for.
+    #[cold]
+    pub fn unknown_to_strangers(&self) -> Fault {
+        self.metrics.unknown.inc();
+        Fault::new(Reason::Unknown, "no node of this cluster provides this method")
+    }
+
+    /// The error for all others that call an unknown method.
+    #[cold]
+    pub fn unknown(&self, path: &str) -> Fault {
+        self.metrics.unknown.inc();
+        // Only a well-formed path is repeated in the message.
+        let Ok(path) = path.parse::<MethodPath>() else {
+            return Fault::new(Reason::Unknown, "the path is not of the form /package.Service/Method");
+        };
+        let table = self.table();
+        let known = table.methods.values().map(|method| method.info.path.as_str());
+        let hint = match suggest::nearest(path.as_str(), known) {
+            Some(nearest) => format!("; did you mean {nearest}?"),
+            None => "; `p2pctl rpc list` shows the known methods".to_owned(),
+        };
+        Fault::new(Reason::Unknown, format!("no node of this cluster provides {path}{hint}"))
+    }
+
+    /// Counts of calls to users' services since the node started.
+    pub fn calls(&self) -> CallCounts {
+        self.metrics.traffic.counts_now()
+    }
+
+    /// The records of this node's services to publish. Built-in services are left out, since every node has them.
+    pub fn records(&self) -> Vec<ServiceRecord> {
+        self.local()
+            .values()
+            .filter(|service| !service.name.is_reserved())
+            .map(LocalService::record)
+            .collect()
+    }
+}
+
+/// Two services of this node have the same name.
+#[derive(Debug, thiserror::Error)]
+#[error("service {0} is added twice")]
+pub struct DuplicateService(pub ServiceName);

@@ -1,0 +1,147 @@
+//! A provider of methods, with its state for load balancing.
+
+use p2p_core::{
+    Moment, NodeId, ServiceName,
+    balancer::{Candidate, Circuit, CircuitState, Gate, Latency, Outcome},
+};
+use prometheus_client::metrics::counter::Counter;
+use std::{
+    net::SocketAddr,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+/// A node that provides a service, with its latency and health as seen from this node.
+#[derive(Debug)]
+pub struct Provider {
+    /// The node.
+    pub node: NodeId,
+    /// The address at which it accepts connections.
+    pub address: SocketAddr,
+    /// The service; `None` for built-in services, whose calls go to a named node.
+    service: Option<ServiceName>,
+    /// Calls from here that have not been answered completely.
+    in_flight: AtomicUsize,
+    standing: Mutex<Standing>,
+    /// The origin of its [`Moment`]s.
+    known_since: Instant,
+    ejections: Counter,
+}
+
+#[derive(Debug, Default)]
+struct Standing {
+    latency: Latency,
+    circuit: Circuit,
+}
+
+/// The state of a provider, for display.
+#[derive(Clone, Copy, Debug)]
+pub struct Snapshot {
+    /// The state of its circuit breaker.
+    pub circuit: CircuitState,
+    /// Calls from here that have not been answered completely.
+    pub in_flight: usize,
+    /// The average latency; `None` without recent measurements.
+    pub latency: Option<Duration>,
+}
+
+impl Provider {
+    /// The node `node`, without any measurements.
+    pub fn new(node: NodeId, address: SocketAddr) -> Self {
+        Self {
+            node,
+            address,
+            service: None,
+            in_flight: AtomicUsize::new(0),
+            standing: Mutex::default(),
+            known_since: Instant::now(),
+            ejections: Counter::default(),
+        }
+    }
+
+    /// Sets the `service` that it provides, and the counter of ejections.
+    pub(super) fn of(self, service: Option<ServiceName>, ejections: Counter) -> Self {
+        Self { service, ejections, ..self }
+    }
+
+    fn standing(&self) -> MutexGuard<'_, Standing> {
+        self.standing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn moment(&self, now: Instant) -> Moment {
+        Moment::at(now.saturating_duration_since(self.known_since))
+    }
+
+    /// Its current cost and circuit, for the choice between providers.
+    pub fn candidate(&self, now: Instant) -> Candidate {
+        let (moment, in_flight) = (self.moment(now), self.in_flight.load(Ordering::Relaxed));
+        let standing = self.standing();
+        Candidate { cost: standing.latency.cost(moment, in_flight), gate: standing.circuit.gate(moment) }
+    }
+
+    /// The remaining time of its ejection, if it is ejected.
+    pub(super) fn ejected_for(&self, now: Instant) -> Option<Duration> {
+        match self.candidate(now).gate {
+            Gate::Free | Gate::Trial => None,
+            Gate::Shut { left } => Some(left),
+        }
+    }
+
+    /// Its current state.
+    pub fn snapshot(&self) -> Snapshot {
+        let moment = self.moment(Instant::now());
+        let standing = self.standing();
+        Snapshot {
+            circuit: standing.circuit.state(moment),
+            in_flight: self.in_flight.load(Ordering::Relaxed),
+            latency: standing.latency.average(moment),
+        }
+    }
+
+    /// Records the start of a call. Returns whether the call is a trial of an ejected provider, to be passed to
+    /// [`Self::settled`].
+    pub fn begin(&self, now: Instant) -> bool {
+        self.in_flight.fetch_add(1, Ordering::Relaxed);
+        self.standing().circuit.begin(self.moment(now))
+    }
+
+    /// Records that a call is no longer in flight.
+    pub fn ended(&self) {
+        self.in_flight.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Records that a call was answered after `took`.
+    pub fn answered(&self, now: Instant, took: Duration) {
+        self.standing().latency.observe(self.moment(now), took);
+    }
+
+    /// Records that a caller gave up after `waited` without an answer.
+    pub fn gave_up(&self, now: Instant, waited: Duration) {
+        self.standing().latency.gave_up(self.moment(now), waited);
+    }
+
+    /// Records that a call was refused, so that the next ones go elsewhere for a while.
+    pub fn refused(&self, now: Instant) {
+        self.standing().latency.failed(self.moment(now));
+    }
+
+    /// Records the outcome of a call for the circuit breaker.
+    pub fn settled(&self, now: Instant, trial: bool, outcome: Outcome) {
+        let moment = self.moment(now);
+        let mut standing = self.standing();
+        if outcome == Outcome::Failed {
+            standing.latency.failed(moment);
+        }
+        let Some(service) = &self.service else { return };
+        let ejected = standing.circuit.ended(moment, trial, outcome);
+        let state = standing.circuit.state(moment);
+        drop(standing);
+        if ejected && let CircuitState::Open { left } = state {
+            self.ejections.inc();
+            p2p_runtime::warn!(peer.id = %self.node, %service, seconds = left.as_secs(), "provider ejected: its calls fail");
+        }
+    }
+}

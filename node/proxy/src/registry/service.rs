@@ -1,0 +1,157 @@
+//! Services that this node provides: its own, and those of upstreams.
+
+use super::Provider;
+use bytes::Bytes;
+use futures_util::{FutureExt as _, future::BoxFuture};
+use http::{Request, Response};
+use http_body::Body as HttpBody;
+use p2p_config::Labels;
+use p2p_core::{
+    ServiceName,
+    method::{InvalidName, MethodInfo},
+    record::MAX_METHODS,
+};
+use p2p_proto::v1::{ServiceMethod, ServiceRecord, ServiceState};
+use p2p_runtime::error::Fault;
+use p2p_schema::{Schema, SchemaError};
+use std::{collections::BTreeMap, convert::Infallible, fmt, sync::Arc};
+use tonic::{body::Body, server::NamedService};
+use tower::{Service, ServiceExt as _};
+
+/// A call that was refused and may go to another provider. The request is complete.
+#[derive(Debug)]
+pub struct Refused {
+    /// The reason.
+    pub fault: Fault,
+    /// Whether the call may have been processed. If not, none of it was.
+    pub tried: bool,
+    /// The request, to be served elsewhere.
+    pub request: Box<Request<Body>>,
+}
+
+/// Serves the methods of a service: any tonic service, or an upstream.
+pub type Handler =
+    Arc<dyn Fn(Box<Request<Body>>) -> BoxFuture<'static, Result<Response<Body>, Box<Refused>>> + Send + Sync>;
+
+/// Why a service cannot be added.
+#[derive(Debug, thiserror::Error)]
+pub enum ServiceError {
+    /// The name is invalid.
+    #[error("{0:?} is not a service name: {1}")]
+    Name(String, InvalidName),
+    /// The descriptors do not describe the service.
+    #[error(transparent)]
+    Schema(#[from] SchemaError),
+    /// The service has too many methods: other nodes would refuse its record.
+    #[error("{0} has {1} methods, and a node publishes at most {MAX_METHODS} of a service; split it")]
+    Methods(ServiceName, usize),
+    /// The name is reserved.
+    #[error("{0} is reserved: services of the packages p2p and grpc are built in")]
+    Reserved(ServiceName),
+}
+
+/// A service that this node provides.
+#[derive(Clone)]
+pub struct LocalService {
+    /// The fully qualified name.
+    pub name: ServiceName,
+    /// Its methods.
+    pub methods: Vec<MethodInfo>,
+    /// Its descriptors.
+    pub schema: Arc<Schema>,
+    /// The labels in its record.
+    pub labels: BTreeMap<String, String>,
+    /// Whether it takes calls, as published by the node.
+    pub state: ServiceState,
+    /// Whether another process implements the service.
+    pub upstream: bool,
+    /// The state of that process for load balancing, set by the registry.
+    pub(super) process: Option<Arc<Provider>>,
+    pub(crate) handler: Handler,
+}
+
+impl LocalService {
+    /// A tonic service with the schema that describes it.
+    ///
+    /// # Errors
+    ///
+    /// If the descriptors do not contain the service, or it has too many methods.
+    pub fn new<S, B>(service: S, schema: Arc<Schema>) -> Result<Self, ServiceError>
+    where
+        S: Service<Request<Body>, Response = Response<B>, Error = Infallible>
+            + NamedService
+            + Clone
+            + Send
+            + Sync
+            + 'static,
+        S::Future: Send + 'static,
+        B: HttpBody<Data = Bytes> + Send + 'static,
+        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        let name: ServiceName =
+            S::NAME.parse().map_err(|error| ServiceError::Name(S::NAME.to_owned(), error))?;
+        let methods = schema.methods(&name)?;
+        if methods.len() > MAX_METHODS {
+            return Err(ServiceError::Methods(name, methods.len()));
+        }
+        let handler: Handler = Arc::new(move |request| {
+            let answer = service.clone().oneshot(*request);
+            Box::pin(answer.map(|answer| {
+                let Ok(response) = answer;
+                Ok(response.map(Body::new))
+            }))
+        });
+        let state = ServiceState::Serving;
+        let labels = BTreeMap::new();
+        Ok(Self { name, methods, schema, labels, state, upstream: false, process: None, handler })
+    }
+
+    /// A service that another process implements. `handler` forwards calls to it.
+    pub fn of_upstream(
+        name: ServiceName,
+        methods: Vec<MethodInfo>,
+        schema: Arc<Schema>,
+        state: ServiceState,
+        handler: Handler,
+    ) -> Self {
+        let labels = BTreeMap::new();
+        Self { name, methods, schema, labels, state, upstream: true, process: None, handler }
+    }
+
+    /// Publishes `labels` with the service.
+    #[must_use]
+    pub fn with_labels(self, labels: &Labels) -> Self {
+        Self { labels: labels.as_map().clone(), ..self }
+    }
+
+    /// Whether it takes calls, possibly only from nodes that do not know that it is draining. If so, this node uses its methods
+    /// and descriptors rather than those of other providers.
+    pub fn takes_calls(&self) -> bool {
+        matches!(self.state, ServiceState::Serving | ServiceState::Draining)
+    }
+
+    /// The record that the node publishes.
+    pub fn record(&self) -> ServiceRecord {
+        ServiceRecord {
+            name: self.name.to_string(),
+            methods: self
+                .methods
+                .iter()
+                .map(|method| ServiceMethod {
+                    name: method.path.method().to_owned(),
+                    streaming: method.streaming.into(),
+                    idempotency: method.idempotency.into(),
+                })
+                .collect(),
+            state: self.state.into(),
+            descriptor_digest: Bytes::copy_from_slice(&self.schema.digest()),
+            labels: self.labels.clone(),
+        }
+    }
+}
+
+impl fmt::Debug for LocalService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalService").field("name", &self.name).finish_non_exhaustive()
+    }
+}

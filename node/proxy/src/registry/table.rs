@@ -1,0 +1,385 @@
+//! An immutable snapshot of the registry.
+
+use super::{
+    Handler, LocalService, MethodMetrics, Provider,
+    kinds::{Agreed, agreed, is_serving, kind},
+    metrics::RequestMetrics,
+};
+use crate::limit::RateClass;
+use p2p_auth::auth::{Access, access_of};
+use p2p_core::{
+    MethodPath, NodeId, ServiceName,
+    gossip::{MemberView, View},
+    method::{Idempotency, MethodInfo},
+};
+use p2p_proto::v1::{MethodInfo as MethodRow, ServiceRecord, ServiceState};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Instant,
+};
+
+/// A method that this node can serve or route.
+#[derive(Clone, Debug)]
+pub struct Method {
+    /// Path, streaming kind and idempotency.
+    pub info: MethodInfo,
+    /// The class for rate limits.
+    pub class: RateClass,
+    /// Who may call it.
+    pub access: Access,
+    /// The handler, if this node serves the method.
+    pub local: Option<LocalHandler>,
+    /// The handler while the service is draining, only for calls from nodes that do not know that yet.
+    pub draining: Option<LocalHandler>,
+    /// Other nodes that provide it now: first those in this node's zone, then the rest, each sorted by node id. Built-in
+    /// methods share one list.
+    pub providers: Arc<Vec<Arc<Provider>>>,
+    /// How many of them are in this node's zone.
+    pub near: usize,
+    /// SHA-256 of this node's descriptors, or of those that most providers publish if it has none. `None` for built-in
+    /// services.
+    pub descriptor_digest: Option<[u8; 32]>,
+    /// The method in each release of its service, if providers publish different descriptors.
+    pub(super) releases: Vec<Arc<Method>>,
+    /// Its counters.
+    pub metrics: MethodMetrics,
+}
+
+/// The handler of a service of this node.
+#[derive(Clone)]
+pub struct LocalHandler {
+    /// Serves a call.
+    pub handler: Handler,
+    /// The process behind this node that serves the calls, for its circuit breaker; `None` if this node does.
+    pub process: Option<Arc<Provider>>,
+}
+
+impl std::fmt::Debug for LocalHandler {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("LocalHandler")
+    }
+}
+
+impl Method {
+    /// Whether the service declares that a call may be repeated even if it may have been processed.
+    pub fn is_repeatable(&self) -> bool {
+        match self.info.idempotency {
+            Idempotency::Idempotent | Idempotency::NoSideEffects => true,
+            Idempotency::Unknown => false,
+        }
+    }
+
+    /// Whether calls should go to another node instead of `local`, a handler of this node: the process behind it is ejected, and
+    /// some other provider is not, or for a shorter time.
+    pub fn is_better_elsewhere(&self, local: &LocalHandler) -> bool {
+        let now = Instant::now();
+        let own = local.process.as_ref().and_then(|process| process.ejected_for(now));
+        own.is_some_and(|own| {
+            self.providers.iter().any(|other| other.ejected_for(now).is_none_or(|left| left < own))
+        })
+    }
+
+    /// Whether a service of this node takes calls of the method, possibly only from nodes that do not know that it is draining.
+    pub fn is_here(&self) -> bool {
+        self.local.is_some() || self.draining.is_some()
+    }
+
+    /// The rank by which one of a service's methods is chosen to determine its descriptors; the lowest wins. Methods that this
+    /// node serves come first, since other nodes ask for exactly those descriptors. Then come those with the most providers, so
+    /// that a node with a method of its own does not describe the service for all others; ties are broken by name.
+    pub fn rank(&self) -> (bool, Reverse<usize>, &MethodPath) {
+        (!self.is_here(), Reverse(self.providers.len()), &self.info.path)
+    }
+
+    /// The row for `RegistryService.ListMethods`, as seen from `node`.
+    pub fn row(&self, node: &NodeId) -> MethodRow {
+        let mut providers: Vec<String> = self.providers.iter().map(|p| p.node.to_string()).collect();
+        providers.extend(self.local.is_some().then(|| node.to_string()));
+        providers.sort();
+        MethodRow {
+            path: self.info.path.to_string(),
+            streaming: self.info.streaming.into(),
+            idempotency: self.info.idempotency.into(),
+            rate_class: self.class.word().to_owned(),
+            providers,
+        }
+    }
+}
+
+/// The rate limit class of a gRPC service's methods.
+pub(super) fn rate_class(service: &str) -> RateClass {
+    match service {
+        "p2p.v1.RpcService" => RateClass::Rpc,
+        "grpc.health.v1.Health" => RateClass::Health,
+        other if other.starts_with("p2p.") => RateClass::Default,
+        // Those of users, and reflection.
+        _ => RateClass::Grpc,
+    }
+}
+
+/// All methods and providers at one point in time.
+#[derive(Debug, Default)]
+pub struct Table {
+    /// Methods by wire path.
+    pub methods: HashMap<Box<str>, Arc<Method>>,
+    /// All other nodes that take calls, as providers of the built-in services.
+    pub nodes: HashMap<NodeId, Arc<Provider>>,
+    /// The providers of each service of users: other nodes, and this one if a process behind it serves the service. Each service
+    /// has its own latencies and circuits.
+    pub services: HashMap<ServiceName, HashMap<NodeId, Arc<Provider>>>,
+    /// Nodes in this node's zone, if it has one.
+    near: HashSet<NodeId>,
+    /// Services whose providers publish different descriptors.
+    pub(super) disputed: BTreeSet<ServiceName>,
+    /// Methods with a different streaming kind at some provider, with the first provider left out for that.
+    conflicting: BTreeMap<MethodPath, NodeId>,
+    /// The streaming kinds in force for methods on which other nodes disagree, by wire path.
+    pub(super) kinds: HashMap<Box<str>, Agreed>,
+}
+
+/// The input for building a table.
+struct Basis<'a> {
+    before: &'a Table,
+    /// By wire path, for methods on which providers disagree.
+    kinds: HashMap<Box<str>, Agreed>,
+    metrics: &'a RequestMetrics,
+}
+
+impl Table {
+    /// The method that determines the descriptors of `service`.
+    pub fn method_of(&self, service: &str) -> Option<&Arc<Method>> {
+        let methods = self.methods.values().filter(|method| method.info.path.service() == service);
+        methods.min_by(|one, other| one.rank().cmp(&other.rank()))
+    }
+
+    pub(super) fn build(
+        node: &NodeId,
+        local: &BTreeMap<ServiceName, LocalService>,
+        view: &View,
+        before: &Table,
+        metrics: &RequestMetrics,
+    ) -> Self {
+        let zone_of = |member: &Arc<MemberView>| member.records.node.zone.clone();
+        let zone = view.members.get(node).map(zone_of).filter(|zone| !zone.is_empty());
+        let mut table = Self::default();
+        for (id, member) in view.members.iter().filter(|(id, member)| *id != node && member.serves()) {
+            if let Some(address) = member.address {
+                let known = before.nodes.get(id);
+                table.nodes.insert(id.clone(), provider(known, id, None, address, metrics));
+                if zone.as_ref().is_some_and(|zone| *zone == member.records.node.zone) {
+                    table.near.insert(id.clone());
+                }
+            }
+        }
+        table.add_local(local, before, metrics);
+        // The records of evicted nodes are kept for a day, but no longer count.
+        let remote = || view.members.iter().filter(|(id, member)| *id != node && !member.evicted);
+        let present = remote().filter(|(id, _)| table.nodes.contains_key(*id));
+        let kinds = agreed(present.map(|(_, member)| &**member), before);
+        let basis = Basis { before, kinds, metrics };
+        for (id, member) in remote() {
+            if let Some(address) = table.nodes.get(id).map(|provider| provider.address) {
+                table.add_remote(id, Some(address), member, is_serving, &basis);
+            }
+        }
+        // Last, so that services being served take precedence. A method without any serving provider stays known, and its
+        // callers learn that nobody provides it at the moment.
+        table.add_withheld(local, before, metrics);
+        for (id, member) in remote() {
+            let gone = !table.nodes.contains_key(id);
+            table.add_remote(id, None, member, |service| gone || !is_serving(service), &basis);
+        }
+        table.kinds = basis.kinds;
+        table.tell_releases_apart(view);
+        table.tell_of_conflicts(before);
+        metrics.disputed.set(i64::try_from(table.disputed.len()).unwrap_or(i64::MAX));
+        metrics.conflicting.set(i64::try_from(table.conflicting.len()).unwrap_or(i64::MAX));
+        table
+    }
+
+    /// Adds the services of this node that take calls. Built-in services exist on every node; those of another node are reached
+    /// by naming it.
+    fn add_local(
+        &mut self,
+        local: &BTreeMap<ServiceName, LocalService>,
+        before: &Self,
+        metrics: &RequestMetrics,
+    ) {
+        let mut everywhere: Vec<_> = self.nodes.values().cloned().collect();
+        everywhere.sort_by(|a, b| a.node.cmp(&b.node));
+        let (everywhere, nowhere) = (Arc::new(everywhere), Arc::default());
+        for service in local.values().filter(|service| service.takes_calls()) {
+            if let Some(process) = service.process.as_ref().filter(|_| service.state == ServiceState::Serving)
+            {
+                let nodes = self.services.entry(service.name.clone()).or_default();
+                nodes.insert(process.node.clone(), process.clone());
+            }
+            let providers = if service.name.is_reserved() { &everywhere } else { &nowhere };
+            for info in &service.methods {
+                let method = own_method(service, info, providers, before, metrics);
+                self.methods.insert(info.path.as_wire().into(), method);
+            }
+        }
+    }
+
+    /// Adds the services of this node that take no calls now. Methods that other nodes serve keep the definition of those.
+    fn add_withheld(
+        &mut self,
+        local: &BTreeMap<ServiceName, LocalService>,
+        before: &Self,
+        metrics: &RequestMetrics,
+    ) {
+        let nowhere = Arc::default();
+        for service in local.values().filter(|service| !service.takes_calls()) {
+            for info in &service.methods {
+                let known = self.methods.entry(info.path.as_wire().into());
+                known.or_insert_with(|| own_method(service, info, &nowhere, before, metrics));
+            }
+        }
+    }
+
+    /// Adds the `wanted` services of a member, which serves them at the address `serves`. Without an address, their methods only
+    /// become known.
+    fn add_remote(
+        &mut self,
+        node: &NodeId,
+        serves: Option<SocketAddr>,
+        member: &MemberView,
+        wanted: impl Fn(&ServiceRecord) -> bool,
+        basis: &Basis<'_>,
+    ) {
+        for (name, service) in member.records.services.iter().filter(|(_, service)| wanted(service)) {
+            let provider = serves.map(|address| {
+                let known = basis.before.services.get(name).and_then(|nodes| nodes.get(node));
+                let provider = provider(known, node, Some(name), address, basis.metrics);
+                self.services.entry(name.clone()).or_default().insert(node.clone(), provider.clone());
+                provider
+            });
+            for method in &service.methods {
+                let Ok(path) = MethodPath::new(name, &method.name) else { continue };
+                let info = MethodInfo {
+                    streaming: kind(method.streaming),
+                    idempotency: Idempotency::try_from(method.idempotency).unwrap_or(Idempotency::Unknown),
+                    path,
+                };
+                self.add_provider(info, provider.as_ref(), &service.descriptor_digest, basis);
+            }
+        }
+    }
+
+    /// Adds a provider of a method. A provider is left out if its streaming kind differs from that of this node or, if this node
+    /// does not serve the method, from that of most providers. If providers disagree on idempotency, it becomes unknown.
+    fn add_provider(
+        &mut self,
+        info: MethodInfo,
+        provider: Option<&Arc<Provider>>,
+        digest: &[u8],
+        basis: &Basis<'_>,
+    ) {
+        let path: Box<str> = info.path.as_wire().into();
+        let digest: Option<[u8; 32]> = digest.try_into().ok();
+        if let Some(provider) = provider {
+            let known = self.methods.get(&path).map(|known| &known.info.streaming);
+            let agreed = || basis.kinds.get(&path).map(|agreed| &agreed.now);
+            if known.or_else(agreed).is_some_and(|kind| *kind != info.streaming) {
+                self.conflicting.entry(info.path).or_insert_with(|| provider.node.clone());
+                return;
+            }
+        }
+        let entry = self.methods.entry(path).or_insert_with(|| {
+            Arc::new(Method {
+                class: rate_class(info.path.service()),
+                access: access(basis.before, &info.path),
+                local: None,
+                draining: None,
+                providers: Arc::default(),
+                near: 0,
+                descriptor_digest: digest,
+                releases: Vec::new(),
+                metrics: basis.metrics.of(&info).provided(false),
+                info: info.clone(),
+            })
+        });
+        let Some(provider) = provider else { return };
+        // Every provider must agree that a call may be repeated.
+        if entry.info.idempotency != info.idempotency
+            && let Some(method) = Arc::get_mut(entry)
+        {
+            method.info.idempotency = Idempotency::Unknown;
+        }
+        let disputed = entry.descriptor_digest != digest;
+        if let Some(method) = Arc::get_mut(entry) {
+            let providers = Arc::make_mut(&mut method.providers);
+            if self.near.contains(&provider.node) {
+                providers.insert(method.near, provider.clone());
+                method.near += 1;
+            } else {
+                providers.push(provider.clone());
+            }
+        }
+        if disputed && let Ok(service) = info.path.service().parse() {
+            self.disputed.insert(service);
+        }
+    }
+
+    /// Logs conflicts that are new since the previous table.
+    fn tell_of_conflicts(&self, before: &Table) {
+        let new = self.conflicting.iter().filter(|(path, _)| !before.conflicting.contains_key(path));
+        for (path, provider) in new {
+            let streams = self.methods.get(path.as_wire()).map(|method| method.info.streaming.word());
+            p2p_runtime::warn!(
+                method = %path,
+                %provider,
+                streams,
+                "provider left out: its method has a different streaming kind than at this node or most others"
+            );
+        }
+    }
+}
+
+/// A method of a service of this node, which `providers` also have.
+fn own_method(
+    service: &LocalService,
+    info: &MethodInfo,
+    providers: &Arc<Vec<Arc<Provider>>>,
+    before: &Table,
+    metrics: &RequestMetrics,
+) -> Arc<Method> {
+    let handler = || LocalHandler { handler: service.handler.clone(), process: service.process.clone() };
+    Arc::new(Method {
+        info: info.clone(),
+        class: rate_class(service.name.as_str()),
+        access: access(before, &info.path),
+        local: (service.state == ServiceState::Serving).then(handler),
+        draining: (service.state == ServiceState::Draining).then(handler),
+        providers: providers.clone(),
+        near: 0,
+        descriptor_digest: (!service.name.is_reserved()).then(|| service.schema.digest()),
+        releases: Vec::new(),
+        metrics: metrics.of(info).provided(true),
+    })
+}
+
+/// The access class of a method. It depends on the path alone, so that of the previous table is reused.
+fn access(before: &Table, path: &MethodPath) -> Access {
+    before.methods.get(path.as_wire()).map_or_else(|| access_of(path.as_str()), |known| known.access)
+}
+
+/// The provider. It keeps its state as long as its address does not change.
+fn provider(
+    known: Option<&Arc<Provider>>,
+    node: &NodeId,
+    service: Option<&ServiceName>,
+    address: SocketAddr,
+    metrics: &RequestMetrics,
+) -> Arc<Provider> {
+    match known.filter(|known| known.address == address) {
+        Some(known) => known.clone(),
+        None => {
+            Arc::new(Provider::new(node.clone(), address).of(service.cloned(), metrics.ejections.clone()))
+        }
+    }
+}

@@ -1,0 +1,418 @@
+use super::*;
+use crate::limit::RateClass;
+use p2p_core::{
+    Epoch, Role, SpiffeId,
+    balancer::Outcome,
+    gossip::MemberView,
+    membership::Rtt,
+    record::{RecordView, Signer},
+};
+use p2p_proto::v1::{
+    Idempotency, MemberState, NodeRecord, ServiceMethod, ServiceRecord, ServiceState, StreamingKind,
+};
+
+/// A live member that provides `shop.Orders/Get`. Every byte of its descriptors' hash is `digest`.
+fn member(node: &str, digest: u8) -> (NodeId, MemberView) {
+    let id: NodeId = node.parse().expect("a node id");
+    let method = ServiceMethod {
+        name: "Get".to_owned(),
+        streaming: StreamingKind::Unary.into(),
+        ..ServiceMethod::default()
+    };
+    let service = ServiceRecord {
+        name: "shop.Orders".to_owned(),
+        methods: vec![method],
+        state: ServiceState::Serving.into(),
+        descriptor_digest: vec![digest; 32].into(),
+        ..ServiceRecord::default()
+    };
+    let records = RecordView {
+        node: NodeRecord::default(),
+        services: [("shop.Orders".parse().expect("a name"), Arc::new(service))].into(),
+        not_granted: Vec::new(),
+        signer: Signer {
+            id: SpiffeId::new("shop".parse().expect("a cluster"), Role::Worker, id.clone()),
+            grant: None,
+            expires_at: 0,
+        },
+    };
+    let view = MemberView {
+        state: MemberState::Alive,
+        since_unix_ms: 0,
+        epoch: Epoch(1),
+        current: true,
+        address: Some("127.0.0.1:9".parse().expect("an address")),
+        rtt: Rtt::default(),
+        records: Arc::new(records),
+        evicted: false,
+    };
+    (id, view)
+}
+
+/// The member with a changed record of its service.
+fn changed(
+    (id, mut member): (NodeId, MemberView),
+    change: impl Fn(&mut ServiceRecord),
+) -> (NodeId, MemberView) {
+    for service in Arc::make_mut(&mut member.records).services.values_mut() {
+        change(Arc::make_mut(service));
+    }
+    (id, member)
+}
+
+fn streaming(member: (NodeId, MemberView)) -> (NodeId, MemberView) {
+    changed(member, |service| service.methods[0].streaming = StreamingKind::Server.into())
+}
+
+#[test]
+fn methods_outside_p2p_v1_have_the_class_grpc_apart_from_health_checks() {
+    for (service, class) in [
+        ("shop.Orders", RateClass::Grpc),
+        ("grpc.reflection.v1.ServerReflection", RateClass::Grpc),
+        ("grpc.health.v1.Health", RateClass::Health),
+        ("p2p.v1.RpcService", RateClass::Rpc),
+        ("p2p.v1.ClusterService", RateClass::Default),
+    ] {
+        assert_eq!(table::rate_class(service), class, "{service}");
+    }
+}
+
+#[test]
+fn of_two_providers_with_different_descriptors_the_first_counts_and_it_is_seen() {
+    let metrics = Metrics::default();
+    let registry = Registry::new("c1".parse().expect("a node id"), &metrics);
+    let disputed = || {
+        let text = metrics.encode(p2p_runtime::telemetry::Format::Prometheus).expect("encodes");
+        text.lines().any(|line| line == "p2p_services_disputed 1")
+    };
+    let digest = || registry.resolve("/shop.Orders/Get").expect("known").descriptor_digest;
+    registry.update(Arc::new(View::from_iter([member("w2", 2), member("w1", 1)])));
+    assert_eq!((digest(), disputed()), (Some([1; 32]), true));
+    registry.update(Arc::new(View::from_iter([member("w2", 2)])));
+    assert_eq!((digest(), disputed()), (Some([2; 32]), false));
+}
+
+#[test]
+fn what_most_providers_publish_describes_a_method_and_what_it_encodes_goes_to_those() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    let other = changed(member("a1", 2), |service| {
+        let more = ServiceMethod { name: "Add".to_owned(), ..service.methods[0].clone() };
+        service.methods.push(more);
+    });
+    registry.update(Arc::new(View::from_iter([other, member("w1", 1), member("w2", 1)])));
+    let release = |method: &Method| {
+        let nodes: Vec<_> = method.providers.iter().map(|provider| provider.node.to_string()).collect();
+        (method.descriptor_digest.map(|digest| digest[0]), nodes.join(" "))
+    };
+    let expected = |digest, nodes: &str| (Some(digest), nodes.to_owned());
+    let get = registry.resolve("/shop.Orders/Get").expect("known");
+    assert_eq!(release(&get), expected(1, "a1 w1 w2"), "calls that others have encoded go to all");
+    assert_eq!(release(get.described()), expected(1, "w1 w2"));
+    assert_eq!(release(get.described_by(&"a1".parse().expect("a node id"))), expected(2, "a1"));
+    // A method that only one release has is described by that release, and does not describe the others.
+    let add = registry.resolve("/shop.Orders/Add").expect("known");
+    assert_eq!(release(add.described()), expected(2, "a1"));
+    assert_eq!(registry.table().method_of("shop.Orders").expect("known").info.path, get.info.path);
+
+    // The release that this node serves takes precedence here, and has no other provider.
+    registry.host(streaming_here(ServiceState::Serving)).expect("hosted");
+    let streams = ["a1", "w1"].map(|node| streaming(member(node, 1)));
+    registry.update(Arc::new(View::from_iter(streams)));
+    let get = registry.resolve("/shop.Orders/Get").expect("known");
+    assert_eq!((get.providers.len(), get.described().providers.len()), (2, 0));
+    assert!(get.described().local.is_some());
+}
+
+#[test]
+fn who_publishes_a_method_with_another_shape_is_left_out_and_not_the_others() {
+    let metrics = Metrics::default();
+    let registry = Registry::new("c1".parse().expect("a node id"), &metrics);
+    let (unary, stream) = (|node| member(node, 1), |node| streaming(member(node, 1)));
+    let providers = |members: &[(NodeId, MemberView)]| {
+        registry.update(Arc::new(View::from_iter(members.iter().cloned())));
+        let method = registry.resolve("/shop.Orders/Get").expect("known");
+        let nodes: Vec<_> = method.providers.iter().map(|provider| provider.node.to_string()).collect();
+        let text = metrics.encode(p2p_runtime::telemetry::Format::Prometheus).expect("encodes");
+        let conflict = text.lines().any(|line| line == "p2p_methods_conflicting 1");
+        (nodes.join(" "), conflict)
+    };
+    let told = |nodes: &str, conflict| (nodes.to_owned(), conflict);
+    assert_eq!(providers(&[stream("a1")]), told("a1", false));
+    assert_eq!(providers(&[stream("a1"), unary("w1"), unary("w2")]), told("w1 w2", true));
+    // In a tie, the previous kind wins.
+    assert_eq!(providers(&[stream("a1"), unary("w1")]), told("w1", true));
+    assert_eq!(providers(&[stream("a1")]), told("a1", false));
+    assert_eq!(providers(&[stream("a1"), unary("w1")]), told("a1", true));
+
+    // For callers of this node its own service counts, even if other nodes leave it out. That shows here, too.
+    registry.host(streaming_here(ServiceState::Serving)).expect("hosted");
+    assert_eq!(providers(&[unary("w1"), unary("w2")]), told("", true));
+}
+
+#[test]
+fn who_takes_over_while_a_process_is_restarted_does_not_keep_it_out() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    let (right, wrong) = (|| member("w1", 1), || streaming(member("w2", 1)));
+    let restarted = || changed(right(), |service| service.state = ServiceState::NotServing.into());
+    let provider = |members: Vec<(NodeId, MemberView)>| {
+        registry.update(Arc::new(View::from_iter(members)));
+        registry.resolve("/shop.Orders/Get").expect("known").providers[0].node.to_string()
+    };
+    assert_eq!(provider(vec![right()]), "w1");
+    assert_eq!(provider(vec![restarted(), wrong()]), "w2");
+    assert_eq!(provider(vec![right(), wrong()]), "w1");
+
+    // Nor at its own node, where a new service would be in conflict.
+    let service = streaming_here(ServiceState::NotServing);
+    let methods = service.methods.clone();
+    assert!(registry.conflict(&methods).is_some());
+    registry.host(service).expect("hosted");
+    assert_eq!(registry.conflict(&methods), None);
+}
+
+/// This node's own `shop.Orders/Get`, which streams.
+fn streaming_here(state: ServiceState) -> LocalService {
+    let path = "shop.Orders/Get".parse().expect("a path");
+    let method = MethodInfo { path, streaming: StreamingKind::Server, idempotency: Idempotency::Unknown };
+    let schema = Arc::new(p2p_schema::Schema::decode(p2p_proto::DESCRIPTORS).expect("descriptors"));
+    let handler: Handler = Arc::new(|_| unreachable!("nobody calls"));
+    LocalService::of_upstream("shop.Orders".parse().expect("a name"), vec![method], schema, state, handler)
+}
+
+#[test]
+fn a_process_behind_this_node_is_passed_over_only_for_a_provider_that_does_better() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    registry.host(streaming_here(ServiceState::Serving)).expect("hosted");
+    registry.update(Arc::new(View::from_iter([streaming(member("w1", 1))])));
+    let method = registry.resolve("/shop.Orders/Get").expect("known");
+    let (local, other) = (method.local.as_ref().expect("served here"), &method.providers[0]);
+    let process = local.process.as_ref().expect("a process");
+    let fails = |provider: &Provider, trial| {
+        provider.settled(std::time::Instant::now(), trial, Outcome::Failed);
+    };
+    assert!(!method.is_better_elsewhere(local));
+    (0..5).for_each(|_| fails(process, false));
+    assert!(method.is_better_elsewhere(local), "the other one is well");
+    (0..5).for_each(|_| fails(other, false));
+    fails(other, true);
+    assert!(!method.is_better_elsewhere(local), "the other one is ejected for longer");
+    (0..2).for_each(|_| fails(process, true));
+    assert!(method.is_better_elsewhere(local));
+}
+
+#[test]
+fn a_service_that_takes_no_calls_here_has_no_say_in_those_of_others() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    let seen = |state| {
+        registry.host(streaming_here(state)).expect("hosted");
+        let method = registry.resolve("/shop.Orders/Get").expect("known");
+        (method.info.streaming, method.providers.len(), method.descriptor_digest == Some([1; 32]))
+    };
+    let (ours, theirs) = ((StreamingKind::Server, 0, false), (StreamingKind::Unary, 2, true));
+    // It stays known even if nobody else has it.
+    assert_eq!(seen(ServiceState::Disabled), ours);
+    registry.update(Arc::new(View::from_iter([member("w1", 1), member("w2", 1)])));
+    for (state, expected) in [
+        (ServiceState::Serving, ours),
+        (ServiceState::NotServing, theirs),
+        (ServiceState::Draining, ours),
+        (ServiceState::Disabled, theirs),
+    ] {
+        assert_eq!(seen(state), expected, "{state:?}");
+    }
+}
+
+#[test]
+fn a_service_is_described_by_what_this_node_serves_of_it() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    let newer = changed(member("w1", 1), |service| {
+        let more =
+            ["Add", "Put"].map(|name| ServiceMethod { name: name.to_owned(), ..service.methods[0].clone() });
+        service.methods.extend(more);
+    });
+    registry.update(Arc::new(View::from_iter([newer])));
+    let described_by = || {
+        let table = registry.table();
+        let method = table.method_of("shop.Orders").expect("known");
+        (method.info.path.method().to_owned(), method.is_here())
+    };
+    assert_eq!(described_by(), ("Add".to_owned(), false));
+    for state in [ServiceState::Serving, ServiceState::Draining] {
+        registry.host(streaming_here(state)).expect("hosted");
+        assert_eq!(described_by(), ("Get".to_owned(), true));
+    }
+}
+
+#[test]
+fn calls_may_be_repeated_only_if_every_provider_says_so() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    let declared = |node: &str, idempotency: Idempotency| {
+        changed(member(node, 1), |service| service.methods[0].idempotency = idempotency.into())
+    };
+    let repeatable = |members: [(NodeId, MemberView); 2]| {
+        registry.update(Arc::new(View::from_iter(members)));
+        let method = registry.resolve("/shop.Orders/Get").expect("known");
+        assert_eq!(method.providers.len(), 2);
+        method.is_repeatable()
+    };
+    let (yes, no) = (Idempotency::Idempotent, Idempotency::Unknown);
+    assert!(repeatable([declared("w1", yes), declared("w2", yes)]));
+    assert!(!repeatable([declared("w1", yes), declared("w2", no)]));
+    assert!(!repeatable([declared("w1", no), declared("w2", yes)]));
+}
+
+fn in_zone(node: &str, zone: &str) -> (NodeId, MemberView) {
+    let (id, mut member) = member(node, 1);
+    Arc::make_mut(&mut member.records).node.zone = zone.to_owned();
+    (id, member)
+}
+
+#[test]
+fn providers_in_the_zone_of_this_node_come_first_and_who_is_suspect_or_leaves_is_none() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    let (mut suspect, mut leaving) = (in_zone("w4", "east"), in_zone("w5", "east"));
+    suspect.1.state = MemberState::Suspect;
+    leaving.1.current = false;
+    let mut members: std::collections::BTreeMap<_, _> = [
+        in_zone("c1", "east"),
+        in_zone("w1", "west"),
+        in_zone("w2", "east"),
+        in_zone("w3", "west"),
+        suspect,
+        leaving,
+    ]
+    .into();
+    let providers = |members: &std::collections::BTreeMap<NodeId, MemberView>| {
+        registry.update(Arc::new(View::from_iter(members.clone())));
+        let method = registry.resolve("/shop.Orders/Get").expect("known");
+        let nodes: Vec<String> = method.providers.iter().map(|provider| provider.node.to_string()).collect();
+        (nodes.join(" "), method.near)
+    };
+    assert_eq!(providers(&members), ("w2 w1 w3".to_owned(), 1));
+    // Without a zone, no provider is nearer than others.
+    members.extend([in_zone("c1", ""), in_zone("w3", "")]);
+    assert_eq!(providers(&members), ("w1 w2 w3".to_owned(), 0));
+}
+
+#[test]
+fn what_is_known_of_a_provider_stays_while_it_is_at_one_address() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    let update = |port: u16| {
+        let (id, mut member) = member("w1", 1);
+        member.address = Some(([127, 0, 0, 1], port).into());
+        registry.update(Arc::new(View::from_iter([(id, member)])));
+        registry.resolve("/shop.Orders/Get").expect("known").providers[0].clone()
+    };
+    let provider = update(9);
+    assert!(!provider.begin(std::time::Instant::now()));
+    assert_eq!(update(9).snapshot().in_flight, 1);
+    assert_eq!(update(10).snapshot().in_flight, 0);
+    // Built-in services are counted separately.
+    let table = registry.table();
+    assert!(!Arc::ptr_eq(&table.nodes[&provider.node], &table.services["shop.Orders"][&provider.node]));
+}
+
+#[test]
+fn methods_of_a_node_that_is_gone_stay_known_unless_it_was_evicted() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    let (id, mut member) = member("w1", 1);
+    (member.state, member.current) = (MemberState::Down, false);
+    let mut is_known = |evicted| {
+        member.evicted = evicted;
+        registry.update(Arc::new(View::from_iter([(id.clone(), member.clone())])));
+        registry.find("/shop.Orders/Get").is_some()
+    };
+    assert!(is_known(false));
+    assert!(!is_known(true));
+}
+
+/// 1,000 nodes, each providing one of 100 services with three methods.
+fn large_cluster() -> View {
+    let member = |number: usize| {
+        let (id, mut member) = member(&format!("worker-{number}"), 1);
+        let records = Arc::make_mut(&mut member.records);
+        let mut service = records.services.pop_first().expect("one").1;
+        let name = format!("shop.department{}.v1.Orders", number % 100);
+        let methods = ["Create", "Get", "ListByCustomer"];
+        Arc::make_mut(&mut service).name.clone_from(&name);
+        Arc::make_mut(&mut service).methods = Vec::from(methods.map(|name| ServiceMethod {
+            name: name.to_owned(),
+            streaming: StreamingKind::Unary.into(),
+            ..ServiceMethod::default()
+        }));
+        records.services.insert(name.parse().expect("a name"), service);
+        (id, member)
+    };
+    (0..1000).map(member).collect()
+}
+
+#[test]
+fn what_is_shown_of_a_thousand_members_fits_a_scrape() {
+    let metrics = Metrics::default();
+    let registry = Registry::new("c1".parse().expect("a node id"), &metrics);
+    registry.update(Arc::new(large_cluster()));
+    let methods: Vec<_> = registry.table().methods.values().cloned().collect();
+    assert_eq!(methods.len(), 300);
+    let call = |method: &Arc<Method>| {
+        let begun = method.metrics.begin(Part::Entry, std::time::Instant::now());
+        method.metrics.ended(&begun, tonic::Code::Ok, std::time::Duration::from_millis(2));
+    };
+    let size = || metrics.encode(p2p_runtime::telemetry::Format::Prometheus).expect("text").len();
+    methods.iter().for_each(call);
+    // Of 500 KB. All other metrics of a node take less than 60 KB.
+    assert!(size() < 440_000, "{} bytes", size());
+    let text = metrics.encode(p2p_runtime::telemetry::Format::Prometheus).expect("text");
+    let line = "p2p_requests_total{method=\"shop.department7.v1.Orders/Get\",at=\"entry\",code=\"OK\"} 1";
+    assert!(text.lines().any(|found| found == line), "{text}");
+}
+
+#[test]
+fn a_first_burst_of_faults_has_a_series_that_was_there_before() {
+    let metrics = Metrics::default();
+    let registry = Registry::new("c1".parse().expect("a node id"), &metrics);
+    registry.update(Arc::new(View::from_iter([member("w1", 1)])));
+    let shows = |count: u32| {
+        let text = metrics.encode(p2p_runtime::telemetry::Format::Prometheus).expect("text");
+        let line = format!("p2p_requests_failed_total{{method=\"shop.Orders/Get\"}} {count}");
+        text.lines().any(|found| found == line)
+    };
+    assert!(shows(0));
+    let method = registry.resolve("/shop.Orders/Get").expect("known");
+    for (part, code) in [
+        (Part::Entry, tonic::Code::Ok),
+        (Part::Entry, tonic::Code::Unavailable),
+        (Part::Entry, tonic::Code::Internal),
+        // The caller's own fault, and a failure that the entry node counts.
+        (Part::Entry, tonic::Code::NotFound),
+        (Part::Provider, tonic::Code::Unavailable),
+    ] {
+        let begun = method.metrics.begin(part, std::time::Instant::now());
+        method.metrics.ended(&begun, code, std::time::Duration::from_millis(2));
+    }
+    assert!(shows(2));
+}
+
+#[test]
+fn a_method_that_nobody_has_any_more_is_forgotten_and_one_too_many_has_no_name() {
+    let metrics = Metrics::default();
+    let registry = Registry::new("c1".parse().expect("a node id"), &metrics);
+    let text = || metrics.encode(p2p_runtime::telemetry::Format::Prometheus).expect("text");
+    let shown = |line: &str| text().lines().any(|found| found == line);
+    let mut view = large_cluster();
+    for (number, member) in view.members.values_mut().enumerate() {
+        let services = &mut Arc::make_mut(&mut Arc::make_mut(member).records).services;
+        let (_, mut service) = services.pop_first().expect("one");
+        Arc::make_mut(&mut service).methods.truncate(1);
+        services.insert(format!("shop.Service{number}").parse().expect("a name"), service);
+    }
+    registry.update(Arc::new(view));
+    assert!(shown("p2p_methods 512") && shown("p2p_methods_unnamed 488"), "{}", text());
+    assert!(shown("p2p_requests_unnamed_total 0"), "{}", text());
+    for method in registry.table().methods.values() {
+        let begun = method.metrics.begin(Part::Entry, std::time::Instant::now());
+        method.metrics.ended(&begun, tonic::Code::Ok, std::time::Duration::from_millis(2));
+    }
+    assert!(shown("p2p_requests_unnamed_total 488"), "{}", text());
+    registry.update(Arc::new(View::from_iter([member("w1", 1)])));
+    assert!(shown("p2p_methods 1") && shown("p2p_methods_unnamed 0"), "{}", text());
+}

@@ -1,0 +1,117 @@
+//! Schemas of services on other nodes: fetched from a provider, verified against the digest in its signed record, and cached.
+
+use super::{Router, no_provider, within};
+use crate::registry::{Method, Provider};
+use bytes::Bytes;
+use p2p_proto::v1::{GetDescriptorsRequest, registry_service_client::RegistryServiceClient};
+use p2p_runtime::error::{Fault, Reason};
+use p2p_schema::{MAX_DESCRIPTOR_BYTES, Schema};
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// Timeout for fetching descriptors from other nodes, over all providers asked.
+pub(super) const DESCRIPTOR_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for each provider.
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of providers asked for the same descriptors.
+const PROVIDERS_ASKED: usize = 3;
+/// The maximum number of concurrent fetches.
+pub(super) const FETCHES_MAX: usize = 8;
+
+impl Router {
+    /// The schema of a method's service: this node's if the method is served here, otherwise the one with the digest that most
+    /// providers publish, from the cache or a provider. Another release of the service may have more methods than this node's.
+    pub async fn schema(&self, method: &Method) -> Result<Arc<Schema>, Fault> {
+        let service = method.info.path.service();
+        if let Some(local) = self.registry.local().get(service)
+            && (method.is_here() || method.descriptor_digest == Some(local.schema.digest()))
+        {
+            return Ok(local.schema.clone());
+        }
+        let missing =
+            || Fault::new(Reason::NotFound, format!("the providers of {service} publish no descriptors"));
+        let digest = method.descriptor_digest.ok_or_else(missing)?;
+        if let Some(known) = self.known_schema(service, &digest) {
+            return known;
+        }
+        let fetched = async {
+            let _turn = self.generic.fetches.acquire().await.map_err(Fault::internal)?;
+            // It may have been fetched while waiting for a turn.
+            match self.known_schema(service, &digest) {
+                Some(known) => known,
+                None => self.fetch(method, digest).await,
+            }
+        };
+        within(Some(Instant::now() + DESCRIPTOR_TIMEOUT), fetched).await?
+    }
+
+    /// The cached result for `digest`, if it was fetched before.
+    pub(super) fn known_schema(
+        &self,
+        service: &str,
+        digest: &[u8; 32],
+    ) -> Option<Result<Arc<Schema>, Fault>> {
+        let verdict = self.registry.schemas().get(digest)?;
+        Some(verdict.map_err(|why| unusable(service, &why)))
+    }
+
+    async fn fetch(&self, method: &Method, digest: [u8; 32]) -> Result<Arc<Schema>, Fault> {
+        let service = method.info.path.service();
+        let mut last = no_provider(&method.info.path);
+        for provider in method.described().providers.iter().take(PROVIDERS_ASKED) {
+            let turn = Some(Instant::now() + PROVIDER_TIMEOUT);
+            let encoded = match within(turn, self.fetch_from(provider, service)).await {
+                Ok(Ok(encoded)) => encoded,
+                Ok(Err(fault)) | Err(fault) => {
+                    last = fault;
+                    continue;
+                }
+            };
+            let Some(verdict) = self.generic.judge(digest, encoded) else {
+                let node = &provider.node;
+                last = Fault::new(
+                    Reason::ProviderGarbled,
+                    format!("node {node} sent descriptors of {service} other than those published"),
+                );
+                continue;
+            };
+            self.registry.schemas().insert(digest, verdict.clone());
+            return verdict.map_err(|why| {
+                p2p_runtime::warn!(service, provider = %provider.node, error = %why, "unusable descriptors");
+                unusable(service, &why)
+            });
+        }
+        Err(last)
+    }
+
+    async fn fetch_from(&self, provider: &Provider, service: &str) -> Result<Bytes, Fault> {
+        let connection = self
+            .pool
+            .get(&provider.node, provider.address)
+            .await
+            .map_err(|error| Fault::new(Reason::ProviderUnreachable, error.to_string()))?;
+        let mut request = tonic::Request::new(GetDescriptorsRequest {
+            service: service.to_owned(),
+            ..GetDescriptorsRequest::default()
+        });
+        request.metadata_mut().insert("p2p-hop", tonic::metadata::MetadataValue::from_static("1"));
+        let answer = RegistryServiceClient::with_origin(connection, origin(provider))
+            .max_decoding_message_size(MAX_DESCRIPTOR_BYTES)
+            .get_descriptors(request)
+            .await?;
+        Ok(answer.into_inner().file_descriptor_set)
+    }
+}
+
+fn unusable(service: &str, why: &str) -> Fault {
+    Fault::new(Reason::ProviderGarbled, format!("the descriptors of {service} cannot be used: {why}"))
+}
+
+fn origin(provider: &Provider) -> http::Uri {
+    http::Uri::builder()
+        .scheme("https")
+        .authority(provider.address.to_string())
+        .path_and_query("/")
+        .build()
+        .unwrap_or_default()
+}

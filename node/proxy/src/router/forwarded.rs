@@ -1,0 +1,76 @@
+//! The body of the answer to a forwarded call.
+
+use super::attempt::Attempt;
+use crate::registry::Provider;
+use bytes::Bytes;
+use http::HeaderMap;
+use http_body::{Body, Frame, SizeHint};
+use p2p_peer::error_chain;
+use p2p_runtime::error::{Fault, Reason};
+use std::{
+    error::Error,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+pin_project_lite::pin_project! {
+    /// Passes on a provider's body as it arrives. If the provider is lost, the caller gets trailers that say so: a reset stream
+    /// would look like a defect of this node (INTERNAL).
+    pub(super) struct Forwarded<B> {
+        #[pin]
+        body: B,
+        attempt: Attempt,
+        broken: bool,
+    }
+}
+
+impl<B> Forwarded<B> {
+    pub(super) fn new(body: B, attempt: Attempt) -> Self {
+        Self { body, attempt, broken: false }
+    }
+}
+
+impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for Forwarded<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        let this = self.project();
+        if *this.broken {
+            return Poll::Ready(None);
+        }
+        let frame = match ready!(this.body.poll_frame(context)) {
+            Some(Err(error)) => {
+                *this.broken = true;
+                this.attempt.broke(&error);
+                Some(Ok(Frame::trailers(lost(this.attempt.provider(), &error))))
+            }
+            frame => {
+                if let Some(Ok(frame)) = &frame
+                    && let Some(trailers) = frame.trailers_ref()
+                {
+                    this.attempt.trailers(trailers);
+                }
+                frame
+            }
+        };
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.broken || self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+fn lost(provider: &Provider, error: &(dyn Error + 'static)) -> HeaderMap {
+    let why = error_chain(error);
+    let message = format!("the answer of node {} was cut off: {why}", provider.node);
+    Fault::new(Reason::ProviderLost, message).to_trailers()
+}

@@ -1,0 +1,99 @@
+//! Buffering of answers until they are complete. The caller of a unary method cannot use a partial answer, and as long as
+//! nothing of it was passed on, a repeatable call can be retried.
+
+use super::retry::Why;
+use http::{Response, header};
+use http_body::Body as _;
+use http_body_util::BodyExt as _;
+use p2p_client::resumed::Resumed;
+use p2p_core::calls::cost;
+use std::collections::VecDeque;
+use tonic::body::Body;
+
+/// The maximum number of bytes of an answer to buffer. Larger answers are passed on as they arrive.
+const HELD_MAX: usize = 64 * 1024;
+
+/// Waits until an answer is complete. If it ends in a status that allows a retry, the result is an answer without a body, with
+/// that status in its headers.
+pub(super) async fn hold(response: Response<Body>) -> Response<Body> {
+    if response.body().is_end_stream() {
+        return response;
+    }
+    let (mut head, mut rest) = response.into_parts();
+    let (mut frames, mut bytes) = (VecDeque::with_capacity(2), 0);
+    while bytes <= HELD_MAX
+        && let Some(frame) = rest.frame().await
+    {
+        match frame.as_ref().map(|frame| (frame.data_ref(), frame.trailers_ref())) {
+            Ok((_, Some(trailers))) if Why::of_answer(trailers).is_some() => {
+                // The length of a body that is not passed on.
+                head.headers.remove(header::CONTENT_LENGTH);
+                head.headers.extend(trailers.clone());
+                return Response::from_parts(head, Body::empty());
+            }
+            // The cost of keeping it in memory: small pieces count for more than their size.
+            Ok((Some(data), _)) => bytes += cost(data.len()) as usize,
+            Ok((None, _)) | Err(_) => bytes = usize::MAX,
+        }
+        frames.push_back(frame);
+    }
+    Response::from_parts(head, Body::new(Resumed::new(frames, rest)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use http::{HeaderMap, HeaderValue};
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use p2p_runtime::error::LOST;
+    use tonic::Status;
+
+    fn answer(sizes: &[usize], trailers: &[(&'static str, &'static str)]) -> Response<Body> {
+        let data = sizes.iter().map(|size| Frame::data(Bytes::from(vec![7; *size])));
+        let pair = |(name, value)| (http::HeaderName::from_static(name), HeaderValue::from_static(value));
+        let trailers: HeaderMap = trailers.iter().copied().map(pair).collect();
+        let frames: Vec<_> = data.chain([Frame::trailers(trailers)]).map(Ok::<_, Status>).collect();
+        let mut response = Response::new(Body::new(StreamBody::new(tokio_stream::iter(frames))));
+        response.headers_mut().insert("x-head", HeaderValue::from_static("1"));
+        response.headers_mut().insert(header::CONTENT_LENGTH, sizes.iter().sum::<usize>().into());
+        response
+    }
+
+    async fn read(response: Response<Body>) -> (usize, HeaderMap) {
+        let body = response.into_body().collect().await.expect("read");
+        let trailers = body.trailers().cloned().unwrap_or_default();
+        (body.to_bytes().len(), trailers)
+    }
+
+    #[tokio::test]
+    async fn an_answer_arrives_as_given_whether_it_fits_or_not() {
+        for sizes in
+            [vec![], vec![5], vec![HELD_MAX], vec![HELD_MAX, 1, 1], vec![3, HELD_MAX, 4], vec![1; 300]]
+        {
+            let held = hold(answer(&sizes, &[("grpc-status", "0")])).await;
+            assert!(held.headers().contains_key("x-head"));
+            let (bytes, trailers) = read(held).await;
+            assert_eq!(
+                (bytes, &trailers["grpc-status"]),
+                (sizes.iter().sum(), &HeaderValue::from_static("0"))
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_status_that_allows_a_retry_is_known_before_anything_is_passed_on() {
+        let lost = [("grpc-status", "14"), ("p2p-lost", "1")];
+        let pushback = [("grpc-status", "14"), ("grpc-retry-pushback-ms", "5")];
+        for trailers in [lost, pushback] {
+            let held = hold(answer(&[5], &trailers)).await;
+            assert!(Why::of_answer(held.headers()).is_some() && held.body().is_end_stream());
+            assert_eq!(held.headers()["x-head"], "1");
+            assert_eq!(held.headers().get(header::CONTENT_LENGTH), None);
+        }
+        // Too large to be buffered: its beginning was passed on.
+        let (bytes, trailers) = read(hold(answer(&[HELD_MAX + 1], &lost)).await).await;
+        assert_eq!((bytes, trailers.contains_key(LOST)), (HELD_MAX + 1, true));
+    }
+}

@@ -1,0 +1,136 @@
+//! Metrics of the router.
+
+use super::{
+    overhead::{BOUNDS, Overhead},
+    retry::Why,
+};
+use crate::registry::Registry;
+use p2p_core::balancer::CircuitState;
+use p2p_runtime::telemetry::Durations;
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric as _},
+    metrics::{counter::Counter, family::Family, gauge::ConstGauge},
+    registry::Unit,
+};
+use std::{sync::Arc, time::Duration};
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RouteLabels {
+    route: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RetryLabels {
+    reason: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CircuitLabels {
+    state: &'static str,
+}
+
+/// The router's counters, looked up once instead of for each call.
+#[derive(Debug)]
+pub(super) struct RouterMetrics {
+    pub(super) served_here: Counter,
+    forwarded: Counter,
+    overhead: Durations,
+    retries: [Counter; Why::ALL.len()],
+    /// Calls that were not retried because the budget was exhausted.
+    pub(super) denied: Counter,
+}
+
+impl RouterMetrics {
+    /// Registers the metrics. `timeout` and `message_max` are the limits of a unary call.
+    pub(super) fn new(
+        registry: &Arc<Registry>,
+        timeout: Duration,
+        message_max: usize,
+        metrics: &p2p_runtime::telemetry::Metrics,
+    ) -> Self {
+        let (routed, retries) =
+            (Family::<RouteLabels, Counter>::default(), Family::<RetryLabels, Counter>::default());
+        let (denied, overhead) = (Counter::default(), Durations::new(&BOUNDS));
+        metrics.register(|metrics| {
+            metrics.register("routed_calls", "Calls by where they were served", routed.clone());
+            metrics.register(
+                "retries",
+                "Retries of calls by why the previous attempt failed",
+                retries.clone(),
+            );
+            metrics.register(
+                "retries_denied",
+                "Calls that were not retried, because retries are limited to 20 % of the calls within 10 s",
+                denied.clone(),
+            );
+            metrics.register_with_unit(
+                "hop_overhead",
+                "Time that forwarded calls spent at this node, not at their caller or provider",
+                Unit::Seconds,
+                overhead.clone(),
+            );
+            metrics.register_with_unit(
+                "request_time_limit",
+                "Time limit for unary requests without a deadline (rpc_default_timeout)",
+                Unit::Seconds,
+                ConstGauge::new(timeout.as_secs_f64()),
+            );
+            metrics.register_with_unit(
+                "request_message_limit",
+                "Size limit for messages of generic calls and for HTTP request bodies (rpc_max_message_bytes)",
+                Unit::Bytes,
+                ConstGauge::new(i64::try_from(message_max).unwrap_or(i64::MAX)),
+            );
+            metrics.register_collector(Box::new(Circuits(registry.clone())));
+        });
+        let of = |route| routed.get_or_create_owned(&RouteLabels { route });
+        Self {
+            served_here: of("local"),
+            forwarded: of("forwarded"),
+            overhead,
+            retries: Why::ALL.map(|why| retries.get_or_create_owned(&RetryLabels { reason: why.word() })),
+            denied,
+        }
+    }
+
+    /// Counts a call that another node has answered, and its overhead at this node, if that was measured.
+    pub(super) fn forwarded(&self, overhead: Option<&Overhead>) {
+        self.forwarded.inc();
+        if let Some(overhead) = overhead {
+            self.overhead.observe(overhead.spent());
+        }
+    }
+
+    pub(super) fn retried(&self, why: Why) {
+        // Compared by label, because the value may contain a pause.
+        if let Some(place) = Why::ALL.iter().position(|known| known.word() == why.word()) {
+            self.retries[place].inc();
+        }
+    }
+}
+
+/// Providers by the state of their circuits, counted when metrics are read, because time alone changes circuits.
+#[derive(Debug)]
+struct Circuits(Arc<Registry>);
+
+impl Collector for Circuits {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let (mut closed, mut open, mut half_open) = (0, 0, 0);
+        for provider in self.0.table().services.values().flat_map(|nodes| nodes.values()) {
+            match provider.snapshot().circuit {
+                CircuitState::Closed => closed += 1,
+                CircuitState::Open { .. } => open += 1,
+                CircuitState::HalfOpen => half_open += 1,
+            }
+        }
+        let help = "Providers of services (other nodes and processes behind this one) by the state of their circuit.";
+        let kind = prometheus_client::metrics::MetricType::Gauge;
+        let mut family = encoder.encode_descriptor("circuits", help, None, kind)?;
+        for (state, count) in [("closed", closed), ("open", open), ("half_open", half_open)] {
+            let labels = CircuitLabels { state };
+            ConstGauge::<i64>::new(count).encode(family.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
+}

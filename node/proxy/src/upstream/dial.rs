@@ -1,0 +1,169 @@
+//! Connecting to a process: DNS, TCP, TLS, and the start of HTTP/2.
+
+use super::{connection::Connection, problem::Problem, spec::Spec};
+use p2p_client::staggered::connect;
+use p2p_config::{SeedHost, UpstreamUrl};
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    net::{TcpStream, lookup_host},
+    sync::Notify,
+};
+use tokio_rustls::TlsConnector;
+
+/// Timeout of a dial: DNS, TCP, TLS and the start of HTTP/2.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why a dial failed. Nothing was sent.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    /// Nothing listens there.
+    #[error("{0} refuses connections; is the process running?")]
+    Refused(UpstreamUrl),
+    /// No answer in time.
+    #[error("{0} did not answer in time ({seconds}s)", seconds = DIAL_TIMEOUT.as_secs())]
+    Timeout(UpstreamUrl),
+    /// The name has no address.
+    #[error("the host name of {0} does not resolve")]
+    Name(UpstreamUrl),
+    /// The network failed.
+    #[error("{url} cannot be reached: {error}")]
+    Network {
+        /// The URL of the process.
+        url: UpstreamUrl,
+        /// The system's error.
+        error: io::Error,
+    },
+    /// The TLS handshake failed, or this node does not accept its result.
+    #[error("{url}: no TLS connection: {why}")]
+    Tls {
+        /// The URL of the process.
+        url: UpstreamUrl,
+        /// The reason.
+        why: String,
+    },
+}
+
+impl DialError {
+    /// All words, so that every series exists from the start.
+    pub(super) const WORDS: [&str; 5] = ["refused", "timeout", "name", "network", "tls"];
+
+    /// The label for metrics, one of `WORDS`.
+    pub fn word(&self) -> &'static str {
+        match self {
+            Self::Refused(_) => "refused",
+            Self::Timeout(_) => "timeout",
+            Self::Name(_) => "name",
+            Self::Network { .. } => "network",
+            Self::Tls { .. } => "tls",
+        }
+    }
+
+    pub(super) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Timeout(_))
+    }
+}
+
+/// Opens connections to one process.
+#[derive(Debug)]
+pub(super) struct Dialler {
+    /// The URL at which it listens.
+    pub(super) url: UpstreamUrl,
+    tls: Option<Arc<ClientConfig>>,
+}
+
+impl Dialler {
+    pub(super) fn new(spec: &Spec) -> Result<Self, Problem> {
+        Ok(Self { url: spec.url.clone(), tls: spec.tls()? })
+    }
+
+    /// Opens a connection. It notifies `freed` of each stream that becomes free.
+    pub(super) async fn dial(&self, freed: &Arc<Notify>) -> Result<Connection, DialError> {
+        self.in_time(self.open(freed)).await
+    }
+
+    /// Tests whether the process accepts connections, by opening and closing one.
+    pub(super) async fn knock(&self) -> Result<(), DialError> {
+        self.in_time(self.connect()).await.map(drop)
+    }
+
+    async fn in_time<T>(&self, dialling: impl Future<Output = Result<T, DialError>>) -> Result<T, DialError> {
+        let timeout = |_elapsed| Err(DialError::Timeout(self.url.clone()));
+        tokio::time::timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(timeout)
+    }
+
+    async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        let port = self.url.address.port;
+        Ok(match &self.url.address.host {
+            // Never resolved by DNS, so that it always means a process on this host.
+            SeedHost::Name(name) if name == "localhost" => {
+                vec![(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()]
+            }
+            SeedHost::Name(name) => lookup_host((name.as_str(), port)).await?.collect(),
+            SeedHost::Ip(ip) => vec![(*ip, port).into()],
+        })
+    }
+
+    async fn connect(&self) -> Result<TcpStream, DialError> {
+        let addresses = self.addresses().await.map_err(|_error| DialError::Name(self.url.clone()))?;
+        connect(&addresses[..]).await.map_err(|error| {
+            let url = self.url.clone();
+            let refused = error.kind() == io::ErrorKind::ConnectionRefused;
+            if refused { DialError::Refused(url) } else { DialError::Network { url, error } }
+        })
+    }
+
+    async fn open(&self, freed: &Arc<Notify>) -> Result<Connection, DialError> {
+        let tcp = self.connect().await?;
+        if let Err(error) = tcp.set_nodelay(true) {
+            return Err(DialError::Network { url: self.url.clone(), error });
+        }
+        let Some(config) = &self.tls else { return Connection::open(&self.url, tcp, freed).await };
+        let tls_error = |why: String| DialError::Tls { url: self.url.clone(), why };
+        let name = match &self.url.address.host {
+            SeedHost::Ip(ip) => ServerName::IpAddress((*ip).into()),
+            SeedHost::Name(name) => {
+                ServerName::try_from(name.clone()).map_err(|error| tls_error(error.to_string()))?
+            }
+        };
+        let tls = TlsConnector::from(config.clone())
+            .connect(name, tcp)
+            .await
+            .map_err(|error| tls_error(error.to_string()))?;
+        if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
+            return Err(tls_error("the process does not speak HTTP/2 (no ALPN h2)".to_owned()));
+        }
+        Connection::open(&self.url, tls, freed).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::{TcpListener, TcpSocket};
+
+    #[tokio::test]
+    async fn a_silent_address_of_this_host_keeps_nobody_from_the_other() {
+        let socket = TcpSocket::new_v4().expect("a socket");
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
+        let silent = socket.listen(1).expect("listens");
+        let address = silent.local_addr().expect("an address");
+        // Fills the backlog of connections to accept; the next one gets no answer.
+        let (mut waiting, moment) = (Vec::new(), Duration::from_millis(100));
+        while let Ok(taken) = tokio::time::timeout(moment, TcpStream::connect(address)).await {
+            waiting.push(taken.expect("it waits"));
+        }
+        let Ok(_live) = TcpListener::bind((Ipv6Addr::LOCALHOST, address.port())).await else {
+            println!("skipped, no IPv6 here");
+            return;
+        };
+        let url = format!("http://localhost:{}", address.port()).parse().expect("a URL");
+        Dialler { url, tls: None }.knock().await.expect("somebody accepts");
+    }
+}

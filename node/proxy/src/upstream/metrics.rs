@@ -1,0 +1,201 @@
+//! Metrics of upstreams. Labels are bounded: services are those of this node, reasons a closed set.
+
+use super::{dial::DialError, problem::Problem};
+use p2p_config::service::MAX_SERVICES;
+use p2p_core::ServiceName;
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{
+        counter::Counter,
+        family::Family,
+        gauge::{ConstGauge, Gauge},
+    },
+    registry::Registry,
+};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(super) struct ServiceLabels {
+    service: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(super) struct FailureLabels {
+    service: String,
+    reason: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(super) struct ReasonLabels {
+    reason: &'static str,
+}
+
+/// The reasons for failed calls, in addition to the words of [`DialError`].
+const CALL_FAILURES: [&str; 5] = ["busy", "closed", "lost", "not_grpc", "no_status"];
+
+/// Metrics of all upstreams of a node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UpstreamMetrics {
+    calls: Family<FailureLabels, Counter>,
+    checks: Family<FailureLabels, Counter>,
+    refused: Family<ReasonLabels, Counter>,
+    in_flight: Family<ServiceLabels, Gauge>,
+    healthy: Family<ServiceLabels, Gauge>,
+}
+
+impl UpstreamMetrics {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        for reason in problems() {
+            drop(metrics.refused.get_or_create(&ReasonLabels { reason }));
+        }
+        registry.register(
+            "upstream_call_failures",
+            "Calls without a valid gRPC answer from an upstream, by service and reason",
+            metrics.calls.clone(),
+        );
+        registry.register(
+            "upstream_check_failures",
+            "Failed checks of an upstream's methods or health, by service and reason",
+            metrics.checks.clone(),
+        );
+        registry.register(
+            "upstream_registrations_refused",
+            "Registrations of services that failed because of the process, by reason",
+            metrics.refused.clone(),
+        );
+        registry.register(
+            "upstream_calls_in_flight",
+            "Calls that an upstream has not answered completely",
+            metrics.in_flight.clone(),
+        );
+        registry.register(
+            "upstream_services_limit",
+            "Limit on services with an upstream, each of which has a series of upstream_healthy",
+            ConstGauge::new(i64::try_from(MAX_SERVICES).unwrap_or(i64::MAX)),
+        );
+        registry.register(
+            "upstream_healthy",
+            "Whether an upstream passes its health check and its methods are known",
+            metrics.healthy.clone(),
+        );
+        metrics
+    }
+
+    /// Creates all series of a service. If it replaces an earlier one, the existing series continue.
+    pub(super) fn of(&self, service: &ServiceName) -> ServiceMetrics {
+        let labels = service_labels(service);
+        ServiceMetrics {
+            calls: counters(&self.calls, service, call_failures()),
+            checks: counters(&self.checks, service, problems()),
+            in_flight: self.in_flight.get_or_create_owned(&labels),
+            healthy: self.healthy.get_or_create_owned(&labels),
+        }
+    }
+
+    /// Counts a failed registration, without the service's name, which may be misspelt.
+    pub(super) fn refused(&self, reason: &'static str) {
+        self.refused.get_or_create(&ReasonLabels { reason }).inc();
+    }
+
+    /// Removes the series of a service that is gone, so that registering ever new names does not accumulate series.
+    pub(super) fn forget(&self, service: &ServiceName) {
+        let labels = |reason| FailureLabels { service: service.to_string(), reason };
+        for reason in call_failures() {
+            self.calls.remove(&labels(reason));
+        }
+        for reason in problems() {
+            self.checks.remove(&labels(reason));
+        }
+        self.healthy.remove(&service_labels(service));
+        self.in_flight.remove(&service_labels(service));
+    }
+}
+
+/// Metrics of a single service. It holds its series instead of looking them up, so that a call that ends after
+/// [`UpstreamMetrics::forget`] does not recreate them.
+#[derive(Clone, Debug)]
+pub(super) struct ServiceMetrics {
+    calls: BTreeMap<&'static str, Counter>,
+    checks: BTreeMap<&'static str, Counter>,
+    /// Calls that it has not answered completely.
+    pub(super) in_flight: Gauge,
+    healthy: Gauge,
+}
+
+impl ServiceMetrics {
+    /// Counts a failed call.
+    pub(super) fn call_failed(&self, reason: &'static str) {
+        count(&self.calls, reason);
+    }
+
+    /// Counts a failed check.
+    pub(super) fn check_failed(&self, reason: &'static str) {
+        count(&self.checks, reason);
+    }
+
+    /// Sets whether the upstream is healthy.
+    pub(super) fn set_healthy(&self, healthy: bool) {
+        self.healthy.set(healthy.into());
+    }
+}
+
+fn count(counters: &BTreeMap<&'static str, Counter>, reason: &'static str) {
+    let counter = counters.get(reason);
+    debug_assert!(counter.is_some(), "{reason} is in no list of reasons");
+    if let Some(counter) = counter {
+        counter.inc();
+    }
+}
+
+fn counters(
+    family: &Family<FailureLabels, Counter>,
+    service: &ServiceName,
+    reasons: impl Iterator<Item = &'static str>,
+) -> BTreeMap<&'static str, Counter> {
+    let labels = |reason| FailureLabels { service: service.to_string(), reason };
+    reasons.map(|reason| (reason, family.get_or_create_owned(&labels(reason)))).collect()
+}
+
+/// All reasons for failed calls.
+fn call_failures() -> impl Iterator<Item = &'static str> {
+    CALL_FAILURES.into_iter().chain(DialError::WORDS)
+}
+
+/// All reasons for failed checks and registrations.
+fn problems() -> impl Iterator<Item = &'static str> {
+    // "timeout" is in both lists.
+    Problem::WORDS.into_iter().chain(DialError::WORDS)
+}
+
+fn service_labels(service: &ServiceName) -> ServiceLabels {
+    ServiceLabels { service: service.to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prometheus_client::encoding::text::encode;
+
+    #[test]
+    fn a_service_that_is_gone_leaves_no_series_and_what_ends_late_brings_none_back() {
+        let mut registry = Registry::default();
+        let metrics = UpstreamMetrics::register(&mut registry);
+        let shown = || {
+            let mut text = String::new();
+            encode(&mut text, &registry).expect("text");
+            text.matches("service=\"ci.Run1\"").count()
+        };
+        let service: ServiceName = "ci.Run1".parse().expect("a name");
+        let of_service = metrics.of(&service);
+        let reasons = of_service.calls.len() + of_service.checks.len();
+        assert_eq!(shown(), reasons + 2, "each from the start, and two gauges");
+        metrics.forget(&service);
+        assert_eq!(shown(), 0);
+        of_service.call_failed("lost");
+        of_service.check_failed("timeout");
+        of_service.set_healthy(false);
+        of_service.in_flight.dec();
+        assert_eq!(shown(), 0);
+    }
+}

@@ -1,0 +1,131 @@
+//! Everything that can be wrong with an upstream.
+
+use super::dial::DialError;
+use p2p_schema::SchemaError;
+use std::sync::Arc;
+
+/// Why an upstream's service is not being served. Shown to admins; callers only learn that nobody provides it.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Problem {
+    /// Just started: nothing is known yet.
+    #[error("it is being checked for the first time")]
+    Starting,
+    /// A dial failed.
+    #[error(transparent)]
+    Dial(#[from] Arc<DialError>),
+    /// No answer in time.
+    #[error("it does not answer {0} in time")]
+    Timeout(&'static str),
+    /// The connection broke.
+    #[error("it drops {0}")]
+    Broken(String),
+    /// It does not implement gRPC reflection.
+    #[error(
+        "it implements no gRPC reflection; add it there (grpcio-reflection, tonic-reflection, ...), or provide its \
+         descriptors (services: descriptors, or --descriptors FILE)"
+    )]
+    NoReflection,
+    /// Reflection does not know the service.
+    #[error("it does not implement the service; {listed}")]
+    NoService {
+        /// A hint with the services that it lists.
+        listed: String,
+    },
+    /// Reflection failed or gave an invalid answer.
+    #[error("its gRPC reflection failed: {0}")]
+    Reflection(String),
+    /// The descriptors exceed a limit.
+    #[error("its descriptors are refused: {0}")]
+    Bounds(String),
+    /// The descriptors are invalid or incomplete.
+    #[error("its descriptors are unusable: {0}")]
+    Descriptors(String),
+    /// The service conflicts with one of this or another node, such as by the streaming kind of a method.
+    #[error("{0}")]
+    Conflict(String),
+    /// The node's certificate does not grant the service.
+    #[error("{0}")]
+    NotGranted(String),
+    /// `grpc.health.v1` reports that it is not serving, or an error.
+    #[error("its health check answers {0}")]
+    Unhealthy(String),
+    /// It does not implement `grpc.health.v1`, which the settings require.
+    #[error("it implements no grpc.health.v1; add it there, or choose health auto, tcp or none")]
+    NoHealth,
+    /// The CA certificates in its settings are unusable.
+    #[error("the CA certificates (tls_ca) are unusable: {0}")]
+    Ca(String),
+}
+
+impl From<SchemaError> for Problem {
+    fn from(error: SchemaError) -> Self {
+        let why = error.to_string();
+        match error {
+            SchemaError::ImportCycle(_) | SchemaError::TooMany { .. } => Self::Bounds(why),
+            SchemaError::Unreadable(_)
+            | SchemaError::Descriptors(_)
+            | SchemaError::Twice(_)
+            | SchemaError::Edition(_)
+            | SchemaError::NoService(_)
+            | SchemaError::Method(_) => Self::Descriptors(why),
+        }
+    }
+}
+
+impl Problem {
+    /// All words except those of `DialError`, so that every series exists from the start.
+    pub(super) const WORDS: [&str; 13] = [
+        "starting",
+        "timeout",
+        "broken",
+        "no_reflection",
+        "no_service",
+        "reflection",
+        "descriptor_bounds",
+        "descriptors",
+        "conflict",
+        "not_granted",
+        "unhealthy",
+        "no_health",
+        "ca",
+    ];
+
+    /// The label for metrics, one of `WORDS` or of those of `DialError`.
+    pub fn word(&self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Dial(error) => error.word(),
+            Self::Timeout(_) => "timeout",
+            Self::Broken(_) => "broken",
+            Self::NoReflection => "no_reflection",
+            Self::NoService { .. } => "no_service",
+            Self::Reflection(_) => "reflection",
+            Self::Bounds(_) => "descriptor_bounds",
+            Self::Descriptors(_) => "descriptors",
+            Self::Conflict(_) => "conflict",
+            Self::NotGranted(_) => "not_granted",
+            Self::Unhealthy(_) => "unhealthy",
+            Self::NoHealth => "no_health",
+            Self::Ca(_) => "ca",
+        }
+    }
+
+    /// Whether a single occurrence is enough to stop sending it calls. A lost packet or a pause is not.
+    pub fn is_certain(&self) -> bool {
+        match self {
+            Self::Timeout(_) | Self::Broken(_) => false,
+            Self::Dial(error) => !error.is_timeout(),
+            Self::Starting
+            | Self::NoReflection
+            | Self::NoService { .. }
+            | Self::Reflection(_)
+            | Self::Bounds(_)
+            | Self::Descriptors(_)
+            | Self::Conflict(_)
+            | Self::NotGranted(_)
+            | Self::Unhealthy(_)
+            | Self::NoHealth
+            | Self::Ca(_) => true,
+        }
+    }
+}

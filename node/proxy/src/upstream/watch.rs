@@ -1,0 +1,185 @@
+//! The task of an upstream: discovers its methods, checks its health, and updates the registry.
+
+use super::{
+    health,
+    hosted::Upstreams,
+    learn::{Learned, learn},
+    problem::Problem,
+    relay::Upstream,
+};
+use futures_util::FutureExt as _;
+use std::{
+    panic::AssertUnwindSafe,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+use tokio::time::Instant;
+
+/// Pause between checks of an unhealthy upstream, unless its health interval is shorter.
+const RETRY: Duration = Duration::from_secs(1);
+/// Delay of a check that a failed call triggers, since calls that fail at once trigger many.
+const LEAST: Duration = Duration::from_millis(100);
+/// The number of consecutive failures that count, if a single one is inconclusive.
+const DOUBTS: u32 = 2;
+
+/// What follows a check.
+enum Next {
+    /// Another check after this pause.
+    Look(Duration),
+    /// Nothing: the upstream was replaced or removed.
+    End,
+    /// The lease has expired.
+    Lapse,
+}
+
+impl Upstreams {
+    /// Watches `upstream` until it is replaced or its lease expires. Restarts after a panic.
+    pub(super) async fn keep_watching(self: Arc<Self>, upstream: Arc<Upstream>) {
+        while AssertUnwindSafe(self.watch(&upstream)).catch_unwind().await.is_err() {
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    async fn watch(self: &Arc<Self>, upstream: &Arc<Upstream>) {
+        let mut doubts = 0;
+        loop {
+            let seen = self.look(upstream).await;
+            if let Err(problem) = &seen {
+                if !problem.is_certain() {
+                    // The connection may be dead rather than the process.
+                    upstream.channel.replace().await;
+                }
+                upstream.metrics.check_failed(problem.word());
+            }
+            doubts = if seen.is_ok() { 0 } else { doubts + 1 };
+            match self.note(upstream, seen, doubts) {
+                Next::Look(pause) => tokio::select! {
+                    () = tokio::time::sleep(pause) => {}
+                    () = asked(upstream) => {}
+                },
+                Next::End => return,
+                Next::Lapse => {
+                    p2p_runtime::warn!(service = %upstream.name(), "lease expired: no health check has passed for that long");
+                    match self.end_lease(upstream).await {
+                        Ok(()) => return,
+                        Err(fault) => {
+                            p2p_runtime::error!(service = %upstream.name(), %fault, "cannot remove a service with an expired lease")
+                        }
+                    }
+                    tokio::time::sleep(RETRY).await;
+                }
+            }
+        }
+    }
+
+    /// A single check: whether the upstream is allowed, whether it is healthy, and which methods it has.
+    async fn look(&self, upstream: &Upstream) -> Result<Option<Learned>, Problem> {
+        let (registered, serves, known) = match self.services().get(upstream.name()) {
+            Some(hosted) => (hosted.registered.is_some(), hosted.problem.is_none(), hosted.learned.clone()),
+            None => return Ok(None),
+        };
+        let (spec, channel) = (&upstream.spec, &upstream.channel);
+        self.granted(spec, registered)?;
+        channel.close_idle();
+        health::check(spec, channel).await?;
+        // Another release of the process may answer over a new connection.
+        let same = |known: &Learned| spec.descriptors.is_some() || known.asked == channel.oldest();
+        if let Some(known) = known.filter(same) {
+            return self.fits(spec, &known).map(|()| None);
+        }
+        let learned = match learn(spec, channel).await {
+            // It is healthy, but may be too busy to describe itself: keep what is known, and ask again at the next check.
+            Err(problem) if serves && !problem.is_certain() => {
+                upstream.metrics.check_failed(problem.word());
+                return Ok(None);
+            }
+            learned => learned?,
+        };
+        self.fits(spec, &learned)?;
+        Ok(Some(learned))
+    }
+
+    fn note(&self, upstream: &Arc<Upstream>, seen: Result<Option<Learned>, Problem>, doubts: u32) -> Next {
+        let mut services = self.services();
+        let hosted = services.get_mut(upstream.name());
+        let Some(hosted) = hosted.filter(|hosted| Arc::ptr_eq(&hosted.upstream, upstream)) else {
+            return Next::End;
+        };
+        let was_healthy = hosted.problem.is_none();
+        match seen {
+            Ok(learned) => {
+                if learned.is_some() {
+                    hosted.learned = learned;
+                }
+                hosted.problem = None;
+                hosted.renewed = (Instant::now(), SystemTime::now());
+            }
+            Err(problem) if problem.is_certain() || doubts >= DOUBTS || !was_healthy => {
+                hosted.problem = Some(problem);
+            }
+            Err(problem) => {
+                p2p_runtime::debug!(service = %upstream.name(), %problem, "a single check of an upstream failed")
+            }
+        }
+        self.show(hosted);
+        let healthy = hosted.problem.is_none();
+        upstream.metrics.set_healthy(healthy);
+        match (&hosted.problem, was_healthy) {
+            (None, false) => {
+                p2p_runtime::info!(service = %upstream.name(), upstream = %upstream.spec.url, "upstream is serving")
+            }
+            (Some(problem), true) => {
+                p2p_runtime::warn!(service = %upstream.name(), %problem, "upstream is not serving")
+            }
+            (None, true) | (Some(_), false) => {}
+        }
+        let lease = hosted.registered.as_ref().and_then(|(_, lease)| *lease);
+        if lease.is_some_and(|lease| !healthy && hosted.renewed.0.elapsed() > lease) {
+            return Next::Lapse;
+        }
+        let interval = upstream.spec.health_interval;
+        Next::Look(if healthy { interval } else { interval.min(RETRY) })
+    }
+}
+
+/// Resolves after a call has failed to reach the process or lost it.
+async fn asked(upstream: &Upstream) {
+    upstream.gone.notified().await;
+    tokio::time::sleep(LEAST).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::upstream::{
+        channel::Channel,
+        hosted::Hosted,
+        orders::tests::{stock, upstreams},
+        spec::Spec,
+    };
+    use p2p_proto::v1::ServiceState;
+    use p2p_schema::Schema;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_healthy_process_that_has_no_time_to_describe_itself_stays_in_service() {
+        let home = tempfile::tempdir().unwrap();
+        let upstreams = upstreams(home.path());
+        // The kernel accepts the connection, but nobody answers.
+        let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
+        let spec = Spec { url, ..stock() };
+        let channel = Channel::new(&spec).unwrap();
+        let upstream = Upstream::new(spec, channel, &upstreams.metrics, &upstreams.tracer);
+        let schema = Arc::new(Schema::decode(p2p_proto::DESCRIPTORS).unwrap());
+        // Learned over a connection that no longer exists.
+        let known = Learned { schema, methods: Vec::new(), asked: Some(std::time::Instant::now()) };
+        let hosted = Hosted::new(upstream.clone(), None, ServiceState::Serving);
+        let serving = Hosted { learned: Some(known), problem: None, ..hosted };
+        upstreams.services().insert(upstream.name().clone(), serving);
+        assert!(matches!(upstreams.look(&upstream).await, Ok(None)));
+
+        // A process that comes back may be another release.
+        upstreams.services().get_mut(upstream.name()).unwrap().problem = Some(Problem::Starting);
+        assert!(matches!(upstreams.look(&upstream).await, Err(Problem::Dial(_))));
+    }
+}
