@@ -48,7 +48,7 @@ def metrics():
         else:
             known[name] = closed
     if not known:
-        FINDINGS.append("docs/metrics.md lists no metrics; generate it with UPDATE_GOLDEN=1 cargo test -p p2p-node --test metrics")
+        FINDINGS.append("docs/metrics.md lists no metrics; generate it with UPDATE_GOLDEN=1 cargo test --workspace metrics::")
     return known
 
 

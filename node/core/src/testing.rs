@@ -7,6 +7,7 @@ use crate::{
 };
 use bytes::Bytes;
 use p2p_proto::v1::{NodeRecord, ServiceRecord};
+use proptest::{collection::vec, prelude::*, sample::Index};
 use std::time::Duration;
 
 /// The wall-clock time at which the virtual time of every test starts.
@@ -107,4 +108,17 @@ impl Keyring for TestKeyring {
     ) -> Result<Signer, String> {
         self.verify(chain, message, signature)
     }
+}
+
+/// Encodings from `valid` with up to two flipped bits, and sometimes noise. Noise alone almost never gets past a decoder, so
+/// it tests nothing behind one.
+pub(crate) fn nearly(valid: impl Strategy<Value = Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
+    let damaged = (valid, vec(any::<Index>(), 0..3)).prop_map(|(mut bytes, flips)| {
+        let bits = 8 * bytes.len();
+        for bit in flips.iter().take(bits).map(|flip| flip.index(bits)) {
+            bytes[bit / 8] ^= 1 << (bit % 8);
+        }
+        bytes
+    });
+    prop_oneof![3 => damaged, 1 => vec(any::<u8>(), 0..300)]
 }

@@ -59,7 +59,7 @@ fn a_plain_text_port_is_unreachable_not_untrusted() {
 
 #[tokio::test]
 async fn a_closed_port_is_unreachable_and_named() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("binds").local_addr().expect("bound");
+    let free = p2p_testkit::reserve_address();
     let options = ConnectOptions::new(format!("http://{free}").parse().expect("an address"));
     let error = Connection::connect(&options).await.expect_err("nobody listens");
     assert_eq!(error.kind(), ErrorKind::Unreachable);

@@ -124,7 +124,7 @@ mod tests {
         }
 
         #[test]
-        fn any_path_is_kept_or_refused(path in "/?[^#]{0,9}") {
+        fn any_path_is_kept_or_refused(path in "/[a-zA-Z0-9./?%]{0,9}|/?[^#]{0,9}") {
             let call = PeerCall { path: path.clone().into(), ..PeerCall::default() };
             match request(call) {
                 Ok(request) => prop_assert_eq!(request.uri().path_and_query().expect("a path").as_str(), path),
@@ -137,7 +137,8 @@ mod tests {
             pairs in proptest::collection::vec(("[a-z]{1,9}", "[ -~]{0,80}"), 1..5),
             at: prop::sample::Index,
             byte: u8,
-            end: prop::sample::Index,
+            // Rarely, because almost every truncation is refused.
+            end in prop::option::weighted(0.25, any::<prop::sample::Index>()),
         ) {
             let mut lines = BytesMut::new();
             for (name, value) in &pairs {
@@ -146,7 +147,7 @@ mod tests {
             }
             let at = at.index(lines.len());
             lines[at] = byte;
-            lines.truncate(end.index(lines.len() + 1));
+            lines.truncate(end.map_or(lines.len(), |end| end.index(lines.len())));
             if let Ok(headers) = unpack(lines.freeze(), HEADERS_MAX, 0) {
                 let packed = pack(&headers, HEADERS_MAX).expect("small");
                 prop_assert_eq!(unpack(packed, HEADERS_MAX, 0), Ok(headers));

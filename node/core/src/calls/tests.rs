@@ -1,5 +1,6 @@
 use super::*;
-use proptest::prelude::*;
+use proptest::{prelude::*, sample::Index};
+use std::collections::BTreeMap;
 
 fn part(head: bool, body: usize, end: bool) -> Part {
     Part { head, body, end }
@@ -86,50 +87,96 @@ proptest! {
         }
     }
 
-    /// Any sequence of frames never panics, ends each call at most once, and reaches only calls in flight.
+    /// Valid response parts reach only calls in flight, and end each call at most once.
     #[test]
-    fn any_frames_leave_the_books_in_order(
-        frames in proptest::collection::vec((0_u64..12, 0_u8..6, any::<bool>(), 0_usize..40_000, any::<bool>()), 0..100),
+    fn valid_responses_reach_the_calls_in_flight(
+        steps in proptest::collection::vec((0_u8..8, any::<Index>(), 0..=CHUNK_MAX), 0..200),
     ) {
-        let (mut asked, mut served) = (Asked::default(), Served::new(3));
-        let mut open = std::collections::BTreeSet::new();
-        // Whether the peer still waits for each call.
-        let mut taken = std::collections::BTreeMap::new();
-        for (number, kind, head, body, end) in frames {
-            match kind {
-                0 => {
-                    let number = asked.open(0_u64);
-                    prop_assert!(open.insert(number));
-                }
-                1 => match asked.answered(number, part(head, body, end)) {
-                    Ok(Arrival::More(_)) => prop_assert!(!end && open.contains(&number)),
-                    Ok(Arrival::Last(_)) => prop_assert!(end && open.remove(&number)),
-                    Ok(Arrival::Nobody) => prop_assert!(!open.contains(&number)),
-                    // The stream ends.
-                    Err(_) => return Ok(()),
-                },
-                2 => prop_assert_eq!(asked.forget(number), open.remove(&number)),
-                3 => match served.admit(number) {
-                    Ok(room) => {
-                        prop_assert_eq!(room, taken.len() < 3);
-                        if room {
-                            served.begin(number, ());
-                            taken.insert(number, true);
-                        }
-                    }
-                    Err(_) => return Ok(()),
-                },
-                4 => match served.cancelled(number) {
-                    Ok(call) => {
-                        let waits = taken.get_mut(&number).map(std::mem::take);
-                        prop_assert_eq!(call.is_some(), waits == Some(true));
-                    }
-                    Err(_) => return Ok(()),
-                },
-                _ => prop_assert_eq!(served.end(number), taken.remove(&number) == Some(true)),
+        let (mut asked, mut last) = (Asked::default(), 0);
+        // Of each call in flight: whether its head was sent, and the sender's credit.
+        let mut open = BTreeMap::new();
+        for (kind, which, wanted) in steps {
+            if kind == 0 || last == 0 {
+                last += 1;
+                prop_assert_eq!(asked.open(last), last);
+                open.insert(last, (false, Window::default()));
             }
-            prop_assert_eq!((asked.is_empty(), served.is_empty()), (open.is_empty(), taken.is_empty()));
+            let (mut number, end) = (recent(last, which), kind == 2);
+            if kind == 1 {
+                prop_assert_eq!(asked.forget(number), open.remove(&number).is_some());
+            } else if let Some((begun, window)) = open.get_mut(&number) {
+                let next = part(!std::mem::replace(begun, true), window.take(wanted), end);
+                if end {
+                    prop_assert_eq!(asked.answered(number, next), Ok(Arrival::Last(number)));
+                    open.remove(&number);
+                } else if next.head || next.body > 0 {
+                    let arrival = asked.answered(number, next);
+                    prop_assert_eq!(arrival, Ok(Arrival::More(&mut number)));
+                }
+            } else {
+                prop_assert_eq!(asked.answered(number, part(true, wanted, end)), Ok(Arrival::Nobody));
+            }
+            prop_assert_eq!(asked.is_empty(), open.is_empty());
         }
-        prop_assert_eq!((asked.drain().count(), served.drain().count()), (open.len(), taken.values().filter(|waits| **waits).count()));
+        let mut waiting: Vec<_> = asked.drain().collect();
+        waiting.sort_unstable();
+        prop_assert_eq!(waiting, open.into_keys().collect::<Vec<_>>());
     }
+
+    /// A violation ends the stream, so only the last part is arbitrary.
+    #[test]
+    fn a_part_is_refused_exactly_if_it_breaks_a_rule(
+        chunks in 0..=CREDIT as usize / CHUNK_MAX,
+        number in prop_oneof![4 => Just(1), 1 => 0_u64..3],
+        head: bool,
+        body in prop_oneof![Just(0), 1..CHUNK_MAX, CHUNK_MAX..=CHUNK_MAX + 1],
+        end: bool,
+    ) {
+        let mut asked = Asked::default();
+        let call = asked.open(());
+        for chunk in 0..chunks {
+            prop_assert!(asked.answered(call, part(chunk == 0, CHUNK_MAX, false)).is_ok());
+        }
+        let fits = body <= CHUNK_MAX.min(CREDIT as usize - chunks * CHUNK_MAX);
+        let valid = number == call && head == (chunks == 0) && fits && (head || end || body > 0);
+        prop_assert_eq!(asked.answered(number, part(head, body, end)).is_ok(), valid);
+    }
+
+    #[test]
+    fn a_served_call_counts_against_the_limit_until_its_handler_ends(
+        steps in proptest::collection::vec((0_u8..4, any::<Index>(), 1_u64..3), 1..200),
+    ) {
+        let (mut served, mut last) = (Served::new(3), 0);
+        // Whether the peer still waits for each call.
+        let mut taken = BTreeMap::new();
+        for (kind, which, gap) in steps {
+            if kind < 2 || last == 0 {
+                last += gap;
+                let room = taken.len() < 3;
+                prop_assert_eq!(served.admit(last), Ok(room));
+                if room {
+                    served.begin(last, last);
+                    taken.insert(last, true);
+                }
+            } else {
+                // Mostly a call in flight.
+                let number = taken.keys().nth(which.index(taken.len() + 1)).copied().unwrap_or(last);
+                if kind == 2 {
+                    let waits = taken.get_mut(&number).is_some_and(std::mem::take);
+                    prop_assert_eq!(served.cancelled(number), Ok(waits.then_some(number)));
+                } else {
+                    prop_assert_eq!(served.end(number), taken.remove(&number) == Some(true));
+                }
+            }
+            prop_assert_eq!(served.is_empty(), taken.is_empty());
+        }
+        prop_assert_eq!(served.admit(last), Err(Violation::NumberReused));
+        prop_assert_eq!(served.cancelled(last + 1), Err(Violation::UnknownCall));
+        prop_assert_eq!(served.drain().count(), taken.values().filter(|waits| **waits).count());
+    }
+}
+
+/// One of the last three calls, which are the likeliest to be in flight.
+fn recent(last: u64, which: Index) -> u64 {
+    last.saturating_sub(which.index(3) as u64).max(1)
 }

@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn a_taken_port_is_named_before_anything_starts() {
-        let taken = TcpListener::bind("127.0.0.1:0").expect("binds");
-        let port = taken.local_addr().expect("bound").port();
+        let port = p2p_testkit::reserve_ports(2) + 1;
+        let _taken = TcpListener::bind(("127.0.0.1", port)).expect("binds");
         let plan = Plan::new(Path::new("x"), 1, port - 1).expect("a plan");
         let failure = check_ports(&plan).expect_err("taken");
         assert!(failure.message.contains(&format!("port {port} for worker-1 cannot be used")), "{failure:?}");

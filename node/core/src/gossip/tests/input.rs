@@ -11,7 +11,7 @@ use crate::{
     Epoch, Moment,
     membership::Identity,
     record::OwnRecords,
-    testing::{START_MS, TestKeyring, at_ms, cluster, life, node, records},
+    testing::{START_MS, TestKeyring, at_ms, cluster, life, nearly, node, records},
 };
 use bytes::Bytes;
 use p2p_proto::v1::{
@@ -250,9 +250,15 @@ fn any_kind() -> impl Strategy<Value = Kind> {
     ]
 }
 
+fn encoded(kind: Kind) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    kind.encode(&mut bytes);
+    bytes
+}
+
 proptest! {
     #[test]
-    fn arbitrary_frames_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_frames_never_panic(bytes in nearly(any_kind().prop_map(encoded))) {
         let mut engine = engine(life("n0", 0, 1000));
         if let Ok(Some(kind)) = decode(&bytes) && engine.receive(at_ms(1), START_MS, &node("n1"), kind).is_ok() {
             engine.settle(at_ms(1), START_MS);

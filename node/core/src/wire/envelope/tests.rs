@@ -1,4 +1,5 @@
 use super::*;
+use crate::testing::nearly;
 use proptest::prelude::*;
 
 fn compressed(lz4: &'static [u8], uncompressed_length: u32) -> GossipFrame {
@@ -86,6 +87,12 @@ fn no_honest_block_reaches_the_ratio_cap() {
     }
 }
 
+/// Valid frames, most of them compressed.
+fn any_frame() -> impl Strategy<Value = GossipFrame> {
+    (prop::collection::vec(any::<u8>(), 0..60), 1_usize..10)
+        .prop_map(|(piece, times)| seal(piece.repeat(times).into(), Some(0)))
+}
+
 proptest! {
     #[test]
     fn every_message_comes_back(
@@ -103,12 +110,17 @@ proptest! {
     }
 
     #[test]
-    fn frames_of_noise_do_no_harm(
-        payload in prop::collection::vec(any::<u8>(), 0..4),
-        lz4 in prop::collection::vec(any::<u8>(), 0..300),
-        said in prop_oneof![0_u32..3_000, any::<u32>()],
+    fn frames_with_fields_of_noise_do_no_harm(
+        valid in any_frame(),
+        payload in prop::option::weighted(0.2, prop::collection::vec(any::<u8>(), 0..4)),
+        lz4 in prop::option::weighted(0.3, prop::collection::vec(any::<u8>(), 0..300)),
+        said in prop::option::weighted(0.3, prop_oneof![0_u32..3_000, any::<u32>()]),
     ) {
-        let frame = GossipFrame { payload: payload.into(), lz4: lz4.into(), uncompressed_length: said };
+        let frame = GossipFrame {
+            payload: payload.map_or(valid.payload, Bytes::from),
+            lz4: lz4.map_or(valid.lz4, Bytes::from),
+            uncompressed_length: said.unwrap_or(valid.uncompressed_length),
+        };
         let limit = frame.payload.len().max(frame.lz4.len() * MAX_RATIO).min(MAX_FRAME);
         if let Ok(message) = open(frame) {
             prop_assert!(message.len() <= limit);
@@ -116,7 +128,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_of_noise_do_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn damaged_frames_do_no_harm(bytes in nearly(any_frame().prop_map(|frame| frame.encode_to_vec()))) {
         if let Ok(frame) = GossipFrame::decode(&*bytes) {
             let limit = bytes.len() * MAX_RATIO;
             prop_assert!(open(frame).map_or(0, |message| message.len()) <= limit);

@@ -1,0 +1,119 @@
+//! Clients that endlessly open calls and reset them ("rapid reset", CVE-2023-44487). The frames are made by hand, because
+//! libraries do not send a call that is cancelled at once.
+
+use super::raw::{DATA, END_STREAM, ENHANCE_YOUR_CALM, Raw, WINDOW_UPDATE, field, frame};
+use crate::support::{Binary, Certificates, PATIENCE, TestNode, eventually};
+use std::time::Duration;
+
+/// A frame type and an error code (RFC 9113 § 6.4, § 7).
+const RST_STREAM: u8 = 3;
+const CANCEL: u32 = 8;
+
+/// The frames of a call that is cancelled right after it was opened, with or without a request message.
+fn begin_and_take_back(raw: &mut Raw, whole: bool) -> Vec<u8> {
+    let (stream, begun) = raw.begin();
+    let request = if whole { frame(DATA, END_STREAM, stream, &[0; 5]) } else { Vec::new() };
+    [begun, request, frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())].concat()
+}
+
+/// Starts a node with a greeter, and issues a token for it whose subject is not rate-limited.
+async fn start() -> (Certificates, TestNode, String) {
+    let certificates = Certificates::new(&["g1:coordinator"]);
+    let node =
+        TestNode::start(Binary::Greeter, certificates.config("g1").set("coordinator_mode", "true")).await;
+    let token = certificates.client(&node, "admin").await.issue("somebody", &["demo.*"]).await;
+    (certificates, node, token.expect("issued"))
+}
+
+fn bearer(token: &str) -> Vec<u8> {
+    field(23, &format!("Bearer {token}"))
+}
+
+const HELLO: &str = "/demo.v1.Greeter/SayHello";
+const ENDED: &str = "p2p_connections_ended_total{reason=\"resets\"}";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_that_are_taken_back_without_end_cost_their_connection_and_nobody_else() {
+    let (certificates, node, token) = start().await;
+    let (admin, observer) = (certificates.client(&node, "admin").await, certificates.observer(&node).await);
+    let mut raw = Raw::connect(&certificates, node.address, HELLO, &bearer(&token)).await;
+    let mut begun = 0;
+    // One by one, each read before the next is sent, so that no frame limit of the libraries applies.
+    loop {
+        let frames = begin_and_take_back(&mut raw, begun % 2 == 0);
+        if raw.send(&frames).await.is_err() {
+            break;
+        }
+        begun += 1;
+        assert!(begun < 20_000, "it is never cut off");
+        if begun % 500 == 0 {
+            admin.hello("you").await.expect("greeted");
+        }
+    }
+    assert!(begun >= 1000, "cut off after {begun} calls");
+    observer.awaits_sample(ENDED, 1.0).await;
+    // The cancelled calls are gone, and the same client may connect again.
+    eventually("no call under way", async || {
+        let metrics = observer.metrics().await;
+        match crate::support::sample(&metrics, "p2p_calls_under_way") {
+            // The call that asks does not count: metrics are exempt from the limit.
+            Some(0.0) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+    let mut again = Raw::connect(&certificates, node.address, HELLO, &bearer(&token)).await;
+    let frames = begin_and_take_back(&mut again, false);
+    assert_eq!(again.send(&frames).await, Ok(()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_that_are_taken_back_before_they_are_looked_at_end_their_connection_at_once() {
+    let (certificates, node, token) = start().await;
+    let observer = certificates.observer(&node).await;
+    let mut raw = Raw::connect(&certificates, node.address, HELLO, &bearer(&token)).await;
+    let frames: Vec<u8> = (0..10_000).flat_map(|_| begin_and_take_back(&mut raw, false)).collect();
+    let why = tokio::time::timeout(PATIENCE, raw.send(&frames)).await.expect("closed");
+    // If the connection was reset, the error code may be lost.
+    assert!(matches!(why, Err(None | Some(ENHANCE_YOUR_CALM))), "{why:?}");
+    observer.awaits_sample(ENDED, 1.0).await;
+    certificates.client(&node, "admin").await.hello("you").await.expect("greeted");
+}
+
+/// The frames of a call that the node itself has to reset: a window beyond 2^31-1 is a stream error (RFC 9113 § 6.9.1).
+fn begin_and_break(raw: &mut Raw) -> Vec<u8> {
+    let (stream, begun) = raw.begin();
+    [begun, frame(WINDOW_UPDATE, 0, stream, &0x7fff_ffff_u32.to_be_bytes())].concat()
+}
+
+/// "MadeYouReset" (CVE-2025-8671): the client provokes the node into resetting the calls.
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_that_the_node_is_made_to_take_back_count_the_same() {
+    let (certificates, node, token) = start().await;
+    let observer = certificates.observer(&node).await;
+    let mut raw = Raw::connect(&certificates, node.address, HELLO, &bearer(&token)).await;
+    let mut begun = 0;
+    loop {
+        let frames = begin_and_break(&mut raw);
+        if raw.send(&frames).await.is_err() {
+            break;
+        }
+        begun += 1;
+        assert!(begun < 20_000, "it is never cut off");
+    }
+    assert!(begun >= 1000, "cut off after {begun} calls");
+    observer.awaits_sample(ENDED, 1.0).await;
+    certificates.client(&node, "admin").await.hello("you").await.expect("greeted");
+}
+
+/// A node cancels calls on behalf of its clients, and everybody's calls share its connection.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_may_take_back_as_many_calls_as_it_likes() {
+    let (certificates, node, _token) = start().await;
+    let _observer = certificates.observer(&node).await;
+    let mut raw = Raw::connect_as(Some("observer"), &certificates, node.address, HELLO, b"").await;
+    let taken_back: Vec<u8> = (0..2_000).flat_map(|_| begin_and_take_back(&mut raw, false)).collect();
+    assert_eq!(raw.send(&taken_back).await, Ok(()));
+    let broken: Vec<u8> = (0..2_000).flat_map(|_| begin_and_break(&mut raw)).collect();
+    assert_eq!(raw.send(&broken).await, Ok(()));
+}

@@ -1,0 +1,33 @@
+//! Nodes as real processes, over TLS: one module per subject, and their fixtures in `support`.
+//!
+//! All tests share one process. They take ports from `p2p_testkit`, and one that changes process-wide state runs through
+//! `p2p_testkit::rerun`.
+
+mod bad_input;
+mod broadcast;
+mod client;
+mod cluster;
+mod compression;
+mod coordinators;
+mod crash;
+mod damage;
+mod disk;
+mod evict;
+mod examine;
+mod exhausted;
+mod failover;
+mod gateway;
+mod hop;
+mod join;
+mod local;
+mod metrics;
+mod panics;
+mod reload;
+mod revoke;
+mod rotation;
+mod services;
+mod split;
+mod support;
+mod systemd;
+mod tokens;
+mod upstreams;

@@ -1,0 +1,330 @@
+//! Processes that answer nonsense, hang or hang up. Callers get a precise status in time, and the node counts the failure
+//! and keeps working.
+
+use super::{
+    calls::{HELLO, two_nodes_with},
+    process::{GREETER, Kind, Process},
+    registrations::{register, registration},
+    states::awaits,
+};
+use crate::support::{Binary, Certificates, Client, NodeConfig, TestNode, sample};
+use bytes::Bytes;
+use greeter_proto::DESCRIPTORS;
+use http::{HeaderMap, Request, Response};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Frame, Incoming};
+use p2p_node::router::grpc_timeout;
+use p2p_proto::v1::{
+    CircuitState, EventsRequest, RegisterServiceRequest, ServiceState,
+    cluster_service_client::ClusterServiceClient,
+};
+use std::{
+    future::ready,
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+};
+use tonic::{Code, Status, body::Body};
+
+/// A process that runs `behave` on each connection.
+pub(crate) async fn raw<F: Future<Output = ()> + Send + 'static>(
+    behave: impl Fn(TcpStream) -> F + Send + 'static,
+) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(async move {
+        while let Ok((connection, _)) = listener.accept().await {
+            tokio::spawn(behave(connection));
+        }
+    });
+    address
+}
+
+/// A process that speaks HTTP/2 and answers each request with the result of `answer`.
+pub(crate) async fn http2(answer: fn() -> Response<Body>) -> SocketAddr {
+    http2_that_hears(move |_| ready(answer())).await
+}
+
+/// Like [`http2`], but `answer` gets the request headers, and may take its time.
+async fn http2_that_hears<F: Future<Output = Response<Body>> + Send + 'static>(
+    answer: impl Fn(&HeaderMap) -> F + Clone + Send + 'static,
+) -> SocketAddr {
+    raw(move |connection| {
+        let answer = answer.clone();
+        async move {
+            let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+                let answer = answer(request.headers());
+                async move {
+                    request.into_body().collect().await?;
+                    Ok::<_, hyper::Error>(answer.await)
+                }
+            });
+            let executor = hyper_util::rt::TokioExecutor::new();
+            let serving = hyper::server::conn::http2::Builder::new(executor)
+                .serve_connection(hyper_util::rt::TokioIo::new(connection), service);
+            // Errors are up to the node.
+            serving.await.ok();
+        }
+    })
+    .await
+}
+
+fn grpc(frames: Vec<Result<Frame<Bytes>, Status>>) -> Response<Body> {
+    let body = Body::new(StreamBody::new(tokio_stream::iter(frames)));
+    Response::builder().header("content-type", "application/grpc").body(body).expect("an answer")
+}
+
+/// An empty message.
+fn message() -> Frame<Bytes> {
+    Frame::data(Bytes::from_static(&[0, 0, 0, 0, 0]))
+}
+
+fn html() -> Response<Body> {
+    Response::builder().header("content-type", "text/html").body(Body::empty()).expect("an answer")
+}
+
+fn overloaded() -> Response<Body> {
+    Response::builder().status(503).body(Body::empty()).expect("an answer")
+}
+
+fn without_status() -> Response<Body> {
+    grpc(vec![Ok(message())])
+}
+
+fn without_anything() -> Response<Body> {
+    grpc(Vec::new())
+}
+
+fn other_trailers() -> Response<Body> {
+    let trailers = [("x-own".parse().expect("a name"), "1".parse().expect("a value"))];
+    grpc(vec![Ok(message()), Ok(Frame::trailers(trailers.into_iter().collect()))])
+}
+
+fn reset() -> Response<Body> {
+    grpc(vec![Ok(message()), Err(Status::internal("it breaks"))])
+}
+
+fn header_bomb() -> Response<Body> {
+    let mut answer = grpc(vec![Ok(message())]);
+    for number in 0..64 {
+        let name: http::HeaderName = format!("x-{number}").parse().expect("a name");
+        answer.headers_mut().insert(name, "y".repeat(4096).parse().expect("a value"));
+    }
+    answer
+}
+
+fn unavailable() -> Response<Body> {
+    Status::unavailable("not now").into_http()
+}
+
+/// Answers every second request only, and asks for a retry of the others.
+fn every_second_time() -> Response<Body> {
+    static ASKED: AtomicUsize = AtomicUsize::new(0);
+    if ASKED.fetch_add(1, Ordering::SeqCst).is_multiple_of(2) {
+        let mut answer = unavailable();
+        answer.headers_mut().insert("grpc-retry-pushback-ms", "10".parse().expect("a value"));
+        return answer;
+    }
+    let status = [("grpc-status".parse().expect("a name"), "0".parse().expect("a value"))];
+    grpc(vec![Ok(message()), Ok(Frame::trailers(status.into_iter().collect()))])
+}
+
+/// Starts a node and connects its admin.
+pub(crate) async fn node(certificates: &Certificates) -> (TestNode, Client) {
+    let node = TestNode::start(Binary::Node, certificates.config("c1")).await;
+    let client = certificates.client(&node, "admin").await;
+    (node, client)
+}
+
+/// A registration for which the node asks the process nothing.
+pub(crate) fn unasked(address: SocketAddr) -> RegisterServiceRequest {
+    RegisterServiceRequest {
+        file_descriptor_set: Bytes::from_static(DESCRIPTORS),
+        health: "none".to_owned(),
+        ..registration(&format!("http://{address}"))
+    }
+}
+
+async fn count(client: &Client, family: &str, reason: &str) -> f64 {
+    let name = format!("p2p_upstream_{family}_failures_total{{service=\"{GREETER}\",reason=\"{reason}\"}}");
+    sample(&client.metrics().await, &name).unwrap_or(0.0)
+}
+
+pub(crate) async fn refused(client: &Client, reason: &str) -> f64 {
+    let name = format!("p2p_upstream_registrations_refused_total{{reason=\"{reason}\"}}");
+    sample(&client.metrics().await, &name).unwrap_or(0.0)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_answer_that_is_no_grpc_is_a_precise_status_and_counted() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let (_node, client) = node(&certificates).await;
+    let http1 = raw(|mut connection| async move {
+        let mut request = [0; 1024];
+        if connection.read(&mut request).await.is_ok() {
+            connection.write_all(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await.ok();
+        }
+    });
+    let garbage = raw(|mut connection| async move {
+        connection.write_all(b"SSH-2.0-OpenSSH_9.9 and more than nine bytes\r\n").await.ok();
+        tokio::io::copy(&mut connection, &mut tokio::io::sink()).await.ok();
+    });
+    let hangs_up = raw(|connection| async move { drop(connection) });
+    for (address, code, reason, counted) in [
+        (http2(html).await, Code::Internal, "UPSTREAM_INVALID", "not_grpc"),
+        (http2(overloaded).await, Code::Internal, "UPSTREAM_INVALID", "not_grpc"),
+        (http2(without_status).await, Code::Internal, "UPSTREAM_INVALID", "no_status"),
+        (http2(without_anything).await, Code::Internal, "UPSTREAM_INVALID", "no_status"),
+        (http2(other_trailers).await, Code::Internal, "UPSTREAM_INVALID", "no_status"),
+        (http2(reset).await, Code::Unavailable, "PROVIDER_LOST", "lost"),
+        (http2(header_bomb).await, Code::Unavailable, "PROVIDER_LOST", "lost"),
+        (http1.await, Code::Unavailable, "PROVIDER_", ""),
+        (garbage.await, Code::Unavailable, "PROVIDER_", ""),
+        (hangs_up.await, Code::Unavailable, "PROVIDER_", ""),
+    ] {
+        register(&client, unasked(address)).await.expect("registered");
+        let before = count(&client, "call", counted).await;
+        let status = client.hello("x").await.expect_err("no answer");
+        let told = crate::support::error_details(&status).error_info().map(|info| info.reason.clone());
+        assert_eq!(status.code(), code, "{status}");
+        assert!(told.as_deref().is_some_and(|told| told.starts_with(reason)), "{told:?}: {status}");
+        assert!(!status.message().contains("127.0.0.1"), "where a process listens is no caller's business");
+        if !counted.is_empty() {
+            // The method is idempotent, so a call that breaks off is retried once.
+            let tries = if counted == "lost" { 2.0 } else { 1.0 };
+            assert_eq!(count(&client, "call", counted).await, before + tries, "{counted}");
+        }
+    }
+    // The node still works.
+    let process = Process::start("process", Kind::default()).await;
+    register(&client, registration(&process.url())).await.expect("registered");
+    assert_eq!(client.hello("x").await.expect("greeted").node, "process");
+}
+
+/// Such a response ends with an empty DATA frame, which the status follows. HTTP/2 libraries tolerate only a few empty
+/// frames that do not end a stream.
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_without_a_status_cut_off_no_other_call_between_two_nodes() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let passed_through = |config: NodeConfig| config.set("peer_stream_enabled", "false");
+    let (c1, w1) = two_nodes_with(&certificates, "[]", passed_through).await;
+    let at_w1 = certificates.client(&w1, "admin").await;
+    register(&at_w1, unasked(http2(without_status).await)).await.expect("registered");
+    let client = certificates.client(&c1, "admin").await;
+    client.awaits_provider(HELLO, "w1").await;
+    let mut request = tonic::Request::new(EventsRequest { follow: true });
+    request.metadata_mut().insert("p2p-target-node", "w1".parse().expect("a value"));
+    let events = ClusterServiceClient::new(client.channel.clone()).events(request).await.expect("open");
+    for _ in 0..150 {
+        let status = client.hello("x").await.expect_err("no status");
+        assert_eq!(status.code(), Code::Internal, "{status}");
+    }
+    let ended = "p2p_requests_total{method=\"p2p.v1.ClusterService/Events\"}";
+    assert_eq!(sample(&client.metrics().await, ended).unwrap_or_default(), 0.0);
+    drop(events);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_hangs_costs_its_callers_their_deadline_and_nobody_else_anything() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let (_node, client) = node(&certificates).await;
+    // It accepts connections and stays silent, without even an HTTP/2 preface, for as long as the test runs.
+    let hangs = raw(|mut connection| async move {
+        while connection.read(&mut [0; 4096]).await.is_ok_and(|read| read > 0) {}
+    })
+    .await;
+    // On this node, calls without a deadline get half a second.
+    let config = certificates.config("c1").set("rpc_default_timeout", "500ms");
+    let hasty_node = TestNode::start(Binary::Node, config).await;
+    let hasty = certificates.client(&hasty_node, "admin").await;
+    register(&hasty, unasked(hangs)).await.expect("registered");
+    let status = hasty.hello("x").await.expect_err("no answer");
+    assert_eq!(status.code(), Code::DeadlineExceeded, "{status}");
+
+    register(&client, unasked(hangs)).await.expect("registered");
+    // A health check detects it, so it gets no calls.
+    let checked = RegisterServiceRequest { health: "grpc".to_owned(), ..unasked(hangs) };
+    register(&client, checked).await.expect("registered");
+    let found = awaits(&client, ServiceState::NotServing).await;
+    assert!(found.upstream.expect("here").problem.contains("did not answer in time"));
+    assert_eq!(client.hello("x").await.expect_err("avoided").code(), Code::Unavailable);
+
+    let status = register(&client, registration(&format!("http://{hangs}"))).await.expect_err("no answer");
+    assert!(status.code() == Code::FailedPrecondition && status.message().contains("in time"), "{status}");
+    assert_eq!(refused(&client, "timeout").await, 1.0);
+    assert!(count(&client, "check", "timeout").await >= 1.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_gives_up_at_the_deadline_has_missed_it() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let config = certificates.config("c1").set("rpc_default_timeout", "500ms");
+    let node = TestNode::start(Binary::Node, config).await;
+    let client = certificates.client(&node, "admin").await;
+    // Like tonic's server, but a moment earlier, so that it answers before the node's timer fires.
+    let process = http2_that_hears(|headers| {
+        let told = headers.get("grpc-timeout").and_then(grpc_timeout).expect("a deadline");
+        async move {
+            tokio::time::sleep(told.saturating_sub(Duration::from_micros(900))).await;
+            Status::cancelled("Timeout expired").into_http()
+        }
+    });
+    register(&client, unasked(process.await)).await.expect("registered");
+    // Both timers tick in milliseconds, so a single call may miss the moment.
+    for _ in 0..3 {
+        let (called, generic) = tokio::join!(client.hello("x"), client.call(HELLO, "", "{}"));
+        for status in [called.expect_err("no greeting"), generic.expect_err("no greeting")] {
+            assert_eq!(status.code(), Code::DeadlineExceeded, "{status}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_is_unavailable_is_asked_again_when_it_says_so_and_passed_over_when_it_stays_so() {
+    let certificates = Certificates::new(&["c1:coordinator", "g1:worker"]);
+    let (c1, client) = node(&certificates).await;
+    register(&client, unasked(http2(every_second_time).await)).await.expect("registered");
+    assert_eq!(client.hello("x").await.expect("in the end").node, "", "nobody else is there");
+
+    let g1 = certificates.config("g1").seeds(&[&c1.address.to_string()]);
+    let _g1 = TestNode::start(Binary::Greeter, g1).await;
+    client.awaits_provider(HELLO, "g1").await;
+    assert_eq!(client.hello("x").await.expect("elsewhere").node, "g1");
+    client.awaits_sample("p2p_retries_total{reason=\"pushback\"}", 2.0).await;
+
+    // It has no health check, and its calls fail.
+    register(&client, unasked(http2(unavailable).await)).await.expect("registered");
+    let mut failed = 0;
+    while let Err(status) = client.hello("x").await {
+        assert_eq!((status.code(), status.message()), (Code::Unavailable, "not now"));
+        failed += 1;
+        assert!(failed <= 5, "it is asked again and again");
+    }
+    let here = awaits(&client, ServiceState::Serving).await.providers.swap_remove(0);
+    assert!(here.node_id == "c1" && here.circuit() != CircuitState::Closed, "{here:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_is_asked_again_hears_how_long_it_has_then() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let (_node, client) = node(&certificates).await;
+    let told = Arc::new(Mutex::new(Vec::new()));
+    let heard = told.clone();
+    let process = http2_that_hears(move |headers| {
+        heard.lock().expect("not poisoned").extend(headers.get("grpc-timeout").and_then(grpc_timeout));
+        let mut answer = unavailable();
+        answer.headers_mut().insert("grpc-retry-pushback-ms", "500".parse().expect("a value"));
+        ready(answer)
+    });
+    register(&client, unasked(process.await)).await.expect("registered");
+    assert_eq!(client.hello("x").await.expect_err("not now").code(), Code::Unavailable);
+    let told = told.lock().expect("not poisoned").clone();
+    assert!(told.len() == 2 && told[1] + Duration::from_millis(500) <= told[0], "{told:?}");
+}

@@ -1,0 +1,192 @@
+//! Processes that lie about their methods, in what they answer or in the descriptors that they provide.
+
+use super::{
+    calls::HELLO,
+    hostile::{http2, node, refused, unasked},
+    process::{Kind, Process, Reflection},
+    registrations::{register, registration},
+};
+use crate::support::{Binary, Certificates, TestNode};
+use bytes::Bytes;
+use greeter_proto::DESCRIPTORS;
+use http::Response;
+use p2p_proto::v1::RegisterServiceRequest;
+use prost::Message as _;
+use prost_types::{FileDescriptorProto, FileDescriptorSet};
+use std::{net::SocketAddr, sync::Arc};
+use tokio::net::TcpListener;
+use tonic::{Code, Status, body::Body};
+use tonic_reflection::pb::v1::{
+    ErrorResponse, FileDescriptorResponse, ServerReflectionRequest, ServerReflectionResponse,
+    server_reflection_request::MessageRequest as Ask,
+    server_reflection_response::MessageResponse as Answer,
+    server_reflection_server::{ServerReflection, ServerReflectionServer},
+};
+
+fn unimplemented() -> Response<Body> {
+    Status::unimplemented("what is that?").into_http()
+}
+
+fn forged() -> Response<Body> {
+    let mut answer = Status::unavailable("try elsewhere").into_http();
+    answer.headers_mut().insert("p2p-unprocessed", "1".parse().expect("a value"));
+    answer
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_lies_about_its_methods_answers_for_itself() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let (_node, client) = node(&certificates).await;
+    register(&client, unasked(http2(unimplemented).await)).await.expect("registered");
+    let status = client.hello("x").await.expect_err("it lied");
+    assert_eq!((status.code(), status.message()), (Code::Unimplemented, "what is that?"));
+    // Headers that only nodes may set are removed.
+    register(&client, unasked(http2(forged).await)).await.expect("registered");
+    let status = client.hello("x").await.expect_err("refused");
+    assert_eq!((status.code(), status.message()), (Code::Unavailable, "try elsewhere"));
+    assert!(status.metadata().get("p2p-unprocessed").is_none());
+}
+
+/// A process whose reflection service answers every request with these files.
+#[derive(Clone)]
+struct Liar(Arc<Vec<Vec<u8>>>);
+
+#[tonic::async_trait]
+impl ServerReflection for Liar {
+    type ServerReflectionInfoStream =
+        std::pin::Pin<Box<dyn tokio_stream::Stream<Item = Result<ServerReflectionResponse, Status>> + Send>>;
+
+    async fn server_reflection_info(
+        &self,
+        request: tonic::Request<tonic::Streaming<ServerReflectionRequest>>,
+    ) -> Result<tonic::Response<Self::ServerReflectionInfoStream>, Status> {
+        use tokio_stream::StreamExt as _;
+        let files = self.0.clone();
+        let answers = request.into_inner().map(move |request| {
+            let message = match request?.message_request {
+                Some(Ask::FileContainingSymbol(_) | Ask::FileByFilename(_)) if !files.is_empty() => {
+                    let file_descriptor_proto = files.to_vec();
+                    Answer::FileDescriptorResponse(FileDescriptorResponse { file_descriptor_proto })
+                }
+                _ => Answer::ErrorResponse(ErrorResponse {
+                    error_code: 13,
+                    error_message: "no\u{7}".to_owned(),
+                }),
+            };
+            Ok(ServerReflectionResponse { message_response: Some(message), ..Default::default() })
+        });
+        Ok(tonic::Response::new(Box::pin(answers)))
+    }
+}
+
+async fn liar(files: Vec<Vec<u8>>) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    let server = tonic::transport::Server::builder()
+        .add_service(ServerReflectionServer::new(Liar(Arc::new(files))))
+        .serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener));
+    tokio::spawn(async move { server.await.expect("serves") });
+    address
+}
+
+fn greeter_files() -> Vec<FileDescriptorProto> {
+    FileDescriptorSet::decode(DESCRIPTORS).expect("our own").file
+}
+
+fn file(name: &str, imports: &[&str]) -> Vec<u8> {
+    let public = (0..imports.len()).map(|index| i32::try_from(index).expect("few")).collect();
+    FileDescriptorProto {
+        name: Some(name.to_owned()),
+        dependency: imports.iter().map(|&import| import.to_owned()).collect(),
+        public_dependency: public,
+        ..FileDescriptorProto::default()
+    }
+    .encode_to_vec()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn descriptors_are_believed_within_bounds_only() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let (node, client) = node(&certificates).await;
+    let greeter: Vec<Vec<u8>> = greeter_files().iter().map(prost::Message::encode_to_vec).collect();
+    let with = |more: &[Vec<u8>]| [greeter.as_slice(), more].concat();
+    let mut huge = greeter_files().remove(0);
+    huge.source_code_info = Some(prost_types::SourceCodeInfo {
+        location: vec![prost_types::source_code_info::Location {
+            leading_comments: Some("x".repeat(2 * 1024 * 1024)),
+            ..Default::default()
+        }],
+    });
+    let many: Vec<Vec<u8>> = (0..300).map(|number| file(&format!("{number}.proto"), &[])).collect();
+    let many_methods = {
+        let mut file = greeter_files().remove(0);
+        let method = file.service[0].method[0].clone();
+        let more = (0..1000).map(|number| {
+            let mut method = method.clone();
+            method.name = Some(format!("Do{number}"));
+            method
+        });
+        file.service[0].method.extend(more);
+        file.encode_to_vec()
+    };
+    let circle = with(&[file("a.proto", &["b.proto"]), file("b.proto", &["a.proto"])]);
+    let importing = {
+        let mut file = greeter_files().remove(0);
+        file.dependency.push("nowhere.proto".to_owned());
+        vec![file.encode_to_vec()]
+    };
+    for (files, reason, why) in [
+        (vec![huge.encode_to_vec()], "descriptor_bounds", "more than 1048576 bytes"),
+        (with(&many), "descriptor_bounds", "more than 256 files"),
+        (vec![many_methods], "descriptor_bounds", "more than 512 methods"),
+        (circle, "descriptor_bounds", "imports itself"),
+        (vec![vec![0xff; 64]], "descriptors", "not an encoded FileDescriptorProto"),
+        (vec![file("a.proto", &[])], "descriptors", "no service demo.v1.Greeter"),
+        (importing, "reflection", "it does not provide \"nowhere.proto\""),
+        (Vec::new(), "reflection", "no"),
+    ] {
+        let address = liar(files).await;
+        let before = refused(&client, reason).await;
+        let status = register(&client, registration(&format!("http://{address}"))).await.expect_err(why);
+        assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
+        assert!(status.message().contains(why) && !status.message().contains('\u{7}'), "{status}");
+        assert_eq!(refused(&client, reason).await, before + 1.0, "{reason}");
+    }
+    let silent = Process::start("silent", Kind { reflection: Reflection::None, ..Kind::default() }).await;
+    let status = register(&client, registration(&silent.url())).await.expect_err("no reflection");
+    assert!(status.message().contains("implements no gRPC reflection"), "{status}");
+    // If its descriptors are supplied, reflection is not needed.
+    let described = RegisterServiceRequest {
+        file_descriptor_set: Bytes::from_static(DESCRIPTORS),
+        ..registration(&silent.url())
+    };
+    register(&client, described).await.expect("registered");
+    client.awaits_provider(HELLO, "c1").await;
+    assert_eq!(client.hello("x").await.expect("greeted").node, "silent");
+    drop(node);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_method_that_streams_otherwise_elsewhere_is_refused() {
+    let certificates = Certificates::new(&["c1:coordinator", "g1:worker"]);
+    let (c1, client) = node(&certificates).await;
+    let seed = c1.address.to_string();
+    let _g1 = TestNode::start(Binary::Greeter, certificates.config("g1").seeds(&[&seed])).await;
+    client.awaits_provider(HELLO, "g1").await;
+    let mut set = FileDescriptorSet::decode(DESCRIPTORS).expect("our own");
+    for file in &mut set.file {
+        for service in &mut file.service {
+            service.method[0].server_streaming = Some(true);
+        }
+    }
+    let process = Process::start("process", Kind::default()).await;
+    let request = RegisterServiceRequest {
+        file_descriptor_set: set.encode_to_vec().into(),
+        ..registration(&process.url())
+    };
+    let status = register(&client, request).await.expect_err("refused");
+    assert_eq!(status.code(), Code::FailedPrecondition);
+    assert!(status.message().contains("server_streaming here and unary at node g1"), "{status}");
+    assert_eq!(refused(&client, "conflict").await, 1.0);
+    assert_eq!(client.hello("x").await.expect("greeted").node, "g1");
+}

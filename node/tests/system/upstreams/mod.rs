@@ -1,0 +1,21 @@
+//! Processes behind a node: services that it provides without implementing them.
+//!
+//! | file | what it tests |
+//! |---|---|
+//! | `process` | support: a greeter process, with or without reflection and health checks |
+//! | `connections` | further connections when one is full, replacements for dead ones |
+//! | `calls` | calls of every kind through another node arrive as sent, with deadlines and cancellation |
+//! | `registrations` | services come and go: registered, with a lease, or from the configuration |
+//! | `states` | draining, disabling and health, and who takes over |
+//! | `hostile` `liars` | processes that answer nonsense, hang, hang up or lie: a precise status, and a counter |
+//! | `collector` `traces` | a trace collector; one trace across nodes and processes |
+
+mod calls;
+mod collector;
+mod connections;
+mod hostile;
+mod liars;
+mod process;
+mod registrations;
+mod states;
+mod traces;

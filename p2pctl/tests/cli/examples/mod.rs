@@ -1,0 +1,181 @@
+//! Runs every example of every `--help`, as printed.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `mod` | finds the examples, and runs those that need only a shell beside a local cluster |
+//! | `sessions` | runs the others at terminals of simulated hosts, where they are answered and interrupted |
+//! | `process` | support: a process with services to register |
+
+mod process;
+mod sessions;
+
+use crate::support::{Dev, p2pctl, text, upstream::descriptors};
+use p2p_core::Role;
+use p2p_node::identity::{Expected, GenerateRequest, Identity, IdentityFiles, UnixTime, generate};
+use sessions::{CLUSTER, FILES, HOSTS, Step, on_hosts, play};
+use std::{collections::BTreeSet, fs, net::TcpListener, os::unix::fs::symlink, path::Path, process::Command};
+
+/// Examples that exit with 6: something was found.
+const FINDS: &[&str] = &[
+    "p2pctl cluster evict worker-3 --yes -o json | jq .missing",
+    // The CA of `p2pctl dev` was never backed up.
+    "p2pctl doctor",
+    "p2pctl doctor --expires-within 14d",
+    "p2pctl doctor --expires-within 90d -o json | jq -r '.items[] | \"\\(.subject): \\(.fix)\"'",
+];
+
+/// Collects the examples of the verb `path` and of all below it, in the order of the help.
+fn examples(dir: &Path, path: &[String], found: &mut Vec<String>) {
+    let output = p2pctl(dir).args(path).arg("--help").output().expect("ran");
+    let help = text(&output.stdout).replace("\\\n      ", "");
+    assert!(output.status.success(), "{path:?}: {}", text(&output.stderr));
+    let section = |title: &str| {
+        let lines = help.lines().skip_while(move |line| *line != title).skip(1);
+        lines.take_while(|line| !line.is_empty()).map(str::to_owned).collect::<Vec<_>>()
+    };
+    // An example starts its line; two spaces separate it from its explanation.
+    let lines = section("Examples:").into_iter().filter(|line| line.contains("p2pctl"));
+    found.extend(lines.map(|line| line.trim().split("  ").next().unwrap_or_default().to_owned()));
+    for line in section("Commands:") {
+        // Long descriptions continue on lines with deeper indentation.
+        let Some(verb) = line.strip_prefix("  ").filter(|line| !line.starts_with(' ')) else { continue };
+        let verb = verb.split_whitespace().next().expect("a verb").to_owned();
+        if verb != "help" {
+            examples(dir, &[path, &[verb]].concat(), found);
+        }
+    }
+}
+
+/// Creates the files that the examples refer to.
+fn furnish(dir: &Path, dev: &Dev) {
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    fs::create_dir_all(dir.join("bin")).expect("made");
+    symlink(env!("CARGO_BIN_EXE_p2pctl"), dir.join("bin/p2pctl")).expect("made");
+    fs::create_dir(dir.join("config")).expect("made");
+    for name in ["coordinator.yaml", "worker.yaml"] {
+        fs::copy(repository.join("config").join(name), dir.join("config").join(name)).expect("copied");
+    }
+    // The default directory of `p2pctl dev`.
+    symlink(dev.directory.path().join("dev"), dir.join(".p2p-dev")).expect("made");
+    fs::write(dir.join("request.json"), "{\"message\": \"hello\"}").expect("written");
+    for directory in [".local/share/bash-completion/completions", ".zfunc", ".config/fish/completions"] {
+        fs::create_dir_all(dir.join(directory)).expect("made");
+    }
+    fs::create_dir(dir.join("certs")).expect("made");
+    for name in ["ca_cert.pem", "ca_key.pem", "admin_cert.pem", "admin_key.pem"] {
+        fs::copy(dev.directory.path().join("dev/certs").join(name), dir.join("certs").join(name))
+            .expect("copied");
+    }
+    let token = works(dev, dir, &["token", "issue", "--subject", "ci", "--scope", "shop.*"]);
+    fs::write(dir.join("leaked.token"), token).expect("written");
+    fs::write(dir.join("shop.bin"), descriptors("Orders")).expect("written");
+}
+
+/// Runs a verb that must succeed, and returns its output.
+fn works(dev: &Dev, dir: &Path, arguments: &[&str]) -> String {
+    let output = dev.environment(env!("CARGO_BIN_EXE_p2pctl"), dir).args(arguments).output().expect("ran");
+    assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
+    text(&output.stdout)
+}
+
+/// The words for a shell to run an example and exit with the code of p2pctl. A program that reads its output must succeed,
+/// unless this host does not have it.
+fn script(example: &str) -> String {
+    let Some((command, reader)) = example.split_once(" | ") else { return example.to_owned() };
+    let program = reader.split(' ').next().unwrap_or_default();
+    let found = Command::new("sh").args(["-c", &format!("command -v {program}")]).output();
+    if !found.expect("a shell").status.success() {
+        p2p_testkit::skip(&format!("{program} is missing, so the example runs without it: {example}"));
+        return command.to_owned();
+    }
+    format!("{{ {command}; echo $? >status; }} | {reader} && exit $(cat status)")
+}
+
+#[test]
+fn every_example_runs_as_it_is_printed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    // This test makes more calls per second than the limits allow a user.
+    let dev = Dev::with(3, &[("P2PNODE_RATE_LIMIT_ENABLED", "false")]);
+    furnish(dir.path(), &dev);
+    let mut all = Vec::new();
+    examples(dir.path(), &[], &mut all);
+    assert!(all.len() > 100, "the examples are found: {}", all.len());
+
+    let path = format!("{}:{}", dir.path().join("bin").display(), std::env::var("PATH").unwrap_or_default());
+    // These run in their sessions.
+    let mut seen: BTreeSet<&str> =
+        sessions::ALL.into_iter().flatten().copied().filter_map(Step::example).collect();
+    for example in &seen {
+        assert!(all.iter().any(|printed| printed == example), "no longer printed: {example}");
+    }
+    // It accepts connections, which is enough for its health check.
+    let process = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let upstream = format!("http://{}", process.local_addr().expect("an address"));
+    let orders = ["services", "register", "shop.Orders", "--upstream", &upstream];
+    let orders = [orders.as_slice(), &["--descriptors", "shop.bin", "--health", "tcp"]].concat();
+    let mut wrong = Vec::new();
+    for example in &all {
+        if !seen.insert(example) {
+            continue;
+        }
+        // The previous example may have removed it.
+        if example.starts_with("p2pctl services ") && example.contains(" shop.Orders") {
+            works(&dev, dir.path(), &orders);
+        }
+        let mut shell = dev.environment("sh", dir.path());
+        shell.env("PATH", &path).env("HOME", dir.path());
+        let output = shell.args(["-c", &script(example)]).output().expect("a shell");
+        let code = output.status.code();
+        if code != Some(0) && !(code == Some(6) && FINDS.contains(&example.as_str())) {
+            wrong.push(format!("$ {example}\n{}[{}]", text(&output.stderr), output.status));
+        }
+    }
+    assert!(wrong.is_empty(), "{} of {} examples fail:\n{}", wrong.len(), seen.len(), wrong.join("\n"));
+}
+
+#[test]
+fn examples_for_files_run_at_a_terminal() {
+    on_hosts(|| {
+        fs::create_dir("config").expect("made");
+        fs::write("config/worker.yaml", include_str!("../../../../config/worker.yaml")).expect("written");
+        play(FILES);
+    });
+}
+
+#[test]
+fn examples_for_a_cluster_run_at_a_terminal() {
+    on_hosts(|| {
+        process::start("127.0.0.1:50051", None);
+        process::start("127.0.0.1:8443", Some(search().server_config().into()));
+        play(CLUSTER);
+    });
+}
+
+/// The certificate of the process that provides shop.Search, and its CA in the file that the example names.
+fn search() -> Identity {
+    let request = GenerateRequest {
+        out: "search".into(),
+        cluster_id: None,
+        nodes: vec![("search".parse().expect("an id"), Role::Worker)],
+        sans: Vec::new(),
+        days: 1,
+        self_signed: false,
+        force: false,
+    };
+    generate(&request, UnixTime::now()).expect("certificates");
+    fs::copy("search/ca_cert.pem", "search_ca.pem").expect("copied");
+    let [cert, key, ca_cert, ca_key] =
+        ["search_cert", "search_key", "ca_cert", "ca_key"].map(|name| format!("search/{name}.pem").into());
+    let expected = Expected {
+        node_id: "search".parse().expect("an id"),
+        cluster_id: None,
+        coordinator: false,
+        may_stand_alone: false,
+    };
+    Identity::load(&IdentityFiles { cert, key, ca_cert, ca_key }, &expected, UnixTime::now()).expect("usable")
+}
+
+#[test]
+fn examples_for_hosts_run_at_a_terminal() {
+    on_hosts(|| play(HOSTS));
+}

@@ -1,0 +1,95 @@
+//! `--watch` and `--follow` continue when the answering node dies.
+
+use crate::support::Dev;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use std::{
+    collections::BTreeSet,
+    io::{BufRead as _, BufReader},
+    process::{Child, Stdio},
+    sync::mpsc::{Receiver, channel},
+    time::Duration,
+};
+
+/// A time that only a defect exceeds.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// A running command, and its output line by line.
+struct Running {
+    child: Child,
+    data: Receiver<String>,
+    notes: Receiver<String>,
+}
+
+fn lines(from: impl std::io::Read + Send + 'static) -> Receiver<String> {
+    let (sender, lines) = channel();
+    std::thread::spawn(move || {
+        BufReader::new(from).lines().map_while(Result::ok).all(|line| sender.send(line).is_ok())
+    });
+    lines
+}
+
+impl Running {
+    /// Runs a verb on the worker.
+    fn start(dev: &Dev, arguments: &[&str]) -> Self {
+        let mut command = dev.worker_command(true, arguments);
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("started");
+        let data = lines(child.stdout.take().expect("piped"));
+        let notes = lines(child.stderr.take().expect("piped"));
+        Self { child, data, notes }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.child.kill().expect("a process of ours");
+        self.child.wait().expect("a process of ours");
+    }
+}
+
+/// The lines up to and including the first one that is `expected`.
+fn until(lines: &Receiver<String>, expected: impl Fn(&str) -> bool) -> Vec<String> {
+    let mut seen = Vec::new();
+    loop {
+        let line = lines.recv_timeout(PATIENCE).unwrap_or_else(|_| panic!("no such line after {seen:#?}"));
+        seen.push(line);
+        if expected(seen.last().expect("just come")) {
+            return seen;
+        }
+    }
+}
+
+#[test]
+fn when_the_answering_node_ends_another_one_goes_on_and_tells_nothing_twice() {
+    let dev = Dev::with(2, &[("P2PNODE_RATE_LIMIT_ENABLED", "false")]);
+    let info = dev.at_worker(true, &["rpc", "call", "p2p.v1.SystemService/GetInfo", "--node", "worker-1"]);
+    let info: Value = serde_json::from_slice(&info.stdout).expect("JSON");
+    let worker = info["pid"].as_i64().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
+
+    let events = Running::start(&dev, &["cluster", "events", "--follow", "-o", "json"]);
+    let nodes = Running::start(&dev, &["cluster", "nodes", "--watch"]);
+    let status = Running::start(&dev, &["cluster", "status", "--watch"]);
+    let mut told = until(&events.data, |line| line.contains("worker-2"));
+    until(&nodes.data, |line| line.starts_with("worker-2"));
+    until(&status.data, |line| line.starts_with("members       3 alive"));
+    kill_process(worker.expect("a process id"), Signal::KILL).expect("a process of ours");
+
+    let is_down = |line: &str| line.contains(r#""node_id":"worker-1""#) && line.contains(r#""to":"down""#);
+    told.extend(until(&events.data, is_down));
+    until(&nodes.data, |line| line.starts_with("worker-1") && line.contains("down"));
+    until(&status.data, |line| line == "problem       worker-1 is down");
+    for running in [&events, &nodes, &status] {
+        let gone = format!("lost 127.0.0.1:{}; continuing with 127.0.0.1:", dev.port + 1);
+        until(&running.notes, |line| line.contains(&gone));
+    }
+
+    // Events that the next node repeats are not printed again.
+    let mut seen = BTreeSet::new();
+    for line in &told {
+        let event: Value = serde_json::from_str(line).expect("JSON");
+        let change = ["node_id", "from", "to"].map(|field| event[field].to_string());
+        if change[1] != change[2] {
+            assert!(seen.insert(change), "told twice: {line}\n{told:#?}");
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! `p2pctl` as users run it: one module per subject, and their fixtures in `support`.
+//!
+//! All tests share one process. They take ports from `p2p_testkit`, and one that changes process-wide state runs through
+//! `p2p_testkit::rerun`.
+
+mod ca;
+mod certs;
+mod cluster;
+mod config;
+mod confirm;
+mod context;
+mod dev;
+mod doctor;
+mod examples;
+mod help;
+mod host;
+mod lasting;
+mod reload;
+mod rpc;
+mod services;
+mod support;
+mod tokens;
+mod top;

@@ -1,0 +1,168 @@
+//! `p2pctl services` against a local cluster. Calls to upstreams are tested with the node.
+
+use crate::support::{Dev, text, upstream::descriptors};
+use serde_json::Value;
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpListener,
+    process::{Child, Output, Stdio},
+};
+
+fn succeeds(output: &Output) -> String {
+    assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
+    text(&output.stdout)
+}
+
+/// Runs `list` with `--watch`, and returns each printed list as JSON.
+fn watched(dev: &Dev, list: &[&str]) -> (Child, impl Iterator<Item = Value>) {
+    let mut command = dev.worker_command(true, &[list, &["--watch", "-o", "json"]].concat());
+    let mut watch = command.stdout(Stdio::piped()).spawn().expect("started");
+    let lines = BufReader::new(watch.stdout.take().expect("piped")).lines();
+    (watch, lines.map(|line| serde_json::from_str(&line.expect("a line")).expect("JSON")))
+}
+
+#[test]
+fn a_service_is_registered_listed_drained_disabled_enabled_and_deregistered() {
+    let dev = Dev::start();
+    let services = |arguments: &[&str]| dev.at_worker(true, &[&["services"], arguments].concat());
+    let listed = || -> Value {
+        let json = succeeds(&services(&["list", "-o", "json"]));
+        let list: Value = serde_json::from_str(&json).expect("JSON");
+        assert_eq!((&list["schema"], &list["kind"]), (&"p2pctl/v1".into(), &"ServiceList".into()));
+        list["items"].as_array().expect("a list").first().cloned().unwrap_or_default()
+    };
+    assert_eq!(listed(), Value::Null);
+    let none = services(&["list"]);
+    assert!(
+        text(&none.stderr).starts_with("No services yet: `p2pctl services register "),
+        "{}",
+        text(&none.stderr)
+    );
+
+    // It accepts connections, which is enough for its health check.
+    let process = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}", process.local_addr().expect("an address"));
+    let (mut watch, lists) = watched(&dev, &["cluster", "nodes"]);
+    let mut seen = lists.map(|list| {
+        let nodes = list["items"].as_array().expect("a list");
+        nodes.iter().any(|node| node["services"][0] == "shop.Stock")
+    });
+    assert_eq!(seen.next(), Some(false), "before it is registered");
+    let file = dev.directory.path().join("stock.bin");
+    std::fs::write(&file, descriptors("Stock")).expect("written");
+    let file = file.display().to_string();
+    let register = ["register", "shop.Stock", "--upstream", &url, "--descriptors", &file, "--health", "tcp"];
+    let registered = services(&register);
+    let table = succeeds(&registered);
+    assert!(table.contains("shop.Stock  serving  worker-1") && table.contains(&url), "{table}");
+    let hint = text(&registered.stderr);
+    assert!(hint.contains("p2pctl rpc call shop.Stock/Get"), "{hint}");
+
+    assert!(seen.by_ref().any(|registered| registered), "the list is printed again when it has changed");
+    watch.kill().and_then(|()| watch.wait()).expect("ended");
+
+    let service = listed();
+    assert_eq!((&service["name"], &service["state"]), (&"shop.Stock".into(), &"serving".into()));
+    assert_eq!(service["providers"][0]["node_id"], "worker-1");
+    assert_eq!(
+        (&service["upstream"]["url"], &service["upstream"]["health"]),
+        (&url.as_str().into(), &"tcp".into())
+    );
+    assert!(service["upstream"]["lease_expires_at"].is_string(), "{service}");
+    let wide = succeeds(&services(&["list", "-o", "wide"]));
+    assert!(wide.contains("IN-FLIGHT") && wide.contains("tcp") && wide.contains("Get"), "{wide}");
+
+    let (mut watch, lists) = watched(&dev, &["services", "list"]);
+    let mut states = lists.map(|list| list["items"][0]["state"].clone());
+    assert_eq!(states.next(), Some("serving".into()));
+    let drained = succeeds(&services(&["drain", "shop.Stock", "--wait", "10s"]));
+    assert_eq!(drained, "shop.Stock is draining on this node, 0 calls in flight\n");
+    let at_once = succeeds(&services(&["drain", "shop.Stock", "--wait", "100ms"]));
+    assert_eq!(at_once, drained, "with nothing in flight no wait is too short");
+    assert_eq!(listed()["state"], "draining");
+    assert_eq!(states.next(), Some("draining".into()), "the list is printed again when a state has changed");
+    watch.kill().and_then(|()| watch.wait()).expect("ended");
+    let typo = services(&["drain", "shop.Stokc"]);
+    let why = text(&typo.stderr);
+    assert!(typo.status.code() == Some(3) && why.contains("did you mean shop.Stock?"), "{why}");
+    let unasked = services(&["disable", "shop.Stock"]);
+    let why = text(&unasked.stderr);
+    assert!(unasked.status.code() == Some(2) && why.contains("Pass --yes to confirm"), "{why}");
+    assert_eq!(listed()["state"], "draining", "without a terminal or a word nothing is disabled");
+    let disabled = succeeds(&services(&["disable", "shop.Stock", "--yes"]));
+    assert!(disabled.starts_with("shop.Stock is disabled on this node"), "{disabled}");
+    assert!(succeeds(&services(&["enable", "shop.Stock"])).starts_with("shop.Stock is serving on this node"));
+    assert_eq!(listed()["state"], "serving");
+    let unasked = services(&["deregister", "shop.Stock"]);
+    let why = text(&unasked.stderr);
+    assert!(unasked.status.code() == Some(2) && why.contains("Pass --yes to confirm"), "{why}");
+    assert_eq!(listed()["state"], "serving", "without a terminal or a word nothing is forgotten");
+    let gone = succeeds(&services(&["deregister", "shop.Stock", "--yes"]));
+    assert_eq!(gone, "deregistered shop.Stock; 0 calls still in flight\n");
+    assert_eq!(listed(), Value::Null);
+
+    for (arguments, exit, why) in [
+        (vec!["drain", "shop.Stock"], 3, "this node has no upstream for shop.Stock"),
+        (vec!["register", "shop.Stock", "--upstream", "http://192.0.2.1:1"], 4, "register_remote_upstreams"),
+        (vec!["register", "shop.Stock", "--upstream", "127.0.0.1:1"], 2, "http://HOST:PORT"),
+        (vec!["register", "shop", "stock"], 2, "upstream"),
+        (vec!["register", "shop.Stock", "--upstream", "http://127.0.0.1:1"], 1, "refuses connections"),
+        (
+            vec!["register", "shop.Stock", "--upstream", &url, "--descriptors", "no.bin"],
+            2,
+            "cannot read no.bin",
+        ),
+    ] {
+        let output = services(&arguments);
+        let errors = text(&output.stderr);
+        assert!(output.status.code() == Some(exit) && errors.contains(why), "{:?}: {errors}", output.status);
+    }
+    let stranger = dev.at_worker(false, &["services", "deregister", "shop.Stock", "--yes"]);
+    assert_eq!(stranger.status.code(), Some(4), "{}", text(&stranger.stderr));
+}
+
+#[test]
+fn a_drain_that_ends_before_the_calls_says_so() {
+    let dev = Dev::start();
+    let services = |arguments: &[&str]| dev.at_worker(true, &[&["services"], arguments].concat());
+    let process = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}", process.local_addr().expect("an address"));
+    // It begins to speak HTTP/2, and answers nothing.
+    std::thread::spawn(move || {
+        let begun = process.incoming().map(|connection| {
+            let mut connection = connection.expect("a connection");
+            connection.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).expect("empty settings");
+            connection
+        });
+        begun.collect::<Vec<_>>()
+    });
+    let file = dev.directory.path().join("stock.bin");
+    std::fs::write(&file, descriptors("Stock")).expect("written");
+    let file = file.display().to_string();
+    succeeds(&services(&[
+        "register",
+        "shop.Stock",
+        "--upstream",
+        &url,
+        "--descriptors",
+        &file,
+        "--health",
+        "tcp",
+    ]));
+    let mut call = dev.worker_command(true, &["rpc", "call", "shop.Stock/Get", "--timeout", "60s"]);
+    let mut call = call.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("started");
+    let in_flight = || {
+        let list: Value = serde_json::from_str(&succeeds(&services(&["list", "-o", "json"]))).expect("JSON");
+        list["items"][0]["upstream"]["in_flight"] == 1
+    };
+    while !in_flight() {
+        assert!(call.try_wait().expect("a child").is_none(), "the call waits for its answer");
+    }
+    let drained = services(&["drain", "shop.Stock", "--wait", "100ms"]);
+    let why = text(&drained.stderr);
+    assert!(
+        drained.status.code() == Some(8) && why.contains("1 calls to shop.Stock were still in flight"),
+        "{why}"
+    );
+    call.kill().and_then(|()| call.wait()).expect("ended");
+}
