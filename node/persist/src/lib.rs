@@ -30,7 +30,7 @@
 //!
 //! Not guaranteed: anything on a disk that confirms writes that it did not perform, or that returns altered but
 //! well-formed data: JSON has no checksum, although journals have one. `tests.rs`, `journal.rs` and
-//! `revocation/keeper.rs` make each step fail (`disk/faults.rs`); `node/tests/crash.rs`, `disk.rs` and `damage.rs` do
+//! `revocation/keeper.rs` make each step fail (`disk/faults.rs`); `node/tests/system/crash.rs`, `disk.rs` and `damage.rs` do
 //! the same to real processes.
 //!
 //! Every call in this module blocks on the disk: call it from a blocking thread, not from an async task. What is

@@ -22,6 +22,7 @@ mod join;
 mod local;
 mod metrics;
 mod panics;
+mod released;
 mod reload;
 mod revoke;
 mod rotation;

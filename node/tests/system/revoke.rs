@@ -7,7 +7,6 @@ use crate::support::{
 use p2p_proto::v1::{
     IssueTokenRequest, RevokeSubject, auth_service_client::AuthServiceClient, revoke_token_request::What,
 };
-use std::time::{Duration, Instant};
 use tonic::{Code, Request, Status, Streaming};
 
 async fn issue(admin: &Client, subject: &str) -> String {

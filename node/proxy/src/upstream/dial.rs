@@ -151,7 +151,8 @@ mod tests {
     #[tokio::test]
     async fn a_silent_address_of_this_host_keeps_nobody_from_the_other() {
         let socket = TcpSocket::new_v4().expect("a socket");
-        socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
+        socket.set_reuseaddr(true).expect("a socket");
+        socket.bind(p2p_testkit::reserve_address()).expect("a port");
         let silent = socket.listen(1).expect("listens");
         let address = silent.local_addr().expect("an address");
         // Fills the backlog of connections to accept; the next one gets no answer.
@@ -160,8 +161,7 @@ mod tests {
             waiting.push(taken.expect("it waits"));
         }
         let Ok(_live) = TcpListener::bind((Ipv6Addr::LOCALHOST, address.port())).await else {
-            println!("skipped, no IPv6 here");
-            return;
+            return p2p_testkit::skip("no IPv6 on loopback");
         };
         let url = format!("http://localhost:{}", address.port()).parse().expect("a URL");
         Dialler { url, tls: None }.knock().await.expect("somebody accepts");

@@ -9,7 +9,6 @@ use p2p_proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
     v1::{EventsRequest, EvictRequest, cluster_service_client::ClusterServiceClient},
 };
-use std::time::Duration;
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
 

@@ -3,7 +3,6 @@
 
 use super::raw::{DATA, END_STREAM, ENHANCE_YOUR_CALM, Raw, WINDOW_UPDATE, field, frame};
 use crate::support::{Binary, Certificates, PATIENCE, TestNode, eventually};
-use std::time::Duration;
 
 /// A frame type and an error code (RFC 9113 § 6.4, § 7).
 const RST_STREAM: u8 = 3;

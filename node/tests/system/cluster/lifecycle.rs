@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use p2p_node::identity::Validity;
 use p2p_proto::v1::MemberState;
 use rustix::process::Signal;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::{net::TcpStream, sync::mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;

@@ -10,7 +10,7 @@ use p2p_node::{
     revocation::Live,
 };
 use p2p_proto::v1::MemberState;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};

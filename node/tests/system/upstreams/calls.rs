@@ -16,7 +16,7 @@ use p2p_proto::v1::{
 };
 use prost::Message as _;
 use prost_types::{FileDescriptorSet, method_options::IdempotencyLevel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request};
 

@@ -10,7 +10,6 @@ use crate::support::{
 };
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use rustix::process::Signal;
-use std::time::{Duration, Instant};
 use tonic::{Request, Status};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";

@@ -1,0 +1,227 @@
+#!/usr/bin/env python3
+"""Upgrades a cluster of the released commit to this tree node by node, and rolls it back, under load.
+
+    grpcio client -> entry-1 or entry-2 -> provider-1 or provider-2 -> grpcio server
+
+The client makes up to 200 calls per second, of all four streaming kinds, with an access token and no retry policy.
+Before each restart, the coordinator issues tokens, revokes one and evicts a name. After it, every node must know all
+of that, and each entry must reach each provider. A node of each version also joins at a coordinator of the other.
+
+Exit code 1 if a call fails or state is lost. Listens on loopback only, and installs grpcio in target/released.
+"""
+
+import argparse
+import json
+import os
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import released
+from nodes import ROOT, Cluster, Node, Trouble, free_ports, main_with, wait_for
+
+LIB = Path(ROOT, "scripts/lib")
+ENTRIES, PROVIDERS = ["entry-1", "entry-2"], ["provider-1", "provider-2"]
+# In this order, each role meets each other role in all four combinations of versions.
+ORDER = ["provider-1", "entry-1", "coordinator", "provider-2", "entry-2"]
+METHODS = ["Get", "Watch", "Count", "Trade"]
+PAUSE_SECONDS = 0.02
+
+
+class Client:
+    """A grpcio client that balances its calls over `nodes`."""
+
+    def __init__(self, cluster: Cluster, nodes: list[Node], token: str) -> None:
+        import grpc
+        import stock_pb2_grpc
+
+        tls = grpc.ssl_channel_credentials(Path(cluster.certificate("ca")).read_bytes())
+        options = {
+            "grpc.ssl_target_name_override": "localhost",
+            "grpc.lb_policy_name": "round_robin",
+            "grpc.enable_http_proxy": 0,
+            "grpc.use_local_subchannel_pool": 1,
+            # Restarts follow each other faster than the default backoff reconnects.
+            "grpc.initial_reconnect_backoff_ms": 100,
+            "grpc.max_reconnect_backoff_ms": 200,
+        }
+        channel = grpc.secure_channel("ipv4:" + ",".join(node.address for node in nodes), tls, list(options.items()))
+        self.stub, self.token = stock_pb2_grpc.StockStub(channel), token
+
+    def call(self, method: str) -> str:
+        """Checks the response to one call, and returns the name of its provider."""
+        import grpc
+        import stock_pb2
+
+        item = stock_pb2.Item(name="tea", amount=3)
+        request = iter([item, item]) if method in ("Count", "Trade") else item
+        metadata = [("authorization", f"Bearer {self.token}")]
+        try:
+            response = getattr(self.stub, method)(request, timeout=10, metadata=metadata)
+            levels = list(response) if method in ("Watch", "Trade") else [response]
+        except grpc.RpcError as error:
+            raise Trouble(f"{method}: {error.code().name}: {error.details()}") from error
+        expected = {"Get": [7], "Watch": [0, 1, 2], "Count": [6], "Trade": [4, 4]}[method]
+        if [level.amount for level in levels] != expected or "shopper" not in levels[0].caller:
+            raise Trouble(f"{method}: wrong response: {levels}")
+        return str(levels[0].process)
+
+    def reaches(self, provider: str, method: str) -> bool:
+        return self.call(method) == provider
+
+
+@contextmanager
+def load(client: Client, step: str) -> Iterator[None]:
+    """Keeps calling during the block, and fails unless every call succeeds."""
+    stop = threading.Event()
+    served: list[str] = []
+    failures: list[str] = []
+
+    def work(method: str) -> None:
+        while not stop.wait(PAUSE_SECONDS):
+            try:
+                served.append(client.call(method))
+            except Exception as error:
+                failures.append(str(error))
+
+    threads = [threading.Thread(target=work, args=(method,)) for method in METHODS]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
+        print(f"{step}: {len(served)} calls succeeded, {len(failures)} failed", flush=True)
+    if failures or not served:
+        raise Trouble(f"calls were lost: {dict(Counter(failures))}")
+
+
+class Rollout:
+    """The nodes, and the state that they have acknowledged. The released p2pctl administers both versions."""
+
+    def __init__(self, cluster: Cluster, old: Path) -> None:
+        self.cluster = cluster
+        self.nodes: dict[str, Node] = {}
+        self.tokens: list[str] = []
+        self.revoked: set[str] = set()
+        self.join_tokens: list[str] = []
+        for name in sorted(ORDER):
+            self.start(name, old)
+        for name in PROVIDERS:
+            port = free_ports(1)[0]
+            server = cluster.run(f"{name}-server", [sys.executable, LIB / "stock_service.py", str(port), name])
+            wait_for(lambda server=server: server.alive() and "ready" in Path(server.log).read_text(), "a server")
+            # Registered, not configured: only the state file brings it back after a restart.
+            self.p2pctl(name, f"services register shop.Stock --upstream http://127.0.0.1:{port}")
+
+    def p2pctl(self, node: str, line: str) -> str:
+        return str(self.cluster.p2pctl(*line.split(), at=self.nodes[node].address))
+
+    def items(self, node: str, line: str) -> Any:
+        return json.loads(self.p2pctl(node, f"{line} -o json"))["items"]
+
+    def start(self, name: str, folder: Path, port: int | None = None) -> None:
+        # Without seeds, a restarted node depends on the members that it has stored.
+        self.nodes[name] = self.cluster.start(name, binary=folder / "p2p-node", port=port, joins=port is None)
+        wait_for(self.nodes[name].ready, f"{name} is ready")
+
+    def restart(self, name: str, folder: Path) -> None:
+        node = self.nodes[name]
+        node.forget_connection()
+        node.stop()
+        if node.child.returncode != 0:
+            raise Trouble(f"{name} exited with {node.child.returncode}")
+        self.start(name, folder, node.port)
+
+    def join(self, name: str, folder: Path) -> None:
+        """Enrols a node with a token that the coordinator created before its restart."""
+        home = Path(self.cluster.directory, name)
+        home.mkdir()
+        (home / "node.yaml").write_text(f"node_id: {name}\nbind_address: 127.0.0.1\nport: 0\n")
+        command = ["env", "-C", home, folder / "p2p-node", "--config=node.yaml", "--join", self.join_tokens[-1]]
+        node = self.cluster.run(name, command)
+        wait_for(lambda: node.alive() and self.nodes["coordinator"].states().get(name) == "alive", f"{name} joins")
+        node.stop()
+
+    def add_state(self) -> None:
+        subject, node = f"leaked-{len(self.tokens)}", f"stolen-{len(self.tokens)}"
+        self.tokens.append(self.p2pctl("coordinator", "token issue --subject shopper --scope shop.*"))
+        self.join_tokens.append(self.p2pctl("coordinator", "cluster join-token create"))
+        self.p2pctl("coordinator", f"token revoke --subject {subject}")
+        self.p2pctl("coordinator", f"cluster evict {node} --unknown --yes")
+        self.revoked |= {subject, node}
+
+    def check_node(self, name: str) -> None:
+        def sees_members() -> bool:
+            states = self.nodes[name].states()
+            return all(states.get(member) == "alive" for member in ORDER)
+
+        def has_revocations() -> bool:
+            return {item["name"] for item in self.items(name, "token revocations")} == self.revoked
+
+        def has_providers() -> bool:
+            members = json.loads(self.nodes[name].get("/cluster/nodes")[1])["items"]
+            return sorted(member["node_id"] for member in members if "shop.Stock" in member["services"]) == PROVIDERS
+
+        wait_for(sees_members, f"{name} sees all members alive")
+        wait_for(has_revocations, f"{name} lists all revocations")
+        wait_for(has_providers, f"{name} knows both providers")
+        for token in self.tokens:
+            self.p2pctl(name, f"token inspect {token}")
+        # Peers would repair the loss, and so hide it.
+        if damaged := list(Path(self.cluster.directory, name).glob("*.corrupt-*")):
+            raise Trouble(f"{name} could not read its state: {[file.name for file in damaged]}")
+
+    def check(self) -> None:
+        for name in ORDER:
+            self.check_node(name)
+        if len(self.items("coordinator", "cluster join-token list")) != len(self.join_tokens):
+            raise Trouble("join tokens were lost")
+        for entry in ENTRIES:
+            client = Client(self.cluster, [self.nodes[entry]], self.tokens[-1])
+            for provider in PROVIDERS:
+                for method in METHODS:
+                    wait_for(partial(client.reaches, provider, method), f"{entry} routes {method} to {provider}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--released", type=Path, metavar="DIR", help="released binaries (default: build them from git)")
+    parser.add_argument("--head", type=Path, metavar="DIR", help="this tree's binaries (default: build them)")
+    arguments = parser.parse_args()
+    released.enter_grpc_environment()
+    old = released.binaries(arguments.released)
+    new = arguments.head.resolve() if arguments.head else released.build(Path(ROOT), released.TARGET)
+    if not (new / "p2p-node").exists():
+        raise Trouble(f"{new} has no p2p-node")
+
+    with Cluster(old, sorted(ORDER), {"rate_limit_enabled": False}, "shop") as cluster:
+        out = cluster.directory
+        released.protoc(f"-I{LIB}", f"--python_out={out}", f"--grpc_python_out={out}", "stock.proto")
+        sys.path.append(out)
+        os.environ.update(PYTHONPATH=out, XDG_CONFIG_HOME=out, GRPC_VERBOSITY="ERROR", GRPC_ENABLE_FORK_SUPPORT="0")
+        rollout = Rollout(cluster, old)
+        rollout.add_state()
+        rollout.check()
+        client = Client(cluster, [rollout.nodes[name] for name in ENTRIES], rollout.tokens[0])
+        for direction, before, after in ("upgrade", old, new), ("rollback", new, old):
+            for name in ORDER:
+                with load(client, f"{direction} of {name}"):
+                    rollout.add_state()
+                    rollout.restart(name, after)
+                    rollout.check()
+                    if name == "coordinator":
+                        rollout.join(f"joined-in-{direction}", before)
+    print("no call and no state was lost")
+
+
+if __name__ == "__main__":
+    main_with(main)

@@ -1,0 +1,56 @@
+"""The released commit (docs/upgrading.md): its source, its binaries, and the stock gRPC tools to use them with."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from nodes import ROOT, Trouble
+
+COMMIT = "f5b34c1"
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
+WORK = TARGET / "released"
+GRPC = [f"grpcio{part}==1.86.0" for part in ("", "-tools", "-health-checking", "-reflection")]
+
+
+def run(*command: str | Path, cwd: str | Path | None = None) -> str:
+    """Returns the output of a command that must succeed."""
+    done = subprocess.run(command, cwd=cwd, stdout=subprocess.PIPE, text=True)
+    if done.returncode != 0:
+        raise Trouble(f"exit code {done.returncode}: {' '.join(map(str, command))}")
+    return done.stdout.strip()
+
+
+def source() -> Path:
+    """Returns a folder with the source. A shallow clone needs `git fetch --unshallow` first."""
+    folder, archive = WORK / COMMIT, WORK / "source.tar"
+    folder.mkdir(parents=True, exist_ok=True)
+    run("git", "archive", "--output", archive, COMMIT, cwd=ROOT)
+    run("tar", "-xf", archive, "-C", folder)
+    return folder
+
+
+def build(workspace: Path, target: Path) -> Path:
+    """Builds the debug binaries of a workspace, and returns their folder."""
+    run("cargo", "build", "--locked", "--workspace", "--bins", "--target-dir", target, cwd=workspace)
+    return target / "debug"
+
+
+def binaries(given: Path | None) -> Path:
+    """Returns the folder of the released binaries, which are built unless one is given."""
+    return given.resolve() if given else build(source(), WORK / "target")
+
+
+def enter_grpc_environment() -> None:
+    """Restarts the script in a virtual environment with grpcio, unless it already runs there."""
+    venv = WORK / "venv"
+    if Path(sys.prefix) == venv:
+        return
+    if not (venv / "bin/pip").exists():
+        run(sys.executable, "-m", "venv", venv)
+    run(venv / "bin/pip", "install", "-q", "--disable-pip-version-check", *GRPC)
+    os.execv(venv / "bin/python", (venv / "bin/python", *sys.argv))
+
+
+def protoc(*arguments: str | Path) -> None:
+    run(sys.executable, "-m", "grpc_tools.protoc", *arguments)

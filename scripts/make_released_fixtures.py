@@ -1,0 +1,211 @@
+#!/usr/bin/env python3
+"""Has the released binaries write the fixtures in node/tests/released and p2pctl/tests/released.
+
+Three nodes are killed during a rotation of the CA: c1 holds the root, c2 joined as a coordinator, w1 as a worker.
+They run in namespaces of their own (unshare, ip), so that no name, address or path of this host gets into a file.
+The keys in the fixtures protect nothing.
+"""
+
+import argparse
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import released
+from nodes import ROOT, Process, main_with, wait_for
+from released import run
+
+NODE, CLI = Path(ROOT, "node/tests/released"), Path(ROOT, "p2pctl/tests/released")
+PORTS = {"c1": 8001, "c2": 8002, "w1": 8003}
+
+
+def p2pctl(line: str, node: str | None = None) -> str:
+    return run("p2pctl", *line.split(), *(["--endpoint", f"unix:/srv/{node}.sock"] if node else []))
+
+
+def http(node: str, path: str, *options: str) -> str:
+    return run("curl", "-fsS", "--unix-socket", f"/srv/{node}.sock", f"http://localhost{path}", *options)
+
+
+def exchange(node: str, method: str, **params: str) -> dict[str, Any]:
+    request = {"method": f"p2p.v1.{method}", "params": params}
+    response = http(node, "/rpc", "--json", json.dumps({"jsonrpc": "2.0", "id": 1, **request}))
+    return {**request, "result": json.loads(response)["result"]}
+
+
+def start(name: str, *arguments: str) -> Process:
+    Path(name).mkdir(exist_ok=True)
+    settings = {
+        "node_id": name,
+        "coordinator_mode": str(name.startswith("c")).lower(),
+        "bind_address": "127.0.0.1",
+        "port": PORTS[name],
+        "listen_socket": f"/srv/{name}.sock",
+        "ssl_cert_file": f"{name}_cert.pem",
+        "ssl_key_file": f"{name}_key.pem",
+        "state_directory": "state",
+        "state_autosave_interval": "1h",
+        "rate_limit_enabled": "false",
+    }
+    write_lines(Path(name, "node.yaml"), (f"{key}: {value}" for key, value in settings.items()))
+    command = ["env", "-C", name, "p2p-node", "--config", "node.yaml"]
+    node = Process(name, [*command, *arguments], f"{name}.log")
+    wait_for(lambda: node.alive() and Path(f"{name}.sock").exists(), f"{name} listens")
+    return node
+
+
+def converge(revocations: int) -> None:
+    def knows_all(node: str) -> bool:
+        return (
+            http(node, "/cluster/nodes").count('"state":"alive"') == len(PORTS)
+            and len(json.loads(http(node, "/.well-known/jwks.json"))["keys"]) == 2
+            and len(json.loads(p2pctl(f"token revocations -o json --endpoint 127.0.0.1:{PORTS[node]}"))["items"])
+            == revocations
+        )
+
+    wait_for(lambda: all(map(knows_all, PORTS)), "the nodes agree")
+
+
+def register_services() -> None:
+    for name in "Orders", "Prices", "Stock":
+        proto = f'syntax = "proto3"; package shop; message M {{}} service {name} {{ rpc Get(M) returns (M); }}'
+        Path(f"{name}.proto").write_text(proto)
+        released.protoc("-I.", "-oshop.binpb", f"{name}.proto")
+        upstream = "https://127.0.0.1:8004 --tls-ca c1/ca_cert.pem" if name == "Stock" else "http://127.0.0.1:8004"
+        options = "--descriptors shop.binpb --health-interval 7s --max-concurrent 9 --lease 2d --label tier=gold"
+        p2pctl(f"services register shop.{name} --upstream {upstream} {options}", "w1")
+    p2pctl("services drain shop.Prices", "w1")
+    p2pctl("services disable shop.Stock --yes", "w1")
+
+
+def write_nodes() -> None:
+    p2pctl("certs generate --out c1 --cluster-id shop --node c1:coordinator")
+    nodes = {"c1": start("c1")}
+    for name, options in ("c2", "--role coordinator"), ("w1", "--allow-service shop.*"):
+        nodes[name] = start(name, "--join", p2pctl(f"cluster join-token create --node {name} {options}", "c1"))
+    p2pctl("cluster join-token create --uses 5 --ttl 7d", "c1")
+    unwanted = json.loads(p2pctl("cluster join-token create -o json", "c1"))
+    p2pctl(f"cluster join-token revoke {unwanted['id']}", "c1")
+    issuers = {"alice": "c1", "bob": "c2", "in-snapshot": "c1", "in-journal": "c2"}
+    tokens = {name: p2pctl(f"token issue --subject {name} --scope shop.*", node) for name, node in issuers.items()}
+    register_services()
+
+    p2pctl(f"token revoke --token {tokens['in-snapshot']}", "c1")
+    p2pctl("cluster evict stolen-1 --unknown --yes", "c1")
+    converge(2)
+    # A clean stop saves the members and merges the journal. Later revocations are only in the journal.
+    for name in PORTS:
+        nodes[name].stop()
+        nodes[name] = start(name)
+        converge(2)
+    p2pctl("token revoke --subject in-journal", "c2")
+    p2pctl("cluster evict stolen-2 --unknown --yes", "c1")
+    converge(4)
+
+    # The local socket of a worker has no admin rights.
+    responses = {name: [exchange(name, "AuthService/ListRevocations")] if name != "w1" else [] for name in PORTS}
+    for name in PORTS:
+        responses[name] += [exchange(name, "AuthService/VerifyToken", token=token) for token in tokens.values()]
+    responses["c1"].append(exchange("c1", "EnrollmentService/ListJoinTokens"))
+    services = exchange("w1", "RegistryService/ListServices")
+    # Only what was stored; health and leases start afresh.
+    stored = "url", "configured", "registeredBy", "state", "health", "maxConcurrent"
+    services["result"]["services"] = [
+        {"name": service["name"], "upstream": {key: service["upstream"][key] for key in stored}}
+        for service in services["result"]["services"]
+    ]
+    responses["w1"].append(services)
+    write_lines(NODE / "metrics.txt", re.findall(r"^# TYPE (.*)", http("w1", "/metrics"), re.MULTILINE))
+    paths = json.loads(http("w1", "/openapi.json"))["paths"]
+    write_lines(NODE / "routes.txt", (f"{method} {path}" for path in paths for method in paths[path]))
+
+    write_backups()
+    # The rotation waits for the absent worker.
+    nodes["w1"].stop(signal.SIGKILL)
+    p2pctl("ca rotate --no-wait --yes", "c1")
+    wait_for(lambda: "c2" not in p2pctl("ca rotate --no-wait --yes -o json", "c1"), "c2 trusts the new root")
+    for name, node in nodes.items():
+        node.stop(signal.SIGKILL)
+        shutil.copytree(name, NODE / name, ignore=shutil.ignore_patterns("admin_*", "lock", "node.yaml"))
+        (NODE / name / "responses.json").write_text(json.dumps(responses[name], indent=1) + "\n")
+    write_lines(NODE / "written_at.txt", [str(int(time.time()) + 1)])
+
+
+def write_backups() -> None:
+    write_lines(CLI / "passphrase", ["correct horse battery"])
+    shutil.copy(CLI / "passphrase", ".")
+    for name, kind in ("c1", "root"), ("c2", "intermediate"):
+        p2pctl(f"ca backup --ca-dir {name} --out {kind}.backup --passphrase-file passphrase")
+        shutil.copy(f"{kind}.backup", CLI)
+        (CLI / kind).mkdir()
+        for file in Path(name).glob("ca_*"):
+            shutil.copy(file, CLI / kind)
+
+
+def verbs(verb: str = "") -> Iterator[str]:
+    """Yields a line with the flags of `verb`, and of each verb below it."""
+    text = p2pctl(f"{verb} --help")
+    yield f"{verb}: {' '.join(flags(text))}"
+    commands = text.partition("Commands:\n")[2].partition("\n\n")[0]
+    for name in re.findall(r"^  (?!help )([a-z-]+)  ", commands, re.MULTILINE):
+        yield from verbs(f"{verb} {name}".strip())
+
+
+def flags(text: str) -> list[str]:
+    return [flag for pair in re.findall(r"^  (?:(-\w), |    )(--[\w-]+)", text, re.MULTILINE) for flag in pair if flag]
+
+
+def write_lines(path: Path, lines: Iterable[str]) -> None:
+    path.write_text("".join(f"{line}\n" for line in lines))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--released", type=Path, metavar="DIR", help="released binaries (default: build them from git)")
+    parser.add_argument("--unshared", type=Path, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    released.enter_grpc_environment()
+    folder = released.binaries(arguments.released)
+    if not arguments.unshared:
+        # The end of the PID namespace also ends every node.
+        unshare = ["unshare", "--map-root-user", "--uts", "--net", "--pid", "--mount-proc", "--kill-child"]
+        run(*unshare, sys.executable, __file__, "--released", folder, "--unshared", released.source())
+        return
+    socket.sethostname("example")
+    run("ip", "link", "set", "lo", "up")
+    run("mount", "-t", "tmpfs", "tmpfs", "/srv")
+    os.chdir("/srv")
+    os.environ.update(PATH=f"{folder}:{os.environ['PATH']}", XDG_CONFIG_HOME="/srv")
+    for fixtures in NODE, CLI:
+        shutil.rmtree(fixtures, ignore_errors=True)
+        fixtures.mkdir()
+
+    write_nodes()
+    run("install", "-D", folder / "p2p-node", "host/usr/local/bin/p2p-node")
+    Path("host/etc").mkdir()
+    write_lines(Path("host/etc/passwd"), ["p2p:x:0:0::/:/bin/false"])
+    write_lines(Path("host/etc/group"), ["p2p:x:0:"])
+    p2pctl("init --root /srv/host --cluster-id office --node c1")
+    shutil.copy("host/etc/p2p/node.yaml", CLI)
+    p2pctl("certs generate --out office --cluster-id office")
+    p2pctl("context use office")
+    shutil.copy("p2pctl/config.yaml", CLI / "contexts.yaml")
+    write_lines(CLI / "flags.txt", verbs())
+    write_lines(NODE / "flags.txt", flags(run("p2p-node", "--help")))
+    keys = [key for key in json.loads(p2pctl("config show-defaults -o json"))["items"] if key["key"] != "node_id"]
+    write_lines(NODE / "defaults.yaml", (f"{key['key']}: {json.dumps(key['default'])}" for key in keys))
+    protos = arguments.unshared / "proto"
+    released.protoc(f"-I{protos}", "--include_imports", f"-o{NODE}/protos.binpb", *sorted(protos.rglob("*.proto")))
+
+
+if __name__ == "__main__":
+    main_with(main)
