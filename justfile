@@ -25,7 +25,7 @@ doc:
 
 # Start a local cluster: `just dev --workers 5`
 dev *ARGS:
-    cargo run --release --locked -p p2pctl -- dev {{ ARGS }}
+    cargo run --locked -p p2pctl -- dev {{ ARGS }}
 
 # Run the benchmarks against nginx, haproxy, NATS, Serf, chitchat and foca: `just bench --quick`
 bench *ARGS:

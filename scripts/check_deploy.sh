@@ -56,7 +56,7 @@ documented "$work/archive/share" site-functions
 
 echo "==> links between installed pages"
 for pages in "$tree/usr/share/doc/p2p-node" "$work/archive"; do
-    (cd "$pages" && python3 "$OLDPWD/scripts/lib/check_links.py" --installed ./*.md deploy/README.md docs/*.md)
+    (cd "$pages" && python3 "$OLDPWD/scripts/lib/check_links.py" --installed ./*.md deploy/README.md docs/*.md docs/design/*.md)
 done
 
 echo "==> user and directories"
