@@ -8,6 +8,7 @@ They are read from rustdoc's JSON, an unstable format: a later toolchain may nee
 import argparse
 import json
 import os
+import re
 import sys
 import textwrap
 from collections.abc import Iterable, Iterator
@@ -30,7 +31,17 @@ macro_rules! members {{ ($t:ty: $($name:ident)*) => {{ $(<$t>::$name;)* }} }}
 macro_rules! fields {{ ($t:ty: $($name:tt)*) => {{ $(&any::<$t>().$name;)* }} }}
 """
 # rustdoc gives the place of definition, which may be private. Other foreign items are found at their crate's root.
-PUBLIC_MODULES = ("tonic::body", "tonic::client", "tonic::server", "tonic::service", "tokio::io", "serde::de")
+PUBLIC_MODULES = (
+    "governor::clock",
+    "prometheus_client::registry",
+    "serde::de",
+    "tokio::io",
+    "tonic::body",
+    "tonic::client",
+    "tonic::codegen",
+    "tonic::server",
+    "tonic::service",
+)
 REEXPORTED_CRATES = {
     "serde_core": "serde",
     "tower_service": "tower",
@@ -116,6 +127,9 @@ class Crate:
                 return f"dyn {self.bounds({'trait_bound': each} for each in it['traits'])}"
             case "qualified_path" if it["trait"]["path"]:
                 return f"<{self.rust(it['self_type'])} as {self.rust({'trait_bound': it})}>::{it['name']}"
+            # In `with_interceptor` of a client, `T::Error` could also mean that of tower's `Service`.
+            case "qualified_path" if it["name"] == "Error" and self.name(it["trait"]["id"]).endswith("::GrpcService"):
+                return f"<{self.rust(it['self_type'])} as tonic::client::GrpcService<tonic::body::Body>>::Error"
             case "qualified_path":
                 return f"{self.rust(it['self_type'])}::{it['name']}"
         raise Trouble(f"cannot render {value}")
@@ -193,7 +207,8 @@ class Crate:
         owner = self.paths[key] + angled(each["name"] for each in it["generics"]["params"])
         if kind == "enum":
             patterns = " | ".join(self.pattern(self.item(variant)) for variant in it["variants"])
-            value = f"any::<{owner.replace(self.paths[key], 'E')}>()"
+            # An inferred lifetime needs no bounds such as `T: 'a`.
+            value = re.sub(r"'\w+", "'_", f"any::<{owner.replace(self.paths[key], 'E')}>()")
             yield self.scope([it["generics"]], f"{{ use {self.paths[key]} as E; matches!({value}, {patterns}); }}")
         elif fields := self.fields(it["kind"]):
             yield self.scope([it["generics"]], f"fields!({owner}: {' '.join(fields)});")

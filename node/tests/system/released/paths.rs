@@ -29,17 +29,18 @@ fn p2p_proto_health_health_check_response() {
 
 fn p2p_proto_health_health_client() {
     use p2p_proto::health::health_client::{HealthClient};
-    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data
-        = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send, F:
-        tonic::service::Interceptor, T::ResponseBody: std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
+    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send, F: tonic::service::Interceptor, T::ResponseBody:
+        std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
         tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>>, <T as tower::Service<http::Request<tonic::body::Body>>>::Error:
-        std::convert::Into<tonic::StdError> + std::marker::Send + std::marker::Sync { <HealthClient<T>>::with_interceptor::<F>(any(), any()); } }
+        std::convert::Into<tonic::codegen::StdError> + std::marker::Send + std::marker::Sync { <HealthClient<T>>::with_interceptor::<F>(any(), any()); } }
     { fn f<T>(a0: impl tonic::IntoRequest<p2p_proto::health::HealthCheckRequest>, a1: impl tonic::IntoRequest<p2p_proto::health::HealthListRequest>, a2: impl
-        tonic::IntoRequest<p2p_proto::health::HealthCheckRequest>) where T: tonic::client::GrpcService<tonic::body::Body>, T::Error:
-        std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
-        http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send { <HealthClient<T>>::check(any(), a0); <HealthClient<T>>::list(any(),
-        a1); <HealthClient<T>>::watch(any(), a2); members!(HealthClient<T>: new with_origin send_compressed accept_compressed max_decoding_message_size
-        max_encoding_message_size); } }
+        tonic::IntoRequest<p2p_proto::health::HealthCheckRequest>) where T: tonic::client::GrpcService<tonic::body::Body>, <T as
+        tonic::client::GrpcService<tonic::body::Body>>::Error: std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data =
+        bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> +
+        std::marker::Send { <HealthClient<T>>::check(any(), a0); <HealthClient<T>>::list(any(), a1); <HealthClient<T>>::watch(any(), a2);
+        members!(HealthClient<T>: new with_origin send_compressed accept_compressed max_decoding_message_size max_encoding_message_size); } }
 }
 
 fn p2p_proto_health_health_server() {
@@ -231,18 +232,19 @@ fn p2p_proto_v1() {
 
 fn p2p_proto_v1_auth_service_client() {
     use p2p_proto::v1::auth_service_client::{AuthServiceClient};
-    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data
-        = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send, F:
-        tonic::service::Interceptor, T::ResponseBody: std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
+    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send, F: tonic::service::Interceptor, T::ResponseBody:
+        std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
         tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>>, <T as tower::Service<http::Request<tonic::body::Body>>>::Error:
-        std::convert::Into<tonic::StdError> + std::marker::Send + std::marker::Sync { <AuthServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
+        std::convert::Into<tonic::codegen::StdError> + std::marker::Send + std::marker::Sync { <AuthServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
     { fn f<T>(a0: impl tonic::IntoRequest<p2p_proto::v1::IssueTokenRequest>, a1: impl tonic::IntoRequest<p2p_proto::v1::VerifyTokenRequest>, a2: impl
         tonic::IntoRequest<p2p_proto::v1::RevokeTokenRequest>, a3: impl tonic::IntoRequest<p2p_proto::v1::ListRevocationsRequest>) where T:
-        tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> +
-        std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send {
-        <AuthServiceClient<T>>::issue_token(any(), a0); <AuthServiceClient<T>>::verify_token(any(), a1); <AuthServiceClient<T>>::revoke_token(any(), a2);
-        <AuthServiceClient<T>>::list_revocations(any(), a3); members!(AuthServiceClient<T>: new with_origin send_compressed accept_compressed
-        max_decoding_message_size max_encoding_message_size); } }
+        tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send { <AuthServiceClient<T>>::issue_token(any(), a0);
+        <AuthServiceClient<T>>::verify_token(any(), a1); <AuthServiceClient<T>>::revoke_token(any(), a2); <AuthServiceClient<T>>::list_revocations(any(), a3);
+        members!(AuthServiceClient<T>: new with_origin send_compressed accept_compressed max_decoding_message_size max_encoding_message_size); } }
 }
 
 fn p2p_proto_v1_auth_service_server() {
@@ -282,19 +284,22 @@ fn p2p_proto_v1_call_response() {
 
 fn p2p_proto_v1_cluster_service_client() {
     use p2p_proto::v1::cluster_service_client::{ClusterServiceClient};
-    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data
-        = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send, F:
-        tonic::service::Interceptor, T::ResponseBody: std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
+    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send, F: tonic::service::Interceptor, T::ResponseBody:
+        std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
         tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>>, <T as tower::Service<http::Request<tonic::body::Body>>>::Error:
-        std::convert::Into<tonic::StdError> + std::marker::Send + std::marker::Sync { <ClusterServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
+        std::convert::Into<tonic::codegen::StdError> + std::marker::Send + std::marker::Sync { <ClusterServiceClient<T>>::with_interceptor::<F>(any(), any()); }
+        }
     { fn f<T>(a0: impl tonic::IntoRequest<p2p_proto::v1::ListNodesRequest>, a1: impl tonic::IntoRequest<p2p_proto::v1::GetStatusRequest>, a2: impl
         tonic::IntoRequest<p2p_proto::v1::WhyRequest>, a3: impl tonic::IntoRequest<p2p_proto::v1::EventsRequest>, a4: impl
         tonic::IntoRequest<p2p_proto::v1::EvictRequest>, a5: impl tonic::IntoRequest<p2p_proto::v1::ReadmitRequest>) where T:
-        tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> +
-        std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send {
-        <ClusterServiceClient<T>>::list_nodes(any(), a0); <ClusterServiceClient<T>>::get_status(any(), a1); <ClusterServiceClient<T>>::why(any(), a2);
-        <ClusterServiceClient<T>>::events(any(), a3); <ClusterServiceClient<T>>::evict(any(), a4); <ClusterServiceClient<T>>::readmit(any(), a5);
-        members!(ClusterServiceClient<T>: new with_origin send_compressed accept_compressed max_decoding_message_size max_encoding_message_size); } }
+        tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send { <ClusterServiceClient<T>>::list_nodes(any(), a0);
+        <ClusterServiceClient<T>>::get_status(any(), a1); <ClusterServiceClient<T>>::why(any(), a2); <ClusterServiceClient<T>>::events(any(), a3);
+        <ClusterServiceClient<T>>::evict(any(), a4); <ClusterServiceClient<T>>::readmit(any(), a5); members!(ClusterServiceClient<T>: new with_origin
+        send_compressed accept_compressed max_decoding_message_size max_encoding_message_size); } }
 }
 
 fn p2p_proto_v1_cluster_service_server() {
@@ -313,22 +318,24 @@ fn p2p_proto_v1_digest_range() {
 
 fn p2p_proto_v1_enrollment_service_client() {
     use p2p_proto::v1::enrollment_service_client::{EnrollmentServiceClient};
-    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data
-        = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send, F:
-        tonic::service::Interceptor, T::ResponseBody: std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
+    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send, F: tonic::service::Interceptor, T::ResponseBody:
+        std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
         tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>>, <T as tower::Service<http::Request<tonic::body::Body>>>::Error:
-        std::convert::Into<tonic::StdError> + std::marker::Send + std::marker::Sync { <EnrollmentServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
+        std::convert::Into<tonic::codegen::StdError> + std::marker::Send + std::marker::Sync { <EnrollmentServiceClient<T>>::with_interceptor::<F>(any(),
+        any()); } }
     { fn f<T>(a0: impl tonic::IntoRequest<p2p_proto::v1::EnrollRequest>, a1: impl tonic::IntoRequest<p2p_proto::v1::RenewRequest>, a2: impl
         tonic::IntoRequest<p2p_proto::v1::RecoverRequest>, a3: impl tonic::IntoRequest<p2p_proto::v1::CreateJoinTokenRequest>, a4: impl
         tonic::IntoRequest<p2p_proto::v1::ListJoinTokensRequest>, a5: impl tonic::IntoRequest<p2p_proto::v1::RevokeJoinTokenRequest>, a6: impl
         tonic::IntoRequest<p2p_proto::v1::RotateCaRequest>, a7: impl tonic::IntoRequest<p2p_proto::v1::ReissueCaRequest>) where T:
-        tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> +
-        std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send {
-        <EnrollmentServiceClient<T>>::enroll(any(), a0); <EnrollmentServiceClient<T>>::renew(any(), a1); <EnrollmentServiceClient<T>>::recover(any(), a2);
-        <EnrollmentServiceClient<T>>::create_join_token(any(), a3); <EnrollmentServiceClient<T>>::list_join_tokens(any(), a4);
-        <EnrollmentServiceClient<T>>::revoke_join_token(any(), a5); <EnrollmentServiceClient<T>>::rotate_ca(any(), a6);
-        <EnrollmentServiceClient<T>>::reissue_ca(any(), a7); members!(EnrollmentServiceClient<T>: new with_origin send_compressed accept_compressed
-        max_decoding_message_size max_encoding_message_size); } }
+        tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send { <EnrollmentServiceClient<T>>::enroll(any(), a0);
+        <EnrollmentServiceClient<T>>::renew(any(), a1); <EnrollmentServiceClient<T>>::recover(any(), a2); <EnrollmentServiceClient<T>>::create_join_token(any(),
+        a3); <EnrollmentServiceClient<T>>::list_join_tokens(any(), a4); <EnrollmentServiceClient<T>>::revoke_join_token(any(), a5);
+        <EnrollmentServiceClient<T>>::rotate_ca(any(), a6); <EnrollmentServiceClient<T>>::reissue_ca(any(), a7); members!(EnrollmentServiceClient<T>: new
+        with_origin send_compressed accept_compressed max_decoding_message_size max_encoding_message_size); } }
 }
 
 fn p2p_proto_v1_enrollment_service_server() {
@@ -355,16 +362,19 @@ fn p2p_proto_v1_gossip_message() {
 
 fn p2p_proto_v1_gossip_service_client() {
     use p2p_proto::v1::gossip_service_client::{GossipServiceClient};
-    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data
-        = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send, F:
-        tonic::service::Interceptor, T::ResponseBody: std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
+    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send, F: tonic::service::Interceptor, T::ResponseBody:
+        std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
         tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>>, <T as tower::Service<http::Request<tonic::body::Body>>>::Error:
-        std::convert::Into<tonic::StdError> + std::marker::Send + std::marker::Sync { <GossipServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
+        std::convert::Into<tonic::codegen::StdError> + std::marker::Send + std::marker::Sync { <GossipServiceClient<T>>::with_interceptor::<F>(any(), any()); }
+        }
     { fn f<T>(a0: impl tonic::IntoStreamingRequest<Message = p2p_proto::v1::GossipFrame>, a1: impl tonic::IntoRequest<p2p_proto::v1::GossipFrame>) where T:
-        tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> +
-        std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send {
-        <GossipServiceClient<T>>::exchange(any(), a0); <GossipServiceClient<T>>::enforce(any(), a1); members!(GossipServiceClient<T>: new with_origin
-        send_compressed accept_compressed max_decoding_message_size max_encoding_message_size); } }
+        tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send { <GossipServiceClient<T>>::exchange(any(), a0);
+        <GossipServiceClient<T>>::enforce(any(), a1); members!(GossipServiceClient<T>: new with_origin send_compressed accept_compressed
+        max_decoding_message_size max_encoding_message_size); } }
 }
 
 fn p2p_proto_v1_gossip_service_server() {
@@ -383,16 +393,18 @@ fn p2p_proto_v1_peer_frame() {
 
 fn p2p_proto_v1_peer_service_client() {
     use p2p_proto::v1::peer_service_client::{PeerServiceClient};
-    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data
-        = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send, F:
-        tonic::service::Interceptor, T::ResponseBody: std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
+    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send, F: tonic::service::Interceptor, T::ResponseBody:
+        std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
         tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>>, <T as tower::Service<http::Request<tonic::body::Body>>>::Error:
-        std::convert::Into<tonic::StdError> + std::marker::Send + std::marker::Sync { <PeerServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
+        std::convert::Into<tonic::codegen::StdError> + std::marker::Send + std::marker::Sync { <PeerServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
     { fn f<T>(a0: impl tonic::IntoStreamingRequest<Message = p2p_proto::v1::PeerFrame>, a1: impl tonic::IntoStreamingRequest<Message =
-        p2p_proto::v1::PeerFrame>) where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody:
-        http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> +
-        std::marker::Send { <PeerServiceClient<T>>::calls(any(), a0); <PeerServiceClient<T>>::client_calls(any(), a1); members!(PeerServiceClient<T>: new
-        with_origin send_compressed accept_compressed max_decoding_message_size max_encoding_message_size); } }
+        p2p_proto::v1::PeerFrame>) where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send { <PeerServiceClient<T>>::calls(any(), a0);
+        <PeerServiceClient<T>>::client_calls(any(), a1); members!(PeerServiceClient<T>: new with_origin send_compressed accept_compressed
+        max_decoding_message_size max_encoding_message_size); } }
 }
 
 fn p2p_proto_v1_peer_service_server() {
@@ -404,20 +416,23 @@ fn p2p_proto_v1_peer_service_server() {
 
 fn p2p_proto_v1_registry_service_client() {
     use p2p_proto::v1::registry_service_client::{RegistryServiceClient};
-    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data
-        = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send, F:
-        tonic::service::Interceptor, T::ResponseBody: std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
+    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send, F: tonic::service::Interceptor, T::ResponseBody:
+        std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
         tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>>, <T as tower::Service<http::Request<tonic::body::Body>>>::Error:
-        std::convert::Into<tonic::StdError> + std::marker::Send + std::marker::Sync { <RegistryServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
+        std::convert::Into<tonic::codegen::StdError> + std::marker::Send + std::marker::Sync { <RegistryServiceClient<T>>::with_interceptor::<F>(any(), any());
+        } }
     { fn f<T>(a0: impl tonic::IntoRequest<p2p_proto::v1::ListMethodsRequest>, a1: impl tonic::IntoRequest<p2p_proto::v1::GetDescriptorsRequest>, a2: impl
         tonic::IntoRequest<p2p_proto::v1::ListServicesRequest>, a3: impl tonic::IntoRequest<p2p_proto::v1::RegisterServiceRequest>, a4: impl
         tonic::IntoRequest<p2p_proto::v1::DeregisterServiceRequest>, a5: impl tonic::IntoRequest<p2p_proto::v1::SetServiceStateRequest>) where T:
-        tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> +
-        std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send {
-        <RegistryServiceClient<T>>::list_methods(any(), a0); <RegistryServiceClient<T>>::get_descriptors(any(), a1);
-        <RegistryServiceClient<T>>::list_services(any(), a2); <RegistryServiceClient<T>>::register_service(any(), a3);
-        <RegistryServiceClient<T>>::deregister_service(any(), a4); <RegistryServiceClient<T>>::set_service_state(any(), a5); members!(RegistryServiceClient<T>:
-        new with_origin send_compressed accept_compressed max_decoding_message_size max_encoding_message_size); } }
+        tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send { <RegistryServiceClient<T>>::list_methods(any(), a0);
+        <RegistryServiceClient<T>>::get_descriptors(any(), a1); <RegistryServiceClient<T>>::list_services(any(), a2);
+        <RegistryServiceClient<T>>::register_service(any(), a3); <RegistryServiceClient<T>>::deregister_service(any(), a4);
+        <RegistryServiceClient<T>>::set_service_state(any(), a5); members!(RegistryServiceClient<T>: new with_origin send_compressed accept_compressed
+        max_decoding_message_size max_encoding_message_size); } }
 }
 
 fn p2p_proto_v1_registry_service_server() {
@@ -443,16 +458,18 @@ fn p2p_proto_v1_revoke_token_request() {
 
 fn p2p_proto_v1_rpc_service_client() {
     use p2p_proto::v1::rpc_service_client::{RpcServiceClient};
-    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data
-        = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send, F:
-        tonic::service::Interceptor, T::ResponseBody: std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
+    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send, F: tonic::service::Interceptor, T::ResponseBody:
+        std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
         tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>>, <T as tower::Service<http::Request<tonic::body::Body>>>::Error:
-        std::convert::Into<tonic::StdError> + std::marker::Send + std::marker::Sync { <RpcServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
+        std::convert::Into<tonic::codegen::StdError> + std::marker::Send + std::marker::Sync { <RpcServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
     { fn f<T>(a0: impl tonic::IntoRequest<p2p_proto::v1::CallRequest>, a1: impl tonic::IntoRequest<p2p_proto::v1::BroadcastRequest>) where T:
-        tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> +
-        std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send {
-        <RpcServiceClient<T>>::call(any(), a0); <RpcServiceClient<T>>::broadcast(any(), a1); members!(RpcServiceClient<T>: new with_origin send_compressed
-        accept_compressed max_decoding_message_size max_encoding_message_size); } }
+        tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send { <RpcServiceClient<T>>::call(any(), a0);
+        <RpcServiceClient<T>>::broadcast(any(), a1); members!(RpcServiceClient<T>: new with_origin send_compressed accept_compressed max_decoding_message_size
+        max_encoding_message_size); } }
 }
 
 fn p2p_proto_v1_rpc_service_server() {
@@ -464,19 +481,22 @@ fn p2p_proto_v1_rpc_service_server() {
 
 fn p2p_proto_v1_system_service_client() {
     use p2p_proto::v1::system_service_client::{SystemServiceClient};
-    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data
-        = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send, F:
-        tonic::service::Interceptor, T::ResponseBody: std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
+    { fn f<F, T>() where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send, F: tonic::service::Interceptor, T::ResponseBody:
+        std::default::Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as
         tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>>, <T as tower::Service<http::Request<tonic::body::Body>>>::Error:
-        std::convert::Into<tonic::StdError> + std::marker::Send + std::marker::Sync { <SystemServiceClient<T>>::with_interceptor::<F>(any(), any()); } }
+        std::convert::Into<tonic::codegen::StdError> + std::marker::Send + std::marker::Sync { <SystemServiceClient<T>>::with_interceptor::<F>(any(), any()); }
+        }
     { fn f<T>(a0: impl tonic::IntoRequest<p2p_proto::v1::EchoRequest>, a1: impl tonic::IntoRequest<p2p_proto::v1::GetInfoRequest>, a2: impl
         tonic::IntoRequest<p2p_proto::v1::GetMetricsRequest>, a3: impl tonic::IntoRequest<p2p_proto::v1::ExamineRequest>, a4: impl
         tonic::IntoRequest<p2p_proto::v1::GetConfigRequest>, a5: impl tonic::IntoRequest<p2p_proto::v1::ReloadRequest>) where T:
-        tonic::client::GrpcService<tonic::body::Body>, T::Error: std::convert::Into<tonic::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> +
-        std::marker::Send + 'static, <T::ResponseBody as http_body::Body>::Error: std::convert::Into<tonic::StdError> + std::marker::Send {
-        <SystemServiceClient<T>>::echo(any(), a0); <SystemServiceClient<T>>::get_info(any(), a1); <SystemServiceClient<T>>::get_metrics(any(), a2);
-        <SystemServiceClient<T>>::examine(any(), a3); <SystemServiceClient<T>>::get_config(any(), a4); <SystemServiceClient<T>>::reload(any(), a5);
-        members!(SystemServiceClient<T>: new with_origin send_compressed accept_compressed max_decoding_message_size max_encoding_message_size); } }
+        tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error:
+        std::convert::Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + std::marker::Send + 'static, <T::ResponseBody as
+        http_body::Body>::Error: std::convert::Into<tonic::codegen::StdError> + std::marker::Send { <SystemServiceClient<T>>::echo(any(), a0);
+        <SystemServiceClient<T>>::get_info(any(), a1); <SystemServiceClient<T>>::get_metrics(any(), a2); <SystemServiceClient<T>>::examine(any(), a3);
+        <SystemServiceClient<T>>::get_config(any(), a4); <SystemServiceClient<T>>::reload(any(), a5); members!(SystemServiceClient<T>: new with_origin
+        send_compressed accept_compressed max_decoding_message_size max_encoding_message_size); } }
 }
 
 fn p2p_proto_v1_system_service_server() {
@@ -506,7 +526,7 @@ fn p2p_core_balancer() {
 fn p2p_core_calls() {
     use p2p_core::calls::{AT_ONCE, Arrival, Asked, CALLS_MAX, CHUNK_MAX, CREDIT, HEADERS_MAX, PART_MIN, Part, REQUEST_MAX, RESETS_MAX, RESETS_WINDOW, Resets,
         Served, Violation, Window, cost};
-    { fn f<'a, T>() { { use Arrival as E; matches!(any::<E<'a, T>>(), E::More(_) | E::Last(_) | E::Nobody); } } }
+    { fn f<'a, T>() { { use Arrival as E; matches!(any::<E<'_, T>>(), E::More(_) | E::Last(_) | E::Nobody); } } }
     { fn f<T>() { members!(Asked<T>: open answered refused taken forget is_empty drain); } }
     fields!(Part: head body end);
     members!(Resets: taken_back);
@@ -1329,15 +1349,15 @@ fn p2p_node_identity_watch() {
 fn p2p_node_limit() {
     use p2p_node::limit::{ByClient, Client, Failures, LATE_PER_SECOND, Limits, RateClass, Refusals, Slot, Weight, client_address};
     { use Weight as E; matches!(any::<E>(), E::Client | E::Stranger | E::Admin | E::Forwarded | E::Watch | E::Vital); }
-    { fn f<C: governor::Clock + std::clone::Clone>() { members!(Failures<C>: is_watchful note check); } }
-    { fn f<C: governor::Clock + std::clone::Clone>() { members!(Refusals<C>: wait); } }
+    { fn f<C: governor::clock::Clock + std::clone::Clone>() { members!(Failures<C>: is_watchful note check); } }
+    { fn f<C: governor::clock::Clock + std::clone::Clone>() { members!(Refusals<C>: wait); } }
     { use RateClass as E; matches!(any::<E>(), E::Rpc | E::Health | E::Metrics | E::Grpc | E::Default); }
     members!(RateClass: ALL word);
     { use Client as E; matches!(any::<E>(), E::Principal(_) | E::Subject(_) | E::User(_) | E::Address(_)); }
     members!(Client: of at is_stranger);
     members!(Limits: new);
-    { fn f<C: governor::Clock + std::clone::Clone, T>() { <Limits<C>>::charge::<T>(any(), any(), any(), any()); } }
-    { fn f<C: governor::Clock + std::clone::Clone>() { members!(Limits<C>: reconfigure enter note_refused_stream refused refusals failures charge_caller
+    { fn f<C: governor::clock::Clock + std::clone::Clone, T>() { <Limits<C>>::charge::<T>(any(), any(), any(), any()); } }
+    { fn f<C: governor::clock::Clock + std::clone::Clone>() { members!(Limits<C>: reconfigure enter note_refused_stream refused refusals failures charge_caller
         charge_target evict_idle); } }
 }
 
@@ -1464,7 +1484,7 @@ fn p2p_node_router() {
     fields!(AnswerLimit: bytes name);
     members!(Inherited: of);
     members!(JsonMethod: encode decode);
-    { fn f<'a>() { { use Target as E; matches!(any::<E<'a>>(), E::Any | E::Node(_) | E::Provider(_)); } } }
+    { fn f<'a>() { { use Target as E; matches!(any::<E<'_>>(), E::Any | E::Node(_) | E::Provider(_)); } } }
     { fn f<'a>() { fields!(UnaryCall<'a>: method caller target deadline limit inherited note); } }
     members!(Router: schema);
     members!(Router: begin_broadcast count_conflict count_result);
@@ -1544,7 +1564,7 @@ fn p2p_node_telemetry() {
     members!(LogFilter: set);
     { use Format as E; matches!(any::<E>(), E::Prometheus | E::OpenMetrics); }
     members!(Format: content_type);
-    { fn f<T>(a0: impl std::ops::FnOnce(& mut prometheus_client::Registry) -> T) { <Metrics>::register::<T>(any(), a0); } }
+    { fn f<T>(a0: impl std::ops::FnOnce(& mut prometheus_client::registry::Registry) -> T) { <Metrics>::register::<T>(any(), a0); } }
     members!(Metrics: encode);
 }
 
