@@ -4,6 +4,7 @@
     grpcio client -> entry-1 or entry-2 -> provider-1 or provider-2 -> grpcio server
 
 The client makes up to 200 calls per second, of all four streaming kinds, with an access token and no retry policy.
+An entry is out of rotation while it restarts.
 Before each restart, the coordinator issues tokens, revokes one and evicts a name. After it, every node must know all
 of that, and each entry must reach each provider. A node of each version also joins at a coordinator of the other.
 
@@ -211,9 +212,10 @@ def main() -> None:
         rollout = Rollout(cluster, old)
         rollout.add_state()
         rollout.check()
-        client = Client(cluster, [rollout.nodes[name] for name in ENTRIES], rollout.tokens[0])
         for direction, before, after in ("upgrade", old, new), ("rollback", new, old):
             for name in ORDER:
+                # A node listens a moment before it knows the cluster, and the released one says UNIMPLEMENTED then.
+                client = Client(cluster, [rollout.nodes[it] for it in ENTRIES if it != name], rollout.tokens[0])
                 with load(client, f"{direction} of {name}"):
                     rollout.add_state()
                     rollout.restart(name, after)

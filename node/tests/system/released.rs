@@ -107,12 +107,9 @@ async fn metrics_routes_flags_and_configuration_keys_remain() {
     for flag in read("flags.txt").lines() {
         assert!(help.split([' ', ',', '\n']).any(|word| word == flag), "{flag}");
     }
-    let with = |yaml: &str| {
-        let config = Config::from_yaml(&format!("node_id: a\n{yaml}"), "test").unwrap();
-        // The last field says where the values came from.
-        format!("{config:?}").rsplit_once(", given: ").unwrap().0.to_owned()
-    };
-    assert_eq!(with(&read("defaults.yaml")), with(""));
+    let with = |yaml: &str| Config::from_yaml(&format!("node_id: a\n{yaml}"), "test").unwrap();
+    let changed = with(&read("defaults.yaml")).differences(&with(""));
+    assert!(changed.is_empty(), "{changed:?}");
 }
 
 #[test]

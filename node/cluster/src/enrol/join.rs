@@ -248,7 +248,7 @@ mod tests {
 
     /// An address on which nobody listens.
     fn nowhere() -> SocketAddr {
-        std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+        p2p_testkit::reserve_address()
     }
 
     #[tokio::test(start_paused = true)]

@@ -308,7 +308,7 @@ async fn a_request_cannot_widen_what_the_token_says() {
 async fn a_node_that_cannot_be_reached_keeps_its_token() {
     let rig = rig().await;
     let token = rig.token(plain()).await;
-    let (key, closed) = (key(), TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap());
+    let (key, closed) = (key(), p2p_testkit::reserve_address());
     let request = Request { advertise_address: closed.to_string(), ..rig.request(&token, &key) };
     let fault = rig.enrolment.enrol(request).await.unwrap_err().to_fault();
     assert_eq!(fault.reason, Reason::Precondition);
