@@ -48,7 +48,7 @@ def enter_grpc_environment() -> None:
         return
     if not (venv / "bin/pip").exists():
         run(sys.executable, "-m", "venv", venv)
-    run(venv / "bin/pip", "install", "-q", "--disable-pip-version-check", *GRPC)
+    run(venv / "bin/python", "-m", "pip", "install", "-q", "--disable-pip-version-check", *GRPC, "h2==4.3.0")
     os.execv(venv / "bin/python", (venv / "bin/python", *sys.argv))
 
 
