@@ -55,6 +55,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("p2p.v1.ServiceProvider", json)
         .field_attribute("p2p.v1.ServiceProvider.state", "#[serde(with = \"crate::json::service_state\")]")
         .field_attribute("p2p.v1.ServiceProvider.circuit", "#[serde(with = \"crate::json::circuit_state\")]")
+        .field_attribute(
+            "p2p.v1.ServiceProvider.condition",
+            "#[serde(skip_serializing_if = \"String::is_empty\")]",
+        )
         .type_attribute("p2p.v1.UpstreamInfo", json)
         .field_attribute("p2p.v1.UpstreamInfo.state", "#[serde(with = \"crate::json::service_state\")]")
         .field_attribute(

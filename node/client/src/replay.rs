@@ -90,13 +90,19 @@ pub fn is_unprocessed(error: &hyper::Error) -> bool {
     let mut cause = std::error::Error::source(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<h2::Error>() {
-            let stopped = error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
-            let refused = error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM);
-            return error.is_remote() && (stopped || refused);
+            return is_refusal(error);
         }
         cause = error.source();
     }
     false
+}
+
+/// [`is_unprocessed`] for an error of h2.
+#[doc(hidden)]
+pub fn is_refusal(error: &h2::Error) -> bool {
+    let stopped = error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
+    let refused = error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM);
+    error.is_remote() && (stopped || refused)
 }
 
 /// Whether the request failed because this side reset its stream, for example when its body could not be read, so that the peer

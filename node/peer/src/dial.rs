@@ -1,17 +1,20 @@
 //! A single connection to another node.
 
 use super::{
+    liveness::{Liveness, Monitored, probe_request},
     send::{self, SendError},
     severable::{Broken, Severable},
     stream::Slot,
 };
+use futures_util::future::BoxFuture;
 use http::{Request, Response, uri};
+use http_body_util::Full;
 use hyper::{body::Incoming, client::conn::http2};
 use hyper_util::rt::TokioIo;
 use p2p_auth::{auth::Connection, revocation::Live};
 use p2p_core::NodeId;
 use p2p_identity::{Identity, PeerCertificate, explain, schedule};
-use p2p_runtime::cork::Cork;
+use p2p_runtime::{cork::Cork, tap::Tap};
 use rustls_pki_types::{ServerName, UnixTime};
 use std::{
     io,
@@ -36,6 +39,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// How long calls in flight may continue after the peer's certificate has expired. New calls take another connection, so
 /// this only ever cuts off a stream that was opened before.
 pub const OVERTIME: Duration = Duration::from_secs(24 * 60 * 60);
+
+const CERTIFICATE_ENDED: &str = "the certificate behind the connection was revoked or has expired";
 
 /// Why a dial failed. Nothing was sent.
 #[derive(Debug, thiserror::Error)]
@@ -117,6 +122,9 @@ pub struct PeerConnection {
     /// The TLS configuration that it was opened with.
     config: Arc<rustls::ClientConfig>,
     sender: http2::SendRequest<Body>,
+    /// For probes, which hold it weakly so as not to keep the connection open.
+    probes: Arc<http2::SendRequest<Body>>,
+    liveness: Arc<Liveness>,
     authority: uri::Authority,
     broken: Broken,
     /// The peer as the caller of calls that arrive over this connection.
@@ -155,8 +163,31 @@ impl PeerConnection {
     pub(super) fn is_usable_at(&self, address: SocketAddr, present: &Identity) -> bool {
         self.address == address
             && !self.sender.is_closed()
+            && !self.liveness.is_silent()
             && Arc::ptr_eq(&self.config, &present.peer_client_config())
             && self.expires >= UnixTime::now()
+    }
+
+    #[doc(hidden)]
+    pub fn liveness(&self) -> &Arc<Liveness> {
+        &self.liveness
+    }
+
+    /// A function that probes this connection.
+    pub(super) fn prober(&self) -> impl Fn() -> BoxFuture<'static, ()> + use<> {
+        let (sender, authority, liveness) =
+            (Arc::downgrade(&self.probes), self.authority.clone(), self.liveness.clone());
+        move || {
+            let Some(sender) = sender.upgrade() else {
+                // The pool has let go of it, which is no evidence against it.
+                liveness.received();
+                return Box::pin(async {});
+            };
+            let mut request = probe_request().map(|message| Body::new(Full::new(message)));
+            send::address(&mut request, uri::Scheme::HTTPS, &authority);
+            let response = Arc::unwrap_or_clone(sender).send_request(request);
+            Box::pin(async { drop(response.await) })
+        }
     }
 
     /// Sends a request. Its URI needs only a path.
@@ -194,6 +225,8 @@ pub async fn dial(
     };
     let tcp = TcpStream::connect(address).await.map_err(network)?;
     tcp.set_nodelay(true).map_err(network)?;
+    let liveness = Arc::<Liveness>::default();
+    let tcp = Tap::through(tcp, Monitored(liveness.clone()));
     let tls_error = |why: String| DialError::Tls { address, why };
     // The verifier checks the SPIFFE id; the name would only be used for SNI.
     let name = ServerName::IpAddress(address.ip().into());
@@ -215,11 +248,13 @@ pub async fn dial(
     let live = live.register_holder(&certificate);
     let (expires, broken) = (certificate.not_after, Broken::default());
     let caller = Arc::new(Connection::with_certificate(address.ip(), certificate));
+    let abandoned = liveness.closed.clone();
     let cut = async move {
         let overtime = Duration::from_secs(expires.as_secs()).saturating_add(OVERTIME);
         tokio::select! {
-            () = live.closed() => {}
-            () = schedule::reached(UnixTime::since_unix_epoch(overtime)) => {}
+            () = abandoned.cancelled() => "the node has stopped responding on this connection",
+            () = live.closed() => CERTIFICATE_ENDED,
+            () = schedule::reached(UnixTime::since_unix_epoch(overtime)) => CERTIFICATE_ENDED,
         }
     };
     let (sender, connection) = p2p_client::http2::builder()
@@ -237,8 +272,20 @@ pub async fn dial(
             p2p_runtime::debug!(peer.id = %closed_node, error = error_chain(&error), "peer connection ended");
         }
     });
-    let stream = Arc::default();
-    Ok(PeerConnection { node, address, expires, config, sender, authority, broken, caller, stream })
+    let (stream, probes) = (Arc::default(), Arc::new(sender.clone()));
+    Ok(PeerConnection {
+        node,
+        address,
+        expires,
+        config,
+        sender,
+        probes,
+        liveness,
+        authority,
+        broken,
+        caller,
+        stream,
+    })
 }
 
 /// Formats an error and its causes in one line.

@@ -4,9 +4,12 @@
 //! measurably cost CPU. It is dialled on first use, by one dialler at a time, within [`DIAL_TIMEOUT`]. The pool drops it when
 //! it breaks, one of its certificates expires or is replaced, or it has been unused for [`IDLE_MAX`]. Beyond
 //! `peer_connections_max` idle connections, the least recently used are dropped. A dropped connection closes once its last call
-//! has ended.
+//! has ended. One that falls silent is replaced (`liveness`, `recovery`).
 
 mod dial;
+#[doc(hidden)]
+pub mod liveness;
+mod recovery;
 mod send;
 mod severable;
 pub mod stream;
@@ -18,7 +21,11 @@ pub use send::{SendError, address, send};
 pub use stream::{PeerStream, Streams, Unanswered as StreamUnanswered, Way};
 
 use p2p_auth::revocation::Revocations;
-use p2p_core::NodeId;
+use p2p_core::{
+    NodeId,
+    balancer::{SILENCE_TIMEOUT, TICK},
+    gossip::View,
+};
 use p2p_identity::{Identity, IdentityStore};
 use p2p_runtime::telemetry::Metrics;
 use prometheus_client::{
@@ -26,16 +33,16 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
 };
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     io,
     net::SocketAddr,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
-use tokio::sync::{OwnedMutexGuard, oneshot};
+use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
 /// Timeout of a dial: TCP, TLS and the HTTP/2 preface.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,6 +63,8 @@ struct Slot {
     dialling: Arc<tokio::sync::Mutex<Option<Failure>>>,
     /// In milliseconds since the pool was created.
     last_used: AtomicU64,
+    /// Whether calls have used it, and not only gossip.
+    has_calls: AtomicBool,
 }
 
 impl Slot {
@@ -102,6 +111,8 @@ pub struct PeerPool {
     /// error.
     slots: Mutex<HashMap<Place, Arc<Slot>>>,
     streams: Arc<Streams>,
+    view: watch::Sender<Arc<View>>,
+    unreachable: watch::Sender<BTreeSet<NodeId>>,
     open: Gauge,
     dials: Family<DialLabels, Counter>,
 }
@@ -128,7 +139,8 @@ impl PeerPool {
             registry.register("peer_dials", "Dials of other nodes by result", dials.clone());
         });
         let (streams, start, slots) = (Streams::new(metrics), Instant::now(), Mutex::default());
-        Self { identity, revocations, limit, start, slots, streams, open, dials }
+        let (view, unreachable) = Default::default();
+        Self { identity, revocations, limit, start, slots, streams, view, unreachable, open, dials }
     }
 
     /// The identity that it dials with.
@@ -169,12 +181,27 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        let asked = Instant::now();
         let place = (node.clone(), address);
         let slot = self.slot(&place);
         if let Some(open) = slot.usable_at(address, &self.identity.current()) {
             return Ok(open);
         }
+        let silent = slot.connection().clone().filter(|open| open.liveness().is_silent());
+        let connecting = self.connect(place, slot);
+        let Some(silent) = silent else { return connecting.await };
+        tokio::select! {
+            connected = connecting => connected,
+            () = silent.liveness().recovered() => Ok(silent),
+        }
+    }
+
+    /// Dials for `slot`, or shares the dial in progress.
+    async fn connect(
+        self: &Arc<Self>,
+        place: Place,
+        slot: Arc<Slot>,
+    ) -> Result<PeerConnection, Arc<DialError>> {
+        let (asked, address) = (Instant::now(), place.1);
         let failure = slot.dialling.clone().lock_owned().await;
         if let Some(open) = slot.usable_at(address, &self.identity.current()) {
             return Ok(open);
@@ -182,7 +209,8 @@ impl PeerPool {
         if let Some(failure) = failure.as_ref().filter(|failure| failure.answers(asked)) {
             return Err(failure.error.clone());
         }
-        *slot.connection() = None;
+        // A silent connection may recover before the dial succeeds.
+        slot.connection().take_if(|old| !old.liveness().is_silent() || old.liveness().closed.is_cancelled());
         let (result, dialled) = oneshot::channel();
         tokio::spawn(self.clone().fill(place, slot, failure, result));
         let panicked = |_| {
@@ -201,9 +229,20 @@ impl PeerPool {
         result: oneshot::Sender<Result<PeerConnection, Arc<DialError>>>,
     ) {
         let (node, address) = &place;
+        let overdue = async {
+            tokio::time::sleep(SILENCE_TIMEOUT).await;
+            while !slot.has_calls.load(Ordering::Relaxed) {
+                tokio::time::sleep(TICK).await;
+            }
+            if slot.connection().is_none() {
+                self.reconnect(&place);
+            }
+        };
         // Errors of sending mean that nobody is waiting any more.
-        match self.dial(*address).await.and_then(|dialled| dialled.expect(node)) {
+        match liveness::beside(overdue, self.dial(*address)).await.and_then(|dialled| dialled.expect(node)) {
             Ok(dialled) => {
+                // A silent connection that has recovered meanwhile stays, with its streams.
+                let dialled = slot.usable_at(*address, &self.identity.current()).unwrap_or(dialled);
                 *slot.connection() = Some(dialled.clone());
                 result.send(Ok(dialled)).ok();
             }
@@ -239,6 +278,8 @@ impl PeerPool {
 
     /// Drops every connection; those in use close when their calls end.
     pub fn close(&self) {
+        // Ends the dials of unreachable peers.
+        self.view.send_replace(Arc::default());
         self.slots().clear();
         self.open.set(0);
     }

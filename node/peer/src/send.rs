@@ -28,7 +28,7 @@ pub async fn send(
 }
 
 /// Addresses `request` to `authority` over HTTP/2. Only the path of its URI is kept.
-pub fn address(request: &mut Request<Body>, scheme: uri::Scheme, authority: &uri::Authority) {
+pub fn address<B>(request: &mut Request<B>, scheme: uri::Scheme, authority: &uri::Authority) {
     let mut parts = uri::Parts::default();
     parts.scheme = Some(scheme);
     parts.authority = Some(authority.clone());

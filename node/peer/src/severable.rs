@@ -15,7 +15,7 @@ pin_project_lite::pin_project! {
     pub(super) struct Severable<S> {
         #[pin]
         stream: S,
-        cut: Pin<Box<dyn Future<Output = ()> + Send>>,
+        cut: Pin<Box<dyn Future<Output = &'static str> + Send>>,
         broken: Broken,
     }
 }
@@ -24,7 +24,11 @@ pin_project_lite::pin_project! {
 pub(super) type Broken = Arc<OnceLock<String>>;
 
 impl<S> Severable<S> {
-    pub(super) fn new(stream: S, cut: impl Future<Output = ()> + Send + 'static, broken: Broken) -> Self {
+    pub(super) fn new(
+        stream: S,
+        cut: impl Future<Output = &'static str> + Send + 'static,
+        broken: Broken,
+    ) -> Self {
         Self { stream, cut: Box::pin(cut), broken }
     }
 }
@@ -36,10 +40,9 @@ impl<S: AsyncRead> AsyncRead for Severable<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.project();
-        if this.cut.as_mut().poll(context).is_ready() {
+        if let Poll::Ready(why) = this.cut.as_mut().poll(context) {
             // A completed future must not be polled again.
-            *this.cut = Box::pin(std::future::ready(()));
-            let why = "the certificate behind the connection was revoked or has expired";
+            *this.cut = Box::pin(std::future::ready(why));
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
         }
         let read = this.stream.poll_read(context, buffer);

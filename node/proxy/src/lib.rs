@@ -5,8 +5,10 @@
 //! | [`limit`] | rate limits, and limits on calls in flight |
 //! | [`registry`] | the methods of the cluster and their providers |
 //! | [`router`] | the choice of a provider, and retries |
+//! | `endpoint` | what can serve a call, and its health: a service in this node, a process behind it, another node |
 //! | [`upstream`] | the processes behind this node |
 
+mod endpoint;
 pub mod limit;
 pub mod registry;
 pub mod router;

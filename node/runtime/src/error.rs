@@ -65,6 +65,12 @@ impl Fault {
 
     /// Converts to a gRPC status with `google.rpc` details and, if `retry_after` is known, retry pushback.
     pub fn to_status(&self) -> Status {
+        self.to_status_with(self.reason.row().code)
+    }
+
+    /// [`Self::to_status`], where gRPC's specification prescribes another `code` than that of the reason.
+    #[doc(hidden)]
+    pub fn to_status_with(&self, code: Code) -> Status {
         let row = self.reason.row();
         let mut details = ErrorDetails::new();
         let metadata = self.metadata.iter().map(|fact| (fact.0.to_owned(), fact.1.clone()));
@@ -72,7 +78,7 @@ impl Fault {
         if let Some(pause) = self.retry_after {
             details.set_retry_info(Some(pause));
         }
-        let mut status = Status::with_error_details(row.code, self.message.clone(), details);
+        let mut status = Status::with_error_details(code, self.message.clone(), details);
         let set = HeaderValue::from_static("1");
         if row.retry == Retry::Elsewhere && row.source != Source::Caller {
             status.metadata_mut().as_mut().insert(UNPROCESSED, set);

@@ -201,6 +201,8 @@ impl NodeBuilder {
             address: advertised.first().copied().unwrap_or(listening),
         };
         let seeds = if alone { Vec::new() } else { config.coordinator_addresses.clone() };
+        let has_cluster = !alone && (!seeds.is_empty() || !gossip_file.members().is_empty());
+        prepared.known_services.restore(&registry, has_cluster && !config.coordinator_mode);
         let facts = Arc::new(NodeFacts {
             node: own_id.name.clone(),
             cluster: cluster.clone(),
@@ -379,6 +381,7 @@ impl NodeBuilder {
         })
         .await?;
         node.follow_signers(verifier, signer_file);
+        node.remember_services(prepared.known_services);
         node.rotate_signers().await?;
         tracing::info!(
             node = %own_id.name,

@@ -114,6 +114,11 @@ impl Node {
         self.background.push(tokio::spawn(token::follow(verifier, identity, view, file)));
     }
 
+    /// Starts to save the names of the cluster's services.
+    pub(super) fn remember_services(&mut self, known: crate::registry::KnownServices) {
+        self.background.push(tokio::spawn(known.follow(self.parts.registry.clone())));
+    }
+
     /// On a coordinator, creates and publishes the keys that sign access tokens, and starts to rotate them.
     pub(super) async fn rotate_signers(&mut self) -> Result<(), Refusal> {
         let publisher = self.parts.publisher.clone();
@@ -241,13 +246,19 @@ async fn one_ended(tasks: &mut FuturesUnordered<JoinHandle<()>>) {
     }
 }
 
-/// Keeps the registry's providers, and the streams to them, in sync with the cluster.
+/// Keeps the registry's endpoints, and the connections to them, in sync with the cluster.
 async fn follow_cluster(registry: Arc<Registry>, pool: Arc<PeerPool>, mut view: watch::Receiver<Arc<View>>) {
+    let mut unreachable = pool.unreachable();
     loop {
         let now = view.borrow_and_update().clone();
-        pool.streams().close_earlier(&registry.cluster(), &now);
-        registry.update(now);
-        if view.changed().await.is_err() {
+        pool.follow(&now);
+        let nodes = unreachable.borrow_and_update().clone();
+        registry.update_with_unreachable(now, nodes);
+        let changed = tokio::select! {
+            changed = view.changed() => changed,
+            changed = unreachable.changed() => changed,
+        };
+        if changed.is_err() {
             return;
         }
     }

@@ -6,6 +6,7 @@ use crate::{
     enrol::{RotationFile, TokenStore},
     identity::AnchorsFile,
     persist::{GossipFile, StateDirectory, Writes},
+    registry::KnownServices,
     revocation::{Keeper, Kept},
     token::{SignerFile, signers::Chain},
     upstream::{ServiceFile, Spec},
@@ -22,6 +23,7 @@ pub(super) struct Prepared {
     pub(super) anchors: AnchorsFile,
     pub(super) rotation: RotationFile,
     pub(super) services: ServiceFile,
+    pub(super) known_services: KnownServices,
     pub(super) upstreams: Vec<Spec>,
     pub(super) writes: Writes,
 }
@@ -56,6 +58,7 @@ pub(super) fn prepare(config: &Config) -> Result<Prepared, StartError> {
         anchors,
         rotation,
         services,
+        known_services: KnownServices::load(&directory)?,
         upstreams,
         writes,
     })

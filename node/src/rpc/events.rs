@@ -64,7 +64,8 @@ pub(super) async fn events(parts: &Parts, follow: bool) -> Result<Events, Fault>
     if !follow {
         return Ok(kept.map(Ok).boxed());
     }
-    Ok(kept.chain(following(coming, parts.shutdown.clone())).map(Ok).boxed())
+    let stopped = stream::once(async { Err(stopping().to_status()) });
+    Ok(kept.chain(following(coming, parts.shutdown.clone())).map(Ok).chain(stopped).boxed())
 }
 
 fn following(

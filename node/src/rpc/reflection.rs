@@ -22,8 +22,8 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{sync::mpsc, time::Instant};
-use tokio_stream::{Stream, wrappers::ReceiverStream};
+use tokio::time::Instant;
+use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Timeout of one request.
@@ -255,17 +255,12 @@ macro_rules! serve {
                     &self,
                     request: Request<Streaming<ServerReflectionRequest>>,
                 ) -> Result<Response<Self::ServerReflectionInfoStream>, Status> {
-                    let mut requests = request.into_inner();
                     let reflection = self.clone();
-                    let (sender, receiver) = mpsc::channel(4);
-                    tokio::spawn(async move {
-                        while let Ok(Some(request)) = requests.message().await {
-                            if sender.send(Ok(answer(&reflection, request).await)).await.is_err() {
-                                return;
-                            }
-                        }
+                    let responses = request.into_inner().then(move |request| {
+                        let reflection = reflection.clone();
+                        async move { Ok(answer(&reflection, request?).await) }
                     });
-                    Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+                    Ok(Response::new(Box::pin(responses)))
                 }
             }
         }

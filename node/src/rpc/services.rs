@@ -36,7 +36,7 @@ pub(super) fn list(parts: &Parts) -> Vec<ServiceInfo> {
     }
     let view = parts.gossip.view();
     for (node, member) in
-        view.borrow().members.iter().filter(|(node, member)| *node != here && member.serves())
+        view.borrow().members.iter().filter(|(node, member)| *node != here && member.may_serve())
     {
         for record in member.records.services.values() {
             add(node, record);
@@ -75,6 +75,9 @@ fn provider(table: &Table, node: &NodeId, record: &ServiceRecord) -> ServiceProv
         balancer::CircuitState::HalfOpen => (CircuitState::HalfOpen, Duration::ZERO),
     };
     row.circuit = state.into();
+    let condition =
+        found.map(|provider| provider.condition()).filter(|it| *it != balancer::Condition::Responsive);
+    row.condition = condition.map(balancer::Condition::word).unwrap_or_default().to_owned();
     row.circuit_open_seconds = u32::try_from(left.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
     row.in_flight = u32::try_from(in_flight).unwrap_or(u32::MAX);
     row.latency_ms = latency.map(|latency| latency.as_secs_f64() * 1000.0);

@@ -25,7 +25,10 @@ use crate::{
 use http::{Request, Response};
 use hyper::{body::Incoming, server::conn::http1, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use p2p_client::head::{HEAD_MAX, HEAD_TAKEN};
+use p2p_client::{
+    head::{HEAD_MAX, HEAD_TAKEN},
+    http2::{CLIENT_CONNECTION_WINDOW, CLIENT_STREAM_WINDOW},
+};
 use p2p_core::{NodeId, Principal, Role};
 use rustls_pki_types::UnixTime;
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
@@ -36,10 +39,6 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tonic::body::Body;
 
-/// Flow control window of each stream of a client, in bytes.
-const CLIENT_STREAM_WINDOW: u32 = 1 << 20;
-/// Flow control window of a client's connection, in bytes: how much a client can make the node buffer.
-const CLIENT_CONNECTION_WINDOW: u32 = 4 << 20;
 /// Maximum number of streams that a client has reset before they were accepted; beyond it, the connection ends (CVE-2023-44487).
 pub(super) const RESET_STREAMS_MAX: usize = 20;
 /// Interval of HTTP/2 pings, which detect clients that have vanished.

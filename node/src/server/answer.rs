@@ -92,30 +92,15 @@ impl fmt::Debug for AnswerBody {
 }
 
 impl AnswerBody {
-    /// The body of an HTTP response.
-    pub(super) fn plain(inner: Body, slot: Option<Slot>) -> Self {
-        Self {
-            inner,
-            call: None,
-            deadline: None,
-            timer: None,
-            withdrawn: None,
-            activity: None,
-            slot,
-            begun: None,
-        }
+    /// The body of a response. That of a gRPC call ends with DEADLINE_EXCEEDED if it is not complete by `deadline`, and with the fault
+    /// of `withdrawn` when that fires.
+    pub(super) fn new(inner: Body, deadline: Option<Instant>, withdrawn: Option<Withdrawn>) -> Self {
+        Self { inner, call: None, deadline, timer: None, withdrawn, activity: None, slot: None, begun: None }
     }
 
-    /// The body of a gRPC response. It ends with DEADLINE_EXCEEDED if it is not complete by `deadline`, and with the fault
-    /// of `withdrawn` when that fires.
-    pub(super) fn of_call(
-        inner: Body,
-        call: Option<Call>,
-        deadline: Option<Instant>,
-        withdrawn: Option<Withdrawn>,
-        slot: Option<Slot>,
-    ) -> Self {
-        Self { inner, call, deadline, timer: None, withdrawn, activity: None, slot, begun: None }
+    /// Records `call` and frees `slot` when the body ends.
+    pub(super) fn account(&mut self, call: Option<Call>, slot: Option<Slot>) {
+        (self.call, self.slot) = (call, slot);
     }
 
     /// Adds the activity counter of a stream.
@@ -259,12 +244,12 @@ impl HttpBody for AnswerBody {
 }
 
 /// The response to HEAD: with the body's length, but without the body, which hyper omits in HTTP/1 only.
-pub(super) fn without_body(answer: Response<Body>) -> Response<Body> {
+pub(super) fn without_body(answer: Response<AnswerBody>) -> Response<AnswerBody> {
     let (mut head, body) = answer.into_parts();
     if let Some(length) = HttpBody::size_hint(&body).exact() {
         head.headers.insert(header::CONTENT_LENGTH, length.into());
     }
-    Response::from_parts(head, Body::empty())
+    Response::from_parts(head, body.map(|_| Body::empty()))
 }
 
 #[cfg(test)]
@@ -276,7 +261,7 @@ mod tests {
     /// The final status of a response whose body ends with `last`.
     async fn code(last: HeaderMap, withdrawn: Option<Withdrawn>) -> Code {
         let inner = Body::new(StreamBody::new(tokio_stream::iter([Ok::<_, Status>(Frame::trailers(last))])));
-        let mut answer = AnswerBody::of_call(inner, None, None, withdrawn, None);
+        let mut answer = AnswerBody::new(inner, None, withdrawn);
         let frame = answer.frame().await.expect("more").expect("a frame");
         Code::from_bytes(frame.trailers_ref().expect("trailers")[Status::GRPC_STATUS].as_bytes())
     }

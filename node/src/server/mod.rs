@@ -9,7 +9,7 @@
 //! | [`local`] | the Unix socket for users of this host |
 //! | `host` | checks of the host that a request names, against DNS rebinding among others |
 //! | `preface` `unparsed` | the deadline for the head of a request; the answer to one that cannot be parsed |
-//! | [`stack`] `traced` | one request's life, with the steps that all take in `stack/enter`; the same within a span |
+//! | [`stack`] `traced` | the layers that each request passes; the same within a span |
 //! | `kind` | classification of requests |
 //! | `answer` `unread` | response bodies: deadline and accounting; clients that do not read them |
 //! | `whole` `ask` `idle` | request bodies: aborted and unread ones; those of streams; idle streams |

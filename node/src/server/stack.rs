@@ -1,48 +1,78 @@
-//! The life of a request, top to bottom. gRPC and HTTP share the steps; they differ only in how requests are resolved and
-//! routed, and how faults are returned.
-//!
-//! ```text
-//! resolve (registry | gateway) → admit → authenticate → limit (rate, concurrent calls) → authorize → route
-//! ```
+//! The request stack: the tower layers that every request passes, gRPC or HTTP, from a connection or a peer stream.
 
-mod enter;
+mod deadline;
+mod exchange;
+mod layer;
+mod steps;
 
-use super::{
-    answer::{AnswerBody, Call, without_body},
-    ask::AskBody,
-    faults::Faults,
-    host,
-    idle::{Activity, first},
-    kind::{Asked, asks_on, grpc_media_type, is_grpc, is_stream},
-    unseen::Unseen,
-    whole::drain,
-};
+use super::{answer::AnswerBody, faults::Faults, unseen::Unseen};
 use crate::{
     audit::Audit,
-    auth::{Auth, CALL_ID, Caller, Connection, Withdrawn},
+    auth::{Auth, Connection},
     error::{Fault, Reason},
-    gateway::{Endpoint, Gateway, options_of_all, secure},
-    limit::{Client, Limits},
-    registry::{Method as RegisteredMethod, Part, Registry},
-    router::{Router, within},
+    gateway::{Endpoint, Gateway, options_of_all},
+    limit::{Limits, RateLimitLayer},
+    registry::Registry,
+    router::Router,
     shutdown::ShutdownWatch,
     telemetry::Metrics,
 };
-use futures_util::{FutureExt as _, future::Either};
-use http::{HeaderMap, HeaderValue, Method, Request, Response};
-use p2p_core::{NodeId, Principal};
+use deadline::Deadline;
+use exchange::{Exchange, Target};
+use futures_util::future::Either;
+use http::{Request, Response};
+use layer::step;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::ConstGauge},
     registry::Unit,
 };
-use std::{
-    pin::{Pin, pin},
-    sync::Arc,
-    time::Duration,
-};
-use tokio::time::Instant;
-use tonic::{Status, body::Body};
+use std::{sync::Arc, time::Duration};
+use steps::{Authorized, Route};
+use tonic::body::Body;
+use tower::{Service as _, ServiceBuilder};
+
+/// Runs a request through the layers. They only borrow the node's state, so building them costs nothing; and they refuse
+/// instead of queueing, so they are always ready.
+fn run_layers(
+    exchange: &mut Exchange<'_>,
+) -> impl Future<Output = Result<Response<AnswerBody>, Fault>> + Send {
+    ServiceBuilder::new()
+        // The method or HTTP endpoint. An unknown one is refused only after its rate limit was charged.
+        .map_request(steps::resolve)
+        // Metrics, until the response ends.
+        .map_request(steps::observe)
+        // The caller, by token, certificate or Unix user.
+        .layer(step(steps::authenticate))
+        // The client's own budget, then shared ones.
+        .layer(RateLimitLayer(&exchange.stack.limits))
+        // The size of the headers, and the number of calls in flight.
+        .layer(step(steps::admit))
+        // Administrative acts are logged, whether they are allowed or not.
+        .map_request(steps::audit)
+        // The method's access class, and `access` rules.
+        .layer(step(steps::authorize))
+        // The deadline; also a revoked token, an idle stream, shutdown.
+        .layer_fn(Deadline)
+        // Retry → balance → endpoint; or the HTTP gateway.
+        .service_fn(route)
+        .call(exchange)
+}
+
+async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
+    let Authorized { exchange, caller, route, deadline } = request;
+    let (stack, request) = (exchange.stack, &mut exchange.request);
+    match &route {
+        Route::Method(method) => {
+            let routed =
+                stack.router.dispatch(method, &caller, deadline, Box::new(std::mem::take(request)))?;
+            Ok(routed.await?.0)
+        }
+        // Boxed, since it is larger than a call.
+        Route::Gateway(endpoint) => Box::pin(stack.gateway.answer(*endpoint, &caller, request)).await,
+        Route::Options => Ok(options_of_all()),
+    }
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct HttpLabels {
@@ -121,158 +151,16 @@ impl Stack {
         connection: Arc<Connection>,
         request: Box<Request<Body>>,
     ) -> impl Future<Output = Response<AnswerBody>> {
-        match is_grpc(&request) {
-            true => Either::Left(self.grpc(connection, request)),
-            // Boxed, since it is larger than a call.
-            false => Either::Right(Box::pin(self.http(connection, request))),
+        let mut exchange = Exchange::new(self, connection, *request);
+        async move {
+            let result = run_layers(&mut exchange).await;
+            let finishing = match (result, &exchange.target) {
+                (Ok(response), Target::Grpc(_)) => return exchange.finish(response),
+                // Boxed, so that the future of a call that succeeds stays small.
+                (result, _) => Box::pin(exchange.respond(result)),
+            };
+            finishing.await
         }
-    }
-
-    /// Handles a gRPC call.
-    async fn grpc(
-        &self,
-        connection: Arc<Connection>,
-        mut request: Box<Request<Body>>,
-    ) -> Response<AnswerBody> {
-        // resolve the method; unknown ones are refused below, after the rate limit was charged
-        let known = self.registry().find(request.uri().path());
-        let asked = Asked::of_call(known.as_deref());
-        let call_id = call_id(&connection, request.headers());
-        request.headers_mut().insert(CALL_ID, call_id.clone());
-        let part = if connection.peer().is_some() { Part::Provider } else { Part::Entry };
-        let mut call = known.clone().map(|method| Call::start(method, part));
-        let (mut deadline, mut withdrawn, mut activity, mut slot) = (None, None, None, None);
-        let answer = async {
-            let (caller, entered) = self.enter_call(&connection, &asked, &mut request, call.as_mut())?;
-            slot = Some(entered);
-            let method = known.as_ref().ok_or_else(|| self.unknown(request.uri().path(), &caller))?;
-            // authorize
-            let path = method.info.path.as_str();
-            self.auth().authorize(&caller, method.access, path, path)?;
-            // route: here, or one hop
-            deadline = self.deadline(method, &caller, request.headers());
-            activity = self.may_idle(method);
-            withdrawn = self.end(&caller, activity.as_ref());
-            if asks_on(method.info.streaming)
-                && let Some(end) = withdrawn.take()
-            {
-                // Both directions share one end, so that a call whose request was cut off reports why.
-                let end = end.shared();
-                withdrawn = Some(Box::pin(end.clone()));
-                let activity = activity.clone().unwrap_or_default();
-                let body = std::mem::take(request.body_mut());
-                *request.body_mut() = Body::new(AskBody::new(body, Box::pin(end), activity));
-            }
-            let answer = pin!(self.router.route(method, &caller, deadline, request));
-            let (answer, _node) = unless(&mut withdrawn, answer).await?;
-            Ok(answer)
-        };
-        let mut turn = None;
-        let mut answer: Response<Body> = answer.await.unwrap_or_else(|fault| {
-            turn = self.limits.refusals().wait(&fault);
-            self.faults.count(fault).into_grpc()
-        });
-        if let Some(turn) = turn {
-            turn.await;
-        }
-        answer.headers_mut().insert(CALL_ID, call_id);
-        if let Some(call) = &mut call {
-            call.note(answer.headers());
-        }
-        answer.map(|body| AnswerBody::of_call(body, call, deadline, withdrawn, slot).of_stream(activity))
-    }
-
-    /// Anonymous callers and token holders are not told the names of similar methods.
-    fn unknown(&self, path: &str, caller: &Caller) -> Fault {
-        match caller.proven() {
-            Principal::Anonymous | Principal::Token(_) => self.registry().unknown_to_strangers(),
-            Principal::Certificate(_) => self.registry().unknown(path),
-        }
-    }
-
-    /// When a call must have been answered. For unauthenticated callers of the node's own unary methods, which answer at once, it
-    /// is at most the default timeout: otherwise they could decide how long the node waits for the rest of the request.
-    fn deadline(&self, method: &RegisteredMethod, caller: &Caller, headers: &HeaderMap) -> Option<Instant> {
-        let own = self.router.deadline(method, headers);
-        let brief = method.info.path.is_reserved() && !is_stream(method.info.streaming);
-        if !brief || !Client::of(caller).is_stranger() {
-            return own;
-        }
-        own.into_iter().chain(Instant::now().checked_add(self.router.default_timeout())).min()
-    }
-
-    /// The activity counter of a stream that may not idle for ever. The node's own streams may: they can be quiet for long
-    /// until something changes.
-    fn may_idle(&self, method: &RegisteredMethod) -> Option<Activity> {
-        let of_user = !method.info.path.is_reserved();
-        (is_stream(method.info.streaming) && of_user && !self.stream_idle_timeout.is_zero())
-            .then(Activity::default)
-    }
-
-    /// What ends a call of `caller` apart from its deadline.
-    fn end(&self, caller: &Caller, activity: Option<&Activity>) -> Option<Withdrawn> {
-        let idle = activity.map(|activity| activity.ceases(self.stream_idle_timeout));
-        first(self.auth().withdrawn(caller), idle)
-    }
-
-    /// Handles an HTTP request.
-    async fn http(
-        &self,
-        connection: Arc<Connection>,
-        mut request: Box<Request<Body>>,
-    ) -> Response<AnswerBody> {
-        // resolve
-        let resolved = Endpoint::resolve(request.uri().path());
-        let asked = Asked::of_endpoint(resolved.as_ref().ok().copied());
-        let resolved = match grpc_media_type(request.headers()) {
-            Some(_) => Err(Fault::new(
-                Reason::UnsupportedMediaType,
-                "gRPC needs POST over HTTP/2 with application/grpc; gRPC-Web and HTTP/1.1 clients can use POST /rpc",
-            )),
-            None => resolved,
-        };
-        let path = resolved.as_ref().map_or("other", |endpoint| endpoint.path());
-        let head = request.method() == Method::HEAD;
-        let of_all = request.method() == Method::OPTIONS && request.uri().path() == "*";
-        let call_id = call_id(&connection, request.headers());
-        request.headers_mut().insert(CALL_ID, call_id.clone());
-        let mut slot = None;
-        let entered = self.enter(&connection, &asked, &mut request).and_then(|(caller, entered)| {
-            slot = Some(entered);
-            host::check_named(&request)?;
-            if of_all {
-                return Ok(None);
-            }
-            let endpoint = resolved?;
-            host::check(&caller.connection, &request)?;
-            // authorize: OPTIONS is exempt, since what an endpoint accepts is no secret
-            if request.method() != Method::OPTIONS {
-                let access = self.gateway.access(endpoint);
-                self.auth().authorize(&caller, access, endpoint.method(), endpoint.path())?;
-            }
-            Ok(Some((caller, endpoint)))
-        });
-        let answer = async {
-            let Some((caller, endpoint)) = entered? else { return Ok(options_of_all()) };
-            // route
-            let patience = (!endpoint.keeps_time()).then(|| self.router.default_timeout());
-            let deadline = patience.and_then(|patience| Instant::now().checked_add(patience));
-            within(deadline, self.gateway.answer(endpoint, &caller, &mut request)).await?
-        };
-        let mut turn = None;
-        let answer: Response<Body> = answer.await.unwrap_or_else(|fault| {
-            turn = self.limits.refusals().wait(&fault);
-            self.faults.count(fault).into_http()
-        });
-        if let Some(turn) = turn {
-            turn.await;
-        }
-        drain(request.into_body()).await;
-        let mut answer = if head { without_body(answer) } else { answer };
-        secure(answer.headers_mut());
-        answer.headers_mut().insert(CALL_ID, call_id);
-        self.http_requests.get_or_create(&HttpLabels { path, status: answer.status().as_u16() }).inc();
-        answer.map(|body| AnswerBody::plain(body, slot))
     }
 
     /// The request limits.
@@ -294,53 +182,6 @@ impl Stack {
     }
 }
 
-/// The router's result: a response and the node that gave it.
-type Answered = Result<(Response<Body>, NodeId), Fault>;
-
-fn has_failed(answered: &Answered) -> bool {
-    match answered {
-        Ok((answer, _)) => answer.headers().get(Status::GRPC_STATUS).is_some_and(|code| code != "0"),
-        Err(_) => true,
-    }
-}
-
-/// Runs `work` until `withdrawn` fires. If it has fired when the work fails, its fault is returned, because it is the cause.
-/// `work` is pinned by the caller: moved in here, it would take its space in the caller's future twice.
-async fn unless(
-    withdrawn: &mut Option<Withdrawn>,
-    work: Pin<&mut impl Future<Output = Answered>>,
-) -> Answered {
-    let Some(end) = withdrawn else { return work.await };
-    let fault = tokio::select! {
-        biased;
-        done = work => {
-            if !has_failed(&done) {
-                return done;
-            }
-            match end.as_mut().now_or_never() {
-                Some(fault) => fault,
-                None => return done,
-            }
-        }
-        fault = end.as_mut() => fault,
-    };
-    // It has fired and must not be polled again.
-    *withdrawn = None;
-    Err(fault)
-}
-
-/// The call's id: the one given by the node where the call entered, otherwise a new one.
-fn call_id(connection: &Connection, headers: &HeaderMap) -> HeaderValue {
-    let given = headers.get(CALL_ID).filter(|_| connection.peer().is_some());
-    given.cloned().unwrap_or_else(|| {
-        let id = format!("{:016x}", rand::random::<u64>());
-        let mut id = HeaderValue::try_from(id).expect("digits are a value");
-        // Not secret but unique, so it should not evict repeated headers from HTTP/2's table (RFC 7541 § 6.2.3).
-        id.set_sensitive(true);
-        id
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -354,24 +195,5 @@ mod tests {
     fn a_call_takes_little_room() {
         let size = future_size(Stack::answer);
         assert!(size <= 800, "the future of a request takes {size} bytes");
-    }
-
-    #[tokio::test]
-    async fn work_that_fails_because_its_request_was_cut_off_fails_with_why_it_was() {
-        let node = || "w1".parse::<NodeId>().expect("a node id");
-        let lost = async || -> Answered { Err(Fault::new(Reason::ProviderLost, "broke off")) };
-        let cancelled = async || -> Answered { Ok((Status::cancelled("broke off").into_http(), node())) };
-        let idle = || -> Option<Withdrawn> {
-            Some(Box::pin(std::future::ready(Fault::new(Reason::DeadlineExceeded, "nothing has passed"))))
-        };
-        let reason = async |mut end: Option<Withdrawn>| {
-            unless(&mut end, pin!(lost())).await.expect_err("a fault").reason
-        };
-        assert_eq!(reason(None).await, Reason::ProviderLost);
-        assert_eq!(reason(Some(Box::pin(std::future::pending()))).await, Reason::ProviderLost);
-        assert_eq!(reason(idle()).await, Reason::DeadlineExceeded);
-        let fault = unless(&mut idle(), pin!(cancelled())).await.expect_err("a fault");
-        assert_eq!(fault.reason, Reason::DeadlineExceeded);
-        assert!(unless(&mut None, pin!(cancelled())).await.is_ok(), "an answer like any other");
     }
 }

@@ -61,7 +61,7 @@ mod tests {
         let (near, far) = tokio::io::duplex(1024);
         let calls = ticket.activity();
         let service = service_fn(move |_| {
-            let answer = AnswerBody::plain(Body::new(Full::new(Bytes::from(vec![0; length]))), None);
+            let answer = AnswerBody::new(Body::new(Full::new(Bytes::from(vec![0; length]))), None, None);
             std::future::ready(Ok::<_, Infallible>(Response::new(answer.of_connection(calls.begin()))))
         });
         let server = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(near), service);

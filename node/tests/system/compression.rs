@@ -46,6 +46,7 @@ fn service(index: usize, keyring: &NodeKeyring) -> ServiceRecord {
     // The same on all nodes that serve it.
     let digest = keyring.digest(name.as_bytes()).to_vec();
     ServiceRecord {
+        unresponsive: false,
         name: format!("shop.{}.v1.{name}Service", name.to_lowercase()),
         methods: METHODS.iter().map(method).collect(),
         state: ServiceState::Serving.into(),

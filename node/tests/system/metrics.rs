@@ -41,6 +41,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "routed_",
             "retries",
             "circuits",
+            "endpoints",
             "provider_",
             "generic_",
             "broadcast",

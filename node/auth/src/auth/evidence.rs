@@ -83,6 +83,11 @@ impl Connection {
         self.principal.node().filter(|_| self.user.is_none())
     }
 
+    /// This connection, if it is that of the client at `origin`. Nodes and proxies make the calls of many clients over one.
+    pub fn used_only_by(&self, origin: IpAddr) -> Option<&Self> {
+        (self.peer().is_none() && origin == self.address).then_some(self)
+    }
+
     /// The same connection, coming from `address`.
     pub fn from_address(&self, address: IpAddr) -> Self {
         Self { address, ..self.clone() }

@@ -212,8 +212,8 @@ fn link(
 }
 
 /// Reads frames until the stream ends. A frame that does not decode ends it: the peer is broken. On a dialled connection,
-/// so does the expiry of one of its certificates; the stream is then reopened over a new connection. `dialled` is held
-/// throughout, so that the pool keeps the connection.
+/// so does the expiry of one of its certificates, or its replacement; the stream is then reopened over a new connection.
+/// `dialled` is held throughout, so that the pool keeps the connection.
 async fn read(
     id: u64,
     peer: NodeId,
@@ -231,7 +231,13 @@ async fn read(
     });
     let mut expired = pin!(async {
         match &dialled {
-            Some(connection) => schedule::reached(connection.expires).await,
+            Some(connection) => {
+                connection
+                    .liveness()
+                    .replaced
+                    .run_until_cancelled(schedule::reached(connection.expires))
+                    .await;
+            }
             None => std::future::pending().await,
         }
     });

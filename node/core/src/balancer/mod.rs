@@ -2,7 +2,9 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `mod` | power of two choices, avoiding providers whose circuit is open |
+//! | `mod` | healthy, then near, then the power of two choices |
+//! | `attempts` | whether a call is retried or hedged, and where |
+//! | `silence` | connections that have stopped responding |
 //! | `latency` | latency per provider: a peak-sensitive moving average |
 //! | `circuit` | circuit breakers, which eject failing providers |
 //!
@@ -11,16 +13,22 @@
 //! number of calls pending there. A choice examines only two candidates, however many there are; it examines all of them
 //! only if it meets an ejected one.
 
+mod attempts;
 mod circuit;
 mod latency;
+mod silence;
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;
 
+pub use attempts::{ATTEMPTS_MAX, Attempts, RetryReason};
 pub use circuit::{Circuit, CircuitState, Outcome};
 pub use latency::Latency;
+pub use silence::{ConnectionState, SILENCE_TIMEOUT, SilenceDetector, TICK};
 
 use rand::{Rng, RngExt as _};
-use std::{cmp::Reverse, time::Duration};
+use std::time::Duration;
 
 /// The state of one provider at the time of a choice.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -57,103 +65,117 @@ pub struct Providers<'a> {
 }
 
 impl Providers<'_> {
-    fn untried(&self, range: std::ops::Range<usize>) -> usize {
-        range.len() - (0..self.tried.len()).filter(|&at| self.is_first(at, &range)).count()
+    /// [`Tiers::choose`] without local endpoints.
+    pub fn choose(&self, look: impl FnMut(usize) -> Candidate, rng: &mut impl Rng) -> Option<usize> {
+        let near = self.near.min(self.count);
+        Tiers { local: 0, near, far: self.count - near }.choose(self.tried, look, rng)
+    }
+}
+
+/// The number of a method's endpoints by distance. An endpoint is identified by its index in this order.
+#[derive(Clone, Copy, Debug)]
+pub struct Tiers {
+    /// At this node.
+    pub local: usize,
+    /// In its zone.
+    pub near: usize,
+    /// Elsewhere.
+    pub far: usize,
+}
+
+impl Tiers {
+    /// Chooses an endpoint that is not `excluded`: healthy, then near, then least loaded. If none is healthy, the one that is
+    /// expected back first is better than none. `look` returns an endpoint's state.
+    pub fn choose(
+        self,
+        excluded: &[usize],
+        mut look: impl FnMut(usize) -> Candidate,
+        rng: &mut impl Rng,
+    ) -> Option<usize> {
+        self.choose_healthy(excluded, &mut look, rng).or_else(|| {
+            let others = (0..self.local + self.near + self.far).filter(|index| !excluded.contains(index));
+            let ranked = others.map(|index| match look(index) {
+                Candidate { gate: Gate::Shut { left }, cost } => (left, cost, index),
+                Candidate { gate: Gate::Free | Gate::Trial, cost } => (Duration::ZERO, cost, index),
+            });
+            ranked.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1))).map(|(_, _, index)| index)
+        })
     }
 
-    /// Whether `tried[at]` lies in `range` and is its first occurrence in `tried`.
-    fn is_first(&self, at: usize, range: &std::ops::Range<usize>) -> bool {
-        range.contains(&self.tried[at]) && !self.tried[..at].contains(&self.tried[at])
-    }
-
-    /// The first untried index of `range` at or after `index`, wrapping around. One must exist.
-    fn next(&self, range: &std::ops::Range<usize>, mut index: usize) -> usize {
-        while self.tried.contains(&index) {
-            index = if index + 1 < range.end { index + 1 } else { range.start };
-        }
-        index
-    }
-
-    /// The `nth` untried index of `range`. More than `nth` must exist.
-    fn nth(&self, range: &std::ops::Range<usize>, nth: usize) -> usize {
-        if self.tried.is_empty() {
-            return range.start + nth;
-        }
-        range
-            .clone()
-            .filter(|index| !self.tried.contains(index))
-            .nth(nth)
-            .unwrap_or_else(|| self.next(range, range.start))
-    }
-
-    /// Chooses an untried provider, or returns `None` if all have been tried. `look` returns a provider's state.
-    ///
-    /// Providers that are [`Gate::Shut`] are passed over, but at most half of all. If all of them fail, most are thus tried
-    /// as if there were no circuits, and the few healthy ones never take everybody's calls. Near providers come first while
-    /// one of them may be tried, and those due for a trial come before others. If only ejected providers are left, the one
-    /// whose ejection ends first is chosen.
-    pub fn choose(&self, mut look: impl FnMut(usize) -> Candidate, rng: &mut impl Rng) -> Option<usize> {
-        let (near, far) = (0..self.near.min(self.count), self.near.min(self.count)..self.count);
-        let range = if self.untried(near.clone()) > 0 { near } else { far };
-        let count = self.untried(range.clone());
-        let first = match count {
-            0 => return None,
-            1 => self.nth(&range, 0),
-            _ => {
-                let first = rng.random_range(0..count);
-                let second = (first + rng.random_range(1..count)) % count;
-                let (first, second) = (self.nth(&range, first), self.nth(&range, second));
-                match (look(first), look(second)) {
-                    (Candidate { gate: Gate::Trial, .. }, _) => return Some(first),
-                    (_, Candidate { gate: Gate::Trial, .. }) => return Some(second),
-                    (
-                        Candidate { gate: Gate::Free, cost: one },
-                        Candidate { gate: Gate::Free, cost: other },
-                    ) => {
-                        return Some(if other < one { second } else { first });
-                    }
-                    (Candidate { gate: Gate::Shut { .. }, .. }, _)
-                    | (_, Candidate { gate: Gate::Shut { .. }, .. }) => {
-                        return self.choose_around(look, rng);
-                    }
-                }
-            }
+    fn choose_healthy(
+        self,
+        excluded: &[usize],
+        mut look: impl FnMut(usize) -> Candidate,
+        rng: &mut impl Rng,
+    ) -> Option<usize> {
+        let mut healthy = |index: usize| {
+            let candidate = (!excluded.contains(&index)).then(|| look(index))?;
+            matches!(candidate.gate, Gate::Free | Gate::Trial).then_some((index, candidate))
         };
-        match look(first).gate {
-            Gate::Free | Gate::Trial => Some(first),
-            Gate::Shut { .. } => self.choose_around(look, rng),
+        let zone = self.local + self.near;
+        [0..self.local, self.local..zone, zone..zone + self.far].into_iter().find_map(|tier| {
+            better_of_two(tier.len(), |nth| healthy(tier.start + nth), rng).or_else(|| {
+                let all: Vec<_> = tier.filter_map(&mut healthy).collect();
+                better_of_two(all.len(), |nth| Some(all[nth]), rng)
+            })
+        })
+    }
+}
+
+/// The better of two random endpoints out of `count`; `None` if `get` rejects one of them.
+fn better_of_two(
+    count: usize,
+    mut get: impl FnMut(usize) -> Option<(usize, Candidate)>,
+    rng: &mut impl Rng,
+) -> Option<usize> {
+    match count {
+        0 => return None,
+        1 => return Some(get(0)?.0),
+        _ => {}
+    }
+    let nth = rng.random_range(0..count);
+    let ((first, one), (second, other)) = (get(nth)?, get((nth + rng.random_range(1..count)) % count)?);
+    // An endpoint that is due for a trial gets it, whatever it costs.
+    let rank = |candidate: Candidate| (candidate.gate != Gate::Trial, candidate.cost);
+    Some(if rank(other) < rank(one) { second } else { first })
+}
+
+/// Whether an endpoint responds, as far as that is known without calling it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    /// Nothing speaks against it.
+    #[default]
+    Responsive,
+    /// Its process does not respond to health checks in time: it is busy, or hangs.
+    Unresponsive,
+    /// The cluster suspects that its node has failed.
+    Suspect,
+    /// Its node does not respond to this one.
+    Unreachable,
+}
+
+impl Condition {
+    /// All conditions.
+    pub const ALL: [Self; 4] = [Self::Responsive, Self::Unresponsive, Self::Suspect, Self::Unreachable];
+
+    /// Its name in logs, metrics and output.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Responsive => "responsive",
+            Self::Unresponsive => "unresponsive",
+            Self::Suspect => "suspect",
+            Self::Unreachable => "unreachable",
         }
     }
 
-    /// Like [`Self::choose`], but examines all providers.
-    #[cold]
-    fn choose_around(&self, look: impl FnMut(usize) -> Candidate, rng: &mut impl Rng) -> Option<usize> {
-        let all: Vec<Candidate> = (0..self.count).map(look).collect();
-        let left = |index: usize| match all[index].gate {
-            Gate::Shut { left } => Some(left),
-            Gate::Free | Gate::Trial => None,
-        };
-        let mut shut: Vec<usize> = (0..self.count).filter(|&index| left(index).is_some()).collect();
-        // Only those that stay ejected longest are passed over.
-        shut.sort_by_key(|&index| Reverse(left(index)));
-        shut.truncate(self.count / 2);
-        let open = |index: &usize| !self.tried.contains(index) && !shut.contains(index);
-        let mut eligible: Vec<usize> = (0..self.near.min(self.count)).filter(open).collect();
-        if eligible.is_empty() {
-            eligible = (self.near.min(self.count)..self.count).filter(open).collect();
-        }
-        if let Some(&due) = eligible.iter().find(|&&index| all[index].gate == Gate::Trial) {
-            return Some(due);
-        }
-        match eligible.len() {
-            0 => shut.into_iter().rev().find(|index| !self.tried.contains(index)),
-            1 => Some(eligible[0]),
-            count => {
-                let first = rng.random_range(0..count);
-                let second = (first + rng.random_range(1..count)) % count;
-                let (first, second) = (eligible[first], eligible[second]);
-                Some(if all[second].cost < all[first].cost { second } else { first })
-            }
+    /// The gate of an endpoint in this condition, given that of its `circuit`. As a last resort, a suspect node that still
+    /// responds here comes before a busy process, and one that cannot be reached comes last.
+    pub fn gate(self, circuit: Gate) -> Gate {
+        match (self, circuit) {
+            (Self::Unreachable, _) => Gate::Shut { left: Duration::MAX },
+            (Self::Responsive, gate) | (_, gate @ Gate::Shut { .. }) => gate,
+            (Self::Suspect, _) => Gate::Shut { left: Duration::ZERO },
+            (Self::Unresponsive, _) => Gate::Shut { left: TICK },
         }
     }
 }

@@ -51,12 +51,12 @@ fn near_ones_come_first_while_one_of_them_may_be_tried() {
 }
 
 #[test]
-fn who_is_ejected_is_passed_over_unless_that_were_more_than_half() {
+fn who_is_ejected_is_passed_over_while_another_is_healthy() {
     let ejected = |left| (1.0, shut(left));
     assert_eq!(chosen(&[ejected(5), (9.0, FREE), (9.0, FREE)], 0, &[])[0], 0);
-    // Two of three: the one whose ejection ends first is tried.
-    let counts = chosen(&[ejected(5), ejected(3), (9.0, FREE)], 0, &[]);
-    assert_eq!((counts[0], counts[1]), (0, 1000));
+    assert_eq!(chosen(&[ejected(5), ejected(3), (9.0, FREE)], 2, &[]), [0, 0, 1000]);
+    // All of them: the one whose ejection ends first is tried.
+    assert_eq!(chosen(&[ejected(5), ejected(3)], 0, &[]), [0, 1000]);
     // The only provider is better than none, and so is the last one left.
     assert_eq!(chosen(&[ejected(60)], 0, &[]), [1000]);
     assert_eq!(chosen(&[ejected(60), (1.0, FREE)], 0, &[1]), [1000, 0]);
@@ -187,7 +187,7 @@ fn gate() -> impl Strategy<Value = Gate> {
 
 proptest! {
     #[test]
-    fn a_choice_is_untried_and_passes_over_at_most_half_of_all_for_their_circuits(
+    fn a_choice_is_untried_and_healthy_before_it_is_near(
         all in proptest::collection::vec((0_u32..4, gate()), 1..9),
         near in 0_usize..9,
         tried in proptest::collection::vec(0_usize..9, 0..4),
@@ -203,10 +203,10 @@ proptest! {
             return Ok(());
         };
         prop_assert!(untried.contains(&index));
-        let ejected = (0..all.len()).filter(is_shut).count();
+
         let others = untried.iter().any(|index| !is_shut(index));
-        // Ejected providers are chosen only if more than half are ejected, or if no others are left.
-        prop_assert!(!is_shut(&index) || ejected > all.len() / 2 || !others);
+        // Ejected providers are chosen only if no others are left.
+        prop_assert!(!is_shut(&index)  || !others);
         // A far provider is chosen only if no near one may be tried.
         let near_open = untried.iter().any(|index| *index < near && !is_shut(index));
         prop_assert!(!(near_open && index >= near));

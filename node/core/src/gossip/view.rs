@@ -57,6 +57,11 @@ impl MemberView {
         self.records.signer.id.role
     }
 
+    /// Whether it may receive calls if nobody else can: a suspicion may be wrong.
+    pub fn may_serve(&self) -> bool {
+        self.current && matches!(self.state, MemberState::Alive | MemberState::Suspect)
+    }
+
     /// Whether it may receive calls.
     pub fn serves(&self) -> bool {
         self.current && self.state == MemberState::Alive

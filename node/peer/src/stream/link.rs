@@ -1,7 +1,7 @@
 //! The life cycle of one stream: a hello each way, frames both ways, and its end.
 
 use super::{Serving, StreamMetrics, guest::Guest, shared::Shared};
-use crate::PeerConnection;
+use crate::{PeerConnection, liveness::Liveness};
 use p2p_auth::auth::Connection;
 use p2p_client::stream::{FRAME_MAX, Outflow, Queue, queue};
 use p2p_core::calls::{CALLS_MAX, Violation};
@@ -95,12 +95,14 @@ pub(super) async fn open(
     let flow = tokio_stream::StreamExt::map_while(flow, Result::ok);
     let answer = tokio::time::timeout(HELLO_TIMEOUT, client.calls(flow)).await;
     let frames = answer.map_err(|_elapsed| Fault::NoHello)?.map_err(Fault::Status)?.into_inner();
-    greet((connection.node.as_str(), connection.caller.clone(), None), frames, queue, serving, metrics).await
+    let peer = (connection.node.as_str(), connection.caller.clone(), None);
+    greet(peer, Some(connection.liveness().clone()), frames, queue, serving, metrics).await
 }
 
 /// Reads the peer's hello. The peer calls over `connection`; if it is a client, `guest` is given.
 pub(super) async fn greet(
     (peer, connection, guest): (&str, Arc<Connection>, Option<Guest>),
+    dialled: Option<Arc<Liveness>>,
     mut frames: Streaming<PeerFrame>,
     queue: Queue,
     serving: &Serving,
@@ -117,7 +119,7 @@ pub(super) async fn greet(
     match first {
         Ok(hello) => {
             let from = (serving.service.clone(), connection);
-            let shared = Shared::new(peer, hello.calls_max, queue, from, guest, metrics.clone());
+            let shared = Shared::new(peer, hello.calls_max, queue, from, guest, dialled, metrics.clone());
             Ok(Opened { shared, address: hello.address, frames })
         }
         Err(fault) => {
@@ -145,6 +147,7 @@ pub(super) async fn run(opened: Opened, expire: Option<UnixTime>, serving: &Serv
             () = shutdown.reached(Phase::Draining) => {}
         }
     });
+    let mut abandoned = pin!(shared.liveness().closed.cancelled());
     let mut looks = tokio::time::interval(LOOK);
     let (mut told, mut heard, mut row, mut still) = (false, 0, 0, Still::default());
     let ended = loop {
@@ -156,6 +159,7 @@ pub(super) async fn run(opened: Opened, expire: Option<UnixTime>, serving: &Serv
                 shared.close();
                 continue;
             }
+            () = &mut abandoned, if shared.accepted => break Err(Fault::Stalled),
             _ = looks.tick() => match still.look(&shared, heard) {
                 true => break Err(Fault::Stalled),
                 false => continue,

@@ -181,7 +181,7 @@ impl Streams {
                 Opener::Client(_) => Some(Guest::new(serving.is_unary.clone())),
             };
             let end = (peer, connection.clone(), guest);
-            let greeted = link::greet(end, frames, queue, serving, &streams.metrics).await;
+            let greeted = link::greet(end, None, frames, queue, serving, &streams.metrics).await;
             let opened = match greeted {
                 Ok(opened) => opened,
                 Err(fault) => return streams.metrics.fault(fault.word()),
@@ -237,7 +237,9 @@ impl Streams {
     /// An open stream that `node` at `address` has opened.
     pub(super) fn accepted(&self, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
         let accepted = lock(&self.accepted);
-        let open = |kept: &&Accepted| kept.address == Some(address) && !kept.shared.is_closing();
+        let open = |kept: &&Accepted| {
+            kept.address == Some(address) && !kept.shared.is_closing() && !kept.shared.liveness().is_silent()
+        };
         let of_node = accepted.get(&Opener::Node(node.clone()))?;
         of_node.iter().rev().find(open).map(|kept| stream_of(&kept.shared))
     }

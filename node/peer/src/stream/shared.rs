@@ -6,6 +6,7 @@ use super::{
     metrics::Way,
     serve::{self, Serving},
 };
+use crate::liveness::Liveness;
 use p2p_auth::auth::Connection;
 use p2p_client::stream::{Asking, Carrier, Excess, Queue, lock, request};
 use p2p_core::calls::{CALLS_MAX, Served, Violation};
@@ -34,6 +35,10 @@ pub struct Shared {
     pub(super) service: Service,
     pub(super) connection: Arc<Connection>,
     guest: Option<Guest>,
+    /// That of the connection if this side dialled it, otherwise the stream's own.
+    liveness: Arc<Liveness>,
+    /// Whether the peer opened the stream.
+    pub(crate) accepted: bool,
     pub(super) metrics: Arc<StreamMetrics>,
 }
 
@@ -68,6 +73,7 @@ impl Shared {
         queue: Queue,
         (service, connection): (Service, Arc<Connection>),
         guest: Option<Guest>,
+        dialled: Option<Arc<Liveness>>,
         metrics: Arc<StreamMetrics>,
     ) -> Arc<Self> {
         metrics.open.inc();
@@ -81,12 +87,20 @@ impl Shared {
             service,
             connection,
             guest,
+            accepted: dialled.is_none(),
+            liveness: dialled.unwrap_or_default(),
             metrics,
         })
     }
 
+    #[doc(hidden)]
+    pub fn liveness(&self) -> &Arc<Liveness> {
+        &self.liveness
+    }
+
     /// Handles a received frame. Never waits.
     pub(super) fn received(self: &Arc<Self>, frame: PeerFrame) -> Result<(), Violation> {
+        self.liveness.received();
         let call = frame.call;
         match frame.kind {
             Some(Kind::Request(request)) => self.called(call, request),
@@ -185,6 +199,9 @@ impl Shared {
     /// Fails every pending call with `why` and stops answering, because the stream has ended.
     pub(super) fn fail(&self, why: &str, status: Option<Status>) {
         self.closing.store(true, Ordering::Release);
+        if self.accepted {
+            self.liveness.closed.cancel();
+        }
         self.asking.fail(why);
         for serving in lock(&self.served).drain() {
             serving.task.abort();

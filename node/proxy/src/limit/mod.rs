@@ -2,6 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
+//! | `layer` | the tower layer |
 //! | `budgets` | the budgets that the configuration sets for classes and rules |
 //! | `budget` | a token bucket (GCRA, by `governor`) for each client |
 //! | `keys` | the state kept for clients, and its bound |
@@ -26,12 +27,14 @@ mod calls;
 mod count;
 mod failures;
 mod keys;
+mod layer;
 mod refusals;
 #[cfg(test)]
 mod tests;
 
 pub use calls::{Slot, Weight};
 pub use failures::Failures;
+pub use layer::{Metered, RateLimit, RateLimitLayer};
 pub use refusals::{LATE_PER_SECOND, Refusals};
 
 use arc_swap::ArcSwap;

@@ -66,6 +66,7 @@ pub(super) fn kind(published: i32) -> StreamingKind {
     StreamingKind::try_from(published).unwrap_or(StreamingKind::Unspecified)
 }
 
+/// Whether the provider takes calls, if only as a last resort.
 pub(super) fn is_serving(service: &ServiceRecord) -> bool {
-    service.state == i32::from(ServiceState::Serving)
+    service.unresponsive || service.state == i32::from(ServiceState::Serving)
 }

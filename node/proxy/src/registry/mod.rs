@@ -6,8 +6,8 @@
 
 mod ages;
 mod kinds;
+mod known;
 mod metrics;
-mod provider;
 mod releases;
 mod service;
 mod table;
@@ -15,16 +15,20 @@ mod table;
 mod tests;
 mod traffic;
 
+pub use crate::endpoint::{Endpoint, Endpoint as Provider, Snapshot};
+#[doc(hidden)]
+pub use known::KnownServices;
 pub use metrics::{Begun, MethodMetrics, Part};
 pub use p2p_runtime::telemetry::code_word;
-pub use provider::{Provider, Snapshot};
 pub use service::{Handler, LocalService, Refused, ServiceError};
 pub use table::{LocalHandler, Method, Table};
 pub use traffic::CallCounts;
 
 use arc_swap::ArcSwap;
 use metrics::RequestMetrics;
-use p2p_core::{MethodPath, NodeId, ServiceName, gossip::View, method::MethodInfo, suggest};
+use p2p_core::{
+    MethodPath, NodeId, ServiceName, balancer::Condition, gossip::View, method::MethodInfo, suggest,
+};
 use p2p_proto::v1::ServiceRecord;
 use p2p_runtime::{
     error::{Fault, Reason},
@@ -32,8 +36,7 @@ use p2p_runtime::{
 };
 use p2p_schema::SchemaCache;
 use std::{
-    collections::BTreeMap,
-    net::Ipv4Addr,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 use tokio::sync::watch;
@@ -50,6 +53,9 @@ pub struct Registry {
     table: ArcSwap<Table>,
     /// The view of the cluster from which the table was built. Locked while the table is rebuilt.
     view: Mutex<Arc<View>>,
+    /// The members that do not respond to this node.
+    unreachable: ArcSwap<BTreeSet<NodeId>>,
+    remembered: ArcSwap<known::Remembered>,
     updated: watch::Sender<()>,
     local_changed: watch::Sender<()>,
     schemas: SchemaCache,
@@ -64,6 +70,8 @@ impl Registry {
             metrics: metrics.register(RequestMetrics::register),
             table: ArcSwap::default(),
             view: Mutex::default(),
+            unreachable: ArcSwap::default(),
+            remembered: ArcSwap::default(),
             updated: watch::Sender::new(()),
             local_changed: watch::Sender::new(()),
             schemas: SchemaCache::default(),
@@ -101,10 +109,20 @@ impl Registry {
         if local.get(&service.name).is_some_and(|known| !known.upstream) {
             return Err(DuplicateService(service.name));
         }
-        // Gives the process a circuit breaker like that of any other provider. The address is never dialled.
-        let process = Provider::new(self.node.clone(), (Ipv4Addr::UNSPECIFIED, 0).into());
-        let process = process.of(Some(service.name.clone()), self.metrics.ejections.clone());
-        service.process = Some(Arc::new(process));
+        let running =
+            local.get(&service.name).filter(|known| known.takes_calls() && known.has_process_of(&service));
+        let endpoint = running.and_then(|known| known.process.clone()).unwrap_or_else(|| {
+            let endpoint = Endpoint::local(self.node.clone(), service.transport.clone());
+            Arc::new(endpoint.of(Some(service.name.clone()), self.metrics.ejections.clone()))
+        });
+        if service.takes_calls() {
+            endpoint.set_condition(if service.unresponsive {
+                Condition::Unresponsive
+            } else {
+                Condition::Responsive
+            });
+        }
+        service.process = Some(endpoint);
         local.insert(service.name.clone(), service);
         self.local.store(Arc::new(local));
         self.rebuild(&view);
@@ -170,6 +188,13 @@ impl Registry {
         self.rebuild(&present);
     }
 
+    /// [`Self::update`], with the members that do not respond to this node.
+    #[doc(hidden)]
+    pub fn update_with_unreachable(&self, view: Arc<View>, unreachable: BTreeSet<NodeId>) {
+        self.unreachable.store(Arc::new(unreachable));
+        self.update(view);
+    }
+
     fn view(&self) -> MutexGuard<'_, Arc<View>> {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -177,6 +202,7 @@ impl Registry {
     fn rebuild(&self, view: &View) {
         let swap = || {
             let table = Table::build(&self.node, &self.local(), view, &self.table.load(), &self.metrics);
+            table.set_conditions(view, &self.unreachable.load());
             self.table.store(Arc::new(table));
             self.metrics.tidy(self.table().methods.values().map(|method| &method.metrics))
         };
@@ -214,7 +240,7 @@ impl Registry {
 
     /// Like [`Self::find`], for callers that may learn the names of methods: the error suggests the nearest one.
     pub fn resolve(&self, path: &str) -> Result<Arc<Method>, Fault> {
-        self.find(path).ok_or_else(|| self.unknown(path))
+        self.find(path).ok_or_else(|| self.absent(path).unwrap_or_else(|| self.unknown(path)))
     }
 
     /// Whether the method at `path` is known and unary.

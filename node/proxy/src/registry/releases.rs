@@ -4,7 +4,7 @@
 //! descriptors may mean something else to another provider. So releases are kept apart, each with its providers. If a call names
 //! no provider, the release with the most providers counts.
 
-use super::{Method, Provider, Table};
+use super::{Endpoint, Method, Table};
 use p2p_core::{NodeId, gossip::View};
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
@@ -50,7 +50,7 @@ impl Table {
 /// The releases of a method according to the digests that its providers have `published`. The one that counts comes first.
 fn releases(method: &Method, published: impl Fn(&NodeId) -> Option<Digest>) -> Vec<Arc<Method>> {
     let here = method.descriptor_digest.filter(|_| method.local.is_some());
-    let mut found = BTreeMap::<Digest, (Vec<Arc<Provider>>, usize)>::new();
+    let mut found = BTreeMap::<Digest, (Vec<Arc<Endpoint>>, usize)>::new();
     found.extend(here.map(|digest| (digest, Default::default())));
     for (at, provider) in method.providers.iter().enumerate() {
         if let Some(digest) = published(&provider.node) {

@@ -1,6 +1,7 @@
 //! Services that this node provides: its own, and those of upstreams.
 
-use super::Provider;
+use super::Endpoint;
+use crate::{endpoint::Transport, upstream::Upstream};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use http::{Request, Response};
@@ -66,7 +67,10 @@ pub struct LocalService {
     /// Whether another process implements the service.
     pub upstream: bool,
     /// The state of that process for load balancing, set by the registry.
-    pub(super) process: Option<Arc<Provider>>,
+    pub(super) process: Option<Arc<Endpoint>>,
+    pub(super) transport: Transport,
+    /// Whether its process is busy or hangs, and gets calls only as a last resort.
+    pub(crate) unresponsive: bool,
     pub(crate) handler: Handler,
 }
 
@@ -101,9 +105,10 @@ impl LocalService {
                 Ok(response.map(Body::new))
             }))
         });
-        let state = ServiceState::Serving;
-        let labels = BTreeMap::new();
-        Ok(Self { name, methods, schema, labels, state, upstream: false, process: None, handler })
+        Ok(Self {
+            upstream: false,
+            ..Self::of_upstream(name, methods, schema, ServiceState::Serving, handler)
+        })
     }
 
     /// A service that another process implements. `handler` forwards calls to it.
@@ -115,7 +120,38 @@ impl LocalService {
         handler: Handler,
     ) -> Self {
         let labels = BTreeMap::new();
-        Self { name, methods, schema, labels, state, upstream: true, process: None, handler }
+        let transport = Transport::Handler(handler.clone());
+        Self {
+            name,
+            methods,
+            schema,
+            labels,
+            state,
+            upstream: true,
+            process: None,
+            transport,
+            unresponsive: false,
+            handler,
+        }
+    }
+
+    /// A service of a process behind this node.
+    pub(crate) fn of_process(
+        upstream: &Arc<Upstream>,
+        methods: Vec<MethodInfo>,
+        schema: Arc<Schema>,
+        state: ServiceState,
+    ) -> Self {
+        let service = Self::of_upstream(upstream.name().clone(), methods, schema, state, upstream.handler());
+        Self { transport: Transport::Upstream(upstream.clone()), ..service }
+    }
+
+    pub(super) fn has_process_of(&self, other: &Self) -> bool {
+        matches!((&self.transport, &other.transport), (Transport::Upstream(a), Transport::Upstream(b)) if Arc::ptr_eq(a, b))
+    }
+
+    pub(super) fn is_serving(&self) -> bool {
+        self.unresponsive || self.state == ServiceState::Serving
     }
 
     /// Publishes `labels` with the service.
@@ -127,7 +163,7 @@ impl LocalService {
     /// Whether it takes calls, possibly only from nodes that do not know that it is draining. If so, this node uses its methods
     /// and descriptors rather than those of other providers.
     pub fn takes_calls(&self) -> bool {
-        matches!(self.state, ServiceState::Serving | ServiceState::Draining)
+        self.is_serving() || self.state == ServiceState::Draining
     }
 
     /// The record that the node publishes.
@@ -146,6 +182,7 @@ impl LocalService {
             state: self.state.into(),
             descriptor_digest: Bytes::copy_from_slice(&self.schema.digest()),
             labels: self.labels.clone(),
+            unresponsive: self.unresponsive,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! An immutable snapshot of the registry.
 
 use super::{
-    Handler, LocalService, MethodMetrics, Provider,
+    Endpoint, Handler, LocalService, MethodMetrics,
     kinds::{Agreed, agreed, is_serving, kind},
     metrics::RequestMetrics,
 };
@@ -9,6 +9,7 @@ use crate::limit::RateClass;
 use p2p_auth::auth::{Access, access_of};
 use p2p_core::{
     MethodPath, NodeId, ServiceName,
+    balancer::Condition,
     gossip::{MemberView, View},
     method::{Idempotency, MethodInfo},
 };
@@ -36,7 +37,7 @@ pub struct Method {
     pub draining: Option<LocalHandler>,
     /// Other nodes that provide it now: first those in this node's zone, then the rest, each sorted by node id. Built-in
     /// methods share one list.
-    pub providers: Arc<Vec<Arc<Provider>>>,
+    pub providers: Arc<Vec<Arc<Endpoint>>>,
     /// How many of them are in this node's zone.
     pub near: usize,
     /// SHA-256 of this node's descriptors, or of those that most providers publish if it has none. `None` for built-in
@@ -54,7 +55,7 @@ pub struct LocalHandler {
     /// Serves a call.
     pub handler: Handler,
     /// The process behind this node that serves the calls, for its circuit breaker; `None` if this node does.
-    pub process: Option<Arc<Provider>>,
+    pub process: Option<Arc<Endpoint>>,
 }
 
 impl std::fmt::Debug for LocalHandler {
@@ -74,6 +75,7 @@ impl Method {
 
     /// Whether calls should go to another node instead of `local`, a handler of this node: the process behind it is ejected, and
     /// some other provider is not, or for a shorter time.
+    #[deprecated(note = "the router balances local and remote endpoints alike")]
     pub fn is_better_elsewhere(&self, local: &LocalHandler) -> bool {
         let now = Instant::now();
         let own = local.process.as_ref().and_then(|process| process.ejected_for(now));
@@ -126,10 +128,10 @@ pub struct Table {
     /// Methods by wire path.
     pub methods: HashMap<Box<str>, Arc<Method>>,
     /// All other nodes that take calls, as providers of the built-in services.
-    pub nodes: HashMap<NodeId, Arc<Provider>>,
+    pub nodes: HashMap<NodeId, Arc<Endpoint>>,
     /// The providers of each service of users: other nodes, and this one if a process behind it serves the service. Each service
     /// has its own latencies and circuits.
-    pub services: HashMap<ServiceName, HashMap<NodeId, Arc<Provider>>>,
+    pub services: HashMap<ServiceName, HashMap<NodeId, Arc<Endpoint>>>,
     /// Nodes in this node's zone, if it has one.
     near: HashSet<NodeId>,
     /// Services whose providers publish different descriptors.
@@ -165,7 +167,7 @@ impl Table {
         let zone_of = |member: &Arc<MemberView>| member.records.node.zone.clone();
         let zone = view.members.get(node).map(zone_of).filter(|zone| !zone.is_empty());
         let mut table = Self::default();
-        for (id, member) in view.members.iter().filter(|(id, member)| *id != node && member.serves()) {
+        for (id, member) in view.members.iter().filter(|(id, member)| *id != node && member.may_serve()) {
             if let Some(address) = member.address {
                 let known = before.nodes.get(id);
                 table.nodes.insert(id.clone(), provider(known, id, None, address, metrics));
@@ -200,6 +202,24 @@ impl Table {
         table
     }
 
+    /// Sets the condition of each endpoint at another node.
+    pub(super) fn set_conditions(&self, view: &View, unreachable: &BTreeSet<NodeId>) {
+        for (service, endpoints) in &self.services {
+            for (node, endpoint) in endpoints.iter().filter(|(node, _)| self.nodes.contains_key(*node)) {
+                let Some(member) = view.members.get(node) else { continue };
+                endpoint.set_condition(if unreachable.contains(node) {
+                    Condition::Unreachable
+                } else if member.records.services.get(service).is_some_and(|record| record.unresponsive) {
+                    Condition::Unresponsive
+                } else if member.serves() {
+                    Condition::Responsive
+                } else {
+                    Condition::Suspect
+                });
+            }
+        }
+    }
+
     /// Adds the services of this node that take calls. Built-in services exist on every node; those of another node are reached
     /// by naming it.
     fn add_local(
@@ -212,8 +232,7 @@ impl Table {
         everywhere.sort_by(|a, b| a.node.cmp(&b.node));
         let (everywhere, nowhere) = (Arc::new(everywhere), Arc::default());
         for service in local.values().filter(|service| service.takes_calls()) {
-            if let Some(process) = service.process.as_ref().filter(|_| service.state == ServiceState::Serving)
-            {
+            if let Some(process) = service.process.as_ref().filter(|_| service.is_serving()) {
                 let nodes = self.services.entry(service.name.clone()).or_default();
                 nodes.insert(process.node.clone(), process.clone());
             }
@@ -275,7 +294,7 @@ impl Table {
     fn add_provider(
         &mut self,
         info: MethodInfo,
-        provider: Option<&Arc<Provider>>,
+        provider: Option<&Arc<Endpoint>>,
         digest: &[u8],
         basis: &Basis<'_>,
     ) {
@@ -344,7 +363,7 @@ impl Table {
 fn own_method(
     service: &LocalService,
     info: &MethodInfo,
-    providers: &Arc<Vec<Arc<Provider>>>,
+    providers: &Arc<Vec<Arc<Endpoint>>>,
     before: &Table,
     metrics: &RequestMetrics,
 ) -> Arc<Method> {
@@ -353,7 +372,7 @@ fn own_method(
         info: info.clone(),
         class: rate_class(service.name.as_str()),
         access: access(before, &info.path),
-        local: (service.state == ServiceState::Serving).then(handler),
+        local: service.is_serving().then(handler),
         draining: (service.state == ServiceState::Draining).then(handler),
         providers: providers.clone(),
         near: 0,
@@ -370,16 +389,16 @@ fn access(before: &Table, path: &MethodPath) -> Access {
 
 /// The provider. It keeps its state as long as its address does not change.
 fn provider(
-    known: Option<&Arc<Provider>>,
+    known: Option<&Arc<Endpoint>>,
     node: &NodeId,
     service: Option<&ServiceName>,
     address: SocketAddr,
     metrics: &RequestMetrics,
-) -> Arc<Provider> {
+) -> Arc<Endpoint> {
     match known.filter(|known| known.address == address) {
         Some(known) => known.clone(),
         None => {
-            Arc::new(Provider::new(node.clone(), address).of(service.cloned(), metrics.ejections.clone()))
+            Arc::new(Endpoint::new(node.clone(), address).of(service.cloned(), metrics.ejections.clone()))
         }
     }
 }

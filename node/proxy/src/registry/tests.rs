@@ -179,6 +179,7 @@ fn streaming_here(state: ServiceState) -> LocalService {
     LocalService::of_upstream("shop.Orders".parse().expect("a name"), vec![method], schema, state, handler)
 }
 
+#[expect(deprecated, reason = "it is released")]
 #[test]
 fn a_process_behind_this_node_is_passed_over_only_for_a_provider_that_does_better() {
     let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
@@ -187,7 +188,7 @@ fn a_process_behind_this_node_is_passed_over_only_for_a_provider_that_does_bette
     let method = registry.resolve("/shop.Orders/Get").expect("known");
     let (local, other) = (method.local.as_ref().expect("served here"), &method.providers[0]);
     let process = local.process.as_ref().expect("a process");
-    let fails = |provider: &Provider, trial| {
+    let fails = |provider: &Endpoint, trial| {
         provider.settled(std::time::Instant::now(), trial, Outcome::Failed);
     };
     assert!(!method.is_better_elsewhere(local));
@@ -268,7 +269,7 @@ fn in_zone(node: &str, zone: &str) -> (NodeId, MemberView) {
 }
 
 #[test]
-fn providers_in_the_zone_of_this_node_come_first_and_who_is_suspect_or_leaves_is_none() {
+fn providers_in_the_zone_of_this_node_come_first_and_a_suspect_is_a_last_resort() {
     let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
     let (mut suspect, mut leaving) = (in_zone("w4", "east"), in_zone("w5", "east"));
     suspect.1.state = MemberState::Suspect;
@@ -288,10 +289,14 @@ fn providers_in_the_zone_of_this_node_come_first_and_who_is_suspect_or_leaves_is
         let nodes: Vec<String> = method.providers.iter().map(|provider| provider.node.to_string()).collect();
         (nodes.join(" "), method.near)
     };
-    assert_eq!(providers(&members), ("w2 w1 w3".to_owned(), 1));
+    assert_eq!(providers(&members), ("w2 w4 w1 w3".to_owned(), 2));
+    assert_eq!(
+        registry.resolve("/shop.Orders/Get").expect("known").providers[1].condition(),
+        Condition::Suspect
+    );
     // Without a zone, no provider is nearer than others.
     members.extend([in_zone("c1", ""), in_zone("w3", "")]);
-    assert_eq!(providers(&members), ("w1 w2 w3".to_owned(), 0));
+    assert_eq!(providers(&members), ("w1 w2 w3 w4".to_owned(), 0));
 }
 
 #[test]

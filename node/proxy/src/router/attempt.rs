@@ -1,17 +1,23 @@
 //! A single attempt of a call at one provider, and its outcome for load balancing and the circuit breaker.
 
-use crate::registry::Provider;
+use super::{
+    forwarded::Forwarded,
+    outcome::{self, AttemptError},
+};
+use crate::registry::Endpoint;
+use bytes::Bytes;
 use http::{HeaderMap, Response};
 use p2p_client::is_reset_here;
-use p2p_core::balancer::Outcome;
-use p2p_runtime::error::UNPROCESSED;
+use p2p_core::balancer::{Outcome, RetryReason};
+use p2p_peer::PeerConnection;
+use p2p_runtime::error::{LOST, UNPROCESSED};
 use std::{sync::Arc, time::Instant};
-use tonic::{Code, Status};
+use tonic::{Code, Status, body::Body};
 
 /// A call at a provider. It counts as in flight there until this is dropped.
 #[derive(Debug)]
 pub(super) struct Attempt {
-    provider: Arc<Provider>,
+    provider: Arc<Endpoint>,
     started: Instant,
     /// Whether the provider was ejected and this call probes whether it has recovered.
     trial: bool,
@@ -19,21 +25,48 @@ pub(super) struct Attempt {
     unary: bool,
     answered: bool,
     settled: bool,
+    connection: Option<Box<PeerConnection>>,
 }
 
 impl Attempt {
-    pub(super) fn start(provider: &Arc<Provider>, unary: bool) -> Self {
+    pub(super) fn start(provider: &Arc<Endpoint>, unary: bool) -> Self {
         let started = Instant::now();
         let trial = provider.begin(started);
-        Self { provider: provider.clone(), started, trial, unary, answered: false, settled: false }
+        Self {
+            provider: provider.clone(),
+            started,
+            trial,
+            unary,
+            answered: false,
+            settled: false,
+            connection: None,
+        }
     }
 
-    pub(super) fn provider(&self) -> &Provider {
+    pub(super) fn provider(&self) -> &Endpoint {
         &self.provider
     }
 
+    /// Keeps the connection of a stream in the pool, which closes it if its node goes down.
+    pub(super) fn hold(&mut self, connection: PeerConnection) {
+        self.connection = (!self.unary).then(|| Box::new(connection));
+    }
+
+    /// Records what the transport returned. The attempt lasts as long as the body of a response.
+    pub(super) fn track<B>(mut self, sent: Result<Response<B>, Box<AttemptError>>) -> outcome::Outcome
+    where
+        B: http_body::Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
+    {
+        let response = sent.inspect_err(|error| match error.reason {
+            RetryReason::NotSent | RetryReason::Lost | RetryReason::Pushback(_) => self.failed(),
+            RetryReason::Closed | RetryReason::Refused | RetryReason::Stalled => self.void(),
+        })?;
+        self.head(&response);
+        Ok(response.map(|body| Body::new(Forwarded::new(body, self))))
+    }
+
     /// Records the arrival of the answer's headers.
-    pub(super) fn head<B>(&mut self, response: &Response<B>) {
+    fn head<B>(&mut self, response: &Response<B>) {
         let now = Instant::now();
         self.answered = true;
         if response.headers().contains_key(UNPROCESSED) {
@@ -64,7 +97,7 @@ impl Attempt {
     }
 
     /// Records that the provider was not reached or did not answer.
-    pub(super) fn failed(&mut self) {
+    fn failed(&mut self) {
         self.answered = true;
         self.settle(Instant::now(), Outcome::Failed);
     }
@@ -75,7 +108,7 @@ impl Attempt {
     }
 
     /// Records an outcome that says nothing about the provider.
-    pub(super) fn void(&mut self) {
+    fn void(&mut self) {
         self.answered = true;
         self.settle(Instant::now(), Outcome::Unknown);
     }
@@ -106,7 +139,7 @@ impl Drop for Attempt {
 /// are answers.
 fn outcome(headers: &HeaderMap) -> Option<Outcome> {
     let code = Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes());
-    Some(if code == Code::Unavailable {
+    Some(if code == Code::Unavailable || (code != Code::Ok && headers.contains_key(LOST)) {
         Outcome::Failed
     } else if code == Code::Cancelled {
         Outcome::Unknown
@@ -126,10 +159,9 @@ mod tests {
     use p2p_proto::v1::ServiceState;
     use p2p_runtime::telemetry::Metrics;
     use p2p_schema::Schema;
-    use tonic::body::Body;
 
     /// A process behind this node.
-    fn process() -> Arc<Provider> {
+    fn process() -> Arc<Endpoint> {
         let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
         let path = "shop.Orders/Get".parse().expect("a path");
         let (streaming, idempotency) = (StreamingKind::Unary, Idempotency::Unknown);

@@ -1,8 +1,9 @@
 //! Schemas of services on other nodes: fetched from a provider, verified against the digest in its signed record, and cached.
 
-use super::{Router, no_provider, within};
-use crate::registry::{Method, Provider};
+use super::{Router, within};
+use crate::registry::{Endpoint, Method};
 use bytes::Bytes;
+use p2p_core::balancer::Condition;
 use p2p_proto::v1::{GetDescriptorsRequest, registry_service_client::RegistryServiceClient};
 use p2p_runtime::error::{Fault, Reason};
 use p2p_schema::{MAX_DESCRIPTOR_BYTES, Schema};
@@ -57,8 +58,10 @@ impl Router {
 
     async fn fetch(&self, method: &Method, digest: [u8; 32]) -> Result<Arc<Schema>, Fault> {
         let service = method.info.path.service();
-        let mut last = no_provider(&method.info.path);
-        for provider in method.described().providers.iter().take(PROVIDERS_ASKED) {
+        let mut last = self.registry.no_provider(&method.info.path);
+        let mut providers = method.described().providers.to_vec();
+        providers.sort_by_cached_key(|provider| provider.condition() == Condition::Unreachable);
+        for provider in providers.iter().take(PROVIDERS_ASKED) {
             let turn = Some(Instant::now() + PROVIDER_TIMEOUT);
             let encoded = match within(turn, self.fetch_from(provider, service)).await {
                 Ok(Ok(encoded)) => encoded,
@@ -84,10 +87,10 @@ impl Router {
         Err(last)
     }
 
-    async fn fetch_from(&self, provider: &Provider, service: &str) -> Result<Bytes, Fault> {
+    async fn fetch_from(&self, provider: &Endpoint, service: &str) -> Result<Bytes, Fault> {
         let connection = self
             .pool
-            .get(&provider.node, provider.address)
+            .connection_for_call(&provider.node, provider.address)
             .await
             .map_err(|error| Fault::new(Reason::ProviderUnreachable, error.to_string()))?;
         let mut request = tonic::Request::new(GetDescriptorsRequest {
@@ -107,7 +110,7 @@ fn unusable(service: &str, why: &str) -> Fault {
     Fault::new(Reason::ProviderGarbled, format!("the descriptors of {service} cannot be used: {why}"))
 }
 
-fn origin(provider: &Provider) -> http::Uri {
+fn origin(provider: &Endpoint) -> http::Uri {
     http::Uri::builder()
         .scheme("https")
         .authority(provider.address.to_string())

@@ -1,7 +1,7 @@
 //! The body of the answer to a forwarded call.
 
 use super::attempt::Attempt;
-use crate::registry::Provider;
+use crate::registry::Endpoint;
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
@@ -69,7 +69,7 @@ impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for Forwarded<B> {
     }
 }
 
-fn lost(provider: &Provider, error: &(dyn Error + 'static)) -> HeaderMap {
+fn lost(provider: &Endpoint, error: &(dyn Error + 'static)) -> HeaderMap {
     let why = error_chain(error);
     let message = format!("the answer of node {} was cut off: {why}", provider.node);
     Fault::new(Reason::ProviderLost, message).to_trailers()

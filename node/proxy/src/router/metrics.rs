@@ -1,11 +1,8 @@
 //! Metrics of the router.
 
-use super::{
-    overhead::{BOUNDS, Overhead},
-    retry::Why,
-};
+use super::overhead::{BOUNDS, Overhead};
 use crate::registry::Registry;
-use p2p_core::balancer::CircuitState;
+use p2p_core::balancer::{CircuitState, Condition, RetryReason};
 use p2p_runtime::telemetry::Durations;
 use prometheus_client::{
     collector::Collector,
@@ -36,7 +33,7 @@ pub(super) struct RouterMetrics {
     pub(super) served_here: Counter,
     forwarded: Counter,
     overhead: Durations,
-    retries: [Counter; Why::ALL.len()],
+    retries: [Counter; RetryReason::ALL.len()],
     /// Calls that were not retried because the budget was exhausted.
     pub(super) denied: Counter,
 }
@@ -89,7 +86,8 @@ impl RouterMetrics {
             served_here: of("local"),
             forwarded: of("forwarded"),
             overhead,
-            retries: Why::ALL.map(|why| retries.get_or_create_owned(&RetryLabels { reason: why.word() })),
+            retries: RetryReason::ALL
+                .map(|why| retries.get_or_create_owned(&RetryLabels { reason: why.word() })),
             denied,
         }
     }
@@ -102,9 +100,9 @@ impl RouterMetrics {
         }
     }
 
-    pub(super) fn retried(&self, why: Why) {
+    pub(super) fn retried(&self, why: RetryReason) {
         // Compared by label, because the value may contain a pause.
-        if let Some(place) = Why::ALL.iter().position(|known| known.word() == why.word()) {
+        if let Some(place) = RetryReason::ALL.iter().position(|known| known.word() == why.word()) {
             self.retries[place].inc();
         }
     }
@@ -117,7 +115,9 @@ struct Circuits(Arc<Registry>);
 impl Collector for Circuits {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let (mut closed, mut open, mut half_open) = (0, 0, 0);
+        let mut conditions = [0; Condition::ALL.len()];
         for provider in self.0.table().services.values().flat_map(|nodes| nodes.values()) {
+            conditions[provider.condition() as usize] += 1;
             match provider.snapshot().circuit {
                 CircuitState::Closed => closed += 1,
                 CircuitState::Open { .. } => open += 1,
@@ -130,6 +130,12 @@ impl Collector for Circuits {
         for (state, count) in [("closed", closed), ("open", open), ("half_open", half_open)] {
             let labels = CircuitLabels { state };
             ConstGauge::<i64>::new(count).encode(family.encode_family(&labels)?)?;
+        }
+        let help = "Providers of services by whether they respond; those that do not get calls only as a last resort.";
+        let mut family = encoder.encode_descriptor("endpoints", help, None, kind)?;
+        for (condition, count) in Condition::ALL.into_iter().zip(conditions) {
+            ConstGauge::<i64>::new(count)
+                .encode(family.encode_family(&[("condition", condition.word())])?)?;
         }
         Ok(())
     }

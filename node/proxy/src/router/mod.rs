@@ -6,20 +6,19 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `mod` | the choice between this node and others; a single attempt at one provider |
-//! | `forward` `retry` | forwarding with retries: the next provider, and whether to try again |
-//! | `behind` | calls to a process behind this node |
-//! | `streamed` `traced` | attempts over the peer stream; spans of attempts |
-//! | `attempt` `forwarded` `held` | outcome of an attempt for load balancing; the answer's way back; buffering of answers |
+//! | `mod` | the endpoints that may serve a call |
+//! | `retry` | the retry loop, which asks the balancer for each attempt's endpoint |
+//! | `transport` `outcome` | one attempt at one endpoint; how it ended |
+//! | `attempt` `forwarded` `buffer` | its record for load balancing; the response's way back; buffering of responses |
 //! | `generic` `unary` `descriptors` | calls that this node makes for callers without stubs |
 //! | `deadline` `metrics` `overhead` | `grpc-timeout`; metrics; the time that a hop adds |
 
-use crate::registry::{Method, Provider, Registry};
+use crate::registry::{Endpoint, LocalHandler, Method, Registry};
 use futures_util::{FutureExt as _, future::Either};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use p2p_auth::auth::{Auth, Caller, SERVED_BY, TARGET_NODE};
-use p2p_core::{MethodPath, Moment, NodeId, method::StreamingKind, retry::RetryBudget, suggest};
-use p2p_peer::{PeerPool, SendError, Way, error_chain};
+use p2p_core::{Moment, NodeId, method::StreamingKind, retry::RetryBudget, suggest};
+use p2p_peer::PeerPool;
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::{code_word, trace::Tracer},
@@ -32,32 +31,27 @@ use tokio::time::Instant;
 use tonic::body::Body;
 
 mod attempt;
-mod behind;
+mod buffer;
 mod deadline;
 mod descriptors;
-mod forward;
+
 mod forwarded;
 mod generic;
-mod held;
 mod metrics;
+mod outcome;
 mod overhead;
 mod retry;
-mod streamed;
-mod traced;
+mod transport;
 mod unary;
 
-use attempt::Attempt;
-use behind::serve_behind;
 use deadline::timed_out;
-use forwarded::Forwarded;
+
 use generic::Generic;
 use metrics::RouterMetrics;
-use p2p_client::{
-    head::{self, HEAD_MAX},
-    is_unprocessed,
-    outgoing::Outgoing,
-};
-use retry::Candidates;
+use p2p_client::head::{self, HEAD_MAX};
+use retry::{Call, Endpoints};
+
+pub(crate) use {outcome::AttemptError, transport::OutboundRequest};
 
 pub use deadline::{GRPC_TIMEOUT, grpc_timeout, timeout_header};
 pub use unary::{Answer, AnswerLimit, Inherited, JsonMethod, Target, UnaryCall};
@@ -76,20 +70,6 @@ pub struct Router {
     retries: Mutex<RetryBudget>,
     started: Instant,
     generic: Generic,
-}
-
-/// The maximum number of attempts per call.
-const MAX_TRIES: usize = 3;
-
-/// Why a provider gave no answer.
-enum Unanswered {
-    /// The provider could not be connected to; the call was not sent.
-    Unreached(Fault),
-    /// The connection was closing, and the call was not processed. The flag tells whether the request is still intact because
-    /// nothing of it was sent.
-    Closed(Fault, bool),
-    /// The connection or stream broke; the call may have been processed.
-    Lost(Fault),
 }
 
 impl Router {
@@ -155,57 +135,61 @@ impl Router {
         method: &Method,
         caller: &Arc<Caller>,
         deadline: Option<Instant>,
-        mut request: Box<Request<Body>>,
+        request: Box<Request<Body>>,
     ) -> Result<(Response<Body>, NodeId), Fault> {
+        within(deadline, self.dispatch(method, caller, deadline, request)?).await?
+    }
+
+    /// [`Self::route`] for a caller that enforces the deadline itself.
+    #[doc(hidden)]
+    pub fn dispatch<'a>(
+        &'a self,
+        method: &'a Method,
+        caller: &'a Arc<Caller>,
+        deadline: Option<Instant>,
+        mut request: Box<Request<Body>>,
+    ) -> Result<impl Future<Output = Result<(Response<Body>, NodeId), Fault>> + Send + 'a, Fault> {
+        let (here, forwarded) = (self.registry.node(), caller.forwarded_by.is_some());
         let target = take_target(request.headers_mut())?;
-        let here = target.as_ref().is_none_or(|target| target == self.registry.node());
-        let forwarded = caller.forwarded_by.is_some();
         // A draining service still serves calls from nodes that do not know yet that it is draining.
         let local = method.local.as_ref().or(method.draining.as_ref().filter(|_| forwarded));
-        let others = !forwarded && target.is_none() && !method.providers.is_empty();
-        let mut refused = None;
-        if let Some(local) = local.filter(|local| here && !(others && method.is_better_elsewhere(local))) {
+        let local = local.filter(|_| target.as_ref().is_none_or(|target| target == here));
+        // A service inside this node cannot fail apart from it, so there is nothing to balance or to keep for a retry.
+        if let Some(LocalHandler { handler, process: None }) = local {
             self.introduce(caller, &mut request);
-            // Only the connection to a process can break; this node's own services always answer.
-            let serving = match &local.process {
-                None => (local.handler)(request),
-                Some(process) if method.is_repeatable() && !forwarded => {
-                    Box::pin(self.serve_repeatable(method, local, process, deadline, others, request))
+            return Ok(Either::Left(handler(request).map(move |response| {
+                let response = response.map_err(|refused| refused.fault)?;
+                if timed_out(response.headers(), deadline) {
+                    return Err(late());
                 }
-                Some(process) => Box::pin(serve_behind(method, local, process, deadline, request)),
-            };
-            match within(deadline, serving).await? {
-                Ok(response) if timed_out(response.headers(), deadline) => return Err(late()),
-                Ok(response) => {
-                    self.metrics.served_here.inc();
-                    let mut response = refuse_oversized(response);
-                    response.headers_mut().insert(SERVED_BY, self.entry_node.clone());
-                    return Ok((response, self.registry.node().clone()));
-                }
-                // Another provider may take the call, unless it was addressed to this one.
-                Err(back) if !others => return Err(back.fault),
-                Err(back) => {
-                    refused = Some((back.fault, back.tried));
-                    request = back.request;
-                }
-            }
-        } else if forwarded {
-            return Err(Fault::new(
-                Reason::NotProvided,
-                format!("{} does not provide {} (any more)", self.registry.node(), method.info.path),
-            ));
+                self.metrics.served_here.inc();
+                Ok((self.served_here(response), here.clone()))
+            })));
         }
-        let named;
-        let candidates = match &target {
-            Some(target) => {
-                named = [self.named(method, target)?];
-                Candidates { providers: &named, near: 0 }
-            }
-            None => Candidates { providers: &method.providers, near: method.near },
+        let local = local.map_or(&[][..], |local| local.process.as_slice());
+        let endpoints = match &target {
+            _ if forwarded && local.is_empty() => return Err(self.not_provided(method.info.path.as_str())),
+            Some(target) if local.is_empty() => Endpoints::only(self.named(method, target)?),
+            None if !forwarded => Endpoints { local, remote: &method.providers, near: method.near },
+            Some(_) | None => Endpoints { local, ..Endpoints::default() },
         };
-        // Boxed, so that the future of local calls stays small.
-        within(deadline, Box::pin(self.forward(method, caller, deadline, candidates, request, refused)))
-            .await?
+        Ok(Either::Right(Box::pin(Call { router: self, method, caller, deadline, endpoints }.run(request))))
+    }
+
+    /// The refusal of a forwarded call, which its entry node sends elsewhere.
+    #[doc(hidden)]
+    pub fn not_provided(&self, method: &str) -> Fault {
+        Fault::new(
+            Reason::NotProvided,
+            format!("{} does not provide {method} (any more)", self.registry.node()),
+        )
+    }
+
+    /// Marks the response of a service at this node. Refusing oversized headers here gives a precise error and harms no other call.
+    fn served_here(&self, response: Response<Body>) -> Response<Body> {
+        let mut response = oversized(response.headers()).map_or(response, Fault::into_grpc);
+        response.headers_mut().insert(SERVED_BY, self.entry_node.clone());
+        response
     }
 
     /// Tells a service of this node who is calling.
@@ -218,10 +202,10 @@ impl Router {
     }
 
     /// The provider `target`, as requested by the caller.
-    fn named(&self, method: &Method, target: &NodeId) -> Result<Arc<Provider>, Fault> {
+    fn named<'a>(&self, method: &'a Method, target: &NodeId) -> Result<&'a Arc<Endpoint>, Fault> {
         let found = method.providers.iter().find(|provider| provider.node == *target);
         if let Some(provider) = found {
-            return Ok(provider.clone());
+            return Ok(provider);
         }
         let here = target == self.registry.node();
         Err(if here || self.registry.table().nodes.contains_key(target) {
@@ -244,71 +228,6 @@ impl Router {
     fn now(&self) -> Moment {
         Moment::at(self.started.elapsed())
     }
-
-    /// Makes a single attempt at one provider: over the peer stream if that takes the call, otherwise passed through. An
-    /// [`Attempt`] records the outcome until the answer's body ends.
-    async fn attempt(
-        &self,
-        method: &Method,
-        provider: &Arc<Provider>,
-        call: &mut Outgoing,
-    ) -> Result<Response<Body>, Unanswered> {
-        let unary = method.info.streaming == StreamingKind::Unary;
-        if unary && let Some(answer) = self.over_stream(provider, call.small()).await {
-            return answer;
-        }
-        // Boxed, so that the futures of calls that the stream takes stay small.
-        Box::pin(self.pass_through(provider, unary, call)).await
-    }
-
-    async fn pass_through(
-        &self,
-        provider: &Arc<Provider>,
-        unary: bool,
-        call: &mut Outgoing,
-    ) -> Result<Response<Body>, Unanswered> {
-        let mut attempt = Attempt::start(provider, unary);
-        let node = &provider.node;
-        let mut connection = match self.pool.get(node, provider.address).await {
-            Ok(connection) => connection,
-            Err(error) => {
-                attempt.failed();
-                let fault = Fault::new(Reason::ProviderUnreachable, format!("node {node}: {error}"));
-                return Err(Unanswered::Unreached(fault));
-            }
-        };
-        self.pool.streams().sent(Way::Passthrough);
-        match connection.send(call.take()).await {
-            Ok(response) => {
-                attempt.head(&response);
-                Ok(response.map(|body| Body::new(Forwarded::new(body, attempt))))
-            }
-            Err(SendError::Unsent(request)) => {
-                attempt.void();
-                call.put_back(request);
-                let text = format!("the connection to node {node} closed before the call was sent");
-                Err(Unanswered::Closed(Fault::new(Reason::ProviderUnreachable, text), true))
-            }
-            Err(SendError::Broken(error)) if is_unprocessed(&error) => {
-                attempt.void();
-                let text = format!("node {node} is stopping and has not processed the call");
-                Err(Unanswered::Closed(Fault::new(Reason::ProviderUnreachable, text), false))
-            }
-            Err(SendError::Broken(error)) => {
-                attempt.broke(&error);
-                let why = error_chain(&error);
-                let text = format!("the call to node {node} was cut off and may have been processed: {why}");
-                Err(Unanswered::Lost(Fault::new(Reason::ProviderLost, text)))
-            }
-        }
-    }
-}
-
-fn no_provider(path: &MethodPath) -> Fault {
-    Fault::new(
-        Reason::NoProvider,
-        format!("no live node provides {path} now; `p2pctl rpc list` shows providers"),
-    )
 }
 
 /// Removes and returns the node by which the caller wants to be served.
@@ -316,14 +235,6 @@ fn take_target(headers: &mut HeaderMap) -> Result<Option<NodeId>, Fault> {
     let Some(value) = headers.remove(TARGET_NODE) else { return Ok(None) };
     let id = value.to_str().ok().and_then(|text| text.parse().ok());
     id.map(Some).ok_or_else(|| Fault::new(Reason::InvalidArgument, "p2p-target-node is not a node id"))
-}
-
-/// Replaces an answer with oversized headers by a fault. Refusing it here gives a precise error and harms no other call.
-fn refuse_oversized(response: Response<Body>) -> Response<Body> {
-    match oversized(response.headers()) {
-        Some(fault) => fault.into_grpc(),
-        None => response,
-    }
 }
 
 /// The fault that replaces an answer's headers or trailers if they are too large, or report a message over tonic's limit:

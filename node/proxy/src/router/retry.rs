@@ -1,212 +1,248 @@
-//! Retries: whether a call is tried again, and at which provider.
+//! The retry loop. [`Attempts`] decides; this waits for responses, and enforces the budget and the deadline.
 //!
-//! | the previous attempt | retried | cost to the budget |
+//! | the previous attempt | next attempt | takes from the budget |
 //! |---|---|---|
-//! | was not sent, or provably not processed | yes | none |
-//! | may have been processed, and nothing of an answer was passed on | if the method is declared idempotent | one |
-//! | was answered UNAVAILABLE with `grpc-retry-pushback-ms` (gRFC A6) | if declared idempotent, after that time | one |
-//! | was answered otherwise | no | |
+//! | was not sent, or provably not processed | yes | no |
+//! | still waits for a connection to an unreachable endpoint | in its place, at a healthy endpoint | no |
+//! | waits for an endpoint that has stopped responding | if idempotent: beside it, at a healthy endpoint | no |
+//! | broke, and nothing of a response was passed on | if idempotent | yes |
+//! | got UNAVAILABLE with `grpc-retry-pushback-ms` (gRFC A6) | if idempotent, after that time | yes |
+//! | got any other response | no | |
 
-use super::MAX_TRIES;
-use crate::registry::Provider;
-use http::{HeaderMap, HeaderName};
-use p2p_core::balancer::Providers;
-use p2p_runtime::error::{LOST, UNPROCESSED};
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
+use super::{
+    Router, late,
+    outcome::AttemptError,
+    overhead::Overhead,
+    timed_out,
+    transport::{OutboundRequest, SentOver},
 };
-use tonic::{Code, Status};
+use crate::{endpoint::Endpoint, registry::Method};
+use futures_util::FutureExt as _;
+use http::{HeaderName, Request, Response};
+use p2p_auth::auth::Caller;
+use p2p_client::outgoing::{Ahead, Outgoing};
+use p2p_core::{
+    NodeId,
+    balancer::{ATTEMPTS_MAX, Attempts, Candidate, Condition, RetryReason, Tiers},
+    method::StreamingKind,
+};
+use p2p_runtime::error::Fault;
+use std::{
+    future::{pending, poll_fn},
+    sync::Arc,
+    task::Poll,
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+use tonic::body::Body;
 
 /// The number of previous attempts that a provider may have processed (gRFC A6).
-pub(super) const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
-/// The delay after which a provider accepts a retry, in milliseconds. Any other value forbids retries (gRFC A6).
-const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
-/// The longest pushback that is waited for here; longer ones are left to the caller.
-const PUSHBACK_MAX: Duration = Duration::from_secs(2);
+const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
+/// How often a waiting call that could move checks whether it should.
+const HEDGE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Why a call is retried.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Why {
-    /// There was no connection to the provider.
-    Unreached,
-    /// The connection was closing, and the call was not processed.
-    Closed,
-    /// The provider answered that it has not processed the call.
-    Refused,
-    /// The connection or stream broke.
-    Lost,
-    /// The provider asked for a retry after this time.
-    Pushback(Duration),
-}
-
-impl Why {
-    /// One value for each label in metrics.
-    pub(super) const ALL: [Self; 5] =
-        [Self::Unreached, Self::Closed, Self::Refused, Self::Lost, Self::Pushback(Duration::ZERO)];
-
-    pub(super) fn word(self) -> &'static str {
-        match self {
-            Self::Unreached => "unreached",
-            Self::Closed => "closed",
-            Self::Refused => "refused",
-            Self::Lost => "lost",
-            Self::Pushback(_) => "pushback",
-        }
-    }
-
-    /// Whether the call may have been processed.
-    pub(super) fn is_doubtful(self) -> bool {
-        match self {
-            Self::Unreached | Self::Closed | Self::Refused => false,
-            Self::Lost | Self::Pushback(_) => true,
-        }
-    }
-
-    /// Why a call with this answer may be retried; `None` if the answer is final.
-    pub(super) fn of_answer(headers: &HeaderMap) -> Option<Self> {
-        if headers.contains_key(UNPROCESSED) {
-            return Some(Self::Refused);
-        }
-        if headers.contains_key(LOST) {
-            return Some(Self::Lost);
-        }
-        let pushback = headers.get(PUSHBACK)?;
-        let unavailable = headers
-            .get(Status::GRPC_STATUS)
-            .is_some_and(|code| Code::from_bytes(code.as_bytes()) == Code::Unavailable);
-        let pause = Duration::from_millis(pushback.to_str().ok()?.parse().ok()?);
-        (unavailable && pause <= PUSHBACK_MAX).then_some(Self::Pushback(pause))
-    }
-}
-
-/// The providers of a method. The first `near` are preferred.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Candidates<'a> {
-    pub(super) providers: &'a [Arc<Provider>],
+/// The endpoints that may serve a call.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Endpoints<'a> {
+    pub(super) local: &'a [Arc<Endpoint>],
+    pub(super) remote: &'a [Arc<Endpoint>],
+    /// How many of `remote`, at its start, are in this node's zone.
     pub(super) near: usize,
 }
 
-/// The attempts of one call.
-#[derive(Debug)]
-pub(super) struct Tries<'a> {
-    to: Candidates<'a>,
-    tried: [usize; MAX_TRIES],
-    count: usize,
-    /// The maximum number of attempts.
-    max: usize,
-    /// The provider that may be tried a second time, once, if no other is left.
-    again: Option<usize>,
-    repeated: bool,
+impl<'a> Endpoints<'a> {
+    pub(super) fn only(remote: &'a Arc<Endpoint>) -> Self {
+        Self { remote: std::slice::from_ref(remote), ..Self::default() }
+    }
+
+    fn tiers(self) -> Tiers {
+        Tiers { local: self.local.len(), near: self.near, far: self.remote.len() - self.near }
+    }
+
+    fn get(self, index: usize) -> &'a Arc<Endpoint> {
+        self.local.get(index).unwrap_or_else(|| &self.remote[index - self.local.len()])
+    }
+
+    fn candidates(self) -> impl Fn(usize) -> Candidate {
+        let now = std::time::Instant::now();
+        move |index| self.get(index).candidate(now)
+    }
 }
 
-impl<'a> Tries<'a> {
-    /// No attempts yet at the candidates `to`, but `before` at this node itself.
-    pub(super) fn new(to: Candidates<'a>, before: usize) -> Self {
-        let max = MAX_TRIES.saturating_sub(before);
-        Self { to, tried: [0; MAX_TRIES], count: 0, max, again: None, repeated: false }
+/// What all attempts of a call share.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Call<'a> {
+    pub(super) router: &'a Router,
+    pub(super) method: &'a Method,
+    pub(super) caller: &'a Arc<Caller>,
+    pub(super) deadline: Option<Instant>,
+    pub(super) endpoints: Endpoints<'a>,
+}
+
+impl Call<'_> {
+    /// Makes attempts until one has a final response. Returns it with the node that gave it.
+    pub(super) async fn run(
+        self,
+        mut request: Box<Request<Body>>,
+    ) -> Result<(Response<Body>, NodeId), Fault> {
+        let Self { router, method, endpoints, .. } = self;
+        if endpoints.local.is_empty() && endpoints.remote.is_empty() {
+            return Err(router.registry.no_provider(&method.info.path));
+        }
+        // Not measured for calls that this node makes on a caller's behalf: they also wait for descriptors and for their turn.
+        let direct = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();
+        let mut overhead = Overhead::since(self.caller.arrived);
+        overhead.stop();
+        let one_message = matches!(method.info.streaming, StreamingKind::Unary | StreamingKind::Server);
+        let mut request = Outgoing::of(request, if one_message { Ahead::ToItsEnd } else { Ahead::Not }).await;
+        overhead.go_on();
+        if self.is_entry() {
+            router.budget().called(router.now());
+        }
+        let can_hedge = method.is_repeatable() && request.small().is_some();
+
+        let mut attempts = Attempts::new(endpoints.tiers(), method.is_repeatable());
+        let sent: [SentOver; ATTEMPTS_MAX] = Default::default();
+        let mut running = [const { None }; ATTEMPTS_MAX];
+        let mut failure: Option<(Box<AttemptError>, usize)> = None;
+        let mut next = attempts.first(endpoints.candidates(), &mut rand::rng());
+        overhead.stop();
+        let (response, endpoint) = loop {
+            let latest = attempts.tried().len().saturating_sub(1);
+            if let Some(endpoint) = next.take() {
+                let copy = copy_of(&mut request, attempts.processed());
+                running[latest] = Some(Box::pin(self.attempt(endpoints.get(endpoint), copy, &sent[latest])));
+            } else if running.iter().all(Option::is_none) {
+                let (error, endpoint) =
+                    failure.ok_or_else(|| router.registry.no_provider(&method.info.path))?;
+                break (error.result?, endpoint);
+            }
+            let review = async {
+                if can_hedge || sent[latest].get().is_none() {
+                    sleep(HEDGE_INTERVAL).await
+                } else {
+                    pending().await
+                }
+            };
+            let ended = tokio::select! {
+                biased;
+                ended = first_ready(&mut running) => Some(ended),
+                () = review => None,
+            };
+            match ended {
+                Some((number, Ok(response))) => break (response, attempts.tried()[number]),
+                Some((number, Err(error))) => {
+                    let endpoint = attempts.tried()[number];
+                    if request.again() {
+                        next = Box::pin(self.retry(&mut attempts, endpoint, error.reason)).await;
+                    }
+                    if failure.as_ref().is_none_or(|(earlier, _)| error.supersedes(earlier)) {
+                        failure = Some((error, endpoint));
+                    }
+                }
+                None if can_hedge || sent[latest].get().is_none() => {
+                    next = self.hedge(&mut attempts, &mut running, &sent).filter(|_| request.again());
+                }
+                None => {}
+            }
+        };
+        if timed_out(response.headers(), self.deadline) {
+            return Err(late());
+        }
+        if endpoint < endpoints.local.len() {
+            router.metrics.served_here.inc();
+        } else {
+            router.metrics.forwarded(direct.then_some(&overhead));
+        }
+        Ok((response, endpoints.get(endpoint).node.clone()))
     }
 
-    /// Whether another attempt is possible.
-    pub(super) fn more(&self) -> bool {
-        let untried = (0..self.to.providers.len()).any(|index| !self.tried[..self.count].contains(&index));
-        self.count < self.max && (untried || self.again.is_some())
+    /// Whether the call entered the cluster here. Only that node repeats failed calls, or retries would multiply.
+    pub(super) fn is_entry(&self) -> bool {
+        self.caller.forwarded_by.is_none()
     }
 
-    /// Chooses the next provider.
-    pub(super) fn next(&mut self) -> Option<&'a Arc<Provider>> {
-        if self.count >= self.max {
+    /// The endpoint to try after `failed`, if the budget and the deadline allow it. Waits for the service's pushback.
+    async fn retry(&self, attempts: &mut Attempts, failed: usize, reason: RetryReason) -> Option<usize> {
+        let router = self.router;
+        let pause = if let RetryReason::Pushback(pause) = reason { pause } else { Duration::ZERO };
+        let late = self.deadline.is_some_and(|deadline| Instant::now() + pause >= deadline);
+        if late || (reason.is_possibly_processed() && !self.is_entry()) {
             return None;
         }
-        let Candidates { providers, near } = self.to;
-        let choice = Providers { count: providers.len(), near, tried: &self.tried[..self.count] };
-        let now = Instant::now();
-        let chosen = choice.choose(|index| providers[index].candidate(now), &mut rand::rng());
-        let chosen = chosen.or_else(|| self.again.take().inspect(|_| self.repeated = true))?;
-        self.tried[self.count] = chosen;
-        self.count += 1;
-        Some(&providers[chosen])
+        let next = attempts.retry(failed, reason, self.endpoints.candidates(), &mut rand::rng())?;
+        if reason.is_possibly_processed() && !router.budget().take(router.now()) {
+            router.metrics.denied.inc();
+            return None;
+        }
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        self.count_retry(next, reason);
+        Some(next)
     }
 
-    /// Allows a second attempt at the last provider: it may serve the call over a new connection.
-    pub(super) fn allow_again(&mut self) {
-        if !self.repeated {
-            self.again = self.count.checked_sub(1).map(|last| self.tried[last]);
+    /// A healthy endpoint, if all `running` attempts have stalled. Those that were sent go on, so a false alarm fails no call.
+    fn hedge<F>(
+        &self,
+        attempts: &mut Attempts,
+        running: &mut [Option<F>],
+        sent: &[SentOver],
+    ) -> Option<usize> {
+        let (mut stalled, mut reason) = (Vec::new(), RetryReason::NotSent);
+        for (number, &endpoint) in
+            attempts.tried().iter().enumerate().filter(|(number, _)| running[*number].is_some())
+        {
+            let connection = sent[number].get();
+            let silent = connection.as_ref().filter(|connection| connection.is_silent());
+            if silent.is_none() && self.endpoints.get(endpoint).condition() == Condition::Responsive {
+                return None;
+            }
+            // Over a new connection, the same endpoint is as good as any.
+            if !silent.is_some_and(|connection| connection.replaced.is_cancelled()) {
+                stalled.push(endpoint);
+            }
+            reason = if connection.is_some() { RetryReason::Stalled } else { RetryReason::NotSent };
         }
+        let next = attempts.hedge(&stalled, reason, self.endpoints.candidates(), &mut rand::rng())?;
+        for (attempt, sent) in running.iter_mut().zip(sent) {
+            attempt.take_if(|_| sent.get().is_none());
+        }
+        self.count_retry(next, reason);
+        Some(next)
+    }
+
+    fn count_retry(&self, next: usize, reason: RetryReason) {
+        let node = &self.endpoints.get(next).node;
+        p2p_runtime::debug!(peer.id = %node, method = %self.method.info.path, why = reason.word(), "retrying call");
+        self.router.metrics.retried(reason);
     }
 }
 
-/// The number of previous attempts reported by the caller.
-pub(super) fn previous_attempts(headers: &HeaderMap) -> u32 {
-    let value = headers.get(PREVIOUS_ATTEMPTS).and_then(|value| value.to_str().ok());
-    value.and_then(|text| text.parse().ok()).unwrap_or_default()
+/// The request for an attempt after `processed` others. Each has its own headers: a node gets the caller's token, a process
+/// must not.
+fn copy_of(request: &mut Outgoing, processed: u32) -> OutboundRequest {
+    let mut copy = match request.small() {
+        Some(small) => OutboundRequest::Complete(Box::new(small.clone())),
+        None => OutboundRequest::Streaming(request.take()),
+    };
+    if processed > 0 {
+        let headers = copy.headers_mut();
+        let by_caller = headers.get(PREVIOUS_ATTEMPTS).and_then(|value| value.to_str().ok()?.parse().ok());
+        headers.insert(PREVIOUS_ATTEMPTS, processed.saturating_add(by_caller.unwrap_or(0)).into());
+    }
+    copy
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn why(headers: &[(&'static str, &'static str)]) -> Option<Why> {
-        let pair = |(name, value)| (HeaderName::from_static(name), http::HeaderValue::from_static(value));
-        Why::of_answer(&headers.iter().copied().map(pair).collect())
-    }
-
-    #[test]
-    fn a_providers_own_status_is_its_answer_unless_it_says_when_to_come_back() {
-        let unavailable = ("grpc-status", "14");
-        assert_eq!(why(&[]), None);
-        assert_eq!(why(&[unavailable]), None);
-        assert_eq!(why(&[unavailable, ("p2p-unprocessed", "1")]), Some(Why::Refused));
-        assert_eq!(why(&[unavailable, ("p2p-lost", "1")]), Some(Why::Lost));
-        let pushback = |text| why(&[unavailable, ("grpc-retry-pushback-ms", text)]);
-        assert_eq!(pushback("0"), Some(Why::Pushback(Duration::ZERO)));
-        assert_eq!(pushback("2000"), Some(Why::Pushback(PUSHBACK_MAX)));
-        for text in ["2001", "-1", "soon", ""] {
-            assert_eq!(pushback(text), None, "{text:?}");
+/// Waits for one of `futures` and removes it. Returns its index and output.
+fn first_ready<F: Future + Unpin>(futures: &mut [Option<F>]) -> impl Future<Output = (usize, F::Output)> {
+    poll_fn(|context| {
+        for (index, slot) in futures.iter_mut().enumerate() {
+            if let Some(Poll::Ready(output)) = slot.as_mut().map(|future| future.poll_unpin(context)) {
+                *slot = None;
+                return Poll::Ready((index, output));
+            }
         }
-        assert_eq!(
-            why(&[("grpc-status", "8"), ("grpc-retry-pushback-ms", "0")]),
-            None,
-            "that is the caller's to wait for"
-        );
-    }
-
-    fn providers(count: u16) -> Vec<Arc<Provider>> {
-        let provider = |number: u16| {
-            let node = format!("w{number}").parse().expect("a node id");
-            Arc::new(Provider::new(node, ([127, 0, 0, 1], number).into()))
-        };
-        (1..=count).map(provider).collect()
-    }
-
-    #[test]
-    fn each_provider_is_tried_once_and_the_last_one_twice_only_if_nobody_else_is_left() {
-        let all = providers(2);
-        let mut tries = Tries::new(Candidates { providers: &all, near: 0 }, 0);
-        let first = tries.next().expect("a provider").clone();
-        tries.allow_again();
-        let second = tries.next().expect("the other").clone();
-        assert_ne!(first.node, second.node);
-        assert!(tries.more());
-        assert_eq!(tries.next().expect("again").node, first.node);
-        assert!(!tries.more() && tries.next().is_none(), "three are enough");
-
-        let one = providers(1);
-        let mut tries = Tries::new(Candidates { providers: &one, near: 0 }, 0);
-        assert!(tries.more() && tries.next().is_some() && !tries.more());
-        for _ in 0..2 {
-            tries.allow_again();
-        }
-        assert!(tries.more() && tries.next().is_some());
-        tries.allow_again();
-        assert!(!tries.more() && tries.next().is_none(), "once");
-    }
-
-    #[test]
-    fn a_try_at_a_process_behind_this_node_is_one_of_the_three() {
-        let all = providers(5);
-        let mut tries = Tries::new(Candidates { providers: &all, near: 0 }, 1);
-        assert!(tries.next().is_some() && tries.next().is_some());
-        assert!(!tries.more() && tries.next().is_none());
-    }
+        Poll::Pending
+    })
 }

@@ -1,7 +1,11 @@
 //! Generic calls: unary calls that this node makes for callers without stubs, by `RpcService` and `POST /rpc`.
 
-use super::{Router, retry::Candidates, within};
-use crate::registry::{Method, Provider};
+use super::{
+    Router,
+    retry::{Call, Endpoints},
+    within,
+};
+use crate::registry::{Endpoint, Method};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -40,7 +44,7 @@ pub enum Target<'a> {
     /// Only this node.
     Node(&'a NodeId),
     /// Only this provider, even if it is suspect.
-    Provider(&'a Arc<Provider>),
+    Provider(&'a Arc<Endpoint>),
 }
 
 /// What calls take over from the request for which they are made: its id, which the service then sees as the caller does, and
@@ -219,8 +223,9 @@ impl Router {
         inherited.write(headers);
         let (response, node) = match target {
             Target::Provider(provider) if provider.node != *self.registry.node() => {
-                let to = Candidates { providers: std::slice::from_ref(provider), near: 0 };
-                let forwarded = self.forward(method, caller, deadline, to, request, None);
+                let forwarded =
+                    Call { router: self, method, caller, deadline, endpoints: Endpoints::only(provider) }
+                        .run(request);
                 within(deadline, Box::pin(forwarded)).await??
             }
             Target::Any => self.route(method, caller, deadline, request).await?,

@@ -1,41 +1,70 @@
-//! The connections to an upstream. Calls share one; more are opened only while calls occupy all streams that the process allows
-//! on the others, such as 100 per connection with ASP.NET Core.
+//! The connections to an upstream, dialled on demand and one at a time.
 //!
-//! Connections are dialled on demand, one at a time, and replaced when they break. A call that waits for a dial takes any stream
-//! that becomes free first, since a process may refuse further connections but still serve the existing ones. No pings are sent,
-//! because servers built on gRPC's core close connections that ping while idle. The health check detects a process that hangs and
-//! a connection that has died silently, by using the connection that the next call would take; calls in flight there end by their
-//! deadlines. The connection is then replaced, but only once the new one is open: a process that has merely stalled accepts none,
-//! and answers the waiting calls when it resumes.
+//! Calls share one connection; more are opened while calls occupy all streams that the process allows, such as 100 with ASP.NET
+//! Core. Uploads have connections of their own: with many servers, one that is not read uses up the window of its whole
+//! connection. A silent connection is replaced only once a new one responds, since a process that has merely stalled serves the
+//! waiting calls when it resumes.
 
 use super::{
-    connection::{Connection, Place},
+    connection::{Client, Connection, StreamPermit},
     dial::{DialError, Dialler},
     problem::Problem,
     spec::Spec,
 };
-use p2p_config::UpstreamUrl;
+use p2p_config::{HealthCheck, UpstreamUrl};
+use p2p_peer::liveness::{Liveness, beside};
 use std::{
+    future::pending,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::{Duration, Instant},
 };
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::{sleep, timeout},
+};
 
-/// The maximum number of connections for calls. When all are full, calls are refused and may go to another provider.
-const CONNECTIONS_MAX: usize = 32;
+/// The maximum number of connections for new calls. When all are full, calls are refused and may go to another provider.
+const CONNECTIONS_MAX: usize = 64;
+/// How long a second connection may take to respond before the process is blamed for the silence of the first.
+const SECOND_OPINION: Duration = Duration::from_millis(200);
+/// How long its probe is waited for, before a third is dialled.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between dials that replace a silent connection.
+const REDIAL_PAUSE: Duration = Duration::from_millis(500);
 
 /// A dial in progress. It yields an error if the dial fails, and closes when it ends.
 type Dial = watch::Receiver<Option<Arc<DialError>>>;
 
+#[derive(Debug)]
+struct Pooled {
+    connection: Arc<Connection>,
+    for_uploads: bool,
+}
+
 #[derive(Debug, Default)]
 struct State {
-    /// The connections for calls, oldest first. Calls take the first with room.
-    open: Vec<Connection>,
+    /// The connections for calls, oldest first.
+    open: Vec<Pooled>,
     /// When the oldest connection was opened. Kept after all have closed.
     oldest: Option<Instant>,
     /// The last dial, shared by all callers that wait for one.
     dial: Option<Dial>,
+    /// Whether the last dial failed. The process may take no more connections, so calls do not wait for a better one.
+    dial_failed: bool,
+}
+
+impl State {
+    /// A free stream on a connection that suits the call.
+    fn suitable(&self, upload: bool) -> Option<StreamPermit> {
+        let suits = |open: &&Pooled| open.for_uploads == upload && !open.connection.is_congested();
+        self.open.iter().filter(suits).find_map(|open| open.connection.reserve())
+    }
+
+    /// A free stream on any connection; the oldest is spared for small requests.
+    fn any(&self) -> Option<StreamPermit> {
+        self.open.iter().rev().find_map(|open| open.connection.reserve())
+    }
 }
 
 /// The pool of connections to an upstream.
@@ -45,16 +74,21 @@ pub(super) struct Channel(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     dialler: Dialler,
+    /// Whether the process may be sent probes.
+    probed: bool,
     state: Mutex<State>,
     /// Notified of each stream that becomes free.
     freed: Arc<Notify>,
+    /// The number of silent connections for which no replacement responds, either.
+    silent: watch::Sender<usize>,
 }
 
 impl Channel {
     /// The channel to the process of `spec`, without any connection yet.
     pub(super) fn new(spec: &Spec) -> Result<Self, Problem> {
-        let dialler = Dialler::new(spec)?;
-        Ok(Self(Arc::new(Shared { dialler, state: Mutex::default(), freed: Arc::default() })))
+        let (dialler, probed) = (Dialler::new(spec)?, spec.health != HealthCheck::None);
+        let (state, freed, silent) = Default::default();
+        Ok(Self(Arc::new(Shared { dialler, probed, state, freed, silent })))
     }
 
     /// The URL of the process.
@@ -68,56 +102,49 @@ impl Channel {
         self.0.state().oldest
     }
 
-    /// The connection that the next call would take, for requests of the node itself. If calls occupy all their streams, it is a
-    /// full connection, on which one stream is reserved for this.
-    pub(super) async fn get(&self) -> Result<Connection, Arc<DialError>> {
-        let open = {
-            let state = self.0.state();
-            let free = state.open.iter().find(|open| open.has_room());
-            free.or(state.open.last()).cloned()
+    /// Above zero while the process does not respond.
+    pub(super) fn silence(&self) -> watch::Receiver<usize> {
+        self.0.silent.subscribe()
+    }
+
+    /// A connection for requests of the node itself, for which each one reserves a stream.
+    pub(super) async fn get(&self) -> Result<Client, Arc<DialError>> {
+        let best = |state: &State| {
+            state.open.iter().min_by_key(|open| open.for_uploads).map(|open| open.connection.clone())
         };
-        match open {
-            Some(open) => Ok(open),
-            None => self.take().await.map(|(connection, _place)| connection),
+        loop {
+            let dial = {
+                let mut state = self.0.state();
+                match best(&state) {
+                    Some(connection) => return Ok(Client(connection)),
+                    None => self.0.dialling(&mut state, false),
+                }
+            };
+            outcome_of(dial).await?;
         }
     }
 
-    /// A connection for a call, dialled if none has room, and the call's stream on it; `None` instead of the stream if all
-    /// connections are full.
-    pub(super) async fn take(&self) -> Result<(Connection, Option<Place>), Arc<DialError>> {
-        match self.0.free() {
-            Some((connection, place)) => Ok((connection, Some(place))),
+    /// A stream for a call; `None` if all connections are full.
+    pub(super) async fn take(&self, upload: bool) -> Result<Option<StreamPermit>, Arc<DialError>> {
+        let free = self.0.state().suitable(upload);
+        match free {
+            Some(permit) => Ok(Some(permit)),
             // Boxed, so that the future stays small for calls that get a stream at once.
-            None => Box::pin(self.0.wait()).await,
+            None => Box::pin(self.0.wait(upload)).await,
         }
     }
 
     /// Removes a connection that takes no more calls.
-    pub(super) fn forget(&self, connection: &Connection) {
-        self.0.state().open.retain(|open| !open.is(connection));
+    pub(super) fn forget(&self, connection: &Arc<Connection>) {
+        self.0.state().open.retain(|open| !Arc::ptr_eq(&open.connection, connection));
     }
 
-    /// Replaces all open connections by a new one, because one of them does not respond. Calls keep using them until the new one
-    /// is open: if the process has merely stalled, it will answer them.
-    pub(super) async fn replace(&self) {
-        let (silent, dial) = {
-            let mut state = self.0.state();
-            if state.open.is_empty() {
-                return;
-            }
-            let silent = state.open.clone();
-            (silent, self.0.dialling(&mut state))
-        };
-        if failure_of(dial).await.is_none() {
-            self.0.state().open.retain(|open| !silent.iter().any(|silent| silent.is(open)));
-        }
-    }
-
-    /// Closes all unused connections except one.
+    /// Closes all unused connections except one of each kind.
     pub(super) fn close_idle(&self) {
-        let mut kept = false;
-        let mut state = self.0.state();
-        state.open.retain(|open| open.is_in_use() || !std::mem::replace(&mut kept, true));
+        let mut kept = [false; 2];
+        self.0.state().open.retain(|open| {
+            open.connection.is_in_use() || !std::mem::replace(&mut kept[usize::from(open.for_uploads)], true)
+        });
     }
 
     /// Tests whether the process accepts connections, by opening and closing one.
@@ -130,77 +157,133 @@ impl Shared {
     /// Locks the state and removes closed connections.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.open.retain(|open| !open.is_closed());
-        let oldest = state.open.first().map(|open| open.opened);
-        state.oldest = oldest.or(state.oldest);
+        state.open.retain(|open| !open.connection.is_closed());
+        state.oldest = state.open.first().map(|open| open.connection.opened).or(state.oldest);
         state
     }
 
-    /// A free stream of an open connection.
-    fn free(&self) -> Option<(Connection, Place)> {
-        self.state().open.iter().find_map(|open| open.place().map(|place| (open.clone(), place)))
-    }
-
-    /// Waits for a free stream on an existing or an additional connection.
-    async fn wait(self: &Arc<Self>) -> Result<(Connection, Option<Place>), Arc<DialError>> {
+    /// Waits for an additional connection, or for a stream that becomes free first.
+    async fn wait(self: &Arc<Self>, upload: bool) -> Result<Option<StreamPermit>, Arc<DialError>> {
         loop {
             let mut freed = pin!(self.freed.notified());
             // From here on, no notification is missed.
             freed.as_mut().enable();
-            if let Some((connection, place)) = self.free() {
-                return Ok((connection, Some(place)));
-            }
-            let dial = match self.another() {
-                Ok(dial) => dial,
-                Err(full) => return Ok((full, None)),
-            };
-            tokio::select! {
-                biased;
-                () = freed => {}
-                failure = failure_of(dial) => {
-                    if let Some(error) = failure {
-                        let full = self.state().open.last().cloned();
-                        return full.map(|full| (full, None)).ok_or(error);
-                    }
+            let dial = {
+                let mut state = self.state();
+                if let Some(permit) = state.suitable(upload) {
+                    return Ok(Some(permit));
                 }
+                if state.open.len() >= CONNECTIONS_MAX {
+                    return Ok(state.any());
+                }
+                let dial = self.dialling(&mut state, upload);
+                if state.dial_failed
+                    && let Some(permit) = state.any()
+                {
+                    return Ok(Some(permit));
+                }
+                dial
+            };
+            let dialled = tokio::select! {
+                biased;
+                () = freed => continue,
+                dialled = outcome_of(dial) => dialled,
+            };
+            if let Err(error) = dialled {
+                let state = self.state();
+                return if state.open.is_empty() { Err(error) } else { Ok(state.any()) };
             }
         }
     }
 
-    /// Dials an additional connection, or returns a full one if the limit is reached.
-    fn another(self: &Arc<Self>) -> Result<Dial, Connection> {
-        let mut state = self.state();
-        if state.open.len() >= CONNECTIONS_MAX
-            && let Some(full) = state.open.last()
-        {
-            return Err(full.clone());
-        }
-        Ok(self.dialling(&mut state))
-    }
-
-    /// The dial in progress, started if there is none.
-    fn dialling(self: &Arc<Self>, state: &mut State) -> Dial {
+    /// The dial in progress, started if there is none. It goes on even if all its callers find a stream before.
+    fn dialling(self: &Arc<Self>, state: &mut State, for_uploads: bool) -> Dial {
         // The channel is closed once the dial has ended.
         if let Some(dial) = state.dial.as_ref().filter(|dial| dial.has_changed().is_ok()) {
             return dial.clone();
         }
         let (failed, dial) = watch::channel(None);
-        state.dial = Some(dial.clone());
-        tokio::spawn(self.clone().dial(failed));
-        dial
+        let this = self.clone();
+        tokio::spawn(async move {
+            let dialled = this.dialler.dial(&this.freed).await;
+            let mut state = this.state();
+            state.dial_failed = dialled.is_err();
+            match dialled {
+                Ok(connection) => {
+                    state.open.push(Pooled { connection: this.monitored(connection), for_uploads })
+                }
+                Err(error) => drop(failed.send_replace(Some(Arc::new(error)))),
+            }
+        });
+        state.dial.insert(dial).clone()
     }
 
-    /// Opens an additional connection, even if all callers that waited for it have found a stream by then.
-    async fn dial(self: Arc<Self>, failed: watch::Sender<Option<Arc<DialError>>>) {
-        match self.dialler.dial(&self.freed).await {
-            Ok(dialled) => self.state().open.push(dialled),
-            Err(error) => drop(failed.send_replace(Some(Arc::new(error)))),
+    fn monitored(self: &Arc<Self>, connection: Connection) -> Arc<Connection> {
+        let connection = Arc::new(connection);
+        if self.probed {
+            let (pool, probed, silent) =
+                (Arc::downgrade(self), Arc::downgrade(&connection), connection.liveness.clone());
+            connection
+                .liveness
+                .monitor(move || probe(probed.clone()), move || replace(pool.clone(), silent.clone()));
         }
+        connection
     }
 }
 
-/// Waits for the end of a dial. Returns its error, if it failed.
-async fn failure_of(mut dial: Dial) -> Option<Arc<DialError>> {
-    dial.changed().await.ok()?;
-    dial.borrow().clone()
+async fn probe(connection: Weak<Connection>) {
+    let Some((probe, liveness)) = connection.upgrade().map(|open| (open.probe(), open.liveness.clone()))
+    else {
+        return;
+    };
+    // After GOAWAY, a connection cannot be probed, which is no evidence against it.
+    probe.await;
+    liveness.received();
+}
+
+/// Runs while a connection is silent.
+async fn replace(pool: Weak<Shared>, silent: Arc<Liveness>) {
+    let is_silent = |open: &Pooled| Arc::ptr_eq(&open.connection.liveness, &silent);
+    let Some(count) = pool.upgrade().map(|pool| pool.silent.clone()) else { return };
+    let blame = async {
+        sleep(SECOND_OPINION).await;
+        let _blamed = Blamed::new(count);
+        pending().await
+    };
+    let redial = async {
+        while let Some(pool) = pool.upgrade().filter(|pool| pool.state().open.iter().any(is_silent)) {
+            if let Ok(second) = pool.dialler.dial(&pool.freed).await
+                && timeout(PROBE_TIMEOUT, second.probe()).await == Ok(true)
+            {
+                if let Some(open) = pool.state().open.iter_mut().find(|open| is_silent(open)) {
+                    open.connection = pool.monitored(second);
+                }
+                return silent.replaced.cancel();
+            }
+            sleep(REDIAL_PAUSE).await;
+        }
+    };
+    beside(blame, redial).await;
+}
+
+/// Counts towards [`Channel::silence`] until it is dropped.
+struct Blamed(watch::Sender<usize>);
+
+impl Blamed {
+    fn new(count: watch::Sender<usize>) -> Self {
+        count.send_modify(|count| *count += 1);
+        Self(count)
+    }
+}
+
+impl Drop for Blamed {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}
+
+async fn outcome_of(mut dial: Dial) -> Result<(), Arc<DialError>> {
+    // An error means that the dial has ended.
+    dial.changed().await.ok();
+    dial.borrow().clone().map_or(Ok(()), Err)
 }

@@ -129,7 +129,7 @@ impl Upstreams {
                 }
             }
         }
-        let upstream = Upstream::new(spec, channel, &self.metrics, &self.tracer);
+        let upstream = Upstream::new(spec, channel, &self.metrics);
         let mut hosted = Hosted::new(upstream, registered, asked);
         if let Some((learned, problem)) = seen {
             (hosted.learned, hosted.problem) = (Some(learned), problem);

@@ -51,6 +51,10 @@ fn refused(status: &tonic::Status) -> Problem {
     if code == Code::Unimplemented {
         return Problem::NoHealth;
     }
+    // The check has timed out at the server, or found no free worker there.
+    if matches!(code, Code::DeadlineExceeded | Code::Cancelled | Code::ResourceExhausted) {
+        return Problem::Timeout("the health check");
+    }
     Problem::Unhealthy(format!("{}: {}", crate::registry::code_word(code), short(status.message())))
 }
 
@@ -78,6 +82,10 @@ async fn ask_for(service: &str, channel: &Channel) -> Result<Result<(), Problem>
 /// The problem behind a status that was created locally because the connection broke.
 pub(super) fn broken(status: &tonic::Status) -> Option<Problem> {
     let error = std::error::Error::source(status)?;
+    // Some servers reset a stream at its deadline.
+    if error.downcast_ref::<h2::Error>().is_some_and(|error| error.reason() == Some(h2::Reason::CANCEL)) {
+        return Some(Problem::Timeout("a request"));
+    }
     Some(Problem::Broken(format!("the connection: {}", p2p_peer::error_chain(error))))
 }
 

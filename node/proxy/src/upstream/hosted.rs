@@ -5,6 +5,7 @@ use super::{
     state::ServiceFile,
 };
 use crate::registry::{LocalService, Registry};
+use bytes::Bytes;
 use p2p_core::{
     ServiceName,
     grant::Grant,
@@ -16,6 +17,7 @@ use p2p_proto::{
     v1::{ServiceState, UpstreamInfo},
 };
 use p2p_runtime::telemetry::{Metrics, trace::Tracer};
+use p2p_schema::Schema;
 use prost::Message as _;
 use std::{
     collections::BTreeMap,
@@ -44,9 +46,16 @@ pub(super) struct Hosted {
     pub(super) problem: Option<Problem>,
     /// When it last passed a check, or was started.
     pub(super) renewed: (Instant, SystemTime),
-    /// The state and descriptor digest of its entry in the registry.
-    pub(super) shown: Option<(ServiceState, [u8; 32])>,
+    /// Its entry in the registry.
+    pub(super) shown: Option<Shown>,
     pub(super) task: Option<AbortHandle>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Shown {
+    state: ServiceState,
+    unresponsive: bool,
+    digest: [u8; 32],
 }
 
 impl Hosted {
@@ -73,6 +82,15 @@ impl Hosted {
             (ServiceState::Serving, Some(_)) => ServiceState::NotServing,
             (asked, _) => asked,
         }
+    }
+
+    /// Whether only timeouts speak against the process. They may mean that it is busy, so it remains a last resort.
+    fn is_unresponsive(&self) -> bool {
+        let timed_out = match &self.problem {
+            None => *self.upstream.channel.silence().borrow() > 0,
+            Some(problem) => matches!(problem, Problem::Timeout(_)),
+        };
+        timed_out && self.asked == ServiceState::Serving && self.learned.is_some()
     }
 
     fn info(&self) -> UpstreamInfo {
@@ -106,7 +124,7 @@ pub struct Upstreams {
     identity: Arc<IdentityStore>,
     pub(super) allow_remote: AtomicBool,
     pub(super) metrics: UpstreamMetrics,
-    pub(super) tracer: Tracer,
+
     services: Mutex<BTreeMap<ServiceName, Hosted>>,
     /// Locked by blocking threads only.
     pub(super) file: Arc<Mutex<ServiceFile>>,
@@ -121,7 +139,7 @@ impl Upstreams {
         identity: Arc<IdentityStore>,
         file: ServiceFile,
         allow_remote: bool,
-        tracer: Tracer,
+        _tracer: Tracer,
         metrics: &Metrics,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -129,7 +147,6 @@ impl Upstreams {
             identity,
             allow_remote: allow_remote.into(),
             metrics: metrics.register(UpstreamMetrics::register),
-            tracer,
             services: Mutex::default(),
             file: Arc::new(Mutex::new(file)),
             change: tokio::sync::Mutex::default(),
@@ -183,20 +200,26 @@ impl Upstreams {
 
     /// Updates the registry with the state of an upstream. Called with the services locked.
     pub(super) fn show(&self, hosted: &mut Hosted) {
-        let Some(learned) = &hosted.learned else { return };
-        let shows = (hosted.state(), learned.schema.digest());
+        let upstream = &hosted.upstream;
+        // Its name is published before its methods are known, so that callers get UNAVAILABLE instead of UNIMPLEMENTED.
+        let only_name = || {
+            self.granted(&upstream.spec, hosted.registered.is_some()).ok()?;
+            let schema = Arc::new(Schema::decode(Bytes::new()).ok()?);
+            Some(Learned { schema, methods: Vec::new(), asked: None })
+                .filter(|nothing| self.fits(&upstream.spec, nothing).is_ok())
+        };
+        let Some(learned) = hosted.learned.clone().or_else(only_name) else { return };
+        let shows = Shown {
+            state: hosted.state(),
+            unresponsive: hosted.is_unresponsive(),
+            digest: learned.schema.digest(),
+        };
         if hosted.shown == Some(shows) {
             return;
         }
-        let upstream = &hosted.upstream;
-        let service = LocalService::of_upstream(
-            upstream.name().clone(),
-            learned.methods.clone(),
-            learned.schema.clone(),
-            shows.0,
-            upstream.handler(),
-        )
-        .with_labels(&upstream.spec.labels);
+        let mut service = LocalService::of_process(upstream, learned.methods, learned.schema, shows.state)
+            .with_labels(&upstream.spec.labels);
+        service.unresponsive = shows.unresponsive;
         match self.registry.host(service) {
             Ok(()) => hosted.shown = Some(shows),
             Err(error) => hosted.problem = Some(Problem::Conflict(error.to_string())),

@@ -6,7 +6,7 @@
 //! | `channel` `connection` | its pool of HTTP/2 connections; a single connection and its capacity for calls |
 //! | `dial` | connecting: DNS, TCP, TLS and HTTP/2 |
 //! | `preface` | detection of the protocol by the first bytes received |
-//! | `relay` | relaying calls to the process, and answers back |
+//! | `relay` `body` `status` | a call to the process; its bodies; its status if the process sent none |
 //! | `learn` `descriptors` | discovery of its methods by reflection or from descriptors; validation of descriptors |
 //! | `health` | health checks |
 //! | `problem` | everything that can be wrong with it, with labels for metrics |
@@ -25,6 +25,7 @@
 //! The node passes bodies on as bytes. Descriptors from an upstream are accepted only within the limits in `descriptors`. If a
 //! process gives invalid answers, its callers get a precise status, and nobody else is affected.
 
+mod body;
 mod channel;
 mod configured;
 mod connection;
@@ -40,10 +41,12 @@ mod problem;
 mod relay;
 mod spec;
 mod state;
+mod status;
 mod watch;
 
 pub use hosted::Upstreams;
 pub use orders::Registration;
 pub use problem::Problem;
+pub(crate) use relay::Upstream;
 pub use spec::{LoadError, Spec};
 pub use state::ServiceFile;

@@ -60,7 +60,7 @@ impl Upstreams {
             let stored = StoredRegistration::new(&spec, by.clone(), lease);
             let (key, asked) = (spec.name.to_string(), this.stored_state(&spec.name));
             this.save(move |kept| kept.services.entry(key).or_default().registration = Some(stored)).await?;
-            let upstream = Upstream::new(spec.clone(), channel, &this.metrics, &this.tracer);
+            let upstream = Upstream::new(spec.clone(), channel, &this.metrics);
             let hosted = Hosted::new(upstream, Some((by, lease)), asked);
             this.insert(Hosted { learned: Some(learned), problem, ..hosted });
             p2p_runtime::info!(service = %spec.name, upstream = %spec.url, "service registered");
@@ -255,7 +255,7 @@ pub(super) mod tests {
     /// Hosts [`stock`] as registered by `registered_by`, or as configured.
     fn run(upstreams: &Arc<Upstreams>, registered_by: Option<&str>) -> Arc<Upstream> {
         let channel = Channel::new(&stock()).unwrap();
-        let upstream = Upstream::new(stock(), channel, &upstreams.metrics, &upstreams.tracer);
+        let upstream = Upstream::new(stock(), channel, &upstreams.metrics);
         let registered = registered_by.map(|by| (by.to_owned(), None));
         upstreams.insert(Hosted::new(upstream.clone(), registered, ServiceState::Serving));
         upstream

@@ -2,25 +2,31 @@
 //! answer is gRPC at all.
 
 use super::{
+    body::ResponseBody,
     channel::Channel,
-    connection::Place,
+    connection::StreamPermit,
     metrics::{ServiceMetrics, UpstreamMetrics},
     spec::Spec,
+    status,
 };
-use crate::registry::{Handler, Refused};
+use crate::{
+    registry::{Handler, Refused},
+    router::{AttemptError, OutboundRequest},
+};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
-use http_body::{Body as HttpBody, Frame, SizeHint};
-use hyper::body::Incoming;
-use p2p_client::{Replay, is_reset_here, is_unprocessed};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use http_body::{Body as HttpBody, Frame};
+
+use p2p_client::replay::is_refusal;
 use p2p_config::SeedHost;
-use p2p_core::ServiceName;
-use p2p_peer::{SendError, error_chain};
+use p2p_core::{ServiceName, balancer::RetryReason};
+use p2p_peer::{error_chain, liveness::Liveness};
 use p2p_runtime::{
     error::{Fault, Reason, trailers_of},
-    telemetry::trace::Tracer,
+    telemetry::trace::Span,
 };
 use std::{
+    convert::Infallible,
     pin::Pin,
     sync::{
         Arc,
@@ -29,39 +35,37 @@ use std::{
     task::{Context, Poll, ready},
 };
 use tokio::sync::Notify;
-use tonic::{Status, body::Body};
+use tonic::{Code, Status, body::Body};
 
-/// Connections tried for a call that could not be sent: the open one, and a new one.
-const TRIES: usize = 2;
 /// The prefix of headers that only nodes may set.
 const OURS: &str = "p2p-";
 
 /// A process that provides a service of this node.
 #[derive(Debug)]
-pub(super) struct Upstream {
+pub(crate) struct Upstream {
     pub(super) spec: Spec,
     pub(super) channel: Channel,
     in_flight: AtomicU32,
     pub(super) metrics: ServiceMetrics,
-    tracer: Tracer,
+
     /// Notified when a call finds the process unreachable or lost, to trigger a check at once.
     pub(super) gone: Notify,
 }
 
 impl Upstream {
     /// Call it only for an upstream that is going to be hosted: it creates the metrics of its service.
-    pub(super) fn new(spec: Spec, channel: Channel, metrics: &UpstreamMetrics, tracer: &Tracer) -> Arc<Self> {
+    pub(super) fn new(spec: Spec, channel: Channel, metrics: &UpstreamMetrics) -> Arc<Self> {
         Arc::new(Self {
             channel,
             in_flight: AtomicU32::new(0),
             metrics: metrics.of(&spec.name),
-            tracer: tracer.clone(),
+
             gone: Notify::new(),
             spec,
         })
     }
 
-    pub(super) fn name(&self) -> &ServiceName {
+    pub(crate) fn name(&self) -> &ServiceName {
         &self.spec.name
     }
 
@@ -70,81 +74,53 @@ impl Upstream {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    /// The handler for the registry.
-    pub(super) fn handler(self: &Arc<Self>) -> Handler {
+    /// A single attempt as a function, for [`LocalHandler`](crate::registry::LocalHandler). The router does not use it.
+    pub(crate) fn handler(self: &Arc<Self>) -> Handler {
         let upstream = self.clone();
         Arc::new(move |request| {
             let upstream = upstream.clone();
-            Box::pin(async move { upstream.traced_call(request).await })
+            Box::pin(async move {
+                match upstream.connect(true).await {
+                    Ok(permit) => Ok(match permit.send(OutboundRequest::Streaming(request)).await {
+                        Ok(response) => response.map(Body::new),
+                        Err(error) => error.result.unwrap_or_else(Fault::into_grpc),
+                    }),
+                    Err(error) => {
+                        error.result.map_err(|fault| Box::new(Refused { fault, tried: false, request }))
+                    }
+                }
+            })
         })
     }
 
-    /// Makes a call, in a separate span if it is traced.
-    async fn traced_call(
-        self: Arc<Self>,
-        mut request: Box<Request<Body>>,
-    ) -> Result<Response<Body>, Box<Refused>> {
-        let Some(span) = self.tracer.call(request.headers_mut()) else { return self.call(request).await };
+    /// Adds the address of the process to the span of an attempt.
+    pub(crate) fn describe(&self, span: Span) -> Span {
         let address = &self.spec.url.address;
-        let host = match &address.host {
-            SeedHost::Name(name) => name.clone(),
-            SeedHost::Ip(ip) => ip.to_string(),
-        };
-        let mut span = span.of_method(request.uri().path().strip_prefix('/')).at(host, address.port);
-        match self.call(request).await {
-            Ok(answer) => Ok(span.follow(answer)),
-            Err(mut refused) => {
-                span.give_back(refused.request.headers_mut());
-                span.failed(refused.fault.reason.row().word, &refused.fault.message);
-                Err(refused)
-            }
+        match &address.host {
+            SeedHost::Name(name) => span.at(name.clone(), address.port),
+            SeedHost::Ip(ip) => span.at(ip.to_string(), address.port),
         }
     }
 
-    async fn call(self: &Arc<Self>, mut request: Box<Request<Body>>) -> Result<Response<Body>, Box<Refused>> {
-        let slot = match Slot::take(self) {
-            Ok(slot) => slot,
-            Err(fault) => return Err(self.refuse("busy", fault, request)),
-        };
-        prepare(&mut request);
-        let replay = Replay::of(&mut request);
-        for _ in 0..TRIES {
-            let (mut connection, place) = match self.channel.take().await {
-                Ok(taken) => taken,
-                Err(error) => {
-                    let fault = self.unreachable(&error.to_string());
-                    return Err(self.refuse(error.word(), fault, request));
-                }
-            };
-            let Some(place) = place else {
+    /// Reserves room for a call, which is an `upload` unless its request is small and complete. Sends nothing.
+    pub(crate) async fn connect(self: &Arc<Self>, upload: bool) -> Result<CallPermit, Box<AttemptError>> {
+        let busy = |fault| self.refuse("busy", RetryReason::Refused, fault);
+        let slot = Slot::take(self).map_err(busy)?;
+        match self.channel.take(upload).await {
+            Ok(Some(stream)) => Ok(CallPermit { slot, stream }),
+            Ok(None) => {
                 let told = "takes no more concurrent calls over the connections that this node has to it";
-                return Err(self.refuse("busy", self.fault(Reason::ProviderBusy, told), request));
-            };
-            match connection.send(request).await {
-                Ok(response) => return Ok(self.answer(response, slot, place)),
-                Err(SendError::Unsent(whole)) => {
-                    self.channel.forget(&connection);
-                    request = whole;
-                }
-                // The process says that it has not processed the call.
-                Err(SendError::Broken(error))
-                    if is_unprocessed(&error)
-                        && let Some(whole) = replay.again() =>
-                {
-                    self.channel.forget(&connection);
-                    request = whole;
-                }
-                Err(SendError::Broken(error)) if is_reset_here(&error) => return Ok(cut_off().into_http()),
-                Err(SendError::Broken(error)) => return Ok(self.lost(&error_chain(&error)).into_grpc()),
+                Err(busy(self.fault(Reason::ProviderBusy, told)))
+            }
+            Err(error) => {
+                Err(self.refuse(error.word(), RetryReason::NotSent, self.unreachable(&error.to_string())))
             }
         }
-        let fault = self.unreachable("it closes connections before calls are sent");
-        Err(self.refuse("closed", fault, request))
     }
 
-    fn refuse(&self, reason: &'static str, fault: Fault, request: Box<Request<Body>>) -> Box<Refused> {
-        self.metrics.call_failed(reason);
-        Box::new(Refused { fault, tried: false, request })
+    fn refuse(&self, label: &'static str, reason: RetryReason, fault: Fault) -> Box<AttemptError> {
+        self.metrics.call_failed(label);
+        AttemptError::new(reason, fault)
     }
 
     /// A fault that names only the service. The address of the process and the cause are for the log.
@@ -158,26 +134,35 @@ impl Upstream {
         self.fault(Reason::ProviderUnreachable, "cannot be reached now; nothing was sent")
     }
 
-    fn lost(&self, why: &str) -> Fault {
+    /// The status of a call whose stream or connection broke.
+    fn broken(&self, error: &h2::Error) -> Status {
+        if error.is_reset() && !error.is_remote() && !error.is_library() {
+            // Its caller is gone, or has lost its access. That is not the process's fault.
+            return Status::cancelled("the request was cut off");
+        }
+        let reset = error.reason().filter(|_| error.is_reset() && error.is_remote());
+        let code = reset.map_or(Code::Unavailable, status::of_reset);
+        if code == Code::Cancelled {
+            // Servers do that at the deadline, which the caller has chosen.
+            return Status::cancelled(format!(
+                "the process that provides {} cancelled the call",
+                self.name()
+            ));
+        }
         self.gone.notify_one();
         self.metrics.call_failed("lost");
-        p2p_runtime::debug!(service = %self.name(), upstream = %self.channel.url(), why, "upstream lost");
+        p2p_runtime::debug!(service = %self.name(), upstream = %self.channel.url(), why = error_chain(error), "upstream lost");
         self.fault(Reason::ProviderLost, "failed during the call, which may have been processed")
+            .to_status_with(code)
     }
 
-    fn answer(self: &Arc<Self>, response: Response<Incoming>, slot: Slot, place: Place) -> Response<Body> {
-        let (mut head, body) = response.into_parts();
-        if let Some(what) = not_grpc(head.status, &head.headers) {
-            self.metrics.call_failed("not_grpc");
-            return self.fault(Reason::UpstreamInvalid, &what).into_grpc();
-        }
-        strip(&mut head.headers);
-        let has_status = head.headers.contains_key(GRPC_STATUS);
-        if !has_status && body.is_end_stream() {
-            return self.no_status().into_grpc();
-        }
-        let relayed = Relayed { body, slot, _place: place, ended: has_status };
-        Response::from_parts(head, Body::new(relayed))
+    /// The status of a call whose response is `what` instead of gRPC.
+    fn invalid(&self, http: StatusCode, what: &str) -> Status {
+        self.metrics.call_failed("not_grpc");
+        // Other statuses may be due to the request, and one caller must not be able to eject the process.
+        let failed = http.is_server_error() || http == StatusCode::TOO_MANY_REQUESTS;
+        let reason = if failed { Reason::ProviderLost } else { Reason::UpstreamInvalid };
+        self.fault(reason, what).to_status_with(status::of_http(http))
     }
 
     fn no_status(&self) -> Fault {
@@ -188,26 +173,79 @@ impl Upstream {
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// The status of a call whose request was cut off: its caller is gone, or has lost its access. That is not the process's fault.
-fn cut_off() -> Status {
-    Status::cancelled("the request was cut off")
+/// Room for one call at an upstream.
+#[derive(Debug)]
+pub(crate) struct CallPermit {
+    slot: Slot,
+    stream: StreamPermit,
+}
+
+impl CallPermit {
+    pub(crate) fn liveness(&self) -> &Arc<Liveness> {
+        &self.stream.0.liveness
+    }
+
+    /// Makes the call. Once the process may have seen it, failures are responses: the entry node decides about a retry.
+    pub(crate) async fn send(
+        self,
+        mut request: OutboundRequest,
+    ) -> Result<Response<Relayed>, Box<AttemptError>> {
+        let (upstream, connection) = (&self.slot.0, &self.stream.0);
+        let unprocessed = |error: h2::Error| {
+            upstream.channel.forget(connection);
+            upstream.refuse("closed", RetryReason::Closed, upstream.unreachable(&error.to_string()))
+        };
+        prepare(request.headers_mut());
+        let (mut head, body) = match connection.send(request).map_err(unprocessed)?.await {
+            Ok(response) => response.into_parts(),
+            Err(error) if is_refusal(&error) => return Err(unprocessed(error)),
+            Err(error) => return Ok(upstream.broken(&error).into_http()),
+        };
+        strip(&mut head.headers);
+        let has_status = head.headers.contains_key(GRPC_STATUS);
+        match not_grpc(head.status, &head.headers) {
+            // A gRPC status takes precedence over that of HTTP.
+            Some(_) if has_status => {
+                head.status = StatusCode::OK;
+                head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+                head.headers.remove(header::CONTENT_LENGTH);
+                Ok(Response::from_parts(head, Relayed(None)))
+            }
+            Some(what) => Ok(upstream.invalid(head.status, &what).into_http()),
+            None if !body.is_end_stream() => {
+                Ok(Response::from_parts(head, Relayed(Some(Open { body, permit: self, has_status }))))
+            }
+            None if has_status => Ok(Response::from_parts(head, Relayed(None))),
+            None => Ok(upstream.no_status().to_status().into_http()),
+        }
+    }
 }
 
 /// Removes what belongs to the previous hop. The router has already set the headers that identify the caller.
-fn prepare(request: &mut Request<Body>) {
-    request.extensions_mut().clear();
-    let headers = request.headers_mut();
-    for name in [header::HOST, header::CONNECTION, header::TRANSFER_ENCODING, header::UPGRADE] {
-        headers.remove(name);
-    }
+fn prepare(headers: &mut HeaderMap) {
+    remove_matching(headers, |name| {
+        matches!(
+            name,
+            "host"
+                | "connection"
+                | "keep-alive"
+                | "proxy-connection"
+                | "transfer-encoding"
+                | "upgrade"
+                | "content-length"
+        )
+    });
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
 }
 
 /// Removes headers that only nodes may set, so that an upstream cannot impersonate one.
 fn strip(headers: &mut HeaderMap) {
-    let ours: Vec<HeaderName> =
-        headers.keys().filter(|name| name.as_str().starts_with(OURS)).cloned().collect();
-    for name in ours {
+    remove_matching(headers, |name| name.starts_with(OURS));
+}
+
+fn remove_matching(headers: &mut HeaderMap, matches: impl Fn(&str) -> bool) {
+    let names: Vec<HeaderName> = headers.keys().filter(|name| matches(name.as_str())).cloned().collect();
+    for name in names {
         headers.remove(name);
     }
 }
@@ -255,61 +293,46 @@ impl Drop for Slot {
     }
 }
 
-pin_project_lite::pin_project! {
-    /// Passes on an upstream's body as it arrives. If it breaks or ends without a status, the caller gets trailers that say so: a
-    /// reset stream would look like a defect of this node.
-    struct Relayed {
-        #[pin]
-        body: Incoming,
-        slot: Slot,
-        _place: Place,
-        // Whether the status has been sent.
-        ended: bool,
-    }
+/// Passes on an upstream's body as it arrives. If it breaks or ends without a status, the caller gets trailers that say so: a
+/// reset stream would look like a defect of this node.
+#[derive(Debug, Default)]
+pub(crate) struct Relayed(Option<Open>);
+
+#[derive(Debug)]
+struct Open {
+    body: ResponseBody,
+    permit: CallPermit,
+    /// Whether the headers had a status already.
+    has_status: bool,
 }
 
 impl HttpBody for Relayed {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = Infallible;
 
     fn poll_frame(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let mut this = self.project();
-        let upstream = &this.slot.0;
-        let next = loop {
-            match ready!(this.body.as_mut().poll_frame(context)) {
-                // The end of an answer without a status, to which this node adds trailers. Passing such frames on would make the
-                // next node close its connection at the 101st empty frame that ends nothing.
-                Some(Ok(frame)) if frame.data_ref().is_some_and(Bytes::is_empty) => {}
-                next => break next,
-            }
-        };
-        let trailers = match next {
-            Some(Ok(frame)) => match frame.into_trailers() {
-                Err(frame) => return Poll::Ready(Some(Ok(frame))),
-                Ok(mut trailers) if trailers.contains_key(GRPC_STATUS) => {
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let Some(Open { body, permit, has_status }) = &mut self.0 else { return Poll::Ready(None) };
+        let upstream = &permit.slot.0;
+        let trailers =
+            match ready!(Pin::new(body).poll_frame(context)).map(|frame| frame.map(Frame::into_trailers)) {
+                Some(Ok(Err(data))) => return Poll::Ready(Some(Ok(data))),
+                Some(Ok(Ok(mut trailers))) if trailers.contains_key(GRPC_STATUS) => {
                     strip(&mut trailers);
-                    trailers
+                    Some(trailers)
                 }
-                Ok(_) => upstream.no_status().to_trailers(),
-            },
-            _ if *this.ended => return Poll::Ready(None),
-            Some(Err(error)) if is_reset_here(&error) => trailers_of(cut_off()),
-            Some(Err(error)) => upstream.lost(&error_chain(&error)).to_trailers(),
-            None => upstream.no_status().to_trailers(),
-        };
-        *this.ended = true;
-        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+                Some(Err(_)) | None if *has_status => None,
+                Some(Err(error)) => Some(trailers_of(upstream.broken(&error))),
+                Some(Ok(Ok(_))) | None => Some(upstream.no_status().to_trailers()),
+            };
+        self.0 = None;
+        Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.ended && self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.0.is_none()
     }
 }
 

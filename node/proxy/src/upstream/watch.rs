@@ -8,6 +8,7 @@ use super::{
     relay::Upstream,
 };
 use futures_util::FutureExt as _;
+use p2p_peer::liveness::beside;
 use std::{
     panic::AssertUnwindSafe,
     sync::Arc,
@@ -35,8 +36,23 @@ enum Next {
 impl Upstreams {
     /// Watches `upstream` until it is replaced or its lease expires. Restarts after a panic.
     pub(super) async fn keep_watching(self: Arc<Self>, upstream: Arc<Upstream>) {
-        while AssertUnwindSafe(self.watch(&upstream)).catch_unwind().await.is_err() {
+        while AssertUnwindSafe(beside(self.publish_silence(&upstream), self.watch(&upstream)))
+            .catch_unwind()
+            .await
+            .is_err()
+        {
             tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// Tells the cluster at once when the process stops or resumes responding.
+    async fn publish_silence(&self, upstream: &Upstream) {
+        let mut silence = upstream.channel.silence();
+        silence.mark_changed();
+        while silence.changed().await.is_ok() {
+            if let Some(hosted) = self.services().get_mut(upstream.name()) {
+                self.show(hosted);
+            }
         }
     }
 
@@ -45,10 +61,6 @@ impl Upstreams {
         loop {
             let seen = self.look(upstream).await;
             if let Err(problem) = &seen {
-                if !problem.is_certain() {
-                    // The connection may be dead rather than the process.
-                    upstream.channel.replace().await;
-                }
                 upstream.metrics.check_failed(problem.word());
             }
             doubts = if seen.is_ok() { 0 } else { doubts + 1 };
@@ -114,6 +126,8 @@ impl Upstreams {
                 hosted.problem = None;
                 hosted.renewed = (Instant::now(), SystemTime::now());
             }
+            // A process that has reported NOT_SERVING must say otherwise itself.
+            Err(Problem::Timeout(_)) if matches!(hosted.problem, Some(Problem::Unhealthy(_))) => {}
             Err(problem) if problem.is_certain() || doubts >= DOUBTS || !was_healthy => {
                 hosted.problem = Some(problem);
             }
@@ -169,7 +183,7 @@ mod tests {
         let url = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
         let spec = Spec { url, ..stock() };
         let channel = Channel::new(&spec).unwrap();
-        let upstream = Upstream::new(spec, channel, &upstreams.metrics, &upstreams.tracer);
+        let upstream = Upstream::new(spec, channel, &upstreams.metrics);
         let schema = Arc::new(Schema::decode(p2p_proto::DESCRIPTORS).unwrap());
         // Learned over a connection that no longer exists.
         let known = Learned { schema, methods: Vec::new(), asked: Some(std::time::Instant::now()) };

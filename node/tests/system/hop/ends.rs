@@ -278,6 +278,8 @@ async fn streams_that_stay_open_hold_up_no_other_call(way: Way) {
     let open = |number: usize| stream(if number.is_multiple_of(2) { &pair.client } else { &other });
     let streams: Vec<_> = (0..STREAMS).map(open).collect();
     pair.p1.told.awaits_waiting(STREAMS).await;
+    // On a busy host, the burst may have had the connection replaced.
+    pair.awaits_way().await;
     // One call fits into the peer stream, the other is too large for it.
     for name in ["you".to_owned(), "x".repeat(100_000)] {
         pair.client.hello(&name).await.expect("greeted");

@@ -25,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 /// The maximum number of connections that a node opens to one process.
-const CONNECTIONS_MAX: usize = 32;
+const CONNECTIONS_MAX: usize = 64;
 
 /// A bidirectional stream that stays open until this is dropped.
 struct Chat {
@@ -131,15 +131,16 @@ async fn a_process_that_stalls_for_some_seconds_answers_all_calls_later() {
 
 /// A proxy to `process` whose connections go dead silently on `cut`: they carry nothing, and nobody closes them. Connections
 /// opened afterwards work.
-async fn way_to(process: SocketAddr, cut: Arc<watch::Sender<()>>) -> SocketAddr {
+pub(crate) async fn way_to(process: SocketAddr, cut: Arc<watch::Sender<()>>) -> SocketAddr {
     raw(move |mut near| {
         let mut cut = cut.subscribe();
         async move {
             let mut far = TcpStream::connect(process).await.expect("it listens");
             tokio::select! {
+                biased;
+                _ = cut.changed() => std::future::pending().await,
                 // Errors are up to the two ends.
                 _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
-                _ = cut.changed() => std::future::pending().await,
             }
         }
     })

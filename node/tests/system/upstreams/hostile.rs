@@ -178,12 +178,12 @@ async fn an_answer_that_is_no_grpc_is_a_precise_status_and_counted() {
     });
     let hangs_up = raw(|connection| async move { drop(connection) });
     for (address, code, reason, counted) in [
-        (http2(html).await, Code::Internal, "UPSTREAM_INVALID", "not_grpc"),
-        (http2(overloaded).await, Code::Internal, "UPSTREAM_INVALID", "not_grpc"),
+        (http2(html).await, Code::Unknown, "UPSTREAM_INVALID", "not_grpc"),
+        (http2(overloaded).await, Code::Unavailable, "PROVIDER_LOST", "not_grpc"),
         (http2(without_status).await, Code::Internal, "UPSTREAM_INVALID", "no_status"),
         (http2(without_anything).await, Code::Internal, "UPSTREAM_INVALID", "no_status"),
         (http2(other_trailers).await, Code::Internal, "UPSTREAM_INVALID", "no_status"),
-        (http2(reset).await, Code::Unavailable, "PROVIDER_LOST", "lost"),
+        (http2(reset).await, Code::Internal, "PROVIDER_LOST", "lost"),
         (http2(header_bomb).await, Code::Unavailable, "PROVIDER_LOST", "lost"),
         (http1.await, Code::Unavailable, "PROVIDER_", ""),
         (garbage.await, Code::Unavailable, "PROVIDER_", ""),
@@ -198,7 +198,7 @@ async fn an_answer_that_is_no_grpc_is_a_precise_status_and_counted() {
         assert!(!status.message().contains("127.0.0.1"), "where a process listens is no caller's business");
         if !counted.is_empty() {
             // The method is idempotent, so a call that breaks off is retried once.
-            let tries = if counted == "lost" { 2.0 } else { 1.0 };
+            let tries = if reason == "PROVIDER_LOST" { 2.0 } else { 1.0 };
             assert_eq!(count(&client, "call", counted).await, before + tries, "{counted}");
         }
     }
@@ -327,4 +327,72 @@ async fn a_process_that_is_asked_again_hears_how_long_it_has_then() {
     assert_eq!(client.hello("x").await.expect_err("not now").code(), Code::Unavailable);
     let told = told.lock().expect("not poisoned").clone();
     assert!(told.len() == 2 && told[1] + Duration::from_millis(500) <= told[0], "{told:?}");
+}
+
+/// A process that lets `respond` handle each request at the level of HTTP/2.
+pub(crate) async fn streams(
+    respond: impl Fn(Request<h2::RecvStream>, h2::server::SendResponse<Bytes>) + Clone + Send + 'static,
+) -> SocketAddr {
+    raw(move |connection| {
+        let respond = respond.clone();
+        async move {
+            let Ok(mut connection) = h2::server::handshake(connection).await else { return };
+            while let Some(Ok((request, response))) = connection.accept().await {
+                respond(request, response);
+            }
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn http_statuses_and_resets_map_to_the_codes_of_the_grpc_specification() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let (_node, client) = node(&certificates).await;
+    let code_of = async |process| {
+        register(&client, unasked(process)).await.expect("registered");
+        client.hello("x").await.expect_err("no greeting").code()
+    };
+    for (http, grpc, code) in [
+        (400, None, Code::Internal),
+        (401, None, Code::Unauthenticated),
+        (403, None, Code::PermissionDenied),
+        (404, None, Code::Unimplemented),
+        (429, None, Code::Unavailable),
+        (500, None, Code::Unknown),
+        (502, None, Code::Unavailable),
+        (504, None, Code::Unavailable),
+        (503, Some(10), Code::Aborted),
+    ] {
+        let process = http2_that_hears(move |_| {
+            let mut response = Response::builder().status(http).body(Body::empty()).expect("a response");
+            response.headers_mut().extend(grpc.map(|code: u16| (Status::GRPC_STATUS, code.into())));
+            ready(response)
+        });
+        assert_eq!(code_of(process.await).await, code, "HTTP {http}");
+    }
+    for (reason, code) in [
+        (h2::Reason::NO_ERROR, Code::Internal),
+        (h2::Reason::PROTOCOL_ERROR, Code::Internal),
+        (h2::Reason::REFUSED_STREAM, Code::Unavailable),
+        (h2::Reason::CANCEL, Code::Cancelled),
+        (h2::Reason::ENHANCE_YOUR_CALM, Code::ResourceExhausted),
+        (h2::Reason::INADEQUATE_SECURITY, Code::PermissionDenied),
+    ] {
+        let process = streams(move |_request, mut response| response.send_reset(reason));
+        assert_eq!(code_of(process.await).await, code, "{reason:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_returns_http_503_is_ejected_and_fails_no_idempotent_call() {
+    let mut cluster = crate::support::Cluster::start().await;
+    let client = cluster.admin(&cluster.c1).await;
+    register(&client, unasked(http2(overloaded).await)).await.expect("registered");
+    for _ in 0..20 {
+        assert_eq!(client.hello("x").await.expect("elsewhere").node, "g1");
+    }
+    assert_ne!(awaits(&client, ServiceState::Serving).await.providers[0].circuit(), CircuitState::Closed);
+    cluster.c1.logs("provider ejected").await;
+    assert_eq!(cluster.c1.log().matches("provider ejected").count(), 1);
 }

@@ -7,6 +7,7 @@
 //! | `calls` | calls of every kind through another node arrive as sent, with deadlines and cancellation |
 //! | `registrations` | services come and go: registered, with a lease, or from the configuration |
 //! | `states` | draining, disabling and health, and who takes over |
+//! | `silence` `restarts` | frozen hosts and processes, dead connections, stalled uploads; what callers see of a restart |
 //! | `hostile` `liars` | processes that answer nonsense, hang, hang up or lie: a precise status, and a counter |
 //! | `collector` `traces` | a trace collector; one trace across nodes and processes |
 
@@ -17,5 +18,7 @@ mod hostile;
 mod liars;
 mod process;
 mod registrations;
+mod restarts;
+mod silence;
 mod states;
 mod traces;

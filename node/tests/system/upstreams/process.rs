@@ -138,6 +138,18 @@ impl Process {
         runtime.spawn(async move { std::thread::sleep(time) });
     }
 
+    /// Blocks its only thread until the result is dropped.
+    pub(crate) async fn freeze(&self) -> std::sync::mpsc::Sender<()> {
+        let ((resume, resumed), (freeze, frozen)) =
+            (std::sync::mpsc::channel(), tokio::sync::oneshot::channel());
+        self.runtime
+            .as_ref()
+            .expect("it runs")
+            .spawn(async move { freeze.send(()).map(|()| resumed.recv()) });
+        frozen.await.expect("it runs");
+        resume
+    }
+
     /// Kills it with all its connections.
     pub(crate) async fn kill(self) -> SocketAddr {
         let address = self.address;

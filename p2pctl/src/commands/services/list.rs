@@ -21,7 +21,8 @@ const KIND: &str = "ServiceList";
 /// Use it to see which nodes provide a service and whether it takes calls. UPSTREAM, IN-FLIGHT and CIRCUIT are as seen by
 /// the connected node; choose another one with --endpoint. CIRCUIT shows whether that node sends calls to each provider:
 /// closed means yes, open 12s means not for another 12s because calls failed, and half-open means that it is trying a
-/// single call. The brackets hold the calls in flight there and their recent latency. With --watch, p2pctl switches to
+/// single call. A provider that is unresponsive (its process), suspect or unreachable (its node) gets calls only if no other
+/// is healthy. The brackets hold the calls in flight there and their recent latency. With --watch, p2pctl switches to
 /// another node if the connected one goes away.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -142,6 +143,7 @@ fn circuits(service: &ServiceInfo) -> String {
     let shown = service.providers.iter().filter_map(|provider| {
         let circuit = match provider.circuit() {
             CircuitState::Unspecified => return None,
+            _ if !provider.condition.is_empty() => provider.condition.clone(),
             CircuitState::Closed => "closed".to_owned(),
             CircuitState::Open => format!("open {}s", provider.circuit_open_seconds),
             CircuitState::HalfOpen => "half-open".to_owned(),

@@ -1,6 +1,7 @@
 use super::*;
+use http::Request;
 use http_body_util::{BodyExt as _, StreamBody};
-use hyper::{server::conn::http2, service::service_fn};
+use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use p2p_config::{HealthCheck, Labels, service::HEALTH_INTERVAL};
 use p2p_runtime::telemetry::{Format, Metrics};
@@ -84,17 +85,17 @@ async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
     let (spec, metrics) = (process().await, Metrics::default());
     let channel = Channel::new(&spec).expect("without TLS");
     let upstreams = metrics.register(UpstreamMetrics::register);
-    let upstream = Upstream::new(spec, channel, &upstreams, &Tracer::default());
+    let upstream = Upstream::new(spec, channel, &upstreams);
 
     let (going_on, begun) = request("Begun");
-    let answer = upstream.call(begun).await.expect("its head");
+    let answer = upstream.handler()(begun).await.expect("its head");
     drop(going_on);
     let answer = answer.into_body().collect().await.expect("its end");
     assert_eq!(answer.trailers().expect("a status")[GRPC_STATUS], "1");
 
     let (going_on, silent) = request("Silent");
     drop(going_on);
-    let answer = upstream.call(silent).await.expect("an answer");
+    let answer = upstream.handler()(silent).await.expect("an answer");
     assert_eq!(answer.headers()[GRPC_STATUS], "1");
 
     let text = metrics.encode(Format::Prometheus).expect("text");

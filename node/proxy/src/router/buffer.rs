@@ -1,7 +1,7 @@
 //! Buffering of answers until they are complete. The caller of a unary method cannot use a partial answer, and as long as
 //! nothing of it was passed on, a repeatable call can be retried.
 
-use super::retry::Why;
+use super::outcome::retry_reason;
 use http::{Response, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
@@ -25,7 +25,7 @@ pub(super) async fn hold(response: Response<Body>) -> Response<Body> {
         && let Some(frame) = rest.frame().await
     {
         match frame.as_ref().map(|frame| (frame.data_ref(), frame.trailers_ref())) {
-            Ok((_, Some(trailers))) if Why::of_answer(trailers).is_some() => {
+            Ok((_, Some(trailers))) if retry_reason(trailers).is_some() => {
                 // The length of a body that is not passed on.
                 head.headers.remove(header::CONTENT_LENGTH);
                 head.headers.extend(trailers.clone());
@@ -88,7 +88,7 @@ mod tests {
         let pushback = [("grpc-status", "14"), ("grpc-retry-pushback-ms", "5")];
         for trailers in [lost, pushback] {
             let held = hold(answer(&[5], &trailers)).await;
-            assert!(Why::of_answer(held.headers()).is_some() && held.body().is_end_stream());
+            assert!(retry_reason(held.headers()).is_some() && held.body().is_end_stream());
             assert_eq!(held.headers()["x-head"], "1");
             assert_eq!(held.headers().get(header::CONTENT_LENGTH), None);
         }

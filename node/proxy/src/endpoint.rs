@@ -1,26 +1,50 @@
-//! A provider of methods, with its state for load balancing.
+//! An endpoint: something that can serve calls, with its state for load balancing.
 
+use crate::{registry::Handler, upstream::Upstream};
 use p2p_core::{
     Moment, NodeId, ServiceName,
-    balancer::{Candidate, Circuit, CircuitState, Gate, Latency, Outcome},
+    balancer::{Candidate, Circuit, CircuitState, Condition, Gate, Latency, Outcome},
 };
 use prometheus_client::metrics::counter::Counter;
 use std::{
-    net::SocketAddr,
+    fmt,
+    net::{Ipv4Addr, SocketAddr},
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
 
-/// A node that provides a service, with its latency and health as seen from this node.
+/// How calls reach an endpoint.
+#[derive(Clone)]
+pub(crate) enum Transport {
+    /// A function in this process.
+    Handler(Handler),
+    /// HTTP/2 to a process behind this node.
+    Upstream(Arc<Upstream>),
+    /// The peer stream, or HTTP/2, to another node.
+    Peer,
+}
+
+impl fmt::Debug for Transport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Handler(_) => "Handler",
+            Self::Upstream(_) => "Upstream",
+            Self::Peer => "Peer",
+        })
+    }
+}
+
+/// A process or node that provides a service, with its latency and health as seen from this node.
 #[derive(Debug)]
-pub struct Provider {
+pub struct Endpoint {
     /// The node.
     pub node: NodeId,
     /// The address at which it accepts connections.
     pub address: SocketAddr,
+    pub(crate) transport: Transport,
     /// The service; `None` for built-in services, whose calls go to a named node.
     service: Option<ServiceName>,
     /// Calls from here that have not been answered completely.
@@ -35,6 +59,7 @@ pub struct Provider {
 struct Standing {
     latency: Latency,
     circuit: Circuit,
+    condition: Condition,
 }
 
 /// The state of a provider, for display.
@@ -48,17 +73,38 @@ pub struct Snapshot {
     pub latency: Option<Duration>,
 }
 
-impl Provider {
+impl Endpoint {
     /// The node `node`, without any measurements.
     pub fn new(node: NodeId, address: SocketAddr) -> Self {
         Self {
             node,
             address,
+            transport: Transport::Peer,
             service: None,
             in_flight: AtomicUsize::new(0),
             standing: Mutex::default(),
             known_since: Instant::now(),
             ejections: Counter::default(),
+        }
+    }
+
+    /// An endpoint at this `node`.
+    pub(crate) fn local(node: NodeId, transport: Transport) -> Self {
+        Self { transport, ..Self::new(node, (Ipv4Addr::UNSPECIFIED, 0).into()) }
+    }
+
+    /// Whether it responds.
+    pub fn condition(&self) -> Condition {
+        self.standing().condition
+    }
+
+    pub(crate) fn set_condition(&self, condition: Condition) {
+        let before = std::mem::replace(&mut self.standing().condition, condition);
+        let Some(service) = self.service.as_ref().filter(|_| before != condition) else { return };
+        if condition == Condition::Responsive {
+            p2p_runtime::info!(peer.id = %self.node, %service, "provider responds again");
+        } else {
+            p2p_runtime::warn!(peer.id = %self.node, %service, condition = condition.word(), "provider does not respond; calls prefer others");
         }
     }
 
@@ -79,7 +125,10 @@ impl Provider {
     pub fn candidate(&self, now: Instant) -> Candidate {
         let (moment, in_flight) = (self.moment(now), self.in_flight.load(Ordering::Relaxed));
         let standing = self.standing();
-        Candidate { cost: standing.latency.cost(moment, in_flight), gate: standing.circuit.gate(moment) }
+        Candidate {
+            cost: standing.latency.cost(moment, in_flight),
+            gate: standing.condition.gate(standing.circuit.gate(moment)),
+        }
     }
 
     /// The remaining time of its ejection, if it is ejected.
@@ -136,12 +185,17 @@ impl Provider {
             standing.latency.failed(moment);
         }
         let Some(service) = &self.service else { return };
+        let was_ejected = standing.circuit.state(moment) != CircuitState::Closed;
         let ejected = standing.circuit.ended(moment, trial, outcome);
         let state = standing.circuit.state(moment);
         drop(standing);
         if ejected && let CircuitState::Open { left } = state {
             self.ejections.inc();
-            p2p_runtime::warn!(peer.id = %self.node, %service, seconds = left.as_secs(), "provider ejected: its calls fail");
+            if !was_ejected {
+                p2p_runtime::warn!(peer.id = %self.node, %service, seconds = left.as_secs(), "provider ejected: its calls fail");
+            }
+        } else if trial && was_ejected && state == CircuitState::Closed {
+            p2p_runtime::info!(peer.id = %self.node, %service, "provider restored: its calls succeed again");
         }
     }
 }

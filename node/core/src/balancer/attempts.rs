@@ -1,0 +1,157 @@
+//! The attempts of one call: whether there is another, and at which endpoint.
+
+use super::{Candidate, Gate, Tiers};
+use rand::Rng;
+use std::time::Duration;
+
+/// The maximum number of attempts per call.
+pub const ATTEMPTS_MAX: usize = 6;
+/// How many of them a service may have processed.
+const PROCESSED_MAX: u32 = 3;
+
+/// Why an attempt has no final response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetryReason {
+    /// Not sent: there was no connection.
+    NotSent,
+    /// Not processed: the connection was closing.
+    Closed,
+    /// Not processed: the endpoint refused it.
+    Refused,
+    /// Possibly processed: the connection, the stream or the endpoint broke.
+    Lost,
+    /// Possibly processed: the service asked for a retry after this time (gRFC A6).
+    Pushback(Duration),
+    /// Possibly being processed: the endpoint or its connection has stopped responding.
+    Stalled,
+}
+
+impl RetryReason {
+    /// One value for each label in metrics.
+    pub const ALL: [Self; 6] = [
+        Self::NotSent,
+        Self::Closed,
+        Self::Refused,
+        Self::Lost,
+        Self::Pushback(Duration::ZERO),
+        Self::Stalled,
+    ];
+
+    /// The label in metrics.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::NotSent => "unreached",
+            Self::Closed => "closed",
+            Self::Refused => "refused",
+            Self::Lost => "lost",
+            Self::Pushback(_) => "pushback",
+            Self::Stalled => "stalled",
+        }
+    }
+
+    /// Whether the service may have processed the attempt.
+    pub fn is_possibly_processed(self) -> bool {
+        match self {
+            Self::NotSent | Self::Closed | Self::Refused => false,
+            Self::Lost | Self::Pushback(_) | Self::Stalled => true,
+        }
+    }
+}
+
+/// The attempts of one call. Endpoints are indexes into [`Tiers`]; `look` returns the state of one.
+#[derive(Clone, Debug)]
+pub struct Attempts {
+    tiers: Tiers,
+    idempotent: bool,
+    tried: [usize; ATTEMPTS_MAX],
+    count: usize,
+    processed: u32,
+    /// The endpoint that may serve the call over a new connection, if no other is left.
+    second_chance: Option<usize>,
+}
+
+impl Attempts {
+    /// No attempts yet. Only an `idempotent` call is repeated after it may have been processed.
+    pub fn new(tiers: Tiers, idempotent: bool) -> Self {
+        Self { tiers, idempotent, tried: [0; ATTEMPTS_MAX], count: 0, processed: 0, second_chance: None }
+    }
+
+    /// The endpoint of each attempt so far.
+    pub fn tried(&self) -> &[usize] {
+        &self.tried[..self.count]
+    }
+
+    /// How many attempts before the latest may have been processed.
+    pub fn processed(&self) -> u32 {
+        self.processed
+    }
+
+    /// The endpoint for the first attempt.
+    pub fn first(&mut self, look: impl Fn(usize) -> Candidate, rng: &mut impl Rng) -> Option<usize> {
+        let chosen = self.tiers.choose(&[], look, rng)?;
+        Some(self.begin(chosen, RetryReason::NotSent))
+    }
+
+    /// The endpoint to try after an attempt at `failed` has ended for `reason`.
+    pub fn retry(
+        &mut self,
+        failed: usize,
+        reason: RetryReason,
+        look: impl Fn(usize) -> Candidate,
+        rng: &mut impl Rng,
+    ) -> Option<usize> {
+        if !self.allows(reason) {
+            return None;
+        }
+        let tried_once = self.tried().iter().filter(|tried| **tried == failed).count() == 1;
+        if tried_once && !matches!(reason, RetryReason::NotSent | RetryReason::Refused) {
+            self.second_chance = Some(failed);
+        }
+        let untried = self.tiers.choose(self.tried(), without_trials(look), rng);
+        let chosen = untried.or_else(|| self.second_chance.take())?;
+        Some(self.begin(chosen, reason))
+    }
+
+    /// A healthy endpoint for a call that is still waiting at the `stalled` ones: for a connection
+    /// ([`RetryReason::NotSent`]), or for a response ([`RetryReason::Stalled`]). Without one, it is better off waiting.
+    pub fn hedge(
+        &mut self,
+        stalled: &[usize],
+        reason: RetryReason,
+        look: impl Fn(usize) -> Candidate,
+        rng: &mut impl Rng,
+    ) -> Option<usize> {
+        if !self.allows(reason) {
+            return None;
+        }
+        let untried = self.tiers.choose_healthy(self.tried(), without_trials(&look), rng);
+        let chosen = untried.or_else(|| match stalled {
+            // It waits only on connections that were replaced, so any endpoint is better.
+            [] => self.tiers.choose(&[], &look, rng),
+            _ => self.tiers.choose_healthy(stalled, &look, rng),
+        })?;
+        Some(self.begin(chosen, reason))
+    }
+
+    fn allows(&self, reason: RetryReason) -> bool {
+        let repeatable = self.idempotent && self.processed + 1 < PROCESSED_MAX;
+        self.count < ATTEMPTS_MAX && (repeatable || !reason.is_possibly_processed())
+    }
+
+    fn begin(&mut self, endpoint: usize, after: RetryReason) -> usize {
+        self.processed += u32::from(after.is_possibly_processed());
+        self.tried[self.count] = endpoint;
+        self.count += 1;
+        endpoint
+    }
+}
+
+/// A call that has failed once is not spent on testing an ejected endpoint.
+fn without_trials(look: impl Fn(usize) -> Candidate) -> impl Fn(usize) -> Candidate {
+    move |index| match look(index) {
+        Candidate { gate: Gate::Trial, cost } => {
+            Candidate { gate: Gate::Shut { left: Duration::ZERO }, cost }
+        }
+        candidate => candidate,
+    }
+}

@@ -1,0 +1,183 @@
+//! Whether a connection, to a node or to a process, still responds. Drives [`SilenceDetector`].
+
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, Uri, header};
+use p2p_core::balancer::{ConnectionState, SilenceDetector, TICK};
+use p2p_runtime::tap::Reading;
+use std::{
+    future::pending,
+    io,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll},
+};
+use tokio::{
+    io::{AsyncRead, ReadBuf},
+    sync::Notify,
+};
+use tokio_util::sync::CancellationToken;
+
+/// Shared by a connection's reader, its calls and its monitor. Calls only set flags; an idle connection has no timer.
+#[derive(Debug, Default)]
+pub struct Liveness {
+    received: AtomicBool,
+    /// A request was sent after the last thing that was received.
+    expected: AtomicBool,
+    waiting: AtomicUsize,
+    silent: AtomicBool,
+    monitored: AtomicBool,
+    wake: Notify,
+    /// Cancelled when another connection has taken over from this silent one.
+    pub replaced: CancellationToken,
+    /// Cancelled when the connection has ended. Cancelling it ends a connection between nodes.
+    pub closed: CancellationToken,
+}
+
+/// A call that waits for its response, until this is dropped.
+#[derive(Debug)]
+pub struct Waiting(Arc<Liveness>);
+
+impl Waiting {
+    /// The connection on which it waits.
+    pub fn on(&self) -> &Arc<Liveness> {
+        &self.0
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Liveness {
+    /// Records a sign of life.
+    pub fn received(&self) {
+        self.received.store(true, Relaxed);
+        self.expected.store(false, Relaxed);
+        self.silent.store(false, Relaxed);
+    }
+
+    /// Asks for one sign of life.
+    pub fn expect(&self) {
+        if !self.expected.swap(true, Relaxed) {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Asks for signs of life as long as a call waits.
+    pub fn wait(self: &Arc<Self>) -> Waiting {
+        self.waiting.fetch_add(1, Relaxed);
+        self.expect();
+        Waiting(self.clone())
+    }
+
+    /// Whether a probe is overdue.
+    pub fn is_silent(&self) -> bool {
+        self.silent.load(Relaxed)
+    }
+
+    pub(crate) async fn recovered(&self) {
+        while self.is_silent() {
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    pub(crate) fn is_monitored(&self) -> bool {
+        self.monitored.load(Relaxed)
+    }
+
+    /// Monitors the connection until it is closed. `probe` runs when responses are late, and `recover` when the probe is, too;
+    /// both are cancelled by a sign of life. Only the first call has an effect.
+    pub fn monitor<P, R>(
+        self: &Arc<Self>,
+        probe: impl Fn() -> P + Send + Sync + 'static,
+        recover: impl Fn() -> R + Send + Sync + 'static,
+    ) where
+        P: Future<Output = ()> + Send,
+        R: Future<Output = ()> + Send,
+    {
+        if self.monitored.swap(true, Relaxed) {
+            return;
+        }
+        let this = self.clone();
+        tokio::spawn(self.closed.clone().run_until_cancelled_owned(async move {
+            let mut detector = SilenceDetector::default();
+            loop {
+                this.leave(ConnectionState::Live, &mut detector).await;
+                let verdict = async {
+                    if this.leave(ConnectionState::Probing, &mut detector).await == ConnectionState::Silent {
+                        this.silent.store(true, Relaxed);
+                        beside(recover(), this.leave(ConnectionState::Silent, &mut detector)).await;
+                        this.silent.store(false, Relaxed);
+                    }
+                };
+                // Boxed, so that healthy connections do not keep the memory.
+                Box::pin(beside(probe(), verdict)).await;
+            }
+        }));
+    }
+
+    /// Ticks until the connection is no longer in `state`.
+    async fn leave(&self, state: ConnectionState, detector: &mut SilenceDetector) -> ConnectionState {
+        let is_expected = || self.expected.load(Relaxed) || self.waiting.load(Relaxed) > 0;
+        loop {
+            if detector.is_idle() && !is_expected() {
+                self.wake.notified().await;
+            }
+            tokio::time::sleep(TICK).await;
+            let next = detector.tick(self.received.swap(false, Relaxed), is_expected());
+            if next != state {
+                return next;
+            }
+        }
+    }
+}
+
+/// Runs `main`, and `background` for at most as long.
+pub async fn beside<T>(background: impl Future<Output = ()>, main: impl Future<Output = T>) -> T {
+    let background = async {
+        background.await;
+        pending().await
+    };
+    tokio::select! {
+        biased;
+        output = main => output,
+        never = background => never,
+    }
+}
+
+/// The probe: a health check, to which any response will do. Unlike a PING, it is not punished by gRPC servers, not answered by
+/// the transport of a process that hangs, and fits into a peer stream.
+pub fn probe_request() -> Request<Bytes> {
+    let mut request = Request::new(Bytes::from_static(&[0; 5]));
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = Uri::from_static("/grpc.health.v1.Health/Check");
+    request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
+    request
+}
+
+/// Counts every byte of a socket as a sign of life: on a saturated link, the probe's response queues behind other data.
+#[derive(Debug)]
+pub(crate) struct Monitored(pub(crate) Arc<Liveness>);
+
+impl Reading for Monitored {
+    fn poll_read<S: AsyncRead>(
+        &mut self,
+        stream: Pin<&mut S>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        stream.poll_read(context, buffer).map_ok(|()| self.0.received())
+    }
+}
+
+impl Drop for Monitored {
+    fn drop(&mut self) {
+        self.0.closed.cancel();
+    }
+}

@@ -1,0 +1,157 @@
+//! Peers that stop responding: they are reported as unreachable and dialled again, and their dead connections are closed.
+
+use crate::{
+    DialError, PeerConnection, PeerPool, PeerStream, Place,
+    liveness::{Liveness, probe_request},
+};
+use p2p_core::{NodeId, gossip::View};
+use p2p_proto::v1::MemberState;
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{Arc, Weak, atomic::Ordering},
+    time::Duration,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+/// Pause between dials of an unreachable peer.
+const REDIAL_PAUSE: Duration = Duration::from_millis(500);
+/// How long a silent connection may still recover after a new one has opened, on top of TCP's backoff.
+const RECOVERY_GRACE: Duration = Duration::from_secs(10);
+
+#[doc(hidden)]
+impl PeerPool {
+    /// The members that do not respond to this node.
+    pub fn unreachable(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.unreachable.subscribe()
+    }
+
+    /// Follows the cluster. The connection to a member that is no longer alive is probed, even if no call waits there: it may
+    /// be the cause of the suspicion, or carry idle streams.
+    pub fn follow(self: &Arc<Self>, view: &Arc<View>) {
+        let before = self.view.send_replace(view.clone());
+        self.streams.close_earlier(&before, view);
+        for (node, member) in view.members.iter().filter(|(_, member)| member.state != MemberState::Alive) {
+            let changed = before.members.get(node).filter(|known| known.state != member.state);
+            if let Some(address) = changed.and_then(|known| known.address) {
+                self.check(&(node.clone(), address));
+            }
+        }
+    }
+
+    /// [`Self::get`] for a call: a peer that does not respond is reported as [unreachable](Self::unreachable).
+    pub async fn connection_for_call(
+        self: &Arc<Self>,
+        node: &NodeId,
+        address: SocketAddr,
+    ) -> Result<PeerConnection, Arc<DialError>> {
+        self.slot(&(node.clone(), address)).has_calls.store(true, Ordering::Relaxed);
+        self.get(node, address).await.inspect(|connection| self.monitor(connection))
+    }
+
+    /// The same for [`Self::stream`].
+    pub fn stream_for_call(self: &Arc<Self>, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
+        let stream = self.stream(node, address)?;
+        let liveness = stream.0.liveness();
+        if stream.0.accepted || !liveness.is_monitored() {
+            let place = (node.clone(), address);
+            // Our own connection is the fallback of an accepted stream, so both must be found dead at the same time.
+            self.check(&place);
+            let shared = Arc::downgrade(&stream.0);
+            self.monitor_with(liveness, place, move || probe_stream(shared.clone()));
+        }
+        Some(stream)
+    }
+
+    fn check(self: &Arc<Self>, place: &Place) {
+        let slot = self.slots().get(place).cloned();
+        if let Some(connection) = slot.and_then(|slot| slot.connection().clone()) {
+            self.monitor(&connection);
+            connection.liveness().expect();
+        }
+    }
+
+    fn monitor(self: &Arc<Self>, connection: &PeerConnection) {
+        if !connection.liveness().is_monitored() {
+            self.monitor_with(
+                connection.liveness(),
+                (connection.node.clone(), connection.address),
+                connection.prober(),
+            );
+        }
+    }
+
+    fn monitor_with<P: Future<Output = ()> + Send>(
+        self: &Arc<Self>,
+        liveness: &Arc<Liveness>,
+        place: Place,
+        probe: impl Fn() -> P + Send + Sync + 'static,
+    ) {
+        let (pool, silent) = (Arc::downgrade(self), liveness.clone());
+        liveness.monitor(probe, move || replace(pool.clone(), place.clone(), silent.clone()));
+    }
+
+    /// Reports a peer as unreachable, and dials it until it responds or is gone.
+    pub(crate) fn reconnect(self: &Arc<Self>, place: &Place) {
+        if !self.unreachable.send_if_modified(|nodes| nodes.insert(place.0.clone())) {
+            return;
+        }
+        let (pool, place) = (self.clone(), place.clone());
+        tokio::spawn(async move {
+            let connected = async {
+                while pool.get(&place.0, place.1).await.is_err() {
+                    sleep(REDIAL_PAUSE).await;
+                }
+            };
+            tokio::select! {
+                () = connected => {}
+                () = pool.gone(&place) => {}
+            }
+            pool.unreachable.send_if_modified(|nodes| nodes.remove(&place.0));
+        });
+    }
+
+    /// Waits until the cluster knows no running node at `place`.
+    async fn gone(&self, (node, address): &Place) {
+        let is_gone = |view: &Arc<View>| {
+            view.members.get(node).is_none_or(|member| {
+                matches!(member.state, MemberState::Down | MemberState::Left)
+                    || member.address != Some(*address)
+            })
+        };
+        // Never an error: `self` holds the sender.
+        self.view.subscribe().wait_for(is_gone).await.ok();
+    }
+}
+
+async fn probe_stream(shared: Weak<crate::stream::Shared>) {
+    let Some(stream) = shared.upgrade().map(p2p_client::stream::PeerStream) else { return };
+    // A stream that is full or closing cannot be probed, which is no evidence against it.
+    drop(stream.call(&probe_request()).await);
+    stream.0.liveness().received();
+}
+
+/// Runs while a connection is silent. Calls that cannot be repeated stay on it for as long as it may recover.
+async fn replace(pool: Weak<PeerPool>, place: Place, silent: Arc<Liveness>) {
+    let Some(pool) = pool.upgrade() else { return };
+    let since = Instant::now();
+    pool.reconnect(&place);
+    let replaced = async {
+        pool.unreachable().wait_for(|nodes| !nodes.contains(&place.0)).await.ok();
+        if silent.is_silent() {
+            silent.replaced.cancel();
+        }
+        // TCP doubles its pause between retransmissions, so the next one may take as long as the outage did.
+        sleep(since.elapsed() + RECOVERY_GRACE).await;
+    };
+    tokio::select! {
+        () = replaced => {}
+        () = pool.gone(&place) => {}
+    }
+    if silent.is_silent() {
+        silent.closed.cancel();
+    }
+}

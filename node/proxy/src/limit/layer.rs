@@ -1,0 +1,65 @@
+//! Rate limits as a tower layer.
+
+use super::{Client, Limits, RateClass};
+use futures_util::future::{Either, Ready, ready};
+use http::Request;
+use p2p_auth::auth::Caller;
+use p2p_runtime::error::Fault;
+use std::task::{Context, Poll};
+use tonic::body::Body;
+use tower::{Layer, Service};
+
+/// An authenticated request that can be charged.
+pub trait Metered {
+    /// The request, with its [`Caller`] in the extensions.
+    fn request(&self) -> &Request<Body>;
+    /// Who makes it.
+    fn caller(&self) -> &Caller;
+    /// Its class, and its method, which is empty if unknown.
+    fn charged_as(&self) -> (RateClass, &str);
+}
+
+/// Refuses requests beyond their client's rate, with the exact time after which a retry passes. The key is `tower_governor`'s
+/// ([`ByClient`](super::ByClient)), the buckets are `governor`'s.
+#[derive(Clone, Copy, Debug)]
+pub struct RateLimitLayer<'a>(pub &'a Limits);
+
+impl<'a, S> Layer<S> for RateLimitLayer<'a> {
+    type Service = RateLimit<'a, S>;
+
+    fn layer(&self, inner: S) -> Self::Service {
+        RateLimit { limits: self.0, inner }
+    }
+}
+
+/// The service of [`RateLimitLayer`].
+#[derive(Clone, Copy, Debug)]
+pub struct RateLimit<'a, S> {
+    limits: &'a Limits,
+    inner: S,
+}
+
+impl<R: Metered, S: Service<R, Error = Fault>> Service<R> for RateLimit<'_, S> {
+    type Response = S::Response;
+    type Error = Fault;
+    type Future = Either<S::Future, Ready<Result<S::Response, Fault>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Fault>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: R) -> Self::Future {
+        let (class, method) = request.charged_as();
+        match self.limits.charge(class, method, request.request()) {
+            Ok(()) => Either::Left(self.inner.call(request)),
+            Err(fault) => Either::Right(ready(Err(self.limits.refuse(request.caller(), fault)))),
+        }
+    }
+}
+
+impl Limits {
+    /// [`Self::refused`] for an authenticated caller.
+    pub fn refuse(&self, caller: &Caller, fault: Fault) -> Fault {
+        self.refused(&Client::of(caller), caller.connection.used_only_by(caller.address), fault)
+    }
+}

@@ -1,0 +1,198 @@
+//! Services that the cluster has known, but that nobody serves now.
+//!
+//! Clients retry UNAVAILABLE, and take UNIMPLEMENTED as final. So a restart must not make a service unknown, and each node keeps
+//! the names on disk until the provider has withdrawn them.
+
+use super::Registry;
+use p2p_core::{
+    MethodPath, NodeId,
+    gossip::{MemberView, View},
+};
+use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
+use p2p_proto::v1::{MemberState, ServiceRecord, ServiceState};
+use p2p_runtime::error::{Fault, Reason};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+const FILE: &str = "known_services.json";
+/// The maximum number of names that are kept.
+const SERVICES_MAX: usize = 8192;
+/// How long a name is kept after its provider has vanished without withdrawing it.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// Pause between updates, which bounds the writes that other nodes can cause.
+const UPDATE_PAUSE: Duration = Duration::from_millis(200);
+/// The maximum number of providers that an error message names.
+const NAMED_MAX: usize = 3;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Remembered {
+    #[serde(default)]
+    services: BTreeMap<String, LastProvider>,
+    /// Whether this node has yet to meet its cluster, so that it cannot tell which services exist.
+    #[serde(skip)]
+    joining: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct LastProvider {
+    node: NodeId,
+    /// Since when no member publishes the service, in Unix seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    missing_since: Option<u64>,
+}
+
+impl LastProvider {
+    /// Whether the node's records, if they lack the service, mean that it was withdrawn.
+    fn is_authoritative(&self, view: &View) -> bool {
+        view.members.get(&self.node).is_some_and(|member| member.evicted || member.serves())
+    }
+}
+
+impl Remembered {
+    fn updated(&self, view: &View, own: &NodeId, now: u64) -> Self {
+        let mut services = BTreeMap::new();
+        let others = view.members.iter().filter(|(node, member)| *node != own && !member.evicted);
+        let published = others.flat_map(|(node, member)| {
+            member.records.services.keys().map(move |name| (name.as_str(), node, None))
+        });
+        let missing = self.services.iter().filter(|(_, last)| !last.is_authoritative(view));
+        let missing =
+            missing.map(|(name, last)| (name.as_str(), &last.node, last.missing_since.or(Some(now))));
+        for (name, node, missing_since) in published.chain(missing) {
+            let expired = missing_since.is_some_and(|since| now.saturating_sub(since) > RETENTION.as_secs());
+            if !expired && services.len() < SERVICES_MAX && !services.contains_key(name) {
+                services.insert(name.to_owned(), LastProvider { node: node.clone(), missing_since });
+            }
+        }
+        Self { services, joining: self.joining && view.members.len() < 2 }
+    }
+}
+
+/// The names of the cluster's services on disk.
+#[derive(Debug)]
+pub struct KnownServices {
+    file: Arc<StateFile<Remembered>>,
+    saved: Remembered,
+}
+
+impl KnownServices {
+    /// Reads the file. Blocks.
+    pub fn load(directory: &StateDirectory) -> Result<Self, PersistError> {
+        let (file, loaded) = StateFile::load(directory, FILE)?;
+        if let Loaded::Corrupt { moved_to } = &loaded {
+            p2p_runtime::warn!(moved_to = %moved_to.display(), "the list of known services was damaged; learning it again");
+        }
+        Ok(Self { file: Arc::new(file), saved: loaded.ok().unwrap_or_default() })
+    }
+
+    /// Hands the names to `registry`. A node that is `joining` calls no service unknown before it has met another node.
+    pub fn restore(&self, registry: &Registry, joining: bool) {
+        registry.remembered.store(Arc::new(Remembered { joining, ..self.saved.clone() }));
+    }
+
+    /// Saves the names whenever they change.
+    pub async fn follow(self, registry: Arc<Registry>) {
+        let mut updates = registry.updates();
+        updates.mark_changed();
+        let mut failed = false;
+        while updates.changed().await.is_ok() {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+            let next = Arc::new(registry.remembered.load().updated(&registry.cluster(), &registry.node, now));
+            if registry.remembered.swap(next.clone()).services != next.services || failed {
+                let file = self.file.clone();
+                let error = tokio::task::spawn_blocking(move || file.save(&next).err()).await.ok().flatten();
+                if let Some(error) = error.as_ref().filter(|_| !failed) {
+                    p2p_runtime::warn!(%error, "the list of known services could not be saved");
+                }
+                failed = error.is_some();
+            }
+            tokio::time::sleep(UPDATE_PAUSE).await;
+        }
+    }
+}
+
+impl Registry {
+    /// Whether the cluster has, or may have, a user service of this name. Unlike [`Self::absent`], this is cheap.
+    #[doc(hidden)]
+    pub fn knows_service(&self, path: &MethodPath) -> bool {
+        let (remembered, service) = (self.remembered.load(), path.service());
+        !path.is_reserved()
+            && (remembered.joining
+                || remembered.services.contains_key(service)
+                || self.local.load().contains_key(service))
+    }
+
+    /// The error for a `path` that is not in the table, if that may be only because its providers are away.
+    #[doc(hidden)]
+    #[cold]
+    pub fn absent(&self, path: &str) -> Option<Fault> {
+        let path = path.parse::<MethodPath>().ok().filter(|path| !path.is_reserved())?;
+        let (view, remembered) = (self.cluster(), self.remembered.load());
+        let providers = self.publishers(&view, path.service());
+        let describes = |record: &ServiceRecord| !record.methods.is_empty();
+        // The table may have been replaced since the caller's lookup.
+        let has_method =
+            |record: &ServiceRecord| record.methods.iter().any(|method| method.name == path.method());
+        if providers.iter().any(|(_, _, record)| has_method(record)) {
+            return Some(self.no_provider(&path));
+        }
+        if !providers.is_empty() {
+            return providers
+                .iter()
+                .all(|(_, _, record)| !describes(record))
+                .then(|| self.no_provider(&path));
+        }
+        match remembered.services.get(path.service()).filter(|last| !last.is_authoritative(&view)) {
+            Some(last) => Some(unavailable(&path, &format!("{} is down or out of reach", last.node))),
+            None => (remembered.joining && view.members.len() < 2)
+                .then(|| unavailable(&path, "this node has not reached its cluster yet")),
+        }
+    }
+
+    /// The error for a method without endpoints, which says what keeps each provider from serving.
+    #[cold]
+    pub(crate) fn no_provider(&self, path: &MethodPath) -> Fault {
+        let view = self.cluster();
+        let providers = self.publishers(&view, path.service());
+        let named = providers.iter().take(NAMED_MAX).map(|(node, member, record)| {
+            let gone = member.filter(|member| !member.may_serve()).map(|member| member.state);
+            match (gone, record.state()) {
+                (Some(MemberState::Down), _) => format!("{node} is down"),
+                (Some(_), _) => format!("{node} is down for a stop or restart"),
+                (None, ServiceState::Draining) => format!("it is drained at {node}"),
+                (None, ServiceState::Disabled) => format!("it is disabled at {node}"),
+                (None, ServiceState::Serving) => format!("{node} does not serve this method yet"),
+                (None, ServiceState::NotServing | ServiceState::Unspecified) => {
+                    format!("it is unhealthy at {node}")
+                }
+            }
+        });
+        let reasons = named.collect::<Vec<_>>().join(", ");
+        unavailable(path, if reasons.is_empty() { "it was withdrawn" } else { &reasons })
+    }
+
+    /// The nodes that publish `service`, each with its membership unless it is this one.
+    fn publishers<'a>(
+        &'a self,
+        view: &'a View,
+        service: &str,
+    ) -> Vec<(&'a NodeId, Option<&'a MemberView>, Arc<ServiceRecord>)> {
+        let own = self.local().get(service).map(|local| (&self.node, None, Arc::new(local.record())));
+        let others = view.members.iter().filter(|(node, member)| **node != self.node && !member.evicted);
+        let others = others.filter_map(|(node, member)| {
+            Some((node, Some(&**member), member.records.services.get(service)?.clone()))
+        });
+        own.into_iter().chain(others).collect()
+    }
+}
+
+fn unavailable(path: &MethodPath, why: &str) -> Fault {
+    Fault::new(
+        Reason::NoProvider,
+        format!("no live node provides {path} now: {why}; `p2pctl services list` shows providers"),
+    )
+}

@@ -1,0 +1,243 @@
+//! One attempt at one endpoint, over whichever transport reaches it.
+
+use super::{
+    GRPC_TIMEOUT,
+    attempt::Attempt,
+    buffer::hold,
+    outcome::{AttemptError, Outcome, classify},
+    retry::Call,
+    timeout_header,
+};
+use crate::endpoint::{Endpoint, Transport};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Request, Response, header};
+use http_body_util::Full;
+use p2p_auth::auth::SERVED_BY;
+use p2p_client::is_unprocessed;
+use p2p_core::{NodeId, balancer::RetryReason, method::StreamingKind};
+use p2p_peer::{
+    SendError, StreamUnanswered, Way, error_chain,
+    liveness::{Liveness, Waiting},
+};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    telemetry::trace::Span,
+};
+use std::sync::{Arc, Mutex, PoisonError};
+use tonic::body::Body;
+
+/// The request of one attempt.
+#[derive(Debug)]
+pub(crate) enum OutboundRequest {
+    /// Small, and read to its end.
+    Complete(Box<Request<Bytes>>),
+    /// Passed on as it arrives.
+    Streaming(Box<Request<Body>>),
+}
+
+impl OutboundRequest {
+    pub(crate) fn headers_mut(&mut self) -> &mut HeaderMap {
+        match self {
+            Self::Complete(request) => request.headers_mut(),
+            Self::Streaming(request) => request.headers_mut(),
+        }
+    }
+
+    fn into_streaming(self) -> Box<Request<Body>> {
+        match self {
+            Self::Complete(request) => Box::new(request.map(|bytes| Body::new(Full::new(bytes)))),
+            Self::Streaming(request) => request,
+        }
+    }
+}
+
+/// The connection that has taken an attempt's request. While there is none, the attempt can be cancelled without a trace.
+#[derive(Debug, Default)]
+pub(super) struct SentOver(Mutex<Option<Waiting>>);
+
+impl SentOver {
+    pub(super) fn get(&self) -> Option<Arc<Liveness>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|waiting| waiting.on().clone())
+    }
+
+    fn set(&self, connection: Option<&Arc<Liveness>>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = connection.map(Liveness::wait);
+    }
+}
+
+impl Call<'_> {
+    /// Sends `request` to `endpoint`, and waits for as much of the response as decides about a retry.
+    pub(super) async fn attempt(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        mut request: OutboundRequest,
+        sent: &SentOver,
+    ) -> Outcome {
+        let unary = self.method.info.streaming == StreamingKind::Unary;
+        let span = self.span(endpoint, request.headers_mut());
+        let attempt = Attempt::start(endpoint, unary);
+        let outcome = match &endpoint.transport {
+            Transport::Peer => self.send_to_peer(endpoint, request, attempt, sent).await,
+            Transport::Upstream(upstream) => {
+                self.caller.identify(request.headers_mut(), &self.router.entry_node);
+                let response = async {
+                    let permit = upstream.connect(matches!(request, OutboundRequest::Streaming(_))).await?;
+                    self.commit(request.headers_mut(), permit.liveness(), sent);
+                    permit.send(request).await
+                };
+                attempt.track(response.await).map(|response| self.router.served_here(response))
+            }
+            Transport::Handler(handler) => {
+                let mut request = request.into_streaming();
+                self.router.introduce(self.caller, &mut request);
+                self.commit(request.headers_mut(), &Arc::default(), sent);
+                let response = handler(request).await.map_err(|refused| {
+                    AttemptError::new(
+                        if refused.tried { RetryReason::Lost } else { RetryReason::Refused },
+                        refused.fault,
+                    )
+                });
+                attempt.track(response).map(|response| self.router.served_here(response))
+            }
+        };
+        let response = traced(outcome, span)?;
+        let buffered = unary && self.method.is_repeatable() && self.is_entry();
+        classify(if buffered { Box::pin(hold(response)).await } else { response })
+    }
+
+    /// The last step before a request is sent over `connection`.
+    fn commit(&self, headers: &mut HeaderMap, connection: &Arc<Liveness>, sent: &SentOver) {
+        if let Some(deadline) = self.deadline {
+            headers.insert(GRPC_TIMEOUT, timeout_header(deadline));
+        }
+        sent.set(Some(connection));
+    }
+
+    /// Sends over the peer stream if that takes the request, otherwise as an HTTP/2 stream of its own.
+    async fn send_to_peer(
+        &self,
+        endpoint: &Endpoint,
+        mut request: OutboundRequest,
+        attempt: Attempt,
+        sent: &SentOver,
+    ) -> Outcome {
+        let (pool, node) = (&self.router.pool, &endpoint.node);
+        let headers = request.headers_mut();
+        self.caller.pass_on(headers, &self.router.entry_node);
+        for name in [header::HOST, header::CONNECTION, header::TRANSFER_ENCODING, header::UPGRADE] {
+            headers.remove(name);
+        }
+        if self.method.info.streaming == StreamingKind::Unary
+            && let Some(stream) = pool.stream_for_call(node, endpoint.address)
+        {
+            if let OutboundRequest::Complete(request) = &mut request {
+                self.commit(request.headers_mut(), stream.0.liveness(), sent);
+                match stream.call(request).await {
+                    Ok(response) => return attempt.track(Ok(name_server(response, node))),
+                    Err(StreamUnanswered::Lost(why)) => return attempt.track::<Body>(Err(lost(node, &why))),
+                    Err(StreamUnanswered::NotCarried(_)) => sent.set(None),
+                }
+            } else {
+                stream.oversized();
+            }
+        }
+        // Boxed, so that the futures of calls that the stream takes stay small.
+        Box::pin(self.pass_through(endpoint, request.into_streaming(), attempt, sent)).await
+    }
+
+    async fn pass_through(
+        &self,
+        endpoint: &Endpoint,
+        mut request: Box<Request<Body>>,
+        mut attempt: Attempt,
+        sent: &SentOver,
+    ) -> Outcome {
+        let (pool, node) = (&self.router.pool, &endpoint.node);
+        let unprocessed =
+            |reason, text| AttemptError::new(reason, Fault::new(Reason::ProviderUnreachable, text));
+        let mut connection = match pool.connection_for_call(node, endpoint.address).await {
+            Ok(connection) => connection,
+            Err(error) => {
+                return attempt
+                    .track::<Body>(Err(unprocessed(RetryReason::NotSent, format!("node {node}: {error}"))));
+            }
+        };
+        pool.streams().sent(Way::Passthrough);
+        self.commit(request.headers_mut(), connection.liveness(), sent);
+        let response = match connection.send(request).await {
+            Ok(response) => Ok(name_server(response, node)),
+            Err(SendError::Unsent(_)) => Err(unprocessed(
+                RetryReason::Closed,
+                format!("the connection to node {node} closed before the call was sent"),
+            )),
+            Err(SendError::Broken(error)) if is_unprocessed(&error) => Err(unprocessed(
+                RetryReason::Closed,
+                format!("node {node} is stopping and has not processed the call"),
+            )),
+            Err(SendError::Broken(error)) => {
+                attempt.broke(&error);
+                return Err(lost(node, &error));
+            }
+        };
+        attempt.hold(connection);
+        attempt.track(response)
+    }
+
+    /// The attempt's span, the parent of the endpoint's, if the call is traced.
+    fn span(&self, endpoint: &Endpoint, headers: &mut HeaderMap) -> Option<Box<Span>> {
+        let span = self.router.tracer.call(headers)?.of_method(Some(self.method.info.path.as_str()));
+        Some(Box::new(match &endpoint.transport {
+            Transport::Handler(_) => span,
+            Transport::Upstream(upstream) => upstream.describe(span),
+            Transport::Peer => span
+                .at(endpoint.address.ip().to_string(), endpoint.address.port())
+                .with("p2p.provider", endpoint.node.as_str()),
+        }))
+    }
+}
+
+fn traced(outcome: Outcome, span: Option<Box<Span>>) -> Outcome {
+    let Some(mut span) = span else { return outcome };
+    if let Err(error) = &outcome
+        && let Err(fault) = &error.result
+    {
+        span.failed(fault.reason.row().word, &fault.message);
+    }
+    outcome.map(|response| span.follow(response))
+}
+
+fn lost(node: &NodeId, error: &dyn std::error::Error) -> Box<AttemptError> {
+    let text =
+        format!("the call to node {node} was cut off and may have been processed: {}", error_chain(error));
+    AttemptError::new(RetryReason::Lost, Fault::new(Reason::ProviderLost, text))
+}
+
+/// Corrects the node named in a response: this node knows which one responded, whatever the header claims.
+fn name_server<B>(mut response: Response<B>, node: &NodeId) -> Response<B> {
+    if let Some(named) = response.headers_mut().get_mut(SERVED_BY)
+        && *named != *node.as_str()
+        && let Ok(node) = HeaderValue::from_str(node.as_str())
+    {
+        *named = node;
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_provider_answers_in_the_name_of_another_and_a_refusal_stays_one() {
+        let served_by = |named: Option<&'static str>| {
+            let mut response = Response::new(());
+            let named = named.map(|named| (SERVED_BY, HeaderValue::from_static(named)));
+            response.headers_mut().extend(named);
+            let response = name_server(response, &"w1".parse().expect("a node id"));
+            response.headers().get(SERVED_BY).cloned()
+        };
+        assert_eq!(served_by(Some("c1")), Some(HeaderValue::from_static("w1")));
+        assert_eq!(served_by(Some("w1")), Some(HeaderValue::from_static("w1")));
+        assert_eq!(served_by(None), None);
+    }
+}

@@ -1,0 +1,177 @@
+//! The layer that ends requests: at their deadline, or when they are cancelled from outside.
+
+use super::{
+    Stack,
+    steps::{Authorized, Route},
+};
+use crate::{
+    auth::{Caller, Withdrawn as Cancellation},
+    error::{Fault, Reason},
+    limit::Client,
+    registry::Method,
+    server::{
+        answer::AnswerBody,
+        ask::AskBody,
+        idle::{Activity, first},
+        kind::{asks_on, is_stream},
+    },
+    shutdown::Phase,
+};
+use futures_util::FutureExt as _;
+use http::{HeaderMap, Response};
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
+use tokio::time::{Instant, Sleep, sleep_until};
+use tonic::{Status, body::Body};
+use tower::Service;
+
+/// Enforces the limits until the headers of the response; its body enforces them from there.
+pub(super) struct Deadline<S>(pub(super) S);
+
+impl<'a, 's, S> Service<Authorized<'a, 's>> for Deadline<S>
+where
+    S: Service<Authorized<'a, 's>, Response = Response<Body>, Error = Fault>,
+{
+    type Response = Response<AnswerBody>;
+    type Error = Fault;
+    type Future = ResponseFuture<S::Future>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Fault>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, mut authorized: Authorized<'a, 's>) -> Self::Future {
+        let Authorized { exchange, caller, route, deadline } = &mut authorized;
+        let (stack, request) = (exchange.stack, &mut exchange.request);
+        let mut ends = Ends::default();
+        match route {
+            Route::Method(method) => {
+                *deadline = deadline_of(stack, method, caller, request.headers());
+                ends = Ends::of_call(stack, method, caller, *deadline);
+                if asks_on(method.info.streaming) {
+                    ends.cover(request.body_mut());
+                }
+            }
+            Route::Gateway(endpoint) if !endpoint.keeps_time() => *deadline = default_deadline(stack),
+            Route::Gateway(_) | Route::Options => {}
+        }
+        ResponseFuture { timer: deadline.map(sleep_until), ends, inner: self.0.call(authorized) }
+    }
+}
+
+fn default_deadline(stack: &Stack) -> Option<Instant> {
+    Instant::now().checked_add(stack.router.default_timeout())
+}
+
+/// For unauthenticated callers of the node's own unary methods, which respond at once, it is at most the default timeout:
+/// otherwise they could decide how long the node waits for the rest of the request.
+fn deadline_of(stack: &Stack, method: &Method, caller: &Caller, headers: &HeaderMap) -> Option<Instant> {
+    let own = stack.router.deadline(method, headers);
+    let brief = method.info.path.is_reserved() && !is_stream(method.info.streaming);
+    if brief && Client::of(caller).is_stranger() {
+        own.into_iter().chain(default_deadline(stack)).min()
+    } else {
+        own
+    }
+}
+
+/// What ends a gRPC call before its service does.
+#[derive(Default)]
+struct Ends {
+    deadline: Option<Instant>,
+    cancellation: Option<Cancellation>,
+    /// Set for streams with an idle timeout.
+    activity: Option<Activity>,
+}
+
+impl Ends {
+    fn of_call(stack: &Stack, method: &Method, caller: &Caller, deadline: Option<Instant>) -> Self {
+        let (path, stream) = (&method.info.path, is_stream(method.info.streaming));
+        // The node's own streams may be quiet for long until something changes.
+        let activity =
+            (stream && !path.is_reserved() && !stack.stream_idle_timeout.is_zero()).then(Activity::default);
+        let idle = activity.as_ref().map(|activity| activity.ceases(stack.stream_idle_timeout));
+        // Watches have no work to finish, and would use up the grace period.
+        let watch = stream
+            && path.is_reserved()
+            && matches!(path.method(), "Watch" | "Events" | "ServerReflectionInfo");
+        let draining = watch.then(|| -> Cancellation {
+            let mut shutdown = stack.shutdown.clone();
+            Box::pin(async move {
+                shutdown.reached(Phase::Draining).await;
+                Fault::new(Reason::ShuttingDown, "this node is shutting down")
+            })
+        });
+        Self { deadline, cancellation: first(stack.auth().withdrawn(caller), idle.or(draining)), activity }
+    }
+
+    /// Lets the cancellation end the body of a streaming request, too.
+    fn cover(&mut self, body: &mut Body) {
+        let Some(cancellation) = self.cancellation.take().map(|it| it.shared()) else { return };
+        self.cancellation = Some(Box::pin(cancellation.clone()));
+        let activity = self.activity.clone().unwrap_or_default();
+        *body = Body::new(AskBody::new(std::mem::take(body), Box::pin(cancellation), activity));
+    }
+}
+
+pin_project_lite::pin_project! {
+    pub(super) struct ResponseFuture<F> {
+        #[pin]
+        inner: F,
+        #[pin]
+        timer: Option<Sleep>,
+        ends: Ends,
+    }
+}
+
+impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFuture<F> {
+    type Output = Result<Response<AnswerBody>, Fault>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        let polled = this.inner.poll(context);
+        let is_ok = |response: &Response<Body>| {
+            response.headers().get(Status::GRPC_STATUS).is_none_or(|code| code == "0")
+        };
+        // A call that fails after it was cancelled fails because of that.
+        if !matches!(&polled, Poll::Ready(Ok(response)) if is_ok(response))
+            && let Some(Poll::Ready(fault)) = this.ends.cancellation.as_mut().map(|it| it.poll_unpin(context))
+        {
+            return Poll::Ready(Err(fault));
+        }
+        if polled.is_pending() && this.timer.as_pin_mut().is_some_and(|timer| timer.poll(context).is_ready())
+        {
+            return Poll::Ready(Err(Fault::new(Reason::DeadlineExceeded, "the deadline passed")));
+        }
+        polled.map_ok(|response| {
+            let Ends { deadline, cancellation, activity } = std::mem::take(this.ends);
+            response.map(|body| AnswerBody::new(body, deadline, cancellation).of_stream(activity))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::future::{pending, ready};
+
+    #[tokio::test]
+    async fn a_call_that_fails_after_its_cancellation_reports_the_cancellation() {
+        let reason = async |result, cancellation| {
+            let ends = Ends { cancellation, ..Ends::default() };
+            ResponseFuture { inner: ready(result), timer: None, ends }.await.err().map(|fault| fault.reason)
+        };
+        let lost = || Err(Fault::new(Reason::ProviderLost, "broke off"));
+        let cancelled = || Ok(Status::cancelled("broke off").into_http());
+        let idle = || -> Option<Cancellation> {
+            Some(Box::pin(ready(Fault::new(Reason::DeadlineExceeded, "idle"))))
+        };
+        assert_eq!(reason(lost(), None).await, Some(Reason::ProviderLost));
+        assert_eq!(reason(lost(), Some(Box::pin(pending()))).await, Some(Reason::ProviderLost));
+        assert_eq!(reason(lost(), idle()).await, Some(Reason::DeadlineExceeded));
+        assert_eq!(reason(cancelled(), idle()).await, Some(Reason::DeadlineExceeded));
+        assert_eq!(reason(cancelled(), None).await, None, "a response like any other");
+    }
+}

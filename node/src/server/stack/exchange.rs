@@ -1,0 +1,167 @@
+//! A request on its way through the stack, and the response that ends it.
+
+use super::{HttpLabels, Stack, steps};
+use crate::{
+    auth::{CALL_ID, Caller, Connection},
+    error::{Fault, Reason},
+    gateway::{Endpoint, secure},
+    limit::{Metered, RateClass, Slot, Weight},
+    registry::Method,
+    server::{
+        answer::{AnswerBody, Call, without_body},
+        kind::Asked,
+        whole::drain,
+    },
+};
+use http::{HeaderMap, HeaderValue, Request, Response};
+use p2p_core::MethodPath;
+use std::sync::Arc;
+use tonic::body::Body;
+
+/// What a request is for; `None` if that is unknown.
+pub(super) enum Target {
+    Grpc(Option<Arc<Method>>),
+    /// A method that is not in the registry, of a service that is known. Its providers may be restarting.
+    Unlisted(MethodPath),
+    Http(Option<Endpoint>),
+}
+
+impl Target {
+    pub(super) fn asked(&self) -> Asked<'_> {
+        match self {
+            Self::Grpc(method) => Asked::of_call(method.as_deref()),
+            Self::Unlisted(path) => {
+                Asked { class: RateClass::Grpc, path: path.as_str(), weight: Weight::Client }
+            }
+            Self::Http(endpoint) => Asked::of_endpoint(*endpoint),
+        }
+    }
+}
+
+/// A request, and what lasts until the end of its response. Layers borrow it, so a refusal is accounted for like any response.
+pub(super) struct Exchange<'a> {
+    pub(super) stack: &'a Stack,
+    pub(super) connection: Arc<Connection>,
+    pub(super) request: Request<Body>,
+    pub(super) target: Target,
+    call_id: HeaderValue,
+    /// Records the metrics of a gRPC call.
+    pub(super) call: Option<Call>,
+    /// Counts the request as in flight, once it is admitted.
+    pub(super) slot: Option<Slot>,
+}
+
+/// An exchange whose caller is known.
+pub(super) struct Authenticated<'a, 's> {
+    pub(super) exchange: &'a mut Exchange<'s>,
+    pub(super) caller: Arc<Caller>,
+}
+
+impl Metered for Authenticated<'_, '_> {
+    fn request(&self) -> &Request<Body> {
+        &self.exchange.request
+    }
+
+    fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    fn charged_as(&self) -> (RateClass, &str) {
+        let asked = self.exchange.target.asked();
+        (asked.class, asked.path)
+    }
+}
+
+impl<'a> Exchange<'a> {
+    pub(super) fn new(
+        stack: &'a Stack,
+        connection: Arc<Connection>,
+        mut request: Request<Body>,
+    ) -> Box<Self> {
+        let call_id = call_id(&connection, request.headers());
+        request.headers_mut().insert(CALL_ID, call_id.clone());
+        Box::new(Self {
+            stack,
+            connection,
+            request,
+            target: Target::Http(None),
+            call_id,
+            call: None,
+            slot: None,
+        })
+    }
+
+    /// Turns the result of the layers into a response in the request's protocol.
+    pub(super) async fn respond(
+        mut self,
+        result: Result<Response<AnswerBody>, Fault>,
+    ) -> Response<AnswerBody> {
+        let mut response = match result {
+            Ok(response) => response,
+            Err(fault) => self.refuse(fault).await,
+        };
+        if let Target::Http(endpoint) = self.target {
+            response = self.finish_http(endpoint, response).await;
+        }
+        self.finish(response)
+    }
+
+    /// The response for `fault`, which is delayed for a client that is refused again and again.
+    async fn refuse(&mut self, fault: Fault) -> Response<AnswerBody> {
+        // Acts that a limit refuses are only counted: anybody could fill the disk with their entries.
+        if self.slot.is_none()
+            && !matches!(fault.reason, Reason::RateLimited | Reason::TooManyCalls | Reason::Overloaded)
+        {
+            steps::begin_audit(self, None);
+        }
+        let turn = self.stack.limits.refusals().wait(&fault);
+        let fault = self.stack.faults.count(fault);
+        if let Some(turn) = turn {
+            turn.await;
+        }
+        let response = match self.target {
+            Target::Grpc(_) | Target::Unlisted(_) => fault.into_grpc(),
+            Target::Http(_) => fault.into_http(),
+        };
+        response.map(|body| AnswerBody::new(body, None, None))
+    }
+
+    /// What only the responses of the gateway need.
+    async fn finish_http(
+        &mut self,
+        endpoint: Option<Endpoint>,
+        mut response: Response<AnswerBody>,
+    ) -> Response<AnswerBody> {
+        drain(std::mem::take(self.request.body_mut())).await;
+        if self.request.method() == http::Method::HEAD {
+            response = without_body(response);
+        }
+        secure(response.headers_mut());
+        let labels =
+            HttpLabels { path: endpoint.map_or("other", Endpoint::path), status: response.status().as_u16() };
+        self.stack.http_requests.get_or_create(&labels).inc();
+        response
+    }
+
+    /// Hands the accounting over to the body of `response`.
+    pub(super) fn finish(mut self, mut response: Response<AnswerBody>) -> Response<AnswerBody> {
+        response.headers_mut().insert(CALL_ID, self.call_id);
+        if let Some(call) = &mut self.call {
+            call.note(response.headers());
+        }
+        response.body_mut().account(self.call, self.slot);
+        response
+    }
+}
+
+/// The call's id: the one given by the node where the call entered, otherwise a new one.
+fn call_id(connection: &Connection, headers: &HeaderMap) -> HeaderValue {
+    let given = headers.get(CALL_ID).filter(|_| connection.peer().is_some());
+    given.cloned().unwrap_or_else(|| {
+        let id = format!("{:016x}", rand::random::<u64>());
+        let mut id = HeaderValue::try_from(id).expect("digits are a value");
+        // Not secret but unique, so it should not evict repeated headers from HTTP/2's table (RFC 7541 § 6.2.3).
+        id.set_sensitive(true);
+        id
+    })
+}

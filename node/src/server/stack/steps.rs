@@ -1,0 +1,186 @@
+//! The layers that decide at once, in their order.
+
+use super::exchange::{Authenticated, Exchange, Target};
+use crate::{
+    audit::Act,
+    auth::{Caller, access_of, audit_entry, is_audited},
+    error::{Fault, Reason},
+    gateway::Endpoint,
+    limit::Client,
+    registry::{Method, Part, Registry},
+    server::{
+        answer::Call,
+        host,
+        kind::{grpc_media_type, is_grpc},
+    },
+    shutdown::Phase,
+};
+use http::Request;
+use p2p_client::head::{self, HEAD_MAX};
+use p2p_core::{MethodPath, Principal};
+use std::sync::Arc;
+use tokio::time::Instant;
+use tonic::body::Body;
+
+/// Where an authorized request goes.
+pub(super) enum Route {
+    Method(Arc<Method>),
+    Gateway(Endpoint),
+    /// `OPTIONS *`.
+    Options,
+}
+
+/// An exchange that may proceed.
+pub(super) struct Authorized<'a, 's> {
+    pub(super) exchange: &'a mut Exchange<'s>,
+    pub(super) caller: Arc<Caller>,
+    pub(super) route: Route,
+    /// Set by the deadline layer.
+    pub(super) deadline: Option<Instant>,
+}
+
+pub(super) fn resolve<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchange<'s> {
+    let request = &exchange.request;
+    exchange.target = match is_grpc(request) {
+        true => method_of(exchange.stack.registry(), request.uri().path()),
+        false => Target::Http(endpoint_of(request).ok()),
+    };
+    exchange
+}
+
+fn method_of(registry: &Registry, path: &str) -> Target {
+    match registry.find(path) {
+        None => path
+            .parse()
+            .ok()
+            .filter(|path| registry.knows_service(path))
+            .map_or(Target::Grpc(None), Target::Unlisted),
+        found => Target::Grpc(found),
+    }
+}
+
+fn endpoint_of(request: &Request<Body>) -> Result<Endpoint, Fault> {
+    if grpc_media_type(request.headers()).is_some() {
+        let text = "gRPC needs POST over HTTP/2 with application/grpc; gRPC-Web and HTTP/1.1 clients can use POST /rpc";
+        return Err(Fault::new(Reason::UnsupportedMediaType, text));
+    }
+    Endpoint::resolve(request.uri().path())
+}
+
+pub(super) fn observe<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchange<'s> {
+    if let Target::Grpc(Some(method)) = &exchange.target {
+        let part = if exchange.connection.peer().is_some() { Part::Provider } else { Part::Entry };
+        exchange.call = Some(Call::start(method.clone(), part));
+    }
+    exchange
+}
+
+pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Authenticated<'a, 's>, Fault> {
+    let Exchange { stack, connection, request, .. } = exchange;
+    if stack.shutdown.phase() >= Phase::Stopped {
+        return Err(Fault::new(Reason::ShuttingDown, "this node is shutting down"));
+    }
+    let (auth, failures) = (stack.auth(), stack.limits.failures());
+    let origin = auth.origin(connection, request.headers());
+    // Credentials in forwarded calls are not the node's own, so bad ones do not count against it.
+    let of_client = connection.peer().is_none();
+    if of_client && failures.is_watchful() && auth.must_verify(request.headers()) {
+        let refused =
+            |fault| stack.limits.refused(&Client::at(origin), connection.used_only_by(origin), fault);
+        failures.check(origin).map_err(refused)?;
+    }
+    let caller = auth.authenticate(connection, request.headers_mut()).inspect_err(|_| {
+        if of_client {
+            failures.note(origin);
+        }
+    })?;
+    let caller = Arc::new(caller);
+    request.extensions_mut().insert(caller.clone());
+    Ok(Authenticated { exchange, caller })
+}
+
+pub(super) fn admit<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authenticated<'a, 's>, Fault> {
+    let Authenticated { exchange, caller } = request;
+    // Stricter than h2, whose own refusals carry no gRPC status. Nodes add headers to what they forward.
+    if exchange.connection.peer().is_none() {
+        let size = head::size(exchange.request.headers());
+        if size > HEAD_MAX {
+            let text = format!("the request has {size} bytes of headers; {HEAD_MAX} are allowed");
+            return Err(Fault::new(Reason::HeadersTooLarge, text));
+        }
+    }
+    let (limits, asked) = (&exchange.stack.limits, exchange.target.asked());
+    let slot =
+        limits.enter(asked.weight, asked.class, &caller).map_err(|fault| limits.refuse(&caller, fault))?;
+    exchange.slot = Some(slot);
+    Ok(Authenticated { exchange, caller })
+}
+
+pub(super) fn audit<'a, 's>(request: Authenticated<'a, 's>) -> Authenticated<'a, 's> {
+    begin_audit(request.exchange, Some(&request.caller));
+    request
+}
+
+/// Begins an entry of the audit log if the call is an audited act.
+pub(super) fn begin_audit(exchange: &mut Exchange<'_>, caller: Option<&Caller>) {
+    let Exchange { stack, connection, request, target, call, .. } = exchange;
+    let path = target.asked().path;
+    if let Some(call) = call.as_mut().filter(|_| stack.audit.is_on() && is_audited(path)) {
+        let origin = caller
+            .map_or_else(|| stack.auth().origin(connection, request.headers()), |caller| caller.address);
+        let act = Act::begin(&stack.audit, audit_entry(path, connection, origin, caller));
+        request.extensions_mut().insert(act.note().clone());
+        call.audit(act);
+    }
+}
+
+pub(super) fn authorize<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authorized<'a, 's>, Fault> {
+    let Authenticated { exchange, caller } = request;
+    let route = match &exchange.target {
+        Target::Grpc(None) | Target::Unlisted(_) => return Err(unknown(exchange, &caller)),
+        Target::Grpc(Some(method)) => {
+            let path = method.info.path.as_str();
+            exchange.stack.auth().authorize(&caller, method.access, path, path)?;
+            Route::Method(method.clone())
+        }
+        Target::Http(_) => authorize_http(exchange, &caller)?,
+    };
+    Ok(Authorized { exchange, caller, route, deadline: None })
+}
+
+fn authorize_http(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Caller) -> Result<Route, Fault> {
+    host::check_named(request)?;
+    let options = request.method() == http::Method::OPTIONS;
+    if options && request.uri().path() == "*" {
+        return Ok(Route::Options);
+    }
+    let endpoint = endpoint_of(request)?;
+    host::check(&caller.connection, request)?;
+    // What an endpoint accepts is no secret.
+    if !options {
+        stack.auth().authorize(caller, stack.gateway.access(endpoint), endpoint.method(), endpoint.path())?;
+    }
+    Ok(Route::Gateway(endpoint))
+}
+
+/// The fault for a method that is not in the registry.
+fn unknown(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Caller) -> Fault {
+    let (registry, wire_path) = (stack.registry(), request.uri().path());
+    if let Ok(path) = wire_path.parse::<MethodPath>()
+        && !path.is_reserved()
+    {
+        let path = path.as_str();
+        // The entry node knows the method, perhaps from before this node's restart.
+        if caller.forwarded_by.is_some() {
+            return stack.router.not_provided(path);
+        }
+        if let Some(absent) = registry.absent(wire_path) {
+            return stack.auth().authorize(caller, access_of(path), path, path).err().unwrap_or(absent);
+        }
+    }
+    // Anonymous callers and token holders are not told the names of similar methods.
+    match caller.proven() {
+        Principal::Anonymous | Principal::Token(_) => registry.unknown_to_strangers(),
+        Principal::Certificate(_) => registry.unknown(wire_path),
+    }
+}
