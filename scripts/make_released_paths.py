@@ -32,15 +32,15 @@ macro_rules! fields {{ ($t:ty: $($name:tt)*) => {{ $(&any::<$t>().$name;)* }} }}
 """
 # rustdoc gives the place of definition, which may be private. Other foreign items are found at their crate's root.
 PUBLIC_MODULES = (
+    "governor::clock",
+    "prometheus_client::registry",
+    "serde::de",
+    "tokio::io",
     "tonic::body",
     "tonic::client",
-    "governor::clock",
     "tonic::codegen",
-    "prometheus_client::registry",
     "tonic::server",
     "tonic::service",
-    "tokio::io",
-    "serde::de",
 )
 REEXPORTED_CRATES = {
     "serde_core": "serde",
@@ -125,11 +125,6 @@ class Crate:
                 return f"impl {self.bounds(it)}"
             case "dyn_trait":
                 return f"dyn {self.bounds({'trait_bound': each} for each in it['traits'])}"
-            case "qualified_path" if (
-                it["name"] == "Error" and it["self_type"] == {"generic": "T"} and not it["trait"]["path"]
-            ):
-                # In tonic's clients, where the bounds of a block and of its function would make it ambiguous.
-                return "<T as tonic::client::GrpcService<tonic::body::Body>>::Error"
             case "qualified_path" if it["trait"]["path"]:
                 return f"<{self.rust(it['self_type'])} as {self.rust({'trait_bound': it})}>::{it['name']}"
             # In `with_interceptor` of a client, `T::Error` could also mean that of tower's `Service`.
@@ -212,9 +207,9 @@ class Crate:
         owner = self.paths[key] + angled(each["name"] for each in it["generics"]["params"])
         if kind == "enum":
             patterns = " | ".join(self.pattern(self.item(variant)) for variant in it["variants"])
-            yield self.scope(
-                [it["generics"]], f"{{ use {self.paths[key]} as E; matches!(value, {patterns}); }}", [f"value: {owner}"]
-            )
+            # An inferred lifetime needs no bounds such as `T: 'a`.
+            value = re.sub(r"'\w+", "'_", f"any::<{owner.replace(self.paths[key], 'E')}>()")
+            yield self.scope([it["generics"]], f"{{ use {self.paths[key]} as E; matches!({value}, {patterns}); }}")
         elif fields := self.fields(it["kind"]):
             yield self.scope([it["generics"]], f"fields!({owner}: {' '.join(fields)});")
         for block in (self.item(each)["inner"]["impl"] for each in it["impls"]):

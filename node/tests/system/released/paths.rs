@@ -22,7 +22,7 @@ fn p2p_proto_health() {
 
 fn p2p_proto_health_health_check_response() {
     use p2p_proto::health::health_check_response::{ServingStatus};
-    { fn f(value: ServingStatus) { { use ServingStatus as E; matches!(value, E::Unknown | E::Serving | E::NotServing | E::ServiceUnknown); } } }
+    { use ServingStatus as E; matches!(any::<E>(), E::Unknown | E::Serving | E::NotServing | E::ServiceUnknown); }
     members!(ServingStatus: is_valid from_i32);
     members!(ServingStatus: as_str_name from_str_name);
 }
@@ -104,18 +104,18 @@ fn p2p_proto_v1() {
     fields!(DigestEntries: entries);
     fields!(DigestEntry: owner epoch sequence hash);
     fields!(StatesRequest: owners);
-    { fn f(value: RecordKind) { { use RecordKind as E; matches!(value, E::Unspecified | E::Node | E::Service); } } }
+    { use RecordKind as E; matches!(any::<E>(), E::Unspecified | E::Node | E::Service); }
     members!(RecordKind: is_valid from_i32);
     members!(RecordKind: as_str_name from_str_name);
-    { fn f(value: StreamingKind) { { use StreamingKind as E; matches!(value, E::Unspecified | E::Unary | E::Server | E::Client | E::Bidi); } } }
+    { use StreamingKind as E; matches!(any::<E>(), E::Unspecified | E::Unary | E::Server | E::Client | E::Bidi); }
     members!(StreamingKind: is_valid from_i32);
     members!(StreamingKind: as_str_name from_str_name);
     members!(StreamingKind: word);
-    { fn f(value: Idempotency) { { use Idempotency as E; matches!(value, E::Unknown | E::NoSideEffects | E::Idempotent); } } }
+    { use Idempotency as E; matches!(any::<E>(), E::Unknown | E::NoSideEffects | E::Idempotent); }
     members!(Idempotency: is_valid from_i32);
     members!(Idempotency: as_str_name from_str_name);
     members!(Idempotency: word);
-    { fn f(value: ServiceState) { { use ServiceState as E; matches!(value, E::Unspecified | E::Serving | E::Draining | E::Disabled | E::NotServing); } } }
+    { use ServiceState as E; matches!(any::<E>(), E::Unspecified | E::Serving | E::Draining | E::Disabled | E::NotServing); }
     members!(ServiceState: is_valid from_i32);
     members!(ServiceState: as_str_name from_str_name);
     members!(ServiceState: word);
@@ -134,7 +134,7 @@ fn p2p_proto_v1() {
     fields!(NodeInfo: node_id role state addresses zone labels epoch version services rtt_ms last_change cert_expires_at evicted service_states);
     members!(NodeInfo: state set_state rtt_ms);
     fields!(ClusterStatus: cluster_id node_id alive suspect down left coordinators services problems);
-    { fn f(value: MemberState) { { use MemberState as E; matches!(value, E::Unspecified | E::Alive | E::Suspect | E::Down | E::Left); } } }
+    { use MemberState as E; matches!(any::<E>(), E::Unspecified | E::Alive | E::Suspect | E::Down | E::Left); }
     members!(MemberState: is_valid from_i32);
     members!(MemberState: as_str_name from_str_name);
     members!(MemberState: word);
@@ -157,7 +157,7 @@ fn p2p_proto_v1() {
     members!(MethodInfo: streaming set_streaming idempotency set_idempotency);
     fields!(GetDescriptorsRequest: service method);
     fields!(GetDescriptorsResponse: file_descriptor_set);
-    { fn f(value: CircuitState) { { use CircuitState as E; matches!(value, E::Unspecified | E::Closed | E::Open | E::HalfOpen); } } }
+    { use CircuitState as E; matches!(any::<E>(), E::Unspecified | E::Closed | E::Open | E::HalfOpen); }
     members!(CircuitState: is_valid from_i32);
     members!(CircuitState: as_str_name from_str_name);
     members!(CircuitState: word);
@@ -199,14 +199,14 @@ fn p2p_proto_v1() {
     members!(RotateCaStatus: step set_step);
     fields!(ReissueCaRequest: proof);
     fields!(ReissueCaResponse: ca_certificate_chain);
-    { fn f(value: JoinTokenState) { { use JoinTokenState as E; matches!(value, E::Unspecified | E::Valid | E::Used | E::Expired | E::Revoked); } } }
+    { use JoinTokenState as E; matches!(any::<E>(), E::Unspecified | E::Valid | E::Used | E::Expired | E::Revoked); }
     members!(JoinTokenState: is_valid from_i32);
     members!(JoinTokenState: as_str_name from_str_name);
     members!(JoinTokenState: word);
-    { fn f(value: RotateCaAction) { { use RotateCaAction as E; matches!(value, E::Unspecified | E::Look | E::GoOn | E::Begin); } } }
+    { use RotateCaAction as E; matches!(any::<E>(), E::Unspecified | E::Look | E::GoOn | E::Begin); }
     members!(RotateCaAction: is_valid from_i32);
     members!(RotateCaAction: as_str_name from_str_name);
-    { fn f(value: RotationStep) { { use RotationStep as E; matches!(value, E::Unspecified | E::Idle | E::Spreading | E::Reissuing | E::Done); } } }
+    { use RotationStep as E; matches!(any::<E>(), E::Unspecified | E::Idle | E::Spreading | E::Reissuing | E::Done); }
     members!(RotationStep: is_valid from_i32);
     members!(RotationStep: as_str_name from_str_name);
     fields!(RevokeTokenRequest: what);
@@ -225,7 +225,7 @@ fn p2p_proto_v1() {
     fields!(PeerAnswer: head http_status headers body trailers end);
     fields!(PeerRefusal: reason);
     members!(PeerRefusal: reason set_reason);
-    { fn f(value: PeerRefusalReason) { { use PeerRefusalReason as E; matches!(value, E::Unspecified | E::Busy | E::Stopping | E::NotUnary); } } }
+    { use PeerRefusalReason as E; matches!(any::<E>(), E::Unspecified | E::Busy | E::Stopping | E::NotUnary); }
     members!(PeerRefusalReason: is_valid from_i32);
     members!(PeerRefusalReason: as_str_name from_str_name);
 }
@@ -256,28 +256,28 @@ fn p2p_proto_v1_auth_service_server() {
 
 fn p2p_proto_v1_broadcast_request() {
     use p2p_proto::v1::broadcast_request::{Payload};
-    { fn f(value: Payload) { { use Payload as E; matches!(value, E::Json(_) | E::Binary(_)); } } }
+    { use Payload as E; matches!(any::<E>(), E::Json(_) | E::Binary(_)); }
     { fn f(a0: & mut impl bytes::BufMut, a1: & mut impl bytes::Buf) { <Payload>::encode(any(), a0); <Payload>::merge(any(), any(), any(), a1, any());
         members!(Payload: encoded_len); } }
 }
 
 fn p2p_proto_v1_broadcast_response() {
     use p2p_proto::v1::broadcast_response::{Result};
-    { fn f(value: Result) { { use Result as E; matches!(value, E::Json(_) | E::Binary(_) | E::Error(_)); } } }
+    { use Result as E; matches!(any::<E>(), E::Json(_) | E::Binary(_) | E::Error(_)); }
     { fn f(a0: & mut impl bytes::BufMut, a1: & mut impl bytes::Buf) { <Result>::encode(any(), a0); <Result>::merge(any(), any(), any(), a1, any());
         members!(Result: encoded_len); } }
 }
 
 fn p2p_proto_v1_call_request() {
     use p2p_proto::v1::call_request::{Payload};
-    { fn f(value: Payload) { { use Payload as E; matches!(value, E::Json(_) | E::Binary(_)); } } }
+    { use Payload as E; matches!(any::<E>(), E::Json(_) | E::Binary(_)); }
     { fn f(a0: & mut impl bytes::BufMut, a1: & mut impl bytes::Buf) { <Payload>::encode(any(), a0); <Payload>::merge(any(), any(), any(), a1, any());
         members!(Payload: encoded_len); } }
 }
 
 fn p2p_proto_v1_call_response() {
     use p2p_proto::v1::call_response::{Result};
-    { fn f(value: Result) { { use Result as E; matches!(value, E::Json(_) | E::Binary(_) | E::Error(_)); } } }
+    { use Result as E; matches!(any::<E>(), E::Json(_) | E::Binary(_) | E::Error(_)); }
     { fn f(a0: & mut impl bytes::BufMut, a1: & mut impl bytes::Buf) { <Result>::encode(any(), a0); <Result>::merge(any(), any(), any(), a1, any());
         members!(Result: encoded_len); } }
 }
@@ -311,7 +311,7 @@ fn p2p_proto_v1_cluster_service_server() {
 
 fn p2p_proto_v1_digest_range() {
     use p2p_proto::v1::digest_range::{Content};
-    { fn f(value: Content) { { use Content as E; matches!(value, E::Hash(_) | E::Parts(_) | E::Entries(_)); } } }
+    { use Content as E; matches!(any::<E>(), E::Hash(_) | E::Parts(_) | E::Entries(_)); }
     { fn f(a0: & mut impl bytes::BufMut, a1: & mut impl bytes::Buf) { <Content>::encode(any(), a0); <Content>::merge(any(), any(), any(), a1, any());
         members!(Content: encoded_len); } }
 }
@@ -347,15 +347,15 @@ fn p2p_proto_v1_enrollment_service_server() {
 
 fn p2p_proto_v1_events_response() {
     use p2p_proto::v1::events_response::{Event};
-    { fn f(value: Event) { { use Event as E; matches!(value, E::Evidence(_) | E::Missed(_)); } } }
+    { use Event as E; matches!(any::<E>(), E::Evidence(_) | E::Missed(_)); }
     { fn f(a0: & mut impl bytes::BufMut, a1: & mut impl bytes::Buf) { <Event>::encode(any(), a0); <Event>::merge(any(), any(), any(), a1, any());
         members!(Event: encoded_len); } }
 }
 
 fn p2p_proto_v1_gossip_message() {
     use p2p_proto::v1::gossip_message::{Kind};
-    { fn f(value: Kind) { { use Kind as E; matches!(value, E::Hello(_) | E::Membership(_) | E::States(_) | E::Digest(_) | E::StatesRequest(_) |
-        E::Revocations(_) | E::RevocationPositions(_) | E::TrustBundle(_) | E::Accusation(_) | E::MemberList(_)); } } }
+    { use Kind as E; matches!(any::<E>(), E::Hello(_) | E::Membership(_) | E::States(_) | E::Digest(_) | E::StatesRequest(_) | E::Revocations(_) |
+        E::RevocationPositions(_) | E::TrustBundle(_) | E::Accusation(_) | E::MemberList(_)); }
     { fn f(a0: & mut impl bytes::BufMut, a1: & mut impl bytes::Buf) { <Kind>::encode(any(), a0); <Kind>::merge(any(), any(), any(), a1, any()); members!(Kind:
         encoded_len); } }
 }
@@ -386,8 +386,7 @@ fn p2p_proto_v1_gossip_service_server() {
 
 fn p2p_proto_v1_peer_frame() {
     use p2p_proto::v1::peer_frame::{Kind};
-    { fn f(value: Kind) { { use Kind as E; matches!(value, E::Hello(_) | E::Request(_) | E::Answer(_) | E::Credit(_) | E::Cancel(_) | E::Refusal(_) |
-        E::Closing(_)); } } }
+    { use Kind as E; matches!(any::<E>(), E::Hello(_) | E::Request(_) | E::Answer(_) | E::Credit(_) | E::Cancel(_) | E::Refusal(_) | E::Closing(_)); }
     { fn f(a0: & mut impl bytes::BufMut, a1: & mut impl bytes::Buf) { <Kind>::encode(any(), a0); <Kind>::merge(any(), any(), any(), a1, any()); members!(Kind:
         encoded_len); } }
 }
@@ -445,14 +444,14 @@ fn p2p_proto_v1_registry_service_server() {
 
 fn p2p_proto_v1_revocation() {
     use p2p_proto::v1::revocation::{What};
-    { fn f(value: What) { { use What as E; matches!(value, E::Token(_) | E::Subject(_) | E::Node(_)); } } }
+    { use What as E; matches!(any::<E>(), E::Token(_) | E::Subject(_) | E::Node(_)); }
     { fn f(a0: & mut impl bytes::BufMut, a1: & mut impl bytes::Buf) { <What>::encode(any(), a0); <What>::merge(any(), any(), any(), a1, any()); members!(What:
         encoded_len); } }
 }
 
 fn p2p_proto_v1_revoke_token_request() {
     use p2p_proto::v1::revoke_token_request::{What};
-    { fn f(value: What) { { use What as E; matches!(value, E::Jti(_) | E::Token(_) | E::Subject(_)); } } }
+    { use What as E; matches!(any::<E>(), E::Jti(_) | E::Token(_) | E::Subject(_)); }
     { fn f(a0: & mut impl bytes::BufMut, a1: & mut impl bytes::Buf) { <What>::encode(any(), a0); <What>::merge(any(), any(), any(), a1, any()); members!(What:
         encoded_len); } }
 }
@@ -515,11 +514,11 @@ fn p2p_core() {
 fn p2p_core_balancer() {
     use p2p_core::balancer::{Candidate, Circuit, CircuitState, Gate, Latency, Outcome, Providers};
     members!(Circuit: state gate begin ended);
-    { fn f(value: CircuitState) { { use CircuitState as E; matches!(value, E::Closed | E::Open { left: _, .. } | E::HalfOpen); } } }
-    { fn f(value: Outcome) { { use Outcome as E; matches!(value, E::Answered | E::Failed | E::Unknown); } } }
+    { use CircuitState as E; matches!(any::<E>(), E::Closed | E::Open { left: _, .. } | E::HalfOpen); }
+    { use Outcome as E; matches!(any::<E>(), E::Answered | E::Failed | E::Unknown); }
     members!(Latency: observe gave_up failed average cost);
     fields!(Candidate: cost gate);
-    { fn f(value: Gate) { { use Gate as E; matches!(value, E::Free | E::Trial | E::Shut { left: _, .. }); } } }
+    { use Gate as E; matches!(any::<E>(), E::Free | E::Trial | E::Shut { left: _, .. }); }
     { fn f<'a>() { fields!(Providers<'a>: count near tried); } }
     { fn f(a0: impl std::ops::FnMut(usize) -> Candidate, a1: & mut impl rand::Rng) { <Providers<'_>>::choose(any(), a0, a1); } }
 }
@@ -527,33 +526,32 @@ fn p2p_core_balancer() {
 fn p2p_core_calls() {
     use p2p_core::calls::{AT_ONCE, Arrival, Asked, CALLS_MAX, CHUNK_MAX, CREDIT, HEADERS_MAX, PART_MIN, Part, REQUEST_MAX, RESETS_MAX, RESETS_WINDOW, Resets,
         Served, Violation, Window, cost};
-    { fn f<'a, T>(value: Arrival<'a, T>) { { use Arrival as E; matches!(value, E::More(_) | E::Last(_) | E::Nobody); } } }
+    { fn f<'a, T>() { { use Arrival as E; matches!(any::<E<'_, T>>(), E::More(_) | E::Last(_) | E::Nobody); } } }
     { fn f<T>() { members!(Asked<T>: open answered refused taken forget is_empty drain); } }
     fields!(Part: head body end);
     members!(Resets: taken_back);
     { fn f<T>() { members!(Served<T>: new admit begin get cancelled end is_empty drain); } }
     members!(Window: take received grant);
-    { fn f(value: Violation) { { use Violation as E; matches!(value, E::UnknownCall | E::NumberReused | E::Head | E::Misplaced | E::Chunk | E::Empty |
-        E::OverCredit | E::CreditOverflow | E::Request | E::Headers | E::Malformed | E::Hello | E::AfterClosing | E::Resets | E::Flood); } } }
+    { use Violation as E; matches!(any::<E>(), E::UnknownCall | E::NumberReused | E::Head | E::Misplaced | E::Chunk | E::Empty | E::OverCredit |
+        E::CreditOverflow | E::Request | E::Headers | E::Malformed | E::Hello | E::AfterClosing | E::Resets | E::Flood); }
 }
 
 fn p2p_core_gossip() {
     use p2p_core::gossip::{EVIDENCE_LIMIT, EVIDENCE_PER_MEMBER, Effect, Engine, EngineConfig, Event, Evidence, FrameError, HelloMismatch, IntervalSettings,
         MemberView, MessageError, PROTOCOL_MAX, PROTOCOL_MIN, PUSH_DELAY, Peer, View, decode, hello, negotiate};
-    { fn f(value: Effect) { { use Effect as E; matches!(value, E::Send { to: _, address: _, message: _, .. } | E::DialSeeds | E::PersistEpoch(_) | E::Revoked {
-        segment: _, entries: _, signed_at: _, .. } | E::Banned(_)); } } }
-    { fn f(value: Event) { { use Event as E; matches!(value, E::Member { node: _, from: _, to: _, .. } | E::Evidence(_) | E::Refused { from: _, refusal: _,
-        again: _, .. } | E::RevocationsRefused { from: _, refusal: _, .. } | E::RevocationsReissued | E::Evicted | E::Readmitted | E::NotGranted { owner: _,
-        services: _, .. } | E::Renewed | E::EpochRaised { to: _, .. } | E::DuplicateNode | E::Overflow); } } }
-    { fn f(value: FrameError) { { use FrameError as E; matches!(value, E::Packet(_) | E::Evicted(_) | E::Accusation(_) | E::Flood { peer: _, what: _, .. } |
-        E::Unexpected(_)); } } }
+    { use Effect as E; matches!(any::<E>(), E::Send { to: _, address: _, message: _, .. } | E::DialSeeds | E::PersistEpoch(_) | E::Revoked { segment: _,
+        entries: _, signed_at: _, .. } | E::Banned(_)); }
+    { use Event as E; matches!(any::<E>(), E::Member { node: _, from: _, to: _, .. } | E::Evidence(_) | E::Refused { from: _, refusal: _, again: _, .. } |
+        E::RevocationsRefused { from: _, refusal: _, .. } | E::RevocationsReissued | E::Evicted | E::Readmitted | E::NotGranted { owner: _, services: _, .. } |
+        E::Renewed | E::EpochRaised { to: _, .. } | E::DuplicateNode | E::Overflow); }
+    { use FrameError as E; matches!(any::<E>(), E::Packet(_) | E::Evicted(_) | E::Accusation(_) | E::Flood { peer: _, what: _, .. } | E::Unexpected(_)); }
     members!(FrameError: reason);
     fields!(Evidence: unix_ms node from to reason);
-    { fn f(value: HelloMismatch) { { use HelloMismatch as E; matches!(value, E::Cluster { peer: _, theirs: _, ours: _, .. } | E::Node { certificate: _, hello:
-        _, .. } | E::Protocol { peer: _, software: _, min: _, max: _, .. } | E::Ourselves | E::Address { peer: _, address: _, .. }); } } }
+    { use HelloMismatch as E; matches!(any::<E>(), E::Cluster { peer: _, theirs: _, ours: _, .. } | E::Node { certificate: _, hello: _, .. } | E::Protocol {
+        peer: _, software: _, min: _, max: _, .. } | E::Ourselves | E::Address { peer: _, address: _, .. }); }
     fields!(Peer: identity protocol known_epoch lz4);
     members!(IntervalSettings: new fixed);
-    { fn f(value: MessageError) { { use MessageError as E; matches!(value, E::Malformed(_) | E::Dense { elements: _, bytes: _, .. }); } } }
+    { use MessageError as E; matches!(any::<E>(), E::Malformed(_) | E::Dense { elements: _, bytes: _, .. }); }
     members!(MessageError: reason);
     fields!(MemberView: state since_unix_ms epoch current address rtt records evicted);
     members!(MemberView: role serves);
@@ -574,14 +572,14 @@ fn p2p_core_gossip() {
 
 fn p2p_core_grant() {
     use p2p_core::grant::{Grant, InvalidGrant, MAX_GLOBS, may_provide};
-    { fn f(value: InvalidGrant) { { use InvalidGrant as E; matches!(value, E::Glob(_) | E::Reserved(_) | E::TooMany(_) | E::Encoding); } } }
+    { use InvalidGrant as E; matches!(any::<E>(), E::Glob(_) | E::Reserved(_) | E::TooMany(_) | E::Encoding); }
     { fn f<S: std::convert::AsRef<str>>() { <Grant>::parse::<S>(any()); } }
     members!(Grant: allows globs);
 }
 
 fn p2p_core_id() {
     use p2p_core::id::{ClusterId, Epoch, InvalidId, MAX_ID_LEN, NodeId};
-    { fn f(value: InvalidId) { { use InvalidId as E; matches!(value, E::Empty | E::TooLong(_) | E::Character(_) | E::Edge); } } }
+    { use InvalidId as E; matches!(any::<E>(), E::Empty | E::TooLong(_) | E::Character(_) | E::Edge); }
     members!(NodeId: as_str tag);
     members!(ClusterId: as_str tag);
     fields!(Epoch: 0);
@@ -593,16 +591,16 @@ fn p2p_core_membership() {
         PacketError, RENEWAL_PAUSE, Reason, Rtt, epoch_above, suspicion_timeout};
     fields!(Accusation: life incarnation);
     fields!(Finding: at node from to reason);
-    { fn f(value: Reason) { { use Reason as E; matches!(value, E::Joined { by: _, .. } | E::ProbeFailed { last_rtt: _, helpers: _, .. } | E::Refused { address:
-        _, .. } | E::RefusedOther { by: _, address: _, .. } | E::Rumour { by: _, .. } | E::RanOut { after: _, accusers: _, .. } | E::Refuted { incarnation: _,
-        by: _, .. } | E::NewLife { epoch: _, generation: _, by: _, .. } | E::Departed | E::Leaving | E::Evicted); } } }
+    { use Reason as E; matches!(any::<E>(), E::Joined { by: _, .. } | E::ProbeFailed { last_rtt: _, helpers: _, .. } | E::Refused { address: _, .. } |
+        E::RefusedOther { by: _, address: _, .. } | E::Rumour { by: _, .. } | E::RanOut { after: _, accusers: _, .. } | E::Refuted { incarnation: _, by: _, .. }
+        | E::NewLife { epoch: _, generation: _, by: _, .. } | E::Departed | E::Leaving | E::Evicted); }
     members!(Reason: WORDS word by);
-    { fn f(value: CodecError) { { use CodecError as E; matches!(value, E::Malformed(_)); } } }
+    { use CodecError as E; matches!(any::<E>(), E::Malformed(_)); }
     members!(Identity: supersedes);
     fields!(Life: node epoch generation instance address);
-    { fn f(value: Liveness) { { use Liveness as E; matches!(value, E::Alive | E::Suspect | E::Down); } } }
-    { fn f(value: PacketError) { { use PacketError as E; matches!(value, E::Codec(_) | E::ForeignSource { peer: _, claimed: _, .. } | E::EpochAhead { node: _,
-        epoch: _, .. } | E::Refused(_)); } } }
+    { use Liveness as E; matches!(any::<E>(), E::Alive | E::Suspect | E::Down); }
+    { use PacketError as E; matches!(any::<E>(), E::Codec(_) | E::ForeignSource { peer: _, claimed: _, .. } | E::EpochAhead { node: _, epoch: _, .. } |
+        E::Refused(_)); }
     members!(Rtt: new get within);
     members!(Membership: refused accused expel);
     members!(Membership: local_health);
@@ -618,7 +616,7 @@ fn p2p_core_membership() {
 
 fn p2p_core_method() {
     use p2p_core::method::{Idempotency, InvalidName, MAX_PATH_LEN, MethodInfo, MethodPath, ServiceName, StreamingKind};
-    { fn f(value: InvalidName) { { use InvalidName as E; matches!(value, E::Form | E::TooLong(_)); } } }
+    { use InvalidName as E; matches!(any::<E>(), E::Form | E::TooLong(_)); }
     members!(ServiceName: as_str is_reserved);
     members!(MethodPath: new as_wire as_str service method is_reserved);
     fields!(MethodInfo: path streaming idempotency);
@@ -626,10 +624,10 @@ fn p2p_core_method() {
 
 fn p2p_core_principal() {
     use p2p_core::principal::{InvalidSubject, MAX_SUBJECT_LEN, Principal, Subject, TokenHolder};
-    { fn f(value: InvalidSubject) { { use InvalidSubject as E; matches!(value, E::Form | E::Spiffe); } } }
+    { use InvalidSubject as E; matches!(any::<E>(), E::Form | E::Spiffe); }
     members!(Subject: as_str);
     fields!(TokenHolder: subject jti);
-    { fn f(value: Principal) { { use Principal as E; matches!(value, E::Anonymous | E::Certificate(_) | E::Token(_)); } } }
+    { use Principal as E; matches!(any::<E>(), E::Anonymous | E::Certificate(_) | E::Token(_)); }
     members!(Principal: is_admin node);
 }
 
@@ -642,11 +640,11 @@ fn p2p_core_record() {
     fields!(OwnRecords: node services);
     members!(OwnRecords: seal);
     fields!(RecordView: node services not_granted signer);
-    { fn f(value: Refusal) { { use Refusal as E; matches!(value, E::Malformed(_) | E::Cluster { owner: _, theirs: _, ours: _, .. } | E::Owner { owner: _,
-        signer: _, .. } | E::Untrusted { owner: _, why: _, .. } | E::Records { owner: _, .. } | E::TooLarge { owner: _, what: _, .. } | E::Evicted { owner: _,
-        .. } | E::Role { owner: _, epoch: _, .. } | E::EpochAhead { owner: _, .. } | E::Full { owner: _, what: _, .. }); } } }
+    { use Refusal as E; matches!(any::<E>(), E::Malformed(_) | E::Cluster { owner: _, theirs: _, ours: _, .. } | E::Owner { owner: _, signer: _, .. } |
+        E::Untrusted { owner: _, why: _, .. } | E::Records { owner: _, .. } | E::TooLarge { owner: _, what: _, .. } | E::Evicted { owner: _, .. } | E::Role {
+        owner: _, epoch: _, .. } | E::EpochAhead { owner: _, .. } | E::Full { owner: _, what: _, .. }); }
     members!(Refusal: reason);
-    { fn f(value: Merge) { { use Merge as E; matches!(value, E::New(_) | E::Known(_)); } } }
+    { use Merge as E; matches!(any::<E>(), E::New(_) | E::Known(_)); }
     fields!(Owner: epoch sequence hash state view);
     members!(Store: digest hash opening compare);
     members!(Store: new merge set_banned version full_version get owners purge readmit);
@@ -666,8 +664,8 @@ fn p2p_core_revocation() {
     members!(Bans: hear decide banned held_since was_worker next_counter is_overruled);
     members!(Ranges: add covers highest to_wire from_wire);
     fields!(SegmentHeading: signer log first last issued_at);
-    { fn f(value: SegmentRefusal) { { use SegmentRefusal as E; matches!(value, E::Malformed(_) | E::Cluster { theirs: _, ours: _, .. } | E::Signer { named: _,
-        signer: _, .. } | E::Untrusted { named: _, why: _, .. } | E::Ahead { named: _, .. } | E::Full { named: _, what: _, .. }); } } }
+    { use SegmentRefusal as E; matches!(any::<E>(), E::Malformed(_) | E::Cluster { theirs: _, ours: _, .. } | E::Signer { named: _, signer: _, .. } |
+        E::Untrusted { named: _, why: _, .. } | E::Ahead { named: _, .. } | E::Full { named: _, what: _, .. }); }
     members!(SegmentRefusal: reason);
     members!(Segments: append fold sign_anew mark_told is_set_back contradicts is_ahead reopen);
     members!(Segments: orphaned);
@@ -676,7 +674,7 @@ fn p2p_core_revocation() {
 
 fn p2p_core_scope() {
     use p2p_core::scope::{InvalidScope, MAX_GLOBS, MAX_SCOPE_LEN, MethodGlob, Scope};
-    { fn f(value: InvalidScope) { { use InvalidScope as E; matches!(value, E::Glob(_) | E::Reserved(_) | E::Empty | E::TooMany(_) | E::TooLong(_)); } } }
+    { use InvalidScope as E; matches!(any::<E>(), E::Glob(_) | E::Reserved(_) | E::Empty | E::TooMany(_) | E::TooLong(_)); }
     members!(MethodGlob: matches covers);
     { fn f<S: std::convert::AsRef<str>>() { <Scope>::parse::<S>(any()); } }
     members!(Scope: matches is_within first_beyond globs);
@@ -684,9 +682,9 @@ fn p2p_core_scope() {
 
 fn p2p_core_spiffe() {
     use p2p_core::spiffe::{InvalidSpiffeId, Role, SpiffeId};
-    { fn f(value: Role) { { use Role as E; matches!(value, E::Coordinator | E::Worker | E::Admin | E::TokenSigner); } } }
+    { use Role as E; matches!(any::<E>(), E::Coordinator | E::Worker | E::Admin | E::TokenSigner); }
     members!(Role: as_str is_node);
-    { fn f(value: InvalidSpiffeId) { { use InvalidSpiffeId as E; matches!(value, E::Form | E::Cluster(_) | E::Role(_) | E::Name(_)); } } }
+    { use InvalidSpiffeId as E; matches!(any::<E>(), E::Form | E::Cluster(_) | E::Role(_) | E::Name(_)); }
     fields!(SpiffeId: cluster role name);
     members!(SpiffeId: new node);
 }
@@ -702,10 +700,10 @@ fn p2p_core_time() {
 
 fn p2p_core_wire() {
     use p2p_core::wire::{BlockError, EnvelopeError, FEATURE_LZ4, MAX_FRAME, MAX_RATIO, open, seal};
-    { fn f(value: EnvelopeError) { { use EnvelopeError as E; matches!(value, E::Ambiguous { plain: _, lz4: _, said: _, .. } | E::TooLarge { said: _, .. } |
-        E::Ratio { lz4: _, said: _, .. } | E::Block(_)); } } }
+    { use EnvelopeError as E; matches!(any::<E>(), E::Ambiguous { plain: _, lz4: _, said: _, .. } | E::TooLarge { said: _, .. } | E::Ratio { lz4: _, said: _, ..
+        } | E::Block(_)); }
     members!(EnvelopeError: reason);
-    { fn f(value: BlockError) { { use BlockError as E; matches!(value, E::Malformed | E::Longer { said: _, .. } | E::Shorter { said: _, holds: _, .. }); } } }
+    { use BlockError as E; matches!(any::<E>(), E::Malformed | E::Longer { said: _, .. } | E::Shorter { said: _, holds: _, .. }); }
 }
 
 fn p2p_client() {
@@ -742,13 +740,11 @@ fn p2p_client_endpoint() {
 
 fn p2p_client_error() {
     use p2p_client::error::{CallError, ConnectError, ErrorKind, connect_error, files_error, kind_of};
-    { fn f(value: ErrorKind) { { use ErrorKind as E; matches!(value, E::Unreachable | E::Tls | E::Unauthenticated | E::Denied | E::NotFound |
-        E::DeadlineExceeded | E::Other); } } }
-    { fn f(value: ConnectError) { { use ConnectError as E; matches!(value, E::NoCa | E::Files { reason: _, .. } | E::Unreachable { endpoint: _, reason: _, .. }
-        | E::Tls { endpoint: _, sentence: _, refused_by_node: _, .. } | E::TimedOut { endpoint: _, timeout: _, .. }); } } }
+    { use ErrorKind as E; matches!(any::<E>(), E::Unreachable | E::Tls | E::Unauthenticated | E::Denied | E::NotFound | E::DeadlineExceeded | E::Other); }
+    { use ConnectError as E; matches!(any::<E>(), E::NoCa | E::Files { reason: _, .. } | E::Unreachable { endpoint: _, reason: _, .. } | E::Tls { endpoint: _,
+        sentence: _, refused_by_node: _, .. } | E::TimedOut { endpoint: _, timeout: _, .. }); }
     members!(ConnectError: kind);
-    { fn f(value: CallError) { { use CallError as E; matches!(value, E::Connection(_) | E::DeadlineExceeded { endpoint: _, timeout: _, .. } | E::Status(_)); } }
-        }
+    { use CallError as E; matches!(any::<E>(), E::Connection(_) | E::DeadlineExceeded { endpoint: _, timeout: _, .. } | E::Status(_)); }
     members!(CallError: new coordinators refuses_principal kind);
 }
 
@@ -762,14 +758,14 @@ fn p2p_client_http2() {
 
 fn p2p_client_outgoing() {
     use p2p_client::outgoing::{Ahead, Outgoing};
-    { fn f(value: Ahead) { { use Ahead as E; matches!(value, E::ToItsEnd | E::AsItIs | E::Not); } } }
-    { fn f(value: Outgoing) { { use Outgoing as E; matches!(value, E::Small(_) | E::Flowing(_, _)); } } }
+    { use Ahead as E; matches!(any::<E>(), E::ToItsEnd | E::AsItIs | E::Not); }
+    { use Outgoing as E; matches!(any::<E>(), E::Small(_) | E::Flowing(_, _)); }
     members!(Outgoing: of small uri headers_mut take put_back again);
 }
 
 fn p2p_client_raw() {
     use p2p_client::raw::{RawAnswers, RawError};
-    { fn f(value: RawError) { { use RawError as E; matches!(value, E::Answered { node: _, status: _, .. } | E::Call(_)); } } }
+    { use RawError as E; matches!(any::<E>(), E::Answered { node: _, status: _, .. } | E::Call(_)); }
     members!(RawAnswers: next);
 }
 
@@ -794,9 +790,9 @@ fn p2p_client_staggered() {
 fn p2p_client_stream() {
     use p2p_client::stream::{ANSWER_HEADERS_MAX, AnswerBody, Asking, Carrier, Excess, FRAME_MAX, Lost, Outflow, PeerStream, Queue, ROOM, Unanswered, full, lock,
         pack, queue, request, room};
-    { fn f(value: Unanswered) { { use Unanswered as E; matches!(value, E::NotCarried(_) | E::Lost(_)); } } }
+    { use Unanswered as E; matches!(any::<E>(), E::NotCarried(_) | E::Lost(_)); }
     members!(Asking: new peer queue room answered refused close is_idle fail);
-    { fn f(value: Excess) { { use Excess as E; matches!(value, E::Body | E::Headers | E::Calls | E::Bytes | E::Closing | E::Refused(_)); } } }
+    { use Excess as E; matches!(any::<E>(), E::Body | E::Headers | E::Calls | E::Bytes | E::Closing | E::Refused(_)); }
     members!(Queue: send end left_while_waiting);
     { fn f<Impl: Carrier>() { members!(Impl: asking sent excess ended); } }
     { fn f<C>() { fields!(PeerStream<C>: 0); } }
@@ -825,10 +821,9 @@ fn p2p_node_app_builder() {
 
 fn p2p_node_app_error() {
     use p2p_node::app::error::{StartError};
-    { fn f(value: StartError) { { use StartError as E; matches!(value, E::State(_) | E::WasCoordinator { node: _, .. } | E::Identity(_) | E::Join(_) |
-        E::Recover { expired: _, why: _, .. } | E::PortInUse { address: _, .. } | E::Listen { address: _, error: _, .. } | E::Socket { path: _, error: _, .. } |
-        E::Audit(_) | E::Service(_) | E::Duplicate(_) | E::Upstream(_) | E::Records(_) | E::Signals { error: _, .. } | E::Broken { part: _, .. } | E::Hurried |
-        E::Interrupted(_)); } } }
+    { use StartError as E; matches!(any::<E>(), E::State(_) | E::WasCoordinator { node: _, .. } | E::Identity(_) | E::Join(_) | E::Recover { expired: _, why: _,
+        .. } | E::PortInUse { address: _, .. } | E::Listen { address: _, error: _, .. } | E::Socket { path: _, error: _, .. } | E::Audit(_) | E::Service(_) |
+        E::Duplicate(_) | E::Upstream(_) | E::Records(_) | E::Signals { error: _, .. } | E::Broken { part: _, .. } | E::Hurried | E::Interrupted(_)); }
 }
 
 fn p2p_node_app_node() {
@@ -840,8 +835,7 @@ fn p2p_node_app_node() {
 
 fn p2p_node_app_reload() {
     use p2p_node::app::reload::{ReloadError};
-    { fn f(value: ReloadError) { { use ReloadError as E; matches!(value, E::Config(_) | E::Service(_) | E::TooManyServices(_) | E::Identity(_) | E::Slow |
-        E::Defect(_)); } } }
+    { use ReloadError as E; matches!(any::<E>(), E::Config(_) | E::Service(_) | E::TooManyServices(_) | E::Identity(_) | E::Slow | E::Defect(_)); }
 }
 
 fn p2p_node_audit() {
@@ -873,7 +867,7 @@ fn p2p_node_auth_evidence() {
 
 fn p2p_node_auth_policy() {
     use p2p_node::auth::policy::{Access, access_of};
-    { fn f(value: Access) { { use Access as E; matches!(value, E::Public | E::Proven | E::Authenticated | E::Member | E::Minter | E::Node | E::Admin); } } }
+    { use Access as E; matches!(any::<E>(), E::Public | E::Proven | E::Authenticated | E::Member | E::Minter | E::Node | E::Admin); }
     members!(Access: word);
 }
 
@@ -894,17 +888,16 @@ fn p2p_node_config() {
     members!(Config: differences take_over values given_by);
     { fn f(a0: impl std::iter::Iterator<Item = (std::ffi::OsString, std::ffi::OsString)>) { <Config>::load(any(), a0, any()); members!(Config: from_yaml); } }
     fields!(Key: name default expected doc takes_effect);
-    { fn f(value: TakesEffect) { { use TakesEffect as E; matches!(value, E::AtStart | E::AtReload); } } }
-    { fn f(value: GivenBy) { { use GivenBy as E; matches!(value, E::Default | E::File | E::Environment | E::Argument); } } }
+    { use TakesEffect as E; matches!(any::<E>(), E::AtStart | E::AtReload); }
+    { use GivenBy as E; matches!(any::<E>(), E::Default | E::File | E::Environment | E::Argument); }
     members!(GivenBy: word);
 }
 
 fn p2p_node_config_access() {
     use p2p_node::config::access::{AccessRule, AccessRules, Allow, InvalidAllow, LOCAL_ACTS, MAX_ALLOWED, MAX_RULES, SpiffeGlob};
     members!(SpiffeGlob: matches);
-    { fn f(value: Allow) { { use Allow as E; matches!(value, E::Anonymous | E::Authenticated | E::Admin | E::Node | E::Token | E::Certificate(_) | E::Subject(_)
-        | E::User(_)); } } }
-    { fn f(value: InvalidAllow) { { use InvalidAllow as E; matches!(value, E::Spiffe | E::User | E::Subject(_)); } } }
+    { use Allow as E; matches!(any::<E>(), E::Anonymous | E::Authenticated | E::Admin | E::Node | E::Token | E::Certificate(_) | E::Subject(_) | E::User(_)); }
+    { use InvalidAllow as E; matches!(any::<E>(), E::Spiffe | E::User | E::Subject(_)); }
     fields!(AccessRule: methods allow);
     members!(AccessRule: widens);
     members!(AccessRules: find iter);
@@ -912,9 +905,9 @@ fn p2p_node_config_access() {
 
 fn p2p_node_config_address() {
     use p2p_node::config::address::{AdvertiseAddress, InvalidAddress, SeedAddress, SeedHost};
-    { fn f(value: InvalidAddress) { { use InvalidAddress as E; matches!(value, E::NoPort | E::Port | E::Brackets | E::Ipv6 | E::Host | E::NotAnIp |
-        E::Unspecified | E::UnspecifiedSeed | E::Multicast); } } }
-    { fn f(value: SeedHost) { { use SeedHost as E; matches!(value, E::Ip(_) | E::Name(_)); } } }
+    { use InvalidAddress as E; matches!(any::<E>(), E::NoPort | E::Port | E::Brackets | E::Ipv6 | E::Host | E::NotAnIp | E::Unspecified | E::UnspecifiedSeed |
+        E::Multicast); }
+    { use SeedHost as E; matches!(any::<E>(), E::Ip(_) | E::Name(_)); }
     fields!(SeedAddress: host port);
     fields!(AdvertiseAddress: ip port);
     members!(AdvertiseAddress: socket_addr);
@@ -926,21 +919,20 @@ fn p2p_node_config_advertise() {
 
 fn p2p_node_config_audit() {
     use p2p_node::config::audit::{AuditTarget};
-    { fn f(value: AuditTarget) { { use AuditTarget as E; matches!(value, E::Stderr | E::File(_)); } } }
+    { use AuditTarget as E; matches!(any::<E>(), E::Stderr | E::File(_)); }
     members!(AuditTarget: path);
 }
 
 fn p2p_node_config_duration() {
     use p2p_node::config::duration::{InvalidDuration, MAX_DURATION, format_duration, parse_duration};
-    { fn f(value: InvalidDuration) { { use InvalidDuration as E; matches!(value, E::Form | E::TooLong); } } }
+    { use InvalidDuration as E; matches!(any::<E>(), E::Form | E::TooLong); }
 }
 
 fn p2p_node_config_error() {
     use p2p_node::config::error::{ConfigError, ConfigErrors, Origin, Problem};
-    { fn f(value: Origin) { { use Origin as E; matches!(value, E::File { name: _, line: _, .. } | E::Env(_) | E::Set); } } }
-    { fn f(value: Problem) { { use Problem as E; matches!(value, E::Unreadable(_) | E::TooLarge { limit: _, .. } | E::Syntax(_) | E::NotAMapping |
-        E::NotAnAssignment | E::UnknownKey { nearest: _, .. } | E::Duplicate { first: _, .. } | E::Value { found: _, why: _, expected: _, .. } | E::Rule(_)); }
-        } }
+    { use Origin as E; matches!(any::<E>(), E::File { name: _, line: _, .. } | E::Env(_) | E::Set); }
+    { use Problem as E; matches!(any::<E>(), E::Unreadable(_) | E::TooLarge { limit: _, .. } | E::Syntax(_) | E::NotAMapping | E::NotAnAssignment |
+        E::UnknownKey { nearest: _, .. } | E::Duplicate { first: _, .. } | E::Value { found: _, why: _, expected: _, .. } | E::Rule(_)); }
     fields!(ConfigError: origin key problem);
     fields!(ConfigErrors: errors);
 }
@@ -955,17 +947,17 @@ fn p2p_node_config_limit() {
     fields!(LimitRule: methods clients requests burst shared);
     fields!(LimitRules: 0);
     members!(Network: contains);
-    { fn f(value: InvalidNetwork) { { use InvalidNetwork as E; matches!(value, E::Address | E::Prefix); } } }
+    { use InvalidNetwork as E; matches!(any::<E>(), E::Address | E::Prefix); }
 }
 
 fn p2p_node_config_name() {
     use p2p_node::config::name::{FileName, InvalidFileName, InvalidLabels, Labels, LogFormat, MAX_FILE_NAME_LEN, MAX_LABELS, MAX_LABEL_NAME_LEN,
         MAX_LABEL_VALUE_LEN, UnknownLogFormat};
-    { fn f(value: InvalidFileName) { { use InvalidFileName as E; matches!(value, E::Empty | E::TooLong | E::Separator | E::Hidden | E::Reserved); } } }
+    { use InvalidFileName as E; matches!(any::<E>(), E::Empty | E::TooLong | E::Separator | E::Hidden | E::Reserved); }
     members!(FileName: RESERVED as_str);
-    { fn f(value: InvalidLabels) { { use InvalidLabels as E; matches!(value, E::TooMany(_) | E::Name(_) | E::Value(_)); } } }
+    { use InvalidLabels as E; matches!(any::<E>(), E::TooMany(_) | E::Name(_) | E::Value(_)); }
     members!(Labels: as_map);
-    { fn f(value: LogFormat) { { use LogFormat as E; matches!(value, E::Pretty | E::Json); } } }
+    { use LogFormat as E; matches!(any::<E>(), E::Pretty | E::Json); }
 }
 
 fn p2p_node_config_raw() {
@@ -977,17 +969,17 @@ fn p2p_node_config_running() {
     fields!(Report: applied needs_restart certificates);
     fields!(ReloadRequest: dry_run answer);
     members!(ReloadSource: new);
-    { fn f(value: NotReloaded) { { use NotReloaded as E; matches!(value, E::NoFile | E::Busy | E::Stopping); } } }
+    { use NotReloaded as E; matches!(any::<E>(), E::NoFile | E::Busy | E::Stopping); }
     members!(Running: new in_force file reload);
 }
 
 fn p2p_node_config_service() {
     use p2p_node::config::service::{HEALTH_INTERVAL, HEALTH_INTERVALS, HealthCheck, InvalidUpstream, MAX_SERVICES, ServiceConfig, Services, UnknownHealthCheck,
         UpstreamUrl};
-    { fn f(value: InvalidUpstream) { { use InvalidUpstream as E; matches!(value, E::Scheme | E::Path | E::Address(_)); } } }
+    { use InvalidUpstream as E; matches!(any::<E>(), E::Scheme | E::Path | E::Address(_)); }
     fields!(UpstreamUrl: tls address);
     members!(UpstreamUrl: is_loopback);
-    { fn f(value: HealthCheck) { { use HealthCheck as E; matches!(value, E::Auto | E::Grpc | E::Tcp | E::None); } } }
+    { use HealthCheck as E; matches!(any::<E>(), E::Auto | E::Grpc | E::Tcp | E::None); }
     members!(HealthCheck: word);
     fields!(ServiceConfig: name upstream descriptors health health_interval max_concurrent tls_ca labels);
     members!(Services: iter);
@@ -1005,9 +997,9 @@ fn p2p_node_enrol() {
         join, names, recover, refusal, reissue, renew, rotation, store, token};
     members!(CaMetrics: register);
     members!(RenewalMetrics: register count);
-    { fn f(value: JoinSource) { { use JoinSource as E; matches!(value, E::Text(_) | E::File(_) | E::Stdin); } } }
+    { use JoinSource as E; matches!(any::<E>(), E::Text(_) | E::File(_) | E::Stdin); }
     members!(JoinSource: from_argument read);
-    { fn f(value: SourceError) { { use SourceError as E; matches!(value, E::Read { from: _, error: _, .. } | E::Invalid { from: _, reason: _, .. }); } } }
+    { use SourceError as E; matches!(any::<E>(), E::Read { from: _, error: _, .. } | E::Invalid { from: _, reason: _, .. }); }
 }
 
 fn p2p_node_enrol_attempts() {
@@ -1032,8 +1024,8 @@ fn p2p_node_enrol_coordinator() {
 
 fn p2p_node_enrol_join() {
     use p2p_node::enrol::join::{JoinError, join};
-    { fn f(value: JoinError) { { use JoinError as E; matches!(value, E::Source(_) | E::Token(_) | E::Files(_) | E::Untrusted { address: _, why: _, .. } |
-        E::Refused { address: _, message: _, .. } | E::GaveUp { last: _, .. } | E::Interrupted(_) | E::Tls(_)); } } }
+    { use JoinError as E; matches!(any::<E>(), E::Source(_) | E::Token(_) | E::Files(_) | E::Untrusted { address: _, why: _, .. } | E::Refused { address: _,
+        message: _, .. } | E::GaveUp { last: _, .. } | E::Interrupted(_) | E::Tls(_)); }
 }
 
 fn p2p_node_enrol_names() {
@@ -1049,11 +1041,10 @@ fn p2p_node_enrol_recover() {
 
 fn p2p_node_enrol_refusal() {
     use p2p_node::enrol::refusal::{ONE_ANSWER, ONE_RECOVERY_ANSWER, Refusal};
-    { fn f(value: Refusal) { { use Refusal as E; matches!(value, E::Unknown | E::WrongSecret | E::Used | E::Expired | E::Revoked | E::TooMany { retry_after: _,
-        .. } | E::Forwarded | E::Csr(_) | E::Malformed(_) | E::OtherNode { bound: _, asked: _, .. } | E::NodeIdTaken { node: _, holder: _, .. } |
-        E::CoordinatorsId(_) | E::Unreachable { address: _, why: _, .. } | E::Untrusted(_) | E::Lapsed(_) | E::TooOld { spiffe: _, ended: _, window: _, .. } |
-        E::Superseded(_) | E::NoWorker(_) | E::NotHere(_) | E::Evicted { node: _, .. } | E::HandOver(_) | E::Ca(_) | E::Grant(_) | E::State(_) |
-        E::Interrupted); } } }
+    { use Refusal as E; matches!(any::<E>(), E::Unknown | E::WrongSecret | E::Used | E::Expired | E::Revoked | E::TooMany { retry_after: _, .. } | E::Forwarded
+        | E::Csr(_) | E::Malformed(_) | E::OtherNode { bound: _, asked: _, .. } | E::NodeIdTaken { node: _, holder: _, .. } | E::CoordinatorsId(_) |
+        E::Unreachable { address: _, why: _, .. } | E::Untrusted(_) | E::Lapsed(_) | E::TooOld { spiffe: _, ended: _, window: _, .. } | E::Superseded(_) |
+        E::NoWorker(_) | E::NotHere(_) | E::Evicted { node: _, .. } | E::HandOver(_) | E::Ca(_) | E::Grant(_) | E::State(_) | E::Interrupted); }
     members!(Refusal: word WORDS to_fault);
 }
 
@@ -1065,10 +1056,10 @@ fn p2p_node_enrol_reissue() {
 
 fn p2p_node_enrol_renew() {
     use p2p_node::enrol::renew::{How, RenewError, Renewal, Renewer};
-    { fn f(value: RenewError) { { use RenewError as E; matches!(value, E::Nobody | E::Away { last: _, .. } | E::Refused { address: _, message: _, .. } |
-        E::Files(_) | E::Ca(_) | E::Interrupted(_) | E::Tls(_)); } } }
+    { use RenewError as E; matches!(any::<E>(), E::Nobody | E::Away { last: _, .. } | E::Refused { address: _, message: _, .. } | E::Files(_) | E::Ca(_) |
+        E::Interrupted(_) | E::Tls(_)); }
     members!(RenewError: word);
-    { fn f(value: How) { { use How as E; matches!(value, E::Renewed | E::Recovered); } } }
+    { use How as E; matches!(any::<E>(), E::Renewed | E::Recovered); }
     members!(How: word);
     fields!(Renewal: how);
     members!(Renewal: install);
@@ -1078,17 +1069,16 @@ fn p2p_node_enrol_renew() {
 
 fn p2p_node_enrol_rotation() {
     use p2p_node::enrol::rotation::{Action, Inherit, Rotation, RotationError, RotationFile};
-    { fn f(value: RotationError) { { use RotationError as E; matches!(value, E::NoCoordinator(_) | E::Unknown(_) | E::Inherit(_) | E::Step(_) | E::State(_)); }
-        } }
+    { use RotationError as E; matches!(any::<E>(), E::NoCoordinator(_) | E::Unknown(_) | E::Inherit(_) | E::Step(_) | E::State(_)); }
     members!(RotationError: to_fault);
-    { fn f(value: Action) { { use Action as E; matches!(value, E::Look | E::GoOn | E::Begin); } } }
+    { use Action as E; matches!(any::<E>(), E::Look | E::GoOn | E::Begin); }
     members!(Rotation: new run);
     members!(RotationFile: load);
 }
 
 fn p2p_node_enrol_store() {
     use p2p_node::enrol::store::{MAX_NEWEST, MAX_TOKENS, MAX_USES, StoreError, TokenStore};
-    { fn f(value: StoreError) { { use StoreError as E; matches!(value, E::Full | E::NotFound(_) | E::Persist(_)); } } }
+    { use StoreError as E; matches!(any::<E>(), E::Full | E::NotFound(_) | E::Persist(_)); }
     members!(TokenStore: load tokens find add revoke has_signed coordinators remember_coordinators);
 }
 
@@ -1100,14 +1090,14 @@ fn p2p_node_enrol_token() {
 
 fn p2p_node_error() {
     use p2p_node::error::{ERROR_DOMAIN, Fault, LOST, Reason, Retry, Row, Source, UNPROCESSED, trailers_of};
-    { fn f(value: Reason) { { use Reason as E; matches!(value, E::Unknown | E::NoProvider | E::NotProvided | E::ProviderUnreachable | E::ProviderLost |
-        E::ProviderBusy | E::UpstreamInvalid | E::ProviderGarbled | E::Unauthenticated | E::Denied | E::RateLimited | E::TooManyCalls | E::Overloaded |
-        E::InvalidArgument | E::Precondition | E::NotCoordinator | E::NotFound | E::TooLarge | E::HeadersTooLarge | E::DeadlineExceeded | E::RequestLate |
-        E::MethodNotAllowed | E::UnsupportedMediaType | E::NotAcceptable | E::ShuttingDown | E::Internal); } } }
+    { use Reason as E; matches!(any::<E>(), E::Unknown | E::NoProvider | E::NotProvided | E::ProviderUnreachable | E::ProviderLost | E::ProviderBusy |
+        E::UpstreamInvalid | E::ProviderGarbled | E::Unauthenticated | E::Denied | E::RateLimited | E::TooManyCalls | E::Overloaded | E::InvalidArgument |
+        E::Precondition | E::NotCoordinator | E::NotFound | E::TooLarge | E::HeadersTooLarge | E::DeadlineExceeded | E::RequestLate | E::MethodNotAllowed |
+        E::UnsupportedMediaType | E::NotAcceptable | E::ShuttingDown | E::Internal); }
     members!(Reason: ALL row);
-    { fn f(value: Retry) { { use Retry as E; matches!(value, E::No | E::Later | E::Elsewhere); } } }
+    { use Retry as E; matches!(any::<E>(), E::No | E::Later | E::Elsewhere); }
     fields!(Row: word code http source retry);
-    { fn f(value: Source) { { use Source as E; matches!(value, E::Caller | E::Us | E::Provider); } } }
+    { use Source as E; matches!(any::<E>(), E::Caller | E::Us | E::Provider); }
     fields!(Fault: reason message retry_after allow late refused_token metadata);
     { fn f(a0: impl std::convert::Into<std::string::String>, a1: impl std::fmt::Display) { <Fault>::new(any(), a0); <Fault>::internal(a1); members!(Fault:
         to_status into_grpc to_trailers to_problem into_http); } }
@@ -1120,8 +1110,8 @@ fn p2p_node_examine() {
 
 fn p2p_node_gateway() {
     use p2p_node::gateway::{Endpoint, Gateway, options_of_all, secure};
-    { fn f(value: Endpoint) { { use Endpoint as E; matches!(value, E::Livez | E::Readyz | E::Health | E::Metrics | E::ClusterNodes | E::ClusterEvents |
-        E::PrometheusTargets | E::Rpc | E::Jwks | E::OpenApi | E::Ui); } } }
+    { use Endpoint as E; matches!(any::<E>(), E::Livez | E::Readyz | E::Health | E::Metrics | E::ClusterNodes | E::ClusterEvents | E::PrometheusTargets | E::Rpc
+        | E::Jwks | E::OpenApi | E::Ui); }
     members!(Endpoint: ALL resolve path keeps_time class method);
     members!(Gateway: new require_auth_for_metrics access answer);
 }
@@ -1133,14 +1123,13 @@ fn p2p_node_gossip() {
     members!(Gossip: revoke inherit enforce_frame closed_here);
     fields!(GossipCost: interval sent received);
     fields!(NodeKeyring: 0);
-    { fn f(value: LinkError) { { use LinkError as E; matches!(value, E::Mismatch(_) | E::NoHello { peer: _, .. } | E::Stream { peer: _, status: _, .. } |
-        E::Broken { peer: _, why: _, .. } | E::Stopped); } } }
+    { use LinkError as E; matches!(any::<E>(), E::Mismatch(_) | E::NoHello { peer: _, .. } | E::Stream { peer: _, status: _, .. } | E::Broken { peer: _, why: _,
+        .. } | E::Stopped); }
     members!(LinkError: to_status);
     members!(Memory: new keep save);
     fields!(Receipt: nodes enforced connections_closed missing);
     fields!(Enforced: all connections_closed);
-    { fn f(value: Revoke) { { use Revoke as E; matches!(value, E::Entry(_) | E::Node { node: _, readmit: _, .. } | E::HandOver { node: _, held_since: _, .. });
-        } } }
+    { use Revoke as E; matches!(any::<E>(), E::Entry(_) | E::Node { node: _, readmit: _, .. } | E::HandOver { node: _, held_since: _, .. }); }
     fields!(Revoking: table keeper kept autosave);
     fields!(GossipSetup: cluster own identity anchors pool seeds interval compression links_max may_have_peers file revoking);
 }
@@ -1153,15 +1142,14 @@ fn p2p_node_identity() {
         Validity, VerifyError, Warning, WhichFile, WriteError, anchors, authority, backup, bans, bootstrap, bundle, ca, ca_key_of, certificate, configured,
         coordinator_of, csr, enrolled, ensure, explain, files, generate, grant, inspect, issue_admin, join_token, joining, key, leads_to_for, local,
         needs_reissue, pem, pinned, proven_key, recovery_message, renewed, rotation, schedule, self_signed, store, tls, trust, verify, vouchers, watch};
-    { fn f(value: IdentityError) { { use IdentityError as E; matches!(value, E::Missing { which: _, path: _, .. } | E::File { which: _, source: _, .. } | E::Key
-        { path: _, reason: _, .. } | E::KeyMismatch { cert: _, key: _, .. } | E::Certificate { path: _, reason: _, .. } | E::OtherNode { path: _, found: _,
-        expected: _, .. } | E::OtherCluster { path: _, found: _, expected: _, .. } | E::OtherRole { path: _, found: _, expected: _, .. } | E::Expired { path: _,
-        holder: _, not_after: _, .. } | E::Untrusted { path: _, ca_cert: _, reason: _, .. } | E::SelfSigned { path: _, ca_cert: _, .. } | E::Roots { path: _,
-        reason: _, .. } | E::Tls { path: _, source: _, .. } | E::Half { present: _, missing: _, .. } | E::NoCertificate { node: _, path: _, .. } |
-        E::Generate(_)); } } }
-    { fn f(value: Warning) { { use Warning as E; matches!(value, E::KeyReadable { path: _, mode: _, .. } | E::CertificateEnds { node: _, not_after: _, .. } |
-        E::CaEnds { path: _, not_after: _, .. } | E::StandsAlone(_)); } } }
-    { fn f(value: WhichFile) { { use WhichFile as E; matches!(value, E::Cert | E::Key | E::CaCert); } } }
+    { use IdentityError as E; matches!(any::<E>(), E::Missing { which: _, path: _, .. } | E::File { which: _, source: _, .. } | E::Key { path: _, reason: _, ..
+        } | E::KeyMismatch { cert: _, key: _, .. } | E::Certificate { path: _, reason: _, .. } | E::OtherNode { path: _, found: _, expected: _, .. } |
+        E::OtherCluster { path: _, found: _, expected: _, .. } | E::OtherRole { path: _, found: _, expected: _, .. } | E::Expired { path: _, holder: _,
+        not_after: _, .. } | E::Untrusted { path: _, ca_cert: _, reason: _, .. } | E::SelfSigned { path: _, ca_cert: _, .. } | E::Roots { path: _, reason: _, ..
+        } | E::Tls { path: _, source: _, .. } | E::Half { present: _, missing: _, .. } | E::NoCertificate { node: _, path: _, .. } | E::Generate(_)); }
+    { use Warning as E; matches!(any::<E>(), E::KeyReadable { path: _, mode: _, .. } | E::CertificateEnds { node: _, not_after: _, .. } | E::CaEnds { path: _,
+        not_after: _, .. } | E::StandsAlone(_)); }
+    { use WhichFile as E; matches!(any::<E>(), E::Cert | E::Key | E::CaCert); }
     fields!(WriteError: path source);
 }
 
@@ -1179,8 +1167,7 @@ fn p2p_node_identity_authority() {
 
 fn p2p_node_identity_backup() {
     use p2p_node::identity::backup::{BackupError, Contents, LastBackup, check_free, last, pin};
-    { fn f(value: BackupError) { { use BackupError as E; matches!(value, E::File(_) | E::Ca(_) | E::NotABackup | E::Newer(_) | E::Exists(_) | E::Write(_)); } }
-        }
+    { use BackupError as E; matches!(any::<E>(), E::File(_) | E::Ca(_) | E::NotABackup | E::Newer(_) | E::Exists(_) | E::Write(_)); }
     fields!(LastBackup: ca_pin made_at);
     members!(LastBackup: made_at);
     members!(Contents: of to_bytes parse ca made_at save restore);
@@ -1196,23 +1183,22 @@ fn p2p_node_identity_bootstrap() {
     use p2p_node::identity::bootstrap::{BootstrapPolicy, Created, ensure};
     fields!(BootstrapPolicy: node_id cluster_id coordinator ssl_verify has_join_token sans);
     members!(BootstrapPolicy: of);
-    { fn f(value: Created) { { use Created as E; matches!(value, E::Nothing | E::Certificate { new_ca: _, .. } | E::SelfSigned | E::MustEnrol); } } }
+    { use Created as E; matches!(any::<E>(), E::Nothing | E::Certificate { new_ca: _, .. } | E::SelfSigned | E::MustEnrol); }
 }
 
 fn p2p_node_identity_bundle() {
     use p2p_node::identity::bundle::{Bundle, BundleError, MAX_BODY_LEN, MAX_BUNDLE_ROOTS, RootKey, leads_to, leads_to_for, needs_reissue};
-    { fn f(value: BundleError) { { use BundleError as E; matches!(value, E::Malformed(_) | E::OtherCluster { theirs: _, ours: _, .. } | E::OtherContent(_) |
-        E::Signature(_) | E::OwnCertificate(_) | E::Key(_) | E::Write(_) | E::State(_) | E::Identity(_)); } } }
+    { use BundleError as E; matches!(any::<E>(), E::Malformed(_) | E::OtherCluster { theirs: _, ours: _, .. } | E::OtherContent(_) | E::Signature(_) |
+        E::OwnCertificate(_) | E::Key(_) | E::Write(_) | E::State(_) | E::Identity(_)); }
     members!(RootKey: of root);
     members!(Bundle: sign parse cluster_id serial roots wire is_signed_by);
 }
 
 fn p2p_node_identity_ca() {
     use p2p_node::identity::ca::{Ca, CaError, InvalidSan, Issued, LeafRequest, MAX_DAYS, San, Validity, self_signed};
-    { fn f(value: San) { { use San as E; matches!(value, E::Dns(_) | E::Ip(_)); } } }
-    { fn f(value: CaError) { { use CaError as E; matches!(value, E::File(_) | E::Pem(_) | E::Certificate(_) | E::Key | E::KeyMismatch(_) | E::NotCa(_) |
-        E::NotARoot(_) | E::Vouchers(_) | E::PathLength(_) | E::OtherCluster { ca: _, asked: _, .. } | E::Expired(_) | E::Validity | E::Grant(_) | E::PublicKey
-        | E::Make(_)); } } }
+    { use San as E; matches!(any::<E>(), E::Dns(_) | E::Ip(_)); }
+    { use CaError as E; matches!(any::<E>(), E::File(_) | E::Pem(_) | E::Certificate(_) | E::Key | E::KeyMismatch(_) | E::NotCa(_) | E::NotARoot(_) |
+        E::Vouchers(_) | E::PathLength(_) | E::OtherCluster { ca: _, asked: _, .. } | E::Expired(_) | E::Validity | E::Grant(_) | E::PublicKey | E::Make(_)); }
     fields!(Validity: not_before not_after);
     members!(Validity: days lasting);
     fields!(LeafRequest: spiffe sans grant vouchers validity);
@@ -1224,8 +1210,8 @@ fn p2p_node_identity_ca() {
 
 fn p2p_node_identity_certificate() {
     use p2p_node::identity::certificate::{InvalidCertificate, MAX_CERTIFICATE_LEN, PeerCertificate, ca_key_of, coordinator_of};
-    { fn f(value: InvalidCertificate) { { use InvalidCertificate as E; matches!(value, E::Encoding | E::TooLong(_) | E::NoSpiffeId | E::ManySpiffeIds(_) |
-        E::SpiffeId { uri: _, reason: _, .. } | E::Grant(_) | E::Coordinator | E::Vouchers); } } }
+    { use InvalidCertificate as E; matches!(any::<E>(), E::Encoding | E::TooLong(_) | E::NoSpiffeId | E::ManySpiffeIds(_) | E::SpiffeId { uri: _, reason: _, ..
+        } | E::Grant(_) | E::Coordinator | E::Vouchers); }
     fields!(PeerCertificate: spiffe names not_before not_after grant vouchers held_since public_key);
     members!(PeerCertificate: parse is_in_time may_provide);
     { fn f<C: std::convert::AsRef<[u8]>>() { <PeerCertificate>::parse_chain::<C>(any()); } }
@@ -1237,14 +1223,14 @@ fn p2p_node_identity_configured() {
 
 fn p2p_node_identity_csr() {
     use p2p_node::identity::csr::{InvalidCsr, MAX_CSR_LEN, proven_key};
-    { fn f(value: InvalidCsr) { { use InvalidCsr as E; matches!(value, E::TooLong | E::Encoding | E::Signature); } } }
+    { use InvalidCsr as E; matches!(any::<E>(), E::TooLong | E::Encoding | E::Signature); }
 }
 
 fn p2p_node_identity_enrolled() {
     use p2p_node::identity::enrolled::{Enrolled, EnrolledError, PendingKey, complete};
-    { fn f(value: EnrolledError) { { use EnrolledError as E; matches!(value, E::File(_) | E::PendingKey { path: _, reason: _, .. } | E::OtherCa(_) |
-        E::CaKeyExists(_) | E::NoCa | E::Ca(_) | E::OtherCoordinator { node: _, .. } | E::Make(_) | E::Write(_) | E::NoPinnedRoot | E::Roots(_) |
-        E::Certificate(_) | E::OtherKey | E::OtherNode { found: _, expected: _, .. } | E::NoGain(_) | E::Untrusted(_)); } } }
+    { use EnrolledError as E; matches!(any::<E>(), E::File(_) | E::PendingKey { path: _, reason: _, .. } | E::OtherCa(_) | E::CaKeyExists(_) | E::NoCa |
+        E::Ca(_) | E::OtherCoordinator { node: _, .. } | E::Make(_) | E::Write(_) | E::NoPinnedRoot | E::Roots(_) | E::Certificate(_) | E::OtherKey |
+        E::OtherNode { found: _, expected: _, .. } | E::NoGain(_) | E::Untrusted(_)); }
     members!(PendingKey: prepare with_ca ca_csr csr install);
     fields!(Enrolled: chain roots ca_chain);
 }
@@ -1256,8 +1242,8 @@ fn p2p_node_identity_explain() {
 fn p2p_node_identity_files() {
     use p2p_node::identity::files::{AdminRequest, GenerateError, GenerateRequest, check_name, generate, issue_admin, node_sans};
     fields!(GenerateRequest: out cluster_id nodes sans days self_signed force);
-    { fn f(value: GenerateError) { { use GenerateError as E; matches!(value, E::NotANode(_, _) | E::Reserved(_) | E::Twice(_) | E::Exists(_) | E::HalfCa {
-        present: _, missing: _, .. } | E::NoCa(_) | E::NotADirectory(_) | E::Ca(_) | E::Write(_)); } } }
+    { use GenerateError as E; matches!(any::<E>(), E::NotANode(_, _) | E::Reserved(_) | E::Twice(_) | E::Exists(_) | E::HalfCa { present: _, missing: _, .. } |
+        E::NoCa(_) | E::NotADirectory(_) | E::Ca(_) | E::Write(_)); }
     fields!(AdminRequest: out name days force);
 }
 
@@ -1265,13 +1251,13 @@ fn p2p_node_identity_inspect() {
     use p2p_node::identity::inspect::{CertificateInfo, VerifyError, inspect, verify};
     fields!(CertificateInfo: subject issuer spiffe_id role cluster_id dns_names ip_addresses grant not_before not_after days_left serial sha256 is_ca
         key_algorithm);
-    { fn f(value: VerifyError) { { use VerifyError as E; matches!(value, E::Pem(_) | E::Certificate(_) | E::Ca(_) | E::Roots(_) | E::IsCa(_) | E::Trust(_) |
-        E::Key | E::KeyMismatch(_)); } } }
+    { use VerifyError as E; matches!(any::<E>(), E::Pem(_) | E::Certificate(_) | E::Ca(_) | E::Roots(_) | E::IsCa(_) | E::Trust(_) | E::Key |
+        E::KeyMismatch(_)); }
 }
 
 fn p2p_node_identity_join_token() {
     use p2p_node::identity::join_token::{InvalidJoinToken, InvalidTokenId, JoinToken, MAX_ADDRESSES, MAX_PINS, MAX_TOKEN_LEN, RootPin, TokenId, TokenSecret};
-    { fn f(value: InvalidJoinToken) { { use InvalidJoinToken as E; matches!(value, E::Prefix | E::Version | E::TooLong | E::Damaged); } } }
+    { use InvalidJoinToken as E; matches!(any::<E>(), E::Prefix | E::Version | E::TooLong | E::Damaged); }
     members!(TokenId: new as_bytes);
     members!(TokenSecret: new expose);
     fields!(JoinToken: id secret pins cluster coordinators role node expires);
@@ -1282,13 +1268,13 @@ fn p2p_node_identity_joining() {
     use p2p_node::identity::joining::{Joining, UnfitToken};
     fields!(Joining: node role cluster files advertise sans);
     members!(Joining: check prepare request install);
-    { fn f(value: UnfitToken) { { use UnfitToken as E; matches!(value, E::Role { token: _, own: _, .. } | E::OtherNode { bound: _, own: _, .. } |
-        E::OtherCluster { token: _, own: _, .. } | E::Expired); } } }
+    { use UnfitToken as E; matches!(any::<E>(), E::Role { token: _, own: _, .. } | E::OtherNode { bound: _, own: _, .. } | E::OtherCluster { token: _, own: _,
+        .. } | E::Expired); }
 }
 
 fn p2p_node_identity_key() {
     use p2p_node::identity::key::{InvalidKey, NodeKey};
-    { fn f(value: InvalidKey) { { use InvalidKey as E; matches!(value, E::Missing | E::Kind); } } }
+    { use InvalidKey as E; matches!(any::<E>(), E::Missing | E::Kind); }
     members!(NodeKey: from_pem sign belongs_to);
 }
 
@@ -1305,14 +1291,13 @@ fn p2p_node_identity_local() {
 
 fn p2p_node_identity_pem() {
     use p2p_node::identity::pem::{FileError, MAX_CERTIFICATES, MAX_FILE_LEN, NotCertificates, certificates, to_text};
-    { fn f(value: FileError) { { use FileError as E; matches!(value, E::Read { path: _, source: _, .. } | E::TooLong(_) | E::Certificates { path: _, reason: _,
-        .. }); } } }
-    { fn f(value: NotCertificates) { { use NotCertificates as E; matches!(value, E::Encoding | E::None | E::TooMany); } } }
+    { use FileError as E; matches!(any::<E>(), E::Read { path: _, source: _, .. } | E::TooLong(_) | E::Certificates { path: _, reason: _, .. }); }
+    { use NotCertificates as E; matches!(any::<E>(), E::Encoding | E::None | E::TooMany); }
 }
 
 fn p2p_node_identity_pinned() {
     use p2p_node::identity::pinned::{NotTheCoordinator, PinnedCoordinator, RootPin};
-    { fn f(value: NotTheCoordinator) { { use NotTheCoordinator as E; matches!(value, E::Pin | E::Trust(_) | E::Role(_)); } } }
+    { use NotTheCoordinator as E; matches!(any::<E>(), E::Pin | E::Trust(_) | E::Role(_)); }
     members!(PinnedCoordinator: new client_config take_refusal);
 }
 
@@ -1323,8 +1308,8 @@ fn p2p_node_identity_renewed() {
 
 fn p2p_node_identity_rotation() {
     use p2p_node::identity::rotation::{Staged, StepError, reissue_own, root, stage, switch};
-    { fn f(value: StepError) { { use StepError as E; matches!(value, E::Ca(_) | E::Bundle(_) | E::Write(_) | E::NoKey(_) | E::Own(_) | E::OtherPair { cert: _,
-        key: _, .. } | E::Reload(_)); } } }
+    { use StepError as E; matches!(any::<E>(), E::Ca(_) | E::Bundle(_) | E::Write(_) | E::NoKey(_) | E::Own(_) | E::OtherPair { cert: _, key: _, .. } |
+        E::Reload(_)); }
     fields!(Staged: old new);
 }
 
@@ -1334,7 +1319,7 @@ fn p2p_node_identity_schedule() {
 
 fn p2p_node_identity_store() {
     use p2p_node::identity::store::{IdentityStore, Reloaded};
-    { fn f(value: Reloaded) { { use Reloaded as E; matches!(value, E::Unchanged | E::Replaced); } } }
+    { use Reloaded as E; matches!(any::<E>(), E::Unchanged | E::Replaced); }
     { fn f<E>(a0: impl std::ops::FnOnce(& p2p_node::identity::local::Identity) -> std::result::Result<(), E>) { <IdentityStore>::rewrite::<E>(any(), any(), a0);
         } }
     members!(IdentityStore: load current bans files reload preview);
@@ -1346,11 +1331,11 @@ fn p2p_node_identity_tls() {
 
 fn p2p_node_identity_trust() {
     use p2p_node::identity::trust::{InvalidRoots, MAX_CHAIN, MAX_ROOTS, Trust, TrustError, Usage};
-    { fn f(value: Usage) { { use Usage as E; matches!(value, E::Client | E::Server | E::Manifest | E::TokenSigning); } } }
-    { fn f(value: TrustError) { { use TrustError as E; matches!(value, E::NoCertificate | E::LongChain(_) | E::Certificate(_) | E::OtherCluster { theirs: _,
-        ours: _, .. } | E::WrongRole { spiffe: _, usage: _, .. } | E::OtherCa { spiffe: _, issuer: _, trusted: _, .. } | E::OtherCoordinator { spiffe: _,
-        coordinator: _, .. } | E::Banned(_) | E::Expired(_) | E::NotYetValid(_) | E::Chain { spiffe: _, reason: _, .. } | E::Signature(_)); } } }
-    { fn f(value: InvalidRoots) { { use InvalidRoots as E; matches!(value, E::TooMany(_) | E::Certificate { index: _, reason: _, .. }); } } }
+    { use Usage as E; matches!(any::<E>(), E::Client | E::Server | E::Manifest | E::TokenSigning); }
+    { use TrustError as E; matches!(any::<E>(), E::NoCertificate | E::LongChain(_) | E::Certificate(_) | E::OtherCluster { theirs: _, ours: _, .. } |
+        E::WrongRole { spiffe: _, usage: _, .. } | E::OtherCa { spiffe: _, issuer: _, trusted: _, .. } | E::OtherCoordinator { spiffe: _, coordinator: _, .. } |
+        E::Banned(_) | E::Expired(_) | E::NotYetValid(_) | E::Chain { spiffe: _, reason: _, .. } | E::Signature(_)); }
+    { use InvalidRoots as E; matches!(any::<E>(), E::TooMany(_) | E::Certificate { index: _, reason: _, .. }); }
     { fn f<C: std::convert::AsRef<[u8]>>() { <Trust>::verify::<C>(any(), any(), any(), any()); } }
     { fn f<C: std::convert::AsRef<[u8]>>() { <Trust>::verify_signed::<C>(any(), any(), any(), any(), any()); } }
     members!(Trust: new bans with_bans cluster_id roots pins);
@@ -1363,12 +1348,12 @@ fn p2p_node_identity_watch() {
 
 fn p2p_node_limit() {
     use p2p_node::limit::{ByClient, Client, Failures, LATE_PER_SECOND, Limits, RateClass, Refusals, Slot, Weight, client_address};
-    { fn f(value: Weight) { { use Weight as E; matches!(value, E::Client | E::Stranger | E::Admin | E::Forwarded | E::Watch | E::Vital); } } }
+    { use Weight as E; matches!(any::<E>(), E::Client | E::Stranger | E::Admin | E::Forwarded | E::Watch | E::Vital); }
     { fn f<C: governor::clock::Clock + std::clone::Clone>() { members!(Failures<C>: is_watchful note check); } }
     { fn f<C: governor::clock::Clock + std::clone::Clone>() { members!(Refusals<C>: wait); } }
-    { fn f(value: RateClass) { { use RateClass as E; matches!(value, E::Rpc | E::Health | E::Metrics | E::Grpc | E::Default); } } }
+    { use RateClass as E; matches!(any::<E>(), E::Rpc | E::Health | E::Metrics | E::Grpc | E::Default); }
     members!(RateClass: ALL word);
-    { fn f(value: Client) { { use Client as E; matches!(value, E::Principal(_) | E::Subject(_) | E::User(_) | E::Address(_)); } } }
+    { use Client as E; matches!(any::<E>(), E::Principal(_) | E::Subject(_) | E::User(_) | E::Address(_)); }
     members!(Client: of at is_stranger);
     members!(Limits: new);
     { fn f<C: governor::clock::Clock + std::clone::Clone, T>() { <Limits<C>>::charge::<T>(any(), any(), any(), any()); } }
@@ -1385,20 +1370,19 @@ fn p2p_node_pace() {
 fn p2p_node_peer() {
     use p2p_node::peer::{CONNECTION_WINDOW, DIAL_TIMEOUT, DialError, IDLE_MAX, OVERTIME, PeerConnection, PeerPool, PeerStream, STREAM_WINDOW, SendError,
         StreamUnanswered, Streams, Way, address, dial, error_chain, send, stream};
-    { fn f(value: DialError) { { use DialError as E; matches!(value, E::Refused { address: _, .. } | E::Timeout { address: _, .. } | E::Network { address: _,
-        error: _, .. } | E::Tls { address: _, why: _, .. } | E::Evicted { address: _, node: _, .. } | E::OtherNode { address: _, expected: _, found: _, .. }); }
-        } }
+    { use DialError as E; matches!(any::<E>(), E::Refused { address: _, .. } | E::Timeout { address: _, .. } | E::Network { address: _, error: _, .. } | E::Tls
+        { address: _, why: _, .. } | E::Evicted { address: _, node: _, .. } | E::OtherNode { address: _, expected: _, found: _, .. }); }
     members!(DialError: word);
     fields!(PeerConnection: node address expires);
     members!(PeerConnection: why_broken send);
-    { fn f(value: SendError) { { use SendError as E; matches!(value, E::Unsent(_) | E::Broken(_)); } } }
+    { use SendError as E; matches!(any::<E>(), E::Unsent(_) | E::Broken(_)); }
     members!(PeerPool: new identity streams stream get get_any close close_idle let_go);
 }
 
 fn p2p_node_peer_stream() {
     use p2p_node::peer::stream::{FRAME_MAX, IsUnary, Opener, Outflow, PeerStream, Service, Shared, Streams, Unanswered, Way};
-    { fn f(value: Way) { { use Way as E; matches!(value, E::Stream | E::Passthrough); } } }
-    { fn f(value: Opener) { { use Opener as E; matches!(value, E::Node(_) | E::Client(_)); } } }
+    { use Way as E; matches!(any::<E>(), E::Stream | E::Passthrough); }
+    { use Opener as E; matches!(any::<E>(), E::Node(_) | E::Client(_)); }
     members!(Opener: client);
     members!(Streams: switch_on sent ended accept close_earlier);
 }
@@ -1406,9 +1390,9 @@ fn p2p_node_peer_stream() {
 fn p2p_node_persist() {
     use p2p_node::persist::{GossipFile, Journal, KnownMember, Loaded, MAX_FILE_LEN, PersistError, StateDirectory, StateFile, Writes, directory, file, gossip,
         journal};
-    { fn f(value: PersistError) { { use PersistError as E; matches!(value, E::Directory { directory: _, source: _, .. } | E::Locked { directory: _, pid: _, .. }
-        | E::Read { path: _, source: _, .. } | E::Write { path: _, source: _, .. } | E::MoveAside { path: _, source: _, .. } | E::Encode { path: _, why: _, .. }
-        | E::TooLarge { path: _, len: _, limit: _, .. } | E::OtherNode { path: _, found: _, expected: _, .. } | E::EpochExhausted { path: _, .. }); } } }
+    { use PersistError as E; matches!(any::<E>(), E::Directory { directory: _, source: _, .. } | E::Locked { directory: _, pid: _, .. } | E::Read { path: _,
+        source: _, .. } | E::Write { path: _, source: _, .. } | E::MoveAside { path: _, source: _, .. } | E::Encode { path: _, why: _, .. } | E::TooLarge {
+        path: _, len: _, limit: _, .. } | E::OtherNode { path: _, found: _, expected: _, .. } | E::EpochExhausted { path: _, .. }); }
     members!(Writes: register);
 }
 
@@ -1419,7 +1403,7 @@ fn p2p_node_persist_directory() {
 
 fn p2p_node_persist_file() {
     use p2p_node::persist::file::{Loaded, MAX_FILE_LEN, StateFile};
-    { fn f<T>(value: Loaded<T>) { { use Loaded as E; matches!(value, E::Missing | E::Ok(_) | E::Corrupt { moved_to: _, .. }); } } }
+    { fn f<T>() { { use Loaded as E; matches!(any::<E<T>>(), E::Missing | E::Ok(_) | E::Corrupt { moved_to: _, .. }); } } }
     { fn f<T>() { members!(Loaded<T>: ok); } }
     { fn f<T: serde::Serialize + serde::de::DeserializeOwned>(a0: impl std::convert::AsRef<std::path::Path>) { <StateFile<T>>::load(any(), a0);
         members!(StateFile<T>: save path); } }
@@ -1443,7 +1427,7 @@ fn p2p_node_registry() {
     use p2p_node::registry::{Begun, CallCounts, DuplicateService, Handler, LocalHandler, LocalService, LocalServices, Method, MethodMetrics, Part, Provider,
         Refused, Registry, ServiceError, Snapshot, Table, code_word};
     members!(MethodMetrics: begin ended called);
-    { fn f(value: Part) { { use Part as E; matches!(value, E::Entry | E::Provider); } } }
+    { use Part as E; matches!(any::<E>(), E::Entry | E::Provider); }
     fields!(Provider: node address);
     members!(Provider: new candidate snapshot begin ended answered gave_up refused settled);
     fields!(Snapshot: circuit in_flight latency);
@@ -1454,7 +1438,7 @@ fn p2p_node_registry() {
         std::marker::Send + std::marker::Sync>> { <LocalService>::new::<S, B>(any(), any()); } }
     members!(LocalService: of_upstream with_labels takes_calls record);
     fields!(Refused: fault tried request);
-    { fn f(value: ServiceError) { { use ServiceError as E; matches!(value, E::Name(_, _) | E::Schema(_) | E::Methods(_, _) | E::Reserved(_)); } } }
+    { use ServiceError as E; matches!(any::<E>(), E::Name(_, _) | E::Schema(_) | E::Methods(_, _) | E::Reserved(_)); }
     fields!(LocalHandler: handler process);
     fields!(Method: info class access local draining providers near descriptor_digest metrics);
     members!(Method: described described_by);
@@ -1500,7 +1484,7 @@ fn p2p_node_router() {
     fields!(AnswerLimit: bytes name);
     members!(Inherited: of);
     members!(JsonMethod: encode decode);
-    { fn f<'a>(value: Target<'a>) { { use Target as E; matches!(value, E::Any | E::Node(_) | E::Provider(_)); } } }
+    { fn f<'a>() { { use Target as E; matches!(any::<E<'_>>(), E::Any | E::Node(_) | E::Provider(_)); } } }
     { fn f<'a>() { fields!(UnaryCall<'a>: method caller target deadline limit inherited note); } }
     members!(Router: schema);
     members!(Router: begin_broadcast count_conflict count_result);
@@ -1524,8 +1508,8 @@ fn p2p_node_rpc_events() {
 
 fn p2p_node_schema() {
     use p2p_node::schema::{Comments, MAX_DESCRIPTOR_BYTES, Schema, SchemaCache, SchemaError, cache, decode_json, descriptors, encode_json, json, sha256};
-    { fn f(value: SchemaError) { { use SchemaError as E; matches!(value, E::Unreadable(_) | E::Descriptors(_) | E::ImportCycle(_) | E::Twice(_) | E::Edition(_)
-        | E::TooMany { what: _, limit: _, .. } | E::NoService(_) | E::Method(_)); } } }
+    { use SchemaError as E; matches!(any::<E>(), E::Unreadable(_) | E::Descriptors(_) | E::ImportCycle(_) | E::Twice(_) | E::Edition(_) | E::TooMany { what: _,
+        limit: _, .. } | E::NoService(_) | E::Method(_)); }
     { fn f(a0: impl std::convert::Into<bytes::Bytes>, a1: impl std::convert::Into<bytes::Bytes>) { <Schema>::decode(a0); <Schema>::decode_with(a1, any());
         members!(Schema: built_in file encoded digest pool methods method); } }
 }
@@ -1537,7 +1521,7 @@ fn p2p_node_schema_cache() {
 
 fn p2p_node_schema_descriptors() {
     use p2p_node::schema::descriptors::{Comments, MAX_ELEMENTS, MAX_FILES, MAX_IMPORTS, elements, imports_first, join, split};
-    { fn f(value: Comments) { { use Comments as E; matches!(value, E::Keep | E::Drop); } } }
+    { use Comments as E; matches!(any::<E>(), E::Keep | E::Drop); }
 }
 
 fn p2p_node_schema_json() {
@@ -1546,7 +1530,7 @@ fn p2p_node_schema_json() {
 
 fn p2p_node_server() {
     use p2p_node::server::{AnswerBody, LocalSocket, Security, Server, ServerLimits, Stack, WholeBody, local, stack};
-    { fn f(value: Security) { { use Security as E; matches!(value, E::Tls(_) | E::Plain(_)); } } }
+    { use Security as E; matches!(any::<E>(), E::Tls(_) | E::Plain(_)); }
     fields!(ServerLimits: connections per_address opening streams handshake preface idle proxies);
     members!(Server: new limit_to run);
 }
@@ -1563,7 +1547,7 @@ fn p2p_node_server_stack() {
 
 fn p2p_node_shutdown() {
     use p2p_node::shutdown::{Phase, Shutdown, ShutdownWatch};
-    { fn f(value: Phase) { { use Phase as E; matches!(value, E::Running | E::Leaving | E::Draining | E::Stopped); } } }
+    { use Phase as E; matches!(any::<E>(), E::Running | E::Leaving | E::Draining | E::Stopped); }
     members!(Shutdown: new advance);
     members!(ShutdownWatch: phase reached);
 }
@@ -1578,7 +1562,7 @@ fn p2p_node_telemetry() {
     use p2p_node::telemetry::{Durations, Format, LogFilter, Metrics, code_word, count_panics, start_logging, trace};
     members!(Durations: new observe is_empty);
     members!(LogFilter: set);
-    { fn f(value: Format) { { use Format as E; matches!(value, E::Prometheus | E::OpenMetrics); } } }
+    { use Format as E; matches!(any::<E>(), E::Prometheus | E::OpenMetrics); }
     members!(Format: content_type);
     { fn f<T>(a0: impl std::ops::FnOnce(& mut prometheus_client::registry::Registry) -> T) { <Metrics>::register::<T>(any(), a0); } }
     members!(Metrics: encode);
@@ -1605,8 +1589,8 @@ fn p2p_node_token() {
 fn p2p_node_token_issuer() {
     use p2p_node::token::issuer::{DEFAULT_TTL, IssueError, Issued, Issuer, KeepSigners, MAX_TTL, NewAccessToken, RevokedBefore, StoredSigner};
     { fn f<Impl: KeepSigners>() { members!(Impl: signers keep_signers); } }
-    { fn f(value: IssueError) { { use IssueError as E; matches!(value, E::NotHere(_) | E::Ttl | E::CaEnds | E::TooLarge(_) | E::Revoked { subject: _, before: _,
-        .. } | E::Persist(_) | E::Make(_)); } } }
+    { use IssueError as E; matches!(any::<E>(), E::NotHere(_) | E::Ttl | E::CaEnds | E::TooLarge(_) | E::Revoked { subject: _, before: _, .. } | E::Persist(_) |
+        E::Make(_)); }
     fields!(NewAccessToken: subject scope ttl minters);
     fields!(Issued: jti issued_at expires_at issuer kid);
     members!(Issuer: new chains rotate issue);
@@ -1619,9 +1603,8 @@ fn p2p_node_token_key() {
 
 fn p2p_node_token_refusal() {
     use p2p_node::token::refusal::{TokenRefusal};
-    { fn f(value: TokenRefusal) { { use TokenRefusal as E; matches!(value, E::TooLarge(_) | E::Malformed(_) | E::Duplicate(_) | E::Algorithm | E::Type |
-        E::UnknownKey | E::Signature | E::Missing(_) | E::Issuer | E::Audience | E::Expired | E::NotYetValid | E::Revoked | E::StateLost | E::Subject(_) |
-        E::Scope(_)); } } }
+    { use TokenRefusal as E; matches!(any::<E>(), E::TooLarge(_) | E::Malformed(_) | E::Duplicate(_) | E::Algorithm | E::Type | E::UnknownKey | E::Signature |
+        E::Missing(_) | E::Issuer | E::Audience | E::Expired | E::NotYetValid | E::Revoked | E::StateLost | E::Subject(_) | E::Scope(_)); }
     members!(TokenRefusal: WORDS word public_word public);
 }
 
@@ -1646,12 +1629,10 @@ fn p2p_node_upstream() {
     members!(Upstreams: new close infos);
     members!(Upstreams: register deregister set_state);
     fields!(Registration: spec by lease);
-    { fn f(value: Problem) { { use Problem as E; matches!(value, E::Starting | E::Dial(_) | E::Timeout(_) | E::Broken(_) | E::NoReflection | E::NoService {
-        listed: _, .. } | E::Reflection(_) | E::Bounds(_) | E::Descriptors(_) | E::Conflict(_) | E::NotGranted(_) | E::Unhealthy(_) | E::NoHealth | E::Ca(_)); }
-        } }
+    { use Problem as E; matches!(any::<E>(), E::Starting | E::Dial(_) | E::Timeout(_) | E::Broken(_) | E::NoReflection | E::NoService { listed: _, .. } |
+        E::Reflection(_) | E::Bounds(_) | E::Descriptors(_) | E::Conflict(_) | E::NotGranted(_) | E::Unhealthy(_) | E::NoHealth | E::Ca(_)); }
     members!(Problem: word is_certain);
-    { fn f(value: LoadError) { { use LoadError as E; matches!(value, E::Read { service: _, path: _, source: _, .. } | E::Unusable { service: _, problem: _, ..
-        }); } } }
+    { use LoadError as E; matches!(any::<E>(), E::Read { service: _, path: _, source: _, .. } | E::Unusable { service: _, problem: _, .. }); }
     fields!(Spec: name url descriptors health health_interval max_concurrent ca_pem labels);
     members!(Spec: load);
     members!(ServiceFile: load);
