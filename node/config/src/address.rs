@@ -241,6 +241,19 @@ mod tests {
 
     proptest! {
         #[test]
+        fn any_seed_reads_back(
+            host in prop_oneof![
+                "[a-zA-Z][a-z0-9]{0,8}([.-][a-z][a-z0-9]{0,8}){0,3}",
+                (1..224_u8, any::<[u8; 3]>()).prop_map(|(a, [b, c, d])| format!("{a}.{b}.{c}.{d}")),
+                "\\[2001:db8:(:[0-9a-fA-F]{1,4}){1,5}\\]",
+            ],
+            port in 1..=u16::MAX,
+        ) {
+            let seed: SeedAddress = format!("{host}:{port}").parse().expect("a seed");
+            prop_assert_eq!(seed.to_string().parse::<SeedAddress>(), Ok(seed));
+        }
+
+        #[test]
         fn a_seed_that_parses_reads_back(text in "[a-zA-Z0-9_.:\\[\\]-]{0,30}") {
             if let Ok(seed) = text.parse::<SeedAddress>() {
                 prop_assert_eq!(seed.to_string().parse::<SeedAddress>(), Ok(seed));

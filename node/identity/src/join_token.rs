@@ -308,6 +308,17 @@ mod tests {
         }
 
         #[test]
+        fn a_changed_token_is_damaged_or_another(at: prop::sample::Index, flip in 1..=u8::MAX) {
+            let mut bytes = URL_SAFE_NO_PAD.decode(&token().to_text()[PREFIX.len()..]).unwrap();
+            *at.get_mut(&mut bytes) ^= flip;
+            let text = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes));
+            match text.parse::<JoinToken>() {
+                Ok(other) => prop_assert_eq!(other.to_text(), text),
+                Err(error) => prop_assert_eq!(error, InvalidJoinToken::Damaged),
+            }
+        }
+
+        #[test]
         fn any_token_reads_back(
             id: [u8; 16], secret: [u8; 32], pins in proptest::collection::vec(any::<[u8; 32]>(), 1..=MAX_PINS),
             port in 1..=u16::MAX, expires in 1..u64::MAX, bound: bool,

@@ -152,9 +152,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("w_key.pem");
         fs::write(&path, "old").unwrap();
-        // Only root can change owners.
-        if std::os::unix::fs::chown(&path, Some(1000), Some(1000)).is_err() {
-            return;
+        if let Err(error) = std::os::unix::fs::chown(&path, Some(1000), Some(1000)) {
+            return p2p_testkit::skip(&format!("only root can change owners ({error})"));
         }
         write_all(vec![NewFile::key(path.clone(), "new".into(), true)]).unwrap();
         let written = fs::metadata(&path).unwrap();

@@ -64,10 +64,7 @@ mod tests {
         command.args(["-qec", &line, "/dev/null"]).env(ON_A_TERMINAL, "1").env("TERM", "xterm");
         let output = match command.stdin(Stdio::null()).output() {
             Ok(output) => output,
-            Err(error) => {
-                println!("skipped: cannot run `script`, which provides the terminal ({error})");
-                return;
-            }
+            Err(error) => return p2p_testkit::skip(&format!("cannot run `script` for a terminal ({error})")),
         };
         let shown = String::from_utf8_lossy(&output.stdout);
         let (before, told) = shown.split_once(LEAVE).expect(&shown);

@@ -1,6 +1,6 @@
 //! The OTLP messages of `opentelemetry/proto/collector/trace/v1/trace_service.proto` and its imports, with the fields that this
-//! node uses. The protocol is stable: numbers and types of fields never change. `tests/upstreams/traces.rs` decodes them with the
-//! types published by the OpenTelemetry project.
+//! node uses. The protocol is stable: numbers and types of fields never change. `node/tests/system/upstreams/traces.rs` decodes
+//! them with the types published by the OpenTelemetry project.
 
 /// `ExportTraceServiceRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
