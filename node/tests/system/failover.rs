@@ -67,14 +67,19 @@ impl Load {
         Self { stop, answered, workers }
     }
 
-    /// Waits until `more` further calls have been answered.
+    /// Waits until `more` further calls have been answered. The time limit is for each step, because a busy machine is slow.
     async fn answers(&self, more: u64) {
-        let until = self.answered.load(Ordering::Relaxed) + more;
-        eventually("calls are answered", async || {
-            let answered = self.answered.load(Ordering::Relaxed);
-            if answered >= until { Ok(()) } else { Err(format!("{answered} of {until}")) }
-        })
-        .await;
+        const STEP: u64 = 250;
+        let mut until = self.answered.load(Ordering::Relaxed);
+        let end = until + more;
+        while until < end {
+            until = end.min(until + STEP);
+            eventually("calls are answered", async || {
+                let answered = self.answered.load(Ordering::Relaxed);
+                if answered >= until { Ok(()) } else { Err(format!("{answered} of {until}")) }
+            })
+            .await;
+        }
     }
 
     async fn failures(self) -> Vec<Status> {

@@ -35,6 +35,8 @@ async fn clients_that_stall_make_room_for_one_that_works() {
     let long = [("tls_handshake_timeout", "600"), ("handshakes_max", "16"), ("connections_max", "32")];
     let (certificates, node) = start(&long).await;
     let observer = certificates.observer(&node).await;
+    // If its connection were still opening, it would free a slot later, and nobody would have to make room.
+    observer.members().await.expect("answered");
     let mut silent = Vec::new();
     for _ in 0..64 {
         silent.push(TcpStream::connect(node.address).await.expect("accepted by the system"));

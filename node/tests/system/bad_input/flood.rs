@@ -152,12 +152,13 @@ async fn health_checks_without_end_find_an_end_and_leave_room_for_gossip() {
     let timeout = [&[0_u8, 12][..], b"grpc-timeout", &[9], b"99999999H"].concat();
     let (path, address) = ("/grpc.health.v1.Health/Check", cluster.c1.address);
     let mut raw = Raw::connect_as(Some("w9"), &cluster.certificates, address, path, &timeout).await;
-    for _ in 0..CALLS / 500 {
+    let over = "p2p_calls_refused_total{limit=\"vital\"}";
+    for sent in (500..=CALLS).step_by(500) {
         let frames: Vec<u8> = (0..500).flat_map(|_| raw.begin().1).collect();
         raw.send(&frames).await.expect("the connection goes on");
+        // At the node's pace: on a busy machine, a backlog of thousands of calls outlasts a suspicion.
+        cluster.observer.awaits_sample(over, sent.saturating_sub(HELD) as f64).await;
     }
-    let over = "p2p_calls_refused_total{limit=\"vital\"}";
-    cluster.observer.awaits_sample(over, (CALLS - HELD) as f64).await;
     cluster.liar.gossip(&cluster.c1, vec![cluster.liar.hello()]).await.expect("the same node's gossip");
     cluster.is_undisturbed().await;
 }

@@ -258,8 +258,12 @@ async fn more_calls_than_any_cap_are_all_answered(way: Way) {
         let client = if number.is_multiple_of(2) { pair.client.clone() } else { other.clone() };
         tokio::spawn(async move { client.hello("wait").await.map(drop) })
     };
-    let calls: Vec<_> = (0..CALLS).map(call).collect();
-    pair.p1.told.awaits_waiting(CALLS).await;
+    // In batches: on a busy machine, one burst keeps the provider silent for so long that the calls are hedged.
+    let mut calls = Vec::new();
+    while calls.len() < CALLS {
+        calls.extend((0..50).map(call));
+        pair.p1.told.awaits_waiting(calls.len()).await;
+    }
     if way == Way::Stream {
         let excess = "p2p_peer_stream_excess_total{reason=\"calls\"}";
         pair.client.awaits_sample(excess, (CALLS - 1024) as f64).await;

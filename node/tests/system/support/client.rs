@@ -170,7 +170,7 @@ impl Client {
     pub async fn awaits_sample(&self, name: &str, least: f64) {
         let http = self.http(false);
         eventually(name, async || {
-            let answer = http.get(self.url("/metrics")).send().await.map_err(|error| error.to_string())?;
+            let answer = http.get(self.url("/metrics")).send().await.map_err(|error| format!("{error:?}"))?;
             let text = answer.text().await.map_err(|error| error.to_string())?;
             let found = sample(&text, name);
             found.filter(|found| *found >= least).map(|_| ()).ok_or_else(|| format!("it is {found:?}"))
