@@ -367,6 +367,25 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn the_records_before_a_changed_byte_are_replayed(
+            records in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..20), 1..5),
+            at: prop::sample::Index,
+            flip in 1..=u8::MAX,
+        ) {
+            let home = home();
+            home.open().0.append(records.iter().map(Vec::as_slice)).expect("kept");
+            let mut bytes = home.bytes();
+            let at = at.index(bytes.len());
+            bytes[at] ^= flip;
+            let mut end = MAGIC.len();
+            let intact = records.into_iter().take_while(|record| {
+                end += HEAD + record.len();
+                end <= at
+            });
+            prop_assert_eq!(home.replays(&bytes).records, intact.collect::<Vec<_>>());
+        }
+
         /// Whatever the file contains, it can be opened, and the journal can be used.
         #[test]
         fn arbitrary_files_do_no_harm(bytes in proptest::collection::vec(any::<u8>(), 0..80), magic in any::<bool>()) {

@@ -56,10 +56,17 @@ async fn no_acknowledged_revocation_is_lost_and_no_file_is_damaged_by_kill_9() {
         assert!(own.epoch > epoch, "{} is not above {epoch}", own.epoch);
         epoch = own.epoch;
 
+        // So that even a round that is cut short at once has something to lose.
+        let before = acknowledged.lock().expect("not poisoned").len();
         let mut callers = JoinSet::new();
         for caller in 0..CALLERS {
             callers.spawn(revoke(admin.clone(), format!("{round}-{caller}"), acknowledged.clone()));
         }
+        crate::support::eventually("an acknowledged revocation", async || {
+            let count = acknowledged.lock().expect("not poisoned").len();
+            if count > before { Ok(()) } else { Err("none in this round".to_owned()) }
+        })
+        .await;
         // The random delay hits appends, saves, and the time in between.
         tokio::time::sleep(Duration::from_millis(rand::rng().random_range(20..200))).await;
         node.signal(Signal::KILL);
@@ -67,8 +74,6 @@ async fn no_acknowledged_revocation_is_lost_and_no_file_is_damaged_by_kill_9() {
         callers.join_all().await;
         node = node.start_again(Binary::Node).await;
     }
-    let count = acknowledged.lock().expect("not poisoned").len();
-    assert!(count > ROUNDS, "{count} revocations are no load");
     for entry in std::fs::read_dir(node.state_directory()).expect("listed") {
         let name = entry.expect("an entry").file_name().into_string().expect("text");
         assert!(!name.contains(".corrupt-"), "{name}");

@@ -176,7 +176,8 @@ impl Cluster {
 /// A new directory that contains only a configuration file for `node`.
 fn host(node: &str) -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("a directory");
-    let yaml = format!("node_id: {node}\nport: 0\nbind_address: 127.0.0.1\n");
+    let port = p2p_testkit::reserve_port();
+    let yaml = format!("node_id: {node}\nport: {port}\nbind_address: 127.0.0.1\n");
     std::fs::write(directory.path().join("node.yaml"), yaml).expect("written");
     directory
 }

@@ -379,6 +379,16 @@ proptest! {
         prop_assert_eq!(Ranges::from_wire(&ranges.to_wire()), ranges);
     }
 
+    #[test]
+    fn a_segment_with_a_changed_byte_is_refused(at: prop::sample::Index, flip in 1..=u8::MAX) {
+        let good = seal("c", 1, (1, 1), vec![token("t", NOW + 60)]);
+        let (mut store, mut body) = (store(), good.body.to_vec());
+        *at.get_mut(&mut body) ^= flip;
+        let changed = RevocationSegment { body: body.into(), ..good.clone() };
+        prop_assert!(merge(&mut store, changed).is_err() && store.is_empty());
+        prop_assert!(merge(&mut store, good).expect("good"));
+    }
+
     /// Arbitrary bytes in place of a segment never panic and are never kept.
     #[test]
     fn arbitrary_bytes_are_refused(body in proptest::collection::vec(any::<u8>(), 0..200)) {

@@ -196,6 +196,7 @@ impl Provider {
         let state = tempfile::tempdir().expect("a temporary directory");
         let config = certificates
             .config(name)
+            .set("port", &p2p_testkit::reserve_port().to_string())
             .seeds(&[&seed.address.to_string()])
             .set("peer_stream_enabled", way.enabled())
             .set("state_directory", &state.path().display().to_string());
