@@ -6,8 +6,8 @@ use std::time::Duration;
 
 /// The maximum number of attempts per call.
 pub const ATTEMPTS_MAX: usize = 6;
-/// How many of them a service may have processed.
-const PROCESSED_MAX: u32 = 3;
+/// How many of them a service may have processed: the maximum of gRFC A6.
+const PROCESSED_MAX: u32 = 5;
 
 /// Why an attempt has no final response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +56,17 @@ impl RetryReason {
             Self::Lost | Self::Pushback(_) | Self::Stalled => true,
         }
     }
+}
+
+/// The state of an attempt that has no response yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// Its endpoint responds; the method may be slow.
+    Live,
+    /// Its endpoint or its connection does not respond.
+    Stalled,
+    /// Its connection is silent, but the endpoint responds on a new one.
+    Replaced,
 }
 
 /// The attempts of one call. Endpoints are indexes into [`Tiers`]; `look` returns the state of one.
@@ -112,23 +123,28 @@ impl Attempts {
         Some(self.begin(chosen, reason))
     }
 
-    /// A healthy endpoint for a call that is still waiting at the `stalled` ones: for a connection
+    /// A healthy endpoint for a call of whose `pending` attempts most have stalled: while waiting for a connection
     /// ([`RetryReason::NotSent`]), or for a response ([`RetryReason::Stalled`]). Without one, it is better off waiting.
+    ///
+    /// So a call that has stalled twice goes to two more endpoints: it has no time to find out one by one.
     pub fn hedge(
         &mut self,
-        stalled: &[usize],
+        pending: &[(usize, Progress)],
         reason: RetryReason,
         look: impl Fn(usize) -> Candidate,
         rng: &mut impl Rng,
     ) -> Option<usize> {
-        if !self.allows(reason) {
+        let live = pending.iter().filter(|(_, progress)| *progress == Progress::Live).count();
+        if 2 * live >= pending.len() || !self.allows(reason) {
             return None;
         }
+        let occupied = pending.iter().filter(|(_, progress)| *progress != Progress::Replaced);
+        let occupied: Vec<_> = occupied.map(|(endpoint, _)| *endpoint).collect();
         let untried = self.tiers.choose_healthy(self.tried(), without_trials(&look), rng);
-        let chosen = untried.or_else(|| match stalled {
+        let chosen = untried.or_else(|| match occupied[..] {
             // It waits only on connections that were replaced, so any endpoint is better.
             [] => self.tiers.choose(&[], &look, rng),
-            _ => self.tiers.choose_healthy(stalled, &look, rng),
+            _ => self.tiers.choose_healthy(&occupied, &look, rng),
         })?;
         Some(self.begin(chosen, reason))
     }

@@ -22,7 +22,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
-pub use attempts::{ATTEMPTS_MAX, Attempts, RetryReason};
+pub use attempts::{ATTEMPTS_MAX, Attempts, Progress, RetryReason};
 pub use circuit::{Circuit, CircuitState, Outcome};
 pub use latency::Latency;
 pub use silence::{ConnectionState, SILENCE_TIMEOUT, SilenceDetector, TICK};

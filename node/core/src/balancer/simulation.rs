@@ -4,7 +4,7 @@ use super::*;
 use crate::Moment;
 use rand::{SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
-const TIERS: Tiers = Tiers { local: 1, near: 1, far: 1 };
+const TIERS: Tiers = Tiers { local: 1, near: 2, far: 1 };
 const SEEDS: u64 = 300;
 /// All times are in ticks.
 const SECOND: u32 = 10;
@@ -52,7 +52,7 @@ struct World {
     rng: StdRng,
     now: u32,
     round_trip: u32,
-    endpoints: [Endpoint; 3],
+    endpoints: [Endpoint; 4],
     calls: Vec<Call>,
     ended: Vec<Call>,
 }
@@ -127,9 +127,13 @@ impl World {
                 Fault::Down | Fault::Failing => self.fail(call, &request, RetryReason::Lost),
             }
         }
-        let at: Vec<_> = call.running.iter().map(|request| request.endpoint).collect();
-        let stalled = at.iter().all(|index| self.endpoints[*index].condition != Condition::Responsive);
-        if stalled && !at.is_empty() && !call.succeeded {
+        let progress = |at: usize| match self.endpoints[at].condition == Condition::Responsive {
+            true => Progress::Live,
+            false => Progress::Stalled,
+        };
+        let at: Vec<_> =
+            call.running.iter().map(|request| (request.endpoint, progress(request.endpoint))).collect();
+        if !call.succeeded {
             let next = call.attempts.hedge(&at, RetryReason::Stalled, self.look(), &mut self.rng);
             self.send(call, next);
         }
@@ -163,9 +167,9 @@ impl World {
 fn with_one_healthy_endpoint_no_idempotent_call_fails_and_no_other_runs_twice() {
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
-        let healthy = world.rng.random_range(0..3);
+        let healthy = world.rng.random_range(0..4);
         for _ in 0..120 * SECOND {
-            let victim = world.rng.random_range(0..3);
+            let victim = world.rng.random_range(0..4);
             if victim != healthy && world.rng.random_ratio(1, SECOND) {
                 let faults = [Fault::None, Fault::Frozen, Fault::Down, Fault::Failing];
                 world.endpoints[victim].fault = *faults.choose(&mut world.rng).unwrap();
@@ -189,11 +193,14 @@ fn new_calls_leave_a_frozen_endpoint_within_two_seconds_whatever_their_deadlines
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
         let timeout = world.rng.random_range(0..5 * SECOND);
-        for (fault, expected) in [(Fault::None, 0), (Fault::Frozen, 1), (Fault::None, 0)] {
+        for (fault, expected) in [(Fault::None, 0..1), (Fault::Frozen, 1..3), (Fault::None, 0..1)] {
             world.endpoints[0].fault = fault;
             for tick in 0..10 * SECOND {
                 let chosen = world.call(0, timeout);
-                assert!(tick < 2 * SECOND || chosen == expected, "seed {seed}, {fault:?} for {tick} ticks");
+                assert!(
+                    tick < 2 * SECOND || expected.contains(&chosen),
+                    "seed {seed}, {fault:?} for {tick} ticks"
+                );
                 world.tick();
             }
         }
@@ -227,7 +234,7 @@ fn attempts_are_bounded_and_a_sole_endpoint_gets_one_second_chance() {
         let first = attempts.first(look, &mut rng);
         std::iter::successors(first, |failed| attempts.retry(*failed, reason, look, &mut rng)).count()
     };
-    assert_eq!(count(9, true, RetryReason::Lost), 3);
+    assert_eq!(count(9, true, RetryReason::Lost), 5);
     assert_eq!(count(9, false, RetryReason::Lost), 1);
     assert_eq!(count(9, false, RetryReason::Refused), ATTEMPTS_MAX);
     assert_eq!(count(0, false, RetryReason::Closed), 2);

@@ -23,7 +23,7 @@ use p2p_auth::auth::Caller;
 use p2p_client::outgoing::{Ahead, Outgoing};
 use p2p_core::{
     NodeId,
-    balancer::{ATTEMPTS_MAX, Attempts, Candidate, Condition, RetryReason, Tiers},
+    balancer::{ATTEMPTS_MAX, Attempts, Candidate, Condition, Progress, RetryReason, Tiers},
     method::StreamingKind,
 };
 use p2p_runtime::error::Fault;
@@ -182,31 +182,32 @@ impl Call<'_> {
         Some(next)
     }
 
-    /// A healthy endpoint, if all `running` attempts have stalled. Those that were sent go on, so a false alarm fails no call.
+    /// A healthy endpoint, if most `running` attempts have stalled. Those that were sent go on, so a false alarm fails no call.
     fn hedge<F>(
         &self,
         attempts: &mut Attempts,
         running: &mut [Option<F>],
         sent: &[SentOver],
     ) -> Option<usize> {
-        let (mut stalled, mut reason) = (Vec::new(), RetryReason::NotSent);
+        let (mut pending, mut reason) = (Vec::new(), RetryReason::NotSent);
         for (number, &endpoint) in
             attempts.tried().iter().enumerate().filter(|(number, _)| running[*number].is_some())
         {
-            let connection = sent[number].get();
-            let silent = connection.as_ref().filter(|connection| connection.is_silent());
-            if silent.is_none() && self.endpoints.get(endpoint).condition() == Condition::Responsive {
-                return None;
-            }
-            // Over a new connection, the same endpoint is as good as any.
-            if !silent.is_some_and(|connection| connection.replaced.is_cancelled()) {
-                stalled.push(endpoint);
-            }
-            reason = if connection.is_some() { RetryReason::Stalled } else { RetryReason::NotSent };
+            let connection = sent[number].get().inspect(|_| reason = RetryReason::Stalled);
+            pending.push((
+                endpoint,
+                match connection.filter(|connection| connection.is_silent()) {
+                    Some(silent) if silent.replaced.is_cancelled() => Progress::Replaced,
+                    None if self.endpoints.get(endpoint).condition() == Condition::Responsive => {
+                        Progress::Live
+                    }
+                    Some(_) | None => Progress::Stalled,
+                },
+            ));
         }
-        let next = attempts.hedge(&stalled, reason, self.endpoints.candidates(), &mut rand::rng())?;
-        for (attempt, sent) in running.iter_mut().zip(sent) {
-            attempt.take_if(|_| sent.get().is_none());
+        let next = attempts.hedge(&pending, reason, self.endpoints.candidates(), &mut rand::rng())?;
+        if reason == RetryReason::NotSent {
+            running.fill_with(|| None);
         }
         self.count_retry(next, reason);
         Some(next)
