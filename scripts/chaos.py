@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -38,10 +39,15 @@ Fault = AbstractContextManager[Any]
 IDS = itertools.count()
 # A call that takes longer was affected by the fault.
 PROMPT_SECONDS = 0.5
+FAULT_LOG = Path("faults.log")
+# Covers the longest random fault and the recovery from it.
+TIMELINE_SECONDS = 30
 
 
 @dataclass
 class Call:
+    id: str
+    entry: str
     method: str
     began: float
     future: Any
@@ -71,12 +77,15 @@ class Client:
             self.channel = grpc.insecure_channel(f"{host.ip}:{SERVICE_PORT}", options[1:])
         else:
             self.channel = grpc.secure_channel(f"{host.ip}:{NODE_PORT}", grpc.ssl_channel_credentials(*files), options)
+        self.entry = host.name
         self.calls: list[Call] = []
 
     def call(self, method: str, timeout: float = 5, work: float = 0, size: int = 0, node: str = "") -> Call:
-        request, began = f"{method}-{next(IDS)} {work} {'x' * size}".encode(), time.time()
+        call_id = f"{method}-{next(IDS)}"
+        request, began = f"{call_id} {work} {'x' * size}".encode(), time.time()
         metadata = [("p2p-target-node", node)] if node else []
-        call = Call(method, began, self.channel.unary_unary(f"/{SERVICE}/{method}").future(request, timeout, metadata))
+        future = self.channel.unary_unary(f"/{SERVICE}/{method}").future(request, timeout, metadata)
+        call = Call(call_id, self.entry, method, began, future)
         call.future.add_done_callback(lambda _: setattr(call, "ended", time.time()))
         self.calls.append(call)
         return call
@@ -117,10 +126,16 @@ def slow_calls(client: Client, count: int, work: float = 0, size: int = 0) -> It
 @contextmanager
 def busy(host: Host, seconds: float) -> Iterator[None]:
     """Occupies all workers of the service, so that health checks queue."""
+    log_fault(f"{host.name} workers are occupied for {seconds:.1f} s")
     client = Client(host, direct=True)
     for _ in range(WORKERS):
         client.call("Put", 60, seconds)
     yield
+
+
+def cut(host: Host, other: Host) -> Fault:
+    log_fault(f"{host.name} loses its link to {other.name}")
+    return host.cut_from(other)
 
 
 def saturated(entry: Host, _provider: Host) -> Fault:
@@ -185,16 +200,34 @@ def failures(calls: list[Call], method: str) -> str:
     return ", ".join(f"{count} {code}" for code, count in sorted(codes.items())) or "0"
 
 
+def timestamp(seconds: float) -> str:
+    """In UTC, like the logs of the nodes. Sorts by time."""
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
+
+
+def log_fault(text: str) -> None:
+    with FAULT_LOG.open("a") as log:
+        log.write(f"{timestamp(time.time())} {text}\n")
+
+
+def print_timeline(calls: list[Call]) -> None:
+    """Prints the calls among the faults that may have affected them."""
+    lines = [f"{timestamp(c.began)} {c.id} at {c.entry}: {c.code} {c.future.details()}" for c in calls]
+    spans = [(timestamp(c.began - TIMELINE_SECONDS), timestamp(min(c.ended, time.time()))) for c in calls]
+    lines += [line for line in FAULT_LOG.read_text().splitlines() if any(start <= line <= end for start, end in spans)]
+    print("\n".join(sorted(lines)), file=sys.stderr)
+
+
 def verify(calls: list[Call], safe: set[str]) -> None:
     transient = {"OK", "UNAVAILABLE", "DEADLINE_EXCEEDED"}
     wrong = [call for call in calls if call.code not in ({"OK"} if call.method in safe else transient)]
-    for call in wrong[:10]:
-        print(time.ctime(call.began), call.method, call.code, call.future.details(), file=sys.stderr)
     logs = "".join(log.read_text() for log in Path().glob("*.grpc.log"))
     executions = Counter(re.findall(r"executed (Put-\d+)", logs))
-    duplicates = executions.total() - len(executions)
+    duplicates = [call_id for call_id, count in executions.items() if count > 1]
     if wrong or duplicates or not executions:
-        raise Trouble(f"{len(wrong)} calls failed that must not; {duplicates} of {len(executions)} were executed twice")
+        print_timeline(wrong[:10] + [call for call in calls if call.id in duplicates[:10]])
+        twice = " ".join([f"{len(duplicates)} of {len(executions)} were executed twice", *duplicates[:10]])
+        raise Trouble(f"{len(wrong)} calls failed that must not; {twice}")
 
 
 def run_row(name: str) -> None:
@@ -206,6 +239,7 @@ def run_row(name: str) -> None:
         with client.load(row.timeout, max(row.timeout, 15)):
             time.sleep(2)
             began = time.time()
+            log_fault(row.text)
             faults.enter_context(row.fault(entry, provider))
             time.sleep(began + 22 - time.time())
         wait_for(lambda: all(call.ended < time.time() for call in client.calls), "all calls end", 60)
@@ -232,7 +266,7 @@ def run_random(seconds: float, seed: int) -> None:
             "service killed": lambda: host.stopped("grpc"),
             "service busy": lambda: busy(host, rng.uniform(1, 10)),
             "HTTP 503": host.returning_503,
-            "link cut": lambda: host.cut_from(rng.choice([entry for entry in entries if entry != host])),
+            "link cut": lambda: cut(host, rng.choice([entry for entry in entries if entry != host])),
             "connections forgotten": lambda: host.forgotten([other for other in hosts[:4] if other != host]),
         }
         if host not in entries:
@@ -241,8 +275,7 @@ def run_random(seconds: float, seed: int) -> None:
             faults["node stopped"] = lambda: host.stopped("node", signal.SIGTERM)
         while time.time() < end:
             name, duration = rng.choice(list(faults)), rng.choice([1, 3, 8, 15])
-            with open("faults.log", "a") as log:
-                print(time.ctime(), host.name, name, f"for {duration} s", file=log)
+            log_fault(f"{host.name} {name} for {duration} s")
             with faults[name]():
                 time.sleep(duration)
             time.sleep(rng.uniform(2, 10))
