@@ -19,6 +19,9 @@ use tokio::{
 
 /// Pause between dials of an unreachable peer.
 const REDIAL_PAUSE: Duration = Duration::from_millis(500);
+/// An overloaded peer may accept a new connection before it has worked through the old one. Repeating its calls at once would
+/// double its load.
+const CATCH_UP: Duration = Duration::from_millis(500);
 /// How long a silent connection may still recover after a new one has opened, on top of TCP's backoff.
 const RECOVERY_GRACE: Duration = Duration::from_secs(10);
 
@@ -141,6 +144,7 @@ async fn replace(pool: Weak<PeerPool>, place: Place, silent: Arc<Liveness>) {
     pool.reconnect(&place);
     let replaced = async {
         pool.unreachable().wait_for(|nodes| !nodes.contains(&place.0)).await.ok();
+        sleep(CATCH_UP).await;
         if silent.is_silent() {
             silent.replaced.cancel();
         }
