@@ -2,7 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`error`] | faults, and the one table that turns them into gRPC and HTTP responses |
+//! | [`error`](mod@error) | faults, and the one table that turns them into gRPC and HTTP responses |
 //! | [`shutdown`] | the stop signal |
 //! | [`telemetry`] | log output, metrics and traces |
 //! | [`log`] | the logging macros of all layers |
