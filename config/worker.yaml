@@ -174,10 +174,12 @@ rate_limit_default_burst: 30
 
 # --- Calls ---------------------------------------------------------------------------------------------------
 
-# The timeout of unary calls whose caller set no deadline. Choose it above the slowest method that is called without one.
+# The timeout of unary calls whose caller set no deadline; 0: no limit. Choose it above the slowest method that is called
+# without one. A service's own `timeout` replaces it. [reload]
 # rpc_default_timeout: 30s
 
-# How long a stream may go without a message in either direction before it ends with DEADLINE_EXCEEDED; 0: no limit.
+# How long a stream may go without a message in either direction before it ends with UNAVAILABLE; 0: no limit. A
+# service's own `stream_idle_timeout` replaces it. [reload]
 # rpc_stream_idle_timeout: 1h
 
 # The largest message of a generic call, and body of a request to /rpc, in bytes; a call in flight may need twice as much
@@ -190,12 +192,12 @@ rate_limit_default_burst: 30
 
 # --- Services ------------------------------------------------------------------------------------------------
 
-# Processes, in any language, that provide services through this node (docs/services.md). name is package.Service.
-# upstream is http://HOST:PORT for plain HTTP/2, or https://HOST:PORT for TLS, which needs tls_ca, the CA (PEM) to verify
-# it against. Methods are learned by gRPC reflection, or from the file `descriptors` (protoc --include_imports
-# --descriptor_set_out). health is auto (grpc.health.v1 if the process implements it), grpc, tcp or none, checked every
-# health_interval (5s). max_concurrent limits concurrent calls. labels are published with the service. At most 128;
-# `p2pctl services register` adds others while the node runs. [reload]
+# Processes, in any language, that provide services through this node (docs/services.md has all fields). name is
+# package.Service or a pattern, package.*; without it, all that reflection lists. upstream is http://HOST:PORT, unix:PATH,
+# or https://HOST:PORT with tls_ca, the CA (PEM) to verify it against. instance tells apart several processes of a service.
+# A schema is optional: it comes from gRPC reflection, or from the files in `proto`. health is auto (grpc.health.v1 if the
+# process implements it), grpc, tcp or none. At most 128; `p2pctl services register` adds others while the node runs.
+# [reload]
 # services:
 #   - {name: "shop.Orders", upstream: "http://127.0.0.1:50051", max_concurrent: 100}
 #   - {name: "shop.Search", upstream: "https://search.internal:8443", tls_ca: "search_ca.pem", health: grpc}

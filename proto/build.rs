@@ -59,6 +59,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "p2p.v1.ServiceProvider.condition",
             "#[serde(skip_serializing_if = \"String::is_empty\")]",
         )
+        .field_attribute(
+            "p2p.v1.ServiceProvider.instance",
+            "#[serde(skip_serializing_if = \"String::is_empty\")]",
+        )
         .type_attribute("p2p.v1.UpstreamInfo", json)
         .field_attribute("p2p.v1.UpstreamInfo.state", "#[serde(with = \"crate::json::service_state\")]")
         .field_attribute(

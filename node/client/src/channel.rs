@@ -16,6 +16,7 @@ use crate::{
     outgoing::{Ahead, Outgoing},
     replay::is_unprocessed,
     staggered::first_of,
+    status::readable,
     stream::{Excess, Unanswered, entry},
     tls::client_config,
 };
@@ -304,7 +305,7 @@ impl Shared {
             let mut request = call.take();
             *request.uri_mut() = addressed(request.uri(), endpoint);
             match open.sender.try_send_request(*request).await {
-                Ok(response) => return Ok(response.map(Body::new)),
+                Ok(response) => return Ok(readable(response).map(Body::new)),
                 Err(mut error) => {
                     let back = error.take_message();
                     let error = error.into_error();
@@ -345,7 +346,7 @@ impl Shared {
             return None;
         }
         match stream.call(request).await {
-            Ok(response) => Some(Ok(response.map(Body::new))),
+            Ok(response) => Some(Ok(readable(response).map(Body::new))),
             Err(Unanswered::NotCarried(why)) => {
                 if why == Excess::Refused(PeerRefusalReason::NotUnary) {
                     stream.0.passes_through(path);

@@ -12,6 +12,7 @@
 //! | [`head`] | size limits of headers and trailers |
 //! | [`http2`] * | common HTTP/2 settings of client connections |
 //! | [`staggered`] * | staggered connection attempts to several nodes or addresses |
+//! | `status` * | reading the status of a server that does not follow the specification |
 //! | `dial` `tls` | opening a connection |
 //! | [`error`] | errors of connections and calls, with a kind and a readable message |
 //! | [`refusal`] | detection of a node that refuses our certificate |
@@ -58,6 +59,8 @@ pub mod refusal;
 pub mod replay;
 pub mod resumed;
 pub mod staggered;
+#[doc(hidden)]
+pub mod status;
 pub mod stream;
 mod tls;
 

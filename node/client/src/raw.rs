@@ -6,7 +6,7 @@ use http::HeaderMap;
 use http::uri::PathAndQuery;
 use tonic::{
     Request, Status, Streaming,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder},
     metadata::MetadataMap,
 };
 use tonic_types::StatusExt as _;
@@ -106,6 +106,8 @@ impl Connection {
         let mut request = Request::new(messages);
         *request.metadata_mut() = MetadataMap::from_headers(headers);
         let mut grpc = tonic::client::Grpc::new(self.channel())
+            .accept_compressed(CompressionEncoding::Gzip)
+            .accept_compressed(CompressionEncoding::Deflate)
             .max_decoding_message_size(crate::connection::MAX_ANSWER_BYTES);
         let answer = match grpc.ready().await {
             Ok(()) => grpc.streaming(request, path, Raw).await,

@@ -42,6 +42,11 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
         let least = format_duration(MIN_CERTIFICATE_TTL);
         check.refuse(&["enrolled_certificate_ttl"], format!("expected a duration of at least {least}"));
     }
+    if let (Some(Some(socket)), Some(services)) = (&parsed.listen_socket, &parsed.services)
+        && services.entries().iter().any(|entry| entry.upstream.is_socket(socket))
+    {
+        check.refuse(&["services"], "an upstream is this node's own listen_socket".to_owned());
+    }
     check.errors
 }
 
@@ -85,7 +90,6 @@ impl Check<'_> {
             ("gossip_interval_max", parsed.gossip_interval_max),
             ("gossip_interval_current", parsed.gossip_interval_current),
             ("state_autosave_interval", parsed.state_autosave_interval),
-            ("rpc_default_timeout", parsed.rpc_default_timeout),
             ("tls_handshake_timeout", parsed.tls_handshake_timeout),
             ("http_preface_timeout", parsed.http_preface_timeout),
         ] {

@@ -238,13 +238,15 @@ settings! {
     /// are always written at once. A longer interval spares flash memory.
     state_autosave_interval: Duration = "30s", at start;
 
-    /// The timeout of unary calls whose caller set no deadline. Choose it above the slowest method that is
-    /// called without one.
-    rpc_default_timeout: Duration = "30s", at start;
+    /// The timeout of unary calls whose caller set no deadline; 0 for no limit. Choose it above the slowest
+    /// method that is called without one. A service's own `timeout` replaces it. Calls of methods without a
+    /// schema are exempt, because they may be streams.
+    rpc_default_timeout: Duration = "30s", at reload;
 
-    /// How long a stream may go without a message in either direction before it ends with DEADLINE_EXCEEDED;
-    /// 0 for no limit. Choose it above the longest normal silence. The node's own streams are exempt.
-    rpc_stream_idle_timeout: Duration = "1h", at start;
+    /// How long a stream may go without a message in either direction before it ends with UNAVAILABLE; 0 for
+    /// no limit. Choose it above the longest normal silence. A service's own `stream_idle_timeout` replaces
+    /// it. The node's own streams are exempt.
+    rpc_stream_idle_timeout: Duration = "1h", at reload;
 
     /// The largest message of a generic call, and the largest body of a request to /rpc, in bytes; at least
     /// 1024. A call in flight may need twice as much memory.
@@ -302,12 +304,13 @@ settings! {
     access: AccessRules = "[]", at reload;
 
     /// Processes, in any language, that provide services through this node: a list of mappings such as {name:
-    /// shop.Orders, upstream: "http://127.0.0.1:50051"}. Their methods are learned by gRPC reflection, or
-    /// from the file `descriptors` (a FileDescriptorSet with all imports). `health` is auto (grpc.health.v1
-    /// if the process implements it), grpc, tcp or none, checked every `health_interval` (5s).
-    /// `max_concurrent` limits concurrent calls. An https:// upstream uses TLS, and needs `tls_ca`, the CA to
-    /// verify it against. `labels` are published with the service. At most 128; `p2pctl services register`
-    /// adds others while the node runs.
+    /// shop.Orders, upstream: "http://127.0.0.1:50051"}. `name` may be a pattern such as shop.*; without it,
+    /// all services of the process are provided. `instance` tells apart several processes of a service.
+    /// `upstream` may also be unix:PATH, or https:// with `tls_ca`. A schema is optional: it comes from gRPC
+    /// `reflection`, from `descriptors`, or from `proto` files with `import_paths`. `health` is auto, grpc,
+    /// tcp or none, checked every `health_interval` (5s). Further fields: `max_concurrent`, `timeout`,
+    /// `stream_idle_timeout`, `labels`. At most 128; `p2pctl services register` adds others while the node
+    /// runs.
     services: Services = "[]", at reload;
 
     /// Whether `p2pctl services register` may name a process on another host. Off by default: a registration

@@ -58,7 +58,9 @@ pub use self::{
     name::{FileName, Labels, LogFormat},
     resolve::resolve,
     running::{NotReloaded, ReloadAnswer, ReloadRequest, ReloadSource, Report, Running},
-    service::{HealthCheck, ServiceConfig, Services, UpstreamUrl},
+    service::{
+        HealthCheck, InstanceName, ServiceConfig, Services, UpstreamAddress, UpstreamConfig, UpstreamUrl,
+    },
 };
 
 use self::{keys::Parsed, sources::Sources, table::Reader};

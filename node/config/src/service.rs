@@ -3,6 +3,7 @@
 //! ```yaml
 //! services:
 //!   - {name: shop.Orders, upstream: "http://127.0.0.1:50051"}
+//!   - {name: "etcdserverpb.*", instance: blue, upstream: "unix:/run/etcd.sock", stream_idle_timeout: 0}
 //!   - {name: shop.Search, upstream: "https://search.internal:8443", tls_ca: search_ca.pem, max_concurrent: 64}
 //! ```
 
@@ -13,7 +14,14 @@ use super::{
 };
 use p2p_core::{ServiceName, suggest::nearest};
 use serde_yaml::Value;
-use std::{collections::BTreeSet, fmt, num::NonZeroU32, path::PathBuf, str::FromStr, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fmt,
+    num::NonZeroU32,
+    path::{Path, PathBuf},
+    str::FromStr,
+    time::Duration,
+};
 
 /// Maximum number of upstream services of one node, configured and registered ones together.
 pub const MAX_SERVICES: usize = 128;
@@ -27,7 +35,7 @@ pub const HEALTH_INTERVALS: std::ops::RangeInclusive<Duration> =
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidUpstream {
     /// Neither http nor https.
-    #[error("write http://HOST:PORT for plain HTTP/2, or https://HOST:PORT for TLS")]
+    #[error("write http://HOST:PORT for plain HTTP/2, https://HOST:PORT for TLS, or unix:/PATH")]
     Scheme,
     /// With a path, a query or a user.
     #[error("an upstream is a scheme, a host and a port, without a path")]
@@ -78,6 +86,90 @@ impl fmt::Display for UpstreamUrl {
     }
 }
 
+/// Where an upstream listens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UpstreamAddress {
+    /// A TCP port.
+    Tcp(UpstreamUrl),
+    /// A Unix socket, with plain HTTP/2.
+    Unix(PathBuf),
+}
+
+impl UpstreamAddress {
+    /// Whether it speaks TLS.
+    pub fn is_tls(&self) -> bool {
+        matches!(self, Self::Tcp(url) if url.tls)
+    }
+
+    /// Whether it can only be on this host.
+    pub fn is_local(&self) -> bool {
+        !matches!(self, Self::Tcp(url) if !url.is_loopback())
+    }
+
+    /// Whether it is the Unix socket at `socket`.
+    pub fn is_socket(&self, socket: &Path) -> bool {
+        let resolved = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
+        matches!(self, Self::Unix(path) if resolved(path) == resolved(socket))
+    }
+}
+
+/// Reads URLs, and `unix:PATH` or `unix:///PATH` as in gRPC's name syntax.
+impl FromStr for UpstreamAddress {
+    type Err = InvalidUpstream;
+    fn from_str(text: &str) -> Result<Self, InvalidUpstream> {
+        let Some(rest) = text.strip_prefix("unix:") else { return text.parse().map(Self::Tcp) };
+        let path = rest.strip_prefix("//").map_or(Some(rest), |path| path.starts_with('/').then_some(path));
+        let path = path.filter(|path| !path.is_empty() && !path.contains(char::is_control));
+        path.map(|path| Self::Unix(path.into())).ok_or(InvalidUpstream::Scheme)
+    }
+}
+
+impl fmt::Display for UpstreamAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(url) => url.fmt(f),
+            Self::Unix(path) if path.is_absolute() => write!(f, "unix://{}", path.display()),
+            Self::Unix(path) => write!(f, "unix:{}", path.display()),
+        }
+    }
+}
+
+/// Tells apart the processes that provide a service on one host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InstanceName(String);
+
+/// A text that cannot name an instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("an instance name is 1 to 63 letters, digits, '-', '_' and '.'")]
+pub struct InvalidInstance;
+
+impl InstanceName {
+    const DEFAULT: &str = "default";
+
+    /// The name; empty for the default instance.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for InstanceName {
+    type Err = InvalidInstance;
+    fn from_str(text: &str) -> Result<Self, InvalidInstance> {
+        let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        match text {
+            Self::DEFAULT => Ok(Self::default()),
+            _ if (1..=63).contains(&text.len()) && text.chars().all(allowed) => Ok(Self(text.to_owned())),
+            _ => Err(InvalidInstance),
+        }
+    }
+}
+
+impl fmt::Display for InstanceName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.0.is_empty() { Self::DEFAULT } else { &self.0 })
+    }
+}
+
 /// How to check whether an upstream can take calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HealthCheck {
@@ -117,7 +209,7 @@ impl FromStr for HealthCheck {
     }
 }
 
-/// One service of `services:`.
+/// An entry of `services:` with a name and a TCP upstream. [`UpstreamConfig`] has all kinds of entries, and all fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceConfig {
     /// Its full name.
@@ -138,27 +230,148 @@ pub struct ServiceConfig {
     pub labels: Labels,
 }
 
-/// The services of a node's upstreams, with unique names.
+/// An entry of `services:`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UpstreamConfig {
+    /// A service or package pattern; `None` for each service that the descriptors or reflection list.
+    pub name: Option<ServiceName>,
+    /// Which of the service's processes on this host it is.
+    pub instance: InstanceName,
+    /// Where the process listens.
+    pub upstream: UpstreamAddress,
+    /// A file with its `FileDescriptorSet`.
+    pub descriptors: Option<PathBuf>,
+    /// Its .proto files, in place of `descriptors`.
+    pub proto: Vec<PathBuf>,
+    /// The directories in which their imports are searched.
+    pub import_paths: Vec<PathBuf>,
+    /// Whether its reflection is used if there are no descriptors.
+    pub reflection: bool,
+    /// How its health is checked.
+    pub health: HealthCheck,
+    /// The interval of the checks.
+    pub health_interval: Duration,
+    /// Maximum number of concurrent calls.
+    pub max_concurrent: Option<NonZeroU32>,
+    /// A file with the CA certificates that an https upstream is verified against.
+    pub tls_ca: Option<PathBuf>,
+    /// The labels published with the service.
+    pub labels: Labels,
+    /// Replaces `rpc_default_timeout`; zero for no limit.
+    pub timeout: Option<Duration>,
+    /// Replaces `rpc_stream_idle_timeout`; zero for no limit.
+    pub stream_idle_timeout: Option<Duration>,
+}
+
+impl UpstreamConfig {
+    fn as_service(&self) -> Option<ServiceConfig> {
+        let Self {
+            name, upstream, descriptors, health, health_interval, max_concurrent, tls_ca, labels, ..
+        } = self.clone();
+        let name = name.filter(|name| name.package_pattern().is_none())?;
+        let UpstreamAddress::Tcp(upstream) = upstream else { return None };
+        Some(ServiceConfig {
+            name,
+            upstream,
+            descriptors,
+            health,
+            health_interval,
+            max_concurrent,
+            tls_ca,
+            labels,
+        })
+    }
+
+    /// The first rule across fields that it breaks.
+    fn contradiction(&self) -> Option<&'static str> {
+        let (has_proto, has_descriptors) = (!self.proto.is_empty(), self.descriptors.is_some());
+        let rules = [
+            (!HEALTH_INTERVALS.contains(&self.health_interval), "health_interval must be 100ms to 1h"),
+            (
+                self.upstream.is_tls() && self.tls_ca.is_none(),
+                "an https upstream needs tls_ca, the file of its CA",
+            ),
+            (!self.upstream.is_tls() && self.tls_ca.is_some(), "tls_ca is for https upstreams"),
+            (has_proto && has_descriptors, "give either descriptors or proto"),
+            (!has_proto && !self.import_paths.is_empty(), "import_paths is for proto"),
+            (
+                self.name.is_none() && !self.reflection && !has_proto && !has_descriptors,
+                "name is missing, and without reflection nothing lists the services",
+            ),
+        ];
+        rules.into_iter().find_map(|(broken, why)| broken.then_some(why))
+    }
+}
+
+impl From<ServiceConfig> for UpstreamConfig {
+    fn from(service: ServiceConfig) -> Self {
+        Self {
+            name: Some(service.name),
+            instance: InstanceName::default(),
+            upstream: UpstreamAddress::Tcp(service.upstream),
+            descriptors: service.descriptors,
+            proto: Vec::new(),
+            import_paths: Vec::new(),
+            reflection: true,
+            health: service.health,
+            health_interval: service.health_interval,
+            max_concurrent: service.max_concurrent,
+            tls_ca: service.tls_ca,
+            labels: service.labels,
+            timeout: None,
+            stream_idle_timeout: None,
+        }
+    }
+}
+
+/// The entries of `services:`. No two have the same name and instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Services(Vec<ServiceConfig>);
+pub struct Services {
+    entries: Vec<UpstreamConfig>,
+    /// What [`Self::iter`] lends.
+    named: Vec<ServiceConfig>,
+}
 
 impl Services {
     /// All of them, in order.
+    pub fn entries(&self) -> &[UpstreamConfig] {
+        &self.entries
+    }
+
+    /// Those with a service name and a TCP upstream, in order.
+    #[deprecated(note = "use `entries`, which also has patterns, instances and Unix sockets")]
     pub fn iter(&self) -> impl Iterator<Item = &ServiceConfig> {
-        self.0.iter()
+        self.named.iter()
     }
 }
 
 impl fmt::Display for Services {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} services", self.0.len())
+        write!(f, "{} services", self.entries.len())
     }
 }
 
-const FIELDS: [&str; 8] =
-    ["name", "upstream", "descriptors", "health", "health_interval", "max_concurrent", "tls_ca", "labels"];
+const FIELDS: [&str; 14] = [
+    "name",
+    "instance",
+    "upstream",
+    "descriptors",
+    "proto",
+    "import_paths",
+    "reflection",
+    "health",
+    "health_interval",
+    "max_concurrent",
+    "tls_ca",
+    "labels",
+    "timeout",
+    "stream_idle_timeout",
+];
+/// Maximum number of .proto files, and of import paths, in an entry.
+const MAX_PATHS: usize = 256;
 
-impl Setting for ServiceConfig {
+impl Setting for UpstreamConfig {
     const EXPECTED: &'static str =
         "a mapping such as {name: shop.Orders, upstream: \"http://127.0.0.1:50051\"}";
     fn read(value: &Value) -> Result<Self, Wrong> {
@@ -171,57 +384,53 @@ impl Setting for ServiceConfig {
                 return Err(Wrong::because(value, why));
             }
         }
-        let needed =
-            |name: &str| mapping.get(name).ok_or_else(|| Wrong::because(value, format!("{name} is missing")));
-        let name_value = needed("name")?;
-        let name: ServiceName = text(name_value)?.parse().map_err(|_| {
-            Wrong::because(name_value, "a service name is package.Service, as in shop.Orders")
-        })?;
-        if name.is_reserved() {
-            return Err(Wrong::because(
-                name_value,
-                "services in the packages p2p and grpc are the node's own",
-            ));
-        }
-        let upstream_value = needed("upstream")?;
-        let upstream: UpstreamUrl =
-            text(upstream_value)?.parse().map_err(|why| Wrong::because(upstream_value, why))?;
-        let health = match mapping.get("health") {
-            None => HealthCheck::default(),
-            Some(word) => text(word)?.parse().map_err(|why| Wrong::because(word, why))?,
-        };
-        let health_interval: Option<Duration> = field(mapping.get("health_interval"))?;
-        let health_interval = health_interval.unwrap_or(HEALTH_INTERVAL);
-        if !HEALTH_INTERVALS.contains(&health_interval) {
-            return Err(Wrong::because(value, "health_interval must be 100ms to 1h"));
-        }
-        let service = Self {
-            name,
-            upstream,
+        let upstream = parsed(mapping.get("upstream"))?;
+        let entry = Self {
+            name: mapping.get("name").map(service_name).transpose()?,
+            instance: parsed(mapping.get("instance"))?.unwrap_or_default(),
+            upstream: upstream.ok_or_else(|| Wrong::because(value, "upstream is missing"))?,
             descriptors: field(mapping.get("descriptors"))?,
-            health,
-            health_interval,
+            proto: paths(mapping.get("proto"))?,
+            import_paths: paths(mapping.get("import_paths"))?,
+            reflection: field(mapping.get("reflection"))?.unwrap_or(true),
+            health: parsed(mapping.get("health"))?.unwrap_or_default(),
+            health_interval: field(mapping.get("health_interval"))?.unwrap_or(HEALTH_INTERVAL),
             max_concurrent: field(mapping.get("max_concurrent"))?,
             tls_ca: field(mapping.get("tls_ca"))?,
             labels: field(mapping.get("labels"))?.unwrap_or_default(),
+            timeout: field(mapping.get("timeout"))?,
+            stream_idle_timeout: field(mapping.get("stream_idle_timeout"))?,
         };
-        match (service.upstream.tls, &service.tls_ca) {
-            (true, None) => Err(Wrong::because(value, "an https upstream needs tls_ca, the file of its CA")),
-            (false, Some(_)) => Err(Wrong::because(value, "tls_ca is for https upstreams")),
-            (true, Some(_)) | (false, None) => Ok(service),
-        }
+        entry.contradiction().map_or(Ok(entry), |why| Err(Wrong::because(value, why)))
     }
     fn show(&self) -> Value {
+        let paths = |paths: &[PathBuf]| if paths.is_empty() { Value::Null } else { show_list(paths) };
         show_fields([
-            ("name", Value::from(self.name.to_string())),
+            ("name", self.name.as_ref().map(ToString::to_string).show()),
+            ("instance", Some(self.instance.0.clone()).filter(|name| !name.is_empty()).show()),
             ("upstream", Value::from(self.upstream.to_string())),
             ("descriptors", self.descriptors.show()),
+            ("proto", paths(&self.proto)),
+            ("import_paths", paths(&self.import_paths)),
+            ("reflection", (!self.reflection).then_some(false).show()),
             ("health", Value::from(self.health.word())),
             ("health_interval", self.health_interval.show()),
             ("max_concurrent", self.max_concurrent.show()),
             ("tls_ca", self.tls_ca.show()),
             ("labels", self.labels.show()),
+            ("timeout", self.timeout.show()),
+            ("stream_idle_timeout", self.stream_idle_timeout.show()),
         ])
+    }
+}
+
+fn service_name(value: &Value) -> Result<ServiceName, Wrong> {
+    match ServiceName::or_pattern(text(value)?) {
+        Ok(name) if name.is_reserved() => {
+            Err(Wrong::because(value, "the package p2p, health and reflection are the node's own"))
+        }
+        Ok(name) => Ok(name),
+        Err(_) => Err(Wrong::because(value, "a name is package.Service or package.*, as in shop.Orders")),
     }
 }
 
@@ -229,21 +438,37 @@ fn field<T: Setting>(value: Option<&Value>) -> Result<Option<T>, Wrong> {
     value.map(T::read).transpose()
 }
 
+fn parsed<T: FromStr<Err: fmt::Display>>(value: Option<&Value>) -> Result<Option<T>, Wrong> {
+    value.map(|value| text(value)?.parse().map_err(|why| Wrong::because(value, why))).transpose()
+}
+
+/// One path, or a list of them.
+fn paths(value: Option<&Value>) -> Result<Vec<PathBuf>, Wrong> {
+    match value {
+        Some(value) if value.is_sequence() => list(value, MAX_PATHS),
+        value => Ok(field(value)?.into_iter().collect()),
+    }
+}
+
 impl Setting for Services {
     const EXPECTED: &'static str =
         "a list such as [{name: shop.Orders, upstream: \"http://127.0.0.1:50051\"}]";
     fn read(value: &Value) -> Result<Self, Wrong> {
-        let services: Vec<ServiceConfig> = list(value, MAX_SERVICES)?;
-        let mut names = BTreeSet::new();
-        for service in &services {
-            if !names.insert(&service.name) {
-                return Err(Wrong::because(value, format!("{} is listed twice", service.name)));
+        let entries: Vec<UpstreamConfig> = list(value, MAX_SERVICES)?;
+        let mut seen = BTreeSet::new();
+        for entry in &entries {
+            let what = entry.name.as_ref().map_or_else(|| entry.upstream.to_string(), ToString::to_string);
+            if !seen.insert((what.clone(), &entry.instance)) {
+                return Err(Wrong::because(
+                    value,
+                    format!("{what} is listed twice; give each its own instance"),
+                ));
             }
         }
-        Ok(Self(services))
+        Ok(Self { named: entries.iter().filter_map(UpstreamConfig::as_service).collect(), entries })
     }
     fn show(&self) -> Value {
-        show_list(&self.0)
+        show_list(&self.entries)
     }
 }
 
@@ -252,9 +477,9 @@ mod tests {
     use super::*;
     use crate::Config;
 
-    fn read(service: &str) -> Result<ServiceConfig, String> {
+    fn read(service: &str) -> Result<UpstreamConfig, String> {
         Config::from_yaml(&format!("node_id: a\nservices:\n  - {service}\n"), "test")
-            .map(|config| config.services.0[0].clone())
+            .map(|config| config.services.entries[0].clone())
             .map_err(|error| error.to_string())
     }
 
@@ -262,7 +487,7 @@ mod tests {
     fn a_service_needs_a_name_and_an_upstream_and_has_defaults_for_the_rest() {
         let service = read("{name: shop.Orders, upstream: 'http://127.0.0.1:50051/'}").expect("fine");
         assert_eq!(service.upstream.to_string(), "http://127.0.0.1:50051");
-        assert!(service.upstream.is_loopback());
+        assert!(service.upstream.is_local());
         assert_eq!((service.health, service.health_interval), (HealthCheck::Auto, HEALTH_INTERVAL));
         assert_eq!((service.max_concurrent, service.descriptors), (None, None));
         let service = read(
@@ -270,20 +495,46 @@ mod tests {
              health_interval: 250ms, max_concurrent: 8, descriptors: b.bin, labels: {tier: gold}}",
         )
         .expect("fine");
-        assert!(!service.upstream.is_loopback());
+        assert!(!service.upstream.is_local());
         assert_eq!(service.health, HealthCheck::None);
         assert_eq!(service.max_concurrent.map(NonZeroU32::get), Some(8));
         assert_eq!(service.labels.as_map()["tier"], "gold");
     }
 
     #[test]
+    fn every_field_reads_back_as_it_is_shown() {
+        let entry = read(
+            "{name: grpc.testing.*, instance: blue, upstream: 'unix:/run/a.sock', proto: a.proto, \
+             import_paths: [x, y], reflection: false, timeout: 0, stream_idle_timeout: 2m}",
+        )
+        .expect("fine");
+        assert_eq!(entry.upstream.to_string(), "unix:///run/a.sock");
+        assert_eq!((entry.instance.as_str(), &entry.proto[..]), ("blue", &[PathBuf::from("a.proto")][..]));
+        assert_eq!(
+            (entry.timeout, entry.stream_idle_timeout),
+            (Some(Duration::ZERO), Some(Duration::from_mins(2)))
+        );
+        assert_eq!(UpstreamConfig::read(&entry.show()).ok(), Some(entry));
+        assert_eq!(read("{upstream: 'unix:a.sock', instance: default}").expect("fine").instance.as_str(), "");
+    }
+
+    #[test]
     fn a_service_that_is_none_says_what_is_wrong() {
         for (service, why) in [
             ("{name: shop.Orders}", "upstream is missing"),
-            ("{upstream: 'http://127.0.0.1:1'}", "name is missing"),
+            ("{upstream: 'http://127.0.0.1:1', reflection: false}", "name is missing"),
+            ("{name: '*', upstream: 'http://127.0.0.1:1'}", "package.*"),
+            ("{name: a.B, instance: a/b, upstream: 'http://127.0.0.1:1'}", "an instance name is"),
+            ("{name: a.B, upstream: 'unix://run/a.sock'}", "unix:/PATH"),
+            ("{name: a.B, upstream: 'unix:'}", "unix:/PATH"),
+            (
+                "{name: a.B, upstream: 'unix:/a', proto: a.proto, descriptors: a.bin}",
+                "either descriptors or proto",
+            ),
+            ("{name: a.B, upstream: 'unix:/a', import_paths: [protos]}", "is for proto"),
             ("{name: 'shop orders', upstream: 'http://127.0.0.1:1'}", "package.Service"),
             ("{name: p2p.v1.X, upstream: 'http://127.0.0.1:1'}", "the node's own"),
-            ("{name: grpc.X, upstream: 'http://127.0.0.1:1'}", "the node's own"),
+            ("{name: grpc.*, upstream: 'http://127.0.0.1:1'}", "the node's own"),
             ("{name: a.B, upstream: '127.0.0.1:1'}", "http://HOST:PORT"),
             ("{name: a.B, upstream: 'http://127.0.0.1'}", "port is missing"),
             ("{name: a.B, upstream: 'http://0.0.0.0:1'}", "unspecified"),

@@ -1,6 +1,6 @@
 //! Grants: the services that a certificate may provide.
 
-use crate::method::ServiceName;
+use crate::method::{ServiceName, is_below, is_reserved_package};
 use std::{fmt, str::FromStr};
 
 /// The maximum number of globs in a grant.
@@ -13,7 +13,7 @@ pub enum InvalidGrant {
     #[error("{0:?} is not a service glob; write a full name (demo.v1.Greeter), a package (demo.*) or *")]
     Glob(String),
     /// A glob that can only match reserved services.
-    #[error("{0:?} lies in a reserved package; p2p. and grpc. services cannot be granted")]
+    #[error("{0:?} is reserved: the package p2p, health and reflection cannot be granted")]
     Reserved(String),
     /// More than [`MAX_GLOBS`].
     #[error("{0} service globs, at most {MAX_GLOBS} are allowed")]
@@ -37,7 +37,7 @@ impl Glob {
         match self {
             Self::All => true,
             Self::Exactly(name) => name.as_str() == service,
-            Self::Below(package) => is_below(service, package),
+            Self::Below(package) => is_below(service, package.as_str()),
         }
     }
 
@@ -47,7 +47,7 @@ impl Glob {
             (Self::All, _) => true,
             (Self::Below(_), Self::Exactly(name)) => self.matches(name.as_str()),
             (Self::Below(package), Self::Below(inner)) => {
-                inner == package || is_below(inner.as_str(), package)
+                inner == package || is_below(inner.as_str(), package.as_str())
             }
             (Self::Exactly(name), Self::Exactly(inner)) => name == inner,
             (Self::Below(_) | Self::Exactly(_), Self::All) | (Self::Exactly(_), Self::Below(_)) => false,
@@ -55,23 +55,19 @@ impl Glob {
     }
 }
 
-fn is_below(name: &str, package: &ServiceName) -> bool {
-    name.strip_prefix(package.as_str()).is_some_and(|rest| rest.starts_with('.'))
-}
-
 impl FromStr for Glob {
     type Err = InvalidGrant;
     fn from_str(text: &str) -> Result<Self, InvalidGrant> {
         let invalid = || InvalidGrant::Glob(text.chars().take(256).collect());
-        let reserved =
-            |name: &ServiceName| name.is_reserved() || name.as_str() == "p2p" || name.as_str() == "grpc";
         let glob = match text.strip_suffix(".*") {
             _ if text == "*" => Self::All,
             Some(package) => Self::Below(package.parse().map_err(|_| invalid())?),
             None => Self::Exactly(text.parse().map_err(|_| invalid())?),
         };
         match &glob {
-            Self::Below(name) if reserved(name) => Err(InvalidGrant::Reserved(text.to_owned())),
+            Self::Below(name) if is_reserved_package(name.as_str()) => {
+                Err(InvalidGrant::Reserved(text.to_owned()))
+            }
             Self::Exactly(name) if name.is_reserved() => Err(InvalidGrant::Reserved(text.to_owned())),
             Self::All | Self::Below(_) | Self::Exactly(_) => Ok(glob),
         }
@@ -90,7 +86,7 @@ impl fmt::Display for Glob {
 
 /// The services that a certificate may provide, if it restricts them. An empty grant allows none.
 ///
-/// A certificate without a grant may provide every service except the reserved ones (`p2p.`, `grpc.`). Those
+/// A certificate without a grant may provide every service except the [reserved](ServiceName::is_reserved) ones. Those
 /// are never granted, because each node serves them only for itself ([`may_provide`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant(Vec<Glob>);

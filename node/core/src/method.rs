@@ -24,7 +24,8 @@ fn is_identifier(text: &str) -> bool {
         && chars.all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// A fully qualified gRPC service name, such as `p2p.v1.SystemService`.
+/// A fully qualified gRPC service name, such as `p2p.v1.SystemService`. A provider may also publish a
+/// [package pattern](Self::or_pattern) in place of one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceName(Arc<str>);
 
@@ -34,15 +35,57 @@ impl ServiceName {
         &self.0
     }
 
-    /// Whether the name is reserved for the system: packages `p2p.` and `grpc.`. Every node serves these for
-    /// itself; no certificate allows providing them to others.
+    /// Parses a name, or a pattern such as `shop.*`, which stands for every service in and below that package.
+    ///
+    /// # Errors
+    ///
+    /// If it is neither.
+    pub fn or_pattern(text: &str) -> Result<Self, InvalidName> {
+        if text.len() > MAX_PATH_LEN {
+            return Err(InvalidName::TooLong(text.len()));
+        }
+        text.strip_suffix(".*").unwrap_or(text).parse::<Self>().map(|_| Self(text.into()))
+    }
+
+    /// The package, if this is a pattern.
+    pub fn package_pattern(&self) -> Option<&str> {
+        self.0.strip_suffix(".*")
+    }
+
+    /// Whether this is the name `service`, or a pattern that includes it.
+    pub fn includes(&self, service: &str) -> bool {
+        self.package_pattern().map_or(self.as_str() == service, |package| is_below(service, package))
+    }
+
+    /// Whether this is, or includes, a service that every node serves for itself: the package `p2p`, health and reflection.
+    /// No certificate allows providing these to others.
     pub fn is_reserved(&self) -> bool {
-        is_reserved(self.as_str())
+        self.package_pattern().map_or_else(|| is_reserved(self.as_str()), is_reserved_package)
     }
 }
 
-fn is_reserved(service: &str) -> bool {
-    service.starts_with("p2p.") || service.starts_with("grpc.")
+/// The services outside the package `p2p` that nodes serve themselves.
+const STANDARD_SERVICES: [&str; 3] = [
+    "grpc.health.v1.Health",
+    "grpc.reflection.v1.ServerReflection",
+    "grpc.reflection.v1alpha.ServerReflection",
+];
+
+/// [`ServiceName::is_reserved`] for the text of a name.
+#[doc(hidden)]
+pub fn is_reserved(service: &str) -> bool {
+    service.starts_with("p2p.") || STANDARD_SERVICES.contains(&service)
+}
+
+/// Whether a reserved service lies in or below `package`.
+pub(crate) fn is_reserved_package(package: &str) -> bool {
+    package == "p2p"
+        || is_below(package, "p2p")
+        || STANDARD_SERVICES.iter().any(|name| is_below(name, package))
+}
+
+pub(crate) fn is_below(name: &str, package: &str) -> bool {
+    name.strip_prefix(package).is_some_and(|rest| rest.starts_with('.'))
 }
 
 /// Allows lookups in maps by text.
@@ -167,6 +210,28 @@ mod tests {
             assert_eq!(path.as_wire(), "/demo.v1.Greeter/SayHello");
             assert_eq!(path.as_str(), "demo.v1.Greeter/SayHello");
             assert_eq!((path.service(), path.method()), ("demo.v1.Greeter", "SayHello"));
+        }
+    }
+
+    #[test]
+    fn a_pattern_includes_the_services_in_and_below_its_package() {
+        let pattern = ServiceName::or_pattern("shop.*").expect("a pattern");
+        assert!(pattern.includes("shop.Orders") && pattern.includes("shop.v2.Orders"));
+        assert!(!pattern.includes("shop") && !pattern.includes("shopping.Cart"));
+        assert!("shop.*".parse::<ServiceName>().is_err());
+        for bad in ["*", ".*", "shop*", "shop.*.Orders", "shop.*.*", "shop.Orders/*"] {
+            assert!(ServiceName::or_pattern(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn only_what_nodes_serve_themselves_is_reserved() {
+        let reserved = |text| ServiceName::or_pattern(text).expect("a name").is_reserved();
+        for name in ["p2p.v2.New", "p2p.*", "p2p.v1.*", "grpc.*", "grpc.health.*", "grpc.health.v1.Health"] {
+            assert!(reserved(name), "{name}");
+        }
+        for name in ["grpc.testing.TestService", "grpc.testing.*", "grpc.channelz.v1.Channelz", "p2px.*"] {
+            assert!(!reserved(name), "{name}");
         }
     }
 

@@ -1,6 +1,9 @@
 //! The methods that an access token or an access rule covers.
 
-use crate::{grant::Glob, method::ServiceName};
+use crate::{
+    grant::Glob,
+    method::{ServiceName, is_reserved, is_reserved_package},
+};
 use std::{fmt, str::FromStr};
 
 /// The maximum number of globs in a scope.
@@ -18,7 +21,7 @@ pub enum InvalidScope {
     Glob(String),
     /// A glob that covers a whole reserved package.
     #[error(
-        "{0:?} covers a whole reserved package; services of p2p. and grpc. must be named one by one, as in \
+        "{0:?} covers a whole reserved package; the node's own services must be named one by one, as in \
          p2p.v1.SystemService/*"
     )]
     Reserved(String),
@@ -35,7 +38,7 @@ pub enum InvalidScope {
 
 /// `*`, `package.*`, `package.Service/*` or `package.Service/Method`.
 ///
-/// `*` and `package.*` never match reserved services (`p2p.`, `grpc.`): granting "everything" grants the
+/// `*` and `package.*` never match [reserved](ServiceName::is_reserved) services: granting "everything" grants the
 /// users' services, while anything that can change the cluster must be named explicitly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MethodGlob {
@@ -48,11 +51,15 @@ impl MethodGlob {
     /// Whether the glob matches `path`, such as `shop.Orders/Get`.
     pub fn matches(&self, path: &str) -> bool {
         let Some((service, method)) = path.split_once('/') else { return false };
+        self.reaches(service) && self.method.as_deref().is_none_or(|own| own == method)
+    }
+
+    fn reaches(&self, service: &str) -> bool {
         let named = match &self.service {
             Glob::Exactly(_) => true,
             Glob::All | Glob::Below(_) => !is_reserved(service),
         };
-        named && self.service.matches(service) && self.method.as_deref().is_none_or(|own| own == method)
+        named && self.service.matches(service)
     }
 
     /// Whether the glob matches every method that `other` matches.
@@ -64,10 +71,6 @@ impl MethodGlob {
         let named = matches!(self.service, Glob::Exactly(_)) || !reserved;
         named && self.service.covers(&other.service) && (self.method.is_none() || self.method == other.method)
     }
-}
-
-fn is_reserved(service: &str) -> bool {
-    service.starts_with("p2p.") || service.starts_with("grpc.")
 }
 
 impl FromStr for MethodGlob {
@@ -85,8 +88,9 @@ impl FromStr for MethodGlob {
         }
         let service = match text.strip_suffix(".*") {
             _ if text == "*" => Glob::All,
-            Some("p2p" | "grpc") => return Err(InvalidScope::Reserved(text.to_owned())),
-            Some(package) if is_reserved(package) => return Err(InvalidScope::Reserved(text.to_owned())),
+            Some(package) if is_reserved_package(package) => {
+                return Err(InvalidScope::Reserved(text.to_owned()));
+            }
             Some(package) => Glob::Below(package.parse().map_err(|_| invalid())?),
             None => return Err(invalid()),
         };
@@ -131,6 +135,12 @@ impl Scope {
     /// Whether any glob matches `path`, such as `shop.Orders/Get`.
     pub fn matches(&self, path: &str) -> bool {
         self.0.iter().any(|glob| glob.matches(path))
+    }
+
+    /// Whether any glob matches a method of `service`.
+    #[doc(hidden)]
+    pub fn reaches(&self, service: &str) -> bool {
+        self.0.iter().any(|glob| glob.reaches(service))
     }
 
     /// Whether `other` covers everything that this scope covers. Each glob must lie within a single glob of

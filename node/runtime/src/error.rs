@@ -23,6 +23,13 @@ pub const UNPROCESSED: HeaderName = HeaderName::from_static("p2p-unprocessed");
 /// retried only if it is idempotent. Only nodes set it.
 pub const LOST: HeaderName = HeaderName::from_static("p2p-lost");
 
+/// Trailer: a node ended the stream because it was idle. Its UNAVAILABLE says nothing against the provider.
+#[doc(hidden)]
+pub const IDLE: HeaderName = HeaderName::from_static("p2p-idle");
+
+/// The key of the fact that names the setting by which an idle stream was ended.
+const IDLE_TIMEOUT: &str = "idle_timeout";
+
 /// A request that failed here, with what its caller needs to know.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -63,8 +70,24 @@ impl Fault {
         Self::new(Reason::Internal, "internal error; see the node's log")
     }
 
+    /// The end of a stream that has been idle for `timeout`, the value of `setting`. Its code is UNAVAILABLE, which watchers
+    /// retry.
+    #[doc(hidden)]
+    pub fn idle(timeout: Duration, setting: &str) -> Self {
+        let message = format!("the stream has been idle for {} s ({setting})", timeout.as_secs_f64());
+        Self {
+            metadata: Some(Box::new((IDLE_TIMEOUT, setting.to_owned()))),
+            ..Self::new(Reason::DeadlineExceeded, message)
+        }
+    }
+
     /// Converts to a gRPC status with `google.rpc` details and, if `retry_after` is known, retry pushback.
     pub fn to_status(&self) -> Status {
+        if self.metadata.as_ref().is_some_and(|fact| fact.0 == IDLE_TIMEOUT) {
+            let mut status = self.to_status_with(Code::Unavailable);
+            status.metadata_mut().as_mut().insert(IDLE, HeaderValue::from_static("1"));
+            return status;
+        }
         self.to_status_with(self.reason.row().code)
     }
 

@@ -3,6 +3,8 @@
 //! | file | what it holds |
 //! |---|---|
 //! | [`descriptors`] | reading descriptor sets from untrusted sources |
+//! | `compile` | .proto files to a descriptor set, without protoc |
+//! | `rename` | new names for an encoded file and its imports |
 //! | `editions` | rewriting .proto files in an edition as proto2 or proto3 |
 //! | [`json`] | conversion between proto3 JSON and encoded messages |
 //! | `outline` | the services in a descriptor set, without reading the rest |
@@ -11,10 +13,14 @@
 //! Schemas are fetched in `router/descriptors.rs`.
 
 pub mod cache;
+#[doc(hidden)]
+pub mod compile;
 pub mod descriptors;
 mod editions;
 pub mod json;
 mod outline;
+#[doc(hidden)]
+pub mod rename;
 
 pub use cache::SchemaCache;
 pub use descriptors::Comments;

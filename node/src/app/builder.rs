@@ -176,7 +176,7 @@ impl NodeBuilder {
         let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(objection), &metrics));
         let (signer_file, known_signers) = prepared.signers;
         verifier.signers().restore(&known_signers, &present.trust(), UnixTime::now());
-        let auth = Arc::new(Auth::new(verifier.clone(), revocations.clone(), &metrics));
+        let auth = Arc::new(Auth::new(verifier.clone(), revocations.clone(), &metrics).of_cluster(&cluster));
         auth.reconfigure(config.access.clone(), config.trusted_proxies.clone());
         let max_message_bytes = config.rpc_max_message_bytes as usize;
         let tracer = Tracer::start(trace::Settings::from_environment(), &own_id, &metrics).await;
@@ -297,7 +297,7 @@ impl NodeBuilder {
         };
         services.extend(rpc::built_in(&parts)?);
         registry.install(services)?;
-        upstreams.configure(prepared.upstreams).await;
+        upstreams.reconfigure(prepared.upstreams).await;
         let gateway = Gateway::new(parts, metrics.clone(), config.metrics_require_auth);
         let stack = Arc::new(Stack::new(
             router,

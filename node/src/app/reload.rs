@@ -17,7 +17,7 @@ use crate::{
     limit::Limits,
     server::{Server, Stack},
     telemetry::Metrics,
-    upstream::{LoadError, Spec, Upstreams},
+    upstream::{Definition, LoadError, Upstreams},
 };
 use prometheus_client::{
     encoding::EncodeLabelSet,
@@ -151,7 +151,7 @@ impl Live {
     async fn read(
         &self,
         load: impl FnOnce() -> Result<Config, ConfigErrors> + Send + 'static,
-    ) -> Result<(Config, Vec<Spec>), ReloadError> {
+    ) -> Result<(Config, Vec<Definition>), ReloadError> {
         let present = IdentityFiles::of(&self.config());
         let read = tokio::task::spawn_blocking(move || -> Result<_, ReloadError> {
             let config = load()?;
@@ -160,12 +160,13 @@ impl Live {
             if files != present {
                 configured::usable(&config, &files, UnixTime::now())?;
             }
-            let specs = config.services.iter().map(Spec::load).collect::<Result<Vec<_>, _>>()?;
+            let specs =
+                config.services.entries().iter().map(Definition::load).collect::<Result<Vec<_>, _>>()?;
             Ok((config, specs))
         });
         let read = tokio::time::timeout(READ_TIMEOUT, read).await.map_err(|_elapsed| ReloadError::Slow)?;
         let (config, specs) = read??;
-        match self.parts.upstreams.excess(&specs) {
+        match self.parts.upstreams.excess_with(&specs) {
             0 => Ok((config, specs)),
             excess => Err(ReloadError::TooManyServices(excess)),
         }
@@ -197,14 +198,15 @@ impl Live {
     }
 
     /// Applies `config` to every part. Returns whether the provided services have changed.
-    async fn apply(&self, config: Config, specs: Vec<Spec>, changed: &[&'static Key]) -> bool {
+    async fn apply(&self, config: Config, specs: Vec<Definition>, changed: &[&'static Key]) -> bool {
         let parts = &self.parts;
         parts.limits.reconfigure(&config);
         parts.server.limit_to((&config).into());
         parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
+        parts.stack.set_timeouts(config.rpc_default_timeout, config.rpc_stream_idle_timeout);
         parts.upstreams.allow_remote(config.register_remote_upstreams);
         parts.auth.reconfigure(config.access, config.trusted_proxies);
-        let other_services = parts.upstreams.configure(specs).await;
+        let other_services = parts.upstreams.reconfigure(specs).await;
         if changed.iter().any(|key| matches!(key.name, "zone" | "labels"))
             && let Err(refusal) = parts.publisher.speak_of(config.zone, config.labels).await
         {

@@ -9,7 +9,7 @@ use crate::{
     registry::KnownServices,
     revocation::{Keeper, Kept},
     token::{SignerFile, signers::Chain},
-    upstream::{ServiceFile, Spec},
+    upstream::{Definition, ServiceFile},
 };
 use std::time::SystemTime;
 
@@ -24,7 +24,7 @@ pub(super) struct Prepared {
     pub(super) rotation: RotationFile,
     pub(super) services: ServiceFile,
     pub(super) known_services: KnownServices,
-    pub(super) upstreams: Vec<Spec>,
+    pub(super) upstreams: Vec<Definition>,
     pub(super) writes: Writes,
 }
 
@@ -47,7 +47,7 @@ pub(super) fn prepare(config: &Config) -> Result<Prepared, StartError> {
     let signers = SignerFile::load(&directory)?;
     let (anchors, rotation) = (AnchorsFile::load(&directory)?, RotationFile::load(&directory)?);
     let services = ServiceFile::load(&directory, &config.service_state_file)?;
-    let upstreams = config.services.iter().map(Spec::load).collect::<Result<_, _>>()?;
+    let upstreams = config.services.entries().iter().map(Definition::load).collect::<Result<_, _>>()?;
     let writes = directory.writes().clone();
     Ok(Prepared {
         gossip_file,

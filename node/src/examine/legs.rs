@@ -2,6 +2,7 @@
 
 use crate::{auth::CALL_ID, peer::PeerPool};
 use futures_util::{StreamExt as _, stream};
+use p2p_client::status::Tolerant;
 use p2p_core::{NodeId, gossip::View};
 use p2p_proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
@@ -63,7 +64,7 @@ async fn ask(pool: &Arc<PeerPool>, node: &NodeId, address: Option<SocketAddr>) -
     let connection = pool.get(node, address).await.map_err(|error| error.to_string())?;
     let origin =
         http::Uri::builder().scheme("https").authority(address.to_string()).path_and_query("/").build();
-    let mut client = HealthClient::with_origin(connection, origin.unwrap_or_default());
+    let mut client = HealthClient::with_origin(Tolerant(connection), origin.unwrap_or_default());
     match client.check(HealthCheckRequest { service: String::new() }).await {
         Ok(_) => Ok(()),
         // Every response of a node has this header, and no connection error does.

@@ -14,7 +14,7 @@ use crate::{
 use futures_util::future::join_all;
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use p2p_core::MethodPath;
+use p2p_core::{MethodPath, method::StreamingKind};
 use serde::Deserialize;
 use serde_json::{Value, json, value::RawValue};
 use std::sync::Arc;
@@ -74,7 +74,7 @@ pub(super) async fn answer_request(
         return Err(Fault::new(Reason::UnsupportedMediaType, "/rpc does not support Content-Encoding"));
     }
     let headers = request.headers().clone();
-    let timeout = parts.router.default_timeout();
+    let timeout = parts.router.own_timeout();
     let deadline = Instant::from(caller.arrived).checked_add(timeout);
     let read = within(deadline, read(request.body_mut(), parts.max_message_bytes)).await;
     let text = read.map_err(|_late| {
@@ -193,7 +193,7 @@ impl Batch<'_> {
         let method = router.registry().resolve(path.as_wire()).map_err(|fault| from_fault(&fault))?;
         let charged = self.parts.limits.charge_target(path.as_str(), CALL, self.caller);
         charged.map_err(|fault| from_fault(&fault))?;
-        let deadline = router.deadline(&method, self.headers);
+        let (deadline, source) = router.deadline_as(StreamingKind::Unary, &method, self.headers);
         let params = call.params.map_or("{}", RawValue::get);
         let (caller, limit, inherited) = (self.caller, self.limit, &Inherited::of(self.headers));
         let mut act = generic_act(self.parts, path.as_str(), self.caller);
@@ -201,7 +201,7 @@ impl Batch<'_> {
         let unary =
             UnaryCall { method: &method, caller, target: Target::Any, deadline, limit, inherited, note };
         let started = Instant::now();
-        let made = router.call_json(unary, params).await;
+        let made = router.call_json(unary, params).await.map_err(|fault| source.explain(fault));
         let code = match &made {
             Ok((_, Ok(_))) => Code::Ok,
             Ok((_, Err(status))) => status.code(),

@@ -15,11 +15,11 @@ use crate::{
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use p2p_core::{
-    NodeId, Role, ServiceName,
+    NodeId, Role,
     gossip::{MemberView, View},
 };
 use p2p_proto::v1::{
-    BroadcastRequest, BroadcastResponse, MemberState, ServiceState, broadcast_request::Payload,
+    BroadcastRequest, BroadcastResponse, MemberState, broadcast_request::Payload,
     broadcast_response::Result as NodeResult,
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -105,7 +105,7 @@ pub(super) async fn broadcast(parts: &Parts, request: Request<BroadcastRequest>)
     parts.limits.charge_target(method.info.path.as_str(), BROADCAST, &caller)?;
     let mut act = generic_act(parts, method.info.path.as_str(), &caller);
     let (started, end) = (Instant::now(), router.deadline(&method, &headers));
-    let end = end.unwrap_or_else(|| started + router.default_timeout());
+    let end = end.unwrap_or_else(|| started + router.own_timeout());
     let room = router.begin_broadcast()?;
     let payload = payload.unwrap_or_else(|| Payload::Json("{}".to_owned()));
     let encoded = encode(parts, method.described(), &payload).await?;
@@ -184,39 +184,25 @@ fn complete(
 /// Alive and suspect members that provide the method and match the filter. The suspect ones come last, because
 /// they may take all the time.
 fn targets(parts: &Parts, method: &Method, filter: &Filter) -> Vec<Arc<Provider>> {
-    let (view, table) = (parts.gossip.view().borrow().clone(), parts.router.registry().table());
-    let own = parts.router.registry().node();
-    let mut found = Vec::new();
-    for state in [MemberState::Alive, MemberState::Suspect] {
-        let fitting = in_state(&view, state).filter(|(_, member)| filter.means(member));
-        for (node, member) in fitting {
-            let provided = if node == own { method.local.is_some() } else { provides(member, method) };
-            let of_service = table.services.get(method.info.path.service()).and_then(|nodes| nodes.get(node));
-            let known = of_service.or_else(|| table.nodes.get(node)).cloned();
-            let provider = known.or_else(|| Some(Arc::new(Provider::new(node.clone(), member.address?))));
-            found.extend(provider.filter(|_| provided));
-        }
-    }
-    found
+    let (view, own) = (parts.gossip.view().borrow().clone(), parts.router.registry().node());
+    let providers: BTreeMap<_, _> =
+        method.providers.iter().map(|provider| (&provider.node, provider)).collect();
+    let members =
+        [MemberState::Alive, MemberState::Suspect].into_iter().flat_map(|state| in_state(&view, state));
+    let provider = |(node, member): (&NodeId, &MemberView)| match node == own {
+        true => method
+            .local
+            .as_ref()
+            .and(member.address)
+            .map(|address| Arc::new(Provider::new(node.clone(), address))),
+        false => providers.get(node).copied().cloned(),
+    };
+    members.filter(|(_, member)| filter.means(member)).filter_map(provider).collect()
 }
 
 fn in_state(view: &View, state: MemberState) -> impl Iterator<Item = (&NodeId, &MemberView)> {
     let members = view.members.iter().map(|(node, member)| (node, member.as_ref()));
     members.filter(move |(_, member)| member.current && member.state == state)
-}
-
-/// Every node provides the system's services.
-fn provides(member: &MemberView, method: &Method) -> bool {
-    let Ok(service) = method.info.path.service().parse::<ServiceName>() else { return false };
-    let serves = |path: &str| {
-        let record = member.records.services.get(&service);
-        record.is_some_and(|record| {
-            let named = record.methods.iter().find(|found| found.name == path);
-            let same = named.is_some_and(|found| found.streaming == i32::from(method.info.streaming));
-            same && record.state == i32::from(ServiceState::Serving)
-        })
-    };
-    service.is_reserved() || serves(method.info.path.method())
 }
 
 impl Broadcast {

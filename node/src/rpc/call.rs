@@ -8,7 +8,7 @@ use crate::{
     router::{Inherited, Target, UnaryCall},
 };
 use bytes::Bytes;
-use p2p_core::{MethodPath, NodeId};
+use p2p_core::{MethodPath, NodeId, method::StreamingKind};
 use p2p_proto::v1::{
     BroadcastRequest, CallError, CallRequest, CallResponse, call_request::Payload,
     call_response::Result as CallResult, rpc_service_server::RpcService,
@@ -51,7 +51,7 @@ impl CallService {
         let router = &self.0.router;
         let method = router.registry().resolve(path.as_wire())?;
         self.0.limits.charge_target(path.as_str(), CALL, &caller)?;
-        let deadline = router.deadline(&method, &headers);
+        let (deadline, source) = router.deadline_as(StreamingKind::Unary, &method, &headers);
         let (limit, inherited) = (router.answer_limit(), &Inherited::of(&headers));
         let mut act = generic_act(&self.0, path.as_str(), &caller);
         let note = act.as_ref().map(Act::note);
@@ -80,7 +80,7 @@ impl CallService {
             act.ended(code_word(code));
         }
         method.metrics.called(code, started.elapsed());
-        let (node, result) = made?;
+        let (node, result) = made.map_err(|fault| source.explain(fault))?;
         let result = result.unwrap_or_else(|status| CallResult::Error(error(&status)));
         Ok(CallResponse { result: Some(result), node: node.to_string() })
     }

@@ -3,7 +3,6 @@
 use super::Parts;
 use crate::{
     error::{Fault, Reason},
-    registry::Method,
     shutdown::Phase,
 };
 use p2p_proto::health::{
@@ -25,22 +24,13 @@ fn status(up: bool) -> ServingStatus {
     if up { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
-fn is_provided(method: &Method) -> bool {
-    method.local.is_some() || !method.providers.is_empty()
-}
-
 /// `None` if the service is unknown.
 fn serving(parts: &Parts, service: &str) -> Option<ServingStatus> {
     let running = parts.shutdown.phase() == Phase::Running;
     if service.is_empty() {
         return Some(status(running));
     }
-    let table = parts.router.registry().table();
-    // A service is serving if any of its methods can be called: its providers may differ in their methods.
-    let mut methods =
-        table.methods.values().filter(|method| method.info.path.service() == service).peekable();
-    methods.peek()?;
-    Some(status(running && methods.any(|method| is_provided(method))))
+    parts.router.registry().table().is_served(service).map(|served| status(running && served))
 }
 
 /// The status of the node, and of every known service.
@@ -48,9 +38,9 @@ fn all(parts: &Parts) -> Result<HealthListResponse, Fault> {
     let running = parts.shutdown.phase() == Phase::Running;
     let table = parts.router.registry().table();
     let mut up = BTreeMap::from([(String::new(), running)]);
-    for method in table.methods.values() {
-        let provided = running && is_provided(method);
-        *up.entry(method.info.path.service().to_owned()).or_default() |= provided;
+    let described = table.methods.values().map(|method| (method.info.path.service(), method.is_provided()));
+    for (service, provided) in described.chain(table.undescribed_services()) {
+        *up.entry(service.to_owned()).or_default() |= running && provided;
         if up.len() > LIST_LIMIT {
             let text = format!("there are more than {LIST_LIMIT} services; ask for one with Check");
             return Err(Fault::new(Reason::TooLarge, text));

@@ -11,7 +11,7 @@
 //! | `p2p.v1.EnrollmentService` | admins; nodes: Renew; anybody with a join token or an old key: Enroll, Recover | `enrollment` |
 //! | `p2p.v1.AuthService` | admins, and tokens that name IssueToken; anybody: VerifyToken | `auth` |
 //! | `grpc.health.v1.Health` | anybody; nodes, admins: List | `health` |
-//! | `grpc.reflection.v1`, `v1alpha` | nodes, admins | `reflection` |
+//! | `grpc.reflection.v1`, `v1alpha` | nodes, admins; tokens: the services in their scope | `reflection` |
 
 pub mod cluster;
 pub mod events;
@@ -61,7 +61,7 @@ use p2p_proto::{
     },
 };
 use std::sync::Arc;
-use tonic::{Extensions, Status};
+use tonic::{Extensions, Status, codec::CompressionEncoding};
 use tonic_reflection::pb::{v1, v1alpha};
 
 /// The method for generic calls.
@@ -74,6 +74,9 @@ const MAX_ENROLMENT_BYTES: usize = 64 * 1024;
 
 /// Maximum size of a request to AuthService, in bytes: a token or a scope.
 const MAX_AUTH_BYTES: usize = 32 * 1024;
+
+/// Maximum size of a request to Health, in bytes. Anybody may send one, and a small one could inflate to megabytes.
+const MAX_HEALTH_BYTES: usize = 64 * 1024;
 
 /// Maximum size of a request to RegistryService, in bytes: descriptors and a CA certificate.
 const MAX_REGISTRATION_BYTES: usize = 2 * 1024 * 1024;
@@ -139,24 +142,29 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
     let auth =
         AuthServiceServer::new(auth::AccessTokens(parts.clone())).max_decoding_message_size(MAX_AUTH_BYTES);
     let reflection = reflection::Reflection(parts.router.clone());
+    // Callers may compress whatever they send. tonic applies the size limits to the result, too.
+    macro_rules! decompressing {
+        ($server:expr) => {
+            $server
+                .accept_compressed(CompressionEncoding::Gzip)
+                .accept_compressed(CompressionEncoding::Deflate)
+        };
+    }
+    let reflection_v1 = v1::server_reflection_server::ServerReflectionServer::new(reflection.clone());
+    let reflection_alpha = v1alpha::server_reflection_server::ServerReflectionServer::new(reflection);
+    let health = HealthServer::new(health::Health(parts.clone()));
     Ok(vec![
         LocalService::new(gossip, ours.clone())?,
         LocalService::new(peers, ours.clone())?,
-        LocalService::new(cluster, ours.clone())?,
-        LocalService::new(registry, ours.clone())?,
-        LocalService::new(call, ours.clone())?,
-        LocalService::new(auth, ours.clone())?,
-        LocalService::new(enrollment, ours.clone())?,
-        LocalService::new(system, ours.clone())?,
-        LocalService::new(HealthServer::new(health::Health(parts.clone())), ours)?,
-        LocalService::new(
-            v1::server_reflection_server::ServerReflectionServer::new(reflection.clone()),
-            reflect_v1,
-        )?,
-        LocalService::new(
-            v1alpha::server_reflection_server::ServerReflectionServer::new(reflection),
-            reflect_alpha,
-        )?,
+        LocalService::new(decompressing!(cluster), ours.clone())?,
+        LocalService::new(decompressing!(registry), ours.clone())?,
+        LocalService::new(decompressing!(call), ours.clone())?,
+        LocalService::new(decompressing!(auth), ours.clone())?,
+        LocalService::new(decompressing!(enrollment), ours.clone())?,
+        LocalService::new(decompressing!(system), ours.clone())?,
+        LocalService::new(decompressing!(health.max_decoding_message_size(MAX_HEALTH_BYTES)), ours)?,
+        LocalService::new(decompressing!(reflection_v1), reflect_v1)?,
+        LocalService::new(decompressing!(reflection_alpha), reflect_alpha)?,
     ])
 }
 

@@ -1,18 +1,22 @@
 //! `grpc.reflection.v1` and `v1alpha`, which some clients still need, for every service in the cluster.
 //!
-//! Services of other nodes are described by descriptors that the router fetches and keeps. If two providers publish
-//! different files under one name, every node returns the same one: that of the system's services, or else that of the
-//! service that comes first by name.
+//! Services of other nodes are described by descriptors that the router fetches and keeps. Clients keep all files in one pool,
+//! by name. So if two services have different files under one name, every node decides alike:
+//!
+//! - Files with a symbol in common are versions of each other and keep the name. Asked by name, that of the system's services
+//!   counts, or else that of the service that comes first.
+//! - An unrelated file of a later service is served as `SERVICE/NAME`.
 
+use super::caller;
 use crate::{
+    auth::{Access, Caller},
     error::{Fault, Reason},
     registry::Method,
     router::{Router, within},
-    schema::Schema,
+    schema::{Schema, rename::rename},
 };
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use p2p_core::ServiceName;
 use prost::Message as _;
 use prost_reflect::FileDescriptor;
 use prost_types::FileDescriptorProto;
@@ -28,113 +32,183 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Timeout of one request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a request about one service waits for the schemas of others, which only decide the names of its files.
+const NAMING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of descriptors fetched at a time for one request.
 const AT_ONCE: usize = 4;
 
 #[derive(Clone, Debug)]
 pub(super) struct Reflection(pub(super) Arc<Router>);
 
-/// Services in the order in which their files are searched: those of the system, then by name.
-type Services = BTreeMap<(bool, Box<str>), Arc<Method>>;
+/// The services that one caller may see.
+#[derive(Clone, Debug)]
+struct Session {
+    router: Arc<Router>,
+    /// The caller, if it sees only what its token's scope reaches.
+    restricted: Option<Arc<Caller>>,
+}
 
-impl Reflection {
-    /// Every service that can be called now, with one of its methods.
-    fn services(&self) -> Services {
-        let table = self.0.registry().table();
-        let mut services = Services::new();
-        for method in table.methods.values() {
-            if method.local.is_none() && method.providers.is_empty() {
-                continue;
-            }
-            let service = method.info.path.service();
-            let own = service.parse::<ServiceName>().is_ok_and(|name| name.is_reserved());
-            let known = services.entry((!own, service.into())).or_insert_with(|| method.clone());
-            if method.rank() < known.rank() {
-                *known = method.clone();
-            }
-        }
-        services
+/// Schemas with the name of their service, in the order in which their files are searched.
+#[derive(Debug, Default)]
+struct Catalog {
+    schemas: Vec<(String, Arc<Schema>)>,
+    /// Why any are missing.
+    missing: Option<Fault>,
+}
+
+impl Catalog {
+    /// The name under which `file` is served, if that is not its own.
+    fn alias(&self, file: &FileDescriptor) -> Option<String> {
+        let namesakes = self
+            .schemas
+            .iter()
+            .filter_map(|(service, schema)| Some((service, schema.pool().get_file_by_name(file.name())?)));
+        let (position, (service, _)) =
+            namesakes.enumerate().find(|(_, (_, other))| are_related(file, other))?;
+        (position > 0).then(|| format!("{service}/{}", file.name()))
     }
 
-    fn names(&self) -> Vec<String> {
-        self.services().into_keys().map(|(_, name)| name.into_string()).collect()
-    }
-
-    /// The schemas of all services, in order, and why any are missing.
-    async fn schemas(&self) -> (Vec<Arc<Schema>>, Option<Fault>) {
-        let asked = stream::iter(self.services().into_values());
-        let fetched = asked.map(|method| async move { self.0.schema(&method).await }).buffered(AT_ONCE);
-        let (mut schemas, mut seen, mut missing) = (Vec::<Arc<Schema>>::new(), BTreeSet::new(), None);
-        let mut fetched = std::pin::pin!(fetched);
-        while let Some(schema) = fetched.next().await {
-            match schema {
-                Ok(schema) if seen.insert(schema.digest()) => schemas.push(schema),
-                Ok(_) => {}
-                // A service without descriptors is not a failure.
-                Err(fault) if fault.reason == Reason::NotFound => {}
-                Err(fault) => missing = Some(fault),
+    /// The file and all its imports, as they were encoded. Most clients would otherwise request the imports one by one.
+    fn with_imports(&self, schema: &Schema, file: FileDescriptor) -> Vec<Bytes> {
+        let (mut aliases, mut queue, mut encoded) = (BTreeMap::new(), vec![file], Vec::new());
+        while let Some(file) = queue.pop() {
+            if !aliases.contains_key(file.name()) {
+                aliases.insert(file.name().to_owned(), self.alias(&file));
+                queue.extend(file.dependencies());
+                encoded.extend(schema.file(file.name()));
             }
         }
-        (schemas, missing)
+        encoded.into_iter().map(|file| rename(file, |name| aliases.get(name)?.clone())).collect()
     }
 
     /// The first result of `find`.
-    async fn first<T>(&self, what: String, find: impl Fn(&Schema) -> Option<T>) -> Result<T, Fault> {
-        let (schemas, missing) = self.schemas().await;
-        let found = schemas.iter().find_map(|schema| find(schema));
-        found.ok_or_else(|| missing.unwrap_or_else(|| Fault::new(Reason::NotFound, format!("no {what}"))))
+    fn first<T>(&self, what: &str, find: impl Fn(&str, &Schema) -> Option<T>) -> Result<T, Fault> {
+        let found = self.schemas.iter().find_map(|(service, schema)| find(service, schema));
+        found.ok_or_else(|| {
+            self.missing.clone().unwrap_or_else(|| Fault::new(Reason::NotFound, format!("no {what}")))
+        })
     }
 
-    async fn file(&self, name: &str) -> Result<Vec<Bytes>, Fault> {
-        let (schemas, missing) = self.schemas().await;
-        let mut having = schemas.iter().filter_map(|schema| Some((schema, schema.file(name)?)));
-        let Some((schema, file)) = having.next() else {
-            return Err(missing.unwrap_or_else(|| Fault::new(Reason::NotFound, format!("no file {name:?}"))));
-        };
-        if having.any(|(_, other)| differ(file, other)) {
-            self.0.count_conflict();
-        }
-        schema.pool().get_file_by_name(name).map(|file| with_imports(schema, file)).ok_or_else(no_pool)
-    }
-
-    async fn file_of_symbol(&self, symbol: &str) -> Result<Vec<Bytes>, Fault> {
-        let services = self.services();
-        // For a service or one of its methods, the descriptors of that service suffice.
-        let parent = symbol.rsplit_once('.').map_or(symbol, |(parent, _)| parent);
-        for name in [symbol, parent] {
-            let found = services.iter().find(|((_, service), _)| **service == *name);
-            if let Some((_, method)) = found {
-                let schema = self.0.schema(method).await?;
-                if let Some(file) = file_of_symbol(&schema, symbol) {
-                    return Ok(with_imports(&schema, file));
-                }
-            }
-        }
-        let find = |schema: &Schema| file_of_symbol(schema, symbol).map(|file| with_imports(schema, file));
-        self.first(format!("symbol {symbol:?}"), find).await
-    }
-
-    async fn file_of_extension(&self, message: &str, number: i32) -> Result<Vec<Bytes>, Fault> {
-        let find = |schema: &Schema| {
-            let extended = schema.pool().get_message_by_name(message)?;
-            let extension = extended.get_extension(u32::try_from(number).ok()?)?;
-            Some(with_imports(schema, extension.parent_file()))
-        };
-        self.first(format!("extension {number} of {message:?}"), find).await
-    }
-
-    async fn extension_numbers(&self, message: &str) -> Result<Vec<i32>, Fault> {
-        let find = |schema: &Schema| {
-            let extended = schema.pool().get_message_by_name(message)?;
-            let numbers = extended.extensions().map(|extension| extension.number());
-            Some(numbers.filter_map(|number| i32::try_from(number).ok()).collect())
-        };
-        self.first(format!("message {message:?}"), find).await
+    /// The first file that `find` returns, with its imports.
+    fn first_file(
+        &self,
+        what: &str,
+        find: impl Fn(&str, &Schema) -> Option<FileDescriptor>,
+    ) -> Result<Vec<Bytes>, Fault> {
+        self.first(what, |service, schema| find(service, schema).map(|file| self.with_imports(schema, file)))
     }
 }
 
-fn no_pool() -> Fault {
-    Fault::internal("a file of a schema is not in its pool")
+impl Session {
+    fn of<T>(router: &Arc<Router>, request: &Request<T>, method: &str) -> Result<Self, Status> {
+        let restricted = Some(caller(request.extensions())?)
+            .filter(|it| !router.auth().allows(it, Access::Member, method));
+        Ok(Self { router: router.clone(), restricted })
+    }
+
+    /// Every service that can be called now and has a schema, by one of its methods: those of the system, then by name.
+    fn services(&self) -> Vec<Arc<Method>> {
+        let table = self.router.registry().table();
+        let mut services = BTreeMap::<_, &Arc<Method>>::new();
+        for method in table.methods.values().filter(|method| method.is_provided()) {
+            let path = &method.info.path;
+            let reaches =
+                |caller: &Arc<Caller>| caller.token().is_some_and(|it| it.scope.reaches(path.service()));
+            if self.restricted.as_ref().is_none_or(reaches) {
+                let known = services.entry((!path.is_reserved(), path.service())).or_insert(method);
+                if method.rank() < known.rank() {
+                    *known = method;
+                }
+            }
+        }
+        services.into_values().cloned().collect()
+    }
+
+    fn names(&self) -> Vec<String> {
+        self.services().iter().map(|method| method.info.path.service().to_owned()).collect()
+    }
+
+    /// The schemas of `services` that arrive within `timeout`.
+    async fn catalog(&self, services: Vec<Arc<Method>>, timeout: Duration) -> Catalog {
+        let fetch = |(position, method): (usize, Arc<Method>)| async move {
+            (position, self.router.schema(&method).await, method)
+        };
+        let fetched = stream::iter(services.into_iter().enumerate()).map(fetch).buffer_unordered(AT_ONCE);
+        let mut fetched: Vec<_> = fetched.take_until(tokio::time::sleep(timeout)).collect().await;
+        fetched.sort_by_key(|(position, ..)| *position);
+        let mut catalog = Catalog::default();
+        for (_, schema, method) in fetched {
+            match schema {
+                Ok(schema) => catalog.schemas.push((method.info.path.service().to_owned(), schema)),
+                // A service without descriptors is not a failure.
+                Err(fault) if fault.reason == Reason::NotFound => {}
+                Err(fault) => catalog.missing = Some(fault),
+            }
+        }
+        catalog
+    }
+
+    async fn all(&self) -> Catalog {
+        self.catalog(self.services(), Duration::MAX).await
+    }
+
+    async fn file(&self, name: &str) -> Result<Vec<Bytes>, Fault> {
+        let catalog = self.all().await;
+        let mut having = catalog.schemas.iter().filter_map(|(_, schema)| schema.file(name));
+        if having.next().is_some_and(|file| having.any(|other| differ(file, other))) {
+            self.router.count_conflict();
+        }
+        catalog.first_file(&format!("file {name:?}"), |service, schema| {
+            let aliased = || name.strip_prefix(service)?.strip_prefix('/');
+            schema.pool().get_file_by_name(name).or_else(|| schema.pool().get_file_by_name(aliased()?))
+        })
+    }
+
+    async fn file_of_symbol(&self, symbol: &str) -> Result<Vec<Bytes>, Fault> {
+        let mut services = self.services();
+        // For a service or one of its methods, the descriptors of that service suffice.
+        let parent = symbol.rsplit_once('.').map_or(symbol, |(parent, _)| parent);
+        if let Some(position) =
+            services.iter().position(|it| [symbol, parent].contains(&it.info.path.service()))
+        {
+            let method = services[position].clone();
+            let schema = self.router.schema(&method).await?;
+            if let Some(file) = file_of_symbol(&schema, symbol) {
+                services.truncate(position);
+                let mut catalog = self.catalog(services, NAMING_TIMEOUT).await;
+                catalog.schemas.push((method.info.path.service().to_owned(), schema.clone()));
+                return Ok(catalog.with_imports(&schema, file));
+            }
+        }
+        self.all().await.first_file(&format!("symbol {symbol:?}"), |_, schema| file_of_symbol(schema, symbol))
+    }
+
+    async fn file_of_extension(&self, message: &str, number: i32) -> Result<Vec<Bytes>, Fault> {
+        self.all().await.first_file(&format!("extension {number} of {message:?}"), |_, schema| {
+            let extended = schema.pool().get_message_by_name(message)?;
+            Some(extended.get_extension(u32::try_from(number).ok()?)?.parent_file())
+        })
+    }
+
+    async fn extension_numbers(&self, message: &str) -> Result<Vec<i32>, Fault> {
+        self.all().await.first(&format!("message {message:?}"), |_, schema| {
+            let extended = schema.pool().get_message_by_name(message)?;
+            let numbers = extended.extensions().map(|extension| extension.number());
+            Some(numbers.filter_map(|number| i32::try_from(number).ok()).collect())
+        })
+    }
+}
+
+/// Whether two files are versions of each other, so that no pool could hold both.
+fn are_related(one: &FileDescriptor, other: &FileDescriptor) -> bool {
+    fn symbols(file: &FileDescriptorProto) -> BTreeSet<&str> {
+        let messages = file.message_type.iter().map(|it| it.name());
+        let enums = file.enum_type.iter().map(|it| it.name());
+        let services = file.service.iter().map(|it| it.name());
+        messages.chain(enums).chain(services).chain(file.extension.iter().map(|it| it.name())).collect()
+    }
+    let (one, other) = (one.file_descriptor_proto(), other.file_descriptor_proto());
+    one.package == other.package && (!symbols(one).is_disjoint(&symbols(other)) || one == other)
 }
 
 /// Whether two files differ in more than comments and source positions.
@@ -168,20 +242,6 @@ fn file_of_symbol(schema: &Schema, symbol: &str) -> Option<FileDescriptor> {
     method.map(|s| s.parent_file()).or_else(|| field.map(|m| m.parent_file()))
 }
 
-/// The file and all its imports, as they were encoded. Most clients would otherwise request the imports one by one.
-fn with_imports(schema: &Schema, file: FileDescriptor) -> Vec<Bytes> {
-    let mut seen = BTreeSet::new();
-    let mut queue = vec![file];
-    let mut encoded = Vec::new();
-    while let Some(file) = queue.pop() {
-        if seen.insert(file.name().to_owned()) {
-            queue.extend(file.dependencies());
-            encoded.extend(schema.file(file.name()).cloned());
-        }
-    }
-    encoded
-}
-
 macro_rules! serve {
     ($version:ident) => {
         mod $version {
@@ -194,7 +254,7 @@ macro_rules! serve {
             };
 
             async fn message(
-                reflection: &Reflection,
+                reflection: &Session,
                 request: &ServerReflectionRequest,
             ) -> Result<MessageResponse, Fault> {
                 let files = |files: Vec<Bytes>| {
@@ -228,7 +288,7 @@ macro_rules! serve {
             }
 
             async fn answer(
-                reflection: &Reflection,
+                reflection: &Session,
                 request: ServerReflectionRequest,
             ) -> ServerReflectionResponse {
                 let deadline = Instant::now() + ANSWER_TIMEOUT;
@@ -255,7 +315,12 @@ macro_rules! serve {
                     &self,
                     request: Request<Streaming<ServerReflectionRequest>>,
                 ) -> Result<Response<Self::ServerReflectionInfoStream>, Status> {
-                    let reflection = self.clone();
+                    let method = concat!(
+                        "grpc.reflection.",
+                        stringify!($version),
+                        ".ServerReflection/ServerReflectionInfo"
+                    );
+                    let reflection = Session::of(&self.0, &request, method)?;
                     let responses = request.into_inner().then(move |request| {
                         let reflection = reflection.clone();
                         async move { Ok(answer(&reflection, request?).await) }

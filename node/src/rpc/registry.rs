@@ -66,9 +66,7 @@ impl RegistryService for Methods {
         let by = caller(request.extensions())?.principal.to_string();
         note(request.extensions(), || format!("service {}", request.get_ref().name));
         let registered = services::register(&self.0, request.into_inner(), by).await;
-        registered
-            .map(|service| Response::new(RegisterServiceResponse { service: Some(service) }))
-            .map_err(|fault| fault.to_status())
+        registered.map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn deregister_service(
@@ -101,12 +99,8 @@ impl Methods {
     /// without it, callers that have no .proto file could not use the token.
     fn may_read(&self, caller: &Caller, service: &str) -> Result<(), Fault> {
         let router = &self.0.router;
-        if let Some(token) = caller.token() {
-            let table = router.registry().table();
-            let mut methods = table.methods.values().map(|method| &method.info.path);
-            if methods.any(|path| path.service() == service && token.scope.matches(path.as_str())) {
-                return Ok(());
-            }
+        if caller.token().is_some_and(|token| token.scope.reaches(service)) {
+            return Ok(());
         }
         router.auth().authorize(caller, Access::Member, GET_DESCRIPTORS, GET_DESCRIPTORS).map_err(|fault| {
             match caller.token() {
@@ -127,8 +121,10 @@ impl Methods {
 fn method_of(registry: &Registry, service: &str, method: &str) -> Result<Arc<Method>, Fault> {
     let table = registry.table();
     let named = table.methods.get(format!("/{service}/{method}").as_str());
-    if let Some(method) = named.or_else(|| table.method_of(service)) {
-        return Ok(method.clone());
+    let described = named.or_else(|| table.method_of(service)).cloned();
+    // The router says why a method has no schema.
+    if let Some(method) = described.or_else(|| registry.find(&format!("/{service}/Any"))) {
+        return Ok(method);
     }
     let known = table.methods.values().map(|method| method.info.path.service());
     let hint = suggest::nearest(service, known).map(|known| format!("; did you mean {known}?"));

@@ -2,17 +2,20 @@
 
 use super::Parts;
 use crate::{
-    config::{HealthCheck, Labels, UpstreamUrl, service::HEALTH_INTERVAL, service::HEALTH_INTERVALS},
+    config::{
+        HealthCheck, InstanceName, Labels, UpstreamAddress, service::HEALTH_INTERVAL,
+        service::HEALTH_INTERVALS,
+    },
     error::{Fault, Reason},
-    registry::{Snapshot, Table},
-    upstream::{Registration, Spec},
+    registry::{Provider, Snapshot, Timeouts},
+    upstream::{Definition, Selector, Settings},
 };
 use p2p_core::{NodeId, ServiceName, balancer};
 use p2p_proto::v1::{
-    CircuitState, RegisterServiceRequest, ServiceInfo, ServiceProvider, ServiceRecord, ServiceState,
-    SetServiceStateRequest,
+    CircuitState, RegisterServiceRequest, RegisterServiceResponse, ServiceInfo, ServiceInstance,
+    ServiceProvider, ServiceRecord, ServiceState, SetServiceStateRequest,
 };
-use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
+use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
 /// Maximum lease: a hundred years, beyond which clocks may overflow.
 const MAX_LEASE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -23,12 +26,22 @@ pub(super) fn list(parts: &Parts) -> Vec<ServiceInfo> {
     let (here, table) = (registry.node(), registry.table());
     let mut services: BTreeMap<String, ServiceInfo> = BTreeMap::new();
     let mut add = |node: &NodeId, record: &ServiceRecord| {
-        let service = services.entry(record.name.clone()).or_insert_with(|| ServiceInfo {
-            name: record.name.clone(),
-            methods: record.methods.iter().map(|method| method.name.clone()).collect(),
-            ..ServiceInfo::default()
-        });
-        service.providers.push(provider(&table, node, record));
+        let service = services
+            .entry(record.name.clone())
+            .or_insert_with(|| ServiceInfo { name: record.name.clone(), ..ServiceInfo::default() });
+        if service.methods.is_empty() {
+            service.methods = record.methods.iter().map(|method| method.name.clone()).collect();
+        }
+        let sole =
+            [ServiceInstance { name: String::new(), state: record.state, labels: record.labels.clone() }];
+        for instance in if record.instances.is_empty() { &sole[..] } else { &record.instances } {
+            let endpoint = match node == here {
+                true => registry.instance(&record.name, &instance.name),
+                false => table.services.get(record.name.as_str()).and_then(|nodes| nodes.get(node)).cloned(),
+            };
+            let serves = node == here || instance.state == record.state;
+            service.providers.push(provider(node, instance, endpoint.filter(|_| serves)));
+        }
     };
     // This node knows its own services before they appear in the view.
     for record in registry.records() {
@@ -42,13 +55,14 @@ pub(super) fn list(parts: &Parts) -> Vec<ServiceInfo> {
             add(node, record);
         }
     }
-    for (name, upstream) in parts.upstreams.infos() {
+    for (name, upstream) in parts.upstreams.list() {
         let unknown = || ServiceInfo { name: name.to_string(), ..ServiceInfo::default() };
-        services.entry(name.to_string()).or_insert_with(unknown).upstream = Some(upstream);
+        services.entry(name.to_string()).or_insert_with(unknown).upstreams.push(upstream);
     }
     let mut services: Vec<_> = services.into_values().collect();
     for service in &mut services {
         service.methods.sort();
+        service.upstream = service.upstreams.first().cloned();
         service.providers.sort_by(|a, b| a.node_id.cmp(&b.node_id));
         let serving = |provider: &&ServiceProvider| provider.state() == ServiceState::Serving;
         let stands = service.providers.iter().find(serving).or(service.providers.first());
@@ -58,12 +72,13 @@ pub(super) fn list(parts: &Parts) -> Vec<ServiceInfo> {
 }
 
 /// A provider of a service, with its circuit as this node sees it.
-fn provider(table: &Table, node: &NodeId, record: &ServiceRecord) -> ServiceProvider {
-    let found = table.services.get(record.name.as_str()).and_then(|nodes| nodes.get(node));
+fn provider(node: &NodeId, instance: &ServiceInstance, endpoint: Option<Arc<Provider>>) -> ServiceProvider {
+    let found = endpoint.as_ref();
     let mut row = ServiceProvider {
         node_id: node.to_string(),
-        state: record.state,
-        labels: record.labels.clone(),
+        instance: instance.name.clone(),
+        state: instance.state,
+        labels: instance.labels.clone(),
         ..ServiceProvider::default()
     };
     let Some(Snapshot { circuit, in_flight, latency }) = found.map(|provider| provider.snapshot()) else {
@@ -94,7 +109,19 @@ fn invalid(what: impl std::fmt::Display) -> Fault {
 }
 
 fn name(text: &str) -> Result<ServiceName, Fault> {
-    text.parse().map_err(|_| invalid("a service name is package.Service, as in shop.Orders"))
+    ServiceName::or_pattern(text)
+        .map_err(|_| invalid("a name is package.Service or package.*, as in shop.Orders"))
+}
+
+/// Splits `NAME@INSTANCE`.
+fn with_instance(text: &str) -> Result<(&str, Option<InstanceName>), Fault> {
+    let Some((name, instance)) = text.split_once('@') else { return Ok((text, None)) };
+    Ok((name, Some(instance.parse().map_err(invalid)?)))
+}
+
+fn selector(text: &str) -> Result<Selector, Fault> {
+    let (text, instance) = with_instance(text)?;
+    Ok(Selector { name: name(text)?, instance })
 }
 
 /// Registers an upstream.
@@ -102,20 +129,36 @@ pub(super) async fn register(
     parts: &Parts,
     request: RegisterServiceRequest,
     by: String,
-) -> Result<ServiceInfo, Fault> {
-    let spec = spec(request.clone())?;
+) -> Result<RegisterServiceResponse, Fault> {
     let lease = Duration::from_secs(request.lease_seconds);
+    let definition = definition(request)?;
     if lease > MAX_LEASE {
         return Err(invalid("a lease is at most 36500d; 0 means for ever"));
     }
-    let name = spec.name.clone();
-    let registration = Registration { spec, by, lease: Some(lease).filter(|lease| !lease.is_zero()) };
-    parts.upstreams.register(registration).await?;
-    one(parts, &name)
+    if parts.running.in_force().listen_socket.is_some_and(|own| definition.settings.address.is_socket(&own)) {
+        return Err(invalid("that is this node's own listen_socket; name the socket of the service"));
+    }
+    let registered =
+        parts.upstreams.add(definition, by, Some(lease).filter(|lease| !lease.is_zero())).await?;
+    let mut services = list(parts);
+    services.retain(|service| {
+        let is_part =
+            |name: &ServiceName| service.upstreams.iter().any(|upstream| upstream.name == name.as_str());
+        registered.names.iter().any(is_part)
+    });
+    let service = services.first().cloned();
+    Ok(RegisterServiceResponse {
+        service,
+        services,
+        replaced: registered.replaced,
+        warnings: registered.warnings,
+    })
 }
 
-fn spec(request: RegisterServiceRequest) -> Result<Spec, Fault> {
-    let url: UpstreamUrl = request.upstream.parse().map_err(invalid)?;
+fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
+    let (text, instance) = with_instance(&request.name)?;
+    let name = (!text.is_empty()).then(|| name(text)).transpose()?;
+    let address: UpstreamAddress = request.upstream.parse().map_err(invalid)?;
     let health = match request.health.as_str() {
         "" => HealthCheck::default(),
         word => word.parse().map_err(invalid)?,
@@ -129,29 +172,31 @@ fn spec(request: RegisterServiceRequest) -> Result<Spec, Fault> {
     }
     let some = |bytes: bytes::Bytes| Some(bytes).filter(|bytes| !bytes.is_empty());
     let ca_pem = some(request.ca_pem);
-    if url.tls != ca_pem.is_some() {
+    if address.is_tls() != ca_pem.is_some() {
         return Err(invalid("an https upstream needs the certificate of its CA, and an http one takes none"));
     }
-    Ok(Spec {
-        name: name(&request.name)?,
-        url,
+    let settings = Settings {
+        address,
         descriptors: some(request.file_descriptor_set),
+        reflection: !request.no_reflection,
         health,
         health_interval,
         max_concurrent: NonZeroU32::new(request.max_concurrent),
         ca_pem,
         labels: Labels::try_from(request.labels).map_err(invalid)?,
-    })
+        timeouts: Timeouts::from_millis(request.timeout_ms, request.stream_idle_timeout_ms),
+    };
+    Ok(Definition { name, instance: instance.unwrap_or_default(), settings })
 }
 
 /// Removes a registration.
 pub(super) async fn deregister(parts: &Parts, service: &str) -> Result<u32, Fault> {
-    parts.upstreams.deregister(&name(service)?).await
+    parts.upstreams.delete(selector(service)?).await
 }
 
 /// Enables, drains or disables a service.
 pub(super) async fn set_state(parts: &Parts, request: &SetServiceStateRequest) -> Result<ServiceInfo, Fault> {
-    let name = name(&request.name)?;
+    let selector = selector(&request.name)?;
     let state = request.state();
     match state {
         ServiceState::Serving | ServiceState::Draining | ServiceState::Disabled => {}
@@ -159,6 +204,6 @@ pub(super) async fn set_state(parts: &Parts, request: &SetServiceStateRequest) -
             return Err(invalid("a service can be set to SERVING, DRAINING or DISABLED"));
         }
     }
-    parts.upstreams.set_state(&name, state).await?;
-    one(parts, &name)
+    parts.upstreams.change_state(selector.clone(), state).await?;
+    one(parts, &selector.name)
 }

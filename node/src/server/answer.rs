@@ -4,10 +4,10 @@ use super::{admission::Begun, idle::Activity, kind::is_stream};
 use crate::{
     audit::Act,
     auth::Withdrawn,
-    error::{Fault, Reason},
+    error::Fault,
     limit::Slot,
     registry::{Begun as Counted, Method, Part, code_word},
-    router::oversized,
+    router::{DeadlineSource, oversized},
     telemetry::trace::Span,
 };
 use bytes::Bytes;
@@ -72,6 +72,7 @@ pub struct AnswerBody {
     inner: Body,
     call: Option<Call>,
     deadline: Option<Instant>,
+    source: DeadlineSource,
     timer: Option<Pin<Box<Sleep>>>,
     withdrawn: Option<Withdrawn>,
     /// Set for streams with an idle timeout.
@@ -95,7 +96,17 @@ impl AnswerBody {
     /// The body of a response. That of a gRPC call ends with DEADLINE_EXCEEDED if it is not complete by `deadline`, and with the fault
     /// of `withdrawn` when that fires.
     pub(super) fn new(inner: Body, deadline: Option<Instant>, withdrawn: Option<Withdrawn>) -> Self {
-        Self { inner, call: None, deadline, timer: None, withdrawn, activity: None, slot: None, begun: None }
+        Self {
+            inner,
+            call: None,
+            deadline,
+            source: DeadlineSource::Caller,
+            timer: None,
+            withdrawn,
+            activity: None,
+            slot: None,
+            begun: None,
+        }
     }
 
     /// Records `call` and frees `slot` when the body ends.
@@ -103,9 +114,9 @@ impl AnswerBody {
         (self.call, self.slot) = (call, slot);
     }
 
-    /// Adds the activity counter of a stream.
-    pub(super) fn of_stream(self, activity: Option<Activity>) -> Self {
-        Self { activity, ..self }
+    /// Adds who chose the deadline of a call, and the activity counter of a stream.
+    pub(super) fn of_call(self, source: DeadlineSource, activity: Option<Activity>) -> Self {
+        Self { source, activity, ..self }
     }
 
     /// Attaches `span`, which then ends with the call; returns it if there is no call.
@@ -134,7 +145,7 @@ impl AnswerBody {
             return Some(fault);
         }
         let passed = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
-        passed.then(|| Fault::new(Reason::DeadlineExceeded, "the deadline passed"))
+        passed.then(|| self.source.exceeded())
     }
 
     /// Polls the deadline timer.
@@ -255,6 +266,7 @@ pub(super) fn without_body(answer: Response<AnswerBody>) -> Response<AnswerBody>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Reason;
     use http_body_util::{BodyExt as _, StreamBody};
     use std::future::ready;
 

@@ -1,9 +1,6 @@
 //! Idle streams.
 
-use crate::{
-    auth::Withdrawn,
-    error::{Fault, Reason},
-};
+use crate::{auth::Withdrawn, error::Fault};
 use std::{
     sync::{
         Arc,
@@ -25,8 +22,8 @@ impl Activity {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Waits until no message has passed for `timeout`.
-    pub(super) fn ceases(&self, timeout: Duration) -> Withdrawn {
+    /// Waits until no message has passed for `timeout`, the value of `setting`.
+    pub(super) fn ceases(&self, timeout: Duration, setting: &'static str) -> Withdrawn {
         let passed = self.0.clone();
         Box::pin(async move {
             let (mut known, mut quiet) = (passed.load(Ordering::Relaxed), 0);
@@ -36,9 +33,7 @@ impl Activity {
                 quiet = if now == known { quiet + 1 } else { 0 };
                 known = now;
             }
-            let seconds = timeout.as_secs_f64();
-            let message = format!("the stream has been idle for {seconds} s (rpc_stream_idle_timeout)");
-            Fault::new(Reason::DeadlineExceeded, message)
+            Fault::idle(timeout, setting)
         })
     }
 }
@@ -68,7 +63,7 @@ mod tests {
     async fn a_stream_ends_when_nothing_has_passed_for_so_long_and_not_before() {
         let activity = Activity::default();
         let began = Instant::now();
-        let end = tokio::spawn(activity.ceases(TIMEOUT));
+        let end = tokio::spawn(activity.ceases(TIMEOUT, "a setting"));
         for _ in 0..10 {
             sleep(TIMEOUT / 2).await;
             activity.note();
@@ -77,12 +72,12 @@ mod tests {
         let fault = end.await.expect("no panic");
         let quiet = began.elapsed() - last;
         assert!(quiet >= TIMEOUT && quiet <= TIMEOUT + TIMEOUT / LOOKS, "{quiet:?}");
-        assert_eq!(fault.reason, Reason::DeadlineExceeded);
+        assert_eq!(fault.to_status().code(), tonic::Code::Unavailable);
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_first_end_counts() {
-        let after = |seconds| Some(Activity::default().ceases(Duration::from_secs(seconds)));
+        let after = |seconds| Some(Activity::default().ceases(Duration::from_secs(seconds), "a setting"));
         for (one, other) in [(after(1), after(9)), (after(9), after(1)), (None, after(1)), (after(1), None)] {
             let since = Instant::now();
             first(one, other).expect("an end").await;

@@ -66,17 +66,20 @@ fn is_observation(class: RateClass) -> bool {
     }
 }
 
+/// A method without a schema may be a stream, and counts as one.
 pub(super) fn is_stream(streaming: StreamingKind) -> bool {
     match streaming {
-        StreamingKind::Unary | StreamingKind::Unspecified => false,
-        StreamingKind::Server | StreamingKind::Client | StreamingKind::Bidi => true,
+        StreamingKind::Unary => false,
+        StreamingKind::Server | StreamingKind::Client | StreamingKind::Bidi | StreamingKind::Unspecified => {
+            true
+        }
     }
 }
 
 /// Whether the caller keeps sending after the call has begun.
 pub(super) fn asks_on(streaming: StreamingKind) -> bool {
     match streaming {
-        StreamingKind::Unary | StreamingKind::Server | StreamingKind::Unspecified => false,
-        StreamingKind::Client | StreamingKind::Bidi => true,
+        StreamingKind::Unary | StreamingKind::Server => false,
+        StreamingKind::Client | StreamingKind::Bidi | StreamingKind::Unspecified => true,
     }
 }

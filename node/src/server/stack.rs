@@ -24,10 +24,13 @@ use http::{Request, Response};
 use layer::step;
 use prometheus_client::{
     encoding::EncodeLabelSet,
-    metrics::{counter::Counter, family::Family, gauge::ConstGauge},
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Unit,
 };
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 use steps::{Authorized, Route};
 use tonic::body::Body;
 use tower::{Service as _, ServiceBuilder};
@@ -87,7 +90,8 @@ pub struct Stack {
     gateway: Gateway,
     limits: Arc<Limits>,
     audit: Arc<Audit>,
-    stream_idle_timeout: Duration,
+    /// In seconds.
+    stream_idle_timeout: Gauge<f64, AtomicU64>,
     shutdown: ShutdownWatch,
     http_requests: Family<HttpLabels, Counter>,
     faults: Faults,
@@ -109,17 +113,38 @@ impl Stack {
         for (path, _) in Endpoint::ALL {
             drop(http_requests.get_or_create(&HttpLabels { path, status: 200 }));
         }
+        let idle_limit = Gauge::default();
+        idle_limit.set(stream_idle_timeout.as_secs_f64());
         metrics.register(|registry| {
             registry.register("http_requests", "HTTP requests by path and status", http_requests.clone());
             registry.register_with_unit(
                 "stream_idle_limit",
                 "Idle timeout for streams of user services (rpc_stream_idle_timeout); 0 disables it",
                 Unit::Seconds,
-                ConstGauge::new(stream_idle_timeout.as_secs_f64()),
+                idle_limit.clone(),
             );
         });
         let faults = metrics.register(Faults::register);
-        Self { router, gateway, limits, audit, stream_idle_timeout, shutdown, http_requests, faults }
+        Self {
+            router,
+            gateway,
+            limits,
+            audit,
+            stream_idle_timeout: idle_limit,
+            shutdown,
+            http_requests,
+            faults,
+        }
+    }
+
+    /// Sets the node's timeouts for calls that begin from now on.
+    pub(crate) fn set_timeouts(&self, call: Duration, stream_idle: Duration) {
+        self.router.set_default_timeout(call);
+        self.stream_idle_timeout.set(stream_idle.as_secs_f64());
+    }
+
+    fn stream_idle_timeout(&self) -> Duration {
+        Duration::from_secs_f64(self.stream_idle_timeout.get())
     }
 
     /// Counts a request that the HTTP/2 library has refused itself.

@@ -46,12 +46,12 @@ fn service(index: usize, keyring: &NodeKeyring) -> ServiceRecord {
     // The same on all nodes that serve it.
     let digest = keyring.digest(name.as_bytes()).to_vec();
     ServiceRecord {
-        unresponsive: false,
         name: format!("shop.{}.v1.{name}Service", name.to_lowercase()),
         methods: METHODS.iter().map(method).collect(),
         state: ServiceState::Serving.into(),
         descriptor_digest: digest.into(),
         labels: [("team".to_owned(), name.to_lowercase())].into(),
+        ..ServiceRecord::default()
     }
 }
 

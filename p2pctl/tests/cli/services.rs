@@ -122,6 +122,57 @@ fn a_service_is_registered_listed_drained_disabled_enabled_and_deregistered() {
 }
 
 #[test]
+fn instances_are_registered_from_a_proto_file_and_changed_one_by_one() {
+    let dev = Dev::start();
+    let services = |arguments: &[&str]| dev.at_worker(true, &[&["services"], arguments].concat());
+    let states = || -> Vec<String> {
+        let list: Value = serde_json::from_str(&succeeds(&services(&["list", "-o", "json"]))).expect("JSON");
+        let upstreams = list["items"][0]["upstreams"].as_array().cloned().unwrap_or_default();
+        upstreams.iter().map(|one| format!("{} {}", one["instance"], one["state"]).replace('"', "")).collect()
+    };
+    let process = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}", process.local_addr().expect("an address"));
+    let file = dev.directory.path().join("stock.proto").display().to_string();
+    let register = |instance: &str| {
+        services(&[
+            "register",
+            "--upstream",
+            &url,
+            "--proto",
+            &file,
+            "--health",
+            "tcp",
+            "--instance",
+            instance,
+        ])
+    };
+    let stock = "syntax = \"proto3\"; package shop;\nservice Stock { rpc Get(Item) returns (Item); }\n";
+
+    std::fs::write(&file, stock).expect("written");
+    let refused = register("blue");
+    let why = text(&refused.stderr);
+    assert!(
+        refused.status.code() == Some(2) && why.contains("stock.proto:2:") && why.contains("Item"),
+        "{why}"
+    );
+    assert_eq!(states(), [""; 0]);
+
+    std::fs::write(&file, format!("{stock}message Item {{}}")).expect("written");
+    succeeds(&register("blue"));
+    let second = text(&register("green").stderr);
+    assert!(second.contains("p2pctl rpc call shop.Stock/Get") && !second.contains("Replaced"), "{second}");
+    let again = text(&register("blue").stderr);
+    assert!(again.contains(&format!("Replaced shop.Stock@blue at {url}.")), "{again}");
+
+    succeeds(&services(&["drain", "shop.Stock", "--instance", "blue", "--wait", "0"]));
+    assert_eq!(states(), ["blue draining", "green serving"]);
+    let typo = services(&["deregister", "shop.Stock", "--instance", "bleu", "--yes"]);
+    assert!(typo.status.code() == Some(3) && text(&typo.stderr).contains("blue"), "{}", text(&typo.stderr));
+    succeeds(&services(&["deregister", "shop.Stock", "--instance", "green", "--yes"]));
+    assert_eq!(states(), ["blue draining"]);
+}
+
+#[test]
 fn a_drain_that_ends_before_the_calls_says_so() {
     let dev = Dev::start();
     let services = |arguments: &[&str]| dev.at_worker(true, &[&["services"], arguments].concat());

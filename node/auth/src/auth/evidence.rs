@@ -1,6 +1,9 @@
 //! Authentication: who makes a request, as far as it is proven.
 
-use super::metrics::ASSERTION;
+use super::{
+    bearer::{self, Reading},
+    metrics::ASSERTION,
+};
 use crate::{
     revocation::{LiveConnection, UsedToken},
     token::{AccessToken, TokenRefusal, Verifier},
@@ -201,7 +204,7 @@ impl Caller {
         headers.insert(HOP, HeaderValue::from_static("1"));
         if let Some(shown) = &self.shown {
             headers.remove(PRINCIPAL);
-            headers.insert(AUTHORIZATION, shown.header.clone());
+            headers.append(AUTHORIZATION, shown.header.clone());
         }
     }
 }
@@ -239,6 +242,7 @@ impl Failure {
 pub(super) fn authenticate(
     connection: &Arc<Connection>,
     headers: &mut HeaderMap,
+    reading: Reading<'_>,
     verifier: &Verifier,
     now: UnixTime,
 ) -> Result<Caller, Failure> {
@@ -248,10 +252,10 @@ pub(super) fn authenticate(
     for name in [HOP, PRINCIPAL, ENTRY_NODE] {
         headers.remove(name);
     }
-    let shown = match take_bearer(headers)? {
+    let shown = match reading.take(headers, forwarded_by.is_some())? {
         None => None,
         Some(header) => {
-            let token = verifier.verify(bearer_text(&header), now)?;
+            let token = verifier.verify(bearer::text(&header), now)?;
             connection.rests_on(&token);
             // Checked again, because a revocation in between did not find this connection.
             verifier.check(&token)?;
@@ -280,35 +284,4 @@ fn asserted_id(value: &HeaderValue, forwarder: &Principal) -> Result<SpiffeId, F
     let id: Option<SpiffeId> = value.to_str().ok().and_then(|text| text.parse().ok());
     let ours = |id: &SpiffeId| matches!(forwarder, Principal::Certificate(own) if own.cluster == id.cluster);
     id.filter(ours).ok_or(Failure::Assertion)
-}
-
-const BEARER: &[u8] = b"bearer ";
-
-fn is_bearer(value: &HeaderValue) -> bool {
-    value.as_bytes().get(..BEARER.len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case(BEARER))
-}
-
-/// The token that was presented, if there is one.
-pub(super) fn shown(headers: &HeaderMap) -> Option<&str> {
-    headers.get_all(AUTHORIZATION).iter().find(|value| is_bearer(value)).map(bearer_text)
-}
-
-/// Removes and returns the header with the token. Other schemes are for services, and stay.
-fn take_bearer(headers: &mut HeaderMap) -> Result<Option<HeaderValue>, TokenRefusal> {
-    let values = headers.get_all(AUTHORIZATION);
-    if !values.iter().any(is_bearer) {
-        return Ok(None);
-    }
-    if values.iter().count() > 1 {
-        return Err(TokenRefusal::Malformed("there are several authorization headers"));
-    }
-    Ok(headers.remove(AUTHORIZATION).map(|mut header| {
-        header.set_sensitive(true);
-        header
-    }))
-}
-
-/// The token in the header; empty if it is not text.
-fn bearer_text(header: &HeaderValue) -> &str {
-    header.to_str().ok().and_then(|text| text.get(BEARER.len()..)).unwrap_or_default().trim()
 }

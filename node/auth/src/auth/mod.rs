@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`evidence`] | from a connection and headers to a [`Caller`]: certificate, token, or what a node asserts |
 //! | [`policy`] | the table of who may call what, and the rules of `access:` that precede it |
+//! | `bearer` | which header has the cluster's token, and which belongs to the service |
 //! | `act` | how the audit log names callers and their acts |
 //! | [`mod@coordinators`] | the response of a node that is asked for what only coordinators do |
 //! | `proxies` | the address of a caller behind a proxy |
@@ -15,6 +16,7 @@
 //! node could assert anybody.
 
 mod act;
+mod bearer;
 pub mod coordinators;
 pub mod evidence;
 mod metrics;
@@ -35,11 +37,12 @@ use crate::{
     token::{TokenRefusal, Verifier},
 };
 use arc_swap::ArcSwap;
+use bearer::{Reading, TokenMark};
 use evidence::Failure;
-use http::HeaderMap;
+use http::{HeaderMap, header::AUTHORIZATION};
 use metrics::AuthMetrics;
-use p2p_config::{AccessRules, Network};
-use p2p_core::Principal;
+use p2p_config::{AccessRules, Allow, Network};
+use p2p_core::{ClusterId, Principal};
 use p2p_identity::schedule;
 use p2p_runtime::{error::Fault, telemetry::Metrics};
 use rustls_pki_types::UnixTime;
@@ -63,6 +66,7 @@ pub struct Auth {
     verifier: Arc<Verifier>,
     revocations: Arc<Revocations>,
     policy: ArcSwap<Policy>,
+    mark: TokenMark,
     metrics: AuthMetrics,
 }
 
@@ -77,8 +81,15 @@ impl Auth {
     /// Verifies tokens with `verifier`, and checks them again when `revocations` change. Until [`Self::reconfigure`] is
     /// called, only the built-in table applies, and no proxy is trusted.
     pub fn new(verifier: Arc<Verifier>, revocations: Arc<Revocations>, metrics: &Metrics) -> Self {
-        let policy = ArcSwap::default();
-        Self { verifier, revocations, policy, metrics: metrics.register(AuthMetrics::register) }
+        let (policy, mark) = (ArcSwap::default(), TokenMark::of(None));
+        Self { verifier, revocations, policy, mark, metrics: metrics.register(AuthMetrics::register) }
+    }
+
+    /// Lets the tokens of clusters other than `cluster` pass as a service's own credentials.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_cluster(self, cluster: &ClusterId) -> Self {
+        Self { mark: TokenMark::of(Some(cluster)), ..self }
     }
 
     /// Applies `rules` before the table, to calls that begin from now on, and trusts `proxies` to report where
@@ -112,8 +123,20 @@ impl Auth {
         connection: &Arc<Connection>,
         headers: &mut HeaderMap,
     ) -> Result<Caller, Fault> {
-        let address = self.origin(connection, headers);
-        let caller = evidence::authenticate(connection, headers, &self.verifier, UnixTime::now());
+        self.authenticate_for(None, connection, headers)
+    }
+
+    /// [`Self::authenticate`] for a call that may go to `method` of a user service, which may have credentials of its own.
+    #[doc(hidden)]
+    pub fn authenticate_for(
+        &self,
+        method: Option<&str>,
+        connection: &Arc<Connection>,
+        headers: &mut HeaderMap,
+    ) -> Result<Caller, Fault> {
+        let (address, reading) =
+            (self.origin(connection, headers), self.reading(method, connection, headers));
+        let caller = evidence::authenticate(connection, headers, reading, &self.verifier, UnixTime::now());
         caller.map(|caller| caller.coming_from(address)).map_err(|failure| {
             self.metrics.failed(failure.word());
             p2p_runtime::debug!(peer.address = %connection.address, error = %failure, "authentication failed");
@@ -128,7 +151,32 @@ impl Auth {
 
     /// Whether a token is presented whose signature has yet to be verified.
     pub fn must_verify(&self, headers: &HeaderMap) -> bool {
-        evidence::shown(headers).is_some_and(|token| !self.verifier.remembers(token))
+        self.is_unverified(Reading { mark: &self.mark, token_optional: false }, headers)
+    }
+
+    /// [`Self::must_verify`] for a request that goes to [`Self::authenticate_for`].
+    #[doc(hidden)]
+    pub fn must_verify_for(
+        &self,
+        method: Option<&str>,
+        connection: &Connection,
+        headers: &HeaderMap,
+    ) -> bool {
+        self.is_unverified(self.reading(method, connection, headers), headers)
+    }
+
+    fn is_unverified(&self, reading: Reading<'_>, headers: &HeaderMap) -> bool {
+        reading.find(headers).is_some_and(|value| !self.verifier.remembers(bearer::text(value)))
+    }
+
+    fn reading(&self, method: Option<&str>, connection: &Connection, headers: &HeaderMap) -> Reading<'_> {
+        let is_open = |path| {
+            self.policy.load().rules.find(path).is_some_and(|rule| rule.allow.contains(&Allow::Anonymous))
+        };
+        let is_known = connection.principal != Principal::Anonymous || connection.user.is_some();
+        let token_optional =
+            method.is_some_and(|path| headers.contains_key(AUTHORIZATION) && (is_known || is_open(path)));
+        Reading { mark: &self.mark, token_optional }
     }
 
     /// Resolves when the token of `caller` is revoked, or has been expired for [`OVERTIME`]. `None` for callers without a

@@ -17,7 +17,7 @@
 
 use super::evidence::{Caller, LocalUser};
 use p2p_config::{AccessRules, Allow, access::LOCAL_ACTS};
-use p2p_core::{Principal, scope::MethodGlob};
+use p2p_core::{Principal, method::is_reserved, scope::MethodGlob};
 use p2p_runtime::error::{Fault, Reason};
 use std::sync::LazyLock;
 
@@ -86,8 +86,9 @@ const TABLE: &[(&str, Access)] = &[
     // It reveals the names of all services.
     ("grpc.health.v1.Health/List", Access::Member),
     ("grpc.health.v1.Health/*", Access::Public),
-    ("grpc.reflection.v1.ServerReflection/*", Access::Member),
-    ("grpc.reflection.v1alpha.ServerReflection/*", Access::Member),
+    // The handler shows a token only the services in its scope.
+    ("grpc.reflection.v1.ServerReflection/*", Access::Proven),
+    ("grpc.reflection.v1alpha.ServerReflection/*", Access::Proven),
     ("p2p.v1.AuthService/IssueToken", Access::Minter),
     ("p2p.v1.AuthService/ListRevocations", Access::Admin),
     ("p2p.v1.AuthService/RevokeToken", Access::Admin),
@@ -147,7 +148,7 @@ pub(super) fn authorize(
     path: &str,
     what: &str,
 ) -> Result<(), Fault> {
-    let reserved = path.starts_with("p2p.") || path.starts_with("grpc.");
+    let reserved = is_reserved(path.split_once('/').map_or(path, |(service, _)| service));
     // Assertions count for user services only; everything else needs credentials that this node has verified.
     let principal = if reserved { caller.proven() } else { &caller.principal };
     let in_scope = caller.token().is_some_and(|token| token.scope.matches(path));

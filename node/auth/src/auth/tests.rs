@@ -37,7 +37,8 @@ impl Gate {
     }
 
     fn enter(&self, id: Option<&str>, sent: &mut HeaderMap) -> Result<Caller, evidence::Failure> {
-        evidence::authenticate(&connection(id), sent, &self.coordinator.verifier, NOW)
+        let reading = Reading { mark: &TokenMark::of(None), token_optional: false };
+        evidence::authenticate(&connection(id), sent, reading, &self.coordinator.verifier, NOW)
     }
 
     fn caller(&self, id: Option<&str>, sent: &[(HeaderName, &str)]) -> Caller {
@@ -269,7 +270,8 @@ fn users_of_this_host_are_known_by_their_number() {
     let gate = Gate::with_rules("[{methods: [p2p.v1.ClusterService/ListNodes], allow: ['uid:1000', admin]}]");
     let local = |id: Option<&str>, uid: u32, operator: bool| {
         let connection = Arc::new(connection(id).as_ref().clone().of_user(LocalUser { uid, operator }));
-        evidence::authenticate(&connection, &mut HeaderMap::new(), &gate.coordinator.verifier, NOW)
+        let reading = Reading { mark: &TokenMark::of(None), token_optional: false };
+        evidence::authenticate(&connection, &mut HeaderMap::new(), reading, &gate.coordinator.verifier, NOW)
             .expect("known")
     };
     let (listed, other) = (local(None, 1000, false), local(None, 1001, false));

@@ -3,8 +3,8 @@
 use super::{Connection, MAX_ANSWER_BYTES};
 use crate::CallError;
 use p2p_proto::v1::{
-    DeregisterServiceRequest, ListServicesRequest, RegisterServiceRequest, ServiceInfo, ServiceState,
-    SetServiceStateRequest, registry_service_client::RegistryServiceClient,
+    DeregisterServiceRequest, ListServicesRequest, RegisterServiceRequest, RegisterServiceResponse,
+    ServiceInfo, ServiceState, SetServiceStateRequest, registry_service_client::RegistryServiceClient,
 };
 
 impl Connection {
@@ -18,9 +18,17 @@ impl Connection {
 
     /// Registers a process as a provider behind the connected node.
     pub async fn register_service(&self, request: RegisterServiceRequest) -> Result<ServiceInfo, CallError> {
+        self.register_services(request).await.map(|response| response.service.unwrap_or_default())
+    }
+
+    /// [`Self::register_service`] with the whole response: all services, what they replaced, and warnings.
+    pub async fn register_services(
+        &self,
+        request: RegisterServiceRequest,
+    ) -> Result<RegisterServiceResponse, CallError> {
         let mut client = RegistryServiceClient::new(self.channel());
-        let answer = client.register_service(self.request(request)).await;
-        self.answer(answer).await.map(|answer| answer.service.unwrap_or_default())
+        let response = client.register_service(self.request(request)).await;
+        self.answer(response).await
     }
 
     /// Removes a registration from the connected node, and returns the number of calls still in flight.

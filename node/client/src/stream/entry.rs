@@ -1,6 +1,7 @@
 //! A client's own stream to its entry node, for outgoing calls only.
 
 use super::{Asking, Carrier, Excess, FRAME_MAX, Outflow, PeerStream, Queue, queue};
+use crate::status::Tolerant;
 use http::{HeaderValue, Request, Response, Uri, header::AUTHORIZATION};
 use hyper::{body::Incoming, client::conn::http2::SendRequest};
 use p2p_core::calls::Violation;
@@ -182,7 +183,8 @@ impl Connection {
     /// Whether the node reports that it serves `service`, itself or through other nodes.
     pub(crate) async fn serves(self, service: String) -> bool {
         let origin = self.origin.clone();
-        let answer = HealthClient::with_origin(self, origin).check(HealthCheckRequest { service }).await;
+        let answer =
+            HealthClient::with_origin(Tolerant(self), origin).check(HealthCheckRequest { service }).await;
         answer.is_ok_and(|answer| answer.into_inner().status() == ServingStatus::Serving)
     }
 
@@ -191,7 +193,8 @@ impl Connection {
         let (queue, flow) = greeting();
         let peer = self.origin.authority().map_or("the node", |authority| authority.as_str()).to_owned();
         let origin = self.origin.clone();
-        let mut client = PeerServiceClient::with_origin(self, origin).max_decoding_message_size(FRAME_MAX);
+        let mut client =
+            PeerServiceClient::with_origin(Tolerant(self), origin).max_decoding_message_size(FRAME_MAX);
         let flow = tokio_stream::StreamExt::map_while(flow, Result::ok);
         let greeted = async {
             let mut frames = client.client_calls(flow).await.ok()?.into_inner();

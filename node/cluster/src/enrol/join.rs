@@ -2,6 +2,7 @@
 
 use super::source::SourceError;
 use p2p_auth::revocation::Live;
+use p2p_client::status::Tolerant;
 use p2p_config::{SeedAddress, resolve};
 use p2p_identity::{
     Enrolled, EnrolledError, JoinToken, Joining, NotTheCoordinator, PinnedCoordinator, UnfitToken, UnixTime,
@@ -172,7 +173,7 @@ async fn ask_one(
     };
     let origin = http::Uri::builder().scheme("https").authority(seed.to_string()).path_and_query("/").build();
     let origin = origin.map_err(|error| Failed::Never(error.to_string()))?;
-    let mut client = EnrollmentServiceClient::with_origin(connection, origin);
+    let mut client = EnrollmentServiceClient::with_origin(Tolerant(connection), origin);
     let call = client.enroll(request.clone());
     let answer = match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(answer) => answer.map_err(|status| failed(&status))?.into_inner(),

@@ -8,6 +8,7 @@
 //! ```
 
 use super::recover;
+use p2p_client::status::Tolerant;
 use p2p_config::{SeedAddress, resolve};
 use p2p_core::{NodeId, Role, gossip::View};
 use p2p_identity::{
@@ -298,11 +299,13 @@ async fn renew_at(connection: PeerConnection, request: RenewRequest) -> Result<E
 }
 
 /// A client of the coordinator at the other end of `connection`.
-pub(super) fn client(connection: PeerConnection) -> Result<EnrollmentServiceClient<PeerConnection>, Failed> {
+pub(super) fn client(
+    connection: PeerConnection,
+) -> Result<EnrollmentServiceClient<Tolerant<PeerConnection>>, Failed> {
     let origin =
         http::Uri::builder().scheme("https").authority(connection.address.to_string()).path_and_query("/");
     let origin = origin.build().map_err(|error| Failed::Later(error.to_string()))?;
-    Ok(EnrollmentServiceClient::with_origin(connection, origin))
+    Ok(EnrollmentServiceClient::with_origin(Tolerant(connection), origin))
 }
 
 /// Waits for an answer, up to [`CALL_TIMEOUT`].

@@ -9,6 +9,7 @@ use super::{
     skew,
     task::unix_ms,
 };
+use p2p_client::status::Tolerant;
 use p2p_core::{
     ClusterId, NodeId,
     gossip::{self, HelloMismatch, Peer},
@@ -169,7 +170,7 @@ pub(super) async fn open(
         http::Uri::builder().scheme("https").authority(connection.address.to_string()).path_and_query("/");
     let origin = origin.build().map_err(|error| stream_error(Status::internal(error.to_string())))?;
     let mut client =
-        GossipServiceClient::with_origin(connection, origin).max_decoding_message_size(MAX_FRAME);
+        GossipServiceClient::with_origin(Tolerant(connection), origin).max_decoding_message_size(MAX_FRAME);
     let answer = tokio::time::timeout(HELLO_TIMEOUT, client.exchange(flow))
         .await
         .map_err(|_elapsed| LinkError::NoHello { peer: peer.clone() })?;

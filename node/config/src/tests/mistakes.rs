@@ -71,7 +71,7 @@ fn rules_between_keys_name_a_key_that_was_set() {
             "rate_limit_rpc_burst: a burst of 0 lets no request through, expected at least 1, or \
              rate_limit_enabled: false for no limits",
         ),
-        ("rpc_default_timeout: 0", "rpc_default_timeout: found 0, expected a duration above zero"),
+        ("tls_handshake_timeout: 0", "tls_handshake_timeout: found 0, expected a duration above zero"),
         ("enrolled_certificate_ttl: 9s", "enrolled_certificate_ttl: expected a duration of at least 10s"),
         ("rpc_max_message_bytes: 1023", "rpc_max_message_bytes: found 1023, expected at least 1024"),
         (

@@ -133,7 +133,7 @@ struct RawHeading {
 pub struct RecordView {
     /// The owner's node record.
     pub node: NodeRecord,
-    /// The services that the owner may provide, by name.
+    /// The services that the owner may provide, by name or package pattern.
     pub services: BTreeMap<ServiceName, Arc<ServiceRecord>>,
     /// The names of services that were left out because the certificate does not grant them.
     pub not_granted: Vec<String>,
@@ -166,7 +166,7 @@ impl OwnRecords {
             body: self.node.encode_to_vec().into(),
         }];
         records.extend(self.services.iter().map(|service| Record {
-            kind: RecordKind::Service.into(),
+            kind: kind_of(&service.name).into(),
             name: service.name.clone(),
             body: service.encode_to_vec().into(),
         }));
@@ -189,6 +189,10 @@ impl OwnRecords {
         let signature = keyring.sign(&signed_bytes(&manifest)).into();
         OwnerState { manifest: manifest.into(), signature, records }
     }
+}
+
+fn kind_of(name: &str) -> RecordKind {
+    if name.ends_with(".*") { RecordKind::Pattern } else { RecordKind::Service }
 }
 
 fn signed_bytes(manifest: &[u8]) -> Vec<u8> {
@@ -286,14 +290,15 @@ impl Heading {
                         return Err(Refusal::Malformed("node record"));
                     }
                 }
-                Ok(RecordKind::Service) => {
+                Ok(kind @ (RecordKind::Service | RecordKind::Pattern)) => {
                     let body = ServiceRecord::decode(&*record.body)
                         .map_err(|_| Refusal::Malformed("service record"))?;
                     if body.methods.len() > MAX_METHODS {
                         return Err(self.too_large("methods of one service"));
                     }
-                    let name: ServiceName =
-                        record.name.parse().map_err(|_| Refusal::Malformed("service name"))?;
+                    let name =
+                        ServiceName::or_pattern(&record.name).ok().filter(|_| kind == kind_of(&record.name));
+                    let name = name.ok_or(Refusal::Malformed("service name"))?;
                     if body.name != record.name || services.insert(name, body).is_some() {
                         return Err(Refusal::Malformed("service record"));
                     }

@@ -3,6 +3,7 @@
 use super::{Serving, StreamMetrics, guest::Guest, shared::Shared};
 use crate::{PeerConnection, liveness::Liveness};
 use p2p_auth::auth::Connection;
+use p2p_client::status::Tolerant;
 use p2p_client::stream::{FRAME_MAX, Outflow, Queue, queue};
 use p2p_core::calls::{CALLS_MAX, Violation};
 use p2p_identity::{UnixTime, schedule};
@@ -90,7 +91,7 @@ pub(super) async fn open(
     let origin =
         http::Uri::builder().scheme("https").authority(connection.address.to_string()).path_and_query("/");
     let origin = origin.build().map_err(|error| Fault::Status(Status::internal(error.to_string())))?;
-    let client = PeerServiceClient::with_origin(connection.clone(), origin);
+    let client = PeerServiceClient::with_origin(Tolerant(connection.clone()), origin);
     let mut client = client.max_decoding_message_size(FRAME_MAX);
     let flow = tokio_stream::StreamExt::map_while(flow, Result::ok);
     let answer = tokio::time::timeout(HELLO_TIMEOUT, client.calls(flow)).await;

@@ -3,7 +3,7 @@
 //! Clients retry UNAVAILABLE, and take UNIMPLEMENTED as final. So a restart must not make a service unknown, and each node keeps
 //! the names on disk until the provider has withdrawn them.
 
-use super::Registry;
+use super::{Registry, precedence::packages};
 use p2p_core::{
     MethodPath, NodeId,
     gossip::{MemberView, View},
@@ -52,7 +52,16 @@ impl LastProvider {
     }
 }
 
+/// The names under which `service` may be published, the most specific first.
+fn names(service: &str) -> impl Iterator<Item = String> {
+    std::iter::once(service.to_owned()).chain(packages(service).map(|package| format!("{package}.*")))
+}
+
 impl Remembered {
+    fn last_provider(&self, service: &str) -> Option<&LastProvider> {
+        names(service).find_map(|name| self.services.get(&name))
+    }
+
     fn updated(&self, view: &View, own: &NodeId, now: u64) -> Self {
         let mut services = BTreeMap::new();
         let others = view.members.iter().filter(|(node, member)| *node != own && !member.evicted);
@@ -122,7 +131,7 @@ impl Registry {
         let (remembered, service) = (self.remembered.load(), path.service());
         !path.is_reserved()
             && (remembered.joining
-                || remembered.services.contains_key(service)
+                || remembered.last_provider(service).is_some()
                 || self.local.load().contains_key(service))
     }
 
@@ -146,7 +155,7 @@ impl Registry {
                 .all(|(_, _, record)| !describes(record))
                 .then(|| self.no_provider(&path));
         }
-        match remembered.services.get(path.service()).filter(|last| !last.is_authoritative(&view)) {
+        match remembered.last_provider(path.service()).filter(|last| !last.is_authoritative(&view)) {
             Some(last) => Some(unavailable(&path, &format!("{} is down or out of reach", last.node))),
             None => (remembered.joining && view.members.len() < 2)
                 .then(|| unavailable(&path, "this node has not reached its cluster yet")),
@@ -157,7 +166,9 @@ impl Registry {
     #[cold]
     pub(crate) fn no_provider(&self, path: &MethodPath) -> Fault {
         let view = self.cluster();
-        let providers = self.publishers(&view, path.service());
+        let providers =
+            names(path.service()).map(|name| self.publishers(&view, &name)).find(|all| !all.is_empty());
+        let providers = providers.unwrap_or_default();
         let named = providers.iter().take(NAMED_MAX).map(|(node, member, record)| {
             let gone = member.filter(|member| !member.may_serve()).map(|member| member.state);
             match (gone, record.state()) {

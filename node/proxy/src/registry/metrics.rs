@@ -235,7 +235,12 @@ impl RequestMetrics {
 
     /// The counts of a method: its existing ones, new ones, or the shared ones if there are too many methods.
     pub(super) fn of(&self, info: &MethodInfo) -> MethodMetrics {
-        let (name, mut methods) = (info.path.as_str(), self.methods());
+        self.named(info.path.as_str(), info)
+    }
+
+    /// [`Self::of`] under another `name`, which several methods may share.
+    pub(super) fn named(&self, name: &str, info: &MethodInfo) -> MethodMetrics {
+        let mut methods = self.methods();
         if let Some(known) = methods.get(name).filter(|known| known.0.streaming == info.streaming) {
             return known.clone();
         }

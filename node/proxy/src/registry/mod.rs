@@ -1,35 +1,44 @@
 //! The method registry: the only list of methods that this node can serve or route.
 //!
-//! It has two sources: this node's services ([`Registry::install`], and [`Registry::host`] for those of upstreams, which come
+//! It has two sources: this node's services ([`Registry::install`], and those of its `process`es, which come
 //! and go), and the view of the cluster ([`Registry::update`]). They are combined into one immutable [`Table`], which is swapped
 //! as a whole. Routing, health, reflection, `/rpc`, metric labels and rate limits all read it.
+//!
+//! A path is looked up among the methods that providers describe, then by its service and its packages (`undescribed`).
+//! `precedence` says which providers count if names and patterns overlap.
 
 mod ages;
 mod kinds;
 mod known;
 mod metrics;
+mod precedence;
+mod process;
 mod releases;
 mod service;
 mod table;
 #[cfg(test)]
 mod tests;
 mod traffic;
+mod undescribed;
 
 pub use crate::endpoint::{Endpoint, Endpoint as Provider, Snapshot};
 #[doc(hidden)]
 pub use known::KnownServices;
 pub use metrics::{Begun, MethodMetrics, Part};
 pub use p2p_runtime::telemetry::code_word;
+#[doc(hidden)]
+pub use process::Timeouts;
+pub(crate) use process::{Described, Offer, Process};
 pub use service::{Handler, LocalService, Refused, ServiceError};
 pub use table::{LocalHandler, Method, Table};
 pub use traffic::CallCounts;
 
+use crate::endpoint::Transport;
 use arc_swap::ArcSwap;
 use metrics::RequestMetrics;
-use p2p_core::{
-    MethodPath, NodeId, ServiceName, balancer::Condition, gossip::View, method::MethodInfo, suggest,
-};
-use p2p_proto::v1::ServiceRecord;
+use p2p_config::InstanceName;
+use p2p_core::{MethodPath, NodeId, ServiceName, gossip::View, method::MethodInfo, suggest};
+use p2p_proto::v1::{Coverage, ServiceRecord};
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::Metrics,
@@ -109,25 +118,52 @@ impl Registry {
         if local.get(&service.name).is_some_and(|known| !known.upstream) {
             return Err(DuplicateService(service.name));
         }
-        let running =
-            local.get(&service.name).filter(|known| known.takes_calls() && known.has_process_of(&service));
-        let endpoint = running.and_then(|known| known.process.clone()).unwrap_or_else(|| {
-            let endpoint = Endpoint::local(self.node.clone(), service.transport.clone());
-            Arc::new(endpoint.of(Some(service.name.clone()), self.metrics.ejections.clone()))
-        });
-        if service.takes_calls() {
-            endpoint.set_condition(if service.unresponsive {
-                Condition::Unresponsive
-            } else {
-                Condition::Responsive
-            });
-        }
-        service.process = Some(endpoint);
-        local.insert(service.name.clone(), service);
-        self.local.store(Arc::new(local));
-        self.rebuild(&view);
-        self.local_changed.send_replace(());
+        let (name, schema, methods) = (service.name.clone(), service.schema.clone(), service.methods.clone());
+        let offer = Offer {
+            name: name.clone(),
+            instance: InstanceName::default(),
+            labels: service.labels.clone(),
+            timeouts: Timeouts::default(),
+            described: Arc::new([Described { name: name.clone(), schema, methods }]),
+        };
+        let endpoint = self.endpoint(&name, Transport::Handler(service.handler.clone()));
+        let (state, handler) = (service.state, service.handler.clone());
+        let process =
+            Process { offer, state, unresponsive: false, coverage: Coverage::Listed, endpoint, handler };
+        (service.processes, service.coverage) = (vec![Arc::new(process)], Coverage::Listed);
+        local.insert(name, service);
+        self.replace_local(local, &view);
         Ok(())
+    }
+
+    /// Replaces the services of all processes behind this node. Those that the node implements itself stay.
+    pub(crate) fn host_processes(&self, processes: &[Arc<Process>]) {
+        let view = self.view();
+        let mut local = process::combine(processes);
+        let before = self.local();
+        let own = before.iter().filter(|(_, service)| service.coverage == Coverage::Listed);
+        local.extend(own.map(|(name, service)| (name.clone(), service.clone())));
+        self.replace_local(local, &view);
+    }
+
+    /// A new endpoint at this node.
+    pub(crate) fn endpoint(&self, service: &ServiceName, transport: Transport) -> Arc<Endpoint> {
+        let endpoint = Endpoint::local(self.node.clone(), transport);
+        Arc::new(endpoint.of(Some(service.clone()), self.metrics.ejections.clone()))
+    }
+
+    /// The endpoint of an instance at this node, while it serves.
+    #[doc(hidden)]
+    pub fn instance(&self, service: &str, instance: &str) -> Option<Arc<Endpoint>> {
+        let local = self.local();
+        let found = local.get(service)?.processes.iter().find(|it| it.offer.instance.as_str() == instance)?;
+        found.is_serving().then(|| found.endpoint.clone())
+    }
+
+    fn replace_local(&self, local: LocalServices, view: &View) {
+        self.local.store(Arc::new(local));
+        self.rebuild(view);
+        self.local_changed.send_replace(());
     }
 
     /// Removes a service of an upstream.
@@ -136,9 +172,7 @@ impl Registry {
         let mut local = LocalServices::clone(&self.local());
         if local.get(name).is_some_and(|known| known.upstream) {
             local.remove(name);
-            self.local.store(Arc::new(local));
-            self.rebuild(&view);
-            self.local_changed.send_replace(());
+            self.replace_local(local, &view);
         }
     }
 
@@ -233,9 +267,11 @@ impl Registry {
         &self.schemas
     }
 
-    /// Finds a method by its wire path, `/package.Service/Method`.
+    /// Finds a method by its wire path, `/package.Service/Method`. If no provider describes it, but some may serve it, its
+    /// streaming kind is unspecified.
     pub fn find(&self, path: &str) -> Option<Arc<Method>> {
-        self.table.load().methods.get(path).cloned()
+        let table = self.table.load();
+        table.methods.get(path).cloned().or_else(|| table.undescribed.method(path))
     }
 
     /// Like [`Self::find`], for callers that may learn the names of methods: the error suggests the nearest one.

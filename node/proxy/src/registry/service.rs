@@ -1,7 +1,6 @@
 //! Services that this node provides: its own, and those of upstreams.
 
-use super::Endpoint;
-use crate::{endpoint::Transport, upstream::Upstream};
+use super::process::{Process, Timeouts};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use http::{Request, Response};
@@ -12,7 +11,7 @@ use p2p_core::{
     method::{InvalidName, MethodInfo},
     record::MAX_METHODS,
 };
-use p2p_proto::v1::{ServiceMethod, ServiceRecord, ServiceState};
+use p2p_proto::v1::{Coverage, ServiceInstance, ServiceMethod, ServiceRecord, ServiceState};
 use p2p_runtime::error::Fault;
 use p2p_schema::{Schema, SchemaError};
 use std::{collections::BTreeMap, convert::Infallible, fmt, sync::Arc};
@@ -47,18 +46,18 @@ pub enum ServiceError {
     #[error("{0} has {1} methods, and a node publishes at most {MAX_METHODS} of a service; split it")]
     Methods(ServiceName, usize),
     /// The name is reserved.
-    #[error("{0} is reserved: services of the packages p2p and grpc are built in")]
+    #[error("{0} is reserved: the package p2p, health and reflection are built in")]
     Reserved(ServiceName),
 }
 
 /// A service that this node provides.
 #[derive(Clone)]
 pub struct LocalService {
-    /// The fully qualified name.
+    /// The fully qualified name, or a package pattern.
     pub name: ServiceName,
     /// Its methods.
     pub methods: Vec<MethodInfo>,
-    /// Its descriptors.
+    /// Its descriptors; empty if its processes have none.
     pub schema: Arc<Schema>,
     /// The labels in its record.
     pub labels: BTreeMap<String, String>,
@@ -66,11 +65,11 @@ pub struct LocalService {
     pub state: ServiceState,
     /// Whether another process implements the service.
     pub upstream: bool,
-    /// The state of that process for load balancing, set by the registry.
-    pub(super) process: Option<Arc<Endpoint>>,
-    pub(super) transport: Transport,
-    /// Whether its process is busy or hangs, and gets calls only as a last resort.
-    pub(crate) unresponsive: bool,
+    /// Its instances, set by the registry; none if this node implements it.
+    pub(super) processes: Vec<Arc<Process>>,
+    pub(super) coverage: Coverage,
+    /// Whether all that could serve are busy or hang, and get calls only as a last resort.
+    pub(super) unresponsive: bool,
     pub(crate) handler: Handler,
 }
 
@@ -120,7 +119,6 @@ impl LocalService {
         handler: Handler,
     ) -> Self {
         let labels = BTreeMap::new();
-        let transport = Transport::Handler(handler.clone());
         Self {
             name,
             methods,
@@ -128,26 +126,16 @@ impl LocalService {
             labels,
             state,
             upstream: true,
-            process: None,
-            transport,
+            processes: Vec::new(),
+            coverage: Coverage::Listed,
             unresponsive: false,
             handler,
         }
     }
 
-    /// A service of a process behind this node.
-    pub(crate) fn of_process(
-        upstream: &Arc<Upstream>,
-        methods: Vec<MethodInfo>,
-        schema: Arc<Schema>,
-        state: ServiceState,
-    ) -> Self {
-        let service = Self::of_upstream(upstream.name().clone(), methods, schema, state, upstream.handler());
-        Self { transport: Transport::Upstream(upstream.clone()), ..service }
-    }
-
-    pub(super) fn has_process_of(&self, other: &Self) -> bool {
-        matches!((&self.transport, &other.transport), (Transport::Upstream(a), Transport::Upstream(b)) if Arc::ptr_eq(a, b))
+    /// The digest of its descriptors, if it has any.
+    pub(crate) fn digest(&self) -> Option<[u8; 32]> {
+        (!self.schema.encoded().is_empty()).then(|| self.schema.digest())
     }
 
     pub(super) fn is_serving(&self) -> bool {
@@ -168,6 +156,15 @@ impl LocalService {
 
     /// The record that the node publishes.
     pub fn record(&self) -> ServiceRecord {
+        let offers = || self.processes.iter().map(|process| &process.offer);
+        let timeouts = offers().map(|offer| offer.timeouts).fold(Timeouts::default(), Timeouts::or_longer);
+        let (timeout_ms, stream_idle_timeout_ms) = timeouts.to_millis();
+        let has_instances = offers().any(|offer| !offer.instance.as_str().is_empty());
+        let instances = self.processes.iter().filter(|_| has_instances).map(|process| ServiceInstance {
+            name: process.offer.instance.as_str().to_owned(),
+            state: process.state.into(),
+            labels: process.offer.labels.clone(),
+        });
         ServiceRecord {
             name: self.name.to_string(),
             methods: self
@@ -180,9 +177,18 @@ impl LocalService {
                 })
                 .collect(),
             state: self.state.into(),
-            descriptor_digest: Bytes::copy_from_slice(&self.schema.digest()),
+            descriptor_digest: self.digest().map(Bytes::from_owner).unwrap_or_default(),
             labels: self.labels.clone(),
             unresponsive: self.unresponsive,
+            coverage: self.coverage.into(),
+            pattern: offers()
+                .map(|offer| &offer.name)
+                .find(|name| **name != self.name)
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+            timeout_ms,
+            stream_idle_timeout_ms,
+            instances: instances.collect(),
         }
     }
 }

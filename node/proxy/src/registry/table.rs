@@ -4,6 +4,9 @@ use super::{
     Endpoint, Handler, LocalService, MethodMetrics,
     kinds::{Agreed, agreed, is_serving, kind},
     metrics::RequestMetrics,
+    precedence::Precedence,
+    process::{Process, Timeouts},
+    undescribed::Undescribed,
 };
 use crate::limit::RateClass;
 use p2p_auth::auth::{Access, access_of};
@@ -11,9 +14,9 @@ use p2p_core::{
     MethodPath, NodeId, ServiceName,
     balancer::Condition,
     gossip::{MemberView, View},
-    method::{Idempotency, MethodInfo},
+    method::{Idempotency, MethodInfo, StreamingKind},
 };
-use p2p_proto::v1::{MethodInfo as MethodRow, ServiceRecord, ServiceState};
+use p2p_proto::v1::{MethodInfo as MethodRow, ServiceRecord};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -47,6 +50,9 @@ pub struct Method {
     pub(super) releases: Vec<Arc<Method>>,
     /// Its counters.
     pub metrics: MethodMetrics,
+    /// The processes behind `local` or `draining`.
+    pub(crate) instances: Arc<Vec<Arc<Endpoint>>>,
+    pub(crate) timeouts: Timeouts,
 }
 
 /// The handler of a service of this node.
@@ -54,7 +60,7 @@ pub struct Method {
 pub struct LocalHandler {
     /// Serves a call.
     pub handler: Handler,
-    /// The process behind this node that serves the calls, for its circuit breaker; `None` if this node does.
+    /// The first process behind this node that serves the calls; `None` if this node does.
     pub process: Option<Arc<Endpoint>>,
 }
 
@@ -65,6 +71,48 @@ impl std::fmt::Debug for LocalHandler {
 }
 
 impl Method {
+    /// A method without providers.
+    pub(super) fn new(info: MethodInfo, access: Access, metrics: MethodMetrics) -> Self {
+        Self {
+            class: rate_class(info.path.service()),
+            access,
+            local: None,
+            draining: None,
+            providers: Arc::default(),
+            near: 0,
+            descriptor_digest: None,
+            releases: Vec::new(),
+            metrics,
+            instances: Arc::default(),
+            timeouts: Timeouts::default(),
+            info,
+        }
+    }
+
+    /// Lets those of `processes` take its calls that are serving, or else those that are draining.
+    pub(super) fn serve_by<'a>(&mut self, processes: impl Iterator<Item = &'a Arc<Process>>) {
+        let (serving, draining): (Vec<_>, Vec<_>) =
+            processes.filter(|process| process.takes_calls()).partition(|process| process.is_serving());
+        let (slot, chosen) =
+            if serving.is_empty() { (&mut self.draining, draining) } else { (&mut self.local, serving) };
+        let Some(first) = chosen.first() else { return };
+        *slot = Some(LocalHandler { handler: first.handler.clone(), process: Some(first.endpoint.clone()) });
+        self.instances = Arc::new(chosen.iter().map(|process| process.endpoint.clone()).collect());
+        self.metrics.clone().provided(true);
+    }
+
+    /// Whether a provider's schema has it. If not, it may be of any streaming kind.
+    #[doc(hidden)]
+    pub fn is_described(&self) -> bool {
+        self.info.streaming != StreamingKind::Unspecified
+    }
+
+    /// Whether any provider takes its calls now.
+    #[doc(hidden)]
+    pub fn is_provided(&self) -> bool {
+        self.local.is_some() || !self.providers.is_empty()
+    }
+
     /// Whether the service declares that a call may be repeated even if it may have been processed.
     pub fn is_repeatable(&self) -> bool {
         match self.info.idempotency {
@@ -132,8 +180,11 @@ pub struct Table {
     /// The providers of each service of users: other nodes, and this one if a process behind it serves the service. Each service
     /// has its own latencies and circuits.
     pub services: HashMap<ServiceName, HashMap<NodeId, Arc<Endpoint>>>,
+    /// The processes behind this node that are serving.
+    instances: Vec<Arc<Endpoint>>,
+    pub(super) undescribed: Undescribed,
     /// Nodes in this node's zone, if it has one.
-    near: HashSet<NodeId>,
+    pub(super) near: HashSet<NodeId>,
     /// Services whose providers publish different descriptors.
     pub(super) disputed: BTreeSet<ServiceName>,
     /// Methods with a different streaming kind at some provider, with the first provider left out for that.
@@ -151,6 +202,28 @@ struct Basis<'a> {
 }
 
 impl Table {
+    /// The endpoints of all user services, each once.
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
+        let listed = self.services.values().flat_map(HashMap::values);
+        listed.filter(|endpoint| self.nodes.contains_key(&endpoint.node)).chain(&self.instances)
+    }
+
+    /// Whether any provider takes calls of `service`; `None` if it is unknown.
+    #[doc(hidden)]
+    pub fn is_served(&self, service: &str) -> Option<bool> {
+        let described = self.methods.values().filter(|method| method.info.path.service() == service);
+        let mut methods =
+            self.undescribed.of(service).into_iter().chain(described.map(Arc::as_ref)).peekable();
+        methods.peek()?;
+        Some(methods.any(Method::is_provided))
+    }
+
+    /// The services that accept methods without a schema, and whether any provider does so now.
+    #[doc(hidden)]
+    pub fn undescribed_services(&self) -> impl Iterator<Item = (&str, bool)> {
+        self.undescribed.services()
+    }
+
     /// The method that determines the descriptors of `service`.
     pub fn method_of(&self, service: &str) -> Option<&Arc<Method>> {
         let methods = self.methods.values().filter(|method| method.info.path.service() == service);
@@ -176,24 +249,46 @@ impl Table {
                 }
             }
         }
-        table.add_local(local, before, metrics);
         // The records of evicted nodes are kept for a day, but no longer count.
         let remote = || view.members.iter().filter(|(id, member)| *id != node && !member.evicted);
+        let own: Vec<_> =
+            local.values().filter(|it| !it.name.is_reserved()).map(LocalService::record).collect();
+        let others =
+            remote().flat_map(|(id, member)| member.records.services.values().map(move |it| (id, &**it)));
+        let precedence = Precedence::among(own.iter().map(|record| (node, record)).chain(others));
+        let outranked: HashSet<&str> =
+            own.iter().filter(|it| !precedence.counts(it)).map(|it| &*it.name).collect();
+        let counting: Vec<_> =
+            local.values().filter(|service| !outranked.contains(service.name.as_str())).collect();
+        table.add_local(&counting, before, metrics);
         let present = remote().filter(|(id, _)| table.nodes.contains_key(*id));
         let kinds = agreed(present.map(|(_, member)| &**member), before);
         let basis = Basis { before, kinds, metrics };
         for (id, member) in remote() {
             if let Some(address) = table.nodes.get(id).map(|provider| provider.address) {
-                table.add_remote(id, Some(address), member, is_serving, &basis);
+                table.add_remote(
+                    id,
+                    Some(address),
+                    member,
+                    |it| precedence.counts(it) && is_serving(it),
+                    &basis,
+                );
             }
         }
         // Last, so that services being served take precedence. A method without any serving provider stays known, and its
         // callers learn that nobody provides it at the moment.
-        table.add_withheld(local, before, metrics);
+        table.add_withheld(&counting, before, metrics);
         for (id, member) in remote() {
             let gone = !table.nodes.contains_key(id);
-            table.add_remote(id, None, member, |service| gone || !is_serving(service), &basis);
+            table.add_remote(
+                id,
+                None,
+                member,
+                |it| precedence.counts(it) && (gone || !is_serving(it)),
+                &basis,
+            );
         }
+        table.add_undescribed(&precedence, (node, local), metrics);
         table.kinds = basis.kinds;
         table.tell_releases_apart(view);
         table.tell_of_conflicts(before);
@@ -222,19 +317,15 @@ impl Table {
 
     /// Adds the services of this node that take calls. Built-in services exist on every node; those of another node are reached
     /// by naming it.
-    fn add_local(
-        &mut self,
-        local: &BTreeMap<ServiceName, LocalService>,
-        before: &Self,
-        metrics: &RequestMetrics,
-    ) {
+    fn add_local(&mut self, local: &[&LocalService], before: &Self, metrics: &RequestMetrics) {
         let mut everywhere: Vec<_> = self.nodes.values().cloned().collect();
         everywhere.sort_by(|a, b| a.node.cmp(&b.node));
         let (everywhere, nowhere) = (Arc::new(everywhere), Arc::default());
-        for service in local.values().filter(|service| service.takes_calls()) {
-            if let Some(process) = service.process.as_ref().filter(|_| service.is_serving()) {
+        for service in local.iter().filter(|service| service.takes_calls()) {
+            for process in service.processes.iter().filter(|process| process.is_serving()) {
                 let nodes = self.services.entry(service.name.clone()).or_default();
-                nodes.insert(process.node.clone(), process.clone());
+                nodes.entry(process.endpoint.node.clone()).or_insert_with(|| process.endpoint.clone());
+                self.instances.extend((process.offer.name == service.name).then(|| process.endpoint.clone()));
             }
             let providers = if service.name.is_reserved() { &everywhere } else { &nowhere };
             for info in &service.methods {
@@ -245,14 +336,9 @@ impl Table {
     }
 
     /// Adds the services of this node that take no calls now. Methods that other nodes serve keep the definition of those.
-    fn add_withheld(
-        &mut self,
-        local: &BTreeMap<ServiceName, LocalService>,
-        before: &Self,
-        metrics: &RequestMetrics,
-    ) {
+    fn add_withheld(&mut self, local: &[&LocalService], before: &Self, metrics: &RequestMetrics) {
         let nowhere = Arc::default();
-        for service in local.values().filter(|service| !service.takes_calls()) {
+        for service in local.iter().filter(|service| !service.takes_calls()) {
             for info in &service.methods {
                 let known = self.methods.entry(info.path.as_wire().into());
                 known.or_insert_with(|| own_method(service, info, &nowhere, before, metrics));
@@ -309,18 +395,9 @@ impl Table {
             }
         }
         let entry = self.methods.entry(path).or_insert_with(|| {
-            Arc::new(Method {
-                class: rate_class(info.path.service()),
-                access: access(basis.before, &info.path),
-                local: None,
-                draining: None,
-                providers: Arc::default(),
-                near: 0,
-                descriptor_digest: digest,
-                releases: Vec::new(),
-                metrics: basis.metrics.of(&info).provided(false),
-                info: info.clone(),
-            })
+            let (access, metrics) =
+                (access(basis.before, &info.path), basis.metrics.of(&info).provided(false));
+            Arc::new(Method { descriptor_digest: digest, ..Method::new(info.clone(), access, metrics) })
         });
         let Some(provider) = provider else { return };
         // Every provider must agree that a call may be repeated.
@@ -367,18 +444,13 @@ fn own_method(
     before: &Table,
     metrics: &RequestMetrics,
 ) -> Arc<Method> {
-    let handler = || LocalHandler { handler: service.handler.clone(), process: service.process.clone() };
+    // Processes are added with those that have no schema.
+    let in_node = service.processes.is_empty() && service.is_serving();
     Arc::new(Method {
-        info: info.clone(),
-        class: rate_class(service.name.as_str()),
-        access: access(before, &info.path),
-        local: service.is_serving().then(handler),
-        draining: (service.state == ServiceState::Draining).then(handler),
+        local: in_node.then(|| LocalHandler { handler: service.handler.clone(), process: None }),
         providers: providers.clone(),
-        near: 0,
         descriptor_digest: (!service.name.is_reserved()).then(|| service.schema.digest()),
-        releases: Vec::new(),
-        metrics: metrics.of(info).provided(true),
+        ..Method::new(info.clone(), access(before, &info.path), metrics.of(info).provided(true))
     })
 }
 

@@ -2,7 +2,7 @@ use super::*;
 use crate::limit::RateClass;
 use p2p_core::{
     Epoch, Role, SpiffeId,
-    balancer::Outcome,
+    balancer::{Condition, Outcome},
     gossip::MemberView,
     membership::Rtt,
     record::{RecordView, Signer},
@@ -420,4 +420,97 @@ fn a_method_that_nobody_has_any_more_is_forgotten_and_one_too_many_has_no_name()
     assert!(shown("p2p_requests_unnamed_total 488"), "{}", text());
     registry.update(Arc::new(View::from_iter([member("w1", 1)])));
     assert!(shown("p2p_methods 1") && shown("p2p_methods_unnamed 0"), "{}", text());
+}
+
+/// A live member with `records`, which are serving unless they say otherwise.
+fn publishing(node: &str, records: Vec<ServiceRecord>) -> (NodeId, MemberView) {
+    let (id, mut member) = member(node, 0);
+    let named = |mut record: ServiceRecord| {
+        record.state = record.state.max(ServiceState::Serving.into());
+        (ServiceName::or_pattern(&record.name).expect("a name"), Arc::new(record))
+    };
+    Arc::make_mut(&mut member.records).services = records.into_iter().map(named).collect();
+    (id, member)
+}
+
+fn schemaless(name: &str) -> ServiceRecord {
+    ServiceRecord { name: name.to_owned(), coverage: Coverage::All.into(), ..ServiceRecord::default() }
+}
+
+/// The records of a process whose schema has `service` with the method `Get`, registered under `name`.
+fn described(name: &str, service: &str) -> Vec<ServiceRecord> {
+    let coverage = Coverage::Unlisted.into();
+    let mut record = ServiceRecord::clone(&member("any", 1).1.records.services["shop.Orders"]);
+    (record.name, record.coverage) = (service.to_owned(), coverage);
+    if name == service {
+        return vec![record];
+    }
+    vec![ServiceRecord { pattern: name.to_owned(), ..record }, ServiceRecord { coverage, ..schemaless(name) }]
+}
+
+fn routes(members: Vec<(NodeId, MemberView)>) -> impl Fn(&str) -> Option<String> {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    registry.update(Arc::new(members.into_iter().collect()));
+    move |path| {
+        let method = registry.find(path)?;
+        assert_eq!(method.info.path.as_wire(), path);
+        Some(method.providers.iter().map(|provider| provider.node.as_str()).collect::<Vec<_>>().join(" "))
+    }
+}
+
+#[test]
+fn an_exact_name_beats_a_pattern_and_a_longer_pattern_a_shorter_one() {
+    let drained = ServiceRecord { state: ServiceState::Draining.into(), ..schemaless("shop.Drained") };
+    let route = routes(vec![
+        publishing("wide", [described("shop.*", "shop.Stock"), described("shop.*", "shop.v2.Cart")].concat()),
+        publishing("narrow", vec![schemaless("shop.v2.*")]),
+        publishing("exact", vec![schemaless("shop.Stock"), drained]),
+        member("older", 1),
+    ]);
+    for (path, providers) in [
+        ("/shop.Other/Get", Some("wide")),
+        ("/shop.v2.Cart/Get", Some("narrow")),
+        ("/shop.Stock/Get", Some("exact")),
+        ("/shop.Drained/Get", Some("")),
+        ("/shop.Orders/Get", Some("older")),
+        ("/shop.Orders/Put", None),
+        ("/shopping.Cart/Get", None),
+        ("/shop.Other/not a method", None),
+    ] {
+        assert_eq!(route(path).as_deref(), providers, "{path}");
+    }
+}
+
+#[test]
+fn a_described_method_goes_to_those_that_describe_it_or_have_no_schema() {
+    let mut without_get = described("shop.Orders", "shop.Orders");
+    without_get[0].methods[0].name = "Old".to_owned();
+    let route = routes(vec![
+        publishing("a", described("shop.Orders", "shop.Orders")),
+        publishing("b", without_get),
+        publishing("c", vec![schemaless("shop.Orders")]),
+        publishing("d", described("bank.*", "bank.Ledger")),
+        publishing("e", described("bank.*", "bank.Loans")),
+        publishing("f", vec![schemaless("bank.*")]),
+    ]);
+    for (path, providers) in [
+        ("/shop.Orders/Get", "a c"),
+        ("/shop.Orders/New", "a b c"),
+        ("/bank.Ledger/Get", "d f"),
+        ("/bank.Ledger/New", "d f"),
+        ("/bank.Other/Get", "d e f"),
+    ] {
+        assert_eq!(route(path).as_deref(), Some(providers), "{path}");
+    }
+}
+
+#[test]
+fn the_longest_timeout_of_all_providers_counts_and_none_is_longest() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    let with = |node, timeout_ms, stream_idle_timeout_ms| {
+        publishing(node, vec![ServiceRecord { timeout_ms, stream_idle_timeout_ms, ..schemaless("shop.*") }])
+    };
+    let members = [with("a", Some(5), Some(0)), with("b", Some(9), Some(7)), with("c", None, None)];
+    registry.update(Arc::new(members.into_iter().collect()));
+    assert_eq!(registry.find("/shop.A/B").expect("routed").timeouts, Timeouts::from_millis(Some(9), Some(0)));
 }

@@ -10,7 +10,7 @@ use http::{HeaderMap, Response};
 use p2p_client::is_reset_here;
 use p2p_core::balancer::{Outcome, RetryReason};
 use p2p_peer::PeerConnection;
-use p2p_runtime::error::{LOST, UNPROCESSED};
+use p2p_runtime::error::{IDLE, LOST, UNPROCESSED};
 use std::{sync::Arc, time::Instant};
 use tonic::{Code, Status, body::Body};
 
@@ -139,10 +139,10 @@ impl Drop for Attempt {
 /// are answers.
 fn outcome(headers: &HeaderMap) -> Option<Outcome> {
     let code = Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes());
-    Some(if code == Code::Unavailable || (code != Code::Ok && headers.contains_key(LOST)) {
-        Outcome::Failed
-    } else if code == Code::Cancelled {
+    Some(if code == Code::Cancelled || headers.contains_key(IDLE) {
         Outcome::Unknown
+    } else if code == Code::Unavailable || (code != Code::Ok && headers.contains_key(LOST)) {
+        Outcome::Failed
     } else {
         Outcome::Answered
     })

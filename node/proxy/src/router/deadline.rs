@@ -43,7 +43,11 @@ pub fn timeout_header(deadline: Instant) -> HeaderValue {
 /// just before this node's timer fires; tonic's server answers CANCELLED.
 pub(super) fn timed_out(answer: &HeaderMap, deadline: Option<Instant>) -> bool {
     let code = answer.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()));
-    let early = if code == Some(Code::Cancelled) { ROUNDED_OFF } else { Duration::ZERO };
+    let early = if matches!(code, Some(Code::Cancelled | Code::DeadlineExceeded)) {
+        ROUNDED_OFF
+    } else {
+        Duration::ZERO
+    };
     let failed = code.is_some_and(|code| code != Code::Ok);
     failed && deadline.is_some_and(|deadline| Instant::now() + early >= deadline)
 }

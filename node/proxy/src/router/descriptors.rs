@@ -3,6 +3,7 @@
 use super::{Router, within};
 use crate::registry::{Endpoint, Method};
 use bytes::Bytes;
+use p2p_client::status::Tolerant;
 use p2p_core::balancer::Condition;
 use p2p_proto::v1::{GetDescriptorsRequest, registry_service_client::RegistryServiceClient};
 use p2p_runtime::error::{Fault, Reason};
@@ -25,13 +26,12 @@ impl Router {
     pub async fn schema(&self, method: &Method) -> Result<Arc<Schema>, Fault> {
         let service = method.info.path.service();
         if let Some(local) = self.registry.local().get(service)
-            && (method.is_here() || method.descriptor_digest == Some(local.schema.digest()))
+            && (local.name.is_reserved()
+                || method.descriptor_digest.is_some_and(|it| local.digest() == Some(it)))
         {
             return Ok(local.schema.clone());
         }
-        let missing =
-            || Fault::new(Reason::NotFound, format!("the providers of {service} publish no descriptors"));
-        let digest = method.descriptor_digest.ok_or_else(missing)?;
+        let digest = method.descriptor_digest.ok_or_else(|| self.no_schema(method))?;
         if let Some(known) = self.known_schema(service, &digest) {
             return known;
         }
@@ -44,6 +44,21 @@ impl Router {
             }
         };
         within(Some(Instant::now() + DESCRIPTOR_TIMEOUT), fetched).await?
+    }
+
+    /// Why a method has no descriptors, and how to add them.
+    fn no_schema(&self, method: &Method) -> Fault {
+        let (path, service) = (&method.info.path, method.info.path.service());
+        let how = "register it with --proto FILE or --descriptors FILE (proto or descriptors in services:)";
+        if self.registry.table().method_of(service).is_some() {
+            let mut fault = self.registry.unknown(path.as_wire());
+            fault.message = format!("{} (if the schema of {service} is out of date, {how})", fault.message);
+            return fault;
+        }
+        let why = format!(
+            "{service} has no schema, so only clients with their own stubs can call it; enable gRPC reflection in its process, or {how}"
+        );
+        Fault::new(Reason::NotFound, why)
     }
 
     /// The cached result for `digest`, if it was fetched before.
@@ -60,6 +75,12 @@ impl Router {
         let service = method.info.path.service();
         let mut last = self.registry.no_provider(&method.info.path);
         let mut providers = method.described().providers.to_vec();
+        let view = self.registry.cluster();
+        providers.retain(|provider| {
+            let record =
+                view.members.get(&provider.node).and_then(|member| member.records.services.get(service));
+            record.is_some_and(|record| !record.descriptor_digest.is_empty())
+        });
         providers.sort_by_cached_key(|provider| provider.condition() == Condition::Unreachable);
         for provider in providers.iter().take(PROVIDERS_ASKED) {
             let turn = Some(Instant::now() + PROVIDER_TIMEOUT);
@@ -98,7 +119,7 @@ impl Router {
             ..GetDescriptorsRequest::default()
         });
         request.metadata_mut().insert("p2p-hop", tonic::metadata::MetadataValue::from_static("1"));
-        let answer = RegistryServiceClient::with_origin(connection, origin(provider))
+        let answer = RegistryServiceClient::with_origin(Tolerant(connection), origin(provider))
             .max_decoding_message_size(MAX_DESCRIPTOR_BYTES)
             .get_descriptors(request)
             .await?;

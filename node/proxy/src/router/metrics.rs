@@ -7,10 +7,14 @@ use p2p_runtime::telemetry::Durations;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric as _},
-    metrics::{counter::Counter, family::Family, gauge::ConstGauge},
+    metrics::{
+        counter::Counter,
+        family::Family,
+        gauge::{ConstGauge, Gauge},
+    },
     registry::Unit,
 };
-use std::{sync::Arc, time::Duration};
+use std::sync::{Arc, atomic::AtomicU64};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RouteLabels {
@@ -36,19 +40,20 @@ pub(super) struct RouterMetrics {
     retries: [Counter; RetryReason::ALL.len()],
     /// Calls that were not retried because the budget was exhausted.
     pub(super) denied: Counter,
+    pub(super) time_limit: Gauge<f64, AtomicU64>,
 }
 
 impl RouterMetrics {
-    /// Registers the metrics. `timeout` and `message_max` are the limits of a unary call.
+    /// Registers the metrics. `message_max` is the limit of a unary call.
     pub(super) fn new(
         registry: &Arc<Registry>,
-        timeout: Duration,
         message_max: usize,
         metrics: &p2p_runtime::telemetry::Metrics,
     ) -> Self {
         let (routed, retries) =
             (Family::<RouteLabels, Counter>::default(), Family::<RetryLabels, Counter>::default());
         let (denied, overhead) = (Counter::default(), Durations::new(&BOUNDS));
+        let time_limit = Gauge::default();
         metrics.register(|metrics| {
             metrics.register("routed_calls", "Calls by where they were served", routed.clone());
             metrics.register(
@@ -69,9 +74,9 @@ impl RouterMetrics {
             );
             metrics.register_with_unit(
                 "request_time_limit",
-                "Time limit for unary requests without a deadline (rpc_default_timeout)",
+                "Time limit for unary requests without a deadline (rpc_default_timeout); 0 for none",
                 Unit::Seconds,
-                ConstGauge::new(timeout.as_secs_f64()),
+                time_limit.clone(),
             );
             metrics.register_with_unit(
                 "request_message_limit",
@@ -89,6 +94,7 @@ impl RouterMetrics {
             retries: RetryReason::ALL
                 .map(|why| retries.get_or_create_owned(&RetryLabels { reason: why.word() })),
             denied,
+            time_limit,
         }
     }
 
@@ -116,7 +122,7 @@ impl Collector for Circuits {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let (mut closed, mut open, mut half_open) = (0, 0, 0);
         let mut conditions = [0; Condition::ALL.len()];
-        for provider in self.0.table().services.values().flat_map(|nodes| nodes.values()) {
+        for provider in self.0.table().endpoints() {
             conditions[provider.condition() as usize] += 1;
             match provider.snapshot().circuit {
                 CircuitState::Closed => closed += 1,

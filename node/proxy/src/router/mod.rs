@@ -11,20 +11,21 @@
 //! | `transport` `outcome` | one attempt at one endpoint; how it ended |
 //! | `attempt` `forwarded` `buffer` | its record for load balancing; the response's way back; buffering of responses |
 //! | `generic` `unary` `descriptors` | calls that this node makes for callers without stubs |
-//! | `deadline` `metrics` `overhead` | `grpc-timeout`; metrics; the time that a hop adds |
+//! | `deadline` `timeout` | `grpc-timeout`; the limits of calls without one |
+//! | `metrics` `overhead` | metrics; the time that a hop adds |
 
 use crate::registry::{Endpoint, LocalHandler, Method, Registry};
 use futures_util::{FutureExt as _, future::Either};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use p2p_auth::auth::{Auth, Caller, SERVED_BY, TARGET_NODE};
-use p2p_core::{Moment, NodeId, method::StreamingKind, retry::RetryBudget, suggest};
+use p2p_core::{Moment, NodeId, retry::RetryBudget, suggest};
 use p2p_peer::PeerPool;
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::{code_word, trace::Tracer},
 };
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -34,18 +35,17 @@ mod attempt;
 mod buffer;
 mod deadline;
 mod descriptors;
-
 mod forwarded;
 mod generic;
 mod metrics;
 mod outcome;
 mod overhead;
 mod retry;
+mod timeout;
 mod transport;
 mod unary;
 
 use deadline::timed_out;
-
 use generic::Generic;
 use metrics::RouterMetrics;
 use p2p_client::head::{self, HEAD_MAX};
@@ -54,6 +54,8 @@ use retry::{Call, Endpoints};
 pub(crate) use {outcome::AttemptError, transport::OutboundRequest};
 
 pub use deadline::{GRPC_TIMEOUT, grpc_timeout, timeout_header};
+#[doc(hidden)]
+pub use timeout::DeadlineSource;
 pub use unary::{Answer, AnswerLimit, Inherited, JsonMethod, Target, UnaryCall};
 
 /// Routes calls of one node.
@@ -64,7 +66,8 @@ pub struct Router {
     auth: Arc<Auth>,
     tracer: Tracer,
     entry_node: HeaderValue,
-    default_timeout: Duration,
+    /// In nanoseconds.
+    default_timeout: AtomicU64,
     max_message_bytes: usize,
     metrics: RouterMetrics,
     retries: Mutex<RetryBudget>,
@@ -86,19 +89,21 @@ impl Router {
     ) -> Self {
         let entry_node =
             HeaderValue::from_str(registry.node().as_str()).unwrap_or(HeaderValue::from_static("node"));
-        Self {
-            metrics: RouterMetrics::new(&registry, default_timeout, max_message_bytes, metrics),
+        let router = Self {
+            metrics: RouterMetrics::new(&registry, max_message_bytes, metrics),
             registry,
             pool,
             auth,
             tracer,
             entry_node,
-            default_timeout,
+            default_timeout: AtomicU64::default(),
             max_message_bytes,
             retries: Mutex::default(),
             started: Instant::now(),
             generic: Generic::new(metrics),
-        }
+        };
+        router.set_default_timeout(default_timeout);
+        router
     }
 
     /// The registry.
@@ -114,19 +119,6 @@ impl Router {
     /// The tracer.
     pub fn tracer(&self) -> &Tracer {
         &self.tracer
-    }
-
-    /// The time limit of unary calls that carry no deadline.
-    pub fn default_timeout(&self) -> Duration {
-        self.default_timeout
-    }
-
-    /// The deadline of a call that arrives now: its own, or the default if it is unary and carries none. A malformed deadline
-    /// counts as none.
-    pub fn deadline(&self, method: &Method, headers: &HeaderMap) -> Option<Instant> {
-        let own = headers.get(GRPC_TIMEOUT).and_then(grpc_timeout);
-        let default = (method.info.streaming == StreamingKind::Unary).then_some(self.default_timeout);
-        own.or(default).and_then(|timeout| Instant::now().checked_add(timeout))
     }
 
     /// Serves or forwards a call. Returns the answer and the node that gave it.
@@ -166,7 +158,7 @@ impl Router {
                 Ok((self.served_here(response), here.clone()))
             })));
         }
-        let local = local.map_or(&[][..], |local| local.process.as_slice());
+        let local = local.map_or(&[][..], |_| &method.instances);
         let endpoints = match &target {
             _ if forwarded && local.is_empty() => return Err(self.not_provided(method.info.path.as_str())),
             Some(target) if local.is_empty() => Endpoints::only(self.named(method, target)?),
@@ -248,7 +240,7 @@ pub fn oversized(headers: &HeaderMap) -> Option<Fault> {
         return Some(Fault::new(Reason::HeadersTooLarge, text));
     }
     headers.get(tonic::Status::GRPC_STATUS).filter(|code| code.as_bytes() == b"11")?;
-    let status = tonic::Status::from_header_map(headers)?;
+    let status = p2p_client::status::read(headers)?;
     let too_large = status.message().contains("message length too large");
     too_large.then(|| Fault::new(Reason::TooLarge, status.message()))
 }
@@ -269,5 +261,5 @@ pub fn within<F: Future>(
 }
 
 fn late() -> Fault {
-    Fault::new(Reason::DeadlineExceeded, "the deadline passed")
+    DeadlineSource::Caller.exceeded()
 }

@@ -93,8 +93,12 @@ impl Call<'_> {
         let direct = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();
         let mut overhead = Overhead::since(self.caller.arrived);
         overhead.stop();
-        let one_message = matches!(method.info.streaming, StreamingKind::Unary | StreamingKind::Server);
-        let mut request = Outgoing::of(request, if one_message { Ahead::ToItsEnd } else { Ahead::Not }).await;
+        let ahead = match method.info.streaming {
+            StreamingKind::Unary | StreamingKind::Server => Ahead::ToItsEnd,
+            StreamingKind::Unspecified => Ahead::AsItIs,
+            StreamingKind::Client | StreamingKind::Bidi => Ahead::Not,
+        };
+        let mut request = Outgoing::of(request, ahead).await;
         overhead.go_on();
         if self.is_entry() {
             router.budget().called(router.now());

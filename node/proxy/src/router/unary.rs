@@ -7,12 +7,14 @@ use super::{
 };
 use crate::registry::{Endpoint, Method};
 use bytes::{BufMut as _, Bytes, BytesMut};
-use http::{HeaderMap, HeaderValue, Request, header};
+use flate2::read::{GzDecoder, ZlibDecoder};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use p2p_auth::{
     audit::Note,
     auth::{CALL_ID, Caller, TARGET_NODE},
 };
+use p2p_client::status;
 use p2p_core::{MethodPath, NodeId, method::StreamingKind};
 use p2p_runtime::{
     error::{Fault, Reason},
@@ -20,12 +22,15 @@ use p2p_runtime::{
 };
 use p2p_schema::{decode_json, encode_json};
 use prost_reflect::MethodDescriptor;
-use std::sync::Arc;
+use std::{io::Read, sync::Arc};
 use tokio::time::Instant;
 use tonic::{Code, Status, body::Body};
 
 /// Bytes before each gRPC message: a flag and the length (gRPC over HTTP/2, "Length-Prefixed-Message").
 const PREFIX: usize = 5;
+
+const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
 /// The answer of the called method.
 #[derive(Debug)]
@@ -127,7 +132,7 @@ impl Router {
         let path = &method.info.path;
         self.auth.authorize(caller, method.access, path.as_str(), path.as_str())?;
         refuse_itself(path)?;
-        if method.info.streaming != StreamingKind::Unary {
+        if method.is_described() && method.info.streaming != StreamingKind::Unary {
             let kind = method.info.streaming.word();
             return Err(Fault::new(
                 Reason::InvalidArgument,
@@ -220,6 +225,7 @@ impl Router {
         let headers = request.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
+        headers.insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("gzip,deflate"));
         inherited.write(headers);
         let (response, node) = match target {
             Target::Provider(provider) if provider.node != *self.registry.node() => {
@@ -254,10 +260,10 @@ async fn read_answer(
         }
     })?;
     let trailers = body.trailers().cloned().unwrap_or_default();
-    let status = status_in(&trailers).or_else(|| status_in(&head));
+    let status = status::read(&trailers).or_else(|| status::read(&head));
     match status {
         Some(status) if status.code() != Code::Ok => Ok(Err(status)),
-        Some(_) => Ok(message_in(body.to_bytes())),
+        Some(_) => message_in(body.to_bytes(), head.get(GRPC_ENCODING), limit),
         None => Ok(Err(Status::internal("the provider's answer has no gRPC status"))),
     }
 }
@@ -287,10 +293,6 @@ fn refuse_itself(path: &MethodPath) -> Result<(), Fault> {
     Ok(())
 }
 
-fn status_in(headers: &HeaderMap) -> Option<Status> {
-    Status::from_header_map(headers)
-}
-
 fn framed(message: &[u8]) -> Result<Bytes, Fault> {
     let length = u32::try_from(message.len())
         .map_err(|_| Fault::new(Reason::TooLarge, "the message is larger than 4 GiB"))?;
@@ -301,12 +303,63 @@ fn framed(message: &[u8]) -> Result<Bytes, Fault> {
     Ok(frame.freeze())
 }
 
-/// The message of a unary answer. This node accepts no compression, so the flag must be 0.
-fn message_in(mut body: Bytes) -> Result<Bytes, Status> {
-    let malformed = || Status::internal("the provider's answer is not a single gRPC message");
-    let prefix: [u8; PREFIX] =
-        body.get(..PREFIX).and_then(|head| head.try_into().ok()).ok_or_else(malformed)?;
-    let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
+/// The message of a unary response, decompressed by its `encoding`.
+fn message_in(
+    mut body: Bytes,
+    encoding: Option<&HeaderValue>,
+    limit: AnswerLimit,
+) -> Result<Result<Bytes, Status>, Fault> {
+    let malformed = |why: &str| Ok(Err(Status::internal(format!("the provider's answer {why}"))));
+    let Some(&[compressed, length @ ..]) = body.first_chunk::<PREFIX>() else {
+        return malformed("is not a single gRPC message");
+    };
     let message = body.split_off(PREFIX);
-    if prefix[0] == 0 && message.len() == length { Ok(message) } else { Err(malformed()) }
+    if compressed > 1 || message.len() != u32::from_be_bytes(length) as usize {
+        return malformed("is not a single gRPC message");
+    }
+    let decoder: Box<dyn Read> = match encoding.map(HeaderValue::as_bytes) {
+        _ if compressed == 0 => return Ok(Ok(message)),
+        Some(b"gzip") => Box::new(GzDecoder::new(&message[..])),
+        Some(b"deflate") => Box::new(ZlibDecoder::new(&message[..])),
+        Some(_) | None => return malformed("is compressed with neither gzip nor deflate"),
+    };
+    let mut plain = Vec::new();
+    match decoder.take(limit.bytes as u64 + 1).read_to_end(&mut plain) {
+        Ok(size) if size > limit.bytes => Err(limit.exceeded()),
+        Ok(_) => Ok(Ok(plain.into())),
+        Err(error) => malformed(&format!("cannot be decompressed: {error}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use flate2::{
+        Compression,
+        read::{GzEncoder, ZlibEncoder},
+    };
+
+    fn read(mut compressed: impl Read, encoding: &'static str) -> Result<Result<Bytes, Status>, Fault> {
+        let mut message = Vec::new();
+        compressed.read_to_end(&mut message).unwrap();
+        let mut frame = framed(&message).unwrap().to_vec();
+        frame[0] = 1;
+        message_in(
+            frame.into(),
+            Some(&HeaderValue::from_static(encoding)),
+            AnswerLimit { bytes: 1000, name: "a test" },
+        )
+    }
+
+    #[test]
+    fn a_compressed_response_is_read_up_to_the_limit() {
+        let (fits, bomb, level) = (&[7; 1000][..], &[7; 1001][..], Compression::default());
+        assert_eq!(read(GzEncoder::new(fits, level), "gzip").unwrap().unwrap(), fits);
+        assert_eq!(read(ZlibEncoder::new(fits, level), "deflate").unwrap().unwrap(), fits);
+        assert_eq!(read(GzEncoder::new(bomb, level), "gzip").unwrap_err().reason, Reason::TooLarge);
+        assert_eq!(read(ZlibEncoder::new(bomb, level), "deflate").unwrap_err().reason, Reason::TooLarge);
+        for encoding in ["gzip", "snappy"] {
+            assert_eq!(read(fits, encoding).unwrap().unwrap_err().code(), Code::Internal);
+        }
+    }
 }

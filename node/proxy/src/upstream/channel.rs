@@ -6,12 +6,12 @@
 //! waiting calls when it resumes.
 
 use super::{
+    Settings,
     connection::{Client, Connection, StreamPermit},
     dial::{DialError, Dialler},
     problem::Problem,
-    spec::Spec,
 };
-use p2p_config::{HealthCheck, UpstreamUrl};
+use p2p_config::{HealthCheck, UpstreamAddress};
 use p2p_peer::liveness::{Liveness, beside};
 use std::{
     future::pending,
@@ -84,15 +84,15 @@ struct Shared {
 }
 
 impl Channel {
-    /// The channel to the process of `spec`, without any connection yet.
-    pub(super) fn new(spec: &Spec) -> Result<Self, Problem> {
-        let (dialler, probed) = (Dialler::new(spec)?, spec.health != HealthCheck::None);
+    /// The channel to the process of `settings`, without any connection yet.
+    pub(super) fn new(settings: &Settings) -> Result<Self, Problem> {
+        let (dialler, probed) = (Dialler::new(settings)?, settings.health != HealthCheck::None);
         let (state, freed, silent) = Default::default();
         Ok(Self(Arc::new(Shared { dialler, probed, state, freed, silent })))
     }
 
     /// The URL of the process.
-    pub(super) fn url(&self) -> &UpstreamUrl {
+    pub(super) fn url(&self) -> &UpstreamAddress {
         &self.0.dialler.url
     }
 

@@ -1,28 +1,27 @@
 //! Upstreams from the configuration, at the start and at each reload.
 
 use super::{
+    Definition, Settings, UpstreamId,
     channel::Channel,
     health,
-    hosted::{Hosted, Upstreams},
+    hosted::{Hosted, Upstreams, offer},
     learn::{Learned, learn},
     problem::Problem,
     relay::Upstream,
-    spec::Spec,
-    state::state_of,
+    state::{Stored, state_of},
 };
 use futures_util::future::join_all;
 use p2p_config::service::MAX_SERVICES;
-use p2p_core::ServiceName;
 use p2p_proto::v1::ServiceState;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, PoisonError, atomic::Ordering},
     time::Duration,
 };
 
 /// An upstream that should run.
 struct Wanted {
-    spec: Spec,
+    settings: Settings,
     /// Who registered it, and its lease; `None` if it is configured.
     registered: Option<(String, Option<Duration>)>,
     asked: ServiceState,
@@ -35,102 +34,75 @@ impl Upstreams {
     }
 
     /// By how many services the limit would be exceeded with these in the configuration.
-    pub fn excess(&self, configured: &[Spec]) -> usize {
+    #[doc(hidden)]
+    pub fn excess_with(&self, configured: &[Definition]) -> usize {
+        let named: BTreeSet<_> = configured.iter().filter_map(|it| Some(it.id(it.name.clone()?))).collect();
         let services = self.services();
-        let registered = services.iter().filter(|(_, hosted)| hosted.registered.is_some());
-        let beside = registered.filter(|(name, _)| configured.iter().all(|spec| spec.name != **name));
+        let beside =
+            services.iter().filter(|(id, hosted)| hosted.registered.is_some() && !named.contains(id));
         (beside.count() + configured.len()).saturating_sub(MAX_SERVICES)
     }
 
     /// Starts the configured and the registered upstreams: all of them at the start, later only those that have changed.
     /// Returns whether anything has changed. Unchanged upstreams and calls in flight are not affected.
-    pub async fn configure(self: &Arc<Self>, configured: Vec<Spec>) -> bool {
-        let _change = self.change.lock().await;
-        let mut wanted = self.wanted(configured);
-        let gone: Vec<ServiceName> = {
+    #[doc(hidden)]
+    pub async fn reconfigure(self: &Arc<Self>, configured: Vec<Definition>) -> bool {
+        let mut in_force = self.change.lock().await;
+        self.follow_listings(&configured);
+        *in_force = configured;
+        self.reconcile(&in_force).await
+    }
+
+    /// Makes the running upstreams match `configured` and the file, with `change` locked.
+    pub(super) async fn reconcile(self: &Arc<Self>, configured: &[Definition]) -> bool {
+        let mut wanted = wanted(configured, &self.stored());
+        let gone: Vec<UpstreamId> = {
             let services = self.services();
-            let names = services.iter().filter(|(_, hosted)| hosted.registered.is_none());
-            names.map(|(name, _)| name).filter(|name| !wanted.contains_key(*name)).cloned().collect()
+            let ids = services.iter().filter(|(_, hosted)| hosted.registered.is_none());
+            ids.map(|(id, _)| id).filter(|id| !wanted.contains_key(*id)).cloned().collect()
         };
-        for name in &gone {
-            self.remove(name);
-            p2p_runtime::info!(service = %name, "service removed: it is no longer in the configuration");
-        }
-        wanted.retain(|name, wanted| {
-            let services = self.services();
-            let runs = services.get(name).filter(|hosted| {
-                hosted.upstream.spec == wanted.spec
-                    && hosted.registered.is_some() == wanted.registered.is_some()
-            });
-            runs.is_none()
+        wanted.retain(|id, wanted| {
+            self.services().get(id).is_none_or(|hosted| {
+                hosted.upstream.settings != wanted.settings
+                    || hosted.registered.is_some() != wanted.registered.is_some()
+            })
         });
         let changed = !gone.is_empty() || !wanted.is_empty();
-        join_all(wanted.into_values().map(|wanted| self.run(wanted))).await;
+        // First the new ones, so that a renamed instance leaves no gap.
+        join_all(wanted.into_iter().map(|(id, wanted)| self.run(id, wanted))).await;
+        for id in &gone {
+            self.remove(id);
+            p2p_runtime::info!(service = %id, "service removed: it is no longer in the configuration");
+        }
         changed
     }
 
-    /// All upstreams that should run, by name.
-    fn wanted(&self, configured: Vec<Spec>) -> BTreeMap<ServiceName, Wanted> {
-        // Never blocks: whoever changes the file holds `change`.
-        let stored = self.file.lock().unwrap_or_else(PoisonError::into_inner).stored.services.clone();
-        let asked = |name: &ServiceName| {
-            stored.get(name.as_str()).map_or(ServiceState::Serving, |service| state_of(&service.state))
-        };
-        let configured = configured.into_iter().map(|spec| {
-            let asked = asked(&spec.name);
-            (spec.name.clone(), Wanted { spec, registered: None, asked })
-        });
-        let mut wanted: BTreeMap<_, _> = configured.collect();
-        for (name, service) in &stored {
-            let Some(registration) = &service.registration else { continue };
-            let spec = name.parse().ok().and_then(|name| registration.spec(name));
-            let Some(spec) = spec.filter(|spec| !spec.name.is_reserved()) else {
-                p2p_runtime::error!(service = name, "a registered service is unreadable and not started");
-                continue;
-            };
-            if wanted.contains_key(&spec.name) {
-                p2p_runtime::warn!(
-                    service = name,
-                    "a registered service is also in the configuration, which takes precedence"
-                );
-                continue;
-            }
-            if wanted.len() >= MAX_SERVICES {
-                p2p_runtime::error!(service = %name, most = MAX_SERVICES, "too many upstream services; not starting this one");
-                continue;
-            }
-            let lease = Some(registration.lease_seconds).filter(|lease| *lease > 0).map(Duration::from_secs);
-            let registered = Some((registration.registered_by.clone(), lease));
-            let asked = state_of(&service.state);
-            wanted.insert(spec.name.clone(), Wanted { spec, registered, asked });
-        }
-        wanted
+    /// The contents of the file. Never blocks while `change` is locked: whoever changes the file holds that.
+    pub(super) fn stored(&self) -> Stored {
+        self.file.lock().unwrap_or_else(PoisonError::into_inner).stored.clone()
     }
 
-    /// Starts an upstream. One that replaces another is checked first. If it is serving, no call is lost during the switch; if
-    /// not, its predecessor is withdrawn, so that the old methods are not provided in its name.
-    async fn run(self: &Arc<Self>, wanted: Wanted) {
-        let Wanted { spec, registered, asked } = wanted;
-        let name = spec.name.clone();
-        let channel = match Channel::new(&spec) {
+    /// Starts an upstream. One that replaces or joins another of its name is checked first, so that no call is lost if it is
+    /// serving. If it is not, its predecessor goes all the same: the old methods must not be provided in its name.
+    async fn run(self: &Arc<Self>, id: UpstreamId, wanted: Wanted) {
+        let Wanted { settings, registered, asked } = wanted;
+        let channel = match Channel::new(&settings) {
             Ok(channel) => channel,
             Err(problem) => {
-                self.remove(&name);
-                return p2p_runtime::error!(service = %name, %problem, "upstream not started");
+                self.remove(&id);
+                return p2p_runtime::error!(service = %id, %problem, "upstream not started");
             }
         };
         let mut seen = None;
-        if self.services().contains_key(&name) {
-            match self.first_look(&spec, &channel, registered.is_some()).await {
+        if self.services().iter().any(|(known, hosted)| known.name == id.name && hosted.learned.is_some()) {
+            match self.first_look(&id, &settings, &channel, registered.is_some()).await {
                 Ok(found) => seen = Some(found),
                 Err(problem) => {
-                    p2p_runtime::warn!(service = %name, upstream = %spec.url, %problem, "the new upstream is not serving yet");
-                    drop(self.withdraw(&name));
+                    p2p_runtime::warn!(service = %id, upstream = %settings.address, %problem, "the new upstream is not serving yet");
                 }
             }
         }
-        let upstream = Upstream::new(spec, channel, &self.metrics);
-        let mut hosted = Hosted::new(upstream, registered, asked);
+        let mut hosted = Hosted::new(Upstream::new(id, settings, channel, &self.metrics), registered, asked);
         if let Some((learned, problem)) = seen {
             (hosted.learned, hosted.problem) = (Some(learned), problem);
         }
@@ -140,13 +112,53 @@ impl Upstreams {
     /// Discovers the methods of an upstream, and the reason if it is not healthy.
     async fn first_look(
         &self,
-        spec: &Spec,
+        id: &UpstreamId,
+        settings: &Settings,
         channel: &Channel,
         registered: bool,
     ) -> Result<(Learned, Option<Problem>), Problem> {
-        self.granted(spec, registered)?;
-        let learned = learn(spec, channel).await?;
-        self.fits(spec, &learned)?;
-        Ok((learned, health::check(spec, channel).await.err()))
+        self.granted(id, settings, registered)?;
+        let learned = learn(&id.name, settings, channel).await?;
+        self.fits(&self.services(), &[offer(id, settings, Some(&learned))])?;
+        Ok((learned, health::check(&id.name, settings, channel).await.err()))
     }
+}
+
+/// All upstreams that should run. Of two with one id, an entry with a name comes before one without, and that before a
+/// registration.
+fn wanted(configured: &[Definition], stored: &Stored) -> BTreeMap<UpstreamId, Wanted> {
+    let named = configured
+        .iter()
+        .filter_map(|entry| Some((entry.id(entry.name.clone()?), entry.settings.clone(), None)));
+    let listed = configured.iter().filter(|entry| entry.name.is_none()).flat_map(|entry| {
+        let names = stored.listed.get(&entry.settings.address.to_string()).into_iter().flatten();
+        names.filter_map(|name| Some((entry.id(name.parse().ok()?), entry.settings.clone(), None)))
+    });
+    let registered = stored.services.iter().filter_map(|(key, service)| {
+        let registration = service.registration.as_ref()?;
+        let id = UpstreamId::parse(key).filter(|id| !id.name.is_reserved());
+        let Some((id, settings)) = id.zip(registration.settings()) else {
+            p2p_runtime::error!(service = key, "a registered service is unreadable and not started");
+            return None;
+        };
+        let lease = Some(registration.lease_seconds).filter(|lease| *lease > 0).map(Duration::from_secs);
+        Some((id, settings, Some((registration.registered_by.clone(), lease))))
+    });
+    let mut wanted = BTreeMap::<UpstreamId, Wanted>::new();
+    for (id, settings, registered) in named.chain(listed).chain(registered) {
+        if let Some(first) = wanted.get(&id) {
+            if registered.is_some() {
+                p2p_runtime::warn!(service = %id, "a registered service is also in the configuration, which takes precedence");
+            } else if first.settings.address != settings.address {
+                p2p_runtime::warn!(service = %id, upstream = %settings.address, "another process provides this service already; give each its own instance");
+            }
+        } else if wanted.len() >= MAX_SERVICES {
+            p2p_runtime::error!(service = %id, most = MAX_SERVICES, "too many upstream services; not starting this one");
+        } else {
+            let asked =
+                stored.services.get(&id.to_string()).map_or(ServiceState::Serving, |it| state_of(&it.state));
+            wanted.insert(id, Wanted { settings, registered, asked });
+        }
+    }
+    wanted
 }

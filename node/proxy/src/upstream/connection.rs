@@ -10,8 +10,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use h2::client::SendRequest;
 use http::{Request, Response, uri};
-use p2p_client::{head::HEAD_TAKEN, http2::TAKEN_BACK};
-use p2p_config::UpstreamUrl;
+use p2p_client::{
+    head::HEAD_TAKEN,
+    http2::TAKEN_BACK,
+    status::{Readable, readable},
+};
+use p2p_config::UpstreamAddress;
 use p2p_peer::{
     self as peer, CONNECTION_WINDOW, STREAM_WINDOW, error_chain,
     liveness::{Liveness, probe_request},
@@ -74,7 +78,11 @@ impl Drop for Connection {
 impl Connection {
     /// Starts HTTP/2 over `stream` with the process at `url`, and waits until the process responds: the kernel completes TCP
     /// connections even if the process does not accept them.
-    pub(super) async fn open<S>(url: &UpstreamUrl, stream: S, freed: &Arc<Notify>) -> Result<Self, DialError>
+    pub(super) async fn open<S>(
+        url: &UpstreamAddress,
+        stream: S,
+        freed: &Arc<Notify>,
+    ) -> Result<Self, DialError>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -82,7 +90,11 @@ impl Connection {
             url: url.clone(),
             error: io::Error::new(io::ErrorKind::InvalidData, why),
         };
-        let authority = url.address.to_string().parse::<uri::Authority>();
+        let authority = match url {
+            UpstreamAddress::Tcp(url) => url.address.to_string().parse(),
+            // As gRPC's own clients do.
+            UpstreamAddress::Unix(_) => Ok(uri::Authority::from_static("localhost")),
+        };
         let authority = authority.map_err(|_| network("the address is not a valid authority".to_owned()))?;
         let (stream, protocol) = Looking::at(Cork::of_requests(stream));
         let (sender, connection) = h2::client::Builder::new()
@@ -109,7 +121,7 @@ impl Connection {
             .map_err(|what| network(what.to_owned()))?;
         Ok(Self {
             sender,
-            scheme: if url.tls { uri::Scheme::HTTPS } else { uri::Scheme::HTTP },
+            scheme: if url.is_tls() { uri::Scheme::HTTPS } else { uri::Scheme::HTTP },
             authority,
             taken: AtomicUsize::new(0),
             freed: freed.clone(),
@@ -197,7 +209,7 @@ impl Connection {
 pub(super) struct Client(pub(super) Arc<Connection>);
 
 impl tower::Service<Request<Body>> for Client {
-    type Response = Response<ResponseBody>;
+    type Response = Response<Readable<ResponseBody>>;
     type Error = h2::Error;
     type Future = BoxFuture<'static, Result<Self::Response, h2::Error>>;
 
@@ -207,6 +219,6 @@ impl tower::Service<Request<Body>> for Client {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let response = self.0.send(OutboundRequest::Streaming(Box::new(request)));
-        Box::pin(async { response?.await })
+        Box::pin(async { response?.await.map(readable) })
     }
 }

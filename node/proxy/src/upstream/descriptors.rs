@@ -28,7 +28,7 @@ const MAX_ELEMENTS: usize = 32_768;
 /// Bytes in a record besides its methods: name, state, digest.
 const RECORD_BYTES: usize = 1024;
 /// Bytes per method in a record besides its name.
-const METHOD_BYTES: usize = 16;
+pub(super) const METHOD_BYTES: usize = 16;
 
 /// Files by name, each with its original bytes, within the limits.
 #[derive(Debug, Default)]
@@ -78,8 +78,8 @@ impl Files {
         imports.map(String::as_str).find(|name| !self.files.contains_key(*name))
     }
 
-    /// The schema of `service`, and its methods.
-    pub(super) fn schema(&self, service: &ServiceName) -> Result<(Schema, Vec<MethodInfo>), Problem> {
+    /// The schema that they make.
+    pub(super) fn schema(&self) -> Result<Schema, Problem> {
         if let Some(missing) = self.missing() {
             let shown: String = missing.chars().take(256).collect();
             return Err(Problem::Descriptors(format!(
@@ -89,19 +89,20 @@ impl Files {
         // Imports first, otherwise by name, so that the same files give the same set in whatever order they arrive.
         let (files, encoded): (Vec<_>, Vec<_>) = self.files.values().cloned().unzip();
         let set = join(imports_first(&files)?.into_iter().map(|at| encoded[at].clone()).collect());
-        let schema = Schema::decode(set)?;
-        let methods = schema.methods(service)?;
-        let record: usize = methods.iter().map(|method| method.path.method().len() + METHOD_BYTES).sum();
-        if methods.len() > MAX_METHODS || record + RECORD_BYTES > MAX_RECORD_BYTES {
-            return Err(Problem::Bounds(format!(
-                "more than {MAX_METHODS} methods, or names too long for a record"
-            )));
-        }
-        if methods.is_empty() {
-            return Err(Problem::Bounds(format!("{service} has no methods")));
-        }
-        Ok((schema, methods))
+        Ok(Schema::decode(set)?)
     }
+}
+
+/// The methods of `service`, if they fit into a record.
+pub(super) fn methods(schema: &Schema, service: &ServiceName) -> Result<Vec<MethodInfo>, Problem> {
+    let methods = schema.methods(service)?;
+    let record: usize = methods.iter().map(|method| method.path.method().len() + METHOD_BYTES).sum();
+    if methods.len() > MAX_METHODS || record + RECORD_BYTES > MAX_RECORD_BYTES {
+        return Err(Problem::Bounds(format!(
+            "more than {MAX_METHODS} methods, or names too long for a record"
+        )));
+    }
+    Ok(methods)
 }
 
 fn too_large() -> Problem {
@@ -153,7 +154,9 @@ mod tests {
     }
 
     fn schema(all: &[FileDescriptorProto]) -> Result<(Schema, Vec<MethodInfo>), Problem> {
-        files(all).schema(&"t.S".parse().expect("a name"))
+        let schema = files(all).schema()?;
+        let methods = methods(&schema, &"t.S".parse().expect("a name"))?;
+        Ok((schema, methods))
     }
 
     #[test]
@@ -163,8 +166,8 @@ mod tests {
         let (second, _) = schema(&[b, service(2), a]).expect("fine");
         assert_eq!((first.digest(), methods.len()), (second.digest(), 2));
         // The encoded set can be read back as a descriptor file.
-        let again = Files::of_set(first.encoded()).expect("reads").schema(&"t.S".parse().expect("a name"));
-        assert_eq!(again.expect("fine").0.digest(), first.digest());
+        let again = Files::of_set(first.encoded()).expect("reads").schema();
+        assert_eq!(again.expect("fine").digest(), first.digest());
     }
 
     #[test]
@@ -175,7 +178,6 @@ mod tests {
 
         assert!(schema(&[service(MAX_METHODS)]).is_ok());
         assert_eq!(schema(&[service(MAX_METHODS + 1)]).expect_err("refused").word(), "descriptor_bounds");
-        assert_eq!(schema(&[service(0)]).expect_err("refused").word(), "descriptor_bounds");
 
         let mut many = Files::default();
         let added: Result<Vec<()>, Problem> = (0..=MAX_FILES)

@@ -1,18 +1,19 @@
-//! Connecting to a process: DNS, TCP, TLS, and the start of HTTP/2.
+//! Connecting to a process: DNS, TCP or a Unix socket, TLS, and the start of HTTP/2.
 
-use super::{connection::Connection, problem::Problem, spec::Spec};
+use super::{Settings, connection::Connection, problem::Problem};
 use p2p_client::staggered::connect;
-use p2p_config::{SeedHost, UpstreamUrl};
+use p2p_config::{SeedAddress, SeedHost, UpstreamAddress};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use std::{
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
 use tokio::{
-    net::{TcpStream, lookup_host},
+    net::{TcpStream, UnixStream, lookup_host},
     sync::Notify,
 };
 use tokio_rustls::TlsConnector;
@@ -25,18 +26,18 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum DialError {
     /// Nothing listens there.
     #[error("{0} refuses connections; is the process running?")]
-    Refused(UpstreamUrl),
+    Refused(UpstreamAddress),
     /// No answer in time.
     #[error("{0} did not answer in time ({seconds}s)", seconds = DIAL_TIMEOUT.as_secs())]
-    Timeout(UpstreamUrl),
+    Timeout(UpstreamAddress),
     /// The name has no address.
     #[error("the host name of {0} does not resolve")]
-    Name(UpstreamUrl),
+    Name(UpstreamAddress),
     /// The network failed.
     #[error("{url} cannot be reached: {error}")]
     Network {
         /// The URL of the process.
-        url: UpstreamUrl,
+        url: UpstreamAddress,
         /// The system's error.
         error: io::Error,
     },
@@ -44,7 +45,7 @@ pub enum DialError {
     #[error("{url}: no TLS connection: {why}")]
     Tls {
         /// The URL of the process.
-        url: UpstreamUrl,
+        url: UpstreamAddress,
         /// The reason.
         why: String,
     },
@@ -74,13 +75,13 @@ impl DialError {
 #[derive(Debug)]
 pub(super) struct Dialler {
     /// The URL at which it listens.
-    pub(super) url: UpstreamUrl,
+    pub(super) url: UpstreamAddress,
     tls: Option<Arc<ClientConfig>>,
 }
 
 impl Dialler {
-    pub(super) fn new(spec: &Spec) -> Result<Self, Problem> {
-        Ok(Self { url: spec.url.clone(), tls: spec.tls()? })
+    pub(super) fn new(settings: &Settings) -> Result<Self, Problem> {
+        Ok(Self { url: settings.address.clone(), tls: settings.tls()? })
     }
 
     /// Opens a connection. It notifies `freed` of each stream that becomes free.
@@ -90,7 +91,10 @@ impl Dialler {
 
     /// Tests whether the process accepts connections, by opening and closing one.
     pub(super) async fn knock(&self) -> Result<(), DialError> {
-        self.in_time(self.connect()).await.map(drop)
+        match &self.url {
+            UpstreamAddress::Tcp(url) => self.in_time(self.connect(&url.address)).await.map(drop),
+            UpstreamAddress::Unix(path) => self.in_time(self.connect_unix(path)).await.map(drop),
+        }
     }
 
     async fn in_time<T>(&self, dialling: impl Future<Output = Result<T, DialError>>) -> Result<T, DialError> {
@@ -98,9 +102,9 @@ impl Dialler {
         tokio::time::timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(timeout)
     }
 
-    async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
-        let port = self.url.address.port;
-        Ok(match &self.url.address.host {
+    async fn addresses(address: &SeedAddress) -> io::Result<Vec<SocketAddr>> {
+        let port = address.port;
+        Ok(match &address.host {
             // Never resolved by DNS, so that it always means a process on this host.
             SeedHost::Name(name) if name == "localhost" => {
                 vec![(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()]
@@ -110,23 +114,41 @@ impl Dialler {
         })
     }
 
-    async fn connect(&self) -> Result<TcpStream, DialError> {
-        let addresses = self.addresses().await.map_err(|_error| DialError::Name(self.url.clone()))?;
-        connect(&addresses[..]).await.map_err(|error| {
-            let url = self.url.clone();
-            let refused = error.kind() == io::ErrorKind::ConnectionRefused;
-            if refused { DialError::Refused(url) } else { DialError::Network { url, error } }
-        })
+    async fn connect(&self, address: &SeedAddress) -> Result<TcpStream, DialError> {
+        let addresses = Self::addresses(address).await.map_err(|_error| DialError::Name(self.url.clone()))?;
+        connect(&addresses[..]).await.map_err(|error| self.failed(error))
+    }
+
+    async fn connect_unix(&self, path: &Path) -> Result<UnixStream, DialError> {
+        UnixStream::connect(path).await.map_err(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: io::Error) -> DialError {
+        let url = self.url.clone();
+        if error.kind() == io::ErrorKind::ConnectionRefused {
+            DialError::Refused(url)
+        } else if error.kind() == io::ErrorKind::WouldBlock {
+            // The backlog of a Unix socket is full, so its process is busy.
+            DialError::Timeout(url)
+        } else {
+            DialError::Network { url, error }
+        }
     }
 
     async fn open(&self, freed: &Arc<Notify>) -> Result<Connection, DialError> {
-        let tcp = self.connect().await?;
+        let address = match &self.url {
+            UpstreamAddress::Tcp(url) => &url.address,
+            UpstreamAddress::Unix(path) => {
+                return Connection::open(&self.url, self.connect_unix(path).await?, freed).await;
+            }
+        };
+        let tcp = self.connect(address).await?;
         if let Err(error) = tcp.set_nodelay(true) {
             return Err(DialError::Network { url: self.url.clone(), error });
         }
         let Some(config) = &self.tls else { return Connection::open(&self.url, tcp, freed).await };
         let tls_error = |why: String| DialError::Tls { url: self.url.clone(), why };
-        let name = match &self.url.address.host {
+        let name = match &address.host {
             SeedHost::Ip(ip) => ServerName::IpAddress((*ip).into()),
             SeedHost::Name(name) => {
                 ServerName::try_from(name.clone()).map_err(|error| tls_error(error.to_string()))?

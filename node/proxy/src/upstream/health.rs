@@ -1,12 +1,13 @@
 //! Health checks of upstreams.
 
-use super::{channel::Channel, problem::Problem, spec::Spec};
+use super::{Settings, channel::Channel, problem::Problem};
 use p2p_config::HealthCheck;
+use p2p_core::ServiceName;
 use p2p_proto::health::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 use std::time::Duration;
-use tonic::Code;
+use tonic::{Code, codec::CompressionEncoding};
 
 /// Timeout of a health check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -14,21 +15,22 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_MAX: usize = 4096;
 
 /// Performs a single health check of the configured kind.
-pub(super) async fn check(spec: &Spec, channel: &Channel) -> Result<(), Problem> {
-    if matches!(spec.health, HealthCheck::Grpc | HealthCheck::Auto) {
+pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Problem> {
+    if matches!(settings.health, HealthCheck::Grpc | HealthCheck::Auto) {
         // Dials first: a dial has its own timeout, and a more precise error than a missing answer.
         channel.get().await?;
     }
     let asked = async {
-        match spec.health {
+        match settings.health {
             HealthCheck::None => Ok(()),
             HealthCheck::Tcp => Ok(channel.knock().await?),
-            HealthCheck::Grpc => ask(spec, channel).await,
-            // A process without the health service has answered nevertheless, so it is healthy.
-            HealthCheck::Auto => match ask(spec, channel).await {
-                Err(Problem::NoHealth) => Ok(()),
-                asked => asked,
-            },
+            HealthCheck::Grpc => ask(name, channel).await.unwrap_or_else(|status| Err(refused(&status))),
+            HealthCheck::Auto => ask(name, channel).await.unwrap_or_else(|status| {
+                // The process has responded. It has no health service, no status in it, or shows that only to its own users.
+                let alive =
+                    [Code::Unimplemented, Code::NotFound, Code::Unauthenticated, Code::PermissionDenied];
+                if alive.contains(&status.code()) { Ok(()) } else { Err(refused(&status)) }
+            }),
         }
     };
     let timeout = |_elapsed| Err(Problem::Timeout("the health check"));
@@ -36,14 +38,14 @@ pub(super) async fn check(spec: &Spec, channel: &Channel) -> Result<(), Problem>
 }
 
 /// Calls `Check` for the service, or for the whole process if the service has no separate state.
-async fn ask(spec: &Spec, channel: &Channel) -> Result<(), Problem> {
-    match ask_for(spec.name.as_str(), channel).await {
-        Err(status) if status.code() == Code::NotFound => {
-            ask_for("", channel).await.unwrap_or_else(|status| Err(refused(&status)))
+async fn ask(name: &ServiceName, channel: &Channel) -> Result<Result<(), Problem>, tonic::Status> {
+    if name.package_pattern().is_none() {
+        match ask_for(name.as_str(), channel).await {
+            Err(status) if status.code() == Code::NotFound => {}
+            asked => return asked,
         }
-        Err(status) => Err(refused(&status)),
-        Ok(answer) => answer,
     }
+    ask_for("", channel).await
 }
 
 fn refused(status: &tonic::Status) -> Problem {
@@ -63,7 +65,10 @@ async fn ask_for(service: &str, channel: &Channel) -> Result<Result<(), Problem>
         Ok(connection) => connection,
         Err(error) => return Ok(Err(error.into())),
     };
-    let mut client = HealthClient::new(connection).max_decoding_message_size(ANSWER_MAX);
+    let mut client = HealthClient::new(connection)
+        .accept_compressed(CompressionEncoding::Gzip)
+        .accept_compressed(CompressionEncoding::Deflate)
+        .max_decoding_message_size(ANSWER_MAX);
     let mut request = tonic::Request::new(HealthCheckRequest { service: service.to_owned() });
     request.set_timeout(CHECK_TIMEOUT);
     match client.check(request).await {

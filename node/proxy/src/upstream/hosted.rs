@@ -1,24 +1,20 @@
 //! All upstreams of a node, with their states and their entries in the registry.
 
 use super::{
-    learn::Learned, metrics::UpstreamMetrics, problem::Problem, relay::Upstream, spec::Spec,
-    state::ServiceFile,
+    Definition, Settings, UpstreamId, learn::Learned, metrics::UpstreamMetrics, problem::Problem, records,
+    relay::Upstream, state::ServiceFile,
 };
-use crate::registry::{LocalService, Registry};
-use bytes::Bytes;
-use p2p_core::{
-    ServiceName,
-    grant::Grant,
-    record::{MAX_OWNER_BYTES, MAX_RECORD_BYTES},
+use crate::{
+    endpoint::Transport,
+    registry::{Offer, Process, Registry},
 };
+use p2p_core::{ServiceName, balancer::Condition, grant::Grant};
 use p2p_identity::IdentityStore;
 use p2p_proto::{
     Timestamp,
-    v1::{ServiceState, UpstreamInfo},
+    v1::{Coverage, ServiceState, UpstreamInfo},
 };
 use p2p_runtime::telemetry::{Metrics, trace::Tracer};
-use p2p_schema::Schema;
-use prost::Message as _;
 use std::{
     collections::BTreeMap,
     sync::{
@@ -27,11 +23,13 @@ use std::{
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
-use tokio::{task::AbortHandle, time::Instant};
+use tokio::{
+    task::{AbortHandle, JoinSet},
+    time::Instant,
+};
 
-/// The maximum size of the records of all services of this node, in bytes. All records of a node share one limit, beyond which
-/// every other node would refuse them.
-const MAX_RECORDS_BYTES: usize = MAX_OWNER_BYTES * 3 / 4;
+/// The upstreams of a node, by id.
+pub(super) type Hosting = BTreeMap<UpstreamId, Hosted>;
 
 /// An upstream and its state.
 #[derive(Debug)]
@@ -47,15 +45,19 @@ pub(super) struct Hosted {
     /// When it last passed a check, or was started.
     pub(super) renewed: (Instant, SystemTime),
     /// Its entry in the registry.
-    pub(super) shown: Option<Shown>,
+    pub(super) shown: Option<Arc<Process>>,
     pub(super) task: Option<AbortHandle>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Shown {
-    state: ServiceState,
-    unresponsive: bool,
-    digest: [u8; 32],
+/// What an upstream would publish, with or without what was `learned` of it.
+pub(super) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learned>) -> Offer {
+    Offer {
+        name: id.name.clone(),
+        instance: id.instance.clone(),
+        labels: settings.labels.as_map().clone(),
+        timeouts: settings.timeouts,
+        described: learned.map(|learned| learned.services.clone()).unwrap_or_default(),
+    }
 }
 
 impl Hosted {
@@ -93,12 +95,14 @@ impl Hosted {
         timed_out && self.asked == ServiceState::Serving && self.learned.is_some()
     }
 
-    fn info(&self) -> UpstreamInfo {
-        let spec = &self.upstream.spec;
+    pub(super) fn info(&self) -> UpstreamInfo {
+        let (id, spec) = (&self.upstream.id, &self.upstream.settings);
         let lease = self.registered.as_ref().and_then(|(_, lease)| *lease);
         let expires = lease.and_then(|lease| self.renewed.1.checked_add(lease));
         UpstreamInfo {
-            url: spec.url.to_string(),
+            name: id.name.to_string(),
+            instance: id.instance.as_str().to_owned(),
+            url: spec.address.to_string(),
             configured: self.registered.is_none(),
             registered_by: self.registered.as_ref().map(|(by, _)| by.clone()).unwrap_or_default(),
             state: self.asked.into(),
@@ -124,12 +128,13 @@ pub struct Upstreams {
     identity: Arc<IdentityStore>,
     pub(super) allow_remote: AtomicBool,
     pub(super) metrics: UpstreamMetrics,
-
-    services: Mutex<BTreeMap<ServiceName, Hosted>>,
+    services: Mutex<Hosting>,
+    /// The tasks that follow the configured processes without a name.
+    pub(super) listings: Mutex<JoinSet<()>>,
     /// Locked by blocking threads only.
     pub(super) file: Arc<Mutex<ServiceFile>>,
-    /// Locked during each change of a registration or state, so that disk and memory agree.
-    pub(super) change: tokio::sync::Mutex<()>,
+    /// The configuration. Locked during each change of it, a registration or a state, so that disk and memory agree.
+    pub(super) change: tokio::sync::Mutex<Vec<Definition>>,
 }
 
 impl Upstreams {
@@ -148,6 +153,7 @@ impl Upstreams {
             allow_remote: allow_remote.into(),
             metrics: metrics.register(UpstreamMetrics::register),
             services: Mutex::default(),
+            listings: Mutex::default(),
             file: Arc::new(Mutex::new(file)),
             change: tokio::sync::Mutex::default(),
         })
@@ -155,126 +161,155 @@ impl Upstreams {
 
     /// Stops watching the upstreams. Calls in flight continue.
     pub fn close(&self) {
+        self.listings.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
         for task in self.services().values().filter_map(|hosted| hosted.task.as_ref()) {
             task.abort();
         }
     }
 
-    pub(super) fn services(&self) -> MutexGuard<'_, BTreeMap<ServiceName, Hosted>> {
+    pub(super) fn services(&self) -> MutexGuard<'_, Hosting> {
         self.services.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The services of all upstreams, with their states.
-    pub fn infos(&self) -> BTreeMap<ServiceName, UpstreamInfo> {
-        self.services().iter().map(|(name, hosted)| (name.clone(), hosted.info())).collect()
+    /// Each upstream with its state, once for every name under which it is published.
+    #[doc(hidden)]
+    pub fn list(&self) -> Vec<(ServiceName, UpstreamInfo)> {
+        let mut all = Vec::new();
+        for (id, hosted) in self.services().iter() {
+            let offer = offer(id, &hosted.upstream.settings, hosted.learned.as_ref());
+            all.extend(offer.names().map(|name| (name.clone(), hosted.info())));
+        }
+        all
     }
 
-    /// Adds an upstream, replacing an earlier one of the same name, and starts watching it.
-    pub(super) fn insert(self: &Arc<Self>, mut hosted: Hosted) {
-        let name = hosted.upstream.name().clone();
+    /// Adds an upstream and starts watching it. Returns the one with the same id that it replaces.
+    pub(super) fn insert(self: &Arc<Self>, mut hosted: Hosted) -> Option<Hosted> {
+        let id = hosted.upstream.id.clone();
         hosted.upstream.metrics.set_healthy(hosted.problem.is_none());
         let mut services = self.services();
-        self.show(&mut hosted);
         hosted.task = Some(tokio::spawn(self.clone().keep_watching(hosted.upstream.clone())).abort_handle());
-        if let Some(before) = services.insert(name, hosted).and_then(|before| before.task) {
-            before.abort();
+        let before = services.insert(id.clone(), hosted);
+        if let Some(task) = before.as_ref().and_then(|before| before.task.as_ref()) {
+            task.abort();
         }
+        self.update(&mut services, &id);
+        self.publish(&services);
+        before
     }
 
-    /// Removes a service and its metrics; calls in flight finish.
-    pub(super) fn remove(&self, name: &ServiceName) -> Option<Hosted> {
-        let removed = self.withdraw(name);
-        self.metrics.forget(name);
-        removed
-    }
-
-    /// Removes a service but keeps its metrics, for one that is being replaced.
-    pub(super) fn withdraw(&self, name: &ServiceName) -> Option<Hosted> {
-        let removed = self.services().remove(name);
-        self.registry.withdraw(name);
+    /// Removes an upstream and its metrics; calls in flight finish.
+    pub(super) fn remove(&self, id: &UpstreamId) -> Option<Hosted> {
+        let mut services = self.services();
+        let removed = services.remove(id);
+        self.publish(&services);
         if let Some(task) = removed.as_ref().and_then(|removed| removed.task.as_ref()) {
             task.abort();
         }
+        self.metrics.forget(id);
         removed
     }
 
-    /// Updates the registry with the state of an upstream. Called with the services locked.
-    pub(super) fn show(&self, hosted: &mut Hosted) {
-        let upstream = &hosted.upstream;
-        // Its name is published before its methods are known, so that callers get UNAVAILABLE instead of UNIMPLEMENTED.
-        let only_name = || {
-            self.granted(&upstream.spec, hosted.registered.is_some()).ok()?;
-            let schema = Arc::new(Schema::decode(Bytes::new()).ok()?);
-            Some(Learned { schema, methods: Vec::new(), asked: None })
-                .filter(|nothing| self.fits(&upstream.spec, nothing).is_ok())
-        };
-        let Some(learned) = hosted.learned.clone().or_else(only_name) else { return };
-        let shows = Shown {
-            state: hosted.state(),
-            unresponsive: hosted.is_unresponsive(),
-            digest: learned.schema.digest(),
-        };
-        if hosted.shown == Some(shows) {
-            return;
-        }
-        let mut service = LocalService::of_process(upstream, learned.methods, learned.schema, shows.state)
-            .with_labels(&upstream.spec.labels);
-        service.unresponsive = shows.unresponsive;
-        match self.registry.host(service) {
-            Ok(()) => hosted.shown = Some(shows),
-            Err(error) => hosted.problem = Some(Problem::Conflict(error.to_string())),
+    /// Updates the registry with the state of an upstream.
+    pub(super) fn show(&self, services: &mut Hosting, id: &UpstreamId) {
+        if self.update(services, id) {
+            self.publish(services);
         }
     }
 
+    fn publish(&self, services: &Hosting) {
+        self.registry
+            .host_processes(&services.values().filter_map(|hosted| hosted.shown.clone()).collect::<Vec<_>>());
+    }
+
+    /// Renews the entry of an upstream for the registry. Returns whether it has changed.
+    fn update(&self, services: &mut Hosting, id: &UpstreamId) -> bool {
+        let Some(hosted) = services.get(id) else { return false };
+        let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_unresponsive());
+        let is_current = |shown: &Arc<Process>| {
+            let same_schema =
+                hosted.learned.as_ref().is_none_or(|it| Arc::ptr_eq(&it.services, &shown.offer.described));
+            (shown.state, shown.unresponsive) == (state, unresponsive) && same_schema
+        };
+        if hosted.shown.as_ref().is_some_and(is_current) {
+            return false;
+        }
+        let offer = offer(id, &upstream.settings, hosted.learned.as_ref());
+        // Its name is published before its methods are known, so that callers get UNAVAILABLE instead of UNIMPLEMENTED.
+        let is_allowed = || self.granted(id, &upstream.settings, hosted.registered.is_some()).is_ok();
+        if hosted.learned.is_none()
+            && !(is_allowed() && self.fits(services, std::slice::from_ref(&offer)).is_ok())
+        {
+            return false;
+        }
+        // A process that comes back starts with a clean record.
+        let running =
+            hosted.shown.as_ref().filter(|shown| shown.takes_calls()).map(|shown| shown.endpoint.clone());
+        let endpoint = running
+            .unwrap_or_else(|| self.registry.endpoint(&id.name, Transport::Upstream(upstream.clone())));
+        let coverage = if offer.described.is_empty() { Coverage::All } else { Coverage::Unlisted };
+        let process = Process { offer, state, unresponsive, coverage, endpoint, handler: upstream.handler() };
+        if process.takes_calls() {
+            process.endpoint.set_condition(if unresponsive {
+                Condition::Unresponsive
+            } else {
+                Condition::Responsive
+            });
+        }
+        services.entry(id.clone()).and_modify(|hosted| hosted.shown = Some(Arc::new(process)));
+        true
+    }
+
     /// Whether this node may provide a service through an upstream.
-    pub(super) fn granted(&self, spec: &Spec, registered: bool) -> Result<(), Problem> {
-        let name = &spec.name;
+    pub(super) fn granted(
+        &self,
+        id: &UpstreamId,
+        settings: &Settings,
+        registered: bool,
+    ) -> Result<(), Problem> {
+        let name = &id.name;
+        if name.is_reserved() {
+            let why =
+                format!("{name} is reserved: the package p2p, health and reflection are the node's own");
+            return Err(Problem::NotGranted(why));
+        }
         let identity = self.identity.current();
         let certificate = identity.certificate();
         if !certificate.may_provide(name) {
             let granted = certificate.grant.as_ref().map(Grant::globs).unwrap_or_default().join(", ");
             return Err(Problem::NotGranted(format!(
-                "the certificate of this node grants {}, but not {name}; a join token with --allow-service grants others",
-                if name.is_reserved() {
-                    "no services of the packages p2p and grpc"
-                } else {
-                    granted.as_str()
-                }
+                "the certificate of this node grants {granted}, but not {name}; a join token with --allow-service grants others"
             )));
         }
-        if registered && !spec.url.is_loopback() && !self.allow_remote.load(Ordering::Relaxed) {
-            return Err(Problem::NotGranted(format!(
-                "{} is not on this host; set register_remote_upstreams: true in the configuration of this node to allow that",
-                spec.url
-            )));
-        }
-        Ok(())
+        if registered { self.may_dial(settings) } else { Ok(()) }
     }
 
-    /// Whether the service can be published together with the existing ones.
-    pub(super) fn fits(&self, spec: &Spec, learned: &Learned) -> Result<(), Problem> {
-        let name = &spec.name;
-        if let Some(conflict) = self.registry.conflict(&learned.methods) {
-            return Err(Problem::Conflict(conflict));
+    /// Whether a registration may name this address.
+    pub(super) fn may_dial(&self, settings: &Settings) -> Result<(), Problem> {
+        if settings.address.is_local() || self.allow_remote.load(Ordering::Relaxed) {
+            return Ok(());
         }
-        let local = self.registry.local();
-        if local.get(name).is_some_and(|service| !service.upstream) {
-            return Err(Problem::Conflict(format!("this node implements {name} itself")));
+        Err(Problem::NotGranted(format!(
+            "{} is not on this host; set register_remote_upstreams: true in the configuration of this node to allow that",
+            settings.address
+        )))
+    }
+
+    /// Whether `offers` can be published together with the other `services`.
+    pub(super) fn fits(&self, services: &Hosting, offers: &[Offer]) -> Result<(), Problem> {
+        offers.iter().try_for_each(|offer| self.agrees(offer))?;
+        let is_replaced = |known: &Offer| {
+            offers.iter().any(|new| (&new.name, &new.instance) == (&known.name, &known.instance))
+        };
+        let others = services.values().filter_map(|hosted| Some(&hosted.shown.as_ref()?.offer));
+        records::check(others.filter(|known| !is_replaced(known)).chain(offers))
+    }
+
+    /// Whether `offer` agrees with the services of the cluster.
+    pub(super) fn agrees(&self, offer: &Offer) -> Result<(), Problem> {
+        if self.registry.local().get(&offer.name).is_some_and(|service| !service.upstream) {
+            return Err(Problem::Conflict(format!("this node implements {} itself", offer.name)));
         }
-        let others = local.values().filter(|service| !service.name.is_reserved() && service.name != *name);
-        let others: usize = others.map(|service| service.record().encoded_len()).sum();
-        let methods = learned.methods.iter().map(|method| method.path.method().len() + 16);
-        let labels = spec.labels.as_map().iter().map(|(name, value)| name.len() + value.len() + 16);
-        let own = methods.chain(labels).sum::<usize>() + 1024;
-        if own > MAX_RECORD_BYTES {
-            let what = format!("its methods and labels take more than {MAX_RECORD_BYTES} bytes together");
-            return Err(Problem::Bounds(what));
-        }
-        if others + own > MAX_RECORDS_BYTES {
-            return Err(Problem::Bounds(format!(
-                "with them, the records of this node's services would exceed {MAX_RECORDS_BYTES} bytes"
-            )));
-        }
-        Ok(())
+        let conflict = offer.described.iter().find_map(|service| self.registry.conflict(&service.methods));
+        conflict.map_or(Ok(()), |conflict| Err(Problem::Conflict(conflict)))
     }
 }

@@ -1,66 +1,140 @@
-//! Discovery of an upstream's methods: from the descriptors in its settings, or by gRPC reflection, v1 with a fallback to
-//! v1alpha.
+//! Discovery of an upstream's services and methods: from the descriptors in its settings, or by gRPC reflection, v1 with a
+//! fallback to v1alpha. Without either, it is served without a schema.
 
 use super::{
+    Settings,
     channel::Channel,
-    descriptors::{Files, MAX_BYTES},
+    descriptors::{self, Files, MAX_BYTES},
     health::{broken, short},
     problem::Problem,
-    spec::Spec,
 };
-use p2p_core::{ServiceName, method::MethodInfo, suggest};
+use crate::registry::Described;
+use p2p_config::service::MAX_SERVICES;
+use p2p_core::{ServiceName, suggest};
 use p2p_schema::Schema;
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
+use tonic::{Code, codec::CompressionEncoding};
 
-/// Timeout for all reflection requests together.
+/// Timeout for all reflection requests about one service together.
 const LEARN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of service names considered for a hint.
 const LISTED_MAX: usize = 64;
 
-/// The discovered methods of a service.
+/// What is known of an upstream's schema.
 #[derive(Clone, Debug)]
 pub(super) struct Learned {
-    pub(super) schema: Arc<Schema>,
-    pub(super) methods: Vec<MethodInfo>,
+    /// Empty if it has none.
+    pub(super) services: Arc<[Described]>,
     /// When the connection used for this was opened. Another process may answer over a later connection.
     pub(super) asked: Option<Instant>,
 }
 
-/// Discovers the methods of `spec`'s service.
-pub(super) async fn learn(spec: &Spec, channel: &Channel) -> Result<Learned, Problem> {
-    let files = match &spec.descriptors {
-        Some(encoded) => Files::of_set(encoded)?,
-        None => {
-            let timeout = |_elapsed| Err(Problem::Timeout("reflection requests"));
-            tokio::time::timeout(LEARN_TIMEOUT, reflect(&spec.name, channel)).await.unwrap_or_else(timeout)?
+/// Discovers the methods of the services that `name` stands for.
+pub(super) async fn learn(
+    name: &ServiceName,
+    settings: &Settings,
+    channel: &Channel,
+) -> Result<Learned, Problem> {
+    let services = match &settings.descriptors {
+        Some(encoded) => {
+            let schema = build(Files::of_set(encoded)?).await?;
+            let names = included(name, services_in(&schema))?;
+            names.into_iter().map(|name| described(name, schema.clone())).collect::<Result<_, _>>()?
         }
+        None if settings.reflection => match reflect_all(name, channel).await {
+            Err(Problem::NoReflection) => Vec::new(),
+            reflected => reflected?,
+        },
+        None => Vec::new(),
     };
-    let asked = channel.oldest();
-    let name = spec.name.clone();
-    // Off the async threads, since there may be a megabyte of descriptors.
-    let built = tokio::task::spawn_blocking(move || files.schema(&name)).await;
-    let (schema, methods) = built.map_err(|_| Problem::Descriptors("reading them failed".to_owned()))??;
-    Ok(Learned { schema: Arc::new(schema), methods, asked })
+    Ok(Learned { services: services.into(), asked: channel.oldest() })
 }
 
-async fn reflect(service: &ServiceName, channel: &Channel) -> Result<Files, Problem> {
-    match v1::reflect(service, channel).await {
-        Err(Problem::NoReflection) => v1alpha::reflect(service, channel).await,
-        reflected => reflected,
+/// The user services that the descriptors or the reflection of an upstream list; at least one.
+pub(super) async fn list(settings: &Settings, channel: &Channel) -> Result<Vec<ServiceName>, Problem> {
+    let names = match &settings.descriptors {
+        Some(encoded) => services_in(&*build(Files::of_set(encoded)?).await?),
+        None => reflected_names(channel).await?,
+    };
+    bounded(user_services(&names).collect(), || "it lists no user services".to_owned())
+}
+
+async fn reflect_all(name: &ServiceName, channel: &Channel) -> Result<Vec<Described>, Problem> {
+    let names = match name.package_pattern() {
+        Some(_) => included(name, reflected_names(channel).await?)?,
+        // Not every server lists all that it can describe.
+        None => vec![name.clone()],
+    };
+    let mut services = Vec::new();
+    for name in names {
+        let files = either_version(v1::reflect(&name, channel), v1alpha::reflect(&name, channel)).await?;
+        services.push(described(name, build(files).await?)?);
+    }
+    Ok(services)
+}
+
+async fn reflected_names(channel: &Channel) -> Result<Vec<String>, Problem> {
+    either_version(v1::list(channel), v1alpha::list(channel)).await
+}
+
+async fn either_version<T>(
+    v1: impl Future<Output = Result<T, Problem>>,
+    v1alpha: impl Future<Output = Result<T, Problem>>,
+) -> Result<T, Problem> {
+    let asked = async {
+        match v1.await {
+            Err(Problem::NoReflection) => v1alpha.await,
+            reflected => reflected,
+        }
+    };
+    tokio::time::timeout(LEARN_TIMEOUT, asked).await.unwrap_or(Err(Problem::Timeout("reflection requests")))
+}
+
+/// Off the async threads, since there may be a megabyte of descriptors.
+async fn build(files: Files) -> Result<Arc<Schema>, Problem> {
+    let built = tokio::task::spawn_blocking(move || files.schema()).await;
+    built.map_err(|_| Problem::Descriptors("reading them failed".to_owned()))?.map(Arc::new)
+}
+
+fn described(name: ServiceName, schema: Arc<Schema>) -> Result<Described, Problem> {
+    Ok(Described { methods: descriptors::methods(&schema, &name)?, name, schema })
+}
+
+fn services_in(schema: &Schema) -> Vec<String> {
+    schema.pool().services().map(|service| service.full_name().to_owned()).collect()
+}
+
+fn user_services(names: &[String]) -> impl Iterator<Item = ServiceName> {
+    names.iter().filter_map(|name| name.parse::<ServiceName>().ok()).filter(|name| !name.is_reserved())
+}
+
+/// Those of `names` that `wanted` stands for; at least one.
+fn included(wanted: &ServiceName, names: Vec<String>) -> Result<Vec<ServiceName>, Problem> {
+    let found = user_services(&names).filter(|name| wanted.includes(name.as_str())).collect();
+    bounded(found, || listed(wanted, &names))
+}
+
+fn bounded(names: BTreeSet<ServiceName>, hint: impl FnOnce() -> String) -> Result<Vec<ServiceName>, Problem> {
+    match names.len() {
+        0 => Err(unknown(hint())),
+        1..=MAX_SERVICES => Ok(names.into_iter().collect()),
+        _ => Err(Problem::Bounds(format!("more than {MAX_SERVICES} services"))),
     }
 }
 
 /// The services that the upstream implements, as a hint in case the name was misspelt.
-fn listed(service: &ServiceName, mut names: Vec<String>) -> String {
-    names.retain(|name| name.parse::<ServiceName>().is_ok_and(|name| !name.is_reserved()));
-    names.truncate(LISTED_MAX);
-    match suggest::nearest(service.as_str(), names.iter().map(String::as_str)) {
+fn listed(wanted: &ServiceName, names: &[String]) -> String {
+    let names: Vec<String> = user_services(names).take(LISTED_MAX).map(|name| name.to_string()).collect();
+    let patterns: Vec<String> =
+        names.iter().filter_map(|name| Some(format!("{}.*", name.rsplit_once('.')?.0))).collect();
+    let alike = if wanted.package_pattern().is_some() { &patterns } else { &names };
+    match suggest::nearest(wanted.as_str(), alike.iter().map(String::as_str)) {
         Some(near) => format!("did you mean {near}?"),
         None if names.is_empty() => "it lists no user services".to_owned(),
         None => format!("it lists {}", short(&names.join(", "))),
@@ -95,8 +169,10 @@ macro_rules! reflection {
                 async fn begin(channel: &Channel, first: Ask) -> Result<Self, Problem> {
                     let connection = channel.get().await?;
                     let (asking, questions) = mpsc::channel(1);
-                    let mut client =
-                        ServerReflectionClient::new(connection).max_decoding_message_size(MAX_BYTES);
+                    let mut client = ServerReflectionClient::new(connection)
+                        .accept_compressed(CompressionEncoding::Gzip)
+                        .accept_compressed(CompressionEncoding::Deflate)
+                        .max_decoding_message_size(MAX_BYTES);
                     // Some servers send even their headers only after the first question.
                     if asking.send(question(first)).await.is_err() {
                         return Err(Problem::Reflection("the stream ended".to_owned()));
@@ -130,7 +206,8 @@ macro_rules! reflection {
                     return problem;
                 }
                 let code = status.code();
-                if code == Code::Unimplemented {
+                // The node has none of the service's own credentials.
+                if matches!(code, Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied) {
                     Problem::NoReflection
                 } else if code == Code::NotFound {
                     unknown(String::new())
@@ -159,7 +236,7 @@ macro_rules! reflection {
             }
 
             /// The services that the upstream lists.
-            async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
+            pub(super) async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
                 let mut talk = Conversation::begin(channel, Ask::ListServices(String::new())).await?;
                 match talk.answer().await? {
                     Answer::ListServicesResponse(list) => {
@@ -182,10 +259,10 @@ macro_rules! reflection {
                 // Some servers answer with NOT_FOUND, others end the stream with it.
                 let (mut talk, answer) = match begun.await {
                     Ok((_, Answer::ErrorResponse(error))) if error.error_code == not_found => {
-                        return Err(unknown(listed(service, list(channel).await?)));
+                        return Err(unknown(listed(service, &list(channel).await?)));
                     }
                     Err(problem) if is_unknown(&problem) => {
-                        return Err(unknown(listed(service, list(channel).await?)));
+                        return Err(unknown(listed(service, &list(channel).await?)));
                     }
                     begun => begun?,
                 };

@@ -1,8 +1,7 @@
 //! Metrics of upstreams. Labels are bounded: services are those of this node, reasons a closed set.
 
-use super::{dial::DialError, problem::Problem};
+use super::{UpstreamId, dial::DialError, problem::Problem};
 use p2p_config::service::MAX_SERVICES;
-use p2p_core::ServiceName;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{
@@ -83,7 +82,7 @@ impl UpstreamMetrics {
     }
 
     /// Creates all series of a service. If it replaces an earlier one, the existing series continue.
-    pub(super) fn of(&self, service: &ServiceName) -> ServiceMetrics {
+    pub(super) fn of(&self, service: &UpstreamId) -> ServiceMetrics {
         let labels = service_labels(service);
         ServiceMetrics {
             calls: counters(&self.calls, service, call_failures()),
@@ -99,7 +98,7 @@ impl UpstreamMetrics {
     }
 
     /// Removes the series of a service that is gone, so that registering ever new names does not accumulate series.
-    pub(super) fn forget(&self, service: &ServiceName) {
+    pub(super) fn forget(&self, service: &UpstreamId) {
         let labels = |reason| FailureLabels { service: service.to_string(), reason };
         for reason in call_failures() {
             self.calls.remove(&labels(reason));
@@ -150,7 +149,7 @@ fn count(counters: &BTreeMap<&'static str, Counter>, reason: &'static str) {
 
 fn counters(
     family: &Family<FailureLabels, Counter>,
-    service: &ServiceName,
+    service: &UpstreamId,
     reasons: impl Iterator<Item = &'static str>,
 ) -> BTreeMap<&'static str, Counter> {
     let labels = |reason| FailureLabels { service: service.to_string(), reason };
@@ -168,7 +167,7 @@ fn problems() -> impl Iterator<Item = &'static str> {
     Problem::WORDS.into_iter().chain(DialError::WORDS)
 }
 
-fn service_labels(service: &ServiceName) -> ServiceLabels {
+fn service_labels(service: &UpstreamId) -> ServiceLabels {
     ServiceLabels { service: service.to_string() }
 }
 
@@ -186,7 +185,7 @@ mod tests {
             encode(&mut text, &registry).expect("text");
             text.matches("service=\"ci.Run1\"").count()
         };
-        let service: ServiceName = "ci.Run1".parse().expect("a name");
+        let service = UpstreamId::parse("ci.Run1").expect("a name");
         let of_service = metrics.of(&service);
         let reasons = of_service.calls.len() + of_service.checks.len();
         assert_eq!(shown(), reasons + 2, "each from the start, and two gauges");

@@ -2,7 +2,8 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `spec` | the definition of an upstream, configured or registered |
+//! | `definition` | an upstream, configured or registered |
+//! | `spec` | the released API, as adapters |
 //! | `channel` `connection` | its pool of HTTP/2 connections; a single connection and its capacity for calls |
 //! | `dial` | connecting: DNS, TCP, TLS and HTTP/2 |
 //! | `preface` | detection of the protocol by the first bytes received |
@@ -11,6 +12,8 @@
 //! | `health` | health checks |
 //! | `problem` | everything that can be wrong with it, with labels for metrics |
 //! | `configured` | upstreams in the configuration: starting them, and applying a reload |
+//! | `listing` | entries of the configuration without a name, which stand for all services of their process |
+//! | `records` | whether other nodes will accept what they publish |
 //! | `hosted` | all upstreams of the node, and their states |
 //! | `orders` | commands of admins: register, deregister, set the state |
 //! | `watch` | the task of each upstream: discovers methods, checks health, updates the registry |
@@ -29,24 +32,31 @@ mod body;
 mod channel;
 mod configured;
 mod connection;
+mod definition;
 mod descriptors;
 mod dial;
 mod health;
 mod hosted;
 mod learn;
+mod listing;
 mod metrics;
 mod orders;
 mod preface;
 mod problem;
+mod records;
 mod relay;
 mod spec;
 mod state;
 mod status;
 mod watch;
 
+pub use definition::LoadError;
+#[doc(hidden)]
+pub use definition::{Definition, Settings, UpstreamId};
 pub use hosted::Upstreams;
-pub use orders::Registration;
+#[doc(hidden)]
+pub use orders::{Registered, Selector};
 pub use problem::Problem;
 pub(crate) use relay::Upstream;
-pub use spec::{LoadError, Spec};
+pub use spec::{Registration, Spec};
 pub use state::ServiceFile;

@@ -2,102 +2,210 @@
 //! its caller disconnects, so that disk and memory agree.
 
 use super::{
+    Definition, Settings, UpstreamId,
     channel::Channel,
     health,
-    hosted::{Hosted, Upstreams},
-    learn::learn,
+    hosted::{Hosted, Upstreams, offer},
+    learn::{Learned, learn, list},
     problem::Problem,
     relay::Upstream,
-    spec::Spec,
     state::{Stored, StoredRegistration, state_of},
 };
-use p2p_config::service::MAX_SERVICES;
+use p2p_config::{HealthCheck, InstanceName, service::MAX_SERVICES};
 use p2p_core::{ServiceName, suggest};
-use p2p_proto::v1::ServiceState;
+use p2p_proto::v1::{ServiceState, UpstreamInfo};
 use p2p_runtime::error::{Fault, Reason};
 use std::{
+    collections::BTreeSet,
     sync::{Arc, PoisonError},
     time::Duration,
 };
 
-/// A request to register an upstream.
+/// The upstreams that a command is for.
 #[derive(Clone, Debug)]
-pub struct Registration {
-    /// The upstream.
-    pub spec: Spec,
-    /// The admin who requests it.
-    pub by: String,
-    /// How long it remains after the last successful health check; `None` for ever.
-    pub lease: Option<Duration>,
+pub struct Selector {
+    /// A service or pattern, as it was registered or configured.
+    pub name: ServiceName,
+    /// `None` for all instances.
+    pub instance: Option<InstanceName>,
+}
+
+/// The result of a registration.
+#[derive(Debug, Default)]
+pub struct Registered {
+    /// The services, or the pattern.
+    pub names: Vec<ServiceName>,
+    /// The registrations that they replaced.
+    pub replaced: Vec<UpstreamInfo>,
+    /// What could not be checked, or was left out.
+    pub warnings: Vec<String>,
+}
+
+/// An upstream that has passed all checks for its registration.
+struct Candidate {
+    id: UpstreamId,
+    channel: Channel,
+    learned: Learned,
+    problem: Option<Problem>,
 }
 
 impl Upstreams {
-    /// Discovers an upstream's methods, saves the registration to disk, and starts serving it. A service that was drained or
-    /// disabled before stays so.
+    /// Discovers an upstream's methods, saves the registration to disk, and starts serving it. An instance that was drained or
+    /// disabled before stays so. The registration ends once no health check has passed for `lease`.
     ///
     /// # Errors
     ///
     /// If the upstream is not allowed or unusable, or cannot be saved. Nothing has changed in that case.
-    pub async fn register(self: &Arc<Self>, registration: Registration) -> Result<(), Fault> {
-        let spec = &registration.spec;
-        self.may_register(spec)?;
-        let refused = |problem: Problem| {
-            self.metrics.refused(problem.word());
-            let why = format!("{} at {} is not registered: {problem}", spec.name, spec.url);
-            Fault::new(Reason::Precondition, why)
-        };
-        let channel = Channel::new(spec).map_err(refused)?;
-        let learned = learn(spec, &channel).await.map_err(refused)?;
-        self.fits(spec, &learned).map_err(refused)?;
-        let problem = health::check(spec, &channel).await.err();
+    #[doc(hidden)]
+    pub async fn add(
+        self: &Arc<Self>,
+        definition: Definition,
+        by: String,
+        lease: Option<Duration>,
+    ) -> Result<Registered, Fault> {
+        let mut registered = Registered::default();
+        let mut candidates = Vec::new();
+        for id in self.ids_of(&definition, &mut registered.warnings).await? {
+            let examined = self.examine(&id, &definition.settings).await;
+            let candidate =
+                examined.map_err(|problem| self.refusal(Some(&id), &definition.settings, &problem))?;
+            if candidate.learned.services.is_empty() {
+                registered.warnings.push(format!(
+                    "{} has no schema, so its name could not be checked. Clients with their own stubs can call it; for JSON and \
+                     reflection, register it with --proto FILE or --descriptors FILE",
+                    id.name
+                ));
+            }
+            candidates.push(candidate);
+        }
 
-        let this = self.clone();
+        let (this, settings) = (self.clone(), definition.settings);
         let commit = tokio::spawn(async move {
             let _change = this.change.lock().await;
-            let Registration { spec, by, lease } = registration;
             // Checked again, since others may have registered in the meantime.
-            this.may_register(&spec)?;
-            let stored = StoredRegistration::new(&spec, by.clone(), lease);
-            let (key, asked) = (spec.name.to_string(), this.stored_state(&spec.name));
-            this.save(move |kept| kept.services.entry(key).or_default().registration = Some(stored)).await?;
-            let upstream = Upstream::new(spec.clone(), channel, &this.metrics);
-            let hosted = Hosted::new(upstream, Some((by, lease)), asked);
-            this.insert(Hosted { learned: Some(learned), problem, ..hosted });
-            p2p_runtime::info!(service = %spec.name, upstream = %spec.url, "service registered");
-            Ok(())
+            let ids: Vec<_> = candidates.iter().map(|candidate| candidate.id.clone()).collect();
+            ids.iter().try_for_each(|id| this.may_register(id, &settings))?;
+            this.has_room(&ids)?;
+            let offers: Vec<_> =
+                candidates.iter().map(|it| offer(&it.id, &settings, Some(&it.learned))).collect();
+            this.fits(&this.services(), &offers)
+                .map_err(|problem| this.refusal(ids.first(), &settings, &problem))?;
+            let stored = StoredRegistration::new(&settings, by.clone(), lease);
+            this.save(move |kept| {
+                for id in ids {
+                    kept.services.entry(id.to_string()).or_default().registration = Some(stored.clone());
+                }
+            })
+            .await?;
+            let states = this.stored().services;
+            for Candidate { id, channel, learned, problem } in candidates {
+                p2p_runtime::info!(service = %id, upstream = %settings.address, "service registered");
+                let asked =
+                    states.get(&id.to_string()).map_or(ServiceState::Serving, |it| state_of(&it.state));
+                registered.names.push(id.name.clone());
+                let upstream = Upstream::new(id, settings.clone(), channel, &this.metrics);
+                let hosted = Hosted::new(upstream, Some((by.clone(), lease)), asked);
+                let before = this.insert(Hosted { learned: Some(learned), problem, ..hosted });
+                registered.replaced.extend(before.map(|before| before.info()));
+            }
+            Ok(registered)
         });
         commit.await.map_err(Fault::internal)?
     }
 
-    /// Checks that an upstream is allowed, and that there is room for it.
-    fn may_register(&self, spec: &Spec) -> Result<(), Fault> {
-        self.granted(spec, true).map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
-        let name = &spec.name;
-        let (registered, count) = {
-            let services = self.services();
-            (services.get(name).map(|known| known.registered.is_some()), services.len())
-        };
-        let why = match registered {
-            Some(true) => return Ok(()),
-            Some(false) => {
-                format!("{name} is in the configuration of this node (services:); change it there")
+    /// The upstreams that `definition` stands for. Listed services that this node may not register become `warnings`.
+    async fn ids_of(
+        &self,
+        definition: &Definition,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<UpstreamId>, Fault> {
+        let settings = &definition.settings;
+        let names = match &definition.name {
+            Some(name) => vec![name.clone()],
+            None => {
+                self.may_dial(settings).map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
+                let listed = async { list(settings, &Channel::new(settings)?).await };
+                listed.await.map_err(|problem| self.refusal(None, settings, &problem))?
             }
-            None if count < MAX_SERVICES => return Ok(()),
-            None => format!("this node already has {MAX_SERVICES} upstream services; deregister one first"),
         };
-        Err(Fault::new(Reason::Precondition, why))
+        let (mut ids, mut refusal) = (Vec::new(), None);
+        for id in names.into_iter().map(|name| definition.id(name)) {
+            match self.may_register(&id, settings) {
+                Ok(()) => ids.push(id),
+                Err(fault) => {
+                    warnings.push(format!("{id} was left out: {fault}"));
+                    refusal = Some(fault);
+                }
+            }
+        }
+        self.has_room(&ids)?;
+        refusal.filter(|_| ids.is_empty()).map_or(Ok(ids), Err)
     }
 
-    /// Removes a registration. Returns the number of calls still in flight, which finish.
+    async fn examine(&self, id: &UpstreamId, settings: &Settings) -> Result<Candidate, Problem> {
+        let channel = Channel::new(settings)?;
+        let works_elsewhere =
+            |known: &Hosted| known.problem.is_none() && known.upstream.settings.address != settings.address;
+        // A mistyped address must not replace one that works.
+        if settings.health != HealthCheck::None && self.services().get(id).is_some_and(works_elsewhere) {
+            channel.get().await?;
+        }
+        let learned = learn(&id.name, settings, &channel).await?;
+        let problem = health::check(&id.name, settings, &channel).await.err();
+        Ok(Candidate { id: id.clone(), channel, learned, problem })
+    }
+
+    fn refusal(&self, id: Option<&UpstreamId>, settings: &Settings, problem: &Problem) -> Fault {
+        self.metrics.refused(problem.word());
+        let what = id.map_or_else(|| "the process".to_owned(), ToString::to_string);
+        Fault::new(
+            Reason::Precondition,
+            format!("{what} at {} is not registered: {problem}", settings.address),
+        )
+    }
+
+    fn may_register(&self, id: &UpstreamId, settings: &Settings) -> Result<(), Fault> {
+        self.granted(id, settings, true)
+            .map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
+        if self.services().get(id).is_some_and(|known| known.registered.is_none()) {
+            let why = format!("{id} is in the configuration of this node (services:); change it there");
+            return Err(Fault::new(Reason::Precondition, why));
+        }
+        Ok(())
+    }
+
+    fn has_room(&self, ids: &[UpstreamId]) -> Result<(), Fault> {
+        let services = self.services();
+        let count = services.len();
+        if count + ids.iter().filter(|id| !services.contains_key(id)).count() > MAX_SERVICES {
+            let why = format!(
+                "this node already has {count} upstream services, and takes {MAX_SERVICES}; deregister some first"
+            );
+            return Err(Fault::new(Reason::Precondition, why));
+        }
+        Ok(())
+    }
+
+    /// Removes registrations. Returns the number of calls still in flight, which finish.
     ///
     /// # Errors
     ///
     /// If there is none, or the change cannot be saved.
-    pub async fn deregister(self: &Arc<Self>, name: &ServiceName) -> Result<u32, Fault> {
-        let (this, name) = (self.clone(), name.clone());
+    #[doc(hidden)]
+    pub async fn delete(self: &Arc<Self>, selector: Selector) -> Result<u32, Fault> {
+        let this = self.clone();
         let commit = tokio::spawn(async move {
             let _change = this.change.lock().await;
-            this.forget(&name, Stored::remove).await
+            let mut ids = this.select(&selector)?;
+            ids.retain(|id| this.services().get(id).is_some_and(|hosted| hosted.registered.is_some()));
+            if ids.is_empty() {
+                let name = &selector.name;
+                let why = format!(
+                    "{name} is in the configuration of this node (services:); remove it there, or disable it"
+                );
+                return Err(Fault::new(Reason::Precondition, why));
+            }
+            this.forget(&ids, Stored::remove).await
         });
         commit.await.map_err(Fault::internal)?
     }
@@ -107,83 +215,91 @@ impl Upstreams {
         let (this, upstream) = (self.clone(), upstream.clone());
         let commit = tokio::spawn(async move {
             let _change = this.change.lock().await;
-            let present = this.services().get(upstream.name()).map(|hosted| hosted.upstream.clone());
+            let present = this.services().get(&upstream.id).map(|hosted| hosted.upstream.clone());
             if present.is_some_and(|present| Arc::ptr_eq(&present, &upstream)) {
-                this.forget(upstream.name(), Stored::end_registration).await?;
+                this.forget(std::slice::from_ref(&upstream.id), Stored::end_registration).await?;
             }
             Ok(())
         });
         commit.await.map_err(Fault::internal)?
     }
 
-    /// Removes a registration, with `change` locked. `on_disk` does so in the file.
-    async fn forget(&self, name: &ServiceName, on_disk: fn(&mut Stored, &str)) -> Result<u32, Fault> {
-        if self.is_configured(name)? {
-            return Err(Fault::new(
-                Reason::Precondition,
-                format!(
-                    "{name} is in the configuration of this node (services:); remove it there, or disable it"
-                ),
-            ));
+    /// Removes registrations, with `change` locked. `on_disk` does so in the file.
+    async fn forget(&self, ids: &[UpstreamId], on_disk: fn(&mut Stored, &str)) -> Result<u32, Fault> {
+        let keys: Vec<String> = ids.iter().map(ToString::to_string).collect();
+        self.save(move |stored| keys.iter().for_each(|key| on_disk(stored, key))).await?;
+        let mut in_flight = 0;
+        for id in ids {
+            in_flight += self.remove(id).map_or(0, |hosted| hosted.upstream.in_flight());
+            p2p_runtime::info!(service = %id, "service deregistered");
         }
-        let key = name.to_string();
-        self.save(move |stored| on_disk(stored, &key)).await?;
-        let removed = self.remove(name);
-        p2p_runtime::info!(service = %name, "service deregistered");
-        Ok(removed.map_or(0, |hosted| hosted.upstream.in_flight()))
+        Ok(in_flight)
     }
 
-    /// Enables, drains or disables an upstream's service. The state survives restarts.
+    /// Enables, drains or disables upstreams. The state survives restarts.
     ///
     /// # Errors
     ///
-    /// If there is no such service, or the change cannot be saved.
-    pub async fn set_state(self: &Arc<Self>, name: &ServiceName, state: ServiceState) -> Result<(), Fault> {
-        let (this, name) = (self.clone(), name.clone());
+    /// If there is no such upstream, or the change cannot be saved.
+    #[doc(hidden)]
+    pub async fn change_state(
+        self: &Arc<Self>,
+        selector: Selector,
+        state: ServiceState,
+    ) -> Result<(), Fault> {
+        let this = self.clone();
         let commit = tokio::spawn(async move {
             let _change = this.change.lock().await;
-            let configured = this.is_configured(&name)?;
-            let key = name.to_string();
+            let ids = this.select(&selector)?;
+            let keys: Vec<String> = ids.iter().map(ToString::to_string).collect();
             this.save(move |stored| {
-                let service = stored.services.entry(key.clone()).or_default();
-                service.state = state.word().to_owned();
-                // A configured service that is serving needs no entry, unless it overrides a registration.
-                if configured && state == ServiceState::Serving && service.registration.is_none() {
-                    stored.services.remove(&key);
+                for key in keys {
+                    let service = stored.services.entry(key.clone()).or_default();
+                    service.state = state.word().to_owned();
+                    // A configured service that is serving needs no entry, unless it overrides a registration.
+                    if state == ServiceState::Serving && service.registration.is_none() {
+                        stored.services.remove(&key);
+                    }
                 }
             })
             .await?;
-            if let Some(hosted) = this.services().get_mut(&name) {
-                hosted.asked = state;
-                this.show(hosted);
+            let mut services = this.services();
+            for id in ids {
+                services.entry(id.clone()).and_modify(|hosted| hosted.asked = state);
+                this.show(&mut services, &id);
+                p2p_runtime::info!(service = %id, state = state.word(), "service state changed");
             }
-            p2p_runtime::info!(service = %name, state = state.word(), "service state changed");
             Ok(())
         });
         commit.await.map_err(Fault::internal)?
     }
 
-    /// Whether the upstream of `name` comes from the configuration rather than a registration.
-    fn is_configured(&self, name: &ServiceName) -> Result<bool, Fault> {
+    /// The upstreams that `selector` names; at least one.
+    fn select(&self, Selector { name, instance }: &Selector) -> Result<Vec<UpstreamId>, Fault> {
         let services = self.services();
-        if let Some(hosted) = services.get(name) {
-            return Ok(hosted.registered.is_none());
+        let named = || services.keys().filter(|id| id.name == *name);
+        let ids: Vec<_> =
+            named().filter(|id| instance.as_ref().is_none_or(|it| *it == id.instance)).cloned().collect();
+        if !ids.is_empty() {
+            return Ok(ids);
         }
-        let next = match suggest::nearest(name.as_str(), services.keys().map(ServiceName::as_str)) {
-            Some(known) => format!("did you mean {known}?"),
-            None => "ask the node that has one (`p2pctl services list -o wide`)".to_owned(),
+        let names: BTreeSet<&ServiceName> = services.keys().map(|id| &id.name).collect();
+        let why = if let Some(instance) = instance.as_ref().filter(|_| names.contains(name)) {
+            let known: Vec<_> = named().map(|id| id.instance.to_string()).collect();
+            format!("{name} has no instance {instance} on this node, only {}", known.join(", "))
+        } else if let Some(pattern) = names.iter().rev().find(|known| known.includes(name.as_str())) {
+            format!("this node provides {name} as part of '{pattern}'; name that instead")
+        } else if let Some(known) = suggest::nearest(name.as_str(), names.iter().map(|name| name.as_str())) {
+            format!("this node has no upstream for {name}; did you mean {known}?")
+        } else {
+            format!(
+                "this node has no upstream for {name}; ask the node that has one (`p2pctl services list -o wide`)"
+            )
         };
-        Err(Fault::new(Reason::NotFound, format!("this node has no upstream for {name}; {next}")))
+        Err(Fault::new(Reason::NotFound, why))
     }
 
-    /// The state that an admin last set. Never blocks while `change` is locked: whoever changes the file holds that.
-    fn stored_state(&self, name: &ServiceName) -> ServiceState {
-        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        let service = file.stored.services.get(name.as_str());
-        service.map_or(ServiceState::Serving, |service| state_of(&service.state))
-    }
-
-    async fn save(&self, change: impl FnOnce(&mut Stored) + Send + 'static) -> Result<(), Fault> {
+    pub(super) async fn save(&self, change: impl FnOnce(&mut Stored) + Send + 'static) -> Result<(), Fault> {
         let file = self.file.clone();
         let saved = tokio::task::spawn_blocking(move || {
             file.lock().unwrap_or_else(PoisonError::into_inner).change(change)
@@ -199,7 +315,7 @@ impl Upstreams {
 pub(super) mod tests {
     use super::*;
     use crate::{
-        registry::Registry,
+        registry::{Registry, Timeouts},
         upstream::{ServiceFile, state::StoredService},
     };
     use p2p_config::{HealthCheck, Labels, service::HEALTH_INTERVAL};
@@ -238,11 +354,12 @@ pub(super) mod tests {
     }
 
     /// A service without a running process and without a health check.
-    pub(in crate::upstream) fn stock() -> Spec {
-        Spec {
-            name: "shop.Stock".parse().unwrap(),
+    pub(in crate::upstream) fn stock() -> Settings {
+        Settings {
+            reflection: true,
+            timeouts: Timeouts::default(),
             // Nobody listens on the discard port.
-            url: "http://127.0.0.1:9".parse().unwrap(),
+            address: "http://127.0.0.1:9".parse().unwrap(),
             descriptors: None,
             health: HealthCheck::None,
             health_interval: HEALTH_INTERVAL,
@@ -255,7 +372,8 @@ pub(super) mod tests {
     /// Hosts [`stock`] as registered by `registered_by`, or as configured.
     fn run(upstreams: &Arc<Upstreams>, registered_by: Option<&str>) -> Arc<Upstream> {
         let channel = Channel::new(&stock()).unwrap();
-        let upstream = Upstream::new(stock(), channel, &upstreams.metrics);
+        let upstream =
+            Upstream::new(UpstreamId::parse("shop.Stock").unwrap(), stock(), channel, &upstreams.metrics);
         let registered = registered_by.map(|by| (by.to_owned(), None));
         upstreams.insert(Hosted::new(upstream.clone(), registered, ServiceState::Serving));
         upstream
@@ -270,7 +388,10 @@ pub(super) mod tests {
         upstreams.save(|kept| drop(kept.services.insert("shop.Stock".to_owned(), service))).await.unwrap();
         let upstream = run(&upstreams, None);
         for state in [ServiceState::Draining, ServiceState::Serving] {
-            upstreams.set_state(upstream.name(), state).await.expect("set");
+            upstreams
+                .change_state(Selector { name: upstream.id.name.clone(), instance: None }, state)
+                .await
+                .expect("set");
             let kept = upstreams.file.lock().unwrap().stored.services["shop.Stock"].clone();
             assert_eq!(kept.state, state.word());
             assert!(kept.registration.is_some(), "{state:?}");

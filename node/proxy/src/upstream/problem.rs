@@ -21,8 +21,8 @@ pub enum Problem {
     Broken(String),
     /// It does not implement gRPC reflection.
     #[error(
-        "it implements no gRPC reflection; add it there (grpcio-reflection, tonic-reflection, ...), or provide its \
-         descriptors (services: descriptors, or --descriptors FILE)"
+        "it offers no gRPC reflection that lists its services; name a service or a pattern such as 'shop.*', or provide its \
+         .proto files (--proto FILE, or proto in services:)"
     )]
     NoReflection,
     /// Reflection does not know the service.

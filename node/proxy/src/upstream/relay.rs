@@ -2,11 +2,11 @@
 //! answer is gRPC at all.
 
 use super::{
+    Settings, UpstreamId,
     body::ResponseBody,
     channel::Channel,
     connection::StreamPermit,
     metrics::{ServiceMetrics, UpstreamMetrics},
-    spec::Spec,
     status,
 };
 use crate::{
@@ -16,10 +16,9 @@ use crate::{
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::{Body as HttpBody, Frame};
-
 use p2p_client::replay::is_refusal;
-use p2p_config::SeedHost;
-use p2p_core::{ServiceName, balancer::RetryReason};
+use p2p_config::{SeedHost, UpstreamAddress};
+use p2p_core::balancer::RetryReason;
 use p2p_peer::{error_chain, liveness::Liveness};
 use p2p_runtime::{
     error::{Fault, Reason, trailers_of},
@@ -43,30 +42,35 @@ const OURS: &str = "p2p-";
 /// A process that provides a service of this node.
 #[derive(Debug)]
 pub(crate) struct Upstream {
-    pub(super) spec: Spec,
+    pub(super) id: UpstreamId,
+    pub(super) settings: Settings,
     pub(super) channel: Channel,
     in_flight: AtomicU32,
     pub(super) metrics: ServiceMetrics,
-
     /// Notified when a call finds the process unreachable or lost, to trigger a check at once.
     pub(super) gone: Notify,
 }
 
 impl Upstream {
     /// Call it only for an upstream that is going to be hosted: it creates the metrics of its service.
-    pub(super) fn new(spec: Spec, channel: Channel, metrics: &UpstreamMetrics) -> Arc<Self> {
+    pub(super) fn new(
+        id: UpstreamId,
+        settings: Settings,
+        channel: Channel,
+        metrics: &UpstreamMetrics,
+    ) -> Arc<Self> {
         Arc::new(Self {
             channel,
             in_flight: AtomicU32::new(0),
-            metrics: metrics.of(&spec.name),
-
+            metrics: metrics.of(&id),
             gone: Notify::new(),
-            spec,
+            id,
+            settings,
         })
     }
 
-    pub(crate) fn name(&self) -> &ServiceName {
-        &self.spec.name
+    pub(crate) fn name(&self) -> &UpstreamId {
+        &self.id
     }
 
     /// Calls that it has not answered completely.
@@ -95,7 +99,10 @@ impl Upstream {
 
     /// Adds the address of the process to the span of an attempt.
     pub(crate) fn describe(&self, span: Span) -> Span {
-        let address = &self.spec.url.address;
+        let address = match &self.settings.address {
+            UpstreamAddress::Tcp(url) => &url.address,
+            UpstreamAddress::Unix(path) => return span.with("server.address", path.display().to_string()),
+        };
         match &address.host {
             SeedHost::Name(name) => span.at(name.clone(), address.port),
             SeedHost::Ip(ip) => span.at(ip.to_string(), address.port),
@@ -269,7 +276,7 @@ struct Slot(Arc<Upstream>);
 
 impl Slot {
     fn take(upstream: &Arc<Upstream>) -> Result<Self, Fault> {
-        let most = upstream.spec.max_concurrent.map_or(u32::MAX, std::num::NonZeroU32::get);
+        let most = upstream.settings.max_concurrent.map_or(u32::MAX, std::num::NonZeroU32::get);
         let taken = upstream
             .in_flight
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |calls| (calls < most).then_some(calls + 1));

@@ -1,46 +1,13 @@
-//! The definition of an upstream, configured or registered.
+//! The released API, for upstreams with one service name on a TCP port. It only translates.
 
-use super::{descriptors::MAX_BYTES, problem::Problem};
+use super::{Definition, LoadError, Selector, Settings, Upstreams};
+use crate::registry::Timeouts;
 use bytes::Bytes;
-use p2p_config::{HealthCheck, Labels, ServiceConfig, UpstreamUrl};
+use p2p_config::{HealthCheck, InstanceName, Labels, ServiceConfig, UpstreamAddress, UpstreamUrl};
 use p2p_core::ServiceName;
-use p2p_identity::tls::provider;
-use rustls::{ClientConfig, RootCertStore, version::TLS12, version::TLS13};
-use rustls_pki_types::{CertificateDer, pem::PemObject as _};
-use std::{
-    fs::File,
-    io::{self, Read as _},
-    num::NonZeroU32,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
-
-/// The maximum size of a file of CA certificates, in bytes.
-pub(super) const MAX_CA_BYTES: usize = 256 * 1024;
-
-/// Why a configured service cannot be loaded.
-#[derive(Debug, thiserror::Error)]
-pub enum LoadError {
-    /// A file that the service names cannot be read.
-    #[error("services: {service}: cannot read {}: {source}", .path.display())]
-    Read {
-        /// The service.
-        service: ServiceName,
-        /// The file.
-        path: PathBuf,
-        /// The system's error.
-        source: io::Error,
-    },
-    /// Its settings are unusable.
-    #[error("services: {service}: {problem}")]
-    Unusable {
-        /// The service.
-        service: ServiceName,
-        /// The reason.
-        problem: Problem,
-    },
-}
+use p2p_proto::v1::{ServiceState, UpstreamInfo};
+use p2p_runtime::error::Fault;
+use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
 /// The settings of an upstream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,62 +36,90 @@ impl Spec {
     /// # Errors
     ///
     /// If a file cannot be read or is too large, or the CA certificates are unusable.
+    #[deprecated(note = "configure upstreams through `Config::services`")]
     pub fn load(config: &ServiceConfig) -> Result<Self, LoadError> {
-        let read = |path: &Path, limit| {
-            read_bounded(path, limit).map_err(|source| LoadError::Read {
-                service: config.name.clone(),
-                path: path.to_owned(),
-                source,
-            })
-        };
-        let spec = Self {
-            name: config.name.clone(),
-            url: config.upstream.clone(),
-            descriptors: config.descriptors.as_deref().map(|path| read(path, MAX_BYTES)).transpose()?,
-            health: config.health,
-            health_interval: config.health_interval,
-            max_concurrent: config.max_concurrent,
-            ca_pem: config.tls_ca.as_deref().map(|path| read(path, MAX_CA_BYTES)).transpose()?,
-            labels: config.labels.clone(),
-        };
-        spec.tls().map_err(|problem| LoadError::Unusable { service: config.name.clone(), problem })?;
-        Ok(spec)
-    }
-
-    /// The TLS configuration for dialling the upstream; `None` for plain HTTP/2.
-    pub(super) fn tls(&self) -> Result<Option<Arc<ClientConfig>>, Problem> {
-        if !self.url.tls {
-            return Ok(None);
-        }
-        let unusable = |why: String| Problem::Ca(why);
-        let pem = self.ca_pem.as_deref().unwrap_or_default();
-        if pem.len() > MAX_CA_BYTES {
-            return Err(unusable(format!("more than {MAX_CA_BYTES} bytes")));
-        }
-        let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(pem) {
-            let certificate = certificate.map_err(|error| unusable(error.to_string()))?;
-            roots.add(certificate).map_err(|error| unusable(error.to_string()))?;
-        }
-        if roots.is_empty() {
-            return Err(unusable("no certificate in it".to_owned()));
-        }
-        let mut config = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&TLS13, &TLS12])
-            .map_err(|error| unusable(error.to_string()))?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Some(Arc::new(config)))
+        let Settings { descriptors, ca_pem, .. } = Definition::load(&config.clone().into())?.settings;
+        let ServiceConfig { name, upstream: url, health, health_interval, max_concurrent, labels, .. } =
+            config.clone();
+        Ok(Self { name, url, descriptors, health, health_interval, max_concurrent, ca_pem, labels })
     }
 }
 
-fn read_bounded(path: &Path, limit: usize) -> io::Result<Bytes> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(limit as u64 + 1).read_to_end(&mut bytes)?;
-    if bytes.len() > limit {
-        let why = format!("it is larger than {limit} bytes");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+impl From<Spec> for Definition {
+    fn from(spec: Spec) -> Self {
+        let Spec { name, url, descriptors, health, health_interval, max_concurrent, ca_pem, labels } = spec;
+        let settings = Settings {
+            address: UpstreamAddress::Tcp(url),
+            descriptors,
+            reflection: true,
+            health,
+            health_interval,
+            max_concurrent,
+            ca_pem,
+            labels,
+            timeouts: Timeouts::default(),
+        };
+        Self { name: Some(name), instance: InstanceName::default(), settings }
     }
-    Ok(bytes.into())
+}
+
+/// A request to register an upstream.
+#[derive(Clone, Debug)]
+pub struct Registration {
+    /// The upstream.
+    pub spec: Spec,
+    /// The admin who requests it.
+    pub by: String,
+    /// How long it remains after the last successful health check; `None` for ever.
+    pub lease: Option<Duration>,
+}
+
+impl Upstreams {
+    /// By how many services the limit would be exceeded with these in the configuration.
+    #[deprecated(note = "configure upstreams through `Config::services`")]
+    pub fn excess(&self, configured: &[Spec]) -> usize {
+        self.excess_with(&configured.iter().cloned().map(Definition::from).collect::<Vec<_>>())
+    }
+
+    /// Starts the configured and the registered upstreams. Returns whether anything has changed.
+    #[deprecated(note = "configure upstreams through `Config::services`")]
+    pub async fn configure(self: &Arc<Self>, configured: Vec<Spec>) -> bool {
+        self.reconfigure(configured.into_iter().map(Definition::from).collect()).await
+    }
+
+    /// Registers an upstream.
+    ///
+    /// # Errors
+    ///
+    /// If the upstream is not allowed or unusable, or cannot be saved. Nothing has changed in that case.
+    #[deprecated(note = "call RegistryService.RegisterService")]
+    pub async fn register(self: &Arc<Self>, registration: Registration) -> Result<(), Fault> {
+        self.add(registration.spec.into(), registration.by, registration.lease).await.map(drop)
+    }
+
+    /// Removes the registrations of a service. Returns the number of calls still in flight, which finish.
+    ///
+    /// # Errors
+    ///
+    /// If there is none, or the change cannot be saved.
+    #[deprecated(note = "call RegistryService.DeregisterService")]
+    pub async fn deregister(self: &Arc<Self>, name: &ServiceName) -> Result<u32, Fault> {
+        self.delete(Selector { name: name.clone(), instance: None }).await
+    }
+
+    /// Enables, drains or disables all instances of a service.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such service, or the change cannot be saved.
+    #[deprecated(note = "call RegistryService.SetServiceState")]
+    pub async fn set_state(self: &Arc<Self>, name: &ServiceName, state: ServiceState) -> Result<(), Fault> {
+        self.change_state(Selector { name: name.clone(), instance: None }, state).await
+    }
+
+    /// The first instance of each service, with its state.
+    #[deprecated(note = "call RegistryService.ListServices")]
+    pub fn infos(&self) -> BTreeMap<ServiceName, UpstreamInfo> {
+        self.list().into_iter().rev().collect()
+    }
 }

@@ -1,15 +1,13 @@
 //! The persistent state of upstreams: registrations, and which services are drained or disabled. Every call blocks on the disk.
 
 use super::{
+    definition::{MAX_CA_BYTES, Settings},
     descriptors::MAX_BYTES,
-    spec::{MAX_CA_BYTES, Spec},
 };
+use crate::registry::Timeouts;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use p2p_config::{
-    FileName, HealthCheck, Labels, UpstreamUrl, service::HEALTH_INTERVAL, service::HEALTH_INTERVALS,
-};
-use p2p_core::ServiceName;
+use p2p_config::{FileName, HealthCheck, Labels, service::HEALTH_INTERVAL, service::HEALTH_INTERVALS};
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::ServiceState;
 use serde::{Deserialize, Serialize};
@@ -19,8 +17,12 @@ use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
 /// The contents of the file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Stored {
+    /// By the text of an [`UpstreamId`](super::UpstreamId).
     #[serde(default)]
     pub(super) services: BTreeMap<String, StoredService>,
+    /// The services last listed by the configured processes without a name, by address.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) listed: BTreeMap<String, Vec<String>>,
 }
 
 impl Stored {
@@ -73,15 +75,22 @@ pub(super) struct StoredRegistration {
     ca_pem: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     labels: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    no_reflection: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    timeout_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    stream_idle_timeout_ms: Option<u64>,
     #[serde(flatten)]
     unknown: Map<String, Value>,
 }
 
 impl StoredRegistration {
-    pub(super) fn new(spec: &Spec, registered_by: String, lease: Option<Duration>) -> Self {
+    pub(super) fn new(spec: &Settings, registered_by: String, lease: Option<Duration>) -> Self {
         let base64 = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| STANDARD.encode(bytes));
+        let (timeout_ms, stream_idle_timeout_ms) = spec.timeouts.to_millis();
         Self {
-            upstream: spec.url.to_string(),
+            upstream: spec.address.to_string(),
             registered_by,
             lease_seconds: lease.map_or(0, |lease| lease.as_secs()),
             health: spec.health.word().to_owned(),
@@ -90,13 +99,15 @@ impl StoredRegistration {
             descriptors: base64(&spec.descriptors).unwrap_or_default(),
             ca_pem: base64(&spec.ca_pem).unwrap_or_default(),
             labels: spec.labels.as_map().clone(),
+            no_reflection: !spec.reflection,
+            timeout_ms,
+            stream_idle_timeout_ms,
             unknown: Map::new(),
         }
     }
 
     /// The settings of the upstream; `None` if the file was edited by hand and is invalid.
-    pub(super) fn spec(&self, name: ServiceName) -> Option<Spec> {
-        let url: UpstreamUrl = self.upstream.parse().ok()?;
+    pub(super) fn settings(&self) -> Option<Settings> {
         let bytes = |text: &str, most: usize| match text {
             "" => Some(None),
             text => STANDARD
@@ -106,9 +117,10 @@ impl StoredRegistration {
                 .map(|bytes| Some(Bytes::from(bytes))),
         };
         let interval = Duration::from_millis(self.health_interval_ms);
-        Some(Spec {
-            name,
-            url,
+        Some(Settings {
+            address: self.upstream.parse().ok()?,
+            reflection: !self.no_reflection,
+            timeouts: Timeouts::from_millis(self.timeout_ms, self.stream_idle_timeout_ms),
             descriptors: bytes(&self.descriptors, MAX_BYTES)?,
             health: self.health.parse().unwrap_or(HealthCheck::Auto),
             health_interval: if HEALTH_INTERVALS.contains(&interval) { interval } else { HEALTH_INTERVAL },
@@ -171,10 +183,11 @@ mod tests {
     use super::*;
     use std::fs;
 
-    fn spec() -> Spec {
-        Spec {
-            name: "shop.Stock".parse().expect("a name"),
-            url: "https://localhost:8443".parse().expect("a URL"),
+    fn spec() -> Settings {
+        Settings {
+            reflection: false,
+            timeouts: Timeouts::from_millis(Some(0), Some(9)),
+            address: "https://localhost:8443".parse().expect("a URL"),
             descriptors: Some(Bytes::from_static(b"\x0a\x00")),
             health: HealthCheck::Tcp,
             health_interval: Duration::from_millis(250),
@@ -211,7 +224,7 @@ mod tests {
         let service = &again.stored.services["shop.Stock"];
         assert_eq!(state_of(&service.state), ServiceState::Draining);
         let registration = service.registration.as_ref().expect("registered");
-        let read = registration.spec("shop.Stock".parse().expect("a name")).expect("whole");
+        let read = registration.settings().expect("whole");
         assert_eq!(format!("{read:?}"), format!("{:?}", spec()));
         assert_eq!((registration.lease_seconds, registration.registered_by.as_str()), (9, "admin"));
         again.change(|_| {}).expect("kept");
@@ -239,16 +252,15 @@ mod tests {
 
     #[test]
     fn what_cannot_be_an_upstream_is_not_started_and_a_damaged_file_is_moved_aside() {
-        let name = || "shop.Stock".parse::<ServiceName>().expect("a name");
         let whole = StoredRegistration::new(&spec(), String::new(), None);
         for broken in [
             StoredRegistration { upstream: "nowhere".to_owned(), ..whole.clone() },
             StoredRegistration { descriptors: "no base64".to_owned(), ..whole.clone() },
             StoredRegistration { ca_pem: "?".to_owned(), ..whole.clone() },
         ] {
-            assert!(broken.spec(name()).is_none(), "{broken:?}");
+            assert!(broken.settings().is_none(), "{broken:?}");
         }
-        assert!(whole.spec(name()).is_some());
+        assert!(whole.settings().is_some());
         let home = tempfile::tempdir().expect("a directory");
         let directory = StateDirectory::open(home.path()).expect("opened");
         fs::write(directory.path().join("service_state.json"), "{\"version\": 1, \"services\": 3}")

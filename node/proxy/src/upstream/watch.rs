@@ -2,7 +2,7 @@
 
 use super::{
     health,
-    hosted::Upstreams,
+    hosted::{Upstreams, offer},
     learn::{Learned, learn},
     problem::Problem,
     relay::Upstream,
@@ -50,9 +50,7 @@ impl Upstreams {
         let mut silence = upstream.channel.silence();
         silence.mark_changed();
         while silence.changed().await.is_ok() {
-            if let Some(hosted) = self.services().get_mut(upstream.name()) {
-                self.show(hosted);
-            }
+            self.show(&mut self.services(), &upstream.id);
         }
     }
 
@@ -90,16 +88,17 @@ impl Upstreams {
             Some(hosted) => (hosted.registered.is_some(), hosted.problem.is_none(), hosted.learned.clone()),
             None => return Ok(None),
         };
-        let (spec, channel) = (&upstream.spec, &upstream.channel);
-        self.granted(spec, registered)?;
+        let Upstream { id, settings, channel, .. } = upstream;
+        self.granted(id, settings, registered)?;
         channel.close_idle();
-        health::check(spec, channel).await?;
+        health::check(&id.name, settings, channel).await?;
         // Another release of the process may answer over a new connection.
-        let same = |known: &Learned| spec.descriptors.is_some() || known.asked == channel.oldest();
+        let reflected = settings.reflection && settings.descriptors.is_none();
+        let same = |known: &Learned| !reflected || known.asked == channel.oldest();
         if let Some(known) = known.filter(same) {
-            return self.fits(spec, &known).map(|()| None);
+            return self.agrees(&offer(id, settings, Some(&known))).map(|()| None);
         }
-        let learned = match learn(spec, channel).await {
+        let learned = match learn(&id.name, settings, channel).await {
             // It is healthy, but may be too busy to describe itself: keep what is known, and ask again at the next check.
             Err(problem) if serves && !problem.is_certain() => {
                 upstream.metrics.check_failed(problem.word());
@@ -107,7 +106,7 @@ impl Upstreams {
             }
             learned => learned?,
         };
-        self.fits(spec, &learned)?;
+        self.fits(&self.services(), &[offer(id, settings, Some(&learned))])?;
         Ok(Some(learned))
     }
 
@@ -117,7 +116,8 @@ impl Upstreams {
         let Some(hosted) = hosted.filter(|hosted| Arc::ptr_eq(&hosted.upstream, upstream)) else {
             return Next::End;
         };
-        let was_healthy = hosted.problem.is_none();
+        let (was_healthy, first) =
+            (hosted.problem.is_none(), matches!(hosted.problem, Some(Problem::Starting)));
         match seen {
             Ok(learned) => {
                 if learned.is_some() {
@@ -135,23 +135,25 @@ impl Upstreams {
                 p2p_runtime::debug!(service = %upstream.name(), %problem, "a single check of an upstream failed")
             }
         }
-        self.show(hosted);
         let healthy = hosted.problem.is_none();
         upstream.metrics.set_healthy(healthy);
         match (&hosted.problem, was_healthy) {
             (None, false) => {
-                p2p_runtime::info!(service = %upstream.name(), upstream = %upstream.spec.url, "upstream is serving")
+                p2p_runtime::info!(service = %upstream.name(), upstream = %upstream.settings.address, "upstream is serving")
             }
-            (Some(problem), true) => {
+            // A mistake in the configuration shows at the first check.
+            (Some(problem), _) if was_healthy || first => {
                 p2p_runtime::warn!(service = %upstream.name(), %problem, "upstream is not serving")
             }
-            (None, true) | (Some(_), false) => {}
+            (None, true) | (Some(_), _) => {}
         }
         let lease = hosted.registered.as_ref().and_then(|(_, lease)| *lease);
-        if lease.is_some_and(|lease| !healthy && hosted.renewed.0.elapsed() > lease) {
+        let lapsed = lease.is_some_and(|lease| !healthy && hosted.renewed.0.elapsed() > lease);
+        self.show(&mut services, &upstream.id);
+        if lapsed {
             return Next::Lapse;
         }
-        let interval = upstream.spec.health_interval;
+        let interval = upstream.settings.health_interval;
         Next::Look(if healthy { interval } else { interval.min(RETRY) })
     }
 }
@@ -166,13 +168,12 @@ async fn asked(upstream: &Upstream) {
 mod tests {
     use super::*;
     use crate::upstream::{
+        Settings, UpstreamId,
         channel::Channel,
         hosted::Hosted,
         orders::tests::{stock, upstreams},
-        spec::Spec,
     };
     use p2p_proto::v1::ServiceState;
-    use p2p_schema::Schema;
 
     #[tokio::test(start_paused = true)]
     async fn a_healthy_process_that_has_no_time_to_describe_itself_stays_in_service() {
@@ -180,13 +181,13 @@ mod tests {
         let upstreams = upstreams(home.path());
         // The kernel accepts the connection, but nobody answers.
         let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
-        let spec = Spec { url, ..stock() };
+        let address = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
+        let spec = Settings { address, ..stock() };
         let channel = Channel::new(&spec).unwrap();
-        let upstream = Upstream::new(spec, channel, &upstreams.metrics);
-        let schema = Arc::new(Schema::decode(p2p_proto::DESCRIPTORS).unwrap());
+        let upstream =
+            Upstream::new(UpstreamId::parse("shop.Stock").unwrap(), spec, channel, &upstreams.metrics);
         // Learned over a connection that no longer exists.
-        let known = Learned { schema, methods: Vec::new(), asked: Some(std::time::Instant::now()) };
+        let known = Learned { services: Arc::default(), asked: Some(std::time::Instant::now()) };
         let hosted = Hosted::new(upstream.clone(), None, ServiceState::Serving);
         let serving = Hosted { learned: Some(known), problem: None, ..hosted };
         upstreams.services().insert(upstream.name().clone(), serving);

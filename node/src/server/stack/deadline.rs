@@ -9,6 +9,7 @@ use crate::{
     error::{Fault, Reason},
     limit::Client,
     registry::Method,
+    router::DeadlineSource,
     server::{
         answer::AnswerBody,
         ask::AskBody,
@@ -48,13 +49,16 @@ where
         let mut ends = Ends::default();
         match route {
             Route::Method(method) => {
-                *deadline = deadline_of(stack, method, caller, request.headers());
-                ends = Ends::of_call(stack, method, caller, *deadline);
+                let source;
+                (*deadline, source) = deadline_of(stack, method, caller, request.headers());
+                ends = Ends { deadline: *deadline, source, ..Ends::of_call(stack, method, caller) };
                 if asks_on(method.info.streaming) {
                     ends.cover(request.body_mut());
                 }
             }
-            Route::Gateway(endpoint) if !endpoint.keeps_time() => *deadline = default_deadline(stack),
+            Route::Gateway(endpoint) if !endpoint.keeps_time() => {
+                (*deadline, ends.source) = (default_deadline(stack), DeadlineSource::Node)
+            }
             Route::Gateway(_) | Route::Options => {}
         }
         ResponseFuture { timer: deadline.map(sleep_until), ends, inner: self.0.call(authorized) }
@@ -62,18 +66,23 @@ where
 }
 
 fn default_deadline(stack: &Stack) -> Option<Instant> {
-    Instant::now().checked_add(stack.router.default_timeout())
+    Instant::now().checked_add(stack.router.own_timeout())
 }
 
 /// For unauthenticated callers of the node's own unary methods, which respond at once, it is at most the default timeout:
 /// otherwise they could decide how long the node waits for the rest of the request.
-fn deadline_of(stack: &Stack, method: &Method, caller: &Caller, headers: &HeaderMap) -> Option<Instant> {
-    let own = stack.router.deadline(method, headers);
+fn deadline_of(
+    stack: &Stack,
+    method: &Method,
+    caller: &Caller,
+    headers: &HeaderMap,
+) -> (Option<Instant>, DeadlineSource) {
+    let (own, source) = stack.router.deadline_as(method.info.streaming, method, headers);
     let brief = method.info.path.is_reserved() && !is_stream(method.info.streaming);
     if brief && Client::of(caller).is_stranger() {
-        own.into_iter().chain(default_deadline(stack)).min()
+        (own.into_iter().chain(default_deadline(stack)).min(), source)
     } else {
-        own
+        (own, source)
     }
 }
 
@@ -81,18 +90,24 @@ fn deadline_of(stack: &Stack, method: &Method, caller: &Caller, headers: &Header
 #[derive(Default)]
 struct Ends {
     deadline: Option<Instant>,
+    source: DeadlineSource,
     cancellation: Option<Cancellation>,
     /// Set for streams with an idle timeout.
     activity: Option<Activity>,
 }
 
 impl Ends {
-    fn of_call(stack: &Stack, method: &Method, caller: &Caller, deadline: Option<Instant>) -> Self {
+    fn of_call(stack: &Stack, method: &Method, caller: &Caller) -> Self {
         let (path, stream) = (&method.info.path, is_stream(method.info.streaming));
         // The node's own streams may be quiet for long until something changes.
-        let activity =
-            (stream && !path.is_reserved() && !stack.stream_idle_timeout.is_zero()).then(Activity::default);
-        let idle = activity.as_ref().map(|activity| activity.ceases(stack.stream_idle_timeout));
+        let limit = (stream && !path.is_reserved())
+            .then(|| method.idle_timeout(stack.stream_idle_timeout()))
+            .flatten();
+        let activity = limit.map(|_| Activity::default());
+        let idle = activity
+            .as_ref()
+            .zip(limit)
+            .map(|(activity, (timeout, setting))| activity.ceases(timeout, setting));
         // Watches have no work to finish, and would use up the grace period.
         let watch = stream
             && path.is_reserved()
@@ -104,7 +119,11 @@ impl Ends {
                 Fault::new(Reason::ShuttingDown, "this node is shutting down")
             })
         });
-        Self { deadline, cancellation: first(stack.auth().withdrawn(caller), idle.or(draining)), activity }
+        Self {
+            cancellation: first(stack.auth().withdrawn(caller), idle.or(draining)),
+            activity,
+            ..Self::default()
+        }
     }
 
     /// Lets the cancellation end the body of a streaming request, too.
@@ -143,11 +162,12 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
         }
         if polled.is_pending() && this.timer.as_pin_mut().is_some_and(|timer| timer.poll(context).is_ready())
         {
-            return Poll::Ready(Err(Fault::new(Reason::DeadlineExceeded, "the deadline passed")));
+            return Poll::Ready(Err(this.ends.source.exceeded()));
         }
-        polled.map_ok(|response| {
-            let Ends { deadline, cancellation, activity } = std::mem::take(this.ends);
-            response.map(|body| AnswerBody::new(body, deadline, cancellation).of_stream(activity))
+        let source = this.ends.source;
+        polled.map_err(|fault| source.explain(fault)).map_ok(|response| {
+            let Ends { deadline, source, cancellation, activity } = std::mem::take(this.ends);
+            response.map(|body| AnswerBody::new(body, deadline, cancellation).of_call(source, activity))
         })
     }
 }

@@ -27,6 +27,16 @@ pub(super) enum Target {
 }
 
 impl Target {
+    /// The method, if the request is for a user service. It is empty if unknown, so that the error says that.
+    pub(super) fn user_method(&self) -> Option<&str> {
+        match self {
+            Self::Grpc(Some(method)) => (!method.info.path.is_reserved()).then(|| method.info.path.as_str()),
+            Self::Grpc(None) => Some(""),
+            Self::Unlisted(path) => Some(path.as_str()),
+            Self::Http(_) => None,
+        }
+    }
+
     pub(super) fn asked(&self) -> Asked<'_> {
         match self {
             Self::Grpc(method) => Asked::of_call(method.as_deref()),

@@ -76,7 +76,7 @@ pub(super) fn observe<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchang
 }
 
 pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Authenticated<'a, 's>, Fault> {
-    let Exchange { stack, connection, request, .. } = exchange;
+    let Exchange { stack, connection, request, target, .. } = exchange;
     if stack.shutdown.phase() >= Phase::Stopped {
         return Err(Fault::new(Reason::ShuttingDown, "this node is shutting down"));
     }
@@ -84,12 +84,13 @@ pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Aut
     let origin = auth.origin(connection, request.headers());
     // Credentials in forwarded calls are not the node's own, so bad ones do not count against it.
     let of_client = connection.peer().is_none();
-    if of_client && failures.is_watchful() && auth.must_verify(request.headers()) {
+    let method = target.user_method();
+    if of_client && failures.is_watchful() && auth.must_verify_for(method, connection, request.headers()) {
         let refused =
             |fault| stack.limits.refused(&Client::at(origin), connection.used_only_by(origin), fault);
         failures.check(origin).map_err(refused)?;
     }
-    let caller = auth.authenticate(connection, request.headers_mut()).inspect_err(|_| {
+    let caller = auth.authenticate_for(method, connection, request.headers_mut()).inspect_err(|_| {
         if of_client {
             failures.note(origin);
         }

@@ -251,7 +251,7 @@ async fn a_stolen_worker_cannot_provide_what_it_was_not_granted() {
     let addresses = vec!["127.0.0.1:9".to_owned()];
     let record = NodeRecord { certificate_chain: chain, addresses, ..NodeRecord::default() };
     let services =
-        ["bank.Ledger", "demo.Fine", "grpc.health.v1.Evil", "p2p.v1.Evil"].map(|name| ServiceRecord {
+        ["bank.Ledger", "demo.Fine", "grpc.health.v1.Health", "p2p.v1.Evil"].map(|name| ServiceRecord {
             name: name.to_owned(),
             methods: vec![ServiceMethod {
                 name: "Do".to_owned(),
@@ -269,7 +269,7 @@ async fn a_stolen_worker_cannot_provide_what_it_was_not_granted() {
     let shown = observer.members().await.expect("a list");
     let shown = shown.iter().find(|member| member.node_id == "w8").expect("w8");
     assert_eq!(shown.services, ["demo.Fine"]);
-    for service in ["bank.Ledger", "grpc.health.v1.Evil", "p2p.v1.Evil"] {
+    for service in ["bank.Ledger", "grpc.health.v1.Health", "p2p.v1.Evil"] {
         let known = observer.providers(&format!("{service}/Do")).await.expect("a list");
         assert!(known.is_empty(), "{service}: {known:?}");
     }

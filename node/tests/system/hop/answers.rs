@@ -46,7 +46,7 @@ async fn metadata_and_errors_arrive_as_sent(way: Way) {
 
     // An error from a node rather than from the service: the token is invalid.
     let mut request = Request::new(HelloRequest { name: "you".to_owned() });
-    request.metadata_mut().insert("authorization", "Bearer nonsense".parse().expect("a value"));
+    request.metadata_mut().insert("p2p-authorization", "Bearer nonsense".parse().expect("a value"));
     let status = pair.client.greeter().say_hello(request).await.expect_err("no token");
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
     pair.went_its_way().await;

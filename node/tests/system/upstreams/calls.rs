@@ -51,7 +51,7 @@ pub(crate) fn worker(certificates: &Certificates, seed: &TestNode, services: &st
     certificates.config("w1").seeds(&[&seed.address.to_string()]).set("services", services)
 }
 
-async fn greets_in_every_kind(client: &Client, process: &str) {
+pub(crate) async fn greets_in_every_kind(client: &Client, process: &str) {
     let mut request = Request::new(HelloRequest { name: "world".to_owned() });
     request.metadata_mut().insert("x-demo", "kept".parse().expect("a value"));
     let answer = client.greeter().say_hello(request).await.expect("greeted");

@@ -53,7 +53,7 @@ pub(crate) async fn http2(answer: fn() -> Response<Body>) -> SocketAddr {
 }
 
 /// Like [`http2`], but `answer` gets the request headers, and may take its time.
-async fn http2_that_hears<F: Future<Output = Response<Body>> + Send + 'static>(
+pub(crate) async fn http2_that_hears<F: Future<Output = Response<Body>> + Send + 'static>(
     answer: impl Fn(&HeaderMap) -> F + Clone + Send + 'static,
 ) -> SocketAddr {
     raw(move |connection| {
@@ -62,7 +62,10 @@ async fn http2_that_hears<F: Future<Output = Response<Body>> + Send + 'static>(
             let service = hyper::service::service_fn(move |request: Request<Incoming>| {
                 let answer = answer(request.headers());
                 async move {
-                    request.into_body().collect().await?;
+                    // A reflection stream ends only after its response.
+                    if !request.uri().path().starts_with("/grpc.reflection.") {
+                        request.into_body().collect().await?;
+                    }
                     Ok::<_, hyper::Error>(answer.await)
                 }
             });
@@ -76,7 +79,7 @@ async fn http2_that_hears<F: Future<Output = Response<Body>> + Send + 'static>(
     .await
 }
 
-fn grpc(frames: Vec<Result<Frame<Bytes>, Status>>) -> Response<Body> {
+pub(crate) fn grpc(frames: Vec<Result<Frame<Bytes>, Status>>) -> Response<Body> {
     let body = Body::new(StreamBody::new(tokio_stream::iter(frames)));
     Response::builder().header("content-type", "application/grpc").body(body).expect("an answer")
 }

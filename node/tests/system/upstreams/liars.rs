@@ -153,8 +153,6 @@ async fn descriptors_are_believed_within_bounds_only() {
         assert_eq!(refused(&client, reason).await, before + 1.0, "{reason}");
     }
     let silent = Process::start("silent", Kind { reflection: Reflection::None, ..Kind::default() }).await;
-    let status = register(&client, registration(&silent.url())).await.expect_err("no reflection");
-    assert!(status.message().contains("implements no gRPC reflection"), "{status}");
     // If its descriptors are supplied, reflection is not needed.
     let described = RegisterServiceRequest {
         file_descriptor_set: Bytes::from_static(DESCRIPTORS),

@@ -6,6 +6,9 @@
 //! | `connections` | further connections when one is full, replacements for dead ones |
 //! | `calls` | calls of every kind through another node arrive as sent, with deadlines and cancellation |
 //! | `registrations` | services come and go: registered, with a lease, or from the configuration |
+//! | `schemas` | services without a schema, patterns, .proto files, reflection |
+//! | `instances` | several processes of a service on one host; Unix sockets |
+//! | `credentials` `timeouts` | a service's own authentication; its own timeouts |
 //! | `states` | draining, disabling and health, and who takes over |
 //! | `silence` `restarts` | frozen hosts and processes, dead connections, stalled uploads; what callers see of a restart |
 //! | `hostile` `liars` | processes that answer nonsense, hang, hang up or lie: a precise status, and a counter |
@@ -14,11 +17,15 @@
 mod calls;
 mod collector;
 mod connections;
+mod credentials;
 mod hostile;
+mod instances;
 mod liars;
 mod process;
 mod registrations;
 mod restarts;
+mod schemas;
 mod silence;
 mod states;
+mod timeouts;
 mod traces;

@@ -138,7 +138,7 @@ async fn what_may_not_be_registered_is_refused_with_a_reason() {
                 ..registration(&process.url())
             },
             Code::PermissionDenied,
-            "packages p2p and grpc",
+            "the node's own",
         ),
         (
             RegisterServiceRequest {
@@ -146,7 +146,7 @@ async fn what_may_not_be_registered_is_refused_with_a_reason() {
                 ..registration(&process.url())
             },
             Code::PermissionDenied,
-            "packages p2p and grpc",
+            "the node's own",
         ),
         (
             RegisterServiceRequest { name: "demo.v1.Greetr".to_owned(), ..registration(&process.url()) },

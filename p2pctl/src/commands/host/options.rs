@@ -3,7 +3,7 @@
 use crate::commands::config::shown;
 use clap::Args;
 use p2p_core::{NodeId, ServiceName};
-use p2p_node::config::{AdvertiseAddress, Config, UpstreamUrl};
+use p2p_node::config::{AdvertiseAddress, Config, UpstreamAddress};
 use serde_yaml::{Mapping, Value};
 use std::str::FromStr;
 
@@ -32,7 +32,7 @@ pub(super) struct NodeOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Upstream {
     name: ServiceName,
-    url: UpstreamUrl,
+    url: UpstreamAddress,
 }
 
 impl FromStr for Upstream {
@@ -40,9 +40,10 @@ impl FromStr for Upstream {
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, url) =
             text.split_once('=').ok_or("expected NAME=URL, as in shop.Orders=http://127.0.0.1:50051")?;
-        let name = name.parse().map_err(|_| "a service name is package.Service, as in shop.Orders")?;
-        let url: UpstreamUrl = url.parse().map_err(|why| format!("{url}: {why}"))?;
-        match url.tls {
+        let name = ServiceName::or_pattern(name)
+            .map_err(|_| "a name is package.Service or package.*, as in shop.Orders")?;
+        let url: UpstreamAddress = url.parse().map_err(|why| format!("{url}: {why}"))?;
+        match url.is_tls() {
             true => {
                 Err("an https upstream needs its CA: add it to `services` in the configuration".to_owned())
             }
@@ -99,7 +100,11 @@ impl NodeOptions {
             return difference("--advertise", "advertise_addresses", says, format!("'{asked}'"));
         }
         let is_there = |asked: &Upstream| {
-            config.services.iter().any(|known| known.name == asked.name && known.upstream == asked.url)
+            config
+                .services
+                .entries()
+                .iter()
+                .any(|known| known.name.as_ref() == Some(&asked.name) && known.upstream == asked.url)
         };
         let missing = self.services.iter().find(|asked| !is_there(asked))?;
         let says = format!("missing {} at {}", missing.name, missing.url);
@@ -183,7 +188,7 @@ mod tests {
             options.entries().into_iter().map(|(key, value)| (key.into(), value)).collect();
         let yaml = serde_yaml::to_string(&entries).expect("YAML");
         let config = Config::from_yaml(&format!("node_id: a\n{yaml}"), "test").expect("valid");
-        assert_eq!((config.zone.as_str(), config.services.iter().count()), ("b", 1));
+        assert_eq!((config.zone.as_str(), config.services.entries().len()), ("b", 1));
         assert_eq!(options.differ_from(&config, &Value::Null), None);
     }
 

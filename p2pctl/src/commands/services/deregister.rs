@@ -1,12 +1,12 @@
 //! `p2pctl services deregister`
 
+use super::Target;
 use crate::{
     error::{Exit, Outcome},
     output::{Output, confirm},
     session::Session,
 };
 use clap::Args;
-use p2p_core::ServiceName;
 use serde::Serialize;
 
 /// Removes a registered process from the connected node
@@ -19,9 +19,8 @@ Examples:
   p2pctl services drain shop.Orders
   p2pctl services deregister shop.Orders --yes")]
 pub(crate) struct DeregisterArgs {
-    /// Full name of the service
-    #[arg(value_parser = super::name)]
-    name: ServiceName,
+    #[command(flatten)]
+    target: Target,
     /// Skip the confirmation prompt; required without a terminal
     #[arg(long, short)]
     yes: bool,
@@ -36,12 +35,12 @@ struct Deregistered<'a> {
 
 /// Runs the verb.
 pub(crate) async fn run(args: &DeregisterArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    confirm(&format!("Deregister {}? New calls will go to other nodes or fail.", args.name), args.yes)?;
+    confirm(&format!("Deregister {}? New calls will go to other nodes or fail.", args.target), args.yes)?;
     let connection = session.connect().await?;
-    let in_flight = session.answer(connection.deregister_service(args.name.as_str())).await?;
-    let body = Deregistered { name: args.name.as_str(), in_flight };
+    let in_flight = session.answer(connection.deregister_service(&args.target.to_string())).await?;
+    let body = Deregistered { name: args.target.name.as_str(), in_flight };
     output.object("Deregistration", &body, |_| {
-        format!("deregistered {}; {in_flight} calls still in flight\n", args.name)
+        format!("deregistered {}; {in_flight} calls still in flight\n", args.target)
     })?;
     Ok(Exit::Success)
 }

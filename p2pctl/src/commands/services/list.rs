@@ -1,5 +1,6 @@
 //! `p2pctl services list`
 
+use super::{upstreams, with_instance};
 use crate::{
     commands::watch::{WatchArgs, Watched, watch},
     error::{Exit, Failure, Outcome},
@@ -14,7 +15,7 @@ use p2p_client::{CallError, Connection};
 use p2p_proto::v1::{CircuitState, ServiceInfo, ServiceProvider, ServiceState, UpstreamInfo};
 
 /// The `kind` of the list in structured output.
-const KIND: &str = "ServiceList";
+pub(super) const KIND: &str = "ServiceList";
 
 /// Lists the services of the cluster, with their states, providers and processes
 ///
@@ -71,9 +72,13 @@ impl Watched for Vec<ServiceInfo> {
 fn lasting(service: ServiceInfo) -> ServiceInfo {
     let quiet =
         |provider| ServiceProvider { in_flight: 0, latency_ms: None, circuit_open_seconds: 0, ..provider };
-    let upstream =
-        service.upstream.map(|upstream| UpstreamInfo { in_flight: 0, lease_expires_at: None, ..upstream });
-    ServiceInfo { providers: service.providers.into_iter().map(quiet).collect(), upstream, ..service }
+    let idle = |upstream| UpstreamInfo { in_flight: 0, lease_expires_at: None, ..upstream };
+    ServiceInfo {
+        providers: service.providers.into_iter().map(quiet).collect(),
+        upstream: service.upstream.map(idle),
+        upstreams: service.upstreams.into_iter().map(idle).collect(),
+        ..service
+    }
 }
 
 /// The colour of a state.
@@ -104,13 +109,21 @@ pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
         ],
     })
     .yielding(&["IN-FLIGHT", "UPSTREAM"]);
-    for service in services {
-        let upstream = service.upstream.as_ref();
+    // A row for each process of the connected node, or one for a service that has none there.
+    let rows = services
+        .iter()
+        .flat_map(|service| (0..upstreams(service).len().max(1)).map(move |nth| (service, nth)));
+    for (service, nth) in rows {
+        let upstream = upstreams(service).get(nth);
+        let name = with_instance(&service.name, upstream.map_or("", |upstream| &upstream.instance));
+        let state = upstream.filter(|_| upstreams(service).len() > 1).map_or(service.state(), state_of);
+        // What all rows of a service share stands in the first.
+        let shared = |text: String| Cell::from(if nth == 0 { text } else { String::new() });
         let text = |value: Option<String>| Cell::from(value.unwrap_or_default());
         let mut row = vec![
-            service.name.as_str().into(),
-            Cell::new(service.state().word(), tone(service.state())),
-            providers(service).into(),
+            name.into(),
+            Cell::new(state.word(), tone(state)),
+            shared(providers(service)),
             text(upstream.map(|upstream| upstream.url.clone())),
             text(upstream.map(|upstream| upstream.in_flight.to_string())),
         ];
@@ -118,9 +131,9 @@ pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
             let limit = upstream.map(|upstream| upstream.max_concurrent).filter(|most| *most > 0);
             row.push(text(limit.map(|most| most.to_string())));
             row.push(text(upstream.map(|upstream| upstream.health.clone())));
-            row.push(circuits(service).into());
-            row.push(labels(service).into());
-            row.push(service.methods.join(",").into());
+            row.push(shared(circuits(service)));
+            row.push(shared(labels(service)));
+            row.push(shared(service.methods.join(",")));
             row.push(text(upstream.map(|upstream| upstream.problem.clone())));
         }
         table.row(row);
@@ -128,12 +141,25 @@ pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
     table
 }
 
+fn state_of(upstream: &UpstreamInfo) -> ServiceState {
+    let failing = upstream.state() == ServiceState::Serving && !upstream.healthy;
+    if failing { ServiceState::NotServing } else { upstream.state() }
+}
+
+/// `NODE`, or `NODE/INSTANCE`.
+fn place(provider: &ServiceProvider) -> String {
+    match provider.instance.as_str() {
+        "" => provider.node_id.clone(),
+        instance => format!("{}/{instance}", provider.node_id),
+    }
+}
+
 /// The node ids of the providers, with the state of those that are not serving.
 fn providers(service: &ServiceInfo) -> String {
     let shown = service.providers.iter().map(|provider| {
         let state = provider.state();
         let serving = state == ServiceState::Serving;
-        if serving { provider.node_id.clone() } else { format!("{}({})", provider.node_id, state.word()) }
+        if serving { place(provider) } else { format!("{}({})", place(provider), state.word()) }
     });
     shown.collect::<Vec<_>>().join(",")
 }
@@ -149,7 +175,7 @@ fn circuits(service: &ServiceInfo) -> String {
             CircuitState::HalfOpen => "half-open".to_owned(),
         };
         let latency = provider.latency_ms.map(|latency| format!(" {latency:.1}ms")).unwrap_or_default();
-        Some(format!("{} {circuit} ({}{latency})", provider.node_id, provider.in_flight))
+        Some(format!("{} {circuit} ({}{latency})", place(provider), provider.in_flight))
     });
     shown.collect::<Vec<_>>().join(", ")
 }
@@ -159,7 +185,7 @@ fn labels(service: &ServiceInfo) -> String {
     let labelled = service.providers.iter().filter(|provider| !provider.labels.is_empty());
     let shown = labelled.map(|provider| {
         let labels = provider.labels.iter().map(|(name, value)| format!(" {name}={value}"));
-        format!("{}{}", provider.node_id, labels.collect::<String>())
+        format!("{}{}", place(provider), labels.collect::<String>())
     });
     shown.collect::<Vec<_>>().join(", ")
 }
@@ -230,6 +256,7 @@ shop.Orders  serving  worker-1,worker-2,worker-3  http://127.0.0.1:50051
                     health: "auto".into(),
                     ..UpstreamInfo::default()
                 }),
+                ..ServiceInfo::default()
             },
             ServiceInfo {
                 name: "shop.Stock".into(),

@@ -6,12 +6,16 @@ pub(crate) mod register;
 pub(crate) mod state;
 
 use crate::{error::Outcome, output::Output, session::Session};
-use clap::Subcommand;
+use clap::{Args, Subcommand};
+use p2p_core::ServiceName;
+use p2p_node::config::InstanceName;
+use p2p_proto::v1::{ServiceInfo, UpstreamInfo};
+use std::fmt;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServicesCommand {
     List(list::ListArgs),
-    Register(register::RegisterArgs),
+    Register(Box<register::RegisterArgs>),
     Deregister(deregister::DeregisterArgs),
     Enable(state::EnableArgs),
     Disable(state::DisableArgs),
@@ -30,7 +34,43 @@ pub(crate) async fn run(command: &ServicesCommand, session: &Session<'_>, output
     }
 }
 
-/// Parses the name of a service.
-fn name(text: &str) -> Result<p2p_core::ServiceName, String> {
-    text.parse().map_err(|_| "expected package.Service, as in shop.Orders".to_owned())
+/// Upstreams of the connected node.
+#[derive(Debug, Args)]
+struct Target {
+    /// Full name of the service, or the pattern under which it was registered
+    #[arg(value_parser = name)]
+    name: ServiceName,
+    /// Only this instance, instead of all on the node; `default` is the one without a name
+    #[arg(long, value_name = "NAME")]
+    instance: Option<InstanceName>,
+}
+
+impl Target {
+    fn includes(&self, upstream: &UpstreamInfo) -> bool {
+        self.instance.as_ref().is_none_or(|instance| instance.as_str() == upstream.instance)
+    }
+}
+
+/// `NAME` or `NAME@INSTANCE`, as in requests.
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.name)?;
+        self.instance.iter().try_for_each(|instance| write!(f, "@{instance}"))
+    }
+}
+
+/// Parses the name of a service, or a pattern.
+fn name(text: &str) -> Result<ServiceName, String> {
+    ServiceName::or_pattern(text)
+        .map_err(|_| "expected package.Service or 'package.*', as in shop.Orders".to_owned())
+}
+
+/// `name`, with the instance unless it is the default one.
+fn with_instance(name: &str, instance: &str) -> String {
+    if instance.is_empty() { name.to_owned() } else { format!("{name}@{instance}") }
+}
+
+/// The processes of a service at the node that listed it. Older nodes name one at most.
+fn upstreams(service: &ServiceInfo) -> &[UpstreamInfo] {
+    if service.upstreams.is_empty() { service.upstream.as_slice() } else { &service.upstreams }
 }

@@ -1,6 +1,6 @@
 //! `p2pctl services register`
 
-use super::list;
+use super::{list, upstreams, with_instance};
 use crate::{
     commands::labels,
     error::{Exit, Failure, Outcome},
@@ -10,7 +10,10 @@ use crate::{
 use anyhow::Context as _;
 use clap::Args;
 use p2p_core::ServiceName;
-use p2p_node::config::{HealthCheck, UpstreamUrl};
+use p2p_node::{
+    config::{HealthCheck, InstanceName, UpstreamAddress},
+    schema::compile::compile,
+};
 use p2p_proto::v1::{
     MethodInfo, RegisterServiceRequest, ServiceInfo, ServiceState, StreamingKind, UpstreamInfo,
 };
@@ -27,30 +30,51 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// Registers a process with the connected node, as a provider of a service
 ///
-/// The node connects to the process, reads its methods through gRPC reflection and publishes the service; from then
-/// on, every node of the cluster routes calls to it. Use it for a process in any language that runs next to a node;
-/// list permanent services under `services:` in the node's configuration instead. The registration survives restarts
-/// of the node. Registering a name again replaces the earlier registration; a drained or disabled service stays so until
-/// `enable`.
+/// The node connects to the process and publishes the service; from then on, every node of the cluster routes calls to
+/// it. Use it for any gRPC server that runs next to a node; list permanent services under `services:` in the node's
+/// configuration instead. A schema is needed only for JSON calls and reflection, and is read from the process if that
+/// has reflection. The registration survives restarts of the node. Registering a name and instance again replaces the
+/// earlier registration; a drained or disabled one stays so until `enable`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl services register shop.Orders --upstream http://127.0.0.1:50051
+  p2pctl services register 'shop.*' --upstream http://127.0.0.1:50051 \\
+      --instance blue --stream-idle-timeout 0
+  p2pctl services register --upstream http://127.0.0.1:50051
   p2pctl services register shop.Orders --upstream http://127.0.0.1:50051 \\
       --descriptors shop.bin --health tcp
   p2pctl services register shop.Search --upstream https://localhost:8443 \\
       --tls-ca search_ca.pem --max-concurrent 64 --label release=blue")]
 pub(crate) struct RegisterArgs {
-    /// Full name of the service: package.Service
+    /// Full name of the service, package.Service, or a pattern, 'package.*'; by default each service that reflection or the
+    /// schema lists
     #[arg(value_parser = super::name)]
-    name: ServiceName,
-    /// URL at which the node reaches the process: http://HOST:PORT, or https:// for TLS
+    name: Option<ServiceName>,
+    /// Where the node reaches the process: http://HOST:PORT, https:// for TLS, or unix:PATH
     #[arg(long, value_name = "URL")]
-    upstream: UpstreamUrl,
-    /// Descriptors of a process without reflection: a FileDescriptorSet, as written by
-    /// `protoc --include_imports --descriptor_set_out FILE`
+    upstream: UpstreamAddress,
+    /// Name of this process, if the host runs several for the service
+    #[arg(long, value_name = "NAME", default_value = "default")]
+    instance: InstanceName,
+    /// Schema of a process without reflection: a .proto file; may be repeated
+    #[arg(long, value_name = "FILE", conflicts_with = "descriptors")]
+    proto: Vec<PathBuf>,
+    /// Directory in which to find .proto files and their imports; may be repeated
+    #[arg(long = "import-path", short = 'I', value_name = "DIR", requires = "proto")]
+    import_paths: Vec<PathBuf>,
+    /// The schema as a FileDescriptorSet, as written by `protoc --include_imports --descriptor_set_out FILE`
     #[arg(long, value_name = "FILE")]
     descriptors: Option<PathBuf>,
+    /// Do not use the reflection of the process, for example because it is incomplete
+    #[arg(long, requires = "name")]
+    no_reflection: bool,
+    /// Timeout of calls without a deadline, in place of rpc_default_timeout; 0 for none
+    #[arg(long, value_name = "TIME", value_parser = p2p_node::config::parse_duration)]
+    call_timeout: Option<Duration>,
+    /// How long a stream may be idle, in place of rpc_stream_idle_timeout; 0 for no limit
+    #[arg(long, value_name = "TIME", value_parser = p2p_node::config::parse_duration)]
+    stream_idle_timeout: Option<Duration>,
     /// Health check: auto (grpc.health.v1 if the process supports it), grpc, tcp or none
     #[arg(long, value_name = "HOW", default_value = "auto")]
     health: HealthCheck,
@@ -75,11 +99,29 @@ pub(crate) struct RegisterArgs {
 pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let request = request(args)?;
     let connection = session.connect().await?;
-    let service = session.answer(connection.register_service(request)).await?;
-    output.object("Service", &service, |_| told(&service))?;
+    let response = session.answer(connection.register_services(request)).await?;
+    let service = response.service.unwrap_or_default();
+    let is_older = response.services.is_empty();
+    let services = if is_older { vec![service.clone()] } else { response.services };
+    match args.name {
+        Some(_) => {
+            output.object("Service", &service, |_| list::table(&services, Detail::Normal).render(false))?
+        }
+        None => output.list(list::KIND, &services, |detail| list::table(&services, detail))?,
+    }
+    for UpstreamInfo { name, instance, url, .. } in &response.replaced {
+        output.note(&format!("Replaced {} at {url}.", with_instance(name, instance)));
+    }
+    for warning in &response.warnings {
+        output.note(&format!("warning: {warning}"));
+    }
+    if is_older && (args.call_timeout.is_some() || args.stream_idle_timeout.is_some()) {
+        output.note("warning: this node is too old for timeouts per service, and has ignored them");
+    }
     // Only the hint needs the methods.
     let methods = session.answer(connection.list_methods()).await.unwrap_or_default();
-    output.note(&hint(&service, &methods));
+    let described = services.iter().find(|service| !service.methods.is_empty());
+    output.note(&hint(described.unwrap_or(&service), args.instance.as_str(), &methods));
     Ok(Exit::Success)
 }
 
@@ -89,12 +131,27 @@ fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {
         // 0 would mean for ever.
         lease => lease.as_secs().max(1),
     };
+    let descriptors = match &args.proto[..] {
+        [] => args.descriptors.as_deref().map(read).transpose()?.unwrap_or_default(),
+        files => compile(files, &args.import_paths).map_err(|error| Failure::usage(error.to_string()))?,
+    };
+    let upstream = match &args.upstream {
+        // The node has another working directory.
+        UpstreamAddress::Unix(path) => {
+            UpstreamAddress::Unix(std::path::absolute(path).context("no working directory")?)
+        }
+        tcp @ UpstreamAddress::Tcp(_) => tcp.clone(),
+    };
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Ok(RegisterServiceRequest {
-        name: args.name.to_string(),
-        upstream: args.upstream.to_string(),
-        file_descriptor_set: args.descriptors.as_deref().map(read).transpose()?.unwrap_or_default().into(),
+        name: with_instance(args.name.as_ref().map_or("", ServiceName::as_str), args.instance.as_str()),
+        upstream: upstream.to_string(),
+        file_descriptor_set: descriptors.into(),
+        no_reflection: args.no_reflection,
+        timeout_ms: args.call_timeout.map(millis),
+        stream_idle_timeout_ms: args.stream_idle_timeout.map(millis),
         health: args.health.word().to_owned(),
-        health_interval_ms: u64::try_from(args.health_interval.as_millis()).unwrap_or(u64::MAX),
+        health_interval_ms: millis(args.health_interval),
         max_concurrent: args.max_concurrent.map_or(0, NonZeroU32::get),
         ca_pem: args.tls_ca.as_deref().map(read).transpose()?.unwrap_or_default().into(),
         lease_seconds,
@@ -115,38 +172,32 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     }
 }
 
-fn told(service: &ServiceInfo) -> String {
-    list::table(std::slice::from_ref(service), Detail::Normal).render(false)
-}
-
-fn hint(service: &ServiceInfo, methods: &[MethodInfo]) -> String {
-    // Other nodes may serve it all the same.
-    let here = service.upstream.as_ref().map_or(ServiceState::Serving, UpstreamInfo::state);
-    if matches!(here, ServiceState::Draining | ServiceState::Disabled) {
-        let (name, state) = (&service.name, here.word());
-        return format!("It is still {state} on this node. Enable it: p2pctl services enable {name}");
+fn hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String {
+    // Other nodes and instances may serve it all the same.
+    if let Some(here) = upstreams(service).iter().find(|upstream| upstream.instance == instance) {
+        if matches!(here.state(), ServiceState::Draining | ServiceState::Disabled) {
+            let name =
+                if here.name.ends_with('*') { format!("'{}'", here.name) } else { service.name.clone() };
+            let (state, flag) = (here.state().word(), if instance.is_empty() { "" } else { " --instance " });
+            return format!(
+                "It is still {state} on this node. Enable it: p2pctl services enable {name}{flag}{instance}"
+            );
+        }
+        if !here.problem.is_empty() {
+            return format!("Registered, but not serving until its health check passes: {}", here.problem);
+        }
     }
-    match service.state() {
-        ServiceState::Serving => {
-            // Streaming methods take more than one command line to try out.
-            let of_service = |path: &str| path.split('/').next() == Some(service.name.as_str());
-            let simple =
-                |method: &&MethodInfo| of_service(&method.path) && method.streaming() == StreamingKind::Unary;
-            match methods.iter().find(simple) {
-                Some(method) => format!("Call it from any node: p2pctl rpc call {}", method.path),
-                None => format!("See how to call it from any node: p2pctl rpc describe {}", service.name),
-            }
-        }
-        ServiceState::Unspecified
-        | ServiceState::Draining
-        | ServiceState::Disabled
-        | ServiceState::NotServing => {
-            let problem = service.upstream.as_ref().map(|upstream| upstream.problem.as_str());
-            format!(
-                "Registered, but not serving until its health check passes: {}",
-                problem.unwrap_or_default()
-            )
-        }
+    // Streaming methods take more than one command line to try out.
+    let mut own = methods
+        .iter()
+        .filter(|method| method.path.split('/').next() == Some(service.name.as_str()))
+        .peekable();
+    if own.peek().is_none() {
+        return "Point its clients at any node.".to_owned();
+    }
+    match own.find(|method| method.streaming() == StreamingKind::Unary) {
+        Some(method) => format!("Call it from any node: p2pctl rpc call {}", method.path),
+        None => format!("See how to call it from any node: p2pctl rpc describe {}", service.name),
     }
 }
 
@@ -161,7 +212,7 @@ mod tests {
         let service =
             ServiceInfo { name: "a.Chat".into(), state, upstream: Some(upstream), ..ServiceInfo::default() };
         let told = "It is still disabled on this node. Enable it: p2pctl services enable a.Chat";
-        assert_eq!(hint(&service, &[]), told);
+        assert_eq!(hint(&service, "", &[]), told);
     }
 
     #[test]
@@ -179,8 +230,11 @@ mod tests {
         let talk = method("a.Chat/Talk", StreamingKind::Bidi);
         let others = method("a.ChatRoom/Get", StreamingKind::Unary);
         let streams = [others, talk];
-        assert_eq!(hint(&service, &streams), "See how to call it from any node: p2pctl rpc describe a.Chat");
+        assert_eq!(
+            hint(&service, "", &streams),
+            "See how to call it from any node: p2pctl rpc describe a.Chat"
+        );
         let all = [streams.as_slice(), &[method("a.Chat/Who", StreamingKind::Unary)]].concat();
-        assert_eq!(hint(&service, &all), "Call it from any node: p2pctl rpc call a.Chat/Who");
+        assert_eq!(hint(&service, "", &all), "Call it from any node: p2pctl rpc call a.Chat/Who");
     }
 }

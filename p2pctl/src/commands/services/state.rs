@@ -1,5 +1,6 @@
 //! `p2pctl services enable`, `disable` and `drain`
 
+use super::{Target, upstreams, with_instance};
 use crate::{
     error::{Exit, Failure, Outcome},
     output::{Output, confirm, printable, progress::waiting},
@@ -7,9 +8,8 @@ use crate::{
 };
 use clap::Args;
 use p2p_client::Connection;
-use p2p_core::ServiceName;
 use p2p_node::config::format_duration;
-use p2p_proto::v1::{ServiceInfo, ServiceState};
+use p2p_proto::v1::{ServiceInfo, ServiceState, UpstreamInfo};
 use std::time::{Duration, Instant};
 
 /// The polling interval while a service drains.
@@ -25,9 +25,8 @@ const QUIET: Duration = Duration::from_secs(1);
 Examples:
   p2pctl services enable shop.Orders")]
 pub(crate) struct EnableArgs {
-    /// Full name of the service
-    #[arg(value_parser = super::name)]
-    name: ServiceName,
+    #[command(flatten)]
+    target: Target,
 }
 
 /// Disables a service on the connected node immediately
@@ -40,9 +39,8 @@ Examples:
   p2pctl services disable shop.Orders --yes
   p2pctl services enable shop.Orders")]
 pub(crate) struct DisableArgs {
-    /// Full name of the service
-    #[arg(value_parser = super::name)]
-    name: ServiceName,
+    #[command(flatten)]
+    target: Target,
     /// Skip the confirmation prompt; required without a terminal
     #[arg(long, short)]
     yes: bool,
@@ -59,9 +57,8 @@ Examples:
   p2pctl services drain shop.Orders --wait 2m
   p2pctl services enable shop.Orders")]
 pub(crate) struct DrainArgs {
-    /// Full name of the service
-    #[arg(value_parser = super::name)]
-    name: ServiceName,
+    #[command(flatten)]
+    target: Target,
     /// How long to wait for calls in flight; 0 does not wait
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = p2p_node::config::parse_duration)]
     wait: Duration,
@@ -69,37 +66,37 @@ pub(crate) struct DrainArgs {
 
 /// Runs `enable`.
 pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    set(&args.name, ServiceState::Serving, session, output).await
+    set(&args.target, ServiceState::Serving, session, output).await
 }
 
 /// Runs `disable`.
 pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let question = format!("Disable {} on this node? New calls will go to other nodes or fail.", args.name);
+    let question = format!("Disable {} on this node? New calls will go to other nodes or fail.", args.target);
     confirm(&question, args.yes)?;
-    set(&args.name, ServiceState::Disabled, session, output).await
+    set(&args.target, ServiceState::Disabled, session, output).await
 }
 
-async fn set(name: &ServiceName, to: ServiceState, session: &Session<'_>, output: &Output) -> Outcome {
+async fn set(target: &Target, to: ServiceState, session: &Session<'_>, output: &Output) -> Outcome {
     let connection = session.connect().await?;
-    let service = session.answer(connection.set_service_state(name.as_str(), to)).await?;
-    show(&service, output)?;
+    let service = session.answer(connection.set_service_state(&target.to_string(), to)).await?;
+    show(&service, target, output)?;
     Ok(Exit::Success)
 }
 
 /// Runs `drain`.
 pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let connection = session.connect().await?;
-    let name = args.name.as_str();
-    let mut service = session.answer(connection.set_service_state(name, ServiceState::Draining)).await?;
+    let (target, name) = (&args.target, args.target.to_string());
+    let mut service = session.answer(connection.set_service_state(&name, ServiceState::Draining)).await?;
     let settles = settles(args, &connection, session, &mut service);
     let settled = waiting("waiting for calls in flight", settles).await?;
-    show(&service, output)?;
+    show(&service, target, output)?;
     if settled {
         return Ok(Exit::Success);
     }
     Err(Failure::timed_out(format!(
         "{} calls to {name} were still in flight after {}; it keeps draining, and `p2pctl services list` shows them",
-        in_flight(&service),
+        in_flight(&service, target),
         format_duration(args.wait)
     )))
 }
@@ -115,11 +112,11 @@ async fn settles(
     let (began, mut quiet) = (Instant::now(), Instant::now());
     while !args.wait.is_zero() && quiet.elapsed() < QUIET {
         if began.elapsed() >= args.wait {
-            return Ok(in_flight(service) == 0);
+            return Ok(in_flight(service, &args.target) == 0);
         }
         tokio::time::sleep(LOOK).await;
-        *service = look(connection, args.name.as_str(), session).await?;
-        if in_flight(service) > 0 {
+        *service = look(connection, args.target.name.as_str(), session).await?;
+        if in_flight(service, &args.target) > 0 {
             quiet = Instant::now();
         }
     }
@@ -132,53 +129,52 @@ async fn look(connection: &Connection, name: &str, session: &Session<'_>) -> Res
     found.ok_or_else(|| Failure::not_found(format!("{name} was deregistered in the meantime")))
 }
 
-fn in_flight(service: &ServiceInfo) -> u32 {
-    service.upstream.as_ref().map_or(0, |upstream| upstream.in_flight)
+fn in_flight(service: &ServiceInfo, target: &Target) -> u32 {
+    upstreams(service)
+        .iter()
+        .filter(|upstream| target.includes(upstream))
+        .map(|upstream| upstream.in_flight)
+        .sum()
 }
 
-fn show(service: &ServiceInfo, output: &Output) -> Result<(), Failure> {
-    output.object("Service", service, |_| told(service))
+fn show(service: &ServiceInfo, target: &Target, output: &Output) -> Result<(), Failure> {
+    let chosen = || upstreams(service).iter().filter(|upstream| target.includes(upstream));
+    output.object("Service", service, |_| chosen().map(|upstream| told(&service.name, upstream)).collect())
 }
 
-fn told(service: &ServiceInfo) -> String {
-    let Some(upstream) = &service.upstream else { return format!("{}\n", service.name) };
+fn told(name: &str, upstream: &UpstreamInfo) -> String {
     let (state, problem) = match (upstream.state(), upstream.problem.as_str()) {
         (ServiceState::Serving, problem) if !problem.is_empty() => {
             ("not serving yet", format!("; the process is not ready: {problem}"))
         }
         (state, _) => (state.word(), String::new()),
     };
-    let (name, calls) = (&service.name, upstream.in_flight);
+    let (name, calls) = (with_instance(name, &upstream.instance), upstream.in_flight);
     printable(&format!("{name} is {state} on this node, {calls} calls in flight{problem}\n"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use p2p_proto::v1::UpstreamInfo;
 
     #[test]
     fn a_line_tells_the_state_and_why_a_service_that_was_enabled_does_not_serve() {
-        let service = |state: ServiceState, problem: &str| ServiceInfo {
-            name: "shop.Orders".into(),
-            upstream: Some(UpstreamInfo {
-                state: state.into(),
-                problem: problem.into(),
-                in_flight: 2,
-                ..UpstreamInfo::default()
-            }),
-            ..ServiceInfo::default()
+        let service = |state: ServiceState, problem: &str| UpstreamInfo {
+            state: state.into(),
+            problem: problem.into(),
+            in_flight: 2,
+            ..UpstreamInfo::default()
         };
         assert_eq!(
-            told(&service(ServiceState::Draining, "it is gone")),
+            told("shop.Orders", &service(ServiceState::Draining, "it is gone")),
             "shop.Orders is draining on this node, 2 calls in flight\n"
         );
         assert_eq!(
-            told(&service(ServiceState::Serving, "")),
+            told("shop.Orders", &service(ServiceState::Serving, "")),
             "shop.Orders is serving on this node, 2 calls in flight\n"
         );
         assert_eq!(
-            told(&service(ServiceState::Serving, "it is gone")),
+            told("shop.Orders", &service(ServiceState::Serving, "it is gone")),
             "shop.Orders is not serving yet on this node, 2 calls in flight; the process is not ready: it is gone\n"
         );
     }

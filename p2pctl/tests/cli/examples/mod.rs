@@ -119,7 +119,10 @@ fn every_example_runs_as_it_is_printed() {
             continue;
         }
         // The previous example may have removed it.
-        if example.starts_with("p2pctl services ") && example.contains(" shop.Orders") {
+        if example.starts_with("p2pctl services ")
+            && example.contains(" shop.Orders")
+            && !example.contains(" register ")
+        {
             works(&dev, dir.path(), &orders);
         }
         let mut shell = dev.environment("sh", dir.path());

@@ -92,6 +92,11 @@ pub(crate) const CLUSTER: &[Step] = &[
     ),
     Example("p2pctl services register shop.Orders --upstream http://127.0.0.1:50051", &[]),
     Example(
+        "p2pctl services register 'shop.*' --upstream http://127.0.0.1:50051 --instance blue --stream-idle-timeout 0",
+        &[],
+    ),
+    Example("p2pctl services register --upstream http://127.0.0.1:50051", &[]),
+    Example(
         "p2pctl services register shop.Search --upstream https://localhost:8443 --tls-ca search_ca.pem --max-concurrent 64 --label release=blue",
         &[],
     ),

@@ -37,7 +37,7 @@ fn what_only_nodes_write_is_not_taken_from_an_upstream() {
 }
 
 /// A process that starts answering `Begun`, and never answers other calls.
-async fn process() -> Spec {
+async fn process() -> Settings {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     tokio::spawn(async move {
@@ -55,9 +55,10 @@ async fn process() -> Spec {
         // How the connection ends does not matter here.
         builder.serve_connection(TokioIo::new(tcp), service).await.ok();
     });
-    Spec {
-        name: "shop.Stock".parse().expect("a name"),
-        url: format!("http://{address}").parse().expect("a URL"),
+    Settings {
+        reflection: true,
+        timeouts: crate::registry::Timeouts::default(),
+        address: format!("http://{address}").parse().expect("a URL"),
         descriptors: None,
         health: HealthCheck::None,
         health_interval: HEALTH_INTERVAL,
@@ -85,7 +86,7 @@ async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
     let (spec, metrics) = (process().await, Metrics::default());
     let channel = Channel::new(&spec).expect("without TLS");
     let upstreams = metrics.register(UpstreamMetrics::register);
-    let upstream = Upstream::new(spec, channel, &upstreams);
+    let upstream = Upstream::new(UpstreamId::parse("shop.Stock").expect("a name"), spec, channel, &upstreams);
 
     let (going_on, begun) = request("Begun");
     let answer = upstream.handler()(begun).await.expect("its head");

@@ -19,7 +19,7 @@ use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 use std::{path::Path, sync::Arc};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
-use tonic::{Code, Status};
+use tonic::Code;
 
 /// Maximum size of a response, in bytes.
 const ANSWER_MAX: usize = 64 * 1024;
@@ -208,7 +208,7 @@ async fn read(
 ) -> Result<Result<Option<PartialSuccess>, Failure>, Failure> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, ANSWER_MAX).collect().await.map_err(later)?;
-    let status = Status::from_header_map(body.trailers().unwrap_or(&head.headers));
+    let status = p2p_client::status::read(body.trailers().unwrap_or(&head.headers));
     let mut message = body.to_bytes();
     let refusal = match (head.status, status.filter(|_| grpc)) {
         (StatusCode::OK, Some(status)) if status.code() == Code::Ok => {

@@ -135,6 +135,7 @@ fn services() -> Vec<ServiceInfo> {
     };
     vec![
         ServiceInfo {
+            upstreams: Vec::new(),
             name: "shop.Stock".to_owned(),
             state: ServiceState::Serving.into(),
             providers: vec![
@@ -146,6 +147,7 @@ fn services() -> Vec<ServiceInfo> {
             upstream: None,
         },
         ServiceInfo {
+            upstreams: Vec::new(),
             name: "shop.Orders".to_owned(),
             state: ServiceState::NotServing.into(),
             providers: vec![],

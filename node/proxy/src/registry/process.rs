@@ -1,0 +1,174 @@
+//! The processes behind this node, and how they add up to its services.
+//!
+//! Other nodes see one record per name, however many instances there are. The provider's node chooses among these.
+
+use super::{Endpoint, Handler, LocalService, LocalServices, precedence::specificity};
+use p2p_config::InstanceName;
+use p2p_core::{
+    ServiceName,
+    method::{Idempotency, MethodInfo},
+};
+use p2p_proto::v1::{Coverage, ServiceRecord, ServiceState};
+use p2p_schema::Schema;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+/// The timeouts of a service. `None` leaves the node's setting in force, zero is no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Timeouts {
+    /// For calls without a deadline.
+    pub call: Option<Duration>,
+    /// For streams without messages.
+    pub stream_idle: Option<Duration>,
+}
+
+impl Timeouts {
+    /// From milliseconds, as in records and requests.
+    pub fn from_millis(call: Option<u64>, stream_idle: Option<u64>) -> Self {
+        let duration = |millis| Duration::from_millis(millis).min(p2p_config::duration::MAX_DURATION);
+        Self { call: call.map(duration), stream_idle: stream_idle.map(duration) }
+    }
+
+    pub(crate) fn to_millis(self) -> (Option<u64>, Option<u64>) {
+        let millis = |timeout: Duration| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        (self.call.map(millis), self.stream_idle.map(millis))
+    }
+
+    pub(super) fn of(record: &ServiceRecord) -> Self {
+        Self::from_millis(record.timeout_ms, record.stream_idle_timeout_ms)
+    }
+
+    /// The longer of each: a call's timeout starts before its provider is chosen.
+    pub(super) fn or_longer(self, other: Self) -> Self {
+        let longer = |one: Option<Duration>, other| {
+            [one, other].into_iter().flatten().max_by_key(|timeout| (timeout.is_zero(), *timeout))
+        };
+        Self { call: longer(self.call, other.call), stream_idle: longer(self.stream_idle, other.stream_idle) }
+    }
+}
+
+/// A service with its schema.
+#[derive(Clone, Debug)]
+pub(crate) struct Described {
+    pub(crate) name: ServiceName,
+    pub(crate) schema: Arc<Schema>,
+    pub(crate) methods: Vec<MethodInfo>,
+}
+
+/// What a process provides, apart from its state.
+#[derive(Clone, Debug)]
+pub(crate) struct Offer {
+    /// The service or pattern under which it is registered.
+    pub(crate) name: ServiceName,
+    pub(crate) instance: InstanceName,
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) timeouts: Timeouts,
+    /// The services below `name` that its schema has; none without a schema.
+    pub(crate) described: Arc<[Described]>,
+}
+
+impl Offer {
+    /// The names under which it is published.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &ServiceName> {
+        let described = self.described.iter().map(|service| &service.name);
+        std::iter::once(&self.name).chain(described.filter(|name| **name != self.name))
+    }
+
+    fn service(&self, name: &str) -> Option<&Described> {
+        self.described.iter().find(|service| service.name.as_str() == name)
+    }
+
+    pub(crate) fn methods(&self, service: &str) -> &[MethodInfo] {
+        self.service(service).map_or(&[], |service| &service.methods)
+    }
+}
+
+/// A process in its current state.
+pub(crate) struct Process {
+    pub(crate) offer: Offer,
+    pub(crate) state: ServiceState,
+    /// Whether it is busy or hangs, and gets calls only as a last resort.
+    pub(crate) unresponsive: bool,
+    pub(crate) coverage: Coverage,
+    pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) handler: Handler,
+}
+
+impl std::fmt::Debug for Process {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Process").field("offer", &self.offer).finish_non_exhaustive()
+    }
+}
+
+impl Process {
+    pub(super) fn is_serving(&self) -> bool {
+        self.unresponsive || self.state == ServiceState::Serving
+    }
+
+    pub(crate) fn takes_calls(&self) -> bool {
+        self.is_serving() || self.state == ServiceState::Draining
+    }
+
+    /// Whether it may get calls of `method`; `None` stands for the methods that no provider describes.
+    pub(super) fn accepts(&self, method: Option<&MethodInfo>) -> bool {
+        let Some(method) = method else { return self.coverage != Coverage::Listed };
+        let is_same = |own: &MethodInfo| own.path == method.path && own.streaming == method.streaming;
+        self.coverage == Coverage::All || self.offer.methods(method.path.service()).iter().any(is_same)
+    }
+}
+
+/// The services that `processes` provide.
+pub(super) fn combine(processes: &[Arc<Process>]) -> LocalServices {
+    let mut by_name = BTreeMap::<&ServiceName, Vec<Arc<Process>>>::new();
+    for process in processes {
+        for name in process.offer.names() {
+            by_name.entry(name).or_default().push(process.clone());
+        }
+    }
+    by_name.into_iter().map(|(name, processes)| (name.clone(), service(name, processes))).collect()
+}
+
+/// `processes` is not empty.
+fn service(name: &ServiceName, mut processes: Vec<Arc<Process>>) -> LocalService {
+    let rank = |process: &Arc<Process>| specificity(process.offer.name.as_str());
+    let best = processes.iter().map(rank).max();
+    processes.retain(|process| Some(rank(process)) == best);
+    // The service is as healthy as its best instance.
+    let health = |process: &&Arc<Process>| {
+        (
+            !process.is_serving(),
+            process.unresponsive,
+            !process.takes_calls(),
+            process.state == ServiceState::Disabled,
+        )
+    };
+    let first = processes.iter().min_by_key(health).expect("a name has a process");
+    let active = || processes.iter().filter(|process| process.is_serving() == first.is_serving());
+    let described = || active().filter_map(|process| process.offer.service(name.as_str()));
+
+    let mut methods: Vec<MethodInfo> = Vec::new();
+    let mut positions = BTreeMap::new();
+    for method in described().flat_map(|service| &service.methods) {
+        let at = *positions.entry(&method.path).or_insert_with(|| {
+            methods.push(method.clone());
+            methods.len() - 1
+        });
+        if methods[at].idempotency != method.idempotency {
+            methods[at].idempotency = Idempotency::Unknown;
+        }
+    }
+    // During an upgrade, the newer release tends to have more methods.
+    let schema =
+        described().max_by_key(|service| service.methods.len()).map(|service| service.schema.clone());
+    let mut labels = first.offer.labels.clone();
+    labels.retain(|label, value| {
+        processes.iter().all(|process| process.offer.labels.get(label) == Some(value))
+    });
+    let schema = schema.unwrap_or_else(|| Arc::new(Schema::built_in(&[])));
+    let mut service =
+        LocalService::of_upstream(name.clone(), methods, schema, first.state, first.handler.clone());
+    service.labels = labels;
+    service.unresponsive = first.unresponsive;
+    service.coverage = active().map(|process| process.coverage).max().unwrap_or(Coverage::Listed);
+    service.processes = processes;
+    service
+}

@@ -1,0 +1,150 @@
+//! Routing without a schema: by the name of the service, or by a package pattern.
+//!
+//! The table has one template for each name and pattern. A call gets a copy with its own path, which is never stored, so callers
+//! cannot grow the table or the metrics.
+
+use super::{
+    Endpoint, LocalServices, Method, Process, Table, Timeouts,
+    metrics::RequestMetrics,
+    precedence::{Precedence, Published, packages},
+};
+use p2p_auth::auth::Access;
+use p2p_core::{
+    MethodPath, NodeId,
+    method::{Idempotency, MethodInfo, StreamingKind},
+};
+use p2p_proto::v1::Coverage;
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+
+/// The label in metrics of all methods that the schema of their service lacks.
+const UNLISTED: &str = "unlisted";
+
+/// The templates of methods that no provider describes.
+#[derive(Debug, Default)]
+pub(super) struct Undescribed {
+    /// `None` if the providers accept only the methods that they list.
+    services: HashMap<Box<str>, Option<Method>>,
+    packages: HashMap<Box<str>, Method>,
+}
+
+impl Undescribed {
+    pub(super) fn of(&self, service: &str) -> Option<&Method> {
+        match self.services.get(service) {
+            Some(template) => template.as_ref(),
+            None => packages(service).find_map(|package| self.packages.get(package)),
+        }
+    }
+
+    pub(super) fn method(&self, path: &str) -> Option<Arc<Method>> {
+        let path = path.parse::<MethodPath>().ok().filter(|path| !path.is_reserved())?;
+        let mut method = self.of(path.service())?.clone();
+        method.info.path = path;
+        Some(Arc::new(method))
+    }
+
+    pub(super) fn services(&self) -> impl Iterator<Item = (&str, bool)> {
+        self.services.iter().filter_map(|(name, template)| Some((&**name, template.as_ref()?.is_provided())))
+    }
+}
+
+/// What the providers of a name have for all its methods.
+#[derive(Default)]
+struct Providers<'a> {
+    processes: Vec<&'a Arc<Process>>,
+    /// The other nodes that are serving, and accept more than they list.
+    remote: Vec<(Coverage, Arc<Endpoint>)>,
+    /// The widest of all providers, serving or not.
+    coverage: Coverage,
+    timeouts: Timeouts,
+}
+
+impl Providers<'_> {
+    /// Adds those that accept `method`, which may be a template.
+    fn add_to(&self, method: &mut Method, near: &HashSet<NodeId>) {
+        let described = method.is_described().then(|| method.info.clone());
+        method.timeouts = self.timeouts;
+        method.serve_by(self.processes.iter().copied().filter(|process| process.accepts(described.as_ref())));
+        let accepting =
+            self.remote.iter().filter(|(coverage, _)| described.is_none() || *coverage == Coverage::All);
+        let mut accepting = accepting.map(|(_, endpoint)| endpoint.clone()).peekable();
+        if accepting.peek().is_some() {
+            let providers = Arc::make_mut(&mut method.providers);
+            providers.extend(accepting);
+            providers.sort_by_cached_key(|provider| (!near.contains(&provider.node), provider.node.clone()));
+            providers.dedup_by(|one, other| one.node == other.node);
+            method.near = providers.partition_point(|provider| near.contains(&provider.node));
+        }
+    }
+}
+
+impl Table {
+    /// Adds the templates, and gives the described methods their processes, their timeouts and the providers without a schema.
+    pub(super) fn add_undescribed(
+        &mut self,
+        precedence: &Precedence<'_>,
+        here: (&NodeId, &LocalServices),
+        metrics: &RequestMetrics,
+    ) {
+        let by_name: HashMap<_, _> =
+            precedence.providers().map(|(name, all)| (name, self.providers(&all, here))).collect();
+        for method in self.methods.values_mut().filter_map(Arc::get_mut) {
+            if let Some(providers) = by_name.get(method.info.path.service()) {
+                providers.add_to(method, &self.near);
+            }
+        }
+        let described: HashSet<&str> =
+            self.methods.values().map(|method| method.info.path.service()).collect();
+        for (name, providers) in &by_name {
+            let package = name.strip_suffix(".*");
+            let template = (providers.coverage != Coverage::Listed).then(|| {
+                let label = match package {
+                    Some(_) => (*name).to_owned(),
+                    None if described.contains(name) => UNLISTED.to_owned(),
+                    None => format!("{name}/*"),
+                };
+                let mut template = template(&label, metrics);
+                providers.add_to(&mut template, &self.near);
+                template
+            });
+            match package {
+                Some(package) => self.undescribed.packages.extend(template.map(|it| (package.into(), it))),
+                None => drop(self.undescribed.services.insert((*name).into(), template)),
+            }
+        }
+    }
+
+    fn providers<'a>(
+        &self,
+        published: &[Published<'_>],
+        (here, local): (&NodeId, &'a LocalServices),
+    ) -> Providers<'a> {
+        let mut providers = Providers::default();
+        for (node, record) in published {
+            let (name, coverage) = (record.name.as_str(), record.coverage());
+            providers.coverage = providers.coverage.max(coverage);
+            providers.timeouts = providers.timeouts.or_longer(Timeouts::of(record));
+            if *node == here {
+                providers
+                    .processes
+                    .extend(local.get(name).into_iter().flat_map(|service| &service.processes));
+            } else if coverage != Coverage::Listed {
+                let endpoint = self.services.get(name).and_then(|nodes| nodes.get(*node));
+                providers.remote.extend(endpoint.map(|endpoint| (coverage, endpoint.clone())));
+            }
+        }
+        // A process with a schema is in its pattern, and in each service that it describes.
+        providers.processes.sort_by_key(|process| &process.offer.instance);
+        providers.processes.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        providers
+    }
+}
+
+fn template(label: &str, metrics: &RequestMetrics) -> Method {
+    let path = "any.Service/Method".parse().expect("a valid path");
+    let info = MethodInfo { path, streaming: StreamingKind::Unspecified, idempotency: Idempotency::Unknown };
+    let counts = metrics.named(label, &info);
+    Method::new(info, Access::Authenticated, counts)
+}

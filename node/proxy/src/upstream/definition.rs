@@ -1,0 +1,187 @@
+//! The definition of an upstream, configured or registered.
+
+use super::{descriptors::MAX_BYTES, problem::Problem};
+use crate::registry::Timeouts;
+use bytes::Bytes;
+use p2p_config::{HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig};
+use p2p_core::ServiceName;
+use p2p_identity::tls::provider;
+use p2p_schema::compile::compile;
+use rustls::{ClientConfig, RootCertStore, version::TLS12, version::TLS13};
+use rustls_pki_types::{CertificateDer, pem::PemObject as _};
+use std::{
+    fmt,
+    fs::File,
+    io::{self, Read as _},
+    num::NonZeroU32,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+/// The maximum size of a file of CA certificates, in bytes.
+pub(super) const MAX_CA_BYTES: usize = 256 * 1024;
+
+/// Why a configured service cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// A file that the service names cannot be read.
+    #[error("services: {service}: cannot read {}: {source}", .path.display())]
+    Read {
+        /// The service.
+        service: ServiceName,
+        /// The file.
+        path: PathBuf,
+        /// The system's error.
+        source: io::Error,
+    },
+    /// Its settings are unusable.
+    #[error("services: {service}: {problem}")]
+    Unusable {
+        /// The service.
+        service: ServiceName,
+        /// The reason.
+        problem: Problem,
+    },
+}
+
+/// Identifies an upstream of this node. As text: `NAME` for the default instance, otherwise `NAME@INSTANCE`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UpstreamId {
+    /// A service or a package pattern.
+    pub name: ServiceName,
+    /// Which of its processes on this host.
+    pub instance: InstanceName,
+}
+
+impl UpstreamId {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (name, instance) = text.split_once('@').unwrap_or((text, "default"));
+        Some(Self { name: ServiceName::or_pattern(name).ok()?, instance: instance.parse().ok()? })
+    }
+}
+
+impl fmt::Display for UpstreamId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.instance.as_str() {
+            "" => write!(f, "{}", self.name),
+            instance => write!(f, "{}@{instance}", self.name),
+        }
+    }
+}
+
+/// A process, and what it is to provide.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Definition {
+    /// A service or a package pattern; `None` for each service that its descriptors or its reflection list.
+    pub name: Option<ServiceName>,
+    /// Which of the service's processes on this host it is.
+    pub instance: InstanceName,
+    /// How it is reached and checked.
+    pub settings: Settings,
+}
+
+/// The settings of an upstream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// Where it listens.
+    pub address: UpstreamAddress,
+    /// Its `FileDescriptorSet`.
+    pub descriptors: Option<Bytes>,
+    /// Whether its reflection is used if there are no descriptors.
+    pub reflection: bool,
+    /// The kind of health check.
+    pub health: HealthCheck,
+    /// Pause between checks.
+    pub health_interval: Duration,
+    /// The maximum number of concurrent calls.
+    pub max_concurrent: Option<NonZeroU32>,
+    /// The CA certificates against which its certificate is verified, as PEM.
+    pub ca_pem: Option<Bytes>,
+    /// The labels published with the service.
+    pub labels: Labels,
+    /// The timeouts published with the service.
+    pub timeouts: Timeouts,
+}
+
+impl Definition {
+    /// Reads the files that an entry of the configuration refers to. Blocks on the disk.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read, is too large or does not compile, or the CA certificates are unusable.
+    pub fn load(config: &UpstreamConfig) -> Result<Self, LoadError> {
+        let service = || config.name.clone().unwrap_or_else(|| "unnamed".parse().expect("a valid name"));
+        let unusable = |problem| LoadError::Unusable { service: service(), problem };
+        let read = |path: &Path, limit| {
+            read_bounded(path, limit).map_err(|source| LoadError::Read {
+                service: service(),
+                path: path.to_owned(),
+                source,
+            })
+        };
+        let descriptors = match &config.proto[..] {
+            [] => config.descriptors.as_deref().map(|path| read(path, MAX_BYTES)).transpose()?,
+            files => {
+                let compiled = compile(files, &config.import_paths);
+                Some(compiled.map_err(|error| unusable(Problem::Descriptors(error.to_string())))?.into())
+            }
+        };
+        let settings = Settings {
+            address: config.upstream.clone(),
+            descriptors,
+            reflection: config.reflection,
+            health: config.health,
+            health_interval: config.health_interval,
+            max_concurrent: config.max_concurrent,
+            ca_pem: config.tls_ca.as_deref().map(|path| read(path, MAX_CA_BYTES)).transpose()?,
+            labels: config.labels.clone(),
+            timeouts: Timeouts { call: config.timeout, stream_idle: config.stream_idle_timeout },
+        };
+        settings.tls().map_err(unusable)?;
+        Ok(Self { name: config.name.clone(), instance: config.instance.clone(), settings })
+    }
+
+    pub(super) fn id(&self, name: ServiceName) -> UpstreamId {
+        UpstreamId { name, instance: self.instance.clone() }
+    }
+}
+
+impl Settings {
+    /// The TLS configuration for dialling the upstream; `None` for plain HTTP/2.
+    pub(super) fn tls(&self) -> Result<Option<Arc<ClientConfig>>, Problem> {
+        if !self.address.is_tls() {
+            return Ok(None);
+        }
+        let unusable = |why: String| Problem::Ca(why);
+        let pem = self.ca_pem.as_deref().unwrap_or_default();
+        if pem.len() > MAX_CA_BYTES {
+            return Err(unusable(format!("more than {MAX_CA_BYTES} bytes")));
+        }
+        let mut roots = RootCertStore::empty();
+        for certificate in CertificateDer::pem_slice_iter(pem) {
+            let certificate = certificate.map_err(|error| unusable(error.to_string()))?;
+            roots.add(certificate).map_err(|error| unusable(error.to_string()))?;
+        }
+        if roots.is_empty() {
+            return Err(unusable("no certificate in it".to_owned()));
+        }
+        let mut config = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13, &TLS12])
+            .map_err(|error| unusable(error.to_string()))?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(Some(Arc::new(config)))
+    }
+}
+
+fn read_bounded(path: &Path, limit: usize) -> io::Result<Bytes> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(limit as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > limit {
+        let why = format!("it is larger than {limit} bytes");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+    Ok(bytes.into())
+}

@@ -1,0 +1,48 @@
+//! The size of the records that upstreams add to this node's state. Beyond the limits, other nodes would refuse all of it.
+
+use super::{descriptors::METHOD_BYTES, problem::Problem};
+use crate::registry::Offer;
+use p2p_core::record::{MAX_METHODS, MAX_OWNER_BYTES, MAX_RECORD_BYTES, MAX_RECORDS};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The share of a node's records, in bytes and in number, that upstreams may take.
+const BYTES_MAX: usize = MAX_OWNER_BYTES * 3 / 4;
+const RECORDS_MAX: usize = MAX_RECORDS * 3 / 4;
+/// Bytes in a record and its manifest entry besides names, labels and methods.
+const RECORD_BYTES: usize = 160;
+/// Bytes per label or instance besides its text.
+const ENTRY_BYTES: usize = 16;
+
+/// Checks that the records fit, whichever of the processes are serving.
+pub(super) fn check<'a>(offers: impl Iterator<Item = &'a Offer>) -> Result<(), Problem> {
+    let mut records = BTreeMap::<&str, (BTreeSet<&str>, usize)>::new();
+    for offer in offers {
+        let labels: usize =
+            offer.labels.iter().map(|(name, value)| name.len() + value.len() + ENTRY_BYTES).sum();
+        let instance = offer.instance.as_str().len() + ENTRY_BYTES;
+        for name in offer.names().map(|name| name.as_str()) {
+            // The labels that all instances share stand in the record once more.
+            let shared = if offer.instance.as_str().is_empty() { 0 } else { labels };
+            let (methods, bytes) =
+                records.entry(name).or_insert((BTreeSet::new(), RECORD_BYTES + 4 * name.len() + shared));
+            methods.extend(offer.methods(name).iter().map(|method| method.path.method()));
+            *bytes += labels + instance;
+        }
+    }
+    let mut total = 0;
+    for (name, (methods, bytes)) in &records {
+        let bytes = bytes + methods.iter().map(|method| method.len() + METHOD_BYTES).sum::<usize>();
+        if bytes > MAX_RECORD_BYTES || methods.len() > MAX_METHODS {
+            return Err(Problem::Bounds(format!(
+                "the methods and labels of {name} take more than {MAX_RECORD_BYTES} bytes together, or it has more than {MAX_METHODS} methods"
+            )));
+        }
+        total += bytes;
+    }
+    if total > BYTES_MAX || records.len() > RECORDS_MAX {
+        return Err(Problem::Bounds(format!(
+            "with them, the records of this node's services would exceed {BYTES_MAX} bytes or {RECORDS_MAX} services"
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! Compiles .proto files to a descriptor set, without protoc.
+
+use std::path::{Path, PathBuf, absolute};
+
+/// Why .proto files cannot be compiled: the file, the line if there is one, and what to do.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct CompileError(String);
+
+impl From<protox::Error> for CompileError {
+    fn from(error: protox::Error) -> Self {
+        // Only this form has the file and the line.
+        let found = format!("{error:?}");
+        Self(if error.is_file_not_found() {
+            format!("{found}; name the directory that has it with --import-path (import_paths in services:)")
+        } else if found.contains("'edition'") {
+            format!(
+                "{found}; for editions, use a descriptor set from protoc --include_imports --descriptor_set_out"
+            )
+        } else {
+            found
+        })
+    }
+}
+
+/// The encoded `FileDescriptorSet` of `files` with all imports and comments. Blocks on the disk.
+///
+/// A file is found below one of `import_paths`, as with protoc, or else in its own directory. Imports are searched in the same
+/// places, then in the working directory; the well-known types are built in.
+///
+/// # Errors
+///
+/// The first mistake found.
+pub fn compile(files: &[PathBuf], import_paths: &[PathBuf]) -> Result<Vec<u8>, CompileError> {
+    let existing = |path: &Path| {
+        let found = path.metadata().and_then(|_| absolute(path));
+        found.map_err(|error| CompileError(format!("cannot read {}: {error}", path.display())))
+    };
+    let mut roots = import_paths.iter().map(|path| existing(path)).collect::<Result<Vec<_>, _>>()?;
+    let mut names = Vec::new();
+    for file in files {
+        let below_root = || roots.iter().map(|root| root.join(file)).find(|path| path.exists());
+        let path = existing(file).or_else(|error| below_root().ok_or(error))?;
+        let below = |root: &PathBuf| {
+            path.strip_prefix(root).ok().filter(|rest| !rest.starts_with("..")).map(Path::to_owned)
+        };
+        let name = roots.iter().find_map(below);
+        if name.is_none() {
+            roots.extend(path.parent().map(Path::to_owned));
+        }
+        names.push(path);
+    }
+    roots.push(PathBuf::from("."));
+    let mut compiler = protox::Compiler::new(roots)?;
+    compiler.include_imports(true).include_source_info(true).open_files(names)?;
+    Ok(compiler.encode_file_descriptor_set())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Schema;
+    use std::fs;
+
+    const ORDERS: &str = r#"syntax = "proto3"; package shop;
+        import "shop/item.proto"; import "google/protobuf/empty.proto";
+        service Orders { rpc Get(google.protobuf.Empty) returns (Item) { option idempotency_level = NO_SIDE_EFFECTS; } }"#;
+
+    #[test]
+    fn files_compile_with_their_imports_and_mistakes_say_where_they_are() {
+        let home = tempfile::tempdir().unwrap();
+        let root = [home.path().to_owned()];
+        let write = |name: &str, text: &str| {
+            let path = home.path().join("shop").join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, text).unwrap();
+            [path]
+        };
+        let item = write("item.proto", r#"syntax = "proto3"; package shop; message Item {}"#);
+        let orders = write("orders.proto", ORDERS);
+        for files in [&orders, &[PathBuf::from("shop/orders.proto")]] {
+            let schema = Schema::decode(compile(files, &root).unwrap()).unwrap();
+            let methods = schema.methods(&"shop.Orders".parse().unwrap()).unwrap();
+            assert_eq!(methods[0].idempotency.word(), "no_side_effects");
+            assert!(schema.file("shop/orders.proto").is_some());
+        }
+        assert!(Schema::decode(compile(&item, &[]).unwrap()).unwrap().file("item.proto").is_some());
+        for (files, why) in [
+            (orders, "--import-path"),
+            (write("typo.proto", "syntax = \"proto3\";\nmesage A {}"), "typo.proto:2:1"),
+            (write("new.proto", "edition = \"2023\";"), "for editions"),
+            ([home.path().join("none.proto")], "cannot read"),
+        ] {
+            let error = compile(&files, &[]).unwrap_err().to_string();
+            assert!(error.contains(why), "{error}");
+        }
+    }
+}
