@@ -1,0 +1,212 @@
+#!/usr/bin/env python3
+"""Puts servers that others wrote behind one node, with one command each, and calls them through another.
+
+  etcd       driven by etcdctl; a watch survives restarts of etcd and of both nodes
+  grpcio     Python's server, with and without reflection and gzip
+  grpc-js    Node.js's server, likewise
+
+Listens on loopback only. Needs npm, and etcd with etcdctl or else apt-get. Installs the rest in the target directory.
+"""
+
+import argparse
+import itertools
+import json
+import os
+import shutil
+import signal
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import released
+from nodes import ROOT, Cluster, Node, Process, Trouble, binaries, free_ports, main_with, wait_for
+
+LIB = Path(ROOT, "scripts/lib")
+TOOLS = released.TARGET / "interop"
+NPM = ["@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1", "@grpc/reflection@1.0.4", "grpc-health-check@2.1.0"]
+
+
+def expect(found: object, wanted: object, what: str) -> None:
+    if found != wanted:
+        raise Trouble(f"{what}: expected {wanted!r}, got {found!r}")
+
+
+def has_printed(process: Process, text: str) -> bool:
+    return bool(process.alive()) and text in Path(process.log).read_text()
+
+
+class Pair:
+    """An entry node, and the provider's node."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.entry, self.provider = self.start("entry"), self.start("provider")
+
+    def start(self, name: str, port: int | None = None) -> Node:
+        node: Node = self.cluster.start(name, port=port, joins=port is None or name != "entry")
+        wait_for(node.ready, f"{name} is ready")
+        return node
+
+    def restart(self, node: Node, how: signal.Signals) -> Node:
+        node.stop(how)
+        return self.start(node.name, node.port)
+
+    def services(self, *arguments: str) -> None:
+        self.cluster.p2pctl("services", *arguments, at=self.provider.address)
+
+    def awaits(self, service: str, state: str | None) -> None:
+        """Waits until the entry node lists the service in `state`, or not at all."""
+
+        def listed() -> bool:
+            items = json.loads(self.cluster.p2pctl("services", "list", "-o", "json"))["items"]
+            return bool({item["name"]: item["state"] for item in items}.get(service) == state)
+
+        wait_for(listed, f"{service} is {state}", pause=0.2)
+
+
+def install_etcd() -> None:
+    """Unpacks Debian's packages: installing them would start a service."""
+    folder = TOOLS / "etcd"
+    os.environ["PATH"] += f":{folder}/usr/bin"
+    if shutil.which("etcd") and shutil.which("etcdctl"):
+        return
+    folder.mkdir(parents=True, exist_ok=True)
+    download = "apt-get download -q etcd-server etcd-client"
+    # A new machine has no list of packages yet.
+    released.run("sh", "-c", f"{download} || {{ apt-get update -q && {download}; }}", cwd=folder)
+    for package in folder.glob("*.deb"):
+        released.run("dpkg-deb", "-x", package, folder)
+
+
+def check_etcd(pair: Pair) -> None:
+    install_etcd()
+    cluster = pair.cluster
+    url, peer_url = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    urls = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peer_url}"]
+    direct = ["etcdctl", f"--endpoints={url}", "--command-timeout=30s", "--dial-timeout=30s"]
+    identity = [f"--cert={cluster.certificate('admin')}", f"--key={cluster.key('admin')}"]
+    routed = [
+        "etcdctl",
+        f"--endpoints=https://{pair.entry.address}",
+        f"--cacert={cluster.certificate('ca')}",
+        *identity,
+    ]
+
+    def start_etcd() -> Process:
+        etcd: Process = cluster.run("etcd", ["etcd", f"--data-dir={cluster.directory}/etcd", *urls])
+        released.run(*direct, "get", "ready")
+        return etcd
+
+    etcd = start_etcd()
+    pair.services("register", "etcdserverpb.*", "--upstream", url)
+    pair.awaits("etcdserverpb.*", "serving")
+    expect(released.run(*routed, "put", "tea", "green"), "OK", "put")
+    expect(released.run(*routed, "get", "tea", "--print-value-only"), "green", "get")
+    lease = released.run(*routed, "lease", "grant", "60").split()[1]
+    expect("keepalived" in released.run(*routed, "lease", "keep-alive", "--once", lease), True, "lease keep-alive")
+    expect("started" in released.run(*routed, "member", "list"), True, "member list")
+    released.run(*routed, "snapshot", "save", Path(cluster.directory, "snapshot.db"))
+
+    watch = cluster.run("watch", [*routed, "watch", "--rev=1", "tea"])
+    values = ["green"]
+
+    def is_seen(value: str) -> None:
+        # Put directly, so that it may happen while the watch is cut off.
+        released.run(*direct, "put", "tea", value)
+        values.append(value)
+        wait_for(partial(has_printed, watch, value), f"the watch sees {value}", 60, 0.1)
+        print(f"etcd: the watch sees a change {value}", flush=True)
+
+    is_seen("at-first")
+    for how in signal.SIGTERM, signal.SIGKILL:
+        etcd.stop(how)
+        etcd = start_etcd()
+        is_seen(f"after-{how.name}-of-etcd")
+        pair.provider = pair.restart(pair.provider, how)
+        is_seen(f"after-{how.name}-of-its-node")
+        pair.entry = pair.restart(pair.entry, how)
+        is_seen(f"after-{how.name}-of-the-entry-node")
+    lines = Path(watch.log).read_text().splitlines()
+    expect([value for key, value in itertools.pairwise(lines) if key == "tea"], values, "each change, once")
+    watch.stop()
+    etcd.stop()
+
+
+def call_with_stubs(pair: Pair) -> None:
+    import grpc
+    import stock_pb2_grpc
+    from stock_pb2 import Item
+
+    cluster = pair.cluster
+    token = cluster.p2pctl("token", "issue", "--subject", "shopper", "--scope", "shop.*")
+    metadata = [("p2p-authorization", f"Bearer {token}"), ("authorization", "Bearer key-of-the-service")]
+    tls = grpc.ssl_channel_credentials(Path(cluster.certificate("ca")).read_bytes())
+    with grpc.secure_channel(
+        pair.entry.address, tls, [("grpc.enable_http_proxy", 0)], grpc.Compression.Gzip
+    ) as channel:
+        stub, item = stock_pb2_grpc.StockStub(channel), Item(name="tea" * 200, amount=3)
+        options: dict[str, Any] = {"timeout": 10, "metadata": metadata}
+        level = stub.Get(item, **options)
+        expect((level.name, level.caller), (item.name, "Bearer key-of-the-service"), "Get")
+        expect([level.amount for level in stub.Watch(item, **options)], [0, 1, 2], "Watch")
+        expect(stub.Count(iter([item, item]), **options).amount, 6, "Count")
+        expect([level.amount for level in stub.Trade(iter([item, item]), **options)], [4, 4], "Trade")
+        failed = stub.Get.future(Item(), **options)
+        expect((failed.code().name, failed.details()), ("INVALID_ARGUMENT", "which item?"), "an error")
+
+
+def call_with_json(pair: Pair) -> None:
+    # Long enough to be compressed.
+    name = "tea" * 200
+    request = json.dumps({"name": name})
+    expect(json.loads(pair.cluster.p2pctl("rpc", "call", "shop.Stock/Get", request))["name"], name, "rpc call")
+    generic = json.dumps({"method": "shop.Stock/Get", "json": request})
+    response = json.loads(pair.cluster.p2pctl("rpc", "call", "p2p.v1.RpcService/Call", generic))
+    expect(json.loads(response["json"])["name"], name, "a generic call")
+
+
+def check_server(pair: Pair, name: str, command: list[str | Path]) -> None:
+    for features in [], ["gzip"], ["reflection"], ["reflection", "gzip"]:
+        port = free_ports(1)[0]
+        server = pair.cluster.run(f"{name}-{port}", [*command, str(port), *features])
+        wait_for(partial(has_printed, server, "ready"), f"{name} is ready")
+        upstream = [f"--upstream=http://127.0.0.1:{port}", "--health-interval=200ms"]
+        pair.services("register", *([] if "reflection" in features else ["shop.Stock"]), *upstream)
+        pair.awaits("shop.Stock", "serving")
+        call_with_stubs(pair)
+        if "reflection" not in features:
+            pair.services("deregister", "shop.Stock", "--yes")
+            pair.awaits("shop.Stock", None)
+            pair.services("register", f"--proto={LIB}/stock.proto", *upstream)
+            pair.awaits("shop.Stock", "serving")
+        call_with_json(pair)
+        server.child.send_signal(signal.SIGUSR1)
+        pair.awaits("shop.Stock", "not_serving")
+        server.stop(signal.SIGKILL)
+        print(f"{name} with {' and '.join(features) or 'neither reflection nor gzip'}: passed", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
+    arguments = parser.parse_args()
+    released.enter_grpc_environment()
+    released.run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", TOOLS / "npm", *NPM)
+    # The checks make more administrative requests than an operator would.
+    settings = {"rate_limit_default_requests": 0}
+    with Cluster(arguments.binaries or binaries(True), ["entry", "provider"], settings) as cluster:
+        stubs = cluster.directory
+        released.protoc(f"-I{LIB}", f"--python_out={stubs}", f"--grpc_python_out={stubs}", "stock.proto")
+        sys.path.insert(0, stubs)
+        os.environ.update(PYTHONPATH=stubs, NODE_PATH=f"{TOOLS}/npm/node_modules", XDG_CONFIG_HOME=stubs)
+        os.environ.update(ETCDCTL_API="3", GRPC_ENABLE_FORK_SUPPORT="0", no_proxy="127.0.0.1")
+        pair = Pair(cluster)
+        check_server(pair, "grpcio", [sys.executable, LIB / "stock_server.py"])
+        check_server(pair, "grpc-js", ["node", LIB / "stock_server.cjs"])
+        check_etcd(pair)
+
+
+if __name__ == "__main__":
+    main_with(main)

@@ -1,0 +1,46 @@
+"""shop.Stock in a stock grpcio server, with the features that its arguments name.
+
+Usage: stock_server.py PORT [reflection] [gzip]. SIGUSR1 makes it report NOT_SERVING.
+"""
+
+import signal
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import grpc
+import stock_pb2
+import stock_pb2_grpc
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection
+
+
+class Stock:
+    def Get(self, item: Any, context: Any) -> Any:
+        if not item.name:
+            context.abort(grpc.StatusCode.INVALID_ARGUMENT, "which item?")
+        return stock_pb2.Level(name=item.name, caller=dict(context.invocation_metadata()).get("authorization"))
+
+    def Watch(self, item: Any, _context: Any) -> Iterator[Any]:
+        return (stock_pb2.Level(amount=amount) for amount in range(item.amount))
+
+    def Count(self, items: Iterator[Any], _context: Any) -> Any:
+        return stock_pb2.Level(amount=sum(item.amount for item in items))
+
+    def Trade(self, items: Iterator[Any], _context: Any) -> Iterator[Any]:
+        return (stock_pb2.Level(amount=item.amount + 1) for item in items)
+
+
+port, *features = sys.argv[1:]
+server = grpc.server(ThreadPoolExecutor(16), compression=grpc.Compression.Gzip if "gzip" in features else None)
+stock_pb2_grpc.add_StockServicer_to_server(Stock(), server)
+checks = health.HealthServicer()
+health_pb2_grpc.add_HealthServicer_to_server(checks, server)
+if "reflection" in features:
+    reflection.enable_server_reflection(["shop.Stock", reflection.SERVICE_NAME], server)
+server.add_insecure_port(f"127.0.0.1:{port}")
+signal.signal(signal.SIGUSR1, lambda *_: checks.set("", health_pb2.HealthCheckResponse.NOT_SERVING))
+server.start()
+print("ready", flush=True)
+server.wait_for_termination()
