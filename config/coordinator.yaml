@@ -54,12 +54,15 @@ coordinator_addresses: []
 # advertise_addresses: ["10.0.0.5"]
 
 # The maximum number of connections to other nodes that stay open while neither gossip nor a call uses them. Beyond it,
-# the least recently used are closed. A value above the number of nodes has no effect; one below 16 costs handshakes.
+# the least recently used are closed. A value below 16 costs handshakes.
 # peer_connections_max: 256
 
 # Whether small unary calls to another node share one stream, which takes less CPU time than a stream each. Turn it off
 # only to inspect single calls on the wire.
 # peer_stream_enabled: true
+
+# The number of threads that serve connections and their calls, at most 24. Default: one per core, at most 8.
+# call_threads: 4
 
 # A Unix socket for users of this host, who need no certificate; p2pctl finds /run/p2p/node.sock by itself. Root and the
 # node's own user count as an admin on coordinators, elsewhere as the node itself. List other users in access as uid:N.

@@ -8,6 +8,10 @@ use p2p_node::{
 };
 use std::{io::Write as _, process::ExitCode};
 
+/// Calls allocate and free many small blocks, which glibc's allocator coalesces again and again.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let file = ConfigFile::new(arguments.config, arguments.sets);

@@ -15,6 +15,9 @@ const MAX_ZONE_LEN: usize = 63;
 /// Smallest useful message limit, in bytes: room for a call with its metadata.
 const MIN_MESSAGE_BYTES: u32 = 1024;
 
+/// A node accepts 64 connections from another. Each call thread has one, and two while a certificate is renewed.
+const CALL_THREADS_MAX: u32 = 24;
+
 /// Shortest lifetime of an enrolled certificate: it leaves time for a renewal and a few retries.
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
 
@@ -37,6 +40,9 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
             &["rpc_max_message_bytes"],
             format!("found {bytes}, expected at least {MIN_MESSAGE_BYTES}"),
         );
+    }
+    if let Some(threads) = parsed.call_threads.flatten().filter(|threads| *threads > CALL_THREADS_MAX) {
+        check.refuse(&["call_threads"], format!("found {threads}, expected at most {CALL_THREADS_MAX}"));
     }
     if parsed.enrolled_certificate_ttl.is_some_and(|ttl| ttl < MIN_CERTIFICATE_TTL) {
         let least = format_duration(MIN_CERTIFICATE_TTL);

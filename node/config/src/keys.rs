@@ -100,14 +100,20 @@ settings! {
     gossip_compression_threshold: u32 = "1024", at start;
 
     /// The maximum number of connections to other nodes that stay open while neither gossip nor a call uses
-    /// them. Beyond it, the least recently used are closed. Each takes some tens of KiB. A value above the
-    /// number of nodes has no effect; one below 16 costs handshakes.
+    /// them. Beyond it, the least recently used are closed. Each takes some tens of KiB. There is one for each
+    /// call thread that calls a node, and one for gossip. A value below 16 costs handshakes.
     peer_connections_max: NonZeroU32 = "256", at start;
 
     /// Whether small unary calls to another node share one stream, which takes less CPU time than a stream
     /// each. Nodes that have it turned off, and older ones, get a stream for each call. Turn it off only to
     /// inspect single calls on the wire.
     peer_stream_enabled: bool = "true", at start;
+
+    /// The number of threads that serve connections and their calls, at most 24; gossip has other threads.
+    /// Each has its own connections to the nodes and upstreams that it calls. With 0, calls share the main
+    /// runtime with everything else. If empty: one per core, at most 8, but 0 in a program that embeds the node
+    /// or has services compiled in.
+    call_threads: Option<u32> = "", at start;
 
     /// Whether requests are rate-limited per client. Turn it off only if every client is trusted not to
     /// overload the node.

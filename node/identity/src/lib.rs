@@ -91,6 +91,8 @@ pub use pem::FileError;
 pub use pinned::{NotTheCoordinator, PinnedCoordinator};
 pub use renewed::{RenewalKey, recovery_message};
 pub use store::{IdentityStore, Reloaded};
+#[doc(hidden)]
+pub use tls::GOSSIP_ALPN;
 pub use trust::{Trust, TrustError, Usage};
 pub use watch::FileWatch;
 pub use write::WriteError;

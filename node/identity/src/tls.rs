@@ -23,6 +23,10 @@ const CLIENT_SESSIONS: usize = 8 * 256;
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(aws_lc_rs::default_provider()));
 
+/// The ALPN protocol of a connection between nodes that carries no calls. It is HTTP/2; older nodes choose `h2` instead.
+#[doc(hidden)]
+pub const GOSSIP_ALPN: &[u8] = b"p2p-gossip";
+
 /// The cryptography for every TLS connection: aws-lc with AEAD suites only. rustls's process-wide default is neither
 /// read nor set.
 pub fn provider() -> Arc<CryptoProvider> {
@@ -48,7 +52,7 @@ pub(super) fn server_config(
         .with_protocol_versions(&[&TLS13, &TLS12])?
         .with_client_cert_verifier(Arc::new(Verifier::new(trust)))
         .with_single_cert(chain, key.to_der())?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+    config.alpn_protocols = [GOSSIP_ALPN, b"h2", b"http/1.1", b"http/1.0"].map(<[u8]>::to_vec).into();
     config.ticketer = aws_lc_rs::Ticketer::new()?;
     Ok(Arc::new(config))
 }

@@ -13,7 +13,7 @@ use hyper::{body::Incoming, client::conn::http2};
 use hyper_util::rt::TokioIo;
 use p2p_auth::{auth::Connection, revocation::Live};
 use p2p_core::NodeId;
-use p2p_identity::{Identity, PeerCertificate, explain, schedule};
+use p2p_identity::{GOSSIP_ALPN, Identity, PeerCertificate, explain, schedule};
 use p2p_runtime::{cork::Cork, tap::Tap};
 use rustls_pki_types::{ServerName, UnixTime};
 use std::{
@@ -147,10 +147,10 @@ impl PeerConnection {
         Self { expires: self.expires.min(expires), ..self }
     }
 
-    /// Whether anyone other than the pool holds a clone: a gossip stream, or a call waiting for its answer.
+    /// Whether it is in use: by a gossip stream, or a call.
     pub(super) fn is_held(&self) -> bool {
         // Two references: ours, and that of the task that drives the connection.
-        !self.sender.is_closed() && Arc::strong_count(&self.broken) > 2
+        !self.sender.is_closed() && (Arc::strong_count(&self.broken) > 2 || self.stream.has_calls())
     }
 
     /// Why the connection broke, if it did. With TLS 1.3, a client learns only from its first read that it was refused.
@@ -219,6 +219,16 @@ pub async fn dial(
     config: Arc<rustls::ClientConfig>,
     live: &Live,
 ) -> Result<PeerConnection, DialError> {
+    dial_for(false, address, config, live).await
+}
+
+/// [`dial`], which tells the peer whether the connection is only for `gossip`.
+pub(super) async fn dial_for(
+    gossip: bool,
+    address: SocketAddr,
+    config: Arc<rustls::ClientConfig>,
+    live: &Live,
+) -> Result<PeerConnection, DialError> {
     let network = |error: io::Error| match error.kind() == io::ErrorKind::ConnectionRefused {
         true => DialError::Refused { address },
         false => DialError::Network { address, error },
@@ -230,7 +240,10 @@ pub async fn dial(
     let tls_error = |why: String| DialError::Tls { address, why };
     // The verifier checks the SPIFFE id; the name would only be used for SNI.
     let name = ServerName::IpAddress(address.ip().into());
+    let protocols =
+        gossip.then(|| GOSSIP_ALPN.to_vec()).into_iter().chain(config.alpn_protocols.iter().cloned());
     let tls = TlsConnector::from(config.clone())
+        .with_alpn(protocols.collect())
         .connect(name, tcp)
         .await
         .map_err(|error| tls_error(explain::handshake(&error)))?;

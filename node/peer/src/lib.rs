@@ -1,7 +1,7 @@
 //! Connections to other nodes: dialling, authentication of the peer, and the pool that all calls share.
 //!
-//! A single HTTP/2 connection per peer carries gossip, passed-through calls and the peer stream ([`stream`]); more connections
-//! measurably cost CPU. It is dialled on first use, by one dialler at a time, within [`DIAL_TIMEOUT`]. The pool drops it when
+//! Each runtime has one HTTP/2 connection per peer. That of a call thread carries passed-through calls and the peer stream
+//! ([`stream`]), that of the main runtime gossip; without call threads, it carries all. It is dialled on first use, by one dialler at a time, within [`DIAL_TIMEOUT`]. The pool drops it when
 //! it breaks, one of its certificates expires or is replaced, or it has been unused for [`IDLE_MAX`]. Beyond
 //! `peer_connections_max` idle connections, the least recently used are dropped. A dropped connection closes once its last call
 //! has ended. One that falls silent is replaced (`liveness`, `recovery`).
@@ -27,7 +27,7 @@ use p2p_core::{
     gossip::View,
 };
 use p2p_identity::{Identity, IdentityStore};
-use p2p_runtime::telemetry::Metrics;
+use p2p_runtime::{lane::Lane, telemetry::Metrics};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -37,7 +37,7 @@ use std::{
     io,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -99,6 +99,7 @@ impl Failure {
 
 /// A node and the address at which it is dialled.
 type Place = (NodeId, SocketAddr);
+type Slots = HashMap<(Place, Lane), Arc<Slot>>;
 
 /// Open connections to other nodes.
 #[derive(Debug)]
@@ -109,7 +110,11 @@ pub struct PeerPool {
     start: Instant,
     /// By node and address, so that callers of a node that has moved neither wait for a dial of its old address nor share its
     /// error.
-    slots: Mutex<HashMap<Place, Arc<Slot>>>,
+    slots: Mutex<Slots>,
+    /// The lane that carries no calls, if there is one.
+    gossip_lane: OnceLock<Lane>,
+    /// When a lane that uses another one's stream may next dial, in milliseconds since the pool was created.
+    next_own_dial: AtomicU64,
     streams: Arc<Streams>,
     view: watch::Sender<Arc<View>>,
     unreachable: watch::Sender<BTreeSet<NodeId>>,
@@ -131,7 +136,7 @@ impl PeerPool {
             drop(dials.get_or_create(&DialLabels { result }));
         }
         metrics.register(|registry| {
-            registry.register("peer_connections", "Peers with a connection from this node", open.clone());
+            registry.register("peer_connections", "Connections from this node to peers", open.clone());
             let most = Gauge::<i64>::default();
             most.set(i64::try_from(limit).unwrap_or(i64::MAX));
             let help = "Limit on idle connections to peers (peer_connections_max); the least recently used beyond it are closed";
@@ -139,8 +144,27 @@ impl PeerPool {
             registry.register("peer_dials", "Dials of other nodes by result", dials.clone());
         });
         let (streams, start, slots) = (Streams::new(metrics), Instant::now(), Mutex::default());
-        let (view, unreachable) = Default::default();
-        Self { identity, revocations, limit, start, slots, streams, view, unreachable, open, dials }
+        let (view, unreachable, gossip_lane, next_own_dial) = Default::default();
+        Self {
+            identity,
+            revocations,
+            limit,
+            start,
+            slots,
+            gossip_lane,
+            next_own_dial,
+            streams,
+            view,
+            unreachable,
+            open,
+            dials,
+        }
+    }
+
+    /// Declares that connections of the current runtime carry no calls, so that peers keep them off their call threads.
+    #[doc(hidden)]
+    pub fn reserve_for_gossip(&self) {
+        self.gossip_lane.get_or_init(Lane::current);
     }
 
     /// The identity that it dials with.
@@ -155,8 +179,7 @@ impl PeerPool {
 
     /// An open peer stream to `node`, preferably over a connection that this side dialled. Never dials.
     pub fn stream(&self, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
-        let place = (node.clone(), address);
-        let slot = self.slots().get(&place).cloned();
+        let slot = self.slots().get(&((node.clone(), address), Lane::current())).cloned();
         let ours = slot.and_then(|slot| {
             slot.last_used.store(self.now(), Ordering::Relaxed);
             let present = self.identity.current();
@@ -166,7 +189,7 @@ impl PeerPool {
         ours.or_else(|| self.streams.accepted(node, address))
     }
 
-    fn slots(&self) -> MutexGuard<'_, HashMap<Place, Arc<Slot>>> {
+    fn slots(&self) -> MutexGuard<'_, Slots> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -302,13 +325,15 @@ impl PeerPool {
     /// Drops the connections to a node; calls in flight may finish.
     pub fn let_go(&self, node: &NodeId) {
         let mut slots = self.slots();
-        slots.retain(|(peer, _), _| peer != node);
+        slots.retain(|((peer, _), _), _| peer != node);
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
     }
 
     async fn dial(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
         let present = self.identity.current();
-        let dialling = dial(address, present.peer_client_config(), self.revocations.live());
+        let for_gossip = self.gossip_lane.get() == Some(&Lane::current());
+        let dialling =
+            dial::dial_for(for_gossip, address, present.peer_client_config(), self.revocations.live());
         let is_banned = |dialled: &PeerConnection| {
             let certificate = dialled.caller.certificate.as_ref();
             certificate.is_some_and(|certificate| self.identity.bans().banned_of(certificate).is_some())
@@ -324,14 +349,14 @@ impl PeerPool {
         result
     }
 
-    /// The slot of a node at an address, created if there is none.
+    /// The current lane's slot of a node at an address, created if there is none.
     fn slot(&self, place: &Place) -> Arc<Slot> {
-        let now = self.now();
+        let (now, key) = (self.now(), (place.clone(), Lane::current()));
         let mut slots = self.slots();
-        if !slots.contains_key(place) && slots.len() >= self.limit {
+        if !slots.contains_key(&key) && slots.len() >= self.limit {
             self.make_room(&mut slots);
         }
-        let slot = slots.entry(place.clone()).or_default().clone();
+        let slot = slots.entry(key).or_default().clone();
         slot.last_used.store(now, Ordering::Relaxed);
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
         slot
@@ -339,7 +364,7 @@ impl PeerPool {
 
     /// Drops the least recently used idle connections until there is room for one more. Connections in use, including those
     /// used by gossip, do not count: dropping one would not close it, and a second one would be dialled beside it.
-    fn make_room(&self, slots: &mut HashMap<Place, Arc<Slot>>) {
+    fn make_room(&self, slots: &mut Slots) {
         let idle = slots.iter().filter(|(_, slot)| !slot.is_in_use());
         let mut idle: Vec<_> =
             idle.map(|(place, slot)| (slot.last_used.load(Ordering::Relaxed), place.clone())).collect();
@@ -352,11 +377,12 @@ impl PeerPool {
 
     /// Drops the slot of a failed dial, unless somebody is waiting for another dial or has connected since.
     fn forget(&self, place: &Place, slot: &Arc<Slot>) {
+        let key = (place.clone(), Lane::current());
         let mut slots = self.slots();
-        let ours = slots.get(place).is_some_and(|kept| Arc::ptr_eq(kept, slot));
+        let ours = slots.get(&key).is_some_and(|kept| Arc::ptr_eq(kept, slot));
         // Two references: the map's and ours. A caller waiting for a dial holds a third.
         if ours && Arc::strong_count(slot) <= 2 && slot.connection().is_none() {
-            slots.remove(place);
+            slots.remove(&key);
         }
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
     }

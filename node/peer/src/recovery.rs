@@ -1,11 +1,12 @@
 //! Peers that stop responding: they are reported as unreachable and dialled again, and their dead connections are closed.
 
 use crate::{
-    DialError, PeerConnection, PeerPool, PeerStream, Place,
+    DialError, PeerConnection, PeerPool, PeerStream, Place, Slot,
     liveness::{Liveness, probe_request},
 };
 use p2p_core::{NodeId, gossip::View};
 use p2p_proto::v1::MemberState;
+use p2p_runtime::lane::Lane;
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
@@ -19,6 +20,8 @@ use tokio::{
 
 /// Pause between dials of an unreachable peer.
 const REDIAL_PAUSE: Duration = Duration::from_millis(500);
+/// Pause between dials that only spare calls a change of threads.
+const OWN_DIAL_PAUSE_MS: u64 = 100;
 /// An overloaded peer may accept a new connection before it has worked through the old one. Repeating its calls at once would
 /// double its load.
 const CATCH_UP: Duration = Duration::from_millis(500);
@@ -37,12 +40,14 @@ impl PeerPool {
     pub fn follow(self: &Arc<Self>, view: &Arc<View>) {
         let before = self.view.send_replace(view.clone());
         self.streams.close_earlier(&before, view);
-        for (node, member) in view.members.iter().filter(|(_, member)| member.state != MemberState::Alive) {
-            let changed = before.members.get(node).filter(|known| known.state != member.state);
-            if let Some(address) = changed.and_then(|known| known.address) {
-                self.check(&(node.clone(), address));
-            }
-        }
+        self.check_all(|(node, address)| {
+            let (Some(known), Some(member)) = (before.members.get(node), view.members.get(node)) else {
+                return false;
+            };
+            member.state != MemberState::Alive
+                && known.state != member.state
+                && known.address == Some(*address)
+        });
     }
 
     /// [`Self::get`] for a call: a peer that does not respond is reported as [unreachable](Self::unreachable).
@@ -62,16 +67,42 @@ impl PeerPool {
         if stream.0.accepted || !liveness.is_monitored() {
             let place = (node.clone(), address);
             // Our own connection is the fallback of an accepted stream, so both must be found dead at the same time.
-            self.check(&place);
+            let own = self.slots().get(&(place.clone(), Lane::current())).cloned();
+            match own {
+                Some(own) => self.check(&own),
+                None if stream.0.lane != Lane::current() => self.dial_own(&place),
+                None => {}
+            }
             let shared = Arc::downgrade(&stream.0);
             self.monitor_with(liveness, place, move || probe_stream(shared.clone()));
         }
         Some(stream)
     }
 
-    fn check(self: &Arc<Self>, place: &Place) {
-        let slot = self.slots().get(place).cloned();
-        if let Some(connection) = slot.and_then(|slot| slot.connection().clone()) {
+    /// Dials in the background, for a lane whose calls take the stream of another one.
+    fn dial_own(self: &Arc<Self>, place: &Place) {
+        let now = self.now();
+        let due = |next| (now >= next).then_some(now + OWN_DIAL_PAUSE_MS);
+        if self.next_own_dial.try_update(Ordering::Relaxed, Ordering::Relaxed, due).is_ok() {
+            let (pool, (node, address)) = (self.clone(), place.clone());
+            tokio::spawn(async move { drop(pool.get(&node, address).await) });
+        }
+    }
+
+    /// Probes the connections of all lanes to the places that are `in_doubt`.
+    fn check_all(self: &Arc<Self>, in_doubt: impl Fn(&Place) -> bool) {
+        let slots: Vec<_> = self
+            .slots()
+            .iter()
+            .filter(|((place, _), _)| in_doubt(place))
+            .map(|(_, slot)| slot.clone())
+            .collect();
+        slots.iter().for_each(|slot| self.check(slot));
+    }
+
+    fn check(self: &Arc<Self>, slot: &Slot) {
+        let connection = slot.connection().clone();
+        if let Some(connection) = connection {
             self.monitor(&connection);
             connection.liveness().expect();
         }
@@ -102,6 +133,8 @@ impl PeerPool {
         if !self.unreachable.send_if_modified(|nodes| nodes.insert(place.0.clone())) {
             return;
         }
+        // What has cut off one connection has probably cut off those of the other lanes.
+        self.check_all(|other| other == place);
         let (pool, place) = (self.clone(), place.clone());
         tokio::spawn(async move {
             let connected = async {

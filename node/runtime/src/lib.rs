@@ -4,12 +4,14 @@
 //! |---|---|
 //! | [`error`](mod@error) | faults, and the one table that turns them into gRPC and HTTP responses |
 //! | [`shutdown`] | the stop signal |
+//! | [`lane`] | which runtime a connection belongs to |
 //! | [`telemetry`] | log output, metrics and traces |
 //! | [`log`] | the logging macros of all layers |
 //! | [`cork`] [`pace`] [`tap`] | I/O wrappers: coalesced writes, slowed reads, intercepted reads |
 
 pub mod cork;
 pub mod error;
+pub mod lane;
 pub mod log;
 pub mod pace;
 pub mod shutdown;

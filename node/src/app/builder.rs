@@ -26,7 +26,7 @@ use crate::{
     router::Router,
     rpc::{self, NodeFacts, Parts},
     schema::Schema,
-    server::{Server, ServerLimits, Stack},
+    server::{CallThreads, Server, ServerLimits, Stack},
     shutdown::Shutdown,
     telemetry::{
         Metrics,
@@ -42,6 +42,7 @@ use p2p_core::{NodeId, Subject, gossip::IntervalSettings, membership::Life};
 use std::{
     collections::BTreeSet,
     convert::Infallible,
+    io,
     net::SocketAddr,
     sync::Arc,
     time::{Instant, SystemTime},
@@ -142,6 +143,16 @@ impl NodeBuilder {
 
         let local = config.listen_socket.as_deref().map(listen_locally).transpose()?;
 
+        // Compiled-in services may block, or rely on work stealing; an embedding program has chosen its runtime.
+        let is_daemon = reload_source.is_some() && services.is_empty();
+        let default_threads = if is_daemon { CallThreads::default_count() } else { 0 };
+        let (shutdown, watch) = Shutdown::new();
+        let threads = config.call_threads.map_or(default_threads, |threads| threads as usize);
+        let threads = CallThreads::start(threads, &watch).await.map_err(|error| StartError::Listen {
+            address: listening,
+            error: io::Error::new(error.kind(), format!("cannot start {threads} call_threads: {error}")),
+        })?;
+
         // 3. Certificates. Without one, the node joins if it was given a token.
         let source = join.or_else(|| config.join_token_file.clone().map(JoinSource::File));
         let metrics = Arc::new(Metrics::default());
@@ -163,6 +174,10 @@ impl NodeBuilder {
         let peers_max = config.peer_connections_max.get() as usize;
         let revocations = Revocations::new(&metrics);
         let pool = Arc::new(PeerPool::new(identity.clone(), revocations.clone(), peers_max, &metrics));
+        if threads.main().is_some() {
+            pool.reserve_for_gossip();
+        }
+        metrics.observe_runtimes(threads.runtimes());
         let registry = Arc::new(Registry::new(own_id.name.clone(), &metrics));
         let revoked = revocations.clone();
         let objection = move |token: &AccessToken| {
@@ -241,7 +256,6 @@ impl NodeBuilder {
         let (gossip, gossip_task) = gossip::spawn(setup, &metrics);
 
         // 6. Services, the gateway, the stack, the server.
-        let (shutdown, watch) = Shutdown::new();
         let (teller, runtime) = (gossip.clone(), tokio::runtime::Handle::current());
         let hand_over = move |node: &NodeId, held_since: u64| {
             let told = teller.revoke(Revoke::HandOver { node: node.clone(), held_since });
@@ -316,8 +330,15 @@ impl NodeBuilder {
         }
         let security = security(&config, &identity, &cluster);
         let server_limits = ServerLimits::from(&config);
-        let server =
-            Server::new(stack.clone(), security, revocations.clone(), server_limits, gossip.view(), &metrics);
+        let server = Server::on_threads(
+            threads,
+            stack.clone(),
+            security,
+            revocations.clone(),
+            server_limits,
+            gossip.view(),
+            &metrics,
+        );
         let server_task = tokio::spawn(server.clone().run(listener, local, watch));
 
         let ca_keeper = CaKeeper {

@@ -1,50 +1,53 @@
 //! The life of a connection.
 
 use super::{
-    Security, Server,
+    AnswerBody, Security, Server,
     admission::Ticket,
     ends::{Ends, Offence},
     expiry::Expiry,
+    http2::{self, Requests},
     local::{self, Reread},
     preface::{Missed, Waiting},
     unparsed::Explained,
-    unseen::watched,
     whole::WholeBody,
 };
 use crate::{
     auth::Connection,
-    cork::Cork,
     error::{Fault, Reason},
-    identity::{IdentityStore, PeerCertificate, explain},
+    identity::{GOSSIP_ALPN, IdentityStore, PeerCertificate, explain},
     pace::Paced,
     peer,
     revocation::LiveConnection,
     shutdown::{Phase, ShutdownWatch},
     tap::Tap,
 };
+use futures_util::future::BoxFuture;
 use http::{Request, Response};
-use hyper::{body::Incoming, server::conn::http1, server::conn::http2, service::service_fn};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use p2p_client::{
-    head::{HEAD_MAX, HEAD_TAKEN},
-    http2::{CLIENT_CONNECTION_WINDOW, CLIENT_STREAM_WINDOW},
-};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use p2p_client::head::HEAD_MAX;
 use p2p_core::{NodeId, Principal, Role};
 use rustls_pki_types::UnixTime;
-use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    io,
+    net::SocketAddr,
+    os::fd::AsFd as _,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpStream, UnixStream},
+    runtime::Handle,
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 
-/// Maximum number of streams that a client has reset before they were accepted; beyond it, the connection ends (CVE-2023-44487).
-pub(super) const RESET_STREAMS_MAX: usize = 20;
-/// Interval of HTTP/2 pings, which detect clients that have vanished.
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
-/// The same for nodes, which also ping from their side and monitor each other anyway.
-const PEER_KEEP_ALIVE: Duration = Duration::from_secs(120);
 /// Time that a client of plain HTTP has to read its response.
 const LINGER: Duration = Duration::from_secs(1);
 /// First byte of every TLS handshake (RFC 8446 § 5.1, content type 22).
@@ -107,15 +110,17 @@ impl<S> Proven<S> {
     }
 }
 
-/// Serves a connection from first byte to last. An `exempt` peer address is shared by many clients.
+/// Serves a connection from first byte to last, on its `thread`. An `exempt` peer address is shared by many clients.
 pub(super) async fn serve(
     server: &Arc<Server>,
-    tcp: TcpStream,
+    thread: Arc<Handle>,
+    tcp: std::net::TcpStream,
     peer: SocketAddr,
     exempt: bool,
     ticket: Arc<Ticket>,
     mut shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
+    let tcp = TcpStream::from_std(tcp)?;
     tcp.set_nodelay(true)?;
     match &server.security {
         Security::Plain(principal) => {
@@ -144,9 +149,30 @@ pub(super) async fn serve(
                 proven = proof => proven?,
                 () = shutdown.reached(Phase::Draining) => return Ok(()),
             };
-            speak_http(server, proven, ticket, shutdown).await
+            let is_gossip = proven.stream.get_ref().1.alpn_protocol() == Some(GOSSIP_ALPN);
+            match server.threads.main().filter(|_| is_gossip && proven.connection.peer().is_some()) {
+                None => speak_http(server, proven, ticket, shutdown).await,
+                Some(main) => {
+                    drop(thread);
+                    let serving = main.spawn(serve_moved(server.clone(), proven, ticket, shutdown));
+                    AbortOnDropHandle::new(serving).await.map_err(io::Error::other)?
+                }
+            }
         }
     }
+}
+
+/// Serves a connection whose handshake another runtime has made.
+async fn serve_moved(
+    server: Arc<Server>,
+    mut proven: Proven<Box<TlsStream<TcpStream>>>,
+    ticket: Arc<Ticket>,
+    shutdown: ShutdownWatch,
+) -> Result<(), Refusal> {
+    // A socket stays registered with the runtime that it began in, so a duplicate takes its place.
+    let tcp = proven.stream.get_mut().0;
+    *tcp = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
+    speak_http(&server, proven, ticket, shutdown).await
 }
 
 /// Performs the TLS handshake. The stream is boxed, because it is large and moved several times.
@@ -188,17 +214,19 @@ async fn prove(
     if let Some(node) = identity.bans().banned_in(chain) {
         return Err(Refusal::Evicted(node));
     }
-    let http2 = tls.get_ref().1.alpn_protocol() == Some(b"h2");
+    let http2 = matches!(tls.get_ref().1.alpn_protocol(), Some(b"h2" | GOSSIP_ALPN));
     Ok(Proven::new(tls, http2, connection, live))
 }
 
 /// Serves a connection over the local socket.
 pub(super) async fn serve_local(
     server: &Arc<Server>,
-    stream: UnixStream,
+    _thread: Arc<Handle>,
+    stream: std::os::unix::net::UnixStream,
     ticket: Arc<Ticket>,
     mut shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
+    let stream = UnixStream::from_std(stream)?;
     let connection = match &server.security {
         Security::Plain(principal) => Connection::new(local::ADDRESS, principal.clone()),
         Security::Tls(identity) => local::connection_of(&stream, identity)?,
@@ -294,93 +322,50 @@ where
     }
     let expiry = Expiry::of(&connection, server.view.clone());
     // Nodes decide themselves how long to keep their connections.
-    let of_node = connection.peer().is_some();
-    let idle = Some(server.admission.limits().idle).filter(|idle| !idle.is_zero() && !of_node);
-    let stack = server.stack.clone();
-    let (calls, of_requests) = (activity.clone(), heads.clone());
-    let service = service_fn(move |request: Request<Incoming>| {
-        let (stack, connection, begun) = (stack.clone(), connection.clone(), activity.begin());
-        of_requests.ended();
-        let request = request.map(|body| Body::new(WholeBody::new(body, http2, activity.clone())));
-        let request = Box::new(request);
-        // Boxed, because hyper moves the future several times before running it.
-        Box::pin(async move {
-            let answer = stack.answer(connection, request).await;
-            Ok::<Response<_>, Infallible>(answer.map(|body| body.of_connection(begun)))
-        })
-    });
+    let idle =
+        Some(server.admission.limits().idle).filter(|idle| !idle.is_zero() && connection.peer().is_none());
     let mut ends = Ends { shutdown, expiry, live, ticket, idle, heads: heads.clone() };
-    // The builders have their own blocks, so that the open connection does not keep their memory.
+    let requests = Requests { stack: server.stack.clone(), connection, activity };
     let result = if http2 {
-        let mut serving = Box::pin({
-            let builder = http2_for(of_node, server.admission.limits().streams);
-            let (stack, corked) = (server.stack.clone(), Cork::new(stream, move || calls.are_several()));
-            let stream = watched(corked, move |unseen| stack.note_unseen(unseen));
-            builder.serve_connection(TokioIo::new(stream), service)
-        });
-        ends.serve(serving.as_mut(), |serving| serving.graceful_shutdown()).await
+        let (streams, drain) = (server.admission.limits().streams, AtomicBool::new(false));
+        let mut serving = Box::pin(http2::serve(stream, requests, streams, &drain));
+        let result = ends.serve(serving.as_mut(), |_| drain.store(true, Ordering::Relaxed)).await;
+        result.map_err(|error| (Offence::of_http2(&error), peer::error_chain(&error)))
     } else {
+        // The builder has its own block, so that the open connection does not keep its memory.
         let mut serving = Box::pin({
+            let heads = heads.clone();
+            let service = service_fn(move |request| {
+                heads.ended();
+                answer_http1(&requests, request)
+            });
             let mut builder = http1::Builder::new();
             builder.header_read_timeout(None).max_buf_size(HEAD_MAX);
             builder.serve_connection(TokioIo::new(Explained::new(stream)), service)
         });
-        ends.serve(serving.as_mut(), |serving| serving.graceful_shutdown()).await
+        let result = ends.serve(serving.as_mut(), |serving| serving.graceful_shutdown()).await;
+        result.map_err(|error| (Offence::of_http1(&error), peer::error_chain(&error)))
     };
     let offence = match heads.missed() {
         Some(Missed::First) => return Err(Refusal::Preface),
         Some(Missed::Later) => Some(Offence::HeadLate),
-        None => result.as_ref().err().and_then(Offence::of),
+        None => result.as_ref().err().and_then(|(offence, _)| *offence),
     };
     if let Some(offence) = offence {
         server.metrics.offended(offence);
     }
-    if let Err(error) = result {
-        tracing::debug!(error = peer::error_chain(&error), "connection ended");
+    if let Err((_, error)) = result {
+        tracing::debug!(error, "connection ended");
     }
     Ok(())
 }
 
-/// Configures HTTP/2 for a node, or for a client that may have this many concurrent `streams`.
-fn http2_for(node: bool, streams: u32) -> http2::Builder<TokioExecutor> {
-    let mut builder = http2::Builder::new(TokioExecutor::new());
-    builder.timer(TokioTimer::new()).max_header_list_size(HEAD_TAKEN);
-    if node {
-        // One connection carries gossip and the calls of all clients of a node. Calls beyond a stream limit would silently
-        // wait at the sender, and block all others; those refused by `calls_max` go to another provider instead. Nor may one
-        // client's cancellations end the connection, however many: they are limited where the client's calls enter.
-        builder
-            .max_concurrent_streams(None::<u32>)
-            .max_pending_accept_reset_streams(usize::MAX)
-            .max_local_error_reset_streams(None::<usize>)
-            .initial_stream_window_size(peer::STREAM_WINDOW)
-            .initial_connection_window_size(peer::CONNECTION_WINDOW)
-            .keep_alive_interval(PEER_KEEP_ALIVE);
-    } else {
-        builder
-            .max_concurrent_streams(streams)
-            .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
-            .initial_stream_window_size(CLIENT_STREAM_WINDOW)
-            .initial_connection_window_size(CLIENT_CONNECTION_WINDOW)
-            .keep_alive_interval(KEEP_ALIVE);
-    }
-    builder
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    type Served<'a, F> = fn(&'a Arc<Server>, TcpStream, SocketAddr, bool, Arc<Ticket>, ShutdownWatch) -> F;
-
-    fn future_size<'a, F: Future>(_: Served<'a, F>) -> usize {
-        size_of::<F>()
-    }
-
-    /// An idle connection keeps its future allocated.
-    #[test]
-    fn a_connection_takes_little_room() {
-        let size = future_size(serve);
-        assert!(size <= 2048, "the future of a connection takes {size} bytes");
-    }
+/// Boxed, because hyper moves the future several times before running it.
+fn answer_http1(
+    Requests { stack, connection, activity }: &Requests,
+    request: Request<Incoming>,
+) -> BoxFuture<'static, Result<Response<AnswerBody>, Infallible>> {
+    let (stack, connection, begun) = (stack.clone(), connection.clone(), activity.begin());
+    let request = Box::new(request.map(|body| Body::new(WholeBody::new(body, activity.clone()))));
+    Box::pin(async move { Ok(stack.answer(connection, request).await.map(|body| body.of_connection(begun))) })
 }

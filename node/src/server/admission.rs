@@ -13,7 +13,7 @@ mod table;
 
 pub(super) use table::Ended;
 
-use super::{ServerLimits, metrics::ConnectionMetrics, unread};
+use super::{ServerLimits, metrics::ConnectionMetrics, unread::Unread};
 use crate::{limit::client_address, revocation::LiveConnection};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -86,6 +86,7 @@ impl Admission {
             idle_since: AtomicU64::new(0),
             resets: Mutex::default(),
             ended: Mutex::default(),
+            unread: Unread::default(),
             end: CancellationToken::new(),
         });
         let number = table.add(&entry);
@@ -235,7 +236,7 @@ impl Begun {
             return part;
         }
         let entry = self.entry.clone();
-        unread::within_time(part, move || entry.end(Ended::Unread))
+        self.entry.unread.within_time(part, move || entry.end(Ended::Unread))
     }
 }
 

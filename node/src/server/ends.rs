@@ -5,7 +5,7 @@ use crate::{
     revocation::LiveConnection,
     shutdown::{Phase, ShutdownWatch},
 };
-use std::{error::Error as _, pin::Pin, sync::Arc, time::Duration};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 /// Time that a client has to close an idle connection once it is told to.
 const LAST_CALLS: Duration = Duration::from_secs(10);
@@ -34,11 +34,11 @@ enum Drain {
 impl Ends {
     /// Runs `serving` until the client is done. When the node drains, the client's certificate expires or the connection has
     /// been idle for too long, `drain` lets it finish only what is in flight.
-    pub(super) async fn serve<F: Future<Output = hyper::Result<()>>>(
+    pub(super) async fn serve<E, F: Future<Output = Result<(), E>>>(
         &mut self,
         mut serving: Pin<&mut F>,
         drain: impl FnOnce(Pin<&mut F>),
-    ) -> hyper::Result<()> {
+    ) -> Result<(), E> {
         let idle = async {
             match self.idle {
                 Some(timeout) => self.ticket.idle_for(timeout).await,
@@ -52,7 +52,7 @@ impl Ends {
             () = self.expiry.passed() => Drain::Expired,
             () = idle => Drain::Idle,
         };
-        // hyper would wait for a silent client's preface.
+        // HTTP/2 would wait for a silent client's preface.
         if !self.heads.is_spoken() {
             return Ok(());
         }
@@ -110,12 +110,13 @@ pub(super) enum Offence {
 }
 
 impl Offence {
-    /// The client's offence behind an error of hyper, if there is one.
-    pub(super) fn of(error: &hyper::Error) -> Option<Self> {
-        if error.is_parse() {
-            return Some(if error.is_parse_too_large() { Self::HeadTooLarge } else { Self::Head });
-        }
-        let error = error.source()?.downcast_ref::<h2::Error>()?;
+    /// The client's offence behind an error of HTTP/1, if there is one.
+    pub(super) fn of_http1(error: &hyper::Error) -> Option<Self> {
+        error.is_parse().then(|| if error.is_parse_too_large() { Self::HeadTooLarge } else { Self::Head })
+    }
+
+    /// The same for HTTP/2.
+    pub(super) fn of_http2(error: &h2::Error) -> Option<Self> {
         let calm = error.reason() == Some(h2::Reason::ENHANCE_YOUR_CALM);
         error.is_library().then_some(if calm { Self::Resets } else { Self::Frames })
     }

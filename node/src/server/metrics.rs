@@ -1,6 +1,6 @@
 //! Connection metrics.
 
-use super::{ServerLimits, accept::RESET_STREAMS_MAX, ends::Offence};
+use super::{ServerLimits, ends::Offence, http2::RESET_STREAMS_MAX};
 use crate::limit::LATE_PER_SECOND;
 use p2p_client::head::HEAD_MAX;
 use p2p_core::calls::RESETS_MAX;

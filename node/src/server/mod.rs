@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `admission` | connection limits, and which connection makes room for a new one |
 //! | `accept` | one connection's life: TLS, ALPN, HTTP, drain |
+//! | `threads` | the threads that serve connections |
+//! | `http2` | the streams of an HTTP/2 connection |
 //! | `ends` | what closes an open connection |
 //! | `expiry` | closing connections whose certificate has expired |
 //! | [`local`] | the Unix socket for users of this host |
@@ -24,12 +26,14 @@ mod ends;
 mod expiry;
 mod faults;
 mod host;
+mod http2;
 mod idle;
 mod kind;
 pub mod local;
 mod metrics;
 mod preface;
 pub mod stack;
+mod threads;
 mod traced;
 mod unparsed;
 mod unread;
@@ -39,6 +43,7 @@ mod whole;
 pub use answer::AnswerBody;
 pub use local::LocalSocket;
 pub use stack::Stack;
+pub(crate) use threads::CallThreads;
 pub use whole::WholeBody;
 
 use crate::{
@@ -55,7 +60,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{net::TcpListener, runtime::Handle, sync::watch};
 use tokio_util::task::TaskTracker;
 
 /// Pause after a failed accept: the system has run out of a resource, such as file descriptors.
@@ -115,6 +120,7 @@ pub struct Server {
     view: watch::Receiver<Arc<View>>,
     admission: Arc<Admission>,
     metrics: ConnectionMetrics,
+    threads: CallThreads,
 }
 
 impl Server {
@@ -127,9 +133,22 @@ impl Server {
         view: watch::Receiver<Arc<View>>,
         metrics: &crate::telemetry::Metrics,
     ) -> Arc<Self> {
+        Self::on_threads(CallThreads::default(), stack, security, revocations, limits, view, metrics)
+    }
+
+    /// [`Self::new`], with connections served by `threads`.
+    pub(crate) fn on_threads(
+        threads: CallThreads,
+        stack: Arc<Stack>,
+        security: Security,
+        revocations: Arc<Revocations>,
+        limits: ServerLimits,
+        view: watch::Receiver<Arc<View>>,
+        metrics: &crate::telemetry::Metrics,
+    ) -> Arc<Self> {
         let metrics = metrics.register(ConnectionMetrics::register);
         let admission = Admission::new(limits, metrics.clone());
-        Arc::new(Self { stack, security, revocations, admission, view, metrics })
+        Arc::new(Self { stack, security, revocations, admission, view, metrics, threads })
     }
 
     /// Whether a member of the cluster listens at `address`.
@@ -166,10 +185,13 @@ impl Server {
             let accepted = tokio::select! {
                 () = shutdown.reached(Phase::Draining) => break,
                 accepted = listener.accept() => {
-                    accepted.map(|(stream, peer)| self.admit(stream, peer, &connections, &watch))
+                    accepted.and_then(|(stream, peer)| {
+                        stream.into_std().map(|stream| self.admit(stream, peer, &connections, &watch))
+                    })
                 }
                 accepted = accept_local => {
-                    accepted.map(|(stream, _)| self.admit_local(stream, &connections, &watch))
+                    let stream = accepted.and_then(|(stream, _)| stream.into_std());
+                    stream.map(|stream| self.admit_local(stream, &connections, &watch))
                 }
             };
             match accepted {
@@ -188,7 +210,7 @@ impl Server {
 
     fn admit(
         self: &Arc<Self>,
-        stream: tokio::net::TcpStream,
+        stream: std::net::TcpStream,
         peer: SocketAddr,
         connections: &TaskTracker,
         shutdown: &ShutdownWatch,
@@ -204,21 +226,23 @@ impl Server {
             Ok(ticket) => Arc::new(ticket),
             Err(limit) => return self.metrics.refused(limit),
         };
-        let (server, shutdown) = (self.clone(), shutdown.clone());
-        connections.spawn(async move {
-            let serving = accept::serve(&server, stream, peer, exempt, ticket.clone(), shutdown);
+        let (server, shutdown, thread) = (self.clone(), shutdown.clone(), self.threads.assign());
+        let runtime = Handle::clone(&thread);
+        let task = async move {
+            let serving = accept::serve(&server, thread, stream, peer, exempt, ticket.clone(), shutdown);
             let served = tokio::select! {
                 served = serving => served,
                 () = ticket.ended() => Ok(()),
             };
             server.note(served, &peer);
-        });
+        };
+        connections.spawn_on(task, &runtime);
     }
 
     /// [`Self::admit`] for the local socket.
     fn admit_local(
         self: &Arc<Self>,
-        stream: tokio::net::UnixStream,
+        stream: std::os::unix::net::UnixStream,
         connections: &TaskTracker,
         shutdown: &ShutdownWatch,
     ) {
@@ -226,15 +250,17 @@ impl Server {
             Ok(ticket) => Arc::new(ticket),
             Err(limit) => return self.metrics.refused(limit),
         };
-        let (server, shutdown) = (self.clone(), shutdown.clone());
-        connections.spawn(async move {
-            let serving = accept::serve_local(&server, stream, ticket.clone(), shutdown);
+        let (server, shutdown, thread) = (self.clone(), shutdown.clone(), self.threads.assign());
+        let runtime = Handle::clone(&thread);
+        let task = async move {
+            let serving = accept::serve_local(&server, thread, stream, ticket.clone(), shutdown);
             let served = tokio::select! {
                 served = serving => served,
                 () = ticket.ended() => Ok(()),
             };
             server.note(served, &"the local socket");
-        });
+        };
+        connections.spawn_on(task, &runtime);
     }
 
     fn note(&self, served: Result<(), accept::Refusal>, peer: &dyn std::fmt::Display) {

@@ -5,7 +5,12 @@
 //! timer that ends with them.
 
 use bytes::Bytes;
-use std::time::Duration;
+use p2p_client::stream::lock;
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Time that part of a response may wait for its client ...
@@ -13,20 +18,38 @@ const TAKEN: Duration = Duration::from_secs(30);
 /// ... plus a second for each of this many bytes: the rate of the slowest link.
 const SLOWEST: usize = 16 * 1024;
 
-/// Calls `late` if `part` has not been sent in time.
-pub(super) fn within_time(part: Bytes, late: impl FnOnce() + Send + 'static) -> Bytes {
-    let more = u64::try_from(part.len() / SLOWEST).unwrap_or(u64::MAX);
-    let time = TAKEN.saturating_add(Duration::from_secs(more));
-    let timer = AbortOnDropHandle::new(tokio::spawn(async move {
-        tokio::time::sleep(time).await;
-        late();
-    }));
-    Bytes::from_owner(Waiting { part, _timer: timer })
+/// How long further small parts join the timer of the first.
+const SHARED_FOR: Duration = Duration::from_millis(500);
+
+type Timer = Arc<AbortOnDropHandle<()>>;
+
+/// The timers of one connection. Small parts share one, because a task for each would cost a tenth of a call.
+#[derive(Debug, Default)]
+pub(super) struct Unread(Arc<Mutex<Option<Timer>>>);
+
+impl Unread {
+    /// Calls `late` if `part` has not been sent in time.
+    pub(super) fn within_time(&self, part: Bytes, late: impl FnOnce() + Send + 'static) -> Bytes {
+        let more = Duration::from_secs(u64::try_from(part.len() / SLOWEST).unwrap_or(u64::MAX));
+        let start = |shared: Option<Arc<Mutex<Option<Timer>>>>| {
+            Arc::new(AbortOnDropHandle::new(tokio::spawn(async move {
+                sleep(SHARED_FOR).await;
+                drop(shared.map(|shared| lock(&shared).take()));
+                sleep(TAKEN.saturating_add(more)).await;
+                late();
+            })))
+        };
+        let timer = match more.is_zero() {
+            true => lock(&self.0).get_or_insert_with(|| start(Some(self.0.clone()))).clone(),
+            false => start(None),
+        };
+        Bytes::from_owner(Waiting { part, _timer: timer })
+    }
 }
 
 struct Waiting {
     part: Bytes,
-    _timer: AbortOnDropHandle<()>,
+    _timer: Timer,
 }
 
 impl AsRef<[u8]> for Waiting {
@@ -43,14 +66,12 @@ mod tests {
         server::{
             AnswerBody,
             admission::tests::{A, admission},
+            http2::respond,
         },
     };
     use http::{Request, Response};
     use http_body_util::Full;
-    use hyper::{server::conn::http2, service::service_fn};
-    use hyper_util::rt::{TokioExecutor, TokioIo};
     use p2p_core::Principal;
-    use std::convert::Infallible;
     use tokio::time::Instant;
     use tonic::body::Body;
 
@@ -60,12 +81,14 @@ mod tests {
         ticket.rests_on(&Live::default().register(principal, Vec::new()));
         let (near, far) = tokio::io::duplex(1024);
         let calls = ticket.activity();
-        let service = service_fn(move |_| {
-            let answer = AnswerBody::new(Body::new(Full::new(Bytes::from(vec![0; length]))), None, None);
-            std::future::ready(Ok::<_, Infallible>(Response::new(answer.of_connection(calls.begin()))))
+        let server = tokio::spawn(async move {
+            let mut connection = h2::server::handshake(near).await.expect("HTTP/2");
+            while let Some(Ok((_, responder))) = connection.accept().await {
+                let answer = AnswerBody::new(Body::new(Full::new(Bytes::from(vec![0; length]))), None, None);
+                let response = Response::new(answer.of_connection(calls.begin()));
+                tokio::spawn(respond(responder, || std::future::ready(response)));
+            }
         });
-        let server = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(near), service);
-        let server = tokio::spawn(server);
         let client = h2::client::Builder::new().initial_window_size(window).handshake::<_, Bytes>(far).await;
         let (mut send, connection) = client.expect("HTTP/2");
         let client = tokio::spawn(connection);

@@ -15,19 +15,18 @@ const DRAINED_MAX: usize = 64 * 1024;
 /// Timeout for draining it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The body of a request. If it breaks off, the client is the cause: it cancelled the call, violated HTTP, or is gone.
+/// The body of an HTTP/1 request. If it breaks off, the client is the cause: it cancelled the call, violated HTTP, or is gone.
 #[derive(Debug)]
 pub struct WholeBody {
     inner: Incoming,
-    http2: bool,
     activity: Activity,
     began: u64,
 }
 
 impl WholeBody {
-    pub(super) fn new(inner: Incoming, http2: bool, activity: Activity) -> Self {
+    pub(super) fn new(inner: Incoming, activity: Activity) -> Self {
         let began = activity.now();
-        Self { inner, http2, activity, began }
+        Self { inner, activity, began }
     }
 }
 
@@ -41,13 +40,7 @@ impl Body for WholeBody {
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let this = self.get_mut();
         let frame = Pin::new(&mut this.inner).poll_frame(context);
-        let broke_off = match &frame {
-            Poll::Ready(Some(Err(_))) => true,
-            // hyper reports a stream that was reset with CANCEL as ended; only HTTP/2 shows the difference.
-            Poll::Ready(None) => this.http2 && !this.inner.is_end_stream(),
-            Poll::Ready(Some(Ok(_))) | Poll::Pending => false,
-        };
-        if broke_off {
+        if matches!(frame, Poll::Ready(Some(Err(_)))) {
             this.activity.broke_off(this.began);
         }
         frame

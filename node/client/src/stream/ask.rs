@@ -3,13 +3,13 @@
 use super::{
     Carrier, PeerStream,
     asking::Excess,
-    frame::{self, ANSWER_HEADERS_MAX, pack, unpack},
+    frame::{self, ANSWER_HEADERS_MAX, Packed, unpack},
 };
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use p2p_core::calls::{CREDIT, HEADERS_MAX, REQUEST_MAX, cost};
-use p2p_proto::v1::{PeerAnswer, PeerCall, PeerCancel, PeerRefusalReason, peer_frame::Kind};
+use p2p_proto::v1::{PeerAnswer, PeerCancel, PeerRefusalReason, peer_frame::Kind};
 use std::{
     pin::Pin,
     sync::Arc,
@@ -68,6 +68,12 @@ impl<C: Carrier> PeerStream<C> {
 
     /// Makes a unary call over the stream, if there is room. Dropping this future or the response cancels the call.
     pub async fn call(&self, request: &Request<Bytes>) -> Result<Response<AnswerBody<C>>, Unanswered> {
+        self.call_packed(&Packed::of(request)).await
+    }
+
+    /// [`Self::call`] for a request that is already packed.
+    #[doc(hidden)]
+    pub async fn call_packed(&self, request: &Packed) -> Result<Response<AnswerBody<C>>, Unanswered> {
         let carrier = &self.0;
         let why = match send(carrier, request) {
             Err(why) => why,
@@ -88,16 +94,17 @@ impl<C: Carrier> PeerStream<C> {
 /// Sends a call, if there is room.
 fn send<C: Carrier>(
     carrier: &Arc<C>,
-    request: &Request<Bytes>,
+    Packed { call, head_size }: &Packed,
 ) -> Result<(InFlight<C>, oneshot::Receiver<Reply>), Excess> {
     let asking = carrier.asking();
-    let body = request.body().clone();
-    if body.len() > REQUEST_MAX {
+    if call.body.len() > REQUEST_MAX {
         return Err(Excess::Body);
     }
-    let headers = pack(request.headers(), HEADERS_MAX).ok_or(Excess::Headers)?;
+    if *head_size > HEADERS_MAX {
+        return Err(Excess::Headers);
+    }
     let slot = asking.calls.clone().try_acquire_owned().map_err(|_| Excess::Calls)?;
-    let room = frame::room(headers.len() + body.len());
+    let room = frame::room(call.headers.len() + call.body.len());
     let room = asking.room().clone().try_acquire_many_owned(room).map_err(|_| Excess::Bytes)?;
     let (waiter, reply) = oneshot::channel();
     let mut book = asking.book();
@@ -105,10 +112,8 @@ fn send<C: Carrier>(
         return Err(Excess::Closing);
     }
     let number = book.asked.open(Waiter::Head(waiter));
-    let path = request.uri().path_and_query().map(|path| path.as_str()).unwrap_or_default();
-    let call = PeerCall { path: Bytes::copy_from_slice(path.as_bytes()), headers, body };
     // Queued under the lock, so that calls leave in the order of their numbers, and none after the closing frame.
-    asking.queue.send(number, Kind::Request(call), Some(room));
+    asking.queue.send(number, Kind::Request(call.clone()), Some(room));
     drop(book);
     carrier.sent();
     Ok((InFlight { carrier: carrier.clone(), number, slot: Some(slot) }, reply))

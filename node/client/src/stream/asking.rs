@@ -137,6 +137,12 @@ impl Asking {
         self.book().asked.is_empty()
     }
 
+    /// How many more calls may be in flight.
+    #[doc(hidden)]
+    pub fn free_slots(&self) -> usize {
+        self.calls.available_permits()
+    }
+
     /// Fails all calls with `why`, as the stream has ended.
     pub fn fail(&self, why: &str) {
         let lost = Lost::new(&self.peer, why);

@@ -17,32 +17,74 @@ pub const FRAME_MAX: usize = 2 * ANSWER_HEADERS_MAX + 2 * CHUNK_MAX;
 /// The maximum number of bytes of a length: names and values are far shorter than 2^30 bytes.
 const LENGTH_MAX: usize = 4;
 
+/// Names that most calls have, and that would be parsed and allocated for each.
+static COMMON: [HeaderName; 9] = [
+    HeaderName::from_static("grpc-status"),
+    HeaderName::from_static("grpc-timeout"),
+    HeaderName::from_static("grpc-encoding"),
+    HeaderName::from_static("grpc-accept-encoding"),
+    HeaderName::from_static("p2p-call-id"),
+    HeaderName::from_static("p2p-entry-node"),
+    HeaderName::from_static("p2p-hop"),
+    HeaderName::from_static("p2p-principal"),
+    HeaderName::from_static("p2p-served-by"),
+];
+
+/// A complete gRPC request as a call frame has it, which takes a fraction of the memory of a [`Request`].
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Packed {
+    pub(super) call: PeerCall,
+    /// The size of its headers, as HTTP/2 counts it.
+    pub(super) head_size: usize,
+}
+
+impl Packed {
+    /// Keeps the path, the headers and the body.
+    pub fn of(request: &Request<Bytes>) -> Self {
+        let path = request.uri().path_and_query().map(|path| path.as_str()).unwrap_or_default();
+        let head_size = head::size(request.headers());
+        let mut headers = lines_behind(path.as_bytes(), request.headers(), head_size);
+        let path = headers.split_to(path.len());
+        Self { call: PeerCall { path, headers, body: request.body().clone() }, head_size }
+    }
+
+    /// The request again.
+    pub fn unpack(&self) -> Box<Request<Bytes>> {
+        Box::new(request_of(self.call.clone(), usize::MAX).expect("it was packed from a request"))
+    }
+}
+
 /// Encodes headers as field lines (RFC 9292 § 3.6); `None` if they have more than `max` bytes.
 pub fn pack(headers: &HeaderMap, max: usize) -> Option<Bytes> {
     let size = head::size(headers);
-    if size > max {
-        return None;
-    }
+    (size <= max).then(|| lines_behind(&[], headers, size))
+}
+
+/// `prefix`, followed by the field lines of `headers`, which have this `size`.
+fn lines_behind(prefix: &[u8], headers: &HeaderMap, size: usize) -> Bytes {
     // Room for all names and values, with two lengths for each pair, so that it never grows.
-    let mut lines = BytesMut::with_capacity(size - headers.len() * (OVERHEAD - 2 * LENGTH_MAX));
+    let mut lines =
+        BytesMut::with_capacity(prefix.len() + size - headers.len() * (OVERHEAD - 2 * LENGTH_MAX));
+    lines.extend_from_slice(prefix);
     for (name, value) in headers {
         put(&mut lines, name.as_str().as_bytes());
         put(&mut lines, value.as_bytes());
     }
-    Some(lines.freeze())
+    lines.freeze()
 }
 
 /// Appends `text` behind its length, a variable-length integer (RFC 9000 § 16).
 fn put(lines: &mut BytesMut, text: &[u8]) {
     match u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes() {
-        [0, 0, 0, low @ 0..64] => lines.put_u8(low),
+        [0, 0, 0, low @ 0..64] => lines.extend_from_slice(&[low]),
         [0, 0, high @ 0..64, low] => lines.put_slice(&[0x40 | high, low]),
         [highest, rest @ ..] => {
             lines.put_u8(0x80 | highest);
             lines.put_slice(&rest);
         }
     }
-    lines.put_slice(text);
+    lines.extend_from_slice(text);
 }
 
 /// Decodes field lines, `max` bytes of headers at most. `usual` is how many headers such a message usually has; the map has room
@@ -52,7 +94,10 @@ pub(super) fn unpack(mut lines: Bytes, max: usize, usual: usize) -> Result<Heade
     let mut size = 0;
     while !lines.is_empty() {
         let length = take_length(&mut lines)?;
-        let name = HeaderName::from_bytes(&lines[..length]).map_err(|_| Violation::Malformed)?;
+        let name = match COMMON.iter().find(|name| name.as_str().as_bytes() == &lines[..length]) {
+            Some(name) => name.clone(),
+            None => HeaderName::from_bytes(&lines[..length]).map_err(|_| Violation::Malformed)?,
+        };
         lines.advance(length);
         let length = take_length(&mut lines)?;
         let value =
@@ -90,12 +135,16 @@ pub fn request(call: PeerCall) -> Result<Box<Request<Body>>, Violation> {
     if call.body.len() > REQUEST_MAX {
         return Err(Violation::Request);
     }
+    Ok(Box::new(request_of(call, HEADERS_MAX)?.map(full)))
+}
+
+fn request_of(call: PeerCall, headers_max: usize) -> Result<Request<Bytes>, Violation> {
     let path = PathAndQuery::from_maybe_shared(call.path).map_err(|_| Violation::Malformed)?;
-    let mut request = Box::new(Request::new(full(call.body)));
+    let mut request = Request::new(call.body);
     *request.method_mut() = Method::POST;
     *request.version_mut() = Version::HTTP_2;
     *request.uri_mut() = path.into();
-    *request.headers_mut() = unpack(call.headers, HEADERS_MAX, 9)?;
+    *request.headers_mut() = unpack(call.headers, headers_max, 9)?;
     Ok(request)
 }
 

@@ -22,7 +22,7 @@ mod queue;
 
 pub use ask::{AnswerBody, Lost, Unanswered};
 pub use asking::{Asking, Excess, ROOM};
-pub use frame::{ANSWER_HEADERS_MAX, FRAME_MAX, full, pack, request, room};
+pub use frame::{ANSWER_HEADERS_MAX, FRAME_MAX, Packed, full, pack, request, room};
 pub use queue::{Outflow, Queue, queue};
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -119,7 +119,7 @@ pub(super) async fn greet(
     };
     match first {
         Ok(hello) => {
-            let from = (serving.service.clone(), connection);
+            let from = (serving.service.clone(), serving.is_unary.clone(), connection);
             let shared = Shared::new(peer, hello.calls_max, queue, from, guest, dialled, metrics.clone());
             Ok(Opened { shared, address: hello.address, frames })
         }

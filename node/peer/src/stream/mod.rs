@@ -17,7 +17,7 @@
 //! ([`Opener::Client`]). The rules of calls and credit are in `p2p_core::calls`.
 //!
 //! **Limits**: calls in flight each way (1,024), bytes waiting to be sent (1 MiB), bytes of an answer that its caller has not
-//! taken (64 KiB), streams opened by one node (`ACCEPTED_MAX`). The reader never waits for a call: what it hands on is bounded
+//! taken (64 KiB), streams opened by one node (`ACCEPTED_PER_NODE`). The reader never waits for a call: what it hands on is bounded
 //! by credit.
 //!
 //! **Closing**: a side that drains, drops the connection, reaches the end of a certificate or learns that the peer has restarted
@@ -46,7 +46,7 @@ use p2p_auth::auth::Connection;
 use p2p_client::stream::lock;
 use p2p_core::{NodeId, gossip::View};
 use p2p_proto::v1::PeerFrame;
-use p2p_runtime::{shutdown::ShutdownWatch, telemetry::Metrics};
+use p2p_runtime::{lane::Lane, shutdown::ShutdownWatch, telemetry::Metrics};
 use std::{
     collections::HashMap,
     fmt,
@@ -57,9 +57,10 @@ use std::{
 use tokio_util::task::TaskTracker;
 use tonic::{Status, Streaming, body::Body};
 
-/// Streams that one node, or one client's connection, may have open here, including closing ones. An honest peer has one per
-/// connection.
+/// Streams that one client's connection may have open here, including closing ones. An honest peer has one per connection.
 const ACCEPTED_MAX: usize = 8;
+/// The same for one node: two for each of its call threads.
+const ACCEPTED_PER_NODE: usize = 48;
 /// Pause before reopening a stream over a connection where it has failed to open, or ended.
 const RETRY: Duration = Duration::from_secs(30);
 
@@ -202,7 +203,8 @@ impl Streams {
     fn keep(&self, opener: &Opener, shared: &Arc<Shared>, address: Option<SocketAddr>) -> bool {
         let mut accepted = lock(&self.accepted);
         let of_peer = accepted.entry(opener.clone()).or_default();
-        let room = of_peer.len() < ACCEPTED_MAX;
+        let room =
+            of_peer.len() < if matches!(opener, Opener::Node(_)) { ACCEPTED_PER_NODE } else { ACCEPTED_MAX };
         if room {
             of_peer.push(Accepted { shared: shared.clone(), address });
         }
@@ -234,14 +236,19 @@ impl Streams {
         }
     }
 
-    /// An open stream that `node` at `address` has opened.
+    /// An open stream that `node` at `address` has opened, preferably in the current lane.
     pub(super) fn accepted(&self, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
         let accepted = lock(&self.accepted);
         let open = |kept: &&Accepted| {
             kept.address == Some(address) && !kept.shared.is_closing() && !kept.shared.liveness().is_silent()
         };
         let of_node = accepted.get(&Opener::Node(node.clone()))?;
-        of_node.iter().rev().find(open).map(|kept| stream_of(&kept.shared))
+        let lane = Lane::current();
+        of_node
+            .iter()
+            .filter(open)
+            .max_by_key(|kept| kept.shared.lane == lane)
+            .map(|kept| stream_of(&kept.shared))
     }
 }
 
@@ -256,6 +263,13 @@ enum State {
     Opening,
     Open(PeerStream),
     Failed(Instant),
+}
+
+impl Slot {
+    /// Whether calls from this side are in flight on the stream.
+    pub(super) fn has_calls(&self) -> bool {
+        matches!(&*lock(&self.0), State::Open(stream) if !stream.0.asking.is_idle())
+    }
 }
 
 impl Drop for Slot {

@@ -3,7 +3,7 @@
 use super::{metrics::NO_CREDIT, shared::Shared};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use http::{HeaderMap, Request, Response, StatusCode};
+use http::{HeaderMap, Request, Response, StatusCode, uri::PathAndQuery};
 use http_body_util::BodyExt as _;
 use p2p_client::stream::{ANSWER_HEADERS_MAX, lock, pack as pack_within, room};
 use p2p_core::calls::{CHUNK_MAX, Violation, Window};
@@ -16,7 +16,7 @@ use std::{
 use tokio::{sync::Notify, task::AbortHandle};
 use tonic::{Status, body::Body};
 
-/// Longest wait for a caller that does not read its answer; the call is then abandoned.
+/// Longest wait for a caller that does not read the response of a unary method; the call is then abandoned.
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A call that is being answered.
@@ -57,8 +57,9 @@ impl Credit {
 /// before it can end.
 pub(super) fn spawn(shared: &Arc<Shared>, number: u64, request: Box<Request<Body>>) -> Serving {
     let credit = Arc::new(Credit::default());
+    let path = request.uri().path_and_query().cloned();
     let mut answer =
-        Answer { shared: shared.clone(), number, credit: credit.clone(), begun: false, ended: false };
+        Answer { shared: shared.clone(), number, path, credit: credit.clone(), begun: false, ended: false };
     let answering = async move {
         let response = (answer.shared.service)(answer.shared.connection.clone(), request).await;
         answer.send(response).await;
@@ -71,6 +72,7 @@ pub(super) fn spawn(shared: &Arc<Shared>, number: u64, request: Box<Request<Body
 struct Answer {
     shared: Arc<Shared>,
     number: u64,
+    path: Option<PathAndQuery>,
     credit: Arc<Credit>,
     begun: bool,
     ended: bool,
@@ -121,6 +123,10 @@ impl Answer {
                 self.part(std::mem::take(&mut next)).await;
             }
             let Some(taken) = self.credit.take(data.len().min(CHUNK_MAX)).await else {
+                // A stream waits for its reader as long as that likes.
+                if self.path.as_ref().is_some_and(|path| !(self.shared.is_unary)(path.path())) {
+                    continue;
+                }
                 self.shared.metrics.fault(NO_CREDIT);
                 let fault = Fault::new(
                     Reason::DeadlineExceeded,

@@ -1,7 +1,7 @@
 //! The state of one stream: its calls, its queue, and its end.
 
 use super::{
-    Service, StreamMetrics,
+    IsUnary, Service, StreamMetrics,
     guest::Guest,
     metrics::Way,
     serve::{self, Serving},
@@ -11,6 +11,7 @@ use p2p_auth::auth::Connection;
 use p2p_client::stream::{Asking, Carrier, Excess, Queue, lock, request};
 use p2p_core::calls::{CALLS_MAX, Served, Violation};
 use p2p_proto::v1::{PeerCall, PeerFrame, PeerRefusal, PeerRefusalReason, peer_frame::Kind};
+use p2p_runtime::lane::Lane;
 use std::{
     fmt,
     sync::{
@@ -33,12 +34,15 @@ pub struct Shared {
     over: AtomicBool,
     /// Answers calls, as calls that arrive over `connection`.
     pub(super) service: Service,
+    pub(super) is_unary: IsUnary,
     pub(super) connection: Arc<Connection>,
     guest: Option<Guest>,
     /// That of the connection if this side dialled it, otherwise the stream's own.
     liveness: Arc<Liveness>,
     /// Whether the peer opened the stream.
     pub(crate) accepted: bool,
+    /// Where its reader runs.
+    pub(crate) lane: Lane,
     pub(super) metrics: Arc<StreamMetrics>,
 }
 
@@ -71,7 +75,7 @@ impl Shared {
         peer: &str,
         calls_max: u32,
         queue: Queue,
-        (service, connection): (Service, Arc<Connection>),
+        (service, is_unary, connection): (Service, IsUnary, Arc<Connection>),
         guest: Option<Guest>,
         dialled: Option<Arc<Liveness>>,
         metrics: Arc<StreamMetrics>,
@@ -85,9 +89,11 @@ impl Shared {
             peer_closed: AtomicBool::new(false),
             over: AtomicBool::new(false),
             service,
+            is_unary,
             connection,
             guest,
             accepted: dialled.is_none(),
+            lane: Lane::current(),
             liveness: dialled.unwrap_or_default(),
             metrics,
         })
@@ -96,6 +102,13 @@ impl Shared {
     #[doc(hidden)]
     pub fn liveness(&self) -> &Arc<Liveness> {
         &self.liveness
+    }
+
+    /// Whether it takes a call that may never end. Such calls leave half of the slots to unary ones, and need a connection that
+    /// this side probes when the peer is suspected.
+    #[doc(hidden)]
+    pub fn takes_lasting_calls(&self) -> bool {
+        !self.accepted && self.asking.free_slots() > CALLS_MAX as usize / 2
     }
 
     /// Handles a received frame. Never waits.

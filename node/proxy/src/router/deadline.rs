@@ -36,7 +36,10 @@ pub fn grpc_timeout(value: &HeaderValue) -> Option<Duration> {
 /// The time left until `deadline`, for the next hop.
 pub fn timeout_header(deadline: Instant) -> HeaderValue {
     let left = text_of(deadline.saturating_duration_since(Instant::now()));
-    HeaderValue::try_from(left).unwrap_or(HeaderValue::from_static("0n"))
+    let mut value = HeaderValue::try_from(left).unwrap_or(HeaderValue::from_static("0n"));
+    // Each differs, so it should not evict repeated headers from HTTP/2's table (RFC 7541 § 6.2.3).
+    value.set_sensitive(true);
+    value
 }
 
 /// Whether an answer is a failure that came when its time was over. A process may enforce `grpc-timeout` itself and answer
@@ -56,15 +59,15 @@ pub(super) fn timed_out(answer: &HeaderMap, deadline: Option<Instant>) -> bool {
 fn text_of(left: Duration) -> String {
     let seconds = u128::from(left.as_secs());
     let counts = [
-        (left.as_micros(), 'u'),
-        (left.as_millis(), 'm'),
-        (seconds, 'S'),
-        (seconds / 60, 'M'),
-        (seconds / 3600, 'H'),
+        (left.as_micros(), "u"),
+        (left.as_millis(), "m"),
+        (seconds, "S"),
+        (seconds / 60, "M"),
+        (seconds / 3600, "H"),
     ];
     let fitting = counts.into_iter().find(|(count, _)| *count <= COUNT_MAX);
-    let (count, unit) = fitting.unwrap_or((COUNT_MAX, 'H'));
-    format!("{count}{unit}")
+    let (count, unit) = fitting.unwrap_or((COUNT_MAX, "H"));
+    [itoa::Buffer::new().format(count), unit].concat()
 }
 
 #[cfg(test)]

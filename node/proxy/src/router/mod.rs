@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `mod` | the endpoints that may serve a call |
 //! | `retry` | the retry loop, which asks the balancer for each attempt's endpoint |
+//! | `resend` | the request, kept for further attempts |
 //! | `transport` `outcome` | one attempt at one endpoint; how it ended |
 //! | `attempt` `forwarded` `buffer` | its record for load balancing; the response's way back; buffering of responses |
 //! | `generic` `unary` `descriptors` | calls that this node makes for callers without stubs |
@@ -40,6 +41,7 @@ mod generic;
 mod metrics;
 mod outcome;
 mod overhead;
+mod resend;
 mod retry;
 mod timeout;
 mod transport;

@@ -10,15 +10,12 @@
 //! | got any other response | no | |
 
 use super::{
-    Router, late,
-    outcome::AttemptError,
-    overhead::Overhead,
-    timed_out,
-    transport::{OutboundRequest, SentOver},
+    Router, late, outcome::AttemptError, overhead::Overhead, resend::Resendable, timed_out,
+    transport::SentOver,
 };
 use crate::{endpoint::Endpoint, registry::Method};
 use futures_util::FutureExt as _;
-use http::{HeaderName, Request, Response};
+use http::{Request, Response};
 use p2p_auth::auth::Caller;
 use p2p_client::outgoing::{Ahead, Outgoing};
 use p2p_core::{
@@ -36,8 +33,6 @@ use std::{
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 
-/// The number of previous attempts that a provider may have processed (gRFC A6).
-const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
 /// How often a waiting call that could move checks whether it should.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -98,12 +93,12 @@ impl Call<'_> {
             StreamingKind::Unspecified => Ahead::AsItIs,
             StreamingKind::Client | StreamingKind::Bidi => Ahead::Not,
         };
-        let mut request = Outgoing::of(request, ahead).await;
+        let mut request = Resendable::new(Outgoing::of(request, ahead).await);
         overhead.go_on();
         if self.is_entry() {
             router.budget().called(router.now());
         }
-        let can_hedge = method.is_repeatable() && request.small().is_some();
+        let can_hedge = method.is_repeatable() && request.is_complete();
 
         let mut attempts = Attempts::new(endpoints.tiers(), method.is_repeatable());
         let sent: [SentOver; ATTEMPTS_MAX] = Default::default();
@@ -114,7 +109,7 @@ impl Call<'_> {
         let (response, endpoint) = loop {
             let latest = attempts.tried().len().saturating_sub(1);
             if let Some(endpoint) = next.take() {
-                let copy = copy_of(&mut request, attempts.processed());
+                let copy = request.take(attempts.processed());
                 running[latest] = Some(Box::pin(self.attempt(endpoints.get(endpoint), copy, &sent[latest])));
             } else if running.iter().all(Option::is_none) {
                 let (error, endpoint) =
@@ -137,7 +132,7 @@ impl Call<'_> {
                 Some((number, Ok(response))) => break (response, attempts.tried()[number]),
                 Some((number, Err(error))) => {
                     let endpoint = attempts.tried()[number];
-                    if request.again() {
+                    if request.rewind() {
                         next = Box::pin(self.retry(&mut attempts, endpoint, error.reason)).await;
                     }
                     if failure.as_ref().is_none_or(|(earlier, _)| error.supersedes(earlier)) {
@@ -145,7 +140,7 @@ impl Call<'_> {
                     }
                 }
                 None if can_hedge || sent[latest].get().is_none() => {
-                    next = self.hedge(&mut attempts, &mut running, &sent).filter(|_| request.again());
+                    next = self.hedge(&mut attempts, &mut running, &sent).filter(|_| request.rewind());
                 }
                 None => {}
             }
@@ -222,21 +217,6 @@ impl Call<'_> {
         p2p_runtime::debug!(peer.id = %node, method = %self.method.info.path, why = reason.word(), "retrying call");
         self.router.metrics.retried(reason);
     }
-}
-
-/// The request for an attempt after `processed` others. Each has its own headers: a node gets the caller's token, a process
-/// must not.
-fn copy_of(request: &mut Outgoing, processed: u32) -> OutboundRequest {
-    let mut copy = match request.small() {
-        Some(small) => OutboundRequest::Complete(Box::new(small.clone())),
-        None => OutboundRequest::Streaming(request.take()),
-    };
-    if processed > 0 {
-        let headers = copy.headers_mut();
-        let by_caller = headers.get(PREVIOUS_ATTEMPTS).and_then(|value| value.to_str().ok()?.parse().ok());
-        headers.insert(PREVIOUS_ATTEMPTS, processed.saturating_add(by_caller.unwrap_or(0)).into());
-    }
-    copy
 }
 
 /// Waits for one of `futures` and removes it. Returns its index and output.

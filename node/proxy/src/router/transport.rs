@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response, header};
 use http_body_util::Full;
 use p2p_auth::auth::SERVED_BY;
-use p2p_client::is_unprocessed;
+use p2p_client::{is_unprocessed, stream::Packed};
 use p2p_core::{NodeId, balancer::RetryReason, method::StreamingKind};
 use p2p_peer::{
     SendError, StreamUnanswered, Way, error_chain,
@@ -124,23 +124,34 @@ impl Call<'_> {
         let (pool, node) = (&self.router.pool, &endpoint.node);
         let headers = request.headers_mut();
         self.caller.pass_on(headers, &self.router.entry_node);
-        for name in [header::HOST, header::CONNECTION, header::TRANSFER_ENCODING, header::UPGRADE] {
-            headers.remove(name);
-        }
-        if self.method.info.streaming == StreamingKind::Unary
-            && let Some(stream) = pool.stream_for_call(node, endpoint.address)
-        {
-            if let OutboundRequest::Complete(request) = &mut request {
+        // HTTP/2 has no other headers that belong to the connection.
+        headers.remove(header::HOST);
+        let stream = match (self.method.info.streaming, &request) {
+            (StreamingKind::Unary, _) => pool.stream_for_call(node, endpoint.address),
+            // Most such calls are unary, but any may be a watch.
+            (StreamingKind::Unspecified, OutboundRequest::Complete(_)) => {
+                pool.stream_for_call(node, endpoint.address).filter(|stream| stream.0.takes_lasting_calls())
+            }
+            _ => None,
+        };
+        let request = match (&stream, request) {
+            (Some(stream), OutboundRequest::Complete(mut request)) => {
                 self.commit(request.headers_mut(), stream.0.liveness(), sent);
-                match stream.call(request).await {
+                let packed = Packed::of(&request);
+                drop(request);
+                match stream.call_packed(&packed).await {
                     Ok(response) => return attempt.track(Ok(name_server(response, node))),
                     Err(StreamUnanswered::Lost(why)) => return attempt.track::<Body>(Err(lost(node, &why))),
                     Err(StreamUnanswered::NotCarried(_)) => sent.set(None),
                 }
-            } else {
-                stream.oversized();
+                OutboundRequest::Complete(packed.unpack())
             }
-        }
+            (Some(stream), request) => {
+                stream.oversized();
+                request
+            }
+            (None, request) => request,
+        };
         // Boxed, so that the futures of calls that the stream takes stay small.
         Box::pin(self.pass_through(endpoint, request.into_streaming(), attempt, sent)).await
     }

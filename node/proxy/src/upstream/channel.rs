@@ -1,6 +1,6 @@
 //! The connections to an upstream, dialled on demand and one at a time.
 //!
-//! Calls share one connection; more are opened while calls occupy all streams that the process allows, such as 100 with ASP.NET
+//! The calls of a thread share one connection; more are opened while calls occupy all streams that the process allows, such as 100 with ASP.NET
 //! Core. Uploads have connections of their own: with many servers, one that is not read uses up the window of its whole
 //! connection. A silent connection is replaced only once a new one responds, since a process that has merely stalled serves the
 //! waiting calls when it resumes.
@@ -11,12 +11,15 @@ use super::{
     dial::{DialError, Dialler},
     problem::Problem,
 };
+use p2p_client::stream::lock;
 use p2p_config::{HealthCheck, UpstreamAddress};
 use p2p_peer::liveness::{Liveness, beside};
+use p2p_runtime::lane::Lane;
 use std::{
+    collections::HashSet,
     future::pending,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::{Duration, Instant},
 };
 use tokio::{
@@ -40,6 +43,7 @@ type Dial = watch::Receiver<Option<Arc<DialError>>>;
 struct Pooled {
     connection: Arc<Connection>,
     for_uploads: bool,
+    lane: Lane,
 }
 
 #[derive(Debug, Default)]
@@ -55,9 +59,14 @@ struct State {
 }
 
 impl State {
-    /// A free stream on a connection that suits the call.
-    fn suitable(&self, upload: bool) -> Option<StreamPermit> {
-        let suits = |open: &&Pooled| open.for_uploads == upload && !open.connection.is_congested();
+    /// A free stream on a connection that suits the call, in `lane` if one is given.
+    fn suitable(&self, upload: bool, lane: Option<Lane>) -> Option<StreamPermit> {
+        let suits = |open: &&Pooled| {
+            open.for_uploads == upload
+                && lane.is_none_or(|lane| lane == open.lane)
+                && !open.connection.is_congested()
+                && !open.connection.is_closed()
+        };
         self.open.iter().filter(suits).find_map(|open| open.connection.reserve())
     }
 
@@ -126,7 +135,8 @@ impl Channel {
 
     /// A stream for a call; `None` if all connections are full.
     pub(super) async fn take(&self, upload: bool) -> Result<Option<StreamPermit>, Arc<DialError>> {
-        let free = self.0.state().suitable(upload);
+        // Removing closed connections would lock those of all threads.
+        let free = lock(&self.0.state).suitable(upload, Some(Lane::current()));
         match free {
             Some(permit) => Ok(Some(permit)),
             // Boxed, so that the future stays small for calls that get a stream at once.
@@ -139,12 +149,13 @@ impl Channel {
         self.0.state().open.retain(|open| !Arc::ptr_eq(&open.connection, connection));
     }
 
-    /// Closes all unused connections except one of each kind.
+    /// Closes all unused connections except one of each kind and lane.
     pub(super) fn close_idle(&self) {
-        let mut kept = [false; 2];
-        self.0.state().open.retain(|open| {
-            open.connection.is_in_use() || !std::mem::replace(&mut kept[usize::from(open.for_uploads)], true)
-        });
+        let mut kept = HashSet::new();
+        self.0
+            .state()
+            .open
+            .retain(|open| open.connection.is_in_use() || kept.insert((open.lane, open.for_uploads)));
     }
 
     /// Tests whether the process accepts connections, by opening and closing one.
@@ -156,7 +167,7 @@ impl Channel {
 impl Shared {
     /// Locks the state and removes closed connections.
     fn state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         state.open.retain(|open| !open.connection.is_closed());
         state.oldest = state.open.first().map(|open| open.connection.opened).or(state.oldest);
         state
@@ -170,16 +181,16 @@ impl Shared {
             freed.as_mut().enable();
             let dial = {
                 let mut state = self.state();
-                if let Some(permit) = state.suitable(upload) {
+                if let Some(permit) = state.suitable(upload, Some(Lane::current())) {
                     return Ok(Some(permit));
                 }
                 if state.open.len() >= CONNECTIONS_MAX {
-                    return Ok(state.any());
+                    return Ok(state.suitable(upload, None).or_else(|| state.any()));
                 }
                 let dial = self.dialling(&mut state, upload);
-                if state.dial_failed
-                    && let Some(permit) = state.any()
-                {
+                // Another thread's connection is better than waiting.
+                let other = state.suitable(upload, None);
+                if let Some(permit) = other.or_else(|| state.dial_failed.then(|| state.any())?) {
                     return Ok(Some(permit));
                 }
                 dial
@@ -209,9 +220,11 @@ impl Shared {
             let mut state = this.state();
             state.dial_failed = dialled.is_err();
             match dialled {
-                Ok(connection) => {
-                    state.open.push(Pooled { connection: this.monitored(connection), for_uploads })
-                }
+                Ok(connection) => state.open.push(Pooled {
+                    connection: this.monitored(connection),
+                    for_uploads,
+                    lane: Lane::current(),
+                }),
                 Err(error) => drop(failed.send_replace(Some(Arc::new(error)))),
             }
         });

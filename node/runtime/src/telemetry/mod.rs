@@ -19,13 +19,15 @@ pub use panics::count_panics;
 pub use text::Format;
 
 use prometheus_client::{encoding::text as open_metrics, metrics::info::Info, registry::Registry};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, OnceLock};
+use tokio::runtime::RuntimeMetrics;
 
 /// All metrics of a node.
 #[derive(Debug)]
 pub struct Metrics {
     components: Mutex<Registry>,
     process: Registry,
+    runtimes: Arc<OnceLock<Vec<RuntimeMetrics>>>,
 }
 
 impl Default for Metrics {
@@ -35,8 +37,9 @@ impl Default for Metrics {
         registry.register("build", "Version of this node and of its protocol", build);
         panics::register(&mut registry);
         let mut process = Registry::default();
-        process.register_collector(Box::new(process::Process));
-        Self { components: Mutex::new(registry), process }
+        let runtimes = Arc::<OnceLock<_>>::default();
+        process.register_collector(Box::new(process::Process(runtimes.clone())));
+        Self { components: Mutex::new(registry), process, runtimes }
     }
 }
 
@@ -44,6 +47,12 @@ impl Metrics {
     /// Registers a component's metrics.
     pub fn register<T>(&self, component: impl FnOnce(&mut Registry) -> T) -> T {
         component(&mut self.components.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
+    }
+
+    /// Reports the sum over `runtimes`, in place of the one that serves the scrape. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn observe_runtimes(&self, runtimes: Vec<RuntimeMetrics>) {
+        self.runtimes.get_or_init(|| runtimes);
     }
 
     /// All metrics as text.

@@ -8,21 +8,27 @@ use prometheus_client::{
     encoding::{DescriptorEncoder, EncodeMetric},
     metrics::{counter::ConstCounter, gauge::ConstGauge},
 };
-use std::{fmt::Error, fs};
+use std::{
+    fmt::Error,
+    fs,
+    sync::{Arc, OnceLock},
+};
+use tokio::runtime::{Handle, RuntimeMetrics};
 
-/// The collector.
+/// The collector, with the node's runtimes once they are known.
 #[derive(Debug)]
-pub(super) struct Process;
+pub(super) struct Process(pub(super) Arc<OnceLock<Vec<RuntimeMetrics>>>);
 
 impl Collector for Process {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         if let Some(facts) = Facts::read() {
             facts.encode(&mut encoder)?;
         }
-        // Outside of a runtime there is nothing to report.
-        match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => encode_runtime(&runtime.metrics(), &mut encoder),
-            Err(_) => Ok(()),
+        match (self.0.get(), Handle::try_current()) {
+            (Some(runtimes), _) => encode_runtimes(runtimes, &mut encoder),
+            (None, Ok(runtime)) => encode_runtimes(&[runtime.metrics()], &mut encoder),
+            // Outside of a runtime there is nothing to report.
+            (None, Err(_)) => Ok(()),
         }
     }
 }
@@ -107,26 +113,31 @@ impl Stat {
     }
 }
 
-fn encode_runtime(
-    runtime: &tokio::runtime::RuntimeMetrics,
-    encoder: &mut DescriptorEncoder<'_>,
-) -> Result<(), Error> {
-    let workers = runtime.num_workers();
+fn encode_runtimes(runtimes: &[RuntimeMetrics], encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+    let sum = |count: fn(&RuntimeMetrics) -> usize| runtimes.iter().map(count).sum::<usize>();
+    let workers = || {
+        runtimes.iter().flat_map(|runtime| (0..runtime.num_workers()).map(move |worker| (runtime, worker)))
+    };
     for (name, help, value) in [
-        ("p2p_runtime_workers", "Worker threads of the runtime.", workers),
-        ("p2p_runtime_tasks", "Live tasks.", runtime.num_alive_tasks()),
+        (
+            "p2p_runtime_workers",
+            "Threads that run tasks, including call threads.",
+            sum(RuntimeMetrics::num_workers),
+        ),
+        ("p2p_runtime_tasks", "Live tasks.", sum(RuntimeMetrics::num_alive_tasks)),
         (
             "p2p_runtime_queue_depth",
             "Tasks in the shared queue that wait for a worker thread.",
-            runtime.global_queue_depth(),
+            sum(RuntimeMetrics::global_queue_depth),
         ),
     ] {
         put(encoder, name, help, &gauge(value as u64))?;
     }
-    let parks: u64 = (0..workers).map(|worker| runtime.worker_park_count(worker)).sum();
+    let parks: u64 = workers().map(|(runtime, worker)| runtime.worker_park_count(worker)).sum();
     let help = "Times that a worker thread went to sleep; in an idle node, the number of its wake-ups.";
     put(encoder, "p2p_runtime_parks", help, &ConstCounter::<u64>::new(parks))?;
-    let busy = (0..workers).map(|worker| runtime.worker_total_busy_duration(worker).as_secs_f64()).sum();
+    let busy =
+        workers().map(|(runtime, worker)| runtime.worker_total_busy_duration(worker).as_secs_f64()).sum();
     let help = "Total time that the worker threads were busy.";
     put(encoder, "p2p_runtime_busy_seconds", help, &ConstCounter::<f64>::new(busy))
 }

@@ -53,6 +53,7 @@ pub(super) struct Entry {
     pub(super) idle_since: AtomicU64,
     pub(super) resets: Mutex<Resets>,
     pub(super) ended: Mutex<Option<Ended>>,
+    pub(super) unread: super::Unread,
     pub(super) end: CancellationToken,
 }
 

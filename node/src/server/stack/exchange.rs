@@ -167,11 +167,11 @@ impl<'a> Exchange<'a> {
 /// The call's id: the one given by the node where the call entered, otherwise a new one.
 fn call_id(connection: &Connection, headers: &HeaderMap) -> HeaderValue {
     let given = headers.get(CALL_ID).filter(|_| connection.peer().is_some());
-    given.cloned().unwrap_or_else(|| {
-        let id = format!("{:016x}", rand::random::<u64>());
-        let mut id = HeaderValue::try_from(id).expect("digits are a value");
-        // Not secret but unique, so it should not evict repeated headers from HTTP/2's table (RFC 7541 § 6.2.3).
-        id.set_sensitive(true);
-        id
-    })
+    let mut id = given.cloned().unwrap_or_else(|| {
+        let digits = rand::random::<[u8; 16]>().map(|byte| b"0123456789abcdef"[usize::from(byte % 16)]);
+        HeaderValue::from_bytes(&digits).expect("digits are a value")
+    });
+    // Not secret but unique, so it should not evict repeated headers from HTTP/2's table (RFC 7541 § 6.2.3).
+    id.set_sensitive(true);
+    id
 }

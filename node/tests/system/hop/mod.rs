@@ -59,6 +59,8 @@ impl Pair {
         let config = certificates
             .config("c1")
             .set("peer_stream_enabled", way.enabled())
+            // All clients share one peer stream.
+            .set("call_threads", "1")
             .set("calls_per_client_max", "2048")
             // The tests decide how long calls take, however busy the host is.
             .set("rpc_default_timeout", "10m");

@@ -237,7 +237,7 @@ async fn only_nodes_open_streams_and_only_some() {
     let refused = Peer::open(&pair, "admin").await.err().expect("refused");
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     let mut open = Vec::new();
-    for _ in 0..8 {
+    for _ in 0..48 {
         open.push(Peer::open(&pair, "p2").await.expect("open"));
     }
     let excess = Peer::open(&pair, "p2").await.expect("open").end().await;

@@ -16,7 +16,7 @@ const CLUSTER: &str = "p2p-authorization";
 fn with<T>(message: T, headers: &[(&'static str, &str)]) -> Request<T> {
     let mut request = Request::new(message);
     for (name, value) in headers {
-        request.metadata_mut().append(*name, value.parse().unwrap());
+        request.metadata_mut().append(*name, value.parse().expect("a value"));
     }
     request
 }

@@ -5,6 +5,7 @@
 //! | `process` | support: a greeter process, with or without reflection and health checks |
 //! | `connections` | further connections when one is full, replacements for dead ones |
 //! | `calls` | calls of every kind through another node arrive as sent, with deadlines and cancellation |
+//! | `costs` | allocations per call, call threads, the peer stream without a schema |
 //! | `registrations` | services come and go: registered, with a lease, or from the configuration |
 //! | `schemas` | services without a schema, patterns, .proto files, reflection |
 //! | `instances` | several processes of a service on one host; Unix sockets |
@@ -17,6 +18,7 @@
 mod calls;
 mod collector;
 mod connections;
+mod costs;
 mod credentials;
 mod hostile;
 mod instances;

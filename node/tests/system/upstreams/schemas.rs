@@ -43,11 +43,17 @@ pub(crate) async fn awaits_greeting(client: &Client, process: &str) {
 /// The status of a call with an empty message, and the node whose service responded.
 async fn call(client: &Client, path: &str) -> (Code, Option<String>) {
     let mut grpc = tonic::client::Grpc::new(client.channel.clone());
-    grpc.ready().await.unwrap();
+    grpc.ready().await.expect("ready");
     let codec = tonic_prost::ProstCodec::<(), ()>::default();
-    let status =
-        grpc.unary(Request::new(()), path.parse().unwrap(), codec).await.err().unwrap_or(Status::ok(""));
-    (status.code(), status.metadata().get("p2p-served-by").map(|node| node.to_str().unwrap().to_owned()))
+    let status = grpc
+        .unary(Request::new(()), path.parse().expect("a path"), codec)
+        .await
+        .err()
+        .unwrap_or(Status::ok(""));
+    (
+        status.code(),
+        status.metadata().get("p2p-served-by").map(|node| node.to_str().expect("text").to_owned()),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,17 +144,23 @@ async fn reflect(client: &Client, token: Option<&str>, ask: MessageRequest) -> M
     let ask = ServerReflectionRequest { host: String::new(), message_request: Some(ask) };
     let mut request = Request::new(tokio_stream::iter([ask]));
     if let Some(token) = token {
-        request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+        request
+            .metadata_mut()
+            .insert("authorization", format!("Bearer {token}").parse().expect("a response"));
     }
     let mut client =
         ServerReflectionClient::new(client.channel.clone()).send_compressed(CompressionEncoding::Gzip);
-    let mut responses = client.server_reflection_info(request).await.unwrap().into_inner();
-    responses.message().await.unwrap().unwrap().message_response.unwrap()
+    let mut responses = client.server_reflection_info(request).await.expect("a response").into_inner();
+    responses.message().await.expect("a response").expect("a response").message_response.expect("a response")
 }
 
 fn files(response: MessageResponse) -> Vec<FileDescriptorProto> {
     let MessageResponse::FileDescriptorResponse(files) = response else { panic!("{response:?}") };
-    files.file_descriptor_proto.iter().map(|file| FileDescriptorProto::decode(&file[..]).unwrap()).collect()
+    files
+        .file_descriptor_proto
+        .iter()
+        .map(|file| FileDescriptorProto::decode(&file[..]).expect("a response"))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

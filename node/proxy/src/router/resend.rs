@@ -1,0 +1,60 @@
+//! The request of a call, for each of its attempts. Each gets its own headers: a node gets the caller's token, a process must not.
+
+use super::transport::OutboundRequest;
+use bytes::Bytes;
+use http::{HeaderName, Request};
+use p2p_client::{outgoing::Outgoing, stream::Packed};
+
+/// The number of previous attempts that a provider may have processed (gRFC A6).
+const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
+
+#[derive(Debug)]
+pub(super) enum Resendable {
+    /// The first attempt takes the original. Most calls have no second one, so the copy is kept small.
+    Complete {
+        original: Option<Box<Request<Bytes>>>,
+        copy: Packed,
+    },
+    Streaming(Outgoing),
+}
+
+impl Resendable {
+    pub(super) fn new(request: Outgoing) -> Self {
+        match request {
+            Outgoing::Small(request) => {
+                Self::Complete { copy: Packed::of(&request), original: Some(request) }
+            }
+            Outgoing::Flowing(..) => Self::Streaming(request),
+        }
+    }
+
+    /// Whether several attempts can send it at once.
+    pub(super) fn is_complete(&self) -> bool {
+        matches!(self, Self::Complete { .. })
+    }
+
+    /// Prepares another attempt. Returns false if the beginning of the request is no longer kept.
+    pub(super) fn rewind(&mut self) -> bool {
+        match self {
+            Self::Complete { .. } => true,
+            Self::Streaming(request) => request.again(),
+        }
+    }
+
+    /// The request for an attempt after `processed` others.
+    pub(super) fn take(&mut self, processed: u32) -> OutboundRequest {
+        let mut request = match self {
+            Self::Complete { original, copy } => {
+                OutboundRequest::Complete(original.take().unwrap_or_else(|| copy.unpack()))
+            }
+            Self::Streaming(request) => OutboundRequest::Streaming(request.take()),
+        };
+        if processed > 0 {
+            let headers = request.headers_mut();
+            let by_caller =
+                headers.get(PREVIOUS_ATTEMPTS).and_then(|value| value.to_str().ok()?.parse().ok());
+            headers.insert(PREVIOUS_ATTEMPTS, processed.saturating_add(by_caller.unwrap_or(0)).into());
+        }
+        request
+    }
+}
