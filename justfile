@@ -27,6 +27,6 @@ doc:
 dev *ARGS:
     cargo run --locked -p p2pctl -- dev {{ ARGS }}
 
-# Run the benchmarks against nginx, haproxy, NATS, Serf, chitchat and foca: `just bench --quick`
+# Run the benchmarks against nginx, haproxy, Serf, chitchat and foca: `just bench --quick`
 bench *ARGS:
     scripts/bench/run.py {{ ARGS }}

@@ -1,21 +1,18 @@
 #!/usr/bin/env python3
-"""Runs all comparative benchmarks: calls (compared with nginx, haproxy and NATS), telemetry (with and without metrics and
-traces) and gossip (compared with Serf, chitchat and foca).
+"""Runs the comparative benchmarks: path (a call through two nodes, beside haproxy and nginx), telemetry (with and without
+traces) and gossip (beside Serf, chitchat and foca). docs/benchmarks.md has the methods.
 
     scripts/bench/run.py --quick       checks in about two minutes that it works here; too short for reliable figures
-    scripts/bench/run.py               runs everything, in about 40 minutes after the build
-    scripts/bench/run.py --write       the same, and replaces the tables in docs/benchmarks.md
+    scripts/bench/run.py --only path   one part; this one takes about five minutes after the build
+    scripts/bench/run.py --write       runs everything, in about 40 minutes, and replaces the tables in docs/benchmarks.md
 
-Prints tables of our figures and those of the others, with ours as a multiple of each. The parts,
-scripts/bench/dataplane.py and scripts/bench/gossip.py, describe what they measure and how. Run alone, they have more options.
-Use a machine that does nothing else: the report says so if other programs took more than 5 % of its time.
+Use a machine that does nothing else: the report says so if other programs took more than 5 % of its time. Serf and valgrind
+are skipped, with a notice, if they are not installed:
 
-h2load is required. Other systems, and valgrind, are skipped, with a notice, if they are not installed:
+    apt-get install --no-install-recommends nghttp2-client nginx-light haproxy serf valgrind
 
-    apt-get install --no-install-recommends nghttp2-client nginx-light haproxy nats-server serf valgrind
-
-cargo builds chitchat, foca and the NATS client. Each result is a line in bench.jsonl in the target folder. --from prints the
-tables of such a file without measuring, and with --write puts them into the page.
+cargo builds chitchat and foca. Each result is a line in bench.jsonl in the target folder. --from prints the tables of such a
+file without measuring, and with --write puts them into the page.
 """
 
 import argparse
@@ -23,22 +20,23 @@ import os
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-import dataplane  # noqa: E402
 import gossip  # noqa: E402
 import network  # noqa: E402
+import path  # noqa: E402
 import rivals  # noqa: E402
-from calls import Results  # noqa: E402
+import telemetry  # noqa: E402
 from gossip_answers import OTHERS, Answers  # noqa: E402
 from nodes import ROOT, binaries, main_with  # noqa: E402
 from record import Run, place  # noqa: E402
 
 PAGE = os.path.join(ROOT, "docs", "benchmarks.md")
-PARTS = {"calls": (dataplane, Results), "telemetry": (dataplane, Results), "gossip": (gossip, Answers)}
+PARTS = {"path": (path, path.Results), "telemetry": (telemetry, telemetry.Results), "gossip": (gossip, Answers)}
+EXAMPLES = {"path": ["echo"], "telemetry": ["greeter", "bench"], "gossip": []}
 # Options of each part, and those for --quick.
-SETTINGS = {"calls": [], "telemetry": ["--telemetry"], "gossip": ["--beside", *OTHERS, "--nodes", "16", "128"]}
+SETTINGS = {"path": [], "telemetry": [], "gossip": ["--beside", *OTHERS, "--nodes", "16", "128"]}
 QUICK = {
-    "calls": ["--rounds", "1", "--seconds", "1", "--warmup", "0.3", "--idle", "0", "--mebibytes", "16"],
-    "telemetry": ["--rounds", "1", "--seconds", "1", "--warmup", "0.3"],
+    "path": ["--rounds", "1", "--seconds", "0.5", "--no-instructions"],
+    "telemetry": ["--rounds", "1", "--seconds", "1", "--warmup", "0.3", "--no-instructions"],
     "gossip": ["--nodes", "16", "--tries", "1", "--rest", "2", "--window", "3"],
 }
 
@@ -49,8 +47,8 @@ def measure(arguments, found):
     if arguments.nodes and "gossip" in words:
         words["gossip"] += ["--nodes", *map(str, arguments.nodes)]
     settings = {part: PARTS[part][0].options(words[part]) for part in found.parts}
-    folder = binaries(not arguments.no_build, *dataplane.PARTS)
-    if not arguments.no_build:
+    folder = binaries(not arguments.no_build, "--bins", *(f"--example={name}" for part in found.parts for name in EXAMPLES[part]))
+    if not arguments.no_build and "gossip" in found.parts:
         rivals.build()
     if not network.enter():
         print("cannot create a network namespace (unshare): other traffic on loopback is counted, too")

@@ -31,18 +31,19 @@ def find():
 class Load:
     """Closed-loop load on one server."""
 
-    def __init__(self, directory, address, connections, in_flight, token=None, cores=None):
+    def __init__(self, directory, address, connections, in_flight, cores=None, method=METHOD, body=None, more=()):
+        """`body` replaces the greeting; `more` are further arguments of h2load."""
         message = os.path.join(directory, "greeting")
         with open(message, "wb") as file:
             # A HelloRequest with one field, behind the prefix of a gRPC message.
-            encoded = bytes([0x0A, NAME_BYTES]) + b"x" * NAME_BYTES
+            encoded = body or bytes([0x0A, NAME_BYTES]) + b"x" * NAME_BYTES
             file.write(b"\0" + len(encoded).to_bytes(4, "big") + encoded)
         self.log = os.path.join(directory, "h2load.log")
         self.command = [] if cores is None else ["taskset", "-c", cores]
         self.command += [find(), "-d", message, "-H", "content-type: application/grpc", "-H", "te: trailers"]
-        self.command += ["-H", f"authorization: Bearer {token}"] if token else []
+        self.command += more
         self.at = (connections, in_flight)
-        self.url = f"https://{address}{METHOD}"
+        self.url = f"https://{address}{method}"
 
     def send(self, calls, at, *arguments, patience=60):
         """Makes `calls` calls. Returns the seconds that it took, and the bytes of messages in the answers."""

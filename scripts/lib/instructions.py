@@ -3,7 +3,6 @@
 On a machine whose speed varies they show differences of one per cent, which CPU time does not. They leave out the kernel's.
 """
 
-import os
 import shutil
 import subprocess
 
@@ -27,23 +26,38 @@ def available():
 
 def per_call(cluster, name, binary, before):
     """Starts the node `name` and returns its instructions per call, in user space."""
-    counts = os.path.join(cluster.directory, f"{name}.callgrind")
-    before = [*before, "valgrind", "--tool=callgrind", f"--callgrind-out-file={counts}"]
-    node = cluster.start(name, binary, joins=False, before=before)
+    node = cluster.start(name, binary, joins=False, before=[*before, *under_callgrind(cluster, name)])
     wait_for(node.ready, f"{name} is ready under callgrind", PATIENCE)
     node.forget_connection()
     load = h2load.Load(cluster.directory, node.address, *AT)
-    load.send(CALLS // 10, AT, patience=PATIENCE)
-    control(node, "--zero")
-    load.send(CALLS, AT, patience=PATIENCE)
-    control(node, "--dump")
-    node.stop()
+    return counted(load, [node])
+
+
+def counted(load, nodes):
+    """Returns the instructions per call of `load` that `nodes` need together, which were started `under_callgrind`."""
+    load.send(CALLS // 10, load.at, patience=PATIENCE)
+    for node in nodes:
+        control(node, "--zero")
+    load.send(CALLS, load.at, patience=PATIENCE)
+    for node in nodes:
+        control(node, "--dump")
+    for node in nodes:
+        node.stop()
+    return sum(dumped(node.cluster, node.name) for node in nodes) / CALLS
+
+
+def under_callgrind(cluster, name):
+    """Returns the prefix for the command of the node `name`."""
+    return ["valgrind", "--tool=callgrind", f"--callgrind-out-file={cluster.directory}/{name}.callgrind"]
+
+
+def dumped(cluster, name):
     # The first dump is for what came after `--zero`.
-    with open(f"{counts}.1") as dump:
+    with open(f"{cluster.directory}/{name}.callgrind.1") as dump:
         total = next((line for line in dump if line.startswith("summary:")), None)
     if total is None:
         raise Trouble(f"callgrind has counted nothing for {name}")
-    return int(total.split()[1]) / CALLS
+    return int(total.split()[1])
 
 
 def control(node, what):

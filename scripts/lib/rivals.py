@@ -1,4 +1,4 @@
-"""The crate scripts/bench/rivals, which uses other projects' libraries: chitchat, foca, and the Rust client of NATS."""
+"""The crate scripts/bench/rivals, which uses other projects' libraries: chitchat and foca."""
 
 import os
 import re
@@ -13,7 +13,7 @@ def build():
     """Builds the crate. Prints a notice if that fails."""
     command = ["cargo", "build", "--release", "--locked", "--manifest-path", os.path.join(CRATE, "Cargo.toml")]
     if subprocess.run([*command, "--target-dir", target()]).returncode != 0:
-        print("chitchat, foca and the NATS client could not be built; the first build needs a network")
+        print("chitchat and foca could not be built; the first build needs a network")
 
 
 def target():

@@ -19,8 +19,6 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// Length of the name to greet, which is the payload of a small call.
 pub(crate) const NAME_BYTES: usize = 100;
-/// Length of the prefix of each message: a flag and the message length.
-pub(crate) const FRAME_HEAD: usize = 5;
 
 /// The receive windows, at least as large as those of nodes, so that the load generator never limits a stream.
 const STREAM_WINDOW: u32 = 1 << 20;

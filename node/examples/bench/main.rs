@@ -2,13 +2,10 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `bare` | the baseline: the greeter on tonic's own server, on one thread |
-//! | `load` `stream` | closed-loop load generators for unary calls, and for messages on streams, over TLS |
-//! | `nats` | the same load as requests over a NATS server |
+//! | `load` | a closed-loop load generator for unary calls over TLS |
 //! | `idle` `loris` | the cost of idle connections; slow-loris clients |
 //! | `flood` | a greedy client, for scripts/bench/flood.py |
 //! | `pace` | an open-loop load generator with a fixed rate, which counts failures, for scripts/bench/failover.py |
-//! | `token` | verification of access tokens, compared with the bare library call |
 //! | `durable` | acknowledged revocations, compared with a bare fsync loop, for scripts/bench/revocations.py |
 //! | `revocations` | the cost of 100,000 live revocations |
 //! | `telemetry` `collector` | the cost of metrics; a trace collector that stores nothing |
@@ -17,7 +14,6 @@
 //!
 //! They do not depend on the cluster: the scripts start the nodes and pass their addresses.
 
-mod bare;
 mod collector;
 mod durable;
 mod flood;
@@ -26,16 +22,11 @@ mod idle;
 mod load;
 mod loris;
 mod measure;
-mod nats;
 mod pace;
 mod process;
 mod revocations;
-#[path = "../greeter/service.rs"]
-mod service;
-mod stream;
 mod telemetry;
 mod through;
-mod token;
 
 use clap::{Args, Parser, Subcommand};
 use std::path::PathBuf;
@@ -49,26 +40,16 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Part {
-    /// Serves demo.v1.Greeter with tonic's own server until it is killed
-    Bare(bare::BareArgs),
     /// Calls demo.v1.Greeter/SayHello and prints one line of JSON
     Load(load::LoadArgs),
-    /// Exchanges small messages on streams of demo.v1.Greeter/Chat and prints one line of JSON
-    Stream(stream::StreamArgs),
-    /// Sends many bytes through one stream of demo.v1.Greeter/Chat and prints one line of JSON
-    Bulk(stream::BulkArgs),
     /// Opens connections that stay idle and prints one line of JSON
     Idle(idle::IdleArgs),
     /// Holds connections open while sending next to nothing, and prints one line of JSON
     Loris(loris::LorisArgs),
     /// Calls demo.v1.Greeter/SayHello without a pause, even if refused, and prints one line of JSON
     Flood(flood::FloodArgs),
-    /// Request-reply over a NATS server
-    Nats(nats::NatsArgs),
     /// Calls demo.v1.Greeter/SayHello at a fixed rate and prints one line of JSON
     Pace(pace::PaceArgs),
-    /// Verifies access tokens and prints one line of JSON
-    Token(token::TokenArgs),
     /// Revokes tokens at a coordinator as fast as they are acknowledged and prints one line of JSON
     Revoke(durable::RevokeArgs),
     /// Writes and syncs for many concurrent callers as fast as the disk allows, and prints one line of JSON
@@ -97,16 +78,11 @@ struct TlsFiles {
 
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().part {
-        Part::Bare(args) => bare::run(args),
         Part::Load(args) => load::run(&args),
-        Part::Stream(args) => stream::run(&args),
-        Part::Bulk(args) => stream::bulk(&args),
         Part::Idle(args) => idle::run(&args),
         Part::Loris(args) => loris::run(&args),
         Part::Flood(args) => flood::run(&args),
-        Part::Nats(args) => nats::run(&args),
         Part::Pace(args) => pace::run(&args),
-        Part::Token(args) => token::run(&args),
         Part::Revoke(args) => durable::revoke(&args),
         Part::Fsync(args) => durable::fsync(&args),
         Part::Revocations(args) => revocations::run(&args),

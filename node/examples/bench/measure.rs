@@ -51,12 +51,7 @@ impl Tally {
         if self.counting.get() {
             self.nanos.borrow_mut().push(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
         }
-        self.many(1);
-    }
-
-    /// Counts several answered calls without their latencies.
-    pub(crate) fn many(&self, calls: u64) {
-        self.calls.set(self.calls.get() + calls);
+        self.calls.set(self.calls.get() + 1);
     }
 }
 

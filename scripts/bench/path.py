@@ -1,0 +1,144 @@
+"""The whole path of a call: client → proxy → proxy → service, for nodes, haproxy and nginx.
+
+A part of run.py; docs/benchmarks.md has the method.
+"""
+
+import argparse
+import os
+import statistics
+import subprocess
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import h2load
+import instructions
+import proxy_pairs
+from nodes import Cluster, Process, free_ports, program, wait_for
+from proxy_pairs import SERVICE, Pair
+from tables import Table
+
+Result = dict[str, Any]
+NODES, SCHEMALESS, UNPINNED = "nodes", "nodes, no schema", "nodes, not pinned"
+# Bytes of a message, connections, and calls in flight on each.
+LOADS = {"small": (100, 8, 32), "half": (100, 8, 32), "lone": (100, 1, 1), "large": (256 << 10, 2, 4)}
+WATCH_CONNECTIONS, WATCHES = 10, 10_000
+# Heading, load, figure, and whether it is also shown as a multiple of haproxy's.
+COLUMNS = [
+    ("small: CPU us", "small", "cpu_us", True),
+    ("small: calls/s", "small", "calls_per_second", False),
+    ("half load: p99 us", "half", "p99_us", False),
+    ("lone: p50 us", "lone", "p50_us", True),
+    ("large: CPU us", "large", "cpu_us", True),
+    ("idle: MB", "memory", "idle_mb", False),
+    (f"{WATCHES:,} streams: MB", "memory", "watched_mb", False),
+]
+
+
+def options(words: list[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=1.5)
+    parser.add_argument("--warmup", type=float, default=0.3)
+    parser.add_argument("--no-instructions", action="store_true")
+    return parser.parse_args(words)
+
+
+def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
+    yield {"kind": "versions", "versions": [proxy_pairs.version(rival) for rival in ("haproxy", "nginx")]}
+    cores = [str(core) for core in sorted(os.sched_getaffinity(0))]
+    tested, others = cores[-1], ",".join(cores[:-1]) or None
+    with ExitStack() as stack:
+
+        def cluster() -> Cluster:
+            made: Cluster = stack.enter_context(Cluster(folder, ["entry", "provider"]))
+            return made
+
+        home, port = cluster(), free_ports(1)[0]
+        service = home.run("echo", [program(folder, "examples", "echo"), f"127.0.0.1:{port}"], others)
+        wait_for(lambda: proxy_pairs.listens(service, port), "the service listens")
+
+        def load(pair: Pair, name: str, *more: str) -> h2load.Load:
+            size, connections, in_flight = LOADS[name]
+            method, body = f"/{SERVICE}/Get", b"x" * size
+            return h2load.Load(home.directory, pair.address, connections, in_flight, others, method, body, more)
+
+        pairs = {
+            NODES: proxy_pairs.nodes(home, port, tested),
+            SCHEMALESS: proxy_pairs.nodes(cluster(), port, tested, schema=False),
+            UNPINNED: proxy_pairs.nodes(cluster(), port, None),
+            "haproxy": proxy_pairs.rival("haproxy", home, port, tested),
+            "nginx": proxy_pairs.rival("nginx", home, port, tested),
+        }
+        for number in range(arguments.rounds):
+            peak: dict[str, float] = {}
+            for name in LOADS:
+                for system, pair in reversed(pairs.items()) if number % 2 else pairs.items():
+                    # h2load takes the rate of each connection.
+                    rate = [f"--rps={peak[system] / 2 / LOADS[name][1]:.0f}"] if name == "half" else []
+                    found = load(pair, name, *rate).measure(
+                        arguments.warmup, arguments.seconds, dict(enumerate(pair.processes))
+                    )
+                    peak.setdefault(system, found["calls_per_second"])
+                    cpu = found.pop("cpu_seconds_per_100k")
+                    yield found | {"kind": "calls", "system": system, "load": name, "cpu_us": (cpu[0] + cpu[1]) * 10}
+        # New processes, because the others keep memory from their load.
+        fresh = {
+            NODES: proxy_pairs.nodes(cluster(), port, tested),
+            "haproxy": proxy_pairs.rival("haproxy", home, port, tested),
+        }
+        for system, pair in fresh.items():
+            yield {"kind": "calls", "system": system, "load": "memory"} | memory(pair, service, home.directory)
+        if not arguments.no_instructions and instructions.available():
+            pair = proxy_pairs.nodes(cluster(), port, tested, counted=True)
+            yield {"kind": "instructions", "per_call": instructions.counted(load(pair, "small"), pair.processes)}
+
+
+def memory(pair: Pair, service: Process, directory: str) -> Result:
+    """Resident memory of both proxies, before and while streams that have had one message stay open."""
+
+    def opened() -> int:
+        return Path(service.log).read_text().count("open")
+
+    idle, before = pair.rss_bytes(), opened()
+    load = h2load.Load(directory, pair.address, 0, 0, method=f"/{SERVICE}/Watch")
+    # Gradually: in a burst, haproxy dials a connection for each stream.
+    streams = ["-n", WATCHES, "-c", WATCH_CONNECTIONS, "-m", WATCHES // WATCH_CONNECTIONS, "--rps", 100]
+    with subprocess.Popen([*load.command, *map(str, streams), load.url], stdout=subprocess.DEVNULL) as client:
+        try:
+            wait_for(lambda: opened() >= before + WATCHES, "all streams are open", pause=1)
+            return {"idle_mb": idle / 1e6, "watched_mb": pair.rss_bytes() / 1e6}
+        finally:
+            client.kill()
+
+
+class Results:
+    def __init__(self) -> None:
+        self.rounds: dict[tuple[str, str], list[Result]] = defaultdict(list)
+        self.instructions: float | None = None
+
+    def add(self, result: Result) -> str:
+        if result["kind"] == "instructions":
+            self.instructions = result["per_call"]
+            return f"{self.instructions:,.0f} instructions per call"
+        self.rounds[result["system"], result["load"]].append(result)
+        figures = (f"{heading} {result[key]:,.0f}" for heading, load, key, _ in COLUMNS if load == result["load"])
+        return f"{result['system']:18} {', '.join(figures)}"
+
+    def cell(self, system: str, load: str, key: str, compared: bool) -> str:
+        """The median. That of a ratio is taken over the rounds, so that slow changes of the machine cancel out."""
+        ours, theirs = ([found[key] for found in self.rounds.get((it, load), [])] for it in (system, "haproxy"))
+        ratios = [our / their for our, their in zip(ours, theirs, strict=False) if compared and system != "haproxy"]
+        ratio = f" ({statistics.median(ratios):.2f})" if ratios else ""
+        return f"{statistics.median(ours):,.0f}{ratio}" if ours else ""
+
+    def tables(self, markdown: bool) -> list[str]:
+        table = Table("pair of", *(column[0] for column in COLUMNS))
+        for system in dict.fromkeys(system for system, _ in self.rounds):
+            table.row(system, *(self.cell(system, *column[1:]) for column in COLUMNS))
+        texts = [table.text(markdown)] if table.rows else []
+        if self.instructions:
+            texts.append(f"Both nodes together take {self.instructions:,.0f} instructions per small call.")
+        return texts
