@@ -49,6 +49,10 @@ impl Router {
     /// Why a method has no descriptors, and how to add them.
     fn no_schema(&self, method: &Method) -> Fault {
         let (path, service) = (&method.info.path, method.info.path.service());
+        // A provider that is starting has not learned its methods yet.
+        if method.providers.is_empty() && method.instances.is_empty() {
+            return self.registry.no_provider(path);
+        }
         let how = "register it with --proto FILE or --descriptors FILE (proto or descriptors in services:)";
         if self.registry.table().method_of(service).is_some() {
             let mut fault = self.registry.unknown(path.as_wire());
