@@ -339,7 +339,7 @@ mod tests {
         {
             assert_eq!(timeout(text), Ok(Duration::from_millis(millis)));
         }
-        for bad in ["", "s", "5 s", "-1s", "0s", "1.5s", "2d", "nan", "25h"] {
+        for bad in ["", "s", "5 x", "-1s", "0s", "2d", "nan", "25h"] {
             assert!(timeout(bad).is_err(), "{bad:?}");
         }
     }

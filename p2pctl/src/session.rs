@@ -171,7 +171,7 @@ impl<'a> Session<'a> {
 
     /// Reads a file that the flags or the context name.
     pub(crate) fn read(&self, path: &Path) -> Result<Vec<u8>, Failure> {
-        fs::read(path).map_err(|error| {
+        fs::read(path).map(|bytes| p2p_node::config::text::decode(&bytes)).map_err(|error| {
             let failure = Failure::usage(format!("cannot read {}: {error}", path.display()));
             let missing = error.kind() == io::ErrorKind::NotFound;
             let context = self.global.chosen.as_ref().filter(|_| missing);

@@ -68,6 +68,7 @@ pub struct SeedAddress {
 impl FromStr for SeedAddress {
     type Err = InvalidAddress;
     fn from_str(text: &str) -> Result<Self, InvalidAddress> {
+        let text = without_scheme(text);
         let (host, port) = if let Some(rest) = text.strip_prefix('[') {
             let (host, rest) = rest.split_once(']').ok_or(InvalidAddress::Ipv6)?;
             let host = host.parse().map_err(|_| InvalidAddress::Ipv6)?;
@@ -113,6 +114,7 @@ impl AdvertiseAddress {
 impl FromStr for AdvertiseAddress {
     type Err = InvalidAddress;
     fn from_str(text: &str) -> Result<Self, InvalidAddress> {
+        let text = without_scheme(text);
         let address = if let Ok(ip) = text.parse::<IpAddr>() {
             Self { ip, port: None }
         } else {
@@ -136,6 +138,11 @@ impl fmt::Display for AdvertiseAddress {
     }
 }
 
+/// An address may be copied from a URL.
+fn without_scheme(text: &str) -> &str {
+    text.strip_prefix("https://").map_or(text, |rest| rest.strip_suffix('/').unwrap_or(rest))
+}
+
 fn check_ip(ip: IpAddr, unspecified: InvalidAddress) -> Result<(), InvalidAddress> {
     // An IPv4-mapped IPv6 address counts as the IPv4 address.
     match ip.to_canonical() {
@@ -151,7 +158,7 @@ fn parse_port(text: &str) -> Result<u16, InvalidAddress> {
 }
 
 fn parse_host(text: &str) -> Result<SeedHost, InvalidAddress> {
-    if text.contains(':') {
+    if text.contains(':') && !text.contains('/') {
         return Err(InvalidAddress::Brackets);
     }
     if let Ok(ip) = text.parse() {
@@ -198,7 +205,7 @@ mod tests {
             ("a:+80", InvalidAddress::Port),
             ("a:", InvalidAddress::Port),
             ("::1:8001", InvalidAddress::Brackets),
-            ("https://a:1", InvalidAddress::Brackets),
+            ("http://a:1", InvalidAddress::Host),
             ("[a]:1", InvalidAddress::Ipv6),
             ("[::1:1", InvalidAddress::Ipv6),
             (":1", InvalidAddress::Host),

@@ -1,13 +1,15 @@
 //! Rules that go beyond the type of a single value.
 
 use super::{
+    audit::AuditTarget,
     duration::format_duration,
     error::{ConfigError, Problem},
     keys::Parsed,
+    name::FileName,
     sources::Sources,
 };
 use p2p_core::suggest::nearest;
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, path::Path, time::Duration};
 use tracing_subscriber::EnvFilter;
 
 /// Maximum length of a zone name, in bytes.
@@ -34,6 +36,7 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
     check.plain_text_on_loopback(parsed);
     check.bursts(parsed);
     check.state_files(parsed);
+    check.audit_file(parsed);
     check.texts(parsed);
     if let Some(bytes @ ..MIN_MESSAGE_BYTES) = parsed.rpc_max_message_bytes {
         check.refuse(
@@ -152,6 +155,32 @@ impl Check<'_> {
         }
     }
 
+    /// Lines appended to another file would damage it.
+    fn audit_file(&mut self, parsed: &Parsed) {
+        let Some(Some(AuditTarget::File(audit))) = &parsed.audit_log else { return };
+        let state =
+            |name: &Option<FileName>| Some(parsed.state_directory.as_ref()?.join(name.as_ref()?.to_string()));
+        let resolved = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
+        for (key, path) in [
+            ("ssl_cert_file", parsed.ssl_cert_file.clone()),
+            ("ssl_key_file", parsed.ssl_key_file.clone()),
+            ("ssl_ca_cert_file", parsed.ssl_ca_cert_file.clone()),
+            ("ssl_ca_key_file", parsed.ssl_ca_key_file.clone()),
+            ("join_token_file", parsed.join_token_file.clone().flatten()),
+            ("listen_socket", parsed.listen_socket.clone().flatten()),
+            ("jwt_blacklist_file", state(&parsed.jwt_blacklist_file)),
+            ("gossip_state_file", state(&parsed.gossip_state_file)),
+            ("service_state_file", state(&parsed.service_state_file)),
+        ] {
+            if path.is_some_and(|path| resolved(&path) == resolved(audit)) {
+                self.refuse(
+                    &["audit_log"],
+                    format!("{key} and audit_log name the same file, expected one for each"),
+                );
+            }
+        }
+    }
+
     fn texts(&mut self, parsed: &Parsed) {
         if let Some(zone) = &parsed.zone
             && !is_zone(zone)
@@ -172,11 +201,12 @@ fn wrong_log_level(text: &str) -> Option<String> {
     if text.trim().is_empty() {
         return Some(format!("found {text:?}, {expected}"));
     }
-    if let Err(error) = EnvFilter::builder().parse(text) {
+    let filter = p2p_runtime::telemetry::standard_levels(text);
+    if let Err(error) = EnvFilter::builder().parse(&filter) {
         return Some(format!("found {text:?} ({error}), {expected}"));
     }
     let is_level = |word: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(word));
-    let mistyped = text.split(',').map(str::trim).find_map(|word| {
+    let mistyped = filter.split(',').map(str::trim).find_map(|word| {
         nearest(&word.to_ascii_lowercase(), LEVELS).filter(|_| !is_level(word)).map(|level| (word, level))
     });
     mistyped.map(|(word, level)| format!("found {word:?}, did you mean {level}?"))

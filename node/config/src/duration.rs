@@ -1,47 +1,45 @@
 //! Parsing and formatting of durations.
 
+use humantime::DurationError;
 use std::time::Duration;
 
 /// Longest accepted duration: a hundred years. Beyond it, clock arithmetic may overflow.
 pub const MAX_DURATION: Duration = Duration::from_hours(100 * 365 * 24);
 
-/// Units and their length in milliseconds. `ms` comes before `s`, which is a suffix of it.
+/// Units and their length in milliseconds.
 const UNITS: [(&str, u64); 5] =
     [("ms", 1), ("d", 24 * 60 * 60 * 1000), ("h", 60 * 60 * 1000), ("m", 60 * 1000), ("s", 1000)];
 
 /// Why a text is not a duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidDuration {
-    /// Not a whole number with or without a unit.
-    #[error("a duration is a whole number of seconds, or one with a unit such as 250ms, 5s, 2m, 1h or 30d")]
+    /// Not a number with or without a unit.
+    #[error("a duration is a number of seconds, or one with a unit such as 250ms, 5s, 2m, 1h or 30d")]
     Form,
     /// Longer than [`MAX_DURATION`].
     #[error("a duration is at most 36500d")]
     TooLong,
 }
 
-/// Reads `5` (seconds), `250ms`, `5s`, `2m`, `1h` or `30d`. Signs, fractions, spaces and sums such as
-/// `1h30m` are refused.
+/// Reads seconds (`5`, `2.5`), or numbers with units: `250ms`, `1.5s`, `1m30s`, `2 hours`, `30d`.
 ///
 /// # Errors
 ///
-/// [`InvalidDuration::Form`] for any other text, [`InvalidDuration::TooLong`] above [`MAX_DURATION`].
+/// [`InvalidDuration::Form`] for any other text or a fraction of a millisecond, [`InvalidDuration::TooLong`] above
+/// [`MAX_DURATION`].
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
-    let (digits, unit_ms) = UNITS
-        .iter()
-        .find_map(|(unit, ms)| text.strip_suffix(unit).map(|digits| (digits, *ms)))
-        .unwrap_or((text, 1000));
-    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(InvalidDuration::Form);
+    let unit = if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') { "s" } else { "" };
+    match humantime::parse_duration(&format!("{text}{unit}")) {
+        // The library reads `M` as months, people may mean minutes.
+        Ok(duration) if text.contains('M') || duration.subsec_nanos() % 1_000_000 != 0 => {
+            Err(InvalidDuration::Form)
+        }
+        Ok(duration) if duration <= MAX_DURATION => Ok(duration),
+        Ok(_) => Err(InvalidDuration::TooLong),
+        // It also reports fractions that are too fine as an overflow.
+        Err(DurationError::NumberOverflow) if !text.contains('.') => Err(InvalidDuration::TooLong),
+        Err(_) => Err(InvalidDuration::Form),
     }
-    // All digits: only a number too large for the type can fail from here on.
-    digits
-        .parse::<u64>()
-        .ok()
-        .and_then(|number| number.checked_mul(unit_ms))
-        .map(Duration::from_millis)
-        .filter(|duration| *duration <= MAX_DURATION)
-        .ok_or(InvalidDuration::TooLong)
 }
 
 /// Formats a duration for [`parse_duration`], in the largest unit that divides it. Fractions of a millisecond are cut
@@ -68,6 +66,11 @@ mod tests {
             ("5", 5_000),
             ("250ms", 250),
             ("5s", 5_000),
+            ("2.5", 2_500),
+            ("1.5s", 1_500),
+            ("5 s", 5_000),
+            ("10 sec", 10_000),
+            ("1m30s", 90_000),
             ("2m", 120_000),
             ("1h", 3_600_000),
             ("30d", 2_592_000_000),
@@ -79,7 +82,7 @@ mod tests {
 
     #[test]
     fn anything_else_is_refused() {
-        for text in ["", "s", "ms", "-1", "+1s", "1.5s", "1h30m", "5 s", " 5s", "5S", "5w", "٥s", "five"] {
+        for text in ["", "s", "ms", "-1", "+1s", "1m30", "0.0001", "1.2.3", "5M", "5S", "٥s", "five"] {
             assert_eq!(parse_duration(text), Err(InvalidDuration::Form), "{text:?}");
         }
         for text in ["36501d", "99999999999999999999", "18446744073709551615d"] {
@@ -103,7 +106,7 @@ mod tests {
 
         #[test]
         fn no_text_panics(text in ".*") {
-            prop_assert!(parse_duration(&text).is_err() || text.as_bytes()[0].is_ascii_digit());
+            prop_assert!(parse_duration(&text).is_err() || text.contains(|c: char| c.is_ascii_digit()));
         }
     }
 }

@@ -241,7 +241,7 @@ settings! {
     service_state_file: FileName = "service_state.json", at start;
 
     /// The interval at which changed state is written to disk. Revocations, the epoch and registered services
-    /// are always written at once. A longer interval spares flash memory.
+    /// are always written at once, new members within a second. A longer interval spares flash memory.
     state_autosave_interval: Duration = "30s", at start;
 
     /// The timeout of unary calls whose caller set no deadline; 0 for no limit. Choose it above the slowest
@@ -266,7 +266,7 @@ settings! {
     /// The maximum number of open connections on the port. Beyond it, a connection without a certificate is
     /// closed to make room: the one that has been idle longest, otherwise one on which no token was shown
     /// either. If there is none, the new connection is refused. An idle connection takes up to 40 KiB. Keep
-    /// the process's limit of open files above twice this number.
+    /// the process's hard limit of open files above twice this number; near it, the node makes room as well.
     connections_max: NonZeroU32 = "10000", at reload;
 
     /// The maximum number of open connections from one address; an IPv6 address counts by its first 64 bits.

@@ -11,6 +11,7 @@
 //! | [`raw`] | the untyped contents of a file, for tools that edit it |
 //! | [`running`] | the configuration of a running node: access to it, and reloads |
 //! | [`advertise`] | the address to advertise if none is configured |
+//! | `text` | the encodings of files that users write |
 //! | `resolve` | name resolution of seeds |
 //! | [`access`] [`address`] [`audit`] [`duration`] [`limit`] [`name`] [`service`] | the types of settings |
 //! | [`error`] | errors, each with its location and a remedy |
@@ -44,6 +45,8 @@ mod sources;
 mod table;
 #[cfg(test)]
 mod tests;
+#[doc(hidden)]
+pub mod text;
 
 pub use self::{
     access::{AccessRule, AccessRules, Allow},

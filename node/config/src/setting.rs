@@ -9,7 +9,12 @@ use super::{
 use p2p_core::{ClusterId, NodeId};
 use serde_yaml::Value;
 use std::{
-    collections::BTreeMap, fmt::Display, net::IpAddr, num::NonZeroU32, path::PathBuf, str::FromStr,
+    collections::BTreeMap,
+    fmt::Display,
+    net::IpAddr,
+    num::NonZeroU32,
+    path::{Path, PathBuf},
+    str::FromStr,
     time::Duration,
 };
 
@@ -50,31 +55,40 @@ pub(super) trait Setting: Sized {
     fn show(&self) -> Value;
 }
 
-/// Settings that serde deserializes directly, without conversion between types.
-macro_rules! plain {
+/// Whole numbers, with or without quotes: templates often add them.
+macro_rules! numeric {
     ($($type:ty: $expected:literal;)+) => {$(
         impl Setting for $type {
             const EXPECTED: &'static str = $expected;
             fn read(value: &Value) -> Result<Self, Wrong> {
-                serde_yaml::from_value(value.clone()).map_err(|_| Wrong::kind(value))
+                let quoted = value.as_str().and_then(|text| text.parse().ok());
+                quoted.or_else(|| serde_yaml::from_value(value.clone()).ok()).ok_or_else(|| Wrong::kind(value))
             }
             fn show(&self) -> Value {
-                plain_value(*self)
+                serde_yaml::to_value(self).expect("a number")
             }
         }
     )+};
 }
 
-/// The YAML value of a number or boolean.
-fn plain_value(value: impl serde::Serialize) -> Value {
-    serde_yaml::to_value(value).expect("a number or a boolean")
-}
-
-plain! {
-    bool: "true or false";
+numeric! {
     u16: "a whole number from 0 to 65535";
     u32: "a whole number from 0 to 4294967295";
     NonZeroU32: "a whole number from 1 to 4294967295";
+}
+
+impl Setting for bool {
+    const EXPECTED: &'static str = "true or false";
+    fn read(value: &Value) -> Result<Self, Wrong> {
+        match value.as_str().map(str::to_ascii_lowercase).as_deref() {
+            Some("true" | "yes" | "on") => Ok(true),
+            Some("false" | "no" | "off") => Ok(false),
+            Some(_) | None => value.as_bool().ok_or_else(|| Wrong::kind(value)),
+        }
+    }
+    fn show(&self) -> Value {
+        Value::from(*self)
+    }
 }
 
 /// Settings that are parsed from text.
@@ -99,7 +113,6 @@ textual! {
     AdvertiseAddress: "an address such as 10.0.0.5 or 10.0.0.5:8001";
     IpAddr: "an IP address such as 0.0.0.0, 127.0.0.1 or ::";
     FileName: "a file name without a directory";
-    AuditTarget: "stderr or the path of a file";
     LogFormat: "pretty or json";
 }
 
@@ -119,11 +132,29 @@ impl Setting for PathBuf {
         match text(value)? {
             "" => Err(Wrong::kind(value)),
             path if path.contains('\0') => Err(Wrong::because(value, "a path has no NUL characters")),
-            path => Ok(path.into()),
+            // Earlier releases took `~` literally, and may have stored state there.
+            path => match path.strip_prefix("~/").filter(|_| !Path::new(path).exists()) {
+                None => Ok(path.into()),
+                Some(rest) => {
+                    let home =
+                        std::env::home_dir().ok_or_else(|| Wrong::because(value, "HOME is not set"))?;
+                    Ok(home.join(rest.trim_start_matches('/')))
+                }
+            },
         }
     }
     fn show(&self) -> Value {
         Value::from(self.to_string_lossy())
+    }
+}
+
+impl Setting for AuditTarget {
+    const EXPECTED: &'static str = "stderr or the path of a file";
+    fn read(value: &Value) -> Result<Self, Wrong> {
+        if value == "stderr" { Ok(Self::Stderr) } else { PathBuf::read(value).map(Self::File) }
+    }
+    fn show(&self) -> Value {
+        Value::from(self.to_string())
     }
 }
 

@@ -15,8 +15,8 @@ use serde_saphyr::{
 };
 use serde_yaml::Value;
 use std::{
-    collections::BTreeMap, ffi::OsString, fmt, fs::File, io::Read, os::unix::ffi::OsStringExt as _,
-    path::Path, sync::Arc,
+    collections::BTreeMap, ffi::OsString, fmt, fs::File, io::Read, net::Ipv6Addr,
+    os::unix::ffi::OsStringExt as _, path::Path, sync::Arc,
 };
 
 /// Maximum size of a file, and of a value in the environment or `--set`, in bytes.
@@ -138,6 +138,10 @@ impl Sources {
         if text.trim().is_empty() {
             return self.add(origin, key, Value::Null);
         }
+        // As YAML, `::` is a mapping.
+        if text.parse::<Ipv6Addr>().is_ok() {
+            return self.add(origin, key, text.into());
+        }
         match parse::<Value>(text) {
             Ok(value) => self.add(origin, key, value),
             Err((_, problem)) => self.refuse(origin, key, problem),
@@ -189,7 +193,7 @@ fn read_text(path: &Path) -> Result<String, Problem> {
     if bytes.len() as u64 > MAX_TEXT_LEN {
         return Err(Problem::TooLarge { limit: MAX_TEXT_LEN });
     }
-    utf8(bytes)
+    utf8(super::text::decode(&bytes))
 }
 
 fn utf8(bytes: Vec<u8>) -> Result<String, Problem> {
@@ -204,7 +208,7 @@ fn options() -> Options {
     options.strict_booleans = true;
     options.reject_unsupported_tags = true;
     options.duplicate_keys = DuplicateKeyPolicy::PassThrough;
-    options.merge_keys = MergeKeyPolicy::AsOrdinary;
+    options.merge_keys = MergeKeyPolicy::Merge;
     options.emit_comments = false;
     options.with_snippet = false;
     options.alias_limits.max_total_replayed_events = 10_000;
@@ -225,7 +229,10 @@ pub(super) fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, (u64,
     serde_saphyr::from_str_with_options(text, options()).map_err(|error| {
         let line = error.location().map_or(0, |location| location.line());
         let message = UserMessageFormatter.format_message(error.without_snippet());
-        (line, Problem::Syntax(one_line(&message)))
+        let at = usize::try_from(line).ok().and_then(|line| text.lines().nth(line.checked_sub(1)?));
+        let value = at.and_then(|at| at.split_whitespace().nth(1)).filter(|value| value.ends_with("::"));
+        let hint = if value.is_some() { "; put an IPv6 address in quotes, as in \"::\"" } else { "" };
+        (line, Problem::Syntax(one_line(&message) + hint))
     })
 }
 

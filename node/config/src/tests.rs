@@ -3,6 +3,7 @@ use proptest::prelude::*;
 use std::{fs, net::SocketAddr, time::Duration};
 
 mod mistakes;
+mod spellings;
 
 /// The full example that the project was founded with. It must load unchanged in every release.
 const FOUNDING_EXAMPLE: &str = r#"# coordinator.yaml
@@ -258,16 +259,15 @@ labels: {zone: *zone}
 /// `line => message after the key`.
 const MISFITS: &str = r#"
 port: 65536 => found 65536, expected a whole number from 0 to 65535
-port: '1' => found "1", expected a whole number from 0 to 65535
+port: '1x' => found "1x", expected a whole number from 0 to 65535
 port: 1.5 => found 1.5, expected a whole number from 0 to 65535
 port: {a: b} => found a mapping, expected a whole number from 0 to 65535
 connections_max: 0 => found 0, expected a whole number from 1 to 4294967295
 rate_limit_rpc_requests: -1 => found -1, expected a whole number from 0 to 4294967295
-coordinator_mode: yes => found "yes", expected true or false
-coordinator_mode: on => found "on", expected true or false
+coordinator_mode: maybe => found "maybe", expected true or false
 coordinator_mode: 1 => found 1, expected true or false
 bind_address: localhost => found "localhost" (invalid IP address syntax), expected an IP address such as 0.0.0.0, 127.0.0.1 or ::
-shutdown_grace: 5 s => found "5 s", expected seconds or a duration such as 250ms, 5s, 2m, 1h or 30d
+shutdown_grace: 5 x => found "5 x", expected seconds or a duration such as 250ms, 5s, 2m, 1h or 30d
 shutdown_grace: -5 => found -5, expected seconds or a duration such as 250ms, 5s, 2m, 1h or 30d
 shutdown_grace: 99999d => found "99999d" (a duration is at most 36500d), expected seconds or a duration such as 250ms, 5s, 2m, 1h or 30d
 coordinator_addresses: a:1 => found "a:1", expected a list such as ["10.0.0.5:8001", "coordinator.example:8001"]

@@ -6,6 +6,7 @@ use crate::{
     registry::ServiceError,
     telemetry::{self, LogFilter},
 };
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{io::Write as _, path::Path, pin::pin, process::ExitCode};
 use tokio::{
     runtime::{Builder, Runtime},
@@ -44,6 +45,7 @@ pub fn run_with_services(
         }
     };
     telemetry::count_panics();
+    raise_open_files_limit();
     let runtime = match runtime() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -61,9 +63,23 @@ pub fn run_with_services(
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!(%error, "the node stops");
+            if tracing::enabled!(tracing::Level::ERROR) {
+                tracing::error!(%error, "the node stops");
+            } else {
+                complain(&format!("the node stops: {error}"));
+            }
             ExitCode::from(EXIT_FAILURE)
         }
+    }
+}
+
+/// The usual soft limit of 1,024 protects programs that use select(2), which a node does not.
+fn raise_open_files_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    if current != maximum
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+    {
+        tracing::debug!(%error, "the limit of open files stays as it is");
     }
 }
 

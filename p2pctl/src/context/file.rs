@@ -65,7 +65,9 @@ impl Contexts {
 
     fn read(path: PathBuf) -> Result<Self, Failure> {
         let mut text = String::new();
-        match File::open(&path).and_then(|file| file.take(MAX_LEN).read_to_string(&mut text)) {
+        match File::open(&path)
+            .and_then(|file| p2p_node::config::text::reader(file).take(MAX_LEN).read_to_string(&mut text))
+        {
             Err(error) if is_nowhere(&path, &error) => return Ok(Self { path, ..Self::default() }),
             Err(error) => return Err(Failure::usage(format!("cannot read {}: {error}", path.display()))),
             Ok(_) => {}

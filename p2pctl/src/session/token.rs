@@ -3,6 +3,7 @@
 use crate::error::Failure;
 use anyhow::Context as _;
 use p2p_client::Token;
+use p2p_node::config::text;
 use std::{convert::Infallible, fmt, fs::File, io::Read, path::PathBuf, str::FromStr};
 
 /// The most bytes read as a token; nodes accept up to 8 KiB.
@@ -52,7 +53,8 @@ impl TokenSource {
                 .with_context(|| format!("cannot read the token from {}", path.display())),
             Self::Stdin => bounded(std::io::stdin().lock()).context("cannot read the token from stdin"),
         };
-        text.map(|text| text.trim().to_owned()).map_err(|error| Failure::usage(format!("{error:#}")))
+        text.map(|text| without_scheme(text.trim()).to_owned())
+            .map_err(|error| Failure::usage(format!("{error:#}")))
     }
 
     /// Reads and parses the token.
@@ -63,9 +65,15 @@ impl TokenSource {
     }
 }
 
+/// A token may be copied from a header.
+fn without_scheme(text: &str) -> &str {
+    let split = text.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+    split.map_or(text, |(_, token)| token.trim_start())
+}
+
 fn bounded(from: impl Read) -> anyhow::Result<String> {
     let mut text = String::new();
-    let read = from.take(MAX_BYTES + 1).read_to_string(&mut text)?;
+    let read = text::reader(from).take(MAX_BYTES + 1).read_to_string(&mut text)?;
     anyhow::ensure!(read as u64 <= MAX_BYTES, "it is larger than {MAX_BYTES} bytes");
     Ok(text)
 }

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt as _;
 #[test]
 fn every_mistake_of_every_source_is_reported_at_once_in_order() {
     let file = "prot: 1\nport: 1\nport: 2\nzone: 5\n\ngossip_interval_max: 3\nnonsense_of_ours: x\n";
-    let env = [("P2PNODE_PROT", "2"), ("P2PNODE_port", "2"), ("P2PNODE_SSL_VERIFY", "no")];
+    let env = [("P2PNODE_PROT", "2"), ("P2PNODE_port", "2"), ("P2PNODE_SSL_VERIFY", "not")];
     let sets = ["node_id=N", "zon=x", "port", "shutdown_grace=[", "cluster_id=a b"];
     assert_eq!(
         load(file, &env, &sets).unwrap_err().lines().collect::<Vec<_>>(),
@@ -18,7 +18,7 @@ fn every_mistake_of_every_source_is_reported_at_once_in_order() {
              expected gossip_interval_min <= gossip_interval_current <= gossip_interval_max",
             "node.yaml:7: nonsense_of_ours: unknown key; config/coordinator.yaml explains the known ones",
             "P2PNODE_PROT: prot: unknown key, did you mean P2PNODE_PORT?",
-            "P2PNODE_SSL_VERIFY: ssl_verify: found \"no\", expected true or false",
+            "P2PNODE_SSL_VERIFY: ssl_verify: found \"not\", expected true or false",
             "P2PNODE_port: port: unknown key, did you mean P2PNODE_PORT?",
             "--set: zon: unknown key, did you mean zone?",
             "--set: port: expected KEY=VALUE",
@@ -70,6 +70,10 @@ fn rules_between_keys_name_a_key_that_was_set() {
             "rate_limit_rpc_burst: 0",
             "rate_limit_rpc_burst: a burst of 0 lets no request through, expected at least 1, or \
              rate_limit_enabled: false for no limits",
+        ),
+        (
+            "audit_log: ./node_key.pem",
+            "audit_log: ssl_key_file and audit_log name the same file, expected one for each",
         ),
         ("tls_handshake_timeout: 0", "tls_handshake_timeout: found 0, expected a duration above zero"),
         ("enrolled_certificate_ttl: 9s", "enrolled_certificate_ttl: expected a duration of at least 10s"),
@@ -126,7 +130,6 @@ fn a_file_that_is_no_configuration_says_so() {
         ("node_id: n\n---\nport: 1\n", "node.yaml:3: not valid YAML: only single YAML document"),
         ("node_id: n\nlabels: {a: b, a: c}\n", "node.yaml:2: not valid YAML: "),
         ("node_id: n\nport: !custom 5\n", "node.yaml:2: not valid YAML: "),
-        ("node_id: n\n<<: {port: 1}\n", "node.yaml:2: <<: unknown key"),
         ("5: x\n", "node.yaml:1: 5: unknown key"),
     ] {
         let shown = yaml(text).unwrap_err().to_string();

@@ -4,6 +4,7 @@
 use tracing::{Event, Subscriber};
 use tracing_subscriber::{
     EnvFilter,
+    filter::LevelFilter,
     fmt::{
         FmtContext, FormatEvent, FormatFields, FormattedFields,
         format::{Format, Json, JsonFields, Writer},
@@ -25,12 +26,57 @@ impl LogFilter {
     ///
     /// The new filter does not parse; the old one stays in force.
     pub fn set(&self, filter: &str) -> Result<(), String> {
-        self.0.reload(parse(filter)?).map_err(|error| error.to_string())
+        self.0.reload(parse(filter)?).map_err(|error| error.to_string())?;
+        warn_of_unknown_word(filter);
+        Ok(())
     }
 }
 
+/// The names that syslog and other languages have for levels. The filter would take them for targets, and log nothing.
+const OTHER_NAMES: [(&str, &[&str]); 5] = [
+    ("error", &["err", "crit", "critical", "fatal", "severe"]),
+    ("warn", &["warning"]),
+    ("info", &["notice", "information", "informational"]),
+    ("debug", &["verbose"]),
+    ("off", &["none"]),
+];
+/// The crates that log in a node.
+const CRATES: [&str; 9] = ["p2p", "h2", "hyper", "rustls", "tonic", "tower", "tokio", "foca", "reqwest"];
+
+/// `filter`, with tracing's names for its levels.
+#[doc(hidden)]
+pub fn standard_levels(filter: &str) -> String {
+    let standard = |directive: &str| {
+        let (target, level) = directive.split_at(directive.rfind('=').map_or(0, |at| at + 1));
+        let is_named = |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(level));
+        let found = OTHER_NAMES.iter().find(|(_, names)| is_named(names));
+        format!("{target}{}", found.map_or(level, |(standard, _)| standard))
+    };
+    filter.split(',').map(str::trim).map(standard).collect::<Vec<_>>().join(",")
+}
+
+/// A word in `filter` that is neither a level nor a known target.
+fn unknown_word(filter: &str) -> Option<String> {
+    let is_target =
+        |word: &str| word.contains(['=', ':', '[']) || CRATES.iter().any(|name| word.starts_with(name));
+    let is_unknown = |word: &&str| word.parse::<LevelFilter>().is_err() && !is_target(word);
+    standard_levels(filter).split(',').find(is_unknown).map(str::to_owned)
+}
+
 fn parse(filter: &str) -> Result<EnvFilter, String> {
-    EnvFilter::try_new(filter).map_err(|error| format!("log_level {filter:?}: {error}"))
+    // An unknown word must not silence warnings, least of all the one about itself. A later level overrides this one.
+    let least = if unknown_word(filter).is_some() { "warn," } else { "" };
+    EnvFilter::try_new(format!("{least}{}", standard_levels(filter)))
+        .map_err(|error| format!("log_level {filter:?}: {error}"))
+}
+
+fn warn_of_unknown_word(filter: &str) {
+    if let Some(word) = unknown_word(filter) {
+        crate::warn!(
+            word,
+            "log_level: taken for the name of a crate, because it is none of error, warn, info, debug and trace"
+        );
+    }
 }
 
 /// Starts logging to standard error, once per process. `filter` is in the syntax of tracing's `EnvFilter`.
@@ -39,8 +85,8 @@ fn parse(filter: &str) -> Result<EnvFilter, String> {
 ///
 /// The filter does not parse, or logging was started before.
 pub fn start_logging(filter: &str, json: bool) -> Result<LogFilter, String> {
-    let (filter, handle) = reload::Layer::new(parse(filter)?);
-    let registry = tracing_subscriber::registry().with(filter);
+    let (filtering, handle) = reload::Layer::new(parse(filter)?);
+    let registry = tracing_subscriber::registry().with(filtering);
     let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     let started = if json {
         registry.with(layer.fmt_fields(JsonFields::new()).event_format(JsonLines::default())).try_init()
@@ -50,6 +96,7 @@ pub fn start_logging(filter: &str, json: bool) -> Result<LogFilter, String> {
         registry.with(layer.with_ansi(colour)).try_init()
     };
     started.map_err(|error| error.to_string())?;
+    warn_of_unknown_word(filter);
     Ok(LogFilter(handle))
 }
 

@@ -14,6 +14,8 @@ pub mod trace;
 
 pub use code::code_word;
 pub use durations::Durations;
+#[doc(hidden)]
+pub use log::standard_levels;
 pub use log::{LogFilter, start_logging};
 pub use panics::count_panics;
 pub use text::Format;

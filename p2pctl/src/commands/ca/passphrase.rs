@@ -12,6 +12,7 @@ use std::{
 
 /// The minimum length of a passphrase, in characters: nothing limits the attempts of somebody who has the file.
 const MIN_PASSPHRASE: usize = 12;
+const BOM: char = '\u{feff}';
 /// The most bytes read as a passphrase.
 const MAX_PASSPHRASE_LEN: u64 = 4096;
 
@@ -32,6 +33,16 @@ impl Passphrase {
         Ok(Self(SecretString::from(line.to_owned())))
     }
 
+    /// [`Self::new`] for an existing backup, where a byte order mark may have counted as a character.
+    pub(super) fn existing(text: &str) -> Result<Self, Failure> {
+        Self::new(text).or_else(|short| Self::new(&format!("{BOM}{text}")).map_err(|_| short))
+    }
+
+    /// The passphrase as earlier releases read it from a file with a byte order mark.
+    pub(super) fn with_bom(&self) -> Self {
+        Self(SecretString::from(format!("{BOM}{}", self.0.expose_secret())))
+    }
+
     pub(super) fn secret(&self) -> SecretString {
         self.0.clone()
     }
@@ -48,27 +59,31 @@ pub(super) struct PassphraseSource {
 impl PassphraseSource {
     /// Reads the passphrase, if a file is given.
     pub(super) fn read(&self) -> Result<Option<Passphrase>, Failure> {
+        self.text()?.map(|text| Passphrase::new(&text)).transpose()
+    }
+
+    /// The text of the file, if one is given.
+    pub(super) fn text(&self) -> Result<Option<String>, Failure> {
         let Some(path) = &self.passphrase_file else { return Ok(None) };
         let text = match path.as_os_str() == "-" {
             true => read_some(io::stdin().lock()),
             false => File::open(path).and_then(read_some),
         };
-        let text = text.map_err(|error| {
+        text.map(Some).map_err(|error| {
             Failure::usage(format!("cannot read the passphrase from {}: {error}", path.display()))
-        })?;
-        Passphrase::new(&text).map(Some)
+        })
     }
 }
 
 fn read_some(from: impl Read) -> io::Result<String> {
     let mut text = String::new();
-    from.take(MAX_PASSPHRASE_LEN).read_to_string(&mut text)?;
+    p2p_node::config::text::reader(from).take(MAX_PASSPHRASE_LEN).read_to_string(&mut text)?;
     Ok(text)
 }
 
 /// Asks for an existing passphrase on the terminal.
 pub(super) fn ask_once() -> Result<Passphrase, Failure> {
-    Passphrase::new(&ask("Passphrase of the backup: ")?)
+    Passphrase::existing(&ask("Passphrase of the backup: ")?)
 }
 
 /// Asks twice for a new passphrase on the terminal: a typo would otherwise be noticed only when restoring.

@@ -2,7 +2,7 @@
 
 use super::{
     CaFiles, failure,
-    passphrase::{PassphraseSource, ask_once},
+    passphrase::{Passphrase, PassphraseSource, ask_once},
     sealed,
 };
 use crate::{
@@ -55,8 +55,8 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     check_free(&key).map_err(failure)?;
     let encrypted = read(&args.file)?;
     sealed::check(&encrypted).map_err(|error| about(&args.file, error))?;
-    let passphrase = match args.passphrase.read()? {
-        Some(passphrase) => passphrase,
+    let passphrase = match args.passphrase.text()? {
+        Some(text) => Passphrase::existing(&text)?,
         None => ask_once()?,
     };
     let opening = spawn_blocking(move || sealed::open(&encrypted, &passphrase));
@@ -89,5 +89,5 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     if bytes.len() as u64 > MAX_BACKUP_LEN {
         return Err(Failure::other(format!("{} is too large to be a backup of a CA", path.display())));
     }
-    Ok(bytes)
+    Ok(p2p_node::config::text::decode(&bytes))
 }

@@ -36,6 +36,11 @@ pub(super) fn check(sealed: &[u8]) -> Result<(), Failure> {
 /// Decrypts.
 pub(super) fn open(sealed: &[u8], passphrase: &Passphrase) -> Result<Vec<u8>, Failure> {
     check(sealed)?;
+    open_with(sealed, passphrase)
+        .or_else(|failure| open_with(sealed, &passphrase.with_bom()).map_err(|_| failure))
+}
+
+fn open_with(sealed: &[u8], passphrase: &Passphrase) -> Result<Vec<u8>, Failure> {
     let mut identity = scrypt::Identity::new(passphrase.secret());
     identity.set_max_work_factor(MAX_WORK_FACTOR);
     #[expect(clippy::wildcard_enum_match_arm, reason = "foreign, non-exhaustive enum")]
@@ -67,6 +72,14 @@ mod tests {
         let wrong = open(text.as_bytes(), &passphrase("wrong horse battery")).expect_err("refused");
         assert!(wrong.message.starts_with("wrong passphrase"), "{wrong:?}");
         assert_eq!(wrong.exit.number(), 4);
+    }
+
+    #[test]
+    fn a_backup_with_a_byte_order_mark_in_its_passphrase_opens_without_it() {
+        for text in ["correct horse battery", "eleven char"] {
+            let sealed = seal_with(b"key", &passphrase(&format!("\u{feff}{text}")), 4).expect("sealed");
+            assert_eq!(open(sealed.as_bytes(), &Passphrase::existing(text).unwrap()).unwrap(), b"key");
+        }
     }
 
     #[test]

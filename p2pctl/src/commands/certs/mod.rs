@@ -19,7 +19,7 @@ pub(crate) enum CertsCommand {
 
 /// Reads a file named on the command line.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Failure> {
-    fs::read(path).map_err(|error| {
+    fs::read(path).map(|bytes| p2p_node::config::text::decode(&bytes)).map_err(|error| {
         let message = format!("cannot read {}: {error}", path.display());
         let missing = error.kind() == std::io::ErrorKind::NotFound;
         if missing { Failure::not_found(message) } else { Failure::other(message) }

@@ -47,7 +47,7 @@ impl FileOption {
                 denied(Failure::other(message), &error)
             });
         }
-        let text = String::from_utf8(bytes).map_err(|error| {
+        let text = String::from_utf8(as_utf8(bytes)).map_err(|error| {
             let byte = error.utf8_error().valid_up_to() + 1;
             Failure::other(format!("{}: byte {byte} is not UTF-8 text", path.display()))
         })?;
@@ -63,6 +63,11 @@ impl FileOption {
         })?;
         Ok(ConfigFile { lock: Some(lock), ..self.read()? })
     }
+}
+
+/// UTF-8 stays as it is, so that an edit keeps its byte order mark.
+fn as_utf8(bytes: Vec<u8>) -> Vec<u8> {
+    if str::from_utf8(&bytes).is_ok() { bytes } else { config::text::decode(&bytes) }
 }
 
 /// Adds advice to the failure if permission was denied.
@@ -96,7 +101,7 @@ impl ConfigFile {
         }
         // Write permission for the directory would suffice for the rename, but is no permission for the file.
         OpenOptions::new().write(true).open(&target).map_err(|error| failed(&error))?;
-        if fs::read(&target).map_err(|error| failed(&error))? != self.text.as_bytes() {
+        if as_utf8(fs::read(&target).map_err(|error| failed(&error))?) != self.text.as_bytes() {
             let message = format!("{} was changed by another program at the same time", self.name());
             return Err(Failure::other(message).hint("Nothing was written; try again"));
         }

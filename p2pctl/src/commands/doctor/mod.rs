@@ -224,7 +224,7 @@ worker-2  its certificate expires
     #[test]
     fn the_time_reads_as_configuration_files_write_it() {
         assert_eq!(within("30d"), Ok(Duration::from_secs(30 * 86_400)));
-        for bad in ["", "d", "-1d", "1w", "30 d"] {
+        for bad in ["", "d", "-1d", "1M"] {
             assert!(within(bad).is_err(), "{bad:?}");
         }
     }

@@ -1,6 +1,7 @@
 //! Requests from the command line, a file or stdin: JSON values, one after another.
 
 use crate::error::Failure;
+use p2p_node::config::text;
 use serde_json::{Deserializer, value::RawValue};
 use std::{
     cell::Cell,
@@ -34,11 +35,11 @@ impl<R: BufRead> Read for Limited<R> {
 /// The JSON values in `arg`, `@FILE`, or `-` for stdin, read lazily.
 pub(super) fn values(arg: &str) -> Result<Box<dyn Iterator<Item = Result<String, Failure>>>, Failure> {
     let (from, reader): (String, Box<dyn BufRead>) = match (arg, arg.strip_prefix('@')) {
-        ("-", _) => ("stdin".to_owned(), Box::new(BufReader::new(io::stdin()))),
+        ("-", _) => ("stdin".to_owned(), Box::new(BufReader::new(text::reader(io::stdin())))),
         (_, Some(path)) => {
             let file = fs::File::open(path)
                 .map_err(|error| Failure::usage(format!("cannot read the request from {path}: {error}")))?;
-            (path.to_owned(), Box::new(BufReader::new(file)))
+            (path.to_owned(), Box::new(BufReader::new(text::reader(file))))
         }
         (json, None) => ("the command line".to_owned(), Box::new(Cursor::new(json.to_owned()))),
     };

@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use clap::Args;
 use p2p_core::ServiceName;
 use p2p_node::{
-    config::{HealthCheck, InstanceName, UpstreamAddress},
+    config::{HealthCheck, InstanceName, UpstreamAddress, text},
     schema::compile::compile,
 };
 use p2p_proto::v1::{
@@ -153,7 +153,7 @@ fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {
         health: args.health.word().to_owned(),
         health_interval_ms: millis(args.health_interval),
         max_concurrent: args.max_concurrent.map_or(0, NonZeroU32::get),
-        ca_pem: args.tls_ca.as_deref().map(read).transpose()?.unwrap_or_default().into(),
+        ca_pem: text::decode(&args.tls_ca.as_deref().map(read).transpose()?.unwrap_or_default()).into(),
         lease_seconds,
         labels: labels::by_name(&args.labels)?,
     })
