@@ -123,7 +123,7 @@ impl Ca {
         params.distinguished_name = ca::common_name(&name);
         let value = Utf8String::from(node.as_str()).to_der_vec().map_err(|_| CaError::PublicKey)?;
         params.custom_extensions.push(CustomExtension::from_oid_content(&coordinator_oid(), value));
-        Ok(params.signed_by(&key, self.issuer())?.into())
+        self.sign_params(&params, &key)
     }
 }
 

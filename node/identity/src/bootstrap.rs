@@ -120,6 +120,13 @@ fn issue_for_coordinator(
     };
     let created = made()?;
     p2p_runtime::info!(?created, cert = %files.cert.display(), "coordinator issued its own certificate");
+    if created == (Created::Certificate { new_ca: true }) {
+        p2p_runtime::warn!(
+            ca = %files.ca_cert.display(),
+            "there was no CA, so this coordinator has created one and begins a new cluster; to use an existing CA, remove the new \
+             files, and set ssl_ca_cert_file and ssl_ca_key_file"
+        );
+    }
     Ok(created)
 }
 

@@ -4,6 +4,7 @@ use super::{
     authority, certificate,
     grant::{self, grant_oid, held_since_oid, token_signing_oid, vouchers_oid},
     instant,
+    issuer_name::with_issuer,
     key::key_matches,
     pem::{self, FileError, NotCertificates},
     trust::ca_may_vouch,
@@ -177,6 +178,7 @@ impl fmt::Debug for Issued {
 pub struct Ca {
     cert_pem: String,
     subject: String,
+    subject_der: Vec<u8>,
     cluster: Option<ClusterId>,
     not_after: UnixTime,
     issuer: Issuer<'static, KeyPair>,
@@ -247,6 +249,7 @@ impl Ca {
         Ok(Self {
             cert_pem: pem::to_text(&der),
             subject,
+            subject_der: x509.subject().as_raw().to_vec(),
             cluster: certificate::ca_cluster(&x509),
             not_after: instant::from_seconds(x509.validity().not_after.timestamp()),
             path_len: certificate::path_len(&x509),
@@ -276,8 +279,13 @@ impl Ca {
         self.coordinator.as_ref()
     }
 
-    pub(super) fn issuer(&self) -> &Issuer<'static, KeyPair> {
-        &self.issuer
+    /// The certificate with `params` for `key`.
+    pub(super) fn sign_params(
+        &self,
+        params: &CertificateParams,
+        key: &impl PublicKeyData,
+    ) -> Result<CertificateDer<'static>, CaError> {
+        with_issuer(params.signed_by(key, &self.issuer)?.into(), &self.subject_der, self.issuer.key())
     }
 
     /// The CA's distinguished name.
@@ -339,7 +347,7 @@ impl Ca {
         public_key: &[u8],
     ) -> Result<CertificateDer<'static>, CaError> {
         let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| CaError::PublicKey)?;
-        Ok(self.sign(request, held_since, &key)?.0.into())
+        Ok(self.sign(request, held_since, &key)?.0)
     }
 
     fn sign(
@@ -347,7 +355,7 @@ impl Ca {
         request: &LeafRequest,
         held_since: Option<UnixTime>,
         key: &impl PublicKeyData,
-    ) -> Result<(rcgen::Certificate, UnixTime), CaError> {
+    ) -> Result<(CertificateDer<'static>, UnixTime), CaError> {
         self.check(&request.spiffe.cluster, request.validity.not_before)?;
         let SpiffeId { role, name, .. } = &request.spiffe;
         if let Some(node) = self.coordinator.as_ref().filter(|node| !ca_may_vouch(node, *role, name)) {
@@ -359,7 +367,7 @@ impl Ca {
             let value = since.as_secs().to_der_vec().map_err(|_| CaError::Validity)?;
             params.custom_extensions.push(CustomExtension::from_oid_content(&held_since_oid(), value));
         }
-        Ok((params.signed_by(key, &self.issuer)?, not_after))
+        Ok((self.sign_params(&params, key)?, not_after))
     }
 }
 
@@ -368,12 +376,11 @@ impl Ca {
 pub fn self_signed(request: &LeafRequest) -> Result<Issued, CaError> {
     let key = KeyPair::generate()?;
     let certificate = leaf_params(request, request.validity)?.self_signed(&key)?;
-    Ok(issued(certificate, &key, request.validity.not_after))
+    Ok(issued(certificate.into(), &key, request.validity.not_after))
 }
 
-fn issued(certificate: rcgen::Certificate, key: &KeyPair, not_after: UnixTime) -> Issued {
-    let (cert_pem, key_pem) = (certificate.pem(), key.serialize_pem());
-    Issued { cert_pem, key_pem, not_after, der: certificate.into() }
+fn issued(der: CertificateDer<'static>, key: &KeyPair, not_after: UnixTime) -> Issued {
+    Issued { cert_pem: pem::to_text(&der), key_pem: key.serialize_pem(), not_after, der }
 }
 
 fn leaf_params(request: &LeafRequest, validity: Validity) -> Result<CertificateParams, CaError> {

@@ -222,7 +222,9 @@ pub(super) fn kept_key(path: &Path, node: &NodeId) -> Result<(NodeKey, Vec<u8>),
 pub fn complete(files: &IdentityFiles) -> Result<bool, EnrolledError> {
     let ca = authority::complete(files)?;
     let path = pending(&files.key);
-    if !files.cert.exists() || files.key.exists() || !path.exists() {
+    // The file of the certificate may be that of the key, too.
+    let has_key = !pem::sections(&files.key, "PRIVATE KEY").is_empty();
+    if !files.cert.exists() || !path.exists() || has_key {
         return Ok(renewed::complete(files)? || ca);
     }
     let chain = pem::read_certificates(&files.cert)?;

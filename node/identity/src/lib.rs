@@ -50,6 +50,7 @@ pub mod files;
 pub mod grant;
 pub mod inspect;
 mod instant;
+mod issuer_name;
 pub mod join_token;
 pub mod joining;
 pub mod key;

@@ -128,7 +128,8 @@ impl Identity {
         let ca_not_after = root.as_ref().and_then(|root| end_of(root));
         warnings.extend(ends_soon(files, &certificate, ca_not_after, now));
         // A joining node contacts a coordinator first and needs to see the root whose key its join token pins.
-        let root = root.filter(|_| certificate.spiffe.role == Role::Coordinator);
+        // If it is a company's intermediate CA, clients that trust only the company's root need it from every node.
+        let root = root.filter(|root| certificate.spiffe.role == Role::Coordinator || !is_self_issued(root));
         let server = tls::server_config(chain.clone(), root, &key, Arc::clone(&trust)).map_err(tls)?;
         let peer_client = tls::peer_client_config(chain.clone(), &key, Arc::clone(&trust)).map_err(tls)?;
         Ok(Self { certificate, chain, key, trust, server, peer_client, warnings, stands_alone, ca_not_after })

@@ -1,6 +1,7 @@
 //! PEM files (RFC 7468), read with size limits and errors that name the file.
 
 use base64::Engine as _;
+use p2p_config::text;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use std::{
     fs::File,
@@ -63,13 +64,13 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     if bytes.len() as u64 > MAX_FILE_LEN {
         return Err(FileError::TooLong(path.to_owned()));
     }
-    Ok(bytes)
+    Ok(text::decode(&bytes))
 }
 
 /// All certificates of a PEM text, in order; at least one.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, NotCertificates> {
     let mut found = Vec::new();
-    for certificate in CertificateDer::pem_slice_iter(pem) {
+    for certificate in CertificateDer::pem_slice_iter(&text::decode(pem)) {
         if found.len() == MAX_CERTIFICATES {
             return Err(NotCertificates::TooMany);
         }
@@ -87,6 +88,20 @@ pub fn to_text(der: &[u8]) -> String {
         text.push('\n');
     }
     text + "-----END CERTIFICATE-----\n"
+}
+
+/// The sections of a file whose label ends with `label`, as they are written; none if it cannot be read.
+pub(super) fn sections(path: &Path, label: &str) -> String {
+    let (bytes, end) = (read(path).unwrap_or_default(), format!("{label}-----"));
+    let (mut kept, mut inside) = (String::new(), false);
+    for line in String::from_utf8_lossy(&bytes).lines().map(str::trim) {
+        inside |= line.starts_with("-----BEGIN ") && line.ends_with(&end);
+        if inside {
+            kept.extend([line, "\n"]);
+        }
+        inside &= !line.starts_with("-----END ");
+    }
+    kept
 }
 
 /// [`certificates`] of a file.

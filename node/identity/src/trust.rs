@@ -126,7 +126,7 @@ pub enum TrustError {
     #[error("the certificate of {} is not valid until {}; check both clocks", .0.spiffe, instant::rfc3339(.0.not_before))]
     NotYetValid(Box<PeerCertificate>),
     /// The chain violates another rule of RFC 5280.
-    #[error("the certificate of {spiffe} does not verify: {reason:?}")]
+    #[error("the certificate of {spiffe} does not verify: {}", explained(reason))]
     Chain {
         /// The id in the certificate; unproven.
         spiffe: SpiffeId,
@@ -136,6 +136,15 @@ pub enum TrustError {
     /// The message was not signed by the certificate's key.
     #[error("the signature was not made with the key of {0}")]
     Signature(SpiffeId),
+}
+
+fn explained(reason: &webpki::Error) -> String {
+    match matches!(reason, webpki::Error::RequiredEkuNotFoundContext(_)) {
+        true => format!(
+            "it or its CA lacks an extended key usage; a node needs both serverAuth and clientAuth ({reason:?})"
+        ),
+        false => format!("{reason:?}"),
+    }
 }
 
 /// Why certificates cannot be roots.

@@ -1,5 +1,8 @@
 //! Writes certificate and key files, each completely or not at all. Keys are never readable by others.
+//!
+//! One file may hold both a key and certificates, so writing either keeps the other.
 
+use super::pem;
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
@@ -33,7 +36,8 @@ pub(super) struct NewFile {
 impl NewFile {
     /// A certificate; `replace` allows the file to exist.
     pub(super) fn certificate(path: PathBuf, pem: String, replace: bool) -> Self {
-        Self { path, contents: pem, mode: PUBLIC, replace }
+        let key = if replace { pem::sections(&path, "PRIVATE KEY") } else { String::new() };
+        Self { path, mode: if key.is_empty() { PUBLIC } else { PRIVATE }, contents: key + &pem, replace }
     }
 
     /// A private key, mode 0600; `replace` allows the file to exist.
@@ -43,7 +47,15 @@ impl NewFile {
 }
 
 /// Writes the files in order and returns their paths. On failure, new files are removed so that the call can be repeated.
-pub(super) fn write_all(files: Vec<NewFile>) -> Result<Vec<PathBuf>, WriteError> {
+pub(super) fn write_all(mut files: Vec<NewFile>) -> Result<Vec<PathBuf>, WriteError> {
+    files.dedup_by(|next, first| {
+        let same = next.path == first.path;
+        if same {
+            first.contents += &next.contents;
+            first.mode &= next.mode;
+        }
+        same
+    });
     let mut created: Vec<&Path> = Vec::new();
     for file in &files {
         let is_new = !file.path.exists();
@@ -62,10 +74,18 @@ pub(super) fn write_all(files: Vec<NewFile>) -> Result<Vec<PathBuf>, WriteError>
     Ok(files.into_iter().map(|file| file.path).collect())
 }
 
-/// Durably renames `from` to `to` in the same directory.
+/// Durably moves the key in `from` to `to` in the same directory.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), WriteError> {
     let failed = |source| WriteError { path: to.to_owned(), source };
-    fs::rename(from, to).and_then(|()| File::open(directory_of(to))?.sync_all()).map_err(failed)
+    let certificates = pem::sections(to, "CERTIFICATE");
+    let moved = if certificates.is_empty() {
+        fs::rename(from, to)
+    } else {
+        let both =
+            |key: String| NewFile::key(to.to_owned(), format!("{}\n{certificates}", key.trim_end()), true);
+        fs::read_to_string(from).and_then(|key| write(&both(key))).and_then(|()| fs::remove_file(from))
+    };
+    moved.and_then(|()| File::open(directory_of(to))?.sync_all()).map_err(failed)
 }
 
 fn directory_of(path: &Path) -> &Path {

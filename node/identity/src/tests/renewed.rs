@@ -47,6 +47,25 @@ fn a_checked_answer_replaces_certificate_and_key() {
 }
 
 #[test]
+fn one_file_for_key_and_certificate_keeps_both_however_it_is_named() {
+    let (directory, ca) = (tempfile::tempdir().unwrap(), old_issuer("shop"));
+    let (apart, present) = due(directory.path(), &ca);
+    let both = [&apart.key, &apart.cert].map(|path| fs::read_to_string(path).unwrap()).concat();
+    fs::write(&apart.key, format!("\u{feff}{}", both.replace('\n', "\r\n"))).unwrap();
+    fs::create_dir(directory.path().join("below")).unwrap();
+    let files = IdentityFiles { cert: directory.path().join("below/../node_key.pem"), ..apart };
+    assert_eq!(load(&files).chain_der(), present.chain_der());
+
+    let key = RenewalKey::prepare(&files, &node("w")).unwrap();
+    let answer = answer(&ca, &key, &request("spiffe://shop/worker/w"));
+    key.install(&files, &present, &answer, None, now()).unwrap();
+    assert_eq!(load(&files).chain_der()[0].to_vec(), answer.chain[0]);
+    assert_eq!(fs::read_to_string(&files.key).unwrap().matches("-----BEGIN").count(), 2);
+    assert_eq!(fs::metadata(&files.key).unwrap().permissions().mode() & 0o777, 0o600);
+    assert!(!renewing(&files).exists());
+}
+
+#[test]
 fn an_answer_that_is_not_ours_changes_no_file() {
     let (directory, ca) = (tempfile::tempdir().unwrap(), old_issuer("shop"));
     let (files, present) = due(directory.path(), &ca);

@@ -168,3 +168,25 @@ fn roots_are_bounded_and_must_parse() {
     let junk = Trust::new("c".parse().unwrap(), vec![CertificateDer::from(vec![1, 2, 3])]).unwrap_err();
     assert!(junk.to_string().starts_with("trusted certificate 1 is unusable"), "{junk}");
 }
+
+#[test]
+fn a_ca_whose_name_repeats_an_attribute_issues_certificates_that_verify() {
+    let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    // rcgen takes them for different attributes.
+    params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, "example");
+    params.distinguished_name.push(rcgen::DnType::CustomDnType(vec![2, 5, 4, 11]), "corp");
+    let root = params.self_signed(&key).unwrap();
+    let ca = Ca::from_pem(&root.pem(), &key.serialize_pem()).unwrap();
+    assert_eq!(ca.subject().matches("OU=").count(), 2);
+
+    let (cluster, own_key) = ("shop".parse().unwrap(), rcgen::KeyPair::generate().unwrap());
+    let public_key = rcgen::PublicKeyData::subject_public_key_info(&own_key);
+    let der = ca.certify_coordinator(&cluster, &node("c-2"), &public_key, now()).unwrap();
+    let below = Ca::from_issuer_pem(&pem::to_text(&der), &own_key.serialize_pem()).unwrap();
+    let trust = Trust::new(cluster, vec![root.into()]).unwrap();
+    for ca in [ca, below] {
+        let issued = ca.issue(&request("spiffe://shop/worker/w")).unwrap();
+        trust.verify(&pem::certificates(issued.cert_pem.as_bytes()).unwrap(), Usage::Client, now()).unwrap();
+    }
+}
