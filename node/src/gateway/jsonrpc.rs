@@ -4,17 +4,19 @@
 use super::answer;
 use crate::{
     audit::Act,
-    auth::Caller,
+    auth::{Caller, TARGET_NODE},
     error::{Fault, Reason},
     limit::{RateClass, Slot, Weight},
     registry::code_word,
     router::{AnswerLimit, Inherited, Target, UnaryCall, within},
     rpc::{CALL, Parts, generic_act},
 };
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
-use http::{HeaderMap, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use p2p_core::{MethodPath, method::StreamingKind};
+use p2p_core::{MethodPath, NodeId, method::StreamingKind};
+use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Value, json, value::RawValue};
 use std::sync::Arc;
@@ -23,6 +25,9 @@ use tonic::{Code, body::Body};
 
 /// Maximum number of calls in a batch.
 const BATCH_LIMIT: usize = 50;
+
+/// The id in the response to a call whose own is unknown.
+const NO_ID: &str = "null";
 
 const PARSE_ERROR: i64 = -32700;
 const INVALID_REQUEST: i64 = -32600;
@@ -39,13 +44,13 @@ struct Call<'a> {
     method: String,
     #[serde(borrow)]
     params: Option<&'a RawValue>,
-    /// Absent in notifications. Null is an id.
-    #[serde(default, deserialize_with = "present")]
-    id: Option<Value>,
+    /// Absent in notifications. Null is an id. It is returned as it was written, since a parsed number may lose digits.
+    #[serde(borrow, default, deserialize_with = "present")]
+    id: Option<&'a RawValue>,
 }
 
-fn present<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<Value>, D::Error> {
-    Value::deserialize(value).map(Some)
+fn present<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<&'de RawValue>, D::Error> {
+    Deserialize::deserialize(value).map(Some)
 }
 
 /// What all calls of a request share.
@@ -121,7 +126,7 @@ enum Calls<'a> {
 
 /// The calls of a body, or the response to one that is malformed.
 fn calls(text: &[u8]) -> Result<Calls<'_>, String> {
-    let refused = |code, why: &str| failure(&Value::Null, code, why, None);
+    let refused = |code, why: &str| failure(NO_ID, code, why, None);
     let one: &RawValue =
         serde_json::from_slice(text).map_err(|error| refused(PARSE_ERROR, &format!("not JSON: {error}")))?;
     if !one.get().trim_start().starts_with('[') {
@@ -163,24 +168,33 @@ impl Batch<'_> {
     /// Runs a call, which counts as in progress until the slot in `entered` is dropped. A notification, which has no id, gets no
     /// response, whatever happens.
     async fn run(&self, call: &RawValue, entered: Result<Option<Slot>, Fault>) -> Option<String> {
+        // serde would take an array for the fields in their order.
+        if call.get().starts_with('[') {
+            return Some(failure(
+                NO_ID,
+                INVALID_REQUEST,
+                "not a call: expected an object, found an array",
+                None,
+            ));
+        }
         let call: Call<'_> = match serde_json::from_str(call.get()) {
             Ok(call) => call,
             Err(error) => {
                 let id = id_of(call.get());
-                return Some(failure(&id, INVALID_REQUEST, &format!("not a call: {error}"), None));
+                return Some(failure(id, INVALID_REQUEST, &format!("not a call: {error}"), None));
             }
         };
         if let Err(why) = check(&call) {
-            return Some(failure(&echoed(call.id.as_ref()), INVALID_REQUEST, why, None));
+            return Some(failure(echoed(call.id), INVALID_REQUEST, why, None));
         }
         let result = match entered {
             Ok(_slot) => self.perform(&call).await,
             Err(fault) => Err(from_fault(&fault)),
         };
-        let id = call.id?;
+        let id = call.id?.get();
         Some(match result {
             Ok(result) => format!(r#"{{"jsonrpc":"2.0","id":{id},"result":{result}}}"#),
-            Err((code, message, data)) => failure(&id, code, &message, Some(data)),
+            Err((code, message, data)) => failure(id, code, &message, Some(data)),
         })
     }
 
@@ -195,11 +209,13 @@ impl Batch<'_> {
         charged.map_err(|fault| from_fault(&fault))?;
         let (deadline, source) = router.deadline_as(StreamingKind::Unary, &method, self.headers);
         let params = call.params.map_or("{}", RawValue::get);
-        let (caller, limit, inherited) = (self.caller, self.limit, &Inherited::of(self.headers));
+        let inherited = &Inherited::of(self.headers).with_metadata(super::metadata::of(self.headers));
+        let (caller, limit) = (self.caller, self.limit);
+        let node = self.target_node().map_err(|fault| from_fault(&fault))?;
+        let target = node.as_ref().map_or(Target::Any, Target::Node);
         let mut act = generic_act(self.parts, path.as_str(), self.caller);
         let note = act.as_ref().map(Act::note);
-        let unary =
-            UnaryCall { method: &method, caller, target: Target::Any, deadline, limit, inherited, note };
+        let unary = UnaryCall { method: &method, caller, target, deadline, limit, inherited, note };
         let started = Instant::now();
         let made = router.call_json(unary, params).await.map_err(|fault| source.explain(fault));
         let code = match &made {
@@ -214,33 +230,49 @@ impl Batch<'_> {
         let (_node, result) = made.map_err(|fault| from_fault(&fault))?;
         result.map_err(|status| {
             let code = i32::from(status.code());
-            (SERVER_ERROR - i64::from(code), status.message().to_owned(), json!({"grpc_code": code}))
+            let mut data = json!({"grpc_code": code});
+            let details = tonic_types::Status::decode(status.details()).unwrap_or_default().details;
+            if !details.is_empty() {
+                let detail = |any: prost_types::Any| json!({"type": any.type_url, "value": STANDARD.encode(any.value)});
+                data["details"] = details.into_iter().map(detail).collect();
+            }
+            (SERVER_ERROR - i64::from(code), status.message().to_owned(), data)
         })
+    }
+
+    fn target_node(&self) -> Result<Option<NodeId>, Fault> {
+        let invalid = || Fault::new(Reason::InvalidArgument, "p2p-target-node is not a node id");
+        let parsed =
+            |value: &HeaderValue| value.to_str().ok().and_then(|text| text.parse().ok()).ok_or_else(invalid);
+        self.headers.get(TARGET_NODE).map(parsed).transpose()
     }
 }
 
 /// The id of an invalid call, if it has a valid one.
-fn id_of(text: &str) -> Value {
+fn id_of(text: &str) -> &str {
     #[derive(Deserialize)]
-    struct Identified {
-        id: Value,
+    struct Identified<'a> {
+        #[serde(borrow)]
+        id: &'a RawValue,
     }
-    echoed(serde_json::from_str(text).ok().map(|Identified { id }| id).as_ref())
+    echoed(serde_json::from_str(text).ok().map(|Identified { id }| id))
 }
 
 /// The id in the response to an invalid call: null, unless it is a string or a number.
-fn echoed(id: Option<&Value>) -> Value {
-    id.filter(|id| id.is_string() || id.is_number()).cloned().unwrap_or_default()
+fn echoed(id: Option<&RawValue>) -> &str {
+    id.map(RawValue::get).filter(|id| is_id(id)).unwrap_or(NO_ID)
+}
+
+/// Whether a JSON value is null, a string or a number.
+fn is_id(json: &str) -> bool {
+    !json.starts_with(['t', 'f', '[', '{'])
 }
 
 fn check(call: &Call<'_>) -> Result<(), &'static str> {
     if call.jsonrpc != "2.0" {
         return Err("jsonrpc must be \"2.0\"");
     }
-    match &call.id {
-        None | Some(Value::Null | Value::String(_) | Value::Number(_)) => Ok(()),
-        Some(Value::Bool(_) | Value::Array(_) | Value::Object(_)) => Err("id must be a string or a number"),
-    }
+    if call.id.is_none_or(|id| is_id(id.get())) { Ok(()) } else { Err("id must be a string or a number") }
 }
 
 type Failure = (i64, String, Value);
@@ -285,7 +317,7 @@ fn from_fault(fault: &Fault) -> Failure {
     (code, fault.message.clone(), data)
 }
 
-fn failure(id: &Value, code: i64, message: &str, data: Option<Value>) -> String {
+fn failure(id: &str, code: i64, message: &str, data: Option<Value>) -> String {
     let mut error = json!({"code": code, "message": message});
     if let Some(data) = data {
         error["data"] = data;

@@ -23,6 +23,7 @@ mod accept;
 mod endpoint;
 mod events;
 mod jsonrpc;
+mod metadata;
 mod nodes;
 mod targets;
 mod ui;

@@ -58,15 +58,27 @@ pub enum Target<'a> {
 pub struct Inherited {
     call_id: Option<HeaderValue>,
     trace: TraceHeaders,
+    metadata: HeaderMap,
 }
 
 impl Inherited {
     /// Copies it from the `headers` of the original request.
     pub fn of(headers: &HeaderMap) -> Self {
-        Self { call_id: headers.get(CALL_ID).cloned(), trace: TraceHeaders::of(headers) }
+        Self {
+            call_id: headers.get(CALL_ID).cloned(),
+            trace: TraceHeaders::of(headers),
+            metadata: HeaderMap::new(),
+        }
+    }
+
+    /// Adds `metadata` for the service.
+    #[doc(hidden)]
+    pub fn with_metadata(self, metadata: HeaderMap) -> Self {
+        Self { metadata, ..self }
     }
 
     fn write(&self, headers: &mut HeaderMap) {
+        headers.extend(self.metadata.clone());
         if let Some(id) = &self.call_id {
             headers.insert(CALL_ID, id.clone());
         }

@@ -97,3 +97,20 @@ async fn a_malformed_body_is_explained_in_a_sentence() {
     assert!(answer.contains("the request body is incomplete or malformed: "), "{answer}");
     assert!(!answer.contains("hyper"), "nothing about libraries: {answer}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn json_rpc_keeps_ids_and_the_target_node_and_runs_no_array() {
+    let cluster = Cluster::start().await;
+    let admin = &cluster.admin(&cluster.w1).await;
+    let echo = |id: &str| format!(r#"{{"jsonrpc":"2.0","id":{id},"method":"p2p.v1.SystemService/Echo"}}"#);
+    for id in ["18446744073709551617", "1.10", "1e400"] {
+        let response = post(admin, echo(id)).await.text().await.unwrap();
+        assert!(response.contains(&format!(r#""id":{id},"result""#)), "{response}");
+    }
+    let array = rpc(admin, json!([["2.0", "p2p.v1.SystemService/Echo", {}, 7]])).await;
+    assert_eq!(array[0]["error"]["code"], -32600, "{array}");
+
+    let request = admin.http(true).post(admin.url("/rpc")).header("content-type", "application/json");
+    let named = json_of(request.header("p2p-target-node", "c1").body(echo("1")).send().await.unwrap()).await;
+    assert_eq!(named["result"]["nodeId"], "c1", "{named}");
+}

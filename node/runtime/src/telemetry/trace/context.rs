@@ -145,7 +145,7 @@ impl fmt::Debug for SpanId {
 #[derive(Clone, Debug, Default)]
 pub struct TraceHeaders {
     parent: Option<HeaderValue>,
-    state: Option<HeaderValue>,
+    state: Vec<HeaderValue>,
 }
 
 impl TraceHeaders {
@@ -153,18 +153,14 @@ impl TraceHeaders {
     pub fn of(headers: &HeaderMap) -> Self {
         let parent = headers.get(TRACEPARENT).cloned();
         // `tracestate` has no meaning without `traceparent`.
-        let state = parent.as_ref().and_then(|_| headers.get(TRACESTATE).cloned());
+        let state = headers.get_all(TRACESTATE).iter().filter(|_| parent.is_some()).cloned().collect();
         Self { parent, state }
     }
 
     /// Adds them to the headers of another request.
     pub fn write(&self, headers: &mut HeaderMap) {
-        let both = [(TRACEPARENT, &self.parent), (TRACESTATE, &self.state)];
-        for (name, value) in both {
-            if let Some(value) = value {
-                headers.insert(name, value.clone());
-            }
-        }
+        headers.extend(self.parent.iter().map(|value| (TRACEPARENT, value.clone())));
+        headers.extend(self.state.iter().map(|value| (TRACESTATE, value.clone())));
     }
 }
 

@@ -1,0 +1,60 @@
+//! Which headers of an HTTP request reach the service as gRPC metadata.
+
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+/// Those of HTTP, browsers and proxies; and those that the node sets itself.
+const OMITTED: [&str; 16] = [
+    "accept",
+    "accept-encoding",
+    "connection",
+    "cookie",
+    "expect",
+    "forwarded",
+    "host",
+    "keep-alive",
+    "origin",
+    "referer",
+    "te",
+    "traceparent",
+    "tracestate",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+const OMITTED_PREFIXES: [&str; 6] = ["content-", "grpc-", "p2p-", "proxy-", "sec-", "x-forwarded-"];
+
+/// The cluster's token has been removed from `headers` by now.
+pub(super) fn of(headers: &HeaderMap) -> HeaderMap {
+    let passed = headers.iter().filter(|(name, value)| is_metadata(name, value));
+    passed.map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+/// Servers fail a call for characters that gRPC does not allow (gRPC over HTTP/2, "Custom-Metadata").
+fn is_metadata(name: &HeaderName, value: &HeaderValue) -> bool {
+    let name = name.as_str();
+    !OMITTED.contains(&name)
+        && !OMITTED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        && value.as_bytes().iter().all(|byte| (b' '..=b'~').contains(byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_callers_own_headers_pass() {
+        let headers = |lines: &[(&str, &str)]| -> HeaderMap {
+            lines.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+        };
+        let own = [("x-tenant", "a"), ("x-tenant", "b"), ("authorization", "Basic eDp5")];
+        let others = [
+            ("cookie", "a"),
+            ("p2p-principal", "a"),
+            ("content-length", "1"),
+            ("x-name", "süd"),
+            ("a!", "a"),
+        ];
+        assert_eq!(of(&headers(&[&own[..], &others].concat())), headers(&own));
+    }
+}
