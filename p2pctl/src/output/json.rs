@@ -4,6 +4,18 @@ use serde::de::IgnoredAny;
 
 const STEP: &str = "  ";
 
+/// Escapes the control characters that JSON allows in strings, because terminals obey them.
+pub(crate) fn without_controls(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        match c {
+            '\u{7f}'..='\u{9f}' => escaped.push_str(&format!("\\u{:04x}", u32::from(c))),
+            c => escaped.push(c),
+        }
+    }
+    escaped
+}
+
 /// Puts each field and element of `text` on its own line, indented by two spaces per level. Returns text that is not JSON
 /// unchanged.
 pub(crate) fn pretty(text: &str) -> String {

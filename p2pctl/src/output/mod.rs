@@ -193,7 +193,8 @@ impl Output {
             Format::Yaml => yaml::text(value).map(|text| format!("---\n{text}")),
             Format::Json | Format::Table | Format::Wide => {
                 let text = serde_json::to_string(value);
-                text.map(|text| text + "\n").map_err(|error| Failure::other(error.to_string()))
+                text.map(|text| json::without_controls(&text) + "\n")
+                    .map_err(|error| Failure::other(error.to_string()))
             }
         }
     }
@@ -255,7 +256,7 @@ pub(crate) enum Detail {
 
 fn json_text(value: &impl Serialize) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(value);
-    text.map(|text| text + "\n").map_err(|error| Failure::other(error.to_string()))
+    text.map(|text| json::without_controls(&text) + "\n").map_err(|error| Failure::other(error.to_string()))
 }
 
 /// Replaces control characters, which could control the terminal: labels and messages come from other hosts.

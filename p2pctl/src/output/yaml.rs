@@ -1,15 +1,15 @@
-//! YAML that parsers of YAML 1.1, such as PyYAML, read alike: to them, an unquoted time is not a string.
+//! YAML that parsers of YAML 1.1, such as PyYAML, read alike: to them, an unquoted time or `no` is not a string.
 
 use crate::error::Failure;
 use serde::Serialize;
 
-/// Serializes `value` as YAML with quoted times.
+/// Serializes `value` as YAML.
 pub(crate) fn text(value: &impl Serialize) -> Result<String, Failure> {
     let text = serde_yaml::to_string(value).map_err(|error| Failure::other(error.to_string()))?;
-    Ok(quote_times(&text))
+    Ok(disambiguate(&text))
 }
 
-fn quote_times(yaml: &str) -> String {
+fn disambiguate(yaml: &str) -> String {
     let mut text = String::with_capacity(yaml.len() + 64);
     // The column of the key or dash of a block scalar, while its lines are skipped.
     let mut block: Option<usize> = None;
@@ -23,11 +23,16 @@ fn quote_times(yaml: &str) -> String {
         let (holder, start) = value(line, depth);
         let value = line[start..].trim_end();
         block = value.starts_with(['|', '>']).then_some(holder);
-        if is_time(value) {
-            text.push_str(&format!("{}'{value}'\n", &line[..start]));
-        } else {
-            text.push_str(line);
-        }
+        // A key ends with the colon, also if its value is on the next lines.
+        let (key_start, key_end, value) =
+            match (value.strip_suffix(':'), line[holder..start].strip_suffix(": ")) {
+                (_, Some(key)) => (holder, holder + key.len(), value),
+                (Some(key), None) => (start, start + key.len(), ""),
+                (None, None) => (start, start, value),
+            };
+        let between = if value.is_empty() { line[key_end..].trim_end() } else { &line[key_end..start] };
+        let (before, key) = (&line[..key_start], &line[key_start..key_end]);
+        text.push_str(&format!("{before}{}{between}{}\n", scalar(key), scalar(value)));
     }
     text
 }
@@ -44,6 +49,26 @@ fn value(line: &str, depth: usize) -> (usize, usize) {
     }
 }
 
+/// A scalar of YAML 1.2, written so that it means the same in YAML 1.1.
+fn scalar(plain: &str) -> String {
+    let is_word =
+        ["y", "n", "yes", "no", "on", "off", "=", "<<"].iter().any(|word| plain.eq_ignore_ascii_case(word));
+    let is_numeral = plain.trim_start_matches(['+', '-', '.']).starts_with(|c: char| c.is_ascii_digit())
+        && plain.bytes().all(|byte| byte.is_ascii_hexdigit() || b"+-._:x".contains(&byte));
+    if is_word || is_time(plain) || (is_numeral && plain.contains(['_', ':'])) {
+        return format!("'{plain}'");
+    }
+    // A float needs a point, and its exponent a sign.
+    match plain.split_once('e').filter(|_| is_numeral && plain.parse::<f64>().is_ok_and(f64::is_finite)) {
+        Some((digits, exponent)) => {
+            let point = if digits.contains('.') { "" } else { ".0" };
+            let sign = if exponent.starts_with(['+', '-']) { "" } else { "+" };
+            format!("{digits}{point}e{sign}{exponent}")
+        }
+        None => plain.to_owned(),
+    }
+}
+
 /// Whether the value starts like `2026-01-`, and has only characters of dates and times.
 fn is_time(value: &str) -> bool {
     let bytes = value.as_bytes();
@@ -55,6 +80,17 @@ fn is_time(value: &str) -> bool {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn what_yaml_1_1_reads_otherwise_is_spelled_out() {
+        let value =
+            json!({"a": ["no", "12:30", "1_000", 1e21, 1e-7, "1e5"], "off": {"on": "Y"}, "y": [{"n": 1}]});
+        let yaml = text(&value).unwrap();
+        assert_eq!(serde_yaml::from_str::<serde_json::Value>(&yaml).unwrap(), value);
+        let lines =
+            "a:|- 'no'|- '12:30'|- '1_000'|- 1.0e+21|- 1.0e-7|- '1e5'|'off':|  'on': 'Y'|'y':|- 'n': 1|";
+        assert_eq!(yaml.replace('\n', "|"), lines);
+    }
 
     #[test]
     fn times_are_quoted_and_nothing_else_changes() {

@@ -185,6 +185,7 @@ async fn print(
 
 /// Formats a response, as one of a stream or as the only one.
 fn text(json: &str, format: Format, one_of_many: bool) -> Result<String, Failure> {
+    let json = &json::without_controls(json);
     Ok(match format {
         Format::Json if one_of_many => format!("{json}\n"),
         Format::Table | Format::Wide | Format::Json => json::pretty(json) + "\n",
