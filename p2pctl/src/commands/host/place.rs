@@ -154,7 +154,8 @@ mod tests {
         let unit = include_str!("../../../../deploy/systemd/p2p-node.service");
         let postinst = include_str!("../../../../deploy/debian/postinst");
         let check = format!("p2p-node --config {CONFIG} --check\n");
-        assert!(unit.contains(&format!("\nExecStartPre={check}")));
+        assert!(unit.contains(&format!("\nExecStart=p2p-node --config {CONFIG} ")));
+        assert!(!unit.contains("\nExecStartPre="), "its failure would be restarted for ever");
         assert!(postinst.contains(&format!(" {check}")));
     }
 
