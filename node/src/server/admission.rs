@@ -17,6 +17,7 @@ use super::{ServerLimits, metrics::ConnectionMetrics, unread::Unread};
 use crate::{limit::client_address, revocation::LiveConnection};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use rustix::process::{Resource, getrlimit};
 use std::{
     net::IpAddr,
     sync::{
@@ -29,10 +30,15 @@ use table::{Entry, Table, locked};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+/// File descriptors kept for state files and outgoing connections, unless that is more than half of all.
+const FILES_RESERVED: usize = 2048;
+
 /// The open connections of a node.
 #[derive(Debug)]
 pub(super) struct Admission {
     limits: ArcSwap<ServerLimits>,
+    /// How many connections the limit of open files leaves room for.
+    files: usize,
     table: Mutex<Table>,
     metrics: ConnectionMetrics,
 }
@@ -40,7 +46,9 @@ pub(super) struct Admission {
 impl Admission {
     pub(super) fn new(limits: ServerLimits, metrics: ConnectionMetrics) -> Arc<Self> {
         metrics.show_limits(&limits);
-        Arc::new(Self { limits: ArcSwap::from_pointee(limits), table: Mutex::default(), metrics })
+        let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
+        let files = limit.map_or(usize::MAX, |limit| limit - (limit / 2).min(FILES_RESERVED));
+        Arc::new(Self { limits: ArcSwap::from_pointee(limits), files, table: Mutex::default(), metrics })
     }
 
     /// The limits for new connections.
@@ -72,7 +80,7 @@ impl Admission {
         {
             return Err("opening_limit");
         }
-        if table.open.len() >= limits.connections && !table.make_room(now, |_| true) {
+        if table.open.len() >= limits.connections.min(self.files) && !table.make_room(now, |_| true) {
             return Err("limit");
         }
         let entry = Arc::new(Entry {

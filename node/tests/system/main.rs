@@ -26,6 +26,7 @@ mod released;
 mod reload;
 mod revoke;
 mod rotation;
+mod saved;
 mod services;
 mod split;
 mod support;

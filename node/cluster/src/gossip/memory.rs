@@ -6,7 +6,7 @@ use p2p_persist::{GossipFile, KnownMember, PersistError};
 use p2p_proto::v1::MemberState;
 use rand::seq::SliceRandom as _;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashSet},
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -16,6 +16,8 @@ use tokio::sync::watch;
 const MEMBERS_MAX: usize = 4096;
 /// How many of them may be forgotten ones.
 const FORGOTTEN_MAX: usize = MEMBERS_MAX / 2;
+/// How long new members are collected before they are saved.
+const NEWS_PAUSE: Duration = Duration::from_secs(1);
 /// How long the address of a forgotten member is kept.
 const FORGOTTEN_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
@@ -33,11 +35,31 @@ impl Memory {
         Self { file, own, view }
     }
 
-    /// Saves the members at the interval `every` if they have changed. Never returns.
+    /// Saves the members at the interval `every` if they have changed, and soon after meeting a new one. Never returns.
     pub async fn keep(self, every: Duration) {
         loop {
-            tokio::time::sleep(every).await;
+            tokio::time::timeout(every, self.new_member()).await.ok();
             self.save().await;
+        }
+    }
+
+    /// Waits until a member is alive at an address that is not saved. Without it, a crash would leave only the seeds.
+    async fn new_member(&self) {
+        let mut view = self.view.clone();
+        loop {
+            tokio::time::sleep(NEWS_PAUSE).await;
+            let saved: HashSet<_> = self.file.members().iter().map(|member| member.address).collect();
+            let now = view.borrow_and_update().clone();
+            let others = now.members.iter().filter(|(node, member)| **node != self.own && !member.evicted);
+            let mut alive = others
+                .filter(|(_, member)| member.state == MemberState::Alive)
+                .filter_map(|(_, member)| member.address);
+            if now.members.len() <= FORGOTTEN_MAX && alive.any(|address| !saved.contains(&address)) {
+                return;
+            }
+            if view.changed().await.is_err() {
+                return std::future::pending().await;
+            }
         }
     }
 
