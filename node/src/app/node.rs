@@ -28,6 +28,8 @@ use tokio::{sync::watch, task::JoinHandle, time::Instant};
 const ACCEPT_WHILE_LEAVING: Duration = Duration::from_secs(1);
 /// Interval at which idle clients of the rate limits and idle connections to other nodes are dropped.
 const EVICTION_PAUSE: Duration = Duration::from_secs(20);
+/// How long a start waits for the view to show this node.
+const OWN_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for leaving the cluster.
 const FAREWELL: Duration = Duration::from_secs(1);
 
@@ -69,6 +71,11 @@ impl Node {
     pub(super) async fn start(mut parts: NodeParts) -> Result<Self, Refusal> {
         let publisher = parts.publisher.clone();
         publisher.publish().await?;
+        // The view follows a moment later, and a node that has started should list itself.
+        let (own, mut view) = (publisher.identity.current().spiffe().name.clone(), parts.gossip.view());
+        tokio::time::timeout(OWN_VIEW_TIMEOUT, view.wait_for(|view| view.members.contains_key(&own)))
+            .await
+            .ok();
         let mut background: FuturesUnordered<_> = [
             tokio::spawn(upkeep::follow_trust(publisher.clone())),
             tokio::spawn(parts.ca_keeper.clone().run()),
