@@ -11,7 +11,6 @@
 //! | [`raw`] | the untyped contents of a file, for tools that edit it |
 //! | [`running`] | the configuration of a running node: access to it, and reloads |
 //! | [`advertise`] | the address to advertise if none is configured |
-//! | `text` | the encodings of files that users write |
 //! | `resolve` | name resolution of seeds |
 //! | [`access`] [`address`] [`audit`] [`duration`] [`limit`] [`name`] [`service`] | the types of settings |
 //! | [`error`] | errors, each with its location and a remedy |
@@ -46,7 +45,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 #[doc(hidden)]
-pub mod text;
+pub use p2p_runtime::text;
 
 pub use self::{
     access::{AccessRule, AccessRules, Allow},

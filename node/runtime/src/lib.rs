@@ -7,6 +7,7 @@
 //! | [`lane`] | which runtime a connection belongs to |
 //! | [`telemetry`] | log output, metrics and traces |
 //! | [`log`] | the logging macros of all layers |
+//! | `text` | the encodings of files that users write |
 //! | [`cork`] [`pace`] [`tap`] | I/O wrappers: coalesced writes, slowed reads, intercepted reads |
 
 pub mod cork;
@@ -17,3 +18,5 @@ pub mod pace;
 pub mod shutdown;
 pub mod tap;
 pub mod telemetry;
+#[doc(hidden)]
+pub mod text;

@@ -14,7 +14,9 @@ use hyper_util::{
     server::conn::auto,
 };
 use opentelemetry_proto::tonic::{
-    collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse},
+    collector::trace::v1::{
+        ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
+    },
     common::v1::{KeyValue, any_value::Value},
     trace::v1::{Span, span::SpanKind},
 };
@@ -66,6 +68,9 @@ pub(crate) enum Manner {
     Takes,
     /// Accepts connections and requests, and never answers.
     Hangs,
+    Refuses,
+    /// Rejects one span of each batch.
+    RejectsOne,
 }
 
 pub(crate) struct Collector {
@@ -91,7 +96,7 @@ impl Collector {
                         }
                         let path = request.uri().path().to_owned();
                         keep_heads.lock().expect("not poisoned").push((path, request.headers().clone()));
-                        Ok::<_, Infallible>(take(request, &keep).await)
+                        Ok::<_, Infallible>(take(request, &keep, manner).await)
                     }
                 });
                 tokio::spawn(async move {
@@ -141,10 +146,19 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 async fn take(
     request: Request<Incoming>,
     keep: &Mutex<Vec<Seen>>,
+    manner: Manner,
 ) -> Response<UnsyncBoxBody<Bytes, Infallible>> {
     let grpc = request.headers()["content-type"] == "application/grpc";
     let body = request.into_body().collect().await.expect("a whole request").to_bytes();
-    let message = if grpc { body.slice(5..) } else { body };
+    if manner == Manner::Refuses {
+        return Response::builder().status(403).body(Full::default().boxed_unsync()).expect("a response");
+    }
+    let mut message = if grpc { body.slice(5..) } else { body };
+    if message.starts_with(b"\x1f\x8b") {
+        let mut plain = Vec::new();
+        std::io::copy(&mut flate2::read::GzDecoder::new(&message[..]), &mut plain).expect("gzip");
+        message = plain.into();
+    }
     let export = ExportTraceServiceRequest::decode(message).expect("an export");
     let mut seen = keep.lock().expect("not poisoned");
     for of_process in export.resource_spans {
@@ -157,14 +171,16 @@ async fn take(
             span,
         }));
     }
-    let answer = ExportTraceServiceResponse::default().encode_to_vec();
+    let rejected = ExportTracePartialSuccess { rejected_spans: 1, error_message: "too old".to_owned() };
+    let partial_success = (manner == Manner::RejectsOne).then_some(rejected);
+    let answer = ExportTraceServiceResponse { partial_success }.encode_to_vec();
     if !grpc {
         return Response::new(Full::new(Bytes::from(answer)).boxed_unsync());
     }
-    // An empty message.
+    let framed = [&[0, 0, 0, 0, answer.len() as u8], &answer[..]].concat();
     let status =
         HeaderMap::from_iter([("grpc-status".parse().expect("a name"), "0".parse().expect("a value"))]);
-    let frames = [Frame::data(Bytes::from_static(&[0; 5])), Frame::trailers(status)].map(Ok);
+    let frames = [Frame::data(Bytes::from(framed)), Frame::trailers(status)].map(Ok);
     let mut response = Response::new(StreamBody::new(tokio_stream::iter(frames)).boxed_unsync());
     response.headers_mut().insert("content-type", "application/grpc".parse().expect("a value"));
     response

@@ -93,7 +93,10 @@ async fn one_trace(peer_stream: &str, protocol: &str) {
         assert_eq!(seen.attribute("rpc.system.name").as_deref(), Some("grpc"));
         assert_eq!(seen.attribute("rpc.method").as_deref(), Some(HELLO));
         assert_eq!(seen.attribute("rpc.response.status_code").as_deref(), Some("OK"));
-        assert_eq!((seen.attribute("error.type"), seen.span.status.clone()), (None, None));
+        assert_eq!(
+            (seen.attribute("error.type"), seen.span.status.clone().unwrap_or_default().code),
+            (None, 0)
+        );
     }
     assert_eq!(chain[1].attribute("p2p.provider").as_deref(), Some("w1"));
     assert_eq!(chain[1].attribute("server.port"), Some(w1.address.port().to_string()));
@@ -173,6 +176,30 @@ async fn the_sampler_decides_for_all_behind_it() {
     let others = collector.all().into_iter().filter(|seen| hex(&seen.span.trace_id) != trace);
     let others: Vec<_> = others.filter(|seen| seen.node == "c1" || seen.span.name == HELLO).collect();
     assert!(others.is_empty(), "{others:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn spans_that_a_collector_refuses_or_rejects_are_counted_and_logged_with_the_cause() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let check = async |manner, protocol, cause| {
+        let collector = Collector::start(manner).await;
+        let config =
+            traced(certificates.config("c1"), &collector).variable("OTEL_EXPORTER_OTLP_PROTOCOL", protocol);
+        let mut node =
+            TestNode::start(Binary::Node, config.variable("OTEL_EXPORTER_OTLP_COMPRESSION", "GZIP")).await;
+        let client = certificates.client(&node, "admin").await;
+        client.members().await.unwrap();
+        client.awaits_sample("p2p_trace_spans_total{result=\"refused\"}", 1.0).await;
+        node.logs(cause).await;
+        let (_, headers) = collector.heads().remove(0);
+        assert_eq!(headers[if protocol == "GRPC" { "grpc-encoding" } else { "content-encoding" }], "gzip");
+    };
+    tokio::join!(
+        check(Manner::Refuses, "http/protobuf", "403"),
+        check(Manner::Refuses, "GRPC", "PermissionDenied"),
+        check(Manner::RejectsOne, "http/protobuf", "too old"),
+        check(Manner::RejectsOne, "GRPC", "too old"),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,15 +1,15 @@
-//! The background task that sends spans to the collector, in batches and without delaying calls.
+//! The background task that passes spans to OpenTelemetry's exporter, in batches and without delaying calls. The SDK's own
+//! batch processor does not count the spans that it drops, and needs a thread and a blocking client.
 
 use super::{
-    collector::{Collector, Failure},
     metrics::{Outcome, SpanMetrics},
-    otlp::{Export, Resource, ResourceSpans, Scope, ScopeSpans, Span},
+    report::Reporter,
 };
-use bytes::Bytes;
-use prost::Message as _;
+use opentelemetry_sdk::trace::{SpanData, SpanExporter as _};
 use std::time::Duration;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
+use tracing::{Dispatch, instrument::WithSubscriber as _};
 
 /// Maximum number of queued spans; further ones are dropped, and counted. This and the next two are the defaults of
 /// OpenTelemetry's libraries.
@@ -18,21 +18,21 @@ pub(super) const QUEUE: usize = 2048;
 const BATCH: usize = 512;
 /// Maximum time to fill a batch.
 const GATHER: Duration = Duration::from_secs(5);
-/// Pauses before a batch that was not accepted is resent; after the last attempt it is dropped.
-const PAUSES: [Duration; 4] =
-    [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(5), Duration::from_secs(10)];
+/// How long a node that stops waits for a batch to be accepted.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between warnings that spans are not accepted.
 const COMPLAIN: Duration = Duration::from_secs(60);
 
 /// Sends spans to the collector.
 #[derive(Debug)]
 pub(super) struct Exporter {
-    pub(super) queue: mpsc::Receiver<Span>,
-    pub(super) collector: Collector,
-    pub(super) resource: Resource,
-    pub(super) timeout: Duration,
+    pub(super) queue: mpsc::Receiver<SpanData>,
+    pub(super) otlp: opentelemetry_otlp::SpanExporter,
+    pub(super) reporter: Reporter,
+    /// That of `reporter`.
+    pub(super) subscriber: Dispatch,
     pub(super) metrics: SpanMetrics,
-    /// Cancelled when the node stops: queued spans are then sent at once, without retries.
+    /// Cancelled when the node stops: queued spans are then sent at once.
     pub(super) closing: CancellationToken,
     /// Time of the last warning; `None` once the collector accepts spans again.
     pub(super) complained: Option<Instant>,
@@ -66,7 +66,7 @@ impl Exporter {
         }
     }
 
-    async fn next(&mut self) -> Option<Span> {
+    async fn next(&mut self) -> Option<SpanData> {
         tokio::select! {
             biased;
             span = self.queue.recv() => span,
@@ -74,45 +74,37 @@ impl Exporter {
         }
     }
 
-    async fn deliver(&mut self, spans: Vec<Span>) {
+    async fn deliver(&mut self, spans: Vec<SpanData>) {
         let count = spans.len() as u64;
-        let message = self.encode(spans);
-        let mut pauses = PAUSES.into_iter();
-        loop {
-            let sent = tokio::time::timeout(self.timeout, self.collector.send(&message)).await;
-            let late = |_elapsed| Failure::Later(format!("no answer within {:?}", self.timeout));
-            let failure = match sent.map_err(late).flatten() {
-                Ok(rest) => return self.delivered(count, rest),
-                Err(failure) => failure,
-            };
-            self.complain(&failure.to_string());
-            let outcome = match failure {
-                Failure::Never(_) => Outcome::Refused,
-                Failure::Later(_) => match pauses.next().filter(|_| !self.closing.is_cancelled()) {
-                    Some(pause) => {
-                        tokio::select! {
-                            () = tokio::time::sleep(pause) => {}
-                            () = self.closing.cancelled() => {}
-                        }
-                        continue;
-                    }
-                    None => Outcome::Undelivered,
-                },
-            };
-            return self.metrics.count(outcome, count);
+        let flush_timeout = async {
+            self.closing.cancelled().await;
+            tokio::time::sleep(FLUSH_TIMEOUT).await;
+        };
+        let result = tokio::select! {
+            result = self.otlp.export(spans).with_subscriber(self.subscriber.clone()) => result,
+            () = flush_timeout => return self.abandon(count),
+        };
+        let report = self.reporter.take();
+        if let Err(error) = result {
+            self.metrics.count(if report.refused { Outcome::Refused } else { Outcome::Undelivered }, count);
+            return self.complain(&report.cause.unwrap_or_else(|| error.to_string()));
+        }
+        let rejected = report.rejected.min(count);
+        self.metrics.count(Outcome::Exported, count - rejected);
+        self.metrics.count(Outcome::Refused, rejected);
+        if rejected > 0 {
+            self.complain(&report.cause.unwrap_or_default());
+        } else if self.complained.take().is_some() {
+            crate::info!("the collector accepts spans again");
         }
     }
 
-    fn delivered(&mut self, count: u64, rest: Option<super::otlp::PartialSuccess>) {
-        let rest = rest.filter(|rest| rest.rejected_spans > 0);
-        let rejected = rest.as_ref().map_or(0, |rest| rest.rejected_spans.unsigned_abs().min(count));
-        self.metrics.count(Outcome::Exported, count - rejected);
-        self.metrics.count(Outcome::Refused, rejected);
-        match rest {
-            Some(rest) => self.complain(&rest.error_message),
-            None if self.complained.take().is_some() => crate::info!("the collector accepts spans again"),
-            None => {}
-        }
+    /// Gives up `count` spans and those that are queued.
+    fn abandon(&mut self, count: u64) {
+        self.queue.close();
+        let queued = std::iter::from_fn(|| self.queue.try_recv().ok()).count();
+        self.metrics.waiting.set(0);
+        self.metrics.count(Outcome::Undelivered, count + queued as u64);
     }
 
     fn complain(&mut self, why: &str) {
@@ -123,12 +115,5 @@ impl Exporter {
                 "the collector does not accept spans; calls continue, and p2p_trace_spans_total counts lost spans"
             );
         }
-    }
-
-    fn encode(&self, spans: Vec<Span>) -> Bytes {
-        let scope = Scope { name: "p2p-node".to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() };
-        let scope_spans = vec![ScopeSpans { scope: Some(scope), spans }];
-        let resource = Some(self.resource.clone());
-        Export { resource_spans: vec![ResourceSpans { resource, scope_spans }] }.encode_to_vec().into()
     }
 }

@@ -6,7 +6,7 @@
 //! | `context` | `traceparent` and `tracestate` |
 //! | `settings` `sampler` | OpenTelemetry's environment variables; the choice of traces to record |
 //! | `span` `body` | spans, and the responses that end them |
-//! | `export` `collector` `otlp` | batching, the connection to the collector, the messages |
+//! | `export` `collector` `report` | batching; OpenTelemetry's exporter, and what it reports |
 //! | `metrics` | metrics |
 //!
 //! ```text
@@ -22,7 +22,7 @@ mod collector;
 mod context;
 mod export;
 mod metrics;
-mod otlp;
+mod report;
 mod sampler;
 mod settings;
 mod span;
@@ -35,15 +35,19 @@ pub use settings::Settings;
 pub use span::Span;
 
 use super::Metrics;
-use collector::Collector;
 use export::Exporter;
 use http::HeaderMap;
 use metrics::SpanMetrics;
-use otlp::{KeyValue, Kind, Resource};
+use opentelemetry::{KeyValue, trace::SpanKind};
+use opentelemetry_sdk::{
+    Resource,
+    trace::{SpanData, SpanExporter as _},
+};
 use p2p_core::SpiffeId;
+use report::Reporter;
 use sampler::Sampler;
 use settings::SERVICE_NAME;
-use std::sync::Arc;
+use std::{error::Error, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -54,7 +58,7 @@ pub struct Tracer(Option<Arc<Recorder>>);
 #[derive(Debug)]
 struct Recorder {
     sampler: Sampler,
-    queue: mpsc::Sender<otlp::Span>,
+    queue: mpsc::Sender<SpanData>,
     metrics: SpanMetrics,
     closing: CancellationToken,
     exporter: TaskTracker,
@@ -74,25 +78,33 @@ impl Tracer {
     pub async fn start(settings: Option<Settings>, node: &SpiffeId, metrics: &Metrics) -> Self {
         let metrics = metrics.register(SpanMetrics::register);
         let Some(settings) = settings else { return Self(None) };
-        let resource = Resource { attributes: resource(&settings, node) };
-        let (timeout, sampler) = (settings.timeout, settings.sampler);
-        // CA certificates are read from the disk.
-        let collector = tokio::task::spawn_blocking(move || Collector::new(&settings)).await;
-        let collector = match collector.map_err(|error| error.to_string()).flatten() {
-            Ok(collector) => collector,
+        let resource = Resource::builder_empty().with_attributes(resource(&settings, node)).build();
+        let (sampler, reporter) = (settings.sampler, Reporter::default());
+        let subscriber = reporter.subscriber();
+        let scoped = subscriber.clone();
+        // Certificates are read from the disk.
+        let build = move || tracing::dispatcher::with_default(&scoped, || collector::exporter(&settings));
+        let mut otlp = match tokio::task::spawn_blocking(build).await.map_err(Into::into).flatten() {
+            Ok(otlp) => otlp,
             Err(error) => {
+                let causes = std::iter::successors(Some(&*error as &dyn Error), |error| (*error).source());
+                let error = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
                 crate::error!(error, "nothing is traced");
                 return Self(None);
             }
         };
+        if let Some(mistake) = reporter.take().cause {
+            crate::warn!(mistake, "tracing: ignoring an invalid environment variable");
+        }
+        otlp.set_resource(&resource);
         let (sender, queue) = mpsc::channel(export::QUEUE);
         let (closing, exporter) = (CancellationToken::new(), TaskTracker::new());
         let (metrics_too, closing_too) = (metrics.clone(), closing.clone());
         let task = Exporter {
             queue,
-            collector,
-            resource,
-            timeout,
+            otlp,
+            reporter,
+            subscriber,
             metrics: metrics_too,
             closing: closing_too,
             complained: None,
@@ -138,7 +150,7 @@ impl Tracer {
         }
         let context = parent.child();
         context.write(headers);
-        Some(Span::new(recorder.clone(), context, Some(parent), Kind::Client, headers))
+        Some(Span::new(recorder.clone(), context, Some(parent), SpanKind::Client, headers))
     }
 
     /// Sends the queued spans and stops. The caller sets the timeout.
@@ -165,7 +177,7 @@ impl Traced {
     /// Starts its span, if this node records it. `headers` are those of the request.
     pub fn record(self, headers: &HeaderMap) -> Option<Span> {
         let Self { context, parent, recorder } = self;
-        recorder.map(|recorder| Span::new(recorder, context, parent, Kind::Server, headers))
+        recorder.map(|recorder| Span::new(recorder, context, parent, SpanKind::Server, headers))
     }
 }
 
@@ -180,5 +192,5 @@ fn resource(settings: &Settings, node: &SpiffeId) -> Vec<KeyValue> {
     let said = settings.resource.iter().map(|(key, value)| (key.as_str(), value.as_str()));
     let unsaid =
         of_node.into_iter().filter(|(key, _)| !settings.resource.iter().any(|(known, _)| known == key));
-    said.chain(unsaid).map(|(key, value)| KeyValue::text(key, value)).collect()
+    said.chain(unsaid).map(|(key, value)| KeyValue::new(key.to_owned(), value.to_owned())).collect()
 }

@@ -1,8 +1,8 @@
 //! The settings of the exporter, from OpenTelemetry's standard environment variables
-//! (<https://opentelemetry.io/docs/specs/otel/protocol/exporter/>). docs/tracing.md lists those that are supported.
+//! (<https://opentelemetry.io/docs/specs/otel/protocol/exporter/>). The exporter reads headers and compression itself.
 
 use super::sampler::Sampler;
-use http::{HeaderName, HeaderValue, Uri};
+use http::Uri;
 use percent_encoding::percent_decode_str;
 use std::{path::PathBuf, time::Duration};
 
@@ -28,21 +28,19 @@ pub(super) enum Protocol {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
     pub(super) protocol: Protocol,
-    pub(super) tls: bool,
-    /// Without the brackets of an IPv6 address.
-    pub(super) host: String,
-    pub(super) port: u16,
-    /// The path for OTLP over HTTP.
-    pub(super) path: String,
+    /// For OTLP over HTTP, with its path.
+    pub(super) url: String,
 }
 
 /// The settings of tracing.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
     pub(super) endpoint: Endpoint,
-    pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     /// CA certificates to verify the collector with (PEM); by default those of the system.
     pub(super) ca: Option<PathBuf>,
+    /// The client certificate and its key (PEM), for a collector that requires one.
+    pub(super) certificate: Option<PathBuf>,
+    pub(super) key: Option<PathBuf>,
     pub(super) timeout: Duration,
     pub(super) sampler: Sampler,
     /// Resource attributes, which take precedence over those that the node sets itself.
@@ -71,12 +69,17 @@ impl Settings {
         let mut variables = Variables { get: variables, mistakes: Vec::new() };
         let settings = variables.endpoint().map(|endpoint| Self {
             endpoint,
-            headers: variables.headers(),
             ca: variables.of_traces("CERTIFICATE").map(PathBuf::from),
+            certificate: variables.of_traces("CLIENT_CERTIFICATE").map(PathBuf::from),
+            key: variables.of_traces("CLIENT_KEY").map(PathBuf::from),
             timeout: variables.timeout().unwrap_or(TIMEOUT),
             sampler: variables.sampler().unwrap_or_default(),
             resource: variables.resource(),
         });
+        if settings.is_some() {
+            // The exporter would skip malformed headers silently.
+            variables.pairs("OTEL_EXPORTER_OTLP_HEADERS", variables.of_traces("HEADERS"));
+        }
         (settings, variables.mistakes)
     }
 }
@@ -105,7 +108,7 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
 
     /// The endpoint; `None` if tracing is off.
     fn endpoint(&mut self) -> Option<Endpoint> {
-        let exporter = self.get("OTEL_TRACES_EXPORTER");
+        let exporter = self.get("OTEL_TRACES_EXPORTER").map(|name| name.to_ascii_lowercase());
         let disabled = self.get("OTEL_SDK_DISABLED").is_some_and(|text| text.eq_ignore_ascii_case("true"));
         if disabled || exporter.as_deref() == Some("none") {
             return None;
@@ -113,7 +116,7 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
         if let Some(other) = exporter.as_deref().filter(|name| *name != "otlp") {
             self.mistakes.push(format!("OTEL_TRACES_EXPORTER {other:?}: only otlp and none are supported"));
         }
-        let protocol = self.of_traces("PROTOCOL").map(|name| match name.as_str() {
+        let protocol = self.of_traces("PROTOCOL").map(|name| match name.to_ascii_lowercase().as_str() {
             "grpc" => Ok(Protocol::Grpc),
             "http/protobuf" => Ok(Protocol::Http),
             _ => Err(format!("OTEL_EXPORTER_OTLP_PROTOCOL {name:?}: use grpc or http/protobuf")),
@@ -132,7 +135,7 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
 
     fn sampler(&mut self) -> Option<Sampler> {
         let (name, argument) = (self.get("OTEL_TRACES_SAMPLER")?, self.get("OTEL_TRACES_SAMPLER_ARG"));
-        self.checked(Sampler::named(&name, argument.as_deref()))
+        self.checked(Sampler::named(&name.to_ascii_lowercase(), argument.as_deref()))
     }
 
     fn timeout(&mut self) -> Option<Duration> {
@@ -140,21 +143,6 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
         let millis = text.parse().ok().filter(|millis| *millis > 0);
         let mistake = || format!("OTEL_EXPORTER_OTLP_TIMEOUT {text:?} is not a number of milliseconds");
         self.checked(millis.ok_or_else(mistake)).map(Duration::from_millis)
-    }
-
-    fn headers(&mut self) -> Vec<(HeaderName, HeaderValue)> {
-        let text = self.of_traces("HEADERS");
-        let pairs = self.pairs("OTEL_EXPORTER_OTLP_HEADERS", text);
-        let header = |(name, value): (String, String)| {
-            let header = name.to_ascii_lowercase().parse().ok().zip(HeaderValue::try_from(value).ok());
-            // The value may be a secret, so it is not shown.
-            let mistake =
-                || format!("OTEL_EXPORTER_OTLP_HEADERS: {name:?} and its value are not a valid header");
-            let (name, mut value) = self.checked(header.ok_or_else(mistake))?;
-            value.set_sensitive(true);
-            Some((name, value))
-        };
-        pairs.into_iter().filter_map(header).collect()
     }
 
     fn resource(&mut self) -> Vec<(String, String)> {
@@ -199,25 +187,19 @@ impl Endpoint {
             )
         };
         let uri: Uri = url.parse().map_err(|_| mistake())?;
-        let tls = match uri.scheme_str() {
-            Some("http") => false,
-            Some("https") => true,
-            Some(_) | None => return Err(mistake()),
-        };
-        let host = uri.host().map(|host| host.trim_matches(['[', ']']).to_owned());
+        let scheme =
+            uri.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https")).ok_or_else(mistake)?;
+        let authority =
+            uri.authority().filter(|authority| !authority.host().is_empty()).ok_or_else(mistake)?;
         // The default protocol is HTTP, but the port of gRPC implies gRPC.
         let guess = if uri.port_u16() == Some(GRPC_PORT) { Protocol::Grpc } else { Protocol::Http };
-        let path = match whole {
-            true => uri.path().to_owned(),
-            false => format!("{}/v1/traces", uri.path().trim_end_matches('/')),
+        let protocol = protocol.unwrap_or(guess);
+        let path = match protocol {
+            Protocol::Grpc => String::new(),
+            Protocol::Http if whole => uri.path().to_owned(),
+            Protocol::Http => format!("{}/v1/traces", uri.path().trim_end_matches('/')),
         };
-        Ok(Self {
-            protocol: protocol.unwrap_or(guess),
-            tls,
-            host: host.filter(|host| !host.is_empty()).ok_or_else(mistake)?,
-            port: uri.port_u16().unwrap_or(if tls { 443 } else { 80 }),
-            path,
-        })
+        Ok(Self { protocol, url: format!("{scheme}://{authority}{path}") })
     }
 }
 
@@ -245,7 +227,7 @@ mod tests {
             &[("OTEL_SERVICE_NAME", "shop")],
             &[("OTEL_EXPORTER_OTLP_ENDPOINT", "")],
             &[ENDPOINT, ("OTEL_SDK_DISABLED", "TRUE")],
-            &[ENDPOINT, ("OTEL_TRACES_EXPORTER", "none")],
+            &[ENDPOINT, ("OTEL_TRACES_EXPORTER", "NONE")],
         ] {
             assert_eq!(read(nowhere), (None, Vec::new()), "{nowhere:?}");
         }
@@ -253,42 +235,38 @@ mod tests {
 
     #[test]
     fn an_endpoint_is_read_as_the_specification_says() {
-        let endpoint = |variables: &[(&str, &str)]| settings(variables).endpoint;
-        let tempo = |protocol, port, path: &str| Endpoint {
-            protocol,
-            tls: false,
-            host: "tempo".to_owned(),
-            port,
-            path: path.to_owned(),
-        };
-        assert_eq!(endpoint(&[ENDPOINT]), tempo(Protocol::Http, 4318, "/v1/traces"));
-        let below = [("OTEL_EXPORTER_OTLP_ENDPOINT", "http://tempo/otlp/")];
-        assert_eq!(endpoint(&below), tempo(Protocol::Http, 80, "/otlp/v1/traces"));
-        let own = [ENDPOINT, ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://tempo:99/in")];
-        assert_eq!(endpoint(&own), tempo(Protocol::Http, 99, "/in"));
-        let grpc = [("OTEL_EXPORTER_OTLP_ENDPOINT", "http://tempo:4317")];
-        assert_eq!(endpoint(&grpc).protocol, Protocol::Grpc, "its port says so");
-        let http = [grpc[0], ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf")];
-        assert_eq!(endpoint(&http).protocol, Protocol::Http);
-        let local = endpoint(&[("OTEL_TRACES_EXPORTER", "otlp")]);
-        assert_eq!((local.host.as_str(), local.port), ("localhost", 4318));
-        let v6 = endpoint(&[("OTEL_EXPORTER_OTLP_ENDPOINT", "https://[::1]:4317")]);
-        assert_eq!((v6.host.as_str(), v6.port, v6.tls), ("::1", 4317, true));
+        let at = |url| ("OTEL_EXPORTER_OTLP_ENDPOINT", url);
+        let over = |protocol| ("OTEL_EXPORTER_OTLP_PROTOCOL", protocol);
+        let own = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://tempo:99/in");
+        for (variables, protocol, url) in [
+            (&[ENDPOINT][..], Protocol::Http, "http://tempo:4318/v1/traces"),
+            (&[at("http://tempo/otlp/")], Protocol::Http, "http://tempo/otlp/v1/traces"),
+            (&[ENDPOINT, own], Protocol::Http, "http://tempo:99/in"),
+            (&[at("https://[::1]:4317")], Protocol::Grpc, "https://[::1]:4317"),
+            (
+                &[at("http://tempo:4317"), over("http/protobuf")],
+                Protocol::Http,
+                "http://tempo:4317/v1/traces",
+            ),
+            (
+                &[ENDPOINT, over("GRPC"), ("OTEL_TRACES_SAMPLER", "ALWAYS_OFF")],
+                Protocol::Grpc,
+                "http://tempo:4318",
+            ),
+            (&[("OTEL_TRACES_EXPORTER", "OTLP")], Protocol::Http, "http://localhost:4318/v1/traces"),
+        ] {
+            assert_eq!(settings(variables).endpoint, Endpoint { protocol, url: url.to_owned() });
+        }
     }
 
     #[test]
-    fn headers_and_attributes_are_lists_in_percent_encoding() {
+    fn attributes_are_a_list_in_percent_encoding() {
         let settings = settings(&[
             ENDPOINT,
-            ("OTEL_EXPORTER_OTLP_HEADERS", "Authorization=Basic%20a+b=, x-tenant=7"),
             ("OTEL_RESOURCE_ATTRIBUTES", "service.name=other,deployment.environment.name=test%2C1"),
             ("OTEL_SERVICE_NAME", "shop"),
             ("OTEL_EXPORTER_OTLP_TIMEOUT", "2500"),
         ]);
-        let headers: Vec<_> =
-            settings.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-        assert_eq!(headers, [("authorization", &b"Basic a+b="[..]), ("x-tenant", b"7")]);
-        assert!(!format!("{settings:?}").contains("a+b"), "they may be secrets");
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         let expected = [pair("deployment.environment.name", "test,1"), pair("service.name", "shop")];
         assert_eq!((settings.resource, settings.timeout), (expected.to_vec(), Duration::from_millis(2500)));

@@ -1,26 +1,23 @@
 //! A span: the record of one request in one process.
 
-use super::{
-    Recorder,
-    context::TraceContext,
-    metrics::Outcome,
-    otlp::{self, KeyValue, Kind},
-};
+use super::{Recorder, context::TraceContext, metrics::Outcome};
 use crate::telemetry::code_word;
 use http::{HeaderMap, Method};
+use opentelemetry::{
+    InstrumentationScope, KeyValue, Value,
+    trace::{self, SpanContext, SpanKind, TraceFlags},
+};
+use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
 use std::{
+    mem::take,
     sync::Arc,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Instant, SystemTime},
 };
 use tonic::{Code, Status};
 
 /// Maximum length of a recorded `tracestate`, in bytes: what everybody should at least propagate (W3C Trace Context § 3.3.1.5).
 /// Callers may send longer ones, and many spans may be waiting for the collector.
 const STATE_MAX: usize = 512;
-/// Bit of `flags`: [`IS_REMOTE`] is valid.
-const HAS_IS_REMOTE: u32 = 0x100;
-/// Bit of `flags`: the parent is in another process.
-const IS_REMOTE: u32 = 0x200;
 
 /// A span that is being recorded. When it is dropped it ends, and is queued for the collector. Attributes follow
 /// OpenTelemetry's semantic conventions for RPC (<https://opentelemetry.io/docs/specs/semconv/rpc/>).
@@ -30,7 +27,12 @@ pub struct Span {
     context: TraceContext,
     parent: Option<TraceContext>,
     started: Instant,
-    record: otlp::Span,
+    start_time: SystemTime,
+    kind: SpanKind,
+    name: String,
+    state: trace::TraceState,
+    attributes: Vec<KeyValue>,
+    status: trace::Status,
     /// Whether the outcome has been recorded.
     settled: bool,
 }
@@ -40,48 +42,49 @@ impl Span {
         recorder: Arc<Recorder>,
         context: TraceContext,
         parent: Option<TraceContext>,
-        kind: Kind,
+        kind: SpanKind,
         headers: &HeaderMap,
     ) -> Self {
         let state = headers.get(super::TRACESTATE).and_then(|state| state.to_str().ok());
         let state = state.filter(|state| state.len() <= STATE_MAX);
-        let remote = if kind == Kind::Server && parent.is_some() { IS_REMOTE } else { 0 };
-        let record = otlp::Span {
-            trace_id: context.trace.0.to_vec(),
-            span_id: context.span.0.to_vec(),
-            trace_state: state.unwrap_or_default().to_owned(),
-            parent_span_id: parent.map(|parent| parent.span.0.to_vec()).unwrap_or_default(),
-            kind: kind.into(),
-            start_time_unix_nano: nanos(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()),
-            flags: u32::from(context.sampled) | HAS_IS_REMOTE | remote,
-            ..otlp::Span::default()
-        };
-        Self { recorder, context, parent, started: Instant::now(), record, settled: false }
+        Self {
+            recorder,
+            context,
+            parent,
+            started: Instant::now(),
+            start_time: SystemTime::now(),
+            kind,
+            name: String::new(),
+            state: state.and_then(|state| state.parse().ok()).unwrap_or_default(),
+            attributes: Vec::new(),
+            status: trace::Status::Unset,
+            settled: false,
+        }
     }
 
     /// Names it after the gRPC method `path`, `package.Service/Method`; `None` for an unknown method.
     pub fn of_method(mut self, path: Option<&str>) -> Self {
-        self.record.name = path.unwrap_or("grpc").to_owned();
+        self.name = path.unwrap_or("grpc").to_owned();
         self.with("rpc.system.name", "grpc").with("rpc.method", path.unwrap_or("_OTHER"))
     }
 
     /// Names it after the HTTP endpoint at `route`.
     pub fn of_endpoint(mut self, method: &Method, route: &str) -> Self {
         let method = known(method).then(|| method.as_str());
-        self.record.name = format!("{} {route}", method.unwrap_or("HTTP"));
+        self.name = format!("{} {route}", method.unwrap_or("HTTP"));
         self.with("http.request.method", method.unwrap_or("_OTHER")).with("http.route", route)
     }
 
     /// Adds the address of the server.
     pub fn at(self, host: impl Into<String>, port: u16) -> Self {
         let mut span = self.with("server.address", host);
-        span.record.attributes.push(KeyValue::number("server.port", port));
+        span.attributes.push(KeyValue::new("server.port", i64::from(port)));
         span
     }
 
     /// Adds an attribute.
     pub fn with(mut self, key: &str, value: impl Into<String>) -> Self {
-        self.record.attributes.push(KeyValue::text(key, value));
+        self.attributes.push(KeyValue::new(key.to_owned(), Value::from(value.into())));
         self
     }
 
@@ -95,7 +98,7 @@ impl Span {
     /// Records the gRPC status of the response.
     pub fn answered(&mut self, code: Code) {
         let word = code_word(code);
-        self.record.attributes.push(KeyValue::text("rpc.response.status_code", word));
+        self.attributes.push(KeyValue::new("rpc.response.status_code", word));
         let failed = match code {
             Code::Ok => false,
             Code::Unknown
@@ -114,14 +117,14 @@ impl Span {
             | Code::FailedPrecondition
             | Code::Aborted
             | Code::OutOfRange
-            | Code::Unauthenticated => self.record.kind == i32::from(Kind::Client),
+            | Code::Unauthenticated => self.kind == SpanKind::Client,
         };
         self.settle(failed.then_some(word), "");
     }
 
     /// Records the HTTP status of the response.
     pub fn answered_http(&mut self, status: http::StatusCode) {
-        self.record.attributes.push(KeyValue::number("http.response.status_code", status.as_u16()));
+        self.attributes.push(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
         self.settle(status.is_server_error().then_some(status.as_str()), "");
     }
 
@@ -140,9 +143,8 @@ impl Span {
     fn settle(&mut self, error: Option<&str>, message: &str) {
         self.settled = true;
         if let Some(error) = error {
-            self.record.attributes.push(KeyValue::text("error.type", error));
-            let code = otlp::StatusCode::Error.into();
-            self.record.status = Some(otlp::Status { message: message.to_owned(), code });
+            self.attributes.push(KeyValue::new("error.type", error.to_owned()));
+            self.status = trace::Status::error(message.to_owned());
         }
     }
 
@@ -158,8 +160,25 @@ impl Drop for Span {
             // The caller has gone away.
             self.answered(Code::Cancelled);
         }
-        let mut record = std::mem::take(&mut self.record);
-        record.end_time_unix_nano = record.start_time_unix_nano.saturating_add(nanos(self.started.elapsed()));
+        let id = |context: TraceContext| trace::SpanId::from_bytes(context.span.0);
+        let (trace, flags) = (trace::TraceId::from_bytes(self.context.trace.0), TraceFlags::SAMPLED);
+        let record = SpanData {
+            span_context: SpanContext::new(trace, id(self.context), flags, false, take(&mut self.state)),
+            parent_span_id: self.parent.map_or(trace::SpanId::INVALID, id),
+            parent_span_is_remote: self.kind == SpanKind::Server && self.parent.is_some(),
+            span_kind: self.kind.clone(),
+            name: take(&mut self.name).into(),
+            start_time: self.start_time,
+            end_time: self.start_time + self.started.elapsed(),
+            attributes: take(&mut self.attributes),
+            dropped_attributes_count: 0,
+            events: SpanEvents::default(),
+            links: SpanLinks::default(),
+            status: take(&mut self.status),
+            instrumentation_scope: InstrumentationScope::builder("p2p-node")
+                .with_version(env!("CARGO_PKG_VERSION"))
+                .build(),
+        };
         let Recorder { queue, metrics, .. } = &*self.recorder;
         metrics.waiting.inc();
         if queue.try_send(record).is_err() {
@@ -183,8 +202,4 @@ fn known(method: &Method) -> bool {
         Method::TRACE,
     ];
     known.contains(method)
-}
-
-fn nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

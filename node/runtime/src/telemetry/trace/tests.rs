@@ -1,6 +1,5 @@
 use super::*;
 use http::HeaderValue;
-use prost::Message as _;
 
 const SAMPLED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 const UNSAMPLED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
@@ -28,7 +27,7 @@ async fn tracer(sampler: &str) -> Tracer {
 }
 
 /// A tracer that records what `sampler` chooses, and its queue of spans.
-fn recording(sampler: Sampler) -> (Tracer, mpsc::Receiver<otlp::Span>) {
+fn recording(sampler: Sampler) -> (Tracer, mpsc::Receiver<SpanData>) {
     let (queue, spans) = mpsc::channel(1);
     let metrics = Metrics::default().register(SpanMetrics::register);
     let (closing, exporter) = (CancellationToken::new(), TaskTracker::new());
@@ -42,13 +41,14 @@ fn a_span_takes_little_room_whatever_its_request_says() {
     let method = http::Method::from_bytes(&[b'X'; 60_000]).expect("a method");
     for (length, kept) in [(512, 512), (513, 0), (60_000, 0)] {
         let mut headers = request(Some(SAMPLED));
-        let state = HeaderValue::from_str(&"x".repeat(length)).expect("text");
+        let state = HeaderValue::from_str(&format!("a={},b={}", "x".repeat(256), "x".repeat(length - 261)))
+            .expect("text");
         headers.insert(TRACESTATE, state.clone());
         let traced = tracer.arrive(&mut headers).expect("traced");
         drop(traced.record(&headers).expect("recorded").of_endpoint(&method, "other"));
         let span = spans.try_recv().expect("a span");
-        assert_eq!((span.trace_state.len(), span.name.as_str()), (kept, "HTTP other"));
-        assert!(span.encoded_len() < 1024, "{span:?}");
+        assert_eq!((span.span_context.trace_state().header().len(), &*span.name), (kept, "HTTP other"));
+        assert!(format!("{span:?}").len() < 2048, "{span:?}");
         assert_eq!(headers[TRACESTATE], state, "it is passed on as it came");
     }
 }
