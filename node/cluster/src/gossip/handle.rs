@@ -33,6 +33,9 @@ pub(super) enum Command {
     },
     SeedAnswered(PeerConnection),
     SeedsDone,
+    RivalProbed {
+        listens: bool,
+    },
     Received {
         peer: NodeId,
         message: Kind,

@@ -2,6 +2,7 @@
 
 mod links;
 mod revocations;
+mod rival;
 mod seeds;
 mod trust;
 
@@ -112,6 +113,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         links: HashMap::new(),
         dialling: HashMap::new(),
         seeds_running: false,
+        probing_rival: false,
         complaints: HashSet::new(),
         estranged: HashSet::new(),
         idle_at: Instant::now(),
@@ -150,6 +152,7 @@ struct Task {
     /// Messages waiting for a dial in progress.
     dialling: HashMap<NodeId, VecDeque<Outgoing>>,
     seeds_running: bool,
+    probing_rival: bool,
     /// Seeds that were already warned about. Cleared when one answers.
     complaints: HashSet<String>,
     /// Peers already reported as not gossiping with this node, until they do. No more than there are members.
@@ -238,6 +241,7 @@ impl Task {
         self.give_receipts();
         self.make_good();
         self.close_idle();
+        self.watch_rival();
         while let Some(event) = self.engine.next_event() {
             self.metrics.event(&event);
             log(&event);
@@ -282,6 +286,7 @@ impl Task {
             Command::Dialled { node, result } => self.dialled(&node, result),
             Command::SeedAnswered(connection) => self.seed_answered(connection),
             Command::SeedsDone => self.seeds_running = false,
+            Command::RivalProbed { listens } => self.rival_probed(listens),
             Command::BundleTaken(taken) => self.bundle_taken(&taken),
             Command::ReceivedUnknown => self.engine.received_elsewhere(),
             Command::Received { peer, message: Kind::TrustBundle(bundle), .. } => {

@@ -133,6 +133,8 @@ pub struct Engine {
     evidence: evidence::EvidenceLog,
     conflicts: VecDeque<Moment>,
     slowed_until: Moment,
+    /// The time from which a stopped rival ends the silence again.
+    resumes_at: Moment,
     /// The highest epoch of this node that a peer's hello has mentioned, or that a refused state makes necessary.
     told_epoch: Option<Epoch>,
     /// The time from which an unproven later life of this node is believed again.
@@ -196,6 +198,7 @@ impl Engine {
             evidence,
             conflicts: VecDeque::new(),
             slowed_until: Moment::default(),
+            resumes_at: Moment::default(),
             told_epoch: None,
             believes_at: Moment::default(),
             patience: patience::Patience::default(),

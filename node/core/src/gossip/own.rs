@@ -6,7 +6,7 @@ use crate::{
     membership::{Life, epoch_above},
     record::{Merge, OwnRecords, Refusal},
 };
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 /// The number of conflicts over this node's id within [`CONFLICT_WINDOW`] after which it stops competing.
 const CONFLICT_LIMIT: usize = 3;
@@ -106,6 +106,24 @@ impl Engine {
             self.count_conflict(now);
         } else {
             self.believes_at = now + CLAIM_PAUSE;
+        }
+    }
+
+    /// The address of the process with this node's id for whose sake this one keeps quiet. The caller watches it, and calls
+    /// [`Self::rival_stopped`].
+    #[doc(hidden)]
+    pub fn rival(&self, now: Moment) -> Option<SocketAddr> {
+        self.proved_life().filter(|_| now < self.slowed_until && now >= self.resumes_at)?;
+        self.store.get(&self.own().node)?.view.node.addresses.first()?.parse().ok()
+    }
+
+    /// Takes this node's id back at once, because [`Self::rival`] accepts no connections. That happens at most once a
+    /// minute, since two live processes may just be unable to reach each other.
+    #[doc(hidden)]
+    pub fn rival_stopped(&mut self, now: Moment) {
+        if self.rival(now).is_some() {
+            (self.slowed_until, self.resumes_at) = (now, now + CONFLICT_WINDOW);
+            self.membership.hold(now);
         }
     }
 
