@@ -1,5 +1,6 @@
 //! Conversion between proto3 JSON and encoded messages.
 
+use crate::non_finite::Spelled;
 use bytes::Bytes;
 use p2p_runtime::error::{Fault, Reason};
 use prost::Message as _;
@@ -69,7 +70,8 @@ pub fn decode_json(message: &MessageDescriptor, bytes: Bytes, limit: usize) -> R
     }
     let mut json = Bounded { text: Vec::new(), limit, full: false };
     let options = SerializeOptions::new().skip_default_fields(false).stringify_64_bit_integers(true);
-    let written = decoded.serialize_with_options(&mut serde_json::Serializer::new(&mut json), &options);
+    let written =
+        decoded.serialize_with_options(Spelled(&mut serde_json::Serializer::new(&mut json)), &options);
     match written {
         Ok(()) => String::from_utf8(json.text).map(Some).map_err(Fault::internal),
         Err(_) if json.full => Ok(None),

@@ -18,6 +18,7 @@ pub mod compile;
 pub mod descriptors;
 mod editions;
 pub mod json;
+mod non_finite;
 mod outline;
 #[doc(hidden)]
 pub mod rename;
