@@ -98,10 +98,11 @@ https_enabled: true
 ssl_cert_file: "certs/worker_cert.pem"
 ssl_key_file: "certs/worker_key.pem"
 
-# The CA certificates that this cluster trusts. Rewritten when the root is rotated. Default: ca_cert.pem beside ssl_cert_file.
+# The CA certificates that this cluster trusts. Rewritten when the root is rotated. Default: ca_cert.pem beside ssl_cert_file,
+# or in the directory certs there if only that has one.
 # ssl_ca_cert_file: "certs/ca_cert.pem"
 
-# The CA's private key. A worker needs none and should have none. Default: ca_key.pem beside ssl_cert_file.
+# The CA's private key. A worker needs none and should have none. Default: ca_key.pem in the same place.
 # ssl_ca_key_file: "certs/ca_key.pem"
 
 # On coordinators: the lifetime of the certificates issued to nodes, at least 10s. Nodes renew them after two thirds of

@@ -11,6 +11,7 @@ COMMIT = "f5b34c1"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
 GRPC = [f"grpcio{part}==1.86.0" for part in ("", "-tools", "-health-checking", "-reflection")]
+OTHERS = ["h2==4.3.0", "PyYAML==6.0.3"]
 
 
 def run(*command: str | Path, cwd: str | Path | None = None) -> str:
@@ -48,7 +49,7 @@ def enter_grpc_environment() -> None:
         return
     if not (venv / "bin/pip").exists():
         run(sys.executable, "-m", "venv", venv)
-    run(venv / "bin/python", "-m", "pip", "install", "-q", "--disable-pip-version-check", *GRPC, "h2==4.3.0")
+    run(venv / "bin/python", "-m", "pip", "install", "-q", "--disable-pip-version-check", *GRPC, *OTHERS)
     os.execv(venv / "bin/python", (venv / "bin/python", *sys.argv))
 
 

@@ -9,7 +9,7 @@ use super::{
     sources::Sources,
 };
 use p2p_core::suggest::nearest;
-use std::{net::IpAddr, path::Path, time::Duration};
+use std::{net::IpAddr, path::PathBuf, time::Duration};
 use tracing_subscriber::EnvFilter;
 
 /// Maximum length of a zone name, in bytes.
@@ -35,8 +35,7 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
     check.positive_durations(parsed);
     check.plain_text_on_loopback(parsed);
     check.bursts(parsed);
-    check.state_files(parsed);
-    check.audit_file(parsed);
+    check.distinct_files(parsed);
     check.texts(parsed);
     if let Some(bytes @ ..MIN_MESSAGE_BYTES) = parsed.rpc_max_message_bytes {
         check.refuse(
@@ -139,45 +138,43 @@ impl Check<'_> {
         }
     }
 
-    fn state_files(&mut self, parsed: &Parsed) {
-        let files = [
-            ("jwt_blacklist_file", &parsed.jwt_blacklist_file),
-            ("gossip_state_file", &parsed.gossip_state_file),
-            ("service_state_file", &parsed.service_state_file),
-        ];
-        for (index, (key, name)) in files.iter().enumerate() {
-            for (other_key, other) in &files[..index] {
-                if name.is_some() && name == other {
-                    let why = format!("{other_key} and {key} name the same file, expected one for each");
-                    self.refuse(&[key, other_key], why);
-                }
-            }
-        }
-    }
-
-    /// Lines appended to another file would damage it.
-    fn audit_file(&mut self, parsed: &Parsed) {
-        let Some(Some(AuditTarget::File(audit))) = &parsed.audit_log else { return };
-        let state =
-            |name: &Option<FileName>| Some(parsed.state_directory.as_ref()?.join(name.as_ref()?.to_string()));
-        let resolved = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
-        for (key, path) in [
+    /// A file that the node writes as a whole, or appends to, has no room for anything else.
+    fn distinct_files(&mut self, parsed: &Parsed) {
+        let directory = parsed.state_directory.clone().unwrap_or_default();
+        let state = |name: &Option<FileName>| Some(directory.join(name.as_ref()?.to_string()));
+        let audit = match &parsed.audit_log {
+            Some(Some(AuditTarget::File(path))) => Some(path.clone()),
+            _ => None,
+        };
+        let resolved = |(key, path): (&'static str, Option<PathBuf>)| {
+            Some((
+                key,
+                path.and_then(|path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok())?,
+            ))
+        };
+        let read = [
             ("ssl_cert_file", parsed.ssl_cert_file.clone()),
             ("ssl_key_file", parsed.ssl_key_file.clone()),
             ("ssl_ca_cert_file", parsed.ssl_ca_cert_file.clone()),
             ("ssl_ca_key_file", parsed.ssl_ca_key_file.clone()),
             ("join_token_file", parsed.join_token_file.clone().flatten()),
+        ];
+        let written = [
             ("listen_socket", parsed.listen_socket.clone().flatten()),
             ("jwt_blacklist_file", state(&parsed.jwt_blacklist_file)),
             ("gossip_state_file", state(&parsed.gossip_state_file)),
             ("service_state_file", state(&parsed.service_state_file)),
-        ] {
-            if path.is_some_and(|path| resolved(&path) == resolved(audit)) {
+            ("audit_log", audit),
+        ];
+        let mut taken: Vec<_> = read.into_iter().filter_map(resolved).collect();
+        for (key, path) in written.into_iter().filter_map(resolved) {
+            for (other, _) in taken.iter().filter(|(_, other)| *other == path) {
                 self.refuse(
-                    &["audit_log"],
-                    format!("{key} and audit_log name the same file, expected one for each"),
+                    &[key, other],
+                    format!("{other} and {key} name the same file, expected one for each"),
                 );
             }
+            taken.push((key, path));
         }
     }
 

@@ -207,12 +207,13 @@ settings! {
     ssl_key_file: PathBuf = "node_key.pem", at start;
 
     /// The certificates of the CAs that this cluster trusts (PEM). The node rewrites the file when the root
-    /// is rotated. Default: ca_cert.pem beside ssl_cert_file.
+    /// is rotated. Default: ca_cert.pem beside ssl_cert_file,
+    /// or in the directory certs there if only that has one.
     ssl_ca_cert_file: PathBuf = "" or ca_cert_beside, at start;
 
     /// The CA's private key (PEM). Only coordinators read it; keep it off all other hosts. A coordinator that
     /// joined has a CA of its own, whose certificate lies beside the key: ca_issuer_cert.pem for ca_key.pem.
-    /// Default: ca_key.pem beside ssl_cert_file.
+    /// Default: ca_key.pem in the same place.
     ssl_ca_key_file: PathBuf = "" or ca_key_beside, at start;
 
     /// The lifetime of the certificates that this coordinator issues to nodes, at least 10s. Nodes renew them
@@ -354,5 +355,9 @@ fn ca_key_beside(parsed: &Parsed, _: &str) -> Derived<PathBuf> {
 
 fn beside_certificate(parsed: &Parsed, name: &str) -> Option<PathBuf> {
     let certificate = parsed.ssl_cert_file.as_deref()?;
-    Some(certificate.parent().unwrap_or(Path::new("")).join(name))
+    let directory = certificate.parent().unwrap_or(Path::new(""));
+    // Where `p2pctl certs generate` puts the CA. A coordinator that overlooked it would begin a second cluster.
+    let generated = directory.join("certs");
+    let has_ca = |directory: &Path| directory.join("ca_cert.pem").exists();
+    Some(if !has_ca(directory) && has_ca(&generated) { generated.join(name) } else { directory.join(name) })
 }

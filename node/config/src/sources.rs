@@ -232,7 +232,17 @@ pub(super) fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, (u64,
         let at = usize::try_from(line).ok().and_then(|line| text.lines().nth(line.checked_sub(1)?));
         let value = at.and_then(|at| at.split_whitespace().nth(1)).filter(|value| value.ends_with("::"));
         let hint = if value.is_some() { "; put an IPv6 address in quotes, as in \"::\"" } else { "" };
-        (line, Problem::Syntax(one_line(&message) + hint))
+        // Pasted from a web page. YAML takes it for part of a word, and stumbles only later.
+        let pasted = text
+            .lines()
+            .zip(1..=line)
+            .find(|(text, _)| text.split('#').next().unwrap_or_default().contains('\u{a0}'));
+        match pasted {
+            Some((_, line)) => {
+                (line, Problem::Syntax("the line has a no-break space (U+00A0); type a plain one".to_owned()))
+            }
+            None => (line, Problem::Syntax(one_line(&message) + hint)),
+        }
     })
 }
 

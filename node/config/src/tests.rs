@@ -303,3 +303,9 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_no_break_space_is_named_with_its_line() {
+    let error = Config::from_yaml("node_id:\u{a0}a\nport: 1\n", "pasted").unwrap_err().to_string();
+    assert!(error.contains("pasted:1") && error.contains("no-break space"), "{error}");
+}

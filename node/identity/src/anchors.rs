@@ -132,6 +132,7 @@ impl Anchors {
         }
         let reloaded = self.identity.rewrite(now, |identity| {
             let roots = trusted(&bundle, identity, now)?;
+            self.identity.files().check_replaceable()?;
             write_all(vec![NewFile::certificate(self.identity.files().ca_cert.clone(), roots, true)])?;
             kept.file.save(&Kept { serial, bundle: STANDARD.encode(bundle.wire().encode_to_vec()) })?;
             kept.bundle = Some(bundle);

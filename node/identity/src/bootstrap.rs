@@ -86,7 +86,12 @@ pub fn ensure(
     now: UnixTime,
 ) -> Result<Created, IdentityError> {
     match need(files, policy)? {
-        Need::Nothing => Ok(Created::Nothing),
+        Need::Nothing => {
+            if let Err(error) = files.check_replaceable() {
+                p2p_runtime::warn!(%error, "one file has two purposes");
+            }
+            Ok(Created::Nothing)
+        }
         Need::Join => Ok(Created::MustEnrol),
         Need::Issue => issue_for_coordinator(files, policy, now),
         Need::StandAlone => stand_alone(files, policy, now),
@@ -99,6 +104,7 @@ fn issue_for_coordinator(
     now: UnixTime,
 ) -> Result<Created, IdentityError> {
     let made = || -> Result<Created, GenerateError> {
+        files.check_replaceable()?;
         let validity = Validity::days(now, DAYS)?;
         let existing = load_ca(&files.ca_cert, &files.ca_key)?;
         let cluster = cluster_of(policy.cluster_id.as_ref(), existing.as_ref());

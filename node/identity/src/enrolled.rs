@@ -113,6 +113,7 @@ impl PendingKey {
     ///
     /// [`EnrolledError::OtherCa`], [`EnrolledError::PendingKey`], or a failure to read or write.
     pub fn prepare(files: &IdentityFiles, node: &NodeId, pins: &[RootPin]) -> Result<Self, EnrolledError> {
+        files.check_replaceable()?;
         if files.ca_cert.exists() && !holds_pinned(&pem::read_certificates(&files.ca_cert)?, pins) {
             return Err(EnrolledError::OtherCa(files.ca_cert.clone()));
         }

@@ -10,6 +10,7 @@ use super::{
     pem::{self, FileError},
     schedule, tls,
     trust::{Trust, TrustError, Usage},
+    write::WriteError,
 };
 use p2p_core::{ClusterId, NodeId, Role, SpiffeId};
 use rustls::{ClientConfig, ServerConfig};
@@ -62,6 +63,22 @@ impl IdentityFiles {
     /// The certificate of a joined coordinator's own CA, beside that CA's key.
     pub fn issuer_cert(&self) -> PathBuf {
         issuer_cert_path(&self.ca_key)
+    }
+
+    /// Fails if one file holds the node's and the CA's certificate, or both keys: replacing either would destroy the other.
+    pub(super) fn check_replaceable(&self) -> Result<(), WriteError> {
+        for (keys, own, ca) in [
+            ("ssl_cert_file and ssl_ca_cert_file", &self.cert, &self.ca_cert),
+            ("ssl_key_file and ssl_ca_key_file", &self.key, &self.ca_key),
+        ] {
+            if own == ca || own.canonicalize().is_ok_and(|own| ca.canonicalize().is_ok_and(|ca| own == ca)) {
+                let why = format!(
+                    "{keys} both name it, so certificates cannot be renewed or rotated; give each its own file"
+                );
+                return Err(WriteError { path: own.clone(), source: std::io::Error::other(why) });
+            }
+        }
+        Ok(())
     }
 }
 

@@ -51,6 +51,7 @@ impl RenewalKey {
     ///
     /// If the key cannot be read, generated or written.
     pub fn prepare(files: &IdentityFiles, node: &NodeId) -> Result<Self, EnrolledError> {
+        files.check_replaceable()?;
         let path = renewing(&files.key);
         let (key, csr) = match kept_key(&path, node) {
             // A damaged key is simply replaced.

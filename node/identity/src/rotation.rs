@@ -71,6 +71,7 @@ pub enum StepError {
 ///
 /// If the present root cannot be rotated (its key is not here, or not ECDSA P-256), or writing fails.
 pub fn stage(files: &IdentityFiles, cluster: &ClusterId, now: UnixTime) -> Result<Staged, StepError> {
+    files.check_replaceable()?;
     let present = Ca::load(&files.ca_cert, &files.ca_key)?;
     if let Some(node) = present.coordinator() {
         return Err(CaError::NotARoot(node.clone()).into());

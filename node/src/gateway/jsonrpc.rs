@@ -153,7 +153,13 @@ async fn read(body: &mut Body, limit: usize) -> Result<bytes::Bytes, Fault> {
             Fault::new(Reason::InvalidArgument, text)
         }
     })?;
-    Ok(body.to_bytes())
+    let body = body.to_bytes();
+    // `curl --data-binary @FILE` sends a file as it was saved. Only one with a byte order mark begins beyond ASCII.
+    Ok(if body.first().is_some_and(|byte| !byte.is_ascii()) {
+        p2p_runtime::text::decode(&body).into()
+    } else {
+        body
+    })
 }
 
 /// The innermost cause of an error. Those around it only name the libraries that it has passed through.

@@ -134,7 +134,12 @@ impl Definition {
             health: config.health,
             health_interval: config.health_interval,
             max_concurrent: config.max_concurrent,
-            ca_pem: config.tls_ca.as_deref().map(|path| read(path, MAX_CA_BYTES)).transpose()?,
+            ca_pem: config
+                .tls_ca
+                .as_deref()
+                .map(|path| read(path, MAX_CA_BYTES))
+                .transpose()?
+                .map(|pem| p2p_runtime::text::decode(&pem).into()),
             labels: config.labels.clone(),
             timeouts: Timeouts { call: config.timeout, stream_idle: config.stream_idle_timeout },
         };

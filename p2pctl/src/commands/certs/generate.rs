@@ -98,6 +98,13 @@ pub(crate) fn run(args: GenerateArgs, endpoint: Option<&Endpoint>, output: &Outp
             "Whoever has {} controls the cluster: give it to coordinators only, and keep a copy offline.",
             key.display()
         ));
+        let other = request.out.with_file_name("ca_key.pem");
+        if other.exists() {
+            output.note(&format!(
+                "This is a new cluster: nodes of the CA in {} will refuse it. To add to that one, pass its directory as --out.",
+                other.display()
+            ));
+        }
     }
     if !request.self_signed
         && let Some(context) = context(&request, endpoint, is_new)
