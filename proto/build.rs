@@ -3,8 +3,8 @@
 use prost::Message as _;
 use std::{env, fs, path::PathBuf};
 
-const FILES: [&str; 9] =
-    ["gossip", "cluster", "registry", "rpc", "system", "enrollment", "auth", "revocation", "peer"];
+const FILES: [&str; 10] =
+    ["gossip", "cluster", "registry", "rpc", "system", "enrollment", "auth", "revocation", "peer", "policy"];
 /// Standard services that no crate provides completely.
 const STANDARD: [&str; 1] = ["grpc/health/v1/health.proto"];
 
@@ -76,6 +76,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("p2p.v1.AccessTokenInfo", json)
         .field_attribute("p2p.v1.AccessTokenInfo.issued_at", "#[serde(with = \"crate::json::timestamp\")]")
         .field_attribute("p2p.v1.AccessTokenInfo.expires_at", "#[serde(with = \"crate::json::timestamp\")]")
+        .field_attribute(
+            "p2p.v1.AccessTokenInfo.may_issue",
+            "#[serde(skip_serializing_if = \"Vec::is_empty\")]",
+        )
+        .type_attribute("p2p.v1.PolicyInfo", json)
+        .field_attribute("p2p.v1.PolicyInfo.applied_at", "#[serde(with = \"crate::json::timestamp\")]")
+        .type_attribute("p2p.v1.ExplainResponse", json)
+        .type_attribute("p2p.v1.ExplainedEndpoint", json)
         .compile_fds(descriptors)?;
     Ok(())
 }

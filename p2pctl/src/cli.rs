@@ -2,8 +2,8 @@
 
 use crate::{
     commands::{
-        ca, certs, cluster, completions, config, context, dev, doctor, health, host, man, metrics, rpc,
-        services, token, top,
+        ca, certs, cluster, completions, config, context, dev, doctor, health, host, man, metrics, policy,
+        rpc, services, token, top,
     },
     context::Context,
     output::Format,
@@ -259,6 +259,7 @@ impl Command {
             | Self::Leave(_)
             | Self::Man(_) => false,
             Self::Config(command) => command.connects(),
+            Self::Policy(command) => !matches!(command, policy::PolicyCommand::Check(_)),
             Self::Ca(_)
             | Self::Cluster(_)
             | Self::Rpc(_)
@@ -295,6 +296,13 @@ pub(crate) enum Command {
     /// Lists services, and registers processes that provide them
     #[command(alias = "service", subcommand, after_help = "Examples:\n  p2pctl services list -o wide")]
     Services(services::ServicesCommand),
+    /// Checks, applies and shows the cluster's policy: who may call which service, and where calls go
+    #[command(
+        alias = "policies",
+        subcommand,
+        after_help = "Examples:\n  p2pctl policy check config/policy.yaml"
+    )]
+    Policy(policy::PolicyCommand),
     /// Issues, inspects and revokes access tokens
     #[command(alias = "tokens", subcommand)]
     #[command(after_help = "Examples:\n  p2pctl token issue --subject ci --scope 'shop.*'")]

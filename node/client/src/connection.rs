@@ -2,6 +2,7 @@
 
 mod joining;
 mod node;
+mod policy;
 mod services;
 
 use crate::{

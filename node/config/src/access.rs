@@ -8,11 +8,14 @@
 
 use super::setting::{Setting, Wrong, list, show_fields, show_list, text};
 use p2p_core::{
-    ClusterId, NodeId, Role, Scope, SpiffeId, Subject,
+    Scope,
     scope::{InvalidScope, MethodGlob},
 };
 use serde_yaml::Value;
-use std::{fmt, str::FromStr};
+use std::fmt;
+
+#[doc(inline)]
+pub use p2p_core::policy::{Allow, InvalidAllow, SpiffeGlob};
 
 /// Maximum number of rules.
 pub const MAX_RULES: usize = 64;
@@ -53,107 +56,6 @@ pub const LOCAL_ACTS: [&str; 6] = [
 /// Methods that rules may open to admins, and to tokens whose scope names them.
 const MINTERS: [&str; 1] = ["p2p.v1.AuthService/IssueToken"];
 
-/// A pattern of SPIFFE ids: `spiffe://<cluster>/<role>/<name>`, or `*` for any name.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SpiffeGlob {
-    cluster: ClusterId,
-    role: Role,
-    name: Option<NodeId>,
-}
-
-impl SpiffeGlob {
-    /// Whether the pattern matches `id`.
-    pub fn matches(&self, id: &SpiffeId) -> bool {
-        let named = self.name.as_ref().is_none_or(|name| *name == id.name);
-        self.cluster == id.cluster && self.role == id.role && named
-    }
-}
-
-impl fmt::Display for SpiffeGlob {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = self.name.as_ref().map_or("*", NodeId::as_str);
-        write!(f, "spiffe://{}/{}/{name}", self.cluster, self.role)
-    }
-}
-
-/// The callers that a rule admits.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Allow {
-    /// Anybody, even without a certificate or token.
-    Anonymous,
-    /// Nodes, admins, and tokens within their scope.
-    Authenticated,
-    /// Admins.
-    Admin,
-    /// Nodes.
-    Node,
-    /// Any token, within its scope.
-    Token,
-    /// Holders of matching certificates.
-    Certificate(SpiffeGlob),
-    /// Tokens of one subject, within their scope.
-    Subject(Subject),
-    /// A user of this host, over the local socket.
-    User(u32),
-}
-
-/// Why a text does not name callers.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidAllow {
-    /// Not a SPIFFE id of the expected form.
-    #[error("write a SPIFFE id or, for all of a role, spiffe://CLUSTER/ROLE/*")]
-    Spiffe,
-    /// An invalid user id.
-    #[error("write uid:N, with the number of a user of this host")]
-    User,
-    /// Neither a keyword nor a valid subject.
-    #[error(transparent)]
-    Subject(#[from] p2p_core::principal::InvalidSubject),
-}
-
-impl fmt::Display for Allow {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Anonymous => f.write_str("anonymous"),
-            Self::Authenticated => f.write_str("authenticated"),
-            Self::Admin => f.write_str("admin"),
-            Self::Node => f.write_str("node"),
-            Self::Token => f.write_str("token"),
-            Self::Certificate(glob) => glob.fmt(f),
-            Self::Subject(subject) => subject.fmt(f),
-            Self::User(uid) => write!(f, "uid:{uid}"),
-        }
-    }
-}
-
-impl FromStr for Allow {
-    type Err = InvalidAllow;
-    fn from_str(text: &str) -> Result<Self, InvalidAllow> {
-        Ok(match text {
-            "anonymous" => Self::Anonymous,
-            "authenticated" => Self::Authenticated,
-            "admin" => Self::Admin,
-            "node" => Self::Node,
-            "token" => Self::Token,
-            id if id.starts_with("spiffe:") => Self::Certificate(spiffe_glob(id)?),
-            user if user.starts_with("uid:") => {
-                Self::User(user[4..].parse().map_err(|_| InvalidAllow::User)?)
-            }
-            subject => Self::Subject(subject.parse()?),
-        })
-    }
-}
-
-fn spiffe_glob(text: &str) -> Result<SpiffeGlob, InvalidAllow> {
-    // Any valid name will do, as only the rest is used.
-    let (whole, any) = match text.strip_suffix("/*") {
-        Some(rest) => (format!("{rest}/x"), true),
-        None => (text.to_owned(), false),
-    };
-    let id: SpiffeId = whole.parse().map_err(|_| InvalidAllow::Spiffe)?;
-    Ok(SpiffeGlob { cluster: id.cluster, role: id.role, name: (!any).then_some(id.name) })
-}
-
 /// One rule: only the listed callers may call the matching methods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessRule {
@@ -172,11 +74,11 @@ impl AccessRule {
     /// Why the rule is not allowed, if it is not.
     fn forbidden(&self) -> Option<String> {
         self.methods.globs().iter().find_map(|glob| {
-            let admins = self.allow.iter().all(is_admin);
+            let admins = self.allow.iter().all(Allow::is_admin);
             let minters = self.allow.iter().all(|who| {
-                is_admin(who) || matches!(who, Allow::Token | Allow::Subject(_))
+                who.is_admin() || matches!(who, Allow::Token | Allow::Subject(_))
             });
-            let users = self.allow.iter().all(|who| is_admin(who) || matches!(who, Allow::User(_)));
+            let users = self.allow.iter().all(|who| who.is_admin() || matches!(who, Allow::User(_)));
             let anybody = self.allow.contains(&Allow::Anonymous);
             if means_any(&UNTOUCHED, glob) {
                 return Some(format!("{glob} is how nodes form a cluster; no rule may change who calls it"));
@@ -193,19 +95,6 @@ impl AccessRule {
                  what, or includes methods that do; name the methods one by one"
             ))
         })
-    }
-}
-
-fn is_admin(who: &Allow) -> bool {
-    match who {
-        Allow::Admin => true,
-        Allow::Certificate(glob) => glob.role == Role::Admin,
-        Allow::Anonymous
-        | Allow::Authenticated
-        | Allow::Node
-        | Allow::Token
-        | Allow::Subject(_)
-        | Allow::User(_) => false,
     }
 }
 

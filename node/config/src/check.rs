@@ -141,7 +141,11 @@ impl Check<'_> {
     /// A file that the node writes as a whole, or appends to, has no room for anything else.
     fn distinct_files(&mut self, parsed: &Parsed) {
         let directory = parsed.state_directory.clone().unwrap_or_default();
-        let state = |name: &Option<FileName>| Some(directory.join(name.as_ref()?.to_string()));
+        let directory = directory.canonicalize().or_else(|_| std::path::absolute(directory)).ok();
+        // A state file that is a link is replaced, not followed.
+        let state = |(key, name): (&'static str, &Option<FileName>)| {
+            Some((key, directory.as_ref()?.join(name.as_ref()?.to_string())))
+        };
         let audit = match &parsed.audit_log {
             Some(Some(AuditTarget::File(path))) => Some(path.clone()),
             _ => None,
@@ -160,14 +164,14 @@ impl Check<'_> {
             ("join_token_file", parsed.join_token_file.clone().flatten()),
         ];
         let written = [
-            ("listen_socket", parsed.listen_socket.clone().flatten()),
-            ("jwt_blacklist_file", state(&parsed.jwt_blacklist_file)),
-            ("gossip_state_file", state(&parsed.gossip_state_file)),
-            ("service_state_file", state(&parsed.service_state_file)),
-            ("audit_log", audit),
+            resolved(("listen_socket", parsed.listen_socket.clone().flatten())),
+            state(("jwt_blacklist_file", &parsed.jwt_blacklist_file)),
+            state(("gossip_state_file", &parsed.gossip_state_file)),
+            state(("service_state_file", &parsed.service_state_file)),
+            resolved(("audit_log", audit)),
         ];
         let mut taken: Vec<_> = read.into_iter().filter_map(resolved).collect();
-        for (key, path) in written.into_iter().filter_map(resolved) {
+        for (key, path) in written.into_iter().flatten() {
             for (other, _) in taken.iter().filter(|(_, other)| *other == path) {
                 self.refuse(
                     &[key, other],

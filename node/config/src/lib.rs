@@ -14,6 +14,7 @@
 //! | `resolve` | name resolution of seeds |
 //! | [`access`] [`address`] [`audit`] [`duration`] [`limit`] [`name`] [`service`] | the types of settings |
 //! | [`error`] | errors, each with its location and a remedy |
+//! | `policy` | the YAML of the cluster's policy |
 //!
 //! ```text
 //! file ┐
@@ -35,6 +36,8 @@ pub mod file;
 mod keys;
 pub mod limit;
 pub mod name;
+#[doc(hidden)]
+pub mod policy;
 pub mod raw;
 mod resolve;
 pub mod running;

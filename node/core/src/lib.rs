@@ -12,6 +12,7 @@
 //! | [`membership`] | SWIM failure detection: foca plus our identities, guards and evidence |
 //! | [`record`] | manifests and records, their verification, and the store that merges them |
 //! | [`revocation`] | revocations by coordinators: signed segments, how they merge, who is evicted |
+//! | `policy` | who may call which service, routes, and the versions of the document that says so |
 //! | [`gossip`] | the engine: membership, records and revocations of one node as one state machine |
 //! | [`wire`] | the frame around a gossip message, and its compression |
 //! | [`balancer`] [`retry`] | choice of provider; the retry budget |
@@ -28,6 +29,8 @@ pub mod grant;
 pub mod id;
 pub mod membership;
 pub mod method;
+#[doc(hidden)]
+pub mod policy;
 pub mod principal;
 mod queue;
 pub mod record;

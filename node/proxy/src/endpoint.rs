@@ -93,6 +93,11 @@ impl Endpoint {
         Self { transport, ..Self::new(node, (Ipv4Addr::UNSPECIFIED, 0).into()) }
     }
 
+    /// The service or pattern under which it is published.
+    pub(crate) fn service(&self) -> &str {
+        self.service.as_ref().map_or("", ServiceName::as_str)
+    }
+
     /// Whether it responds.
     pub fn condition(&self) -> Condition {
         self.standing().condition

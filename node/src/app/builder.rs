@@ -38,6 +38,7 @@ use crate::{
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Body as HttpBody;
+use p2p_cluster::policy::{PolicyKeeper, Wait};
 use p2p_core::{NodeId, Subject, gossip::IntervalSettings, membership::Life};
 use std::{
     collections::BTreeSet,
@@ -217,6 +218,12 @@ impl NodeBuilder {
         };
         let seeds = if alone { Vec::new() } else { config.coordinator_addresses.clone() };
         let has_cluster = !alone && (!seeds.is_empty() || !gossip_file.members().is_empty());
+        let has_just_joined = !prepared.tokens.coordinators().is_empty() && gossip_file.members().is_empty();
+        let wait = match (has_cluster, has_just_joined) {
+            (false, _) => Wait::No,
+            (true, false) => Wait::ForSeeds,
+            (true, true) => Wait::ForMember,
+        };
         prepared.known_services.restore(&registry, has_cluster && !config.coordinator_mode);
         let facts = Arc::new(NodeFacts {
             node: own_id.name.clone(),
@@ -254,6 +261,9 @@ impl NodeBuilder {
             },
         };
         let (gossip, gossip_task) = gossip::spawn(setup, &metrics);
+        let (file, revoked) = (prepared.policy, revocations.clone());
+        let policy =
+            PolicyKeeper::new(file, identity.clone(), gossip.clone(), auth.clone(), revoked, &metrics).await;
 
         // 6. Services, the gateway, the stack, the server.
         let (teller, runtime) = (gossip.clone(), tokio::runtime::Handle::current());
@@ -310,6 +320,7 @@ impl NodeBuilder {
             running: Running::new(running, reload_source),
         };
         services.extend(rpc::built_in(&parts)?);
+        services.push(rpc::policy::service(&parts, policy.clone())?);
         registry.install(services)?;
         upstreams.reconfigure(prepared.upstreams).await;
         let gateway = Gateway::new(parts, metrics.clone(), config.metrics_require_auth);
@@ -365,6 +376,7 @@ impl NodeBuilder {
             registry.clone(),
             advertised,
             spoken_of,
+            policy.standing(),
             &metrics,
         );
         let publisher = Arc::new(publisher);
@@ -404,6 +416,7 @@ impl NodeBuilder {
         node.follow_signers(verifier, signer_file);
         node.remember_services(prepared.known_services);
         node.rotate_signers().await?;
+        node.follow_policy(policy, wait).await;
         tracing::info!(
             node = %own_id.name,
             cluster = %cluster,

@@ -20,6 +20,7 @@ use crate::{
     upstream::Upstreams,
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use p2p_cluster::policy::{PolicyKeeper, Wait};
 use p2p_core::{Role, gossip::View, record::Refusal};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
@@ -119,6 +120,13 @@ impl Node {
     pub(super) fn follow_signers(&mut self, verifier: Arc<Verifier>, file: SignerFile) {
         let (identity, view) = (self.parts.publisher.identity.clone(), self.parts.gossip.view());
         self.background.push(tokio::spawn(token::follow(verifier, identity, view, file)));
+    }
+
+    /// Starts to enforce the cluster's policy, and waits until the node knows whether there is one.
+    pub(super) async fn follow_policy(&mut self, keeper: Arc<PolicyKeeper>, wait: Wait) {
+        self.background.push(tokio::spawn(keeper.clone().run(wait)));
+        self.background.push(tokio::spawn(publish::follow_policy(self.parts.publisher.clone())));
+        keeper.started().await;
     }
 
     /// Starts to save the names of the cluster's services.

@@ -9,6 +9,7 @@ use crate::{
     token::Issuer,
 };
 use bytes::Bytes;
+use p2p_cluster::policy::Standing;
 use p2p_core::record::{OwnRecords, Refusal};
 use p2p_proto::v1::{NodeRecord, TokenSigner};
 use prometheus_client::metrics::gauge::Gauge;
@@ -17,7 +18,10 @@ use std::{
     sync::{Arc, PoisonError},
     time::Duration,
 };
-use tokio::{sync::Mutex, task::JoinError};
+use tokio::{
+    sync::{Mutex, watch},
+    task::JoinError,
+};
 
 /// Interval at which token signers are checked for rotation.
 const ROTATION_PAUSE: Duration = Duration::from_secs(60);
@@ -44,6 +48,7 @@ pub(super) struct Publisher {
     advertised: Vec<SocketAddr>,
     /// The node's zone and labels.
     spoken_of: std::sync::Mutex<(String, Labels)>,
+    policy: watch::Receiver<Standing>,
     expiry: Expiry,
     /// Held while certificates change, so that the last publication matches the certificate in force.
     change: Mutex<()>,
@@ -56,6 +61,7 @@ impl Publisher {
         registry: Arc<Registry>,
         advertised: Vec<SocketAddr>,
         spoken_of: (String, Labels),
+        policy: watch::Receiver<Standing>,
         metrics: &Metrics,
     ) -> Self {
         let expiry = Expiry::default();
@@ -84,6 +90,7 @@ impl Publisher {
             registry,
             advertised,
             spoken_of: spoken_of.into(),
+            policy,
             expiry,
             change: Mutex::new(()),
         }
@@ -113,6 +120,8 @@ impl Publisher {
             leaving: false,
             token_signers: signers.collect(),
             bundle_serial: self.anchors.serial(),
+            features: vec![p2p_core::policy::FEATURE.to_owned()],
+            policy: self.policy.borrow().enforced.clone(),
         };
         self.gossip.publish(OwnRecords { node, services: self.registry.records() }).await
     }
@@ -181,6 +190,19 @@ pub(super) async fn follow_services(publisher: Arc<Publisher>) {
             tracing::error!(error = %refusal, "the services of this node could not be published");
         }
         tokio::time::sleep(SERVICES_PAUSE).await;
+    }
+}
+
+/// Publishes which policy this node enforces whenever that changes.
+pub(super) async fn follow_policy(publisher: Arc<Publisher>) {
+    let (mut standing, mut published) = (publisher.policy.clone(), None);
+    while let Ok(enforced) =
+        standing.wait_for(|it| it.enforced != published).await.map(|it| it.enforced.clone())
+    {
+        published = enforced;
+        if let Err(refusal) = publisher.publish().await {
+            tracing::error!(error = %refusal, "the version of the policy could not be published");
+        }
     }
 }
 

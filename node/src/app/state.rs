@@ -11,6 +11,7 @@ use crate::{
     token::{SignerFile, signers::Chain},
     upstream::{Definition, ServiceFile},
 };
+use p2p_cluster::policy::PolicyFile;
 use std::time::SystemTime;
 
 /// The state that start-up reads, and the files that keep it.
@@ -25,6 +26,7 @@ pub(super) struct Prepared {
     pub(super) services: ServiceFile,
     pub(super) known_services: KnownServices,
     pub(super) upstreams: Vec<Definition>,
+    pub(super) policy: PolicyFile,
     pub(super) writes: Writes,
 }
 
@@ -60,6 +62,7 @@ pub(super) fn prepare(config: &Config) -> Result<Prepared, StartError> {
         services,
         known_services: KnownServices::load(&directory)?,
         upstreams,
+        policy: PolicyFile::load(&directory)?,
         writes,
     })
 }

@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `files` | file permissions, the state directory, the backup and expiry of the CA |
 //! | `legs` | which members answer this node |
+//! | `policy` | a missing or discarded policy, and members that cannot enforce it |
 //!
 //! A check is a function from its inputs to findings. None changes anything; the probe of the state directory
 //! removes its file again.
 
 mod files;
 mod legs;
+pub(crate) mod policy;
 
 use crate::{
     config::{Config, ReloadAnswer, Running},

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | `GET /livez` | anybody | 200 while the process lives |
 //! | `GET /readyz` | anybody | 200 while it accepts calls, otherwise 503; `?verbose` lists each check |
-//! | `GET /health` | anybody; details for members | `healthy`, `degraded`, or 503 |
+//! | `GET /health` | anybody; details for members | `healthy`, `degraded`, or 503; `?callers` lists who calls which service |
 //! | `GET /metrics` | anybody, or members (`metrics_require_auth`) | Prometheus text or OpenMetrics, gzip if asked for |
 //! | `GET /.well-known/jwks.json` | anybody | the keys that verify access tokens (RFC 7517) |
 //! | `GET /cluster/nodes` | members | the members, as in `p2pctl cluster nodes -o json`; filtered by role and state, in pages |
@@ -142,7 +142,7 @@ impl Gateway {
         match endpoint {
             Endpoint::Livez => Ok(json_answer(StatusCode::OK, &json!({"status": "alive"}))),
             Endpoint::Readyz => Ok(self.ready(request.uri().query())),
-            Endpoint::Health => Ok(self.health(caller)),
+            Endpoint::Health => Ok(self.health(caller, request.uri().query())),
             Endpoint::Metrics => self.metrics(request.headers()).await,
             Endpoint::ClusterNodes => {
                 let query = nodes::Query::parse(request.uri().query().unwrap_or_default())?;
@@ -179,7 +179,7 @@ impl Gateway {
             false => (StatusCode::SERVICE_UNAVAILABLE, "shutting down"),
         };
         let mut answer = json!({"status": word});
-        if form_urlencoded::parse(query.unwrap_or_default().as_bytes()).any(|(name, _)| name == "verbose") {
+        if has_flag(query, "verbose") {
             // Only `serving` decides: a node whose cluster is degraded is still better than none.
             let serving = if self.is_ready() { "ok" } else { word };
             let healthy = cluster::status(&self.parts).problems.is_empty();
@@ -190,7 +190,7 @@ impl Gateway {
     }
 
     /// The status for everybody; reasons, cluster and version for members only.
-    fn health(&self, caller: &Caller) -> Response<Body> {
+    fn health(&self, caller: &Caller, query: Option<&str>) -> Response<Body> {
         let status = cluster::status(&self.parts);
         let (code, word) = match (self.is_ready(), status.problems.is_empty()) {
             (false, _) => (StatusCode::SERVICE_UNAVAILABLE, "shutting down"),
@@ -203,6 +203,10 @@ impl Gateway {
             answer["reasons"] = json!(status.problems);
             answer["cluster"] = json!(status);
             answer["version"] = json!(env!("CARGO_PKG_VERSION"));
+            if has_flag(query, "callers") {
+                answer["callers"] =
+                    self.parts.router.auth().callers().iter().map(|pair| json!(**pair)).collect();
+            }
         }
         json_answer(code, &answer)
     }
@@ -230,6 +234,10 @@ impl Gateway {
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static(JWKS_MAX_AGE));
         response
     }
+}
+
+fn has_flag(query: Option<&str>, flag: &str) -> bool {
+    form_urlencoded::parse(query.unwrap_or_default().as_bytes()).any(|(name, _)| name == flag)
 }
 
 /// The answer to `OPTIONS *`, which asks about the server as a whole (RFC 9110 § 9.3.7).

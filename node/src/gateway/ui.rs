@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     /// Maximum size of the uncompressed page, in bytes.
-    const SIZE_MAX: usize = 40_000;
+    const SIZE_MAX: usize = 45_000;
 
     #[test]
     fn the_page_is_small_and_whole() {

@@ -78,15 +78,22 @@ impl AccessTokens {
         if let Some(own) = caller.token() {
             within_minter(own, &mut new, now)?;
         }
+        let may_issue = message.may_issue.iter().map(|glob| glob.parse()).collect::<Result<_, _>>();
+        let may_issue = may_issue.map_err(|error| invalid("may_issue", error))?;
+        let delegation =
+            crate::token::Delegation::new(caller.token().map(AsRef::as_ref), &new.subject, may_issue);
+        let delegation = delegation.map_err(|why| Fault::new(Reason::Denied, why))?;
+        let may_issue = delegation.may_issue.iter().map(ToString::to_string).collect();
         let (issuer, asked) = (self.0.issuer.clone(), new.clone());
-        let made = tokio::task::spawn_blocking(move || issuer.issue(&asked, now)).await;
+        let made =
+            tokio::task::spawn_blocking(move || issuer.issue_delegated(&asked, &delegation, now)).await;
         let made = made.map_err(|_| Fault::new(Reason::ShuttingDown, "this node is shutting down"))?;
         let (token, issued) = made.map_err(|error| self.fault(error))?;
         tracing::info!(
             token.id = issued.jti, subject = %new.subject, scope = %new.scope, by = %caller.proven(),
             expires_at = issued.expires_at, "access token issued"
         );
-        Ok(IssueTokenResponse { token, info: Some(issued_info(&new, issued)) })
+        Ok(IssueTokenResponse { token, info: Some(issued_info(&new, issued, may_issue)) })
     }
 
     fn fault(&self, error: IssueError) -> Fault {
@@ -166,7 +173,7 @@ fn globs(scope: &Scope) -> Vec<String> {
     scope.globs().iter().map(ToString::to_string).collect()
 }
 
-fn issued_info(new: &NewAccessToken, issued: Issued) -> AccessTokenInfo {
+fn issued_info(new: &NewAccessToken, issued: Issued, may_issue: Vec<String>) -> AccessTokenInfo {
     AccessTokenInfo {
         jti: issued.jti,
         subject: new.subject.to_string(),
@@ -175,6 +182,7 @@ fn issued_info(new: &NewAccessToken, issued: Issued) -> AccessTokenInfo {
         expires_at: timestamp(issued.expires_at),
         issuer: issued.issuer.to_string(),
         kid: issued.kid,
+        may_issue,
     }
 }
 
@@ -188,6 +196,7 @@ fn info(token: &AccessToken, cluster: &p2p_core::ClusterId) -> AccessTokenInfo {
         expires_at: timestamp(token.expires_at),
         issuer: issuer.to_string(),
         kid: token.kid.to_string(),
+        may_issue: token.may_issue().iter().map(ToString::to_string).collect(),
     }
 }
 

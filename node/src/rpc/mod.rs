@@ -10,6 +10,7 @@
 //! | `p2p.v1.SystemService` | nodes, admins; admins: Examine, GetConfig, Reload | `system` `settings` |
 //! | `p2p.v1.EnrollmentService` | admins; nodes: Renew; anybody with a join token or an old key: Enroll, Recover | `enrollment` |
 //! | `p2p.v1.AuthService` | admins, and tokens that name IssueToken; anybody: VerifyToken | `auth` |
+//! | `p2p.v1.PolicyService` | nodes, admins; admins: ApplyPolicy | `policy` |
 //! | `grpc.health.v1.Health` | anybody; nodes, admins: List | `health` |
 //! | `grpc.reflection.v1`, `v1alpha` | nodes, admins; tokens: the services in their scope | `reflection` |
 
@@ -24,6 +25,7 @@ mod evict;
 mod gossip;
 mod health;
 mod peer;
+pub(crate) mod policy;
 mod reflection;
 mod registry;
 mod revoke;

@@ -118,7 +118,9 @@ impl SystemService for System {
             gossip: &parts.gossip,
             revocations: &parts.revocations,
         };
-        Ok(Response::new(examine(examined).await))
+        let mut response = examine(examined).await;
+        response.findings.extend(crate::examine::policy::findings(parts));
+        Ok(Response::new(response))
     }
 
     async fn get_config(

@@ -3,6 +3,7 @@
 use super::{
     AnswerBody, Security, Server,
     admission::Ticket,
+    authority::Authority,
     ends::{Ends, Offence},
     expiry::Expiry,
     http2::{self, Requests},
@@ -229,7 +230,7 @@ pub(super) async fn serve_local(
     let stream = UnixStream::from_std(stream)?;
     let connection = match &server.security {
         Security::Plain(principal) => Connection::new(local::ADDRESS, principal.clone()),
-        Security::Tls(identity) => local::connection_of(&stream, identity)?,
+        Security::Tls(identity) => local::connection_of(&stream, identity).await?,
     };
     let ahead = tokio::time::timeout(server.admission.limits().preface, Reread::ahead(stream, 3));
     let stream = tokio::select! {
@@ -237,6 +238,7 @@ pub(super) async fn serve_local(
         () = shutdown.reached(Phase::Draining) => return Ok(()),
     };
     let http2 = stream.first() == b"PRI";
+    let stream = Tap::through(stream, Authority::new(http2));
     let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
     speak_http(server, Proven::new(stream, http2, connection, live), ticket, shutdown).await
 }

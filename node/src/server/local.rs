@@ -5,6 +5,8 @@
 //! | root, or the user that the node runs as, at a coordinator | an admin of the cluster: it could read the CA's key anyway |
 //! | the same at a worker | the node itself, which may also register services there: it could read the node's key anyway |
 //! | anybody else | anonymous, except for `access` rules that name `uid:N` |
+//!
+//! Towards user services, a user whom the cluster's policy declares a workload is that workload instead.
 
 use crate::{
     auth::{Connection, LocalUser},
@@ -86,11 +88,14 @@ impl Drop for LocalSocket {
 pub(super) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Identifies the user at the other end of the connection.
-pub(super) fn connection_of(stream: &UnixStream, identity: &IdentityStore) -> io::Result<Connection> {
+pub(super) async fn connection_of(stream: &UnixStream, identity: &IdentityStore) -> io::Result<Connection> {
     let uid = stream.peer_cred()?.uid();
     let own = identity.current().spiffe().clone();
     let (principal, operator) = principal_of(uid, rustix::process::geteuid().as_raw(), &own);
-    Ok(Connection::new(ADDRESS, principal).of_user(LocalUser { uid, operator }))
+    // The system may ask a directory service.
+    let user = tokio::task::spawn_blocking(move || nix::unistd::User::from_uid(uid.into())).await?;
+    let name = user.ok().flatten().map(|user| user.name);
+    Ok(Connection::new(ADDRESS, principal).of_user(LocalUser { uid, operator }).with_user_name(name))
 }
 
 /// The principal of the user `uid` at the node `own`, which runs as `own_uid`, and whether that user operates the node.

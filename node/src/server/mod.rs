@@ -8,7 +8,7 @@
 //! | `http2` | the streams of an HTTP/2 connection |
 //! | `ends` | what closes an open connection |
 //! | `expiry` | closing connections whose certificate has expired |
-//! | [`local`] | the Unix socket for users of this host |
+//! | [`local`] `authority` | the Unix socket for users of this host; how gRPC's C core names it |
 //! | `host` | checks of the host that a request names, against DNS rebinding among others |
 //! | `preface` `unparsed` | the deadline for the head of a request; the answer to one that cannot be parsed |
 //! | [`stack`] `traced` | the layers that each request passes; the same within a span |
@@ -22,6 +22,7 @@ mod accept;
 mod admission;
 mod answer;
 mod ask;
+mod authority;
 mod ends;
 mod expiry;
 mod faults;

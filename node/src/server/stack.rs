@@ -53,9 +53,9 @@ fn run_layers(
         .layer(step(steps::admit))
         // Administrative acts are logged, whether they are allowed or not.
         .map_request(steps::audit)
-        // The method's access class, and `access` rules.
+        // The method's access class, the cluster's policy, and `access` rules.
         .layer(step(steps::authorize))
-        // The deadline; also a revoked token, an idle stream, shutdown.
+        // The deadline; also a revoked token, a new policy, an idle stream, shutdown.
         .layer_fn(Deadline)
         // Retry → balance → endpoint; or the HTTP gateway.
         .service_fn(route)

@@ -18,7 +18,7 @@ use tonic::{
 };
 
 /// Opens a gRPC channel over a socket, in plain HTTP/2, like `grpcurl -plaintext -unix`.
-async fn connect(socket: &Path) -> Channel {
+pub(crate) async fn connect(socket: &Path) -> Channel {
     let socket = socket.to_owned();
     let dial = tower::service_fn(move |_| {
         let socket = socket.clone();

@@ -60,7 +60,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Certificates and joining", &["certificate_", "ca_", "coordinator_ca_", "enrolments", "join_"]),
     (
         "Authentication and revocation",
-        &["authentication_", "authorization_", "token", "revo", "evicted_", "audit_"],
+        &["authentication_", "authorization_", "access_", "policy_", "token", "revo", "evicted_", "audit_"],
     ),
     ("Connections", &["connection", "peer_"]),
     ("Process and runtime", &["process_", "runtime_", "config_", "panics_", "state_"]),

@@ -81,7 +81,8 @@ async fn a_revoked_token_is_refused_everywhere_within_a_second_and_its_streams_e
 /// Issues a token with `token` as the credential.
 async fn mint(client: &Client, token: &str, scope: &[&str]) -> String {
     let scope = scope.iter().map(|&glob| glob.to_owned()).collect();
-    let request = IssueTokenRequest { subject: "other".to_owned(), scope, ttl_seconds: 0 };
+    let request =
+        IssueTokenRequest { subject: "other".to_owned(), scope, ttl_seconds: 0, ..Default::default() };
     let answer = AuthServiceClient::new(client.channel.clone()).issue_token(with_token(request, token)).await;
     answer.expect("issued").into_inner().token
 }

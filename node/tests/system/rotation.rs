@@ -51,8 +51,12 @@ async fn every_member_comes_to_trust_the_new_root_also_one_that_was_away() {
     for node in ["w1", "w2"] {
         admin.awaits_state(node, MemberState::Alive).await;
     }
-    let issue =
-        IssueTokenRequest { subject: "ci".to_owned(), scope: vec!["demo.*".to_owned()], ttl_seconds: 3600 };
+    let issue = IssueTokenRequest {
+        subject: "ci".to_owned(),
+        scope: vec!["demo.*".to_owned()],
+        ttl_seconds: 3600,
+        ..Default::default()
+    };
     let issued = AuthServiceClient::new(admin.channel.clone()).issue_token(issue).await.expect("issued");
     let token = issued.into_inner().token;
     w2.signal(rustix::process::Signal::KILL);

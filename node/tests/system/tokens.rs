@@ -21,7 +21,12 @@ async fn issue_with(
     ttl_seconds: u64,
 ) -> Result<String, Status> {
     let scope = scope.iter().map(|&glob| glob.to_owned()).collect();
-    let mut request = Request::new(IssueTokenRequest { subject: "ci".to_owned(), scope, ttl_seconds });
+    let mut request = Request::new(IssueTokenRequest {
+        subject: "ci".to_owned(),
+        scope,
+        ttl_seconds,
+        ..Default::default()
+    });
     if let Some(token) = token {
         show(&mut request, token);
     }

@@ -12,6 +12,7 @@ pub(crate) mod health;
 pub(crate) mod host;
 pub(crate) mod man;
 pub(crate) mod metrics;
+pub(crate) mod policy;
 pub(crate) mod rpc;
 pub(crate) mod services;
 pub(crate) mod token;
@@ -77,6 +78,8 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
             block_on(rpc::describe::run(&args, &session, output))
         }
         Command::Rpc(rpc::RpcCommand::Call(args)) => block_on(rpc::call::run(&args, &session, output)),
+        Command::Rpc(rpc::RpcCommand::Explain(args)) => block_on(rpc::explain::run(&args, &session, output)),
+        Command::Policy(command) => block_on(policy::run(&command, &session, output)),
         Command::Services(command) => block_on(services::run(&command, &session, output)),
         Command::Rpc(rpc::RpcCommand::Broadcast(args)) => {
             block_on(rpc::broadcast::run(&args, &session, output))

@@ -9,7 +9,7 @@ use crate::{
     token::{AccessToken, TokenRefusal, Verifier},
 };
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
-use p2p_core::{NodeId, Principal, SpiffeId};
+use p2p_core::{ClusterId, NodeId, Principal, SpiffeId};
 use p2p_identity::PeerCertificate;
 use p2p_runtime::{
     error::{Fault, Reason},
@@ -47,6 +47,7 @@ pub struct Connection {
     live: Option<LiveConnection>,
     /// The user who opened it over the local socket, as reported by the system.
     pub user: Option<LocalUser>,
+    user_name: Option<Arc<str>>,
 }
 
 /// A user of this host.
@@ -67,7 +68,7 @@ impl Connection {
                 HeaderValue::from_str(&principal.to_string()).ok()
             }
         };
-        Self { address, principal, certificate: None, header, live: None, user: None }
+        Self { address, principal, certificate: None, header, live: None, user: None, user_name: None }
     }
 
     /// A connection from `address` that was opened with a verified `certificate`.
@@ -79,6 +80,16 @@ impl Connection {
     /// Marks it as opened by a user of this host.
     pub fn of_user(self, user: LocalUser) -> Self {
         Self { user: Some(user), ..self }
+    }
+
+    /// Sets the name of that user.
+    #[doc(hidden)]
+    pub fn with_user_name(self, name: Option<String>) -> Self {
+        Self { user_name: name.map(Into::into), ..self }
+    }
+
+    pub(super) fn user_name(&self) -> Option<&str> {
+        self.user_name.as_deref()
     }
 
     /// The node at the other end. A user of this host who counts as its node is none.
@@ -150,6 +161,8 @@ pub struct Caller {
     /// When the request arrived.
     pub arrived: Instant,
     shown: Option<Shown>,
+    /// The workload of a local user, or the one that a forwarding node claims. It counts for user services only.
+    workload: Option<NodeId>,
     header: Option<HeaderValue>,
 }
 
@@ -159,12 +172,51 @@ impl Caller {
     pub fn of(principal: Principal, address: IpAddr) -> Self {
         let connection = Arc::new(Connection::new(address, principal.clone()));
         let arrived = Instant::now();
-        Self { connection, address, principal, forwarded_by: None, arrived, shown: None, header: None }
+        Self {
+            connection,
+            address,
+            principal,
+            forwarded_by: None,
+            arrived,
+            shown: None,
+            workload: None,
+            header: None,
+        }
     }
 
     /// The same, coming from `address`.
     pub(super) fn coming_from(self, address: IpAddr) -> Self {
         Self { address, ..self }
+    }
+
+    pub(super) fn workload(&self) -> Option<&NodeId> {
+        self.workload.as_ref()
+    }
+
+    pub(super) fn act_as(&mut self, cluster: &ClusterId, workload: &NodeId) {
+        self.header = HeaderValue::try_from(format!("spiffe://{cluster}/workload/{workload}")).ok();
+        self.workload = Some(workload.clone());
+    }
+
+    /// Makes it anonymous. Claims of a workload stay, because they are always checked.
+    pub(super) fn forget_claim(&mut self) {
+        if self.workload.is_none() {
+            (self.principal, self.header) = (Principal::Anonymous, None);
+        }
+    }
+
+    pub(super) fn header(&self) -> Option<&[u8]> {
+        self.header.as_ref().map(HeaderValue::as_bytes)
+    }
+
+    /// Its name as rules write it.
+    #[doc(hidden)]
+    pub fn name(&self) -> String {
+        match (&self.workload, &self.principal, self.user()) {
+            (Some(workload), _, _) => format!("workload:{workload}"),
+            (None, Principal::Anonymous, Some(user)) => format!("uid:{}", user.uid),
+            (None, principal, _) => principal.to_string(),
+        }
     }
 
     /// The token presented with the request.
@@ -262,10 +314,14 @@ pub(super) fn authenticate(
             Some(Shown { token, header })
         }
     };
+    let workload =
+        asserted.as_ref().filter(|_| shown.is_none()).and_then(|value| asserted_workload(value, own));
     let (principal, header) = match (&shown, &forwarded_by, asserted) {
         (Some(shown), _, _) => (shown.token.principal(), Some(shown.token.header.clone())),
         (None, None, _) => (own.clone(), connection.header.clone()),
         (None, Some(_), None) => (Principal::Anonymous, None),
+        // For limits, workloads count as their node.
+        (None, Some(_), Some(value)) if workload.is_some() => (own.clone(), Some(value)),
         (None, Some(_), Some(value)) => (Principal::Certificate(asserted_id(&value, own)?), Some(value)),
     };
     Ok(Caller {
@@ -275,8 +331,15 @@ pub(super) fn authenticate(
         forwarded_by,
         arrived,
         shown,
+        workload,
         header,
     })
+}
+
+fn asserted_workload(value: &HeaderValue, forwarder: &Principal) -> Option<NodeId> {
+    let Principal::Certificate(own) = forwarder else { return None };
+    let path = value.as_bytes().strip_prefix(b"spiffe://")?.strip_prefix(own.cluster.as_str().as_bytes())?;
+    str::from_utf8(path.strip_prefix(b"/workload/")?).ok()?.parse().ok()
 }
 
 /// A node may assert members of its own cluster only.

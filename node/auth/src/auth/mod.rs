@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`evidence`] | from a connection and headers to a [`Caller`]: certificate, token, or what a node asserts |
 //! | [`policy`] | the table of who may call what, and the rules of `access:` that precede it |
+//! | `enforce` `callers` | the cluster's policy; who calls which service |
 //! | `bearer` | which header has the cluster's token, and which belongs to the service |
 //! | `act` | how the audit log names callers and their acts |
 //! | [`mod@coordinators`] | the response of a node that is asked for what only coordinators do |
@@ -17,7 +18,9 @@
 
 mod act;
 mod bearer;
+mod callers;
 pub mod coordinators;
+mod enforce;
 pub mod evidence;
 mod metrics;
 pub mod policy;
@@ -31,6 +34,8 @@ pub use evidence::{
     CALL_ID, Caller, Connection, ENTRY_NODE, HOP, LocalUser, PRINCIPAL, SERVED_BY, TARGET_NODE,
 };
 pub use policy::{Access, access_of};
+#[doc(hidden)]
+pub use {callers::CallerCounts, enforce::PolicyState};
 
 use crate::{
     revocation::Revocations,
@@ -38,13 +43,17 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use bearer::{Reading, TokenMark};
+use callers::Callers;
 use evidence::Failure;
 use http::{HeaderMap, header::AUTHORIZATION};
 use metrics::AuthMetrics;
 use p2p_config::{AccessRules, Allow, Network};
 use p2p_core::{ClusterId, Principal};
 use p2p_identity::schedule;
-use p2p_runtime::{error::Fault, telemetry::Metrics};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    telemetry::Metrics,
+};
 use rustls_pki_types::UnixTime;
 use std::{
     net::IpAddr,
@@ -52,6 +61,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
+use tokio::sync::Notify;
 
 /// How long a call may outlive its access token, unless the token is revoked: as long as revocations of it are kept, so that
 /// none comes too late.
@@ -66,6 +76,9 @@ pub struct Auth {
     verifier: Arc<Verifier>,
     revocations: Arc<Revocations>,
     policy: ArcSwap<Policy>,
+    cluster_policy: ArcSwap<PolicyState>,
+    policy_changed: Notify,
+    callers: Callers,
     mark: TokenMark,
     metrics: AuthMetrics,
 }
@@ -82,7 +95,16 @@ impl Auth {
     /// called, only the built-in table applies, and no proxy is trusted.
     pub fn new(verifier: Arc<Verifier>, revocations: Arc<Revocations>, metrics: &Metrics) -> Self {
         let (policy, mark) = (ArcSwap::default(), TokenMark::of(None));
-        Self { verifier, revocations, policy, mark, metrics: metrics.register(AuthMetrics::register) }
+        Self {
+            verifier,
+            revocations,
+            policy,
+            cluster_policy: ArcSwap::default(),
+            policy_changed: Notify::new(),
+            callers: metrics.register(Callers::register),
+            mark,
+            metrics: metrics.register(AuthMetrics::register),
+        }
     }
 
     /// Lets the tokens of clusters other than `cluster` pass as a service's own credentials.
@@ -116,7 +138,7 @@ impl Auth {
     ///
     /// # Errors
     ///
-    /// [`Reason::Unauthenticated`](p2p_runtime::error::Reason::Unauthenticated) for an invalid token, whatever other credentials
+    /// [`Reason::Unauthenticated`] for an invalid token, whatever other credentials
     /// the caller has: explicit ones take precedence.
     pub fn authenticate(
         &self,
@@ -137,7 +159,11 @@ impl Auth {
         let (address, reading) =
             (self.origin(connection, headers), self.reading(method, connection, headers));
         let caller = evidence::authenticate(connection, headers, reading, &self.verifier, UnixTime::now());
-        caller.map(|caller| caller.coming_from(address)).map_err(|failure| {
+        let identified = |mut caller: Caller| {
+            self.cluster_policy.load().identify(&mut caller, method);
+            caller.coming_from(address)
+        };
+        caller.map(identified).map_err(|failure| {
             self.metrics.failed(failure.word());
             p2p_runtime::debug!(peer.address = %connection.address, error = %failure, "authentication failed");
             failure.to_fault()
@@ -172,6 +198,7 @@ impl Auth {
     fn reading(&self, method: Option<&str>, connection: &Connection, headers: &HeaderMap) -> Reading<'_> {
         let is_open = |path| {
             self.policy.load().rules.find(path).is_some_and(|rule| rule.allow.contains(&Allow::Anonymous))
+                || self.cluster_policy.load().opens(path)
         };
         let is_known = connection.principal != Principal::Anonymous || connection.user.is_some();
         let token_optional =
@@ -211,10 +238,17 @@ impl Auth {
     ///
     /// # Errors
     ///
-    /// [`Reason::Unauthenticated`](p2p_runtime::error::Reason::Unauthenticated) without credentials, and
-    /// [`Reason::Denied`](p2p_runtime::error::Reason::Denied) with a message that says what is missing.
+    /// [`Reason::Unauthenticated`] without credentials, and
+    /// [`Reason::Denied`] with a message that says what is missing.
     pub fn authorize(&self, caller: &Caller, access: Access, path: &str, what: &str) -> Result<(), Fault> {
-        policy::authorize(&self.policy.load().rules, caller, access, path, what).inspect_err(|_| {
+        let checked = match access == Access::Authenticated {
+            true => self.authorize_user_call(caller, path),
+            false => policy::authorize(&self.policy.load().rules, caller, access, path, what),
+        };
+        checked.inspect_err(|fault| {
+            if fault.reason == Reason::NotProvided {
+                return;
+            }
             let evidence = match &caller.principal {
                 Principal::Anonymous => "none",
                 Principal::Certificate(_) => "certificate",
@@ -226,6 +260,15 @@ impl Auth {
 
     /// Like [`Self::authorize`], but a refusal does not count in metrics.
     pub fn allows(&self, caller: &Caller, access: Access, path: &str) -> bool {
-        policy::authorize(&self.policy.load().rules, caller, access, path, path).is_ok()
+        match access == Access::Authenticated {
+            true => self.check_user_call(caller, path).is_ok(),
+            false => policy::authorize(&self.policy.load().rules, caller, access, path, path).is_ok(),
+        }
+    }
+
+    /// Who has called which user service at this node.
+    #[doc(hidden)]
+    pub fn callers(&self) -> Vec<Arc<CallerCounts>> {
+        self.callers.all()
     }
 }

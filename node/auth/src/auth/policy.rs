@@ -110,6 +110,9 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.GossipService/*", Access::Node),
     ("p2p.v1.PeerService/Calls", Access::Node),
     ("p2p.v1.PeerService/ClientCalls", Access::Proven),
+    ("p2p.v1.PolicyService/ApplyPolicy", Access::Admin),
+    ("p2p.v1.PolicyService/Explain", Access::Member),
+    ("p2p.v1.PolicyService/GetPolicy", Access::Member),
     ("p2p.v1.RegistryService/DeregisterService", Access::Admin),
     // The handler checks the service: a token may read the schema of what it may call.
     ("p2p.v1.RegistryService/GetDescriptors", Access::Proven),
@@ -161,7 +164,9 @@ pub(super) fn authorize(
         None => {
             let here = user.is_some_and(|user| user.operator) && LOCAL_ACTS.contains(&path);
             let speaks_for_node = access == Access::Node && user.is_some();
-            (here || (grants(access, principal, in_scope) && !speaks_for_node), access.takes())
+            // Each call that it makes is checked.
+            let generic = user.is_some() && caller.workload().is_some() && path == "p2p.v1.RpcService/Call";
+            (here || generic || (grants(access, principal, in_scope) && !speaks_for_node), access.takes())
         }
     };
     if allowed {
@@ -211,19 +216,7 @@ fn grants(access: Access, principal: &Principal, in_scope: bool) -> bool {
 
 /// Whether an entry of a rule admits the principal. A token never reaches beyond its scope, whoever is admitted.
 pub fn admits(who: &Allow, principal: &Principal, in_scope: bool, user: Option<LocalUser>) -> bool {
-    match (who, principal) {
-        (Allow::Anonymous, _) => true,
-        (Allow::User(uid), _) => user.is_some_and(|user| user.uid == *uid),
-        (_, Principal::Anonymous) => false,
-        (Allow::Authenticated, Principal::Certificate(id)) => id.role.is_node() || principal.is_admin(),
-        (Allow::Admin, Principal::Certificate(_)) => principal.is_admin(),
-        (Allow::Node, Principal::Certificate(id)) => id.role.is_node(),
-        (Allow::Certificate(glob), Principal::Certificate(id)) => glob.matches(id),
-        (Allow::Authenticated | Allow::Token, Principal::Token(_)) => in_scope,
-        (Allow::Subject(subject), Principal::Token(holder)) => in_scope && *subject == holder.subject,
-        (Allow::Token | Allow::Subject(_), Principal::Certificate(_))
-        | (Allow::Admin | Allow::Node | Allow::Certificate(_), Principal::Token(_)) => false,
-    }
+    who.admits(principal, in_scope, user.map(|user| user.uid))
 }
 
 /// Whether the table of access classes names the method at `path`.

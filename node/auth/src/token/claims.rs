@@ -69,6 +69,10 @@ pub(super) struct Claims<'a> {
     /// The tokens with which it was issued, the most recent first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) minters: Vec<MinterClaims>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) may_issue: Vec<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) vouched: bool,
 }
 
 /// A token's record of one with which it was issued: everything by which that one can be revoked.

@@ -354,6 +354,17 @@ impl Issuer {
     ///
     /// Each variant of [`IssueError`].
     pub fn issue(&self, new: &NewAccessToken, now: UnixTime) -> Result<(String, Issued), IssueError> {
+        self.issue_delegated(new, &super::Delegation::default(), now)
+    }
+
+    /// [`Self::issue`], with the claims of `delegation`.
+    #[doc(hidden)]
+    pub fn issue_delegated(
+        &self,
+        new: &NewAccessToken,
+        delegation: &super::Delegation,
+        now: UnixTime,
+    ) -> Result<(String, Issued), IssueError> {
         if self.keys().is_empty() {
             self.rotate(now)?;
         }
@@ -391,6 +402,8 @@ impl Issuer {
             jti: Some(jti.as_str().into()),
             scope: Some(new.scope.to_string().into()),
             minters: new.minters.iter().map(Into::into).collect(),
+            may_issue: delegation.may_issue.iter().map(ToString::to_string).collect(),
+            vouched: delegation.vouched,
         };
         let mut header = Header::new(Algorithm::EdDSA);
         header.typ = Some(TYPE.to_owned());

@@ -20,6 +20,7 @@
 //! module knows neither. The time is an argument.
 
 mod claims;
+mod delegation;
 pub mod issuer;
 pub mod key;
 pub mod refusal;
@@ -28,6 +29,8 @@ pub mod signers;
 pub(crate) mod tests;
 pub mod verifier;
 
+#[doc(hidden)]
+pub use delegation::Delegation;
 pub use issuer::{IssueError, Issuer, KeepSigners, NewAccessToken, StoredSigner};
 pub use key::VerifyingKey;
 pub use refusal::TokenRefusal;

@@ -56,6 +56,7 @@ pub struct AccessToken {
     pub minters: Vec<Minter>,
     /// Its subject as a header value for services.
     pub(crate) header: HeaderValue,
+    pub(super) delegation: super::Delegation,
 }
 
 impl AccessToken {
@@ -236,7 +237,11 @@ impl Verifier {
         if claims.minters.len() > MAX_MINTERS {
             return Err(TokenRefusal::Malformed("it names more than 8 tokens with which it was issued"));
         }
+        let may_issue = claims.may_issue.iter().map(|glob| glob.parse()).collect::<Result<_, _>>();
+        let may_issue =
+            may_issue.map_err(|_| TokenRefusal::Malformed("its may_issue is not a list of patterns"))?;
         Ok(AccessToken {
+            delegation: super::Delegation { may_issue, vouched: claims.vouched },
             holder,
             issued_at,
             expires_at,

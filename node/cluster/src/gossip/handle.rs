@@ -7,8 +7,9 @@ use super::{
 };
 use p2p_core::{
     ClusterId, Epoch, NodeId,
-    gossip::{Evidence, View, hello},
+    gossip::{Evidence, HeldPolicy, View, hello},
     membership::Identity,
+    policy::Revision,
     record::{OwnRecords, Refusal},
 };
 use p2p_peer::{DialError, PeerConnection, PeerPool};
@@ -33,6 +34,10 @@ pub(super) enum Command {
     },
     SeedAnswered(PeerConnection),
     SeedsDone,
+    AdoptPolicy {
+        revision: Arc<Revision>,
+        done: oneshot::Sender<()>,
+    },
     RivalProbed {
         listens: bool,
     },
@@ -126,6 +131,7 @@ pub struct Gossip {
     pub(super) inbox: Inbox,
     pub(super) pool: Arc<PeerPool>,
     pub(super) twin_noticed: watch::Receiver<Option<SystemTime>>,
+    pub(super) policy: watch::Receiver<(HeldPolicy, bool)>,
 }
 
 /// The network cost of gossip on this node.
@@ -163,6 +169,19 @@ impl Gossip {
     /// When another live process was last found using this node's id.
     pub fn twin_noticed(&self) -> Option<SystemTime> {
         *self.twin_noticed.borrow()
+    }
+
+    /// What this node holds of the policy, and whether all seeds have been dialled in vain.
+    #[doc(hidden)]
+    pub fn policy(&self) -> watch::Receiver<(HeldPolicy, bool)> {
+        self.policy.clone()
+    }
+
+    /// Spreads a version of the policy that needs no verification. [`Self::policy`] has it when this returns.
+    pub(crate) async fn adopt_policy(&self, revision: Arc<Revision>) {
+        let (done, answer) = oneshot::channel();
+        self.tell(Command::AdoptPolicy { revision, done }).await;
+        answer.await.ok();
     }
 
     /// The evidence behind the state of `node`, oldest first; empty once gossip has ended.

@@ -128,6 +128,7 @@ fn hello_of(frame: GossipFrame, metrics: &GossipMetrics) -> Option<Hello> {
                 | Kind::Revocations(_)
                 | Kind::RevocationPositions(_)
                 | Kind::TrustBundle(_)
+                | Kind::Policy(_)
                 | Kind::MemberList(_)
                 | Kind::Accusation(_),
             )

@@ -77,7 +77,7 @@ const STATES: [MemberState; 4] =
     [MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Left];
 
 /// All label values, so that every series exists from the start.
-const KINDS: [&str; 11] = [
+const KINDS: [&str; 12] = [
     "hello",
     "membership",
     "states",
@@ -88,6 +88,7 @@ const KINDS: [&str; 11] = [
     "trust_bundle",
     "accusation",
     "member_list",
+    "policy",
     "unknown",
 ];
 const ENCODINGS: [&str; 2] = [PLAIN, LZ4];
@@ -366,6 +367,7 @@ pub(super) fn kind_word(kind: &Kind) -> &'static str {
         Kind::RevocationPositions(_) => "revocation_positions",
         Kind::TrustBundle(_) => "trust_bundle",
         Kind::MemberList(_) => "member_list",
+        Kind::Policy(_) => "policy",
         Kind::Accusation(_) => "accusation",
     }
 }

@@ -41,3 +41,5 @@ pub use memory::Memory;
 pub use receipt::Receipt;
 pub use revoke::{Enforced, Revoke, Revoking};
 pub use task::{GossipSetup, spawn};
+
+pub(crate) use task::unix_ms;

@@ -20,7 +20,7 @@ use links::PeerLinks;
 use p2p_config::SeedAddress;
 use p2p_core::{
     ClusterId, Epoch, Moment, NodeId,
-    gossip::{Effect, Engine, EngineConfig, Event, Evidence, FrameError, IntervalSettings, View},
+    gossip::{Effect, Engine, EngineConfig, Event, Evidence, FrameError, HeldPolicy, IntervalSettings, View},
     membership::Identity,
 };
 use p2p_identity::{Anchors, IdentityStore};
@@ -84,6 +84,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
     let (view_sender, view) = watch::channel(Arc::default());
     let (own_sender, own) = watch::channel(setup.own.clone());
     let (twin_sender, twin_noticed) = watch::channel(None);
+    let (policy_sender, policy) = watch::channel(Default::default());
     let start = Instant::now();
     let metrics = metrics.register(|registry| {
         registry.register_collector(Box::new(Zones { view: view.clone(), start }));
@@ -97,6 +98,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         inbox: Inbox::new(commands.clone(), metrics.clone()),
         pool: setup.pool.clone(),
         twin_noticed,
+        policy,
     };
     let config = EngineConfig::new(setup.cluster.clone(), setup.interval);
     let keyring = Arc::new(NodeKeyring(setup.identity.clone()));
@@ -110,6 +112,8 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         view: view_sender,
         own: own_sender,
         twin: twin_sender,
+        policy: policy_sender,
+        seeds_dialled: false,
         links: HashMap::new(),
         dialling: HashMap::new(),
         seeds_running: false,
@@ -133,7 +137,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
     (gossip, tokio::spawn(task.run(receiver)))
 }
 
-pub(super) fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
@@ -148,6 +152,8 @@ struct Task {
     own: watch::Sender<Identity>,
     /// When another live process was last found using this node's id.
     twin: watch::Sender<Option<SystemTime>>,
+    policy: watch::Sender<(HeldPolicy, bool)>,
+    seeds_dialled: bool,
     links: HashMap<NodeId, PeerLinks>,
     /// Messages waiting for a dial in progress.
     dialling: HashMap<NodeId, VecDeque<Outgoing>>,
@@ -254,6 +260,7 @@ impl Task {
                 p2p_runtime::trace!("nobody follows the members");
             }
         }
+        self.show_policy();
         self.show();
         let own = self.engine.own();
         self.own.send_if_modified(|known| {
@@ -265,6 +272,17 @@ impl Task {
         let engine = &self.engine;
         self.metrics.health(engine.differs_for(now), engine.times_late(), engine.local_health());
         self.metrics.links.set(i64::try_from(self.links.len()).unwrap_or(i64::MAX));
+    }
+
+    fn show_policy(&self) {
+        let seeds_failed = self.seeds_dialled && self.links.is_empty() && self.dialling.is_empty();
+        self.policy.send_if_modified(|shown| {
+            let changed = shown.0 != *self.engine.policy() || shown.1 != seeds_failed;
+            if changed {
+                *shown = (self.engine.policy().clone(), seeds_failed);
+            }
+            changed
+        });
     }
 
     /// Publishes the view if it has changed and the pause is over.
@@ -285,7 +303,12 @@ impl Task {
             Command::Linked(link) => self.linked(link),
             Command::Dialled { node, result } => self.dialled(&node, result),
             Command::SeedAnswered(connection) => self.seed_answered(connection),
-            Command::SeedsDone => self.seeds_running = false,
+            Command::SeedsDone => (self.seeds_running, self.seeds_dialled) = (false, true),
+            Command::AdoptPolicy { revision, done } => {
+                self.engine.adopt_policy(revision);
+                self.show_policy();
+                answer(done, ());
+            }
             Command::RivalProbed { listens } => self.rival_probed(listens),
             Command::BundleTaken(taken) => self.bundle_taken(&taken),
             Command::ReceivedUnknown => self.engine.received_elsewhere(),

@@ -42,6 +42,7 @@ pub(crate) fn write(directory: &Path) -> io::Result<()> {
             | Kind::StatesRequest(_)
             | Kind::RevocationPositions(_)
             | Kind::TrustBundle(_)
+            | Kind::Policy(_)
             | Kind::Accusation(_)
             | Kind::MemberList(_) => {}
         }

@@ -3,8 +3,8 @@
 use crate::cluster::{START_MS, at_ms, cluster, drain, engine, introduced, node};
 use p2p_core::{gossip, wire};
 use p2p_proto::v1::{
-    GossipFrame, GossipMessage, Hello, OwnerState, OwnerStates, RevocationSegment, RevocationSegments,
-    gossip_message::Kind,
+    GossipFrame, GossipMessage, Hello, OwnerState, OwnerStates, PolicyOffer, PolicyStamp, RevocationSegment,
+    RevocationSegments, SignedPolicy, gossip_message::Kind,
 };
 use prost::Message as _;
 
@@ -15,12 +15,13 @@ pub(crate) struct Target {
 }
 
 /// All targets.
-pub(crate) const TARGETS: [Target; 5] = [
+pub(crate) const TARGETS: [Target; 6] = [
     Target { name: "frame", run: frame },
     Target { name: "message", run: message },
     Target { name: "packet", run: |bytes| feed(Kind::Membership(bytes.to_vec().into())) },
     Target { name: "state", run: state },
     Target { name: "segment", run: segment },
+    Target { name: "policy", run: policy },
 ];
 
 /// Decodes a frame and its envelope. The content must be bounded, and unchanged after another round trip.
@@ -58,6 +59,18 @@ fn meet(hello: &Hello) {
     }
     engine.settle(at_ms(0), START_MS);
     drain(&mut engine);
+}
+
+/// Reads the YAML of a policy, and the same bytes as the content of a signed one.
+fn policy(bytes: &[u8]) {
+    if let Err(mistakes) = p2p_config::policy::parse(&String::from_utf8_lossy(bytes)) {
+        assert!(mistakes.0.iter().all(|mistake| !mistake.contains(char::is_control)), "{mistakes:?}");
+    }
+    let policy = Some(SignedPolicy { content: bytes.to_vec().into(), ..SignedPolicy::default() });
+    feed(Kind::Policy(PolicyOffer {
+        stamp: Some(PolicyStamp { version: 1, ..PolicyStamp::default() }),
+        policy,
+    }));
 }
 
 /// Decodes a manifest with its records.

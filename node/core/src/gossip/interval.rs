@@ -84,6 +84,7 @@ impl AdaptiveInterval {
                 | Kind::StatesRequest(_)
                 | Kind::Revocations(_)
                 | Kind::RevocationPositions(_)
+                | Kind::Policy(_)
                 | Kind::TrustBundle(_),
             )
             | None => true,

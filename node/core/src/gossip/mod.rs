@@ -25,6 +25,7 @@ mod output;
 mod own;
 mod pace;
 mod patience;
+mod policy;
 mod revoke;
 mod shape;
 mod states;
@@ -36,6 +37,8 @@ pub use effect::{Effect, Event, FrameError};
 pub use evidence::{EVIDENCE_LIMIT, EVIDENCE_PER_MEMBER, Evidence};
 pub use hello::{HelloMismatch, PROTOCOL_MAX, PROTOCOL_MIN, Peer, hello, negotiate};
 pub use interval::IntervalSettings;
+#[doc(hidden)]
+pub use policy::HeldPolicy;
 pub use shape::{MessageError, decode};
 pub use view::{MemberView, View};
 
@@ -143,6 +146,7 @@ pub struct Engine {
     pace: pace::Pace,
     answers: pace::Pace,
     renewals: u64,
+    policy: policy::Replica,
     revocations: Segments,
     bans: Bans,
     spread: revoke::Spread,
@@ -165,6 +169,7 @@ impl Engine {
             membership: Membership::new(own, unix_ms, membership_rng),
             store: Store::new(config.cluster.clone()),
             revocations: Segments::new(config.cluster.clone()),
+            policy: policy::Replica::default(),
             bans: Bans::default(),
             spread: revoke::Spread::default(),
             interval: AdaptiveInterval::new(config.interval),
@@ -291,6 +296,7 @@ impl Engine {
         if self.membership.has_left() || self.is_banned(&peer.identity.node) {
             return;
         }
+        self.introduce_policy(peer);
         self.told_epoch = self.told_epoch.max(peer.known_epoch);
         let node = &peer.identity.node;
         let known = self.membership.get(node).is_some_and(|(life, _)| *life == peer.identity);
@@ -351,6 +357,7 @@ impl Engine {
             }
             Kind::Revocations(segments) => self.receive_revocations(now, unix_ms, peer, segments)?,
             Kind::RevocationPositions(positions) => self.receive_positions(now, unix_ms, peer, &positions),
+            Kind::Policy(offer) => self.receive_policy(now, unix_ms, peer, offer),
             Kind::Hello(_) => return Err(FrameError::Unexpected("hello")),
             // The caller handles these, since it has the roots.
             Kind::TrustBundle(_) => return Err(FrameError::Unexpected("trust bundle")),

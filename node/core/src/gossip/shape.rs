@@ -68,8 +68,8 @@ fn depth(kind: u32) -> usize {
     match kind {
         // Features; owners; signatures.
         1 | 5 | 8 => 1,
-        // States and their records; segments and their certificates; logs and their ranges.
-        3 | 6 | 7 => 2,
+        // States and their records; segments and their certificates; logs and their ranges; a policy and its certificates.
+        3 | 6 | 7 | 14 => 2,
         // Ranges, their lists, and the entries of these.
         4 => 3,
         _ => 0,

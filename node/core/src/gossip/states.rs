@@ -140,6 +140,7 @@ impl Engine {
             self.send(peer.node.clone(), peer.address, Kind::Digest(digest));
             // Also without any: whoever has missed the first revocation would never ask.
             self.send_positions(&peer.node, true);
+            self.offer_policy(&peer.node);
         }
     }
 

@@ -6,6 +6,7 @@ mod input;
 mod inventions;
 mod net;
 mod pace;
+mod policy;
 mod revoke;
 
 use super::Event;

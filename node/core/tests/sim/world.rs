@@ -104,6 +104,7 @@ fn word(kind: &Kind) -> (&'static str, u64) {
         Kind::TrustBundle(_) => ("trust bundle", 8),
         Kind::Accusation(_) => ("accusation", 9),
         Kind::MemberList(_) => ("member list", 10),
+        Kind::Policy(_) => ("policy", 11),
     }
 }
 

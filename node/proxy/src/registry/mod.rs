@@ -62,6 +62,8 @@ pub struct Registry {
     table: ArcSwap<Table>,
     /// The view of the cluster from which the table was built. Locked while the table is rebuilt.
     view: Mutex<Arc<View>>,
+    /// The same, for calls, which must not wait for a rebuild.
+    members: ArcSwap<View>,
     /// The members that do not respond to this node.
     unreachable: ArcSwap<BTreeSet<NodeId>>,
     remembered: ArcSwap<known::Remembered>,
@@ -79,6 +81,7 @@ impl Registry {
             metrics: metrics.register(RequestMetrics::register),
             table: ArcSwap::default(),
             view: Mutex::default(),
+            members: ArcSwap::default(),
             unreachable: ArcSwap::default(),
             remembered: ArcSwap::default(),
             updated: watch::Sender::new(()),
@@ -215,9 +218,14 @@ impl Registry {
         self.view().clone()
     }
 
+    pub(crate) fn members(&self) -> arc_swap::Guard<Arc<View>> {
+        self.members.load()
+    }
+
     /// Updates the providers from a new view of the cluster.
     pub fn update(&self, view: Arc<View>) {
         let mut present = self.view();
+        self.members.store(view.clone());
         *present = view;
         self.rebuild(&present);
     }

@@ -66,7 +66,7 @@ pub struct LocalService {
     /// Whether another process implements the service.
     pub upstream: bool,
     /// Its instances, set by the registry; none if this node implements it.
-    pub(super) processes: Vec<Arc<Process>>,
+    pub(crate) processes: Vec<Arc<Process>>,
     pub(super) coverage: Coverage,
     /// Whether all that could serve are busy or hang, and get calls only as a last resort.
     pub(super) unresponsive: bool,

@@ -7,6 +7,7 @@
 //! | file | what it holds |
 //! |---|---|
 //! | `mod` | the endpoints that may serve a call |
+//! | `steer` | those among them that a route of the policy selects |
 //! | `retry` | the retry loop, which asks the balancer for each attempt's endpoint |
 //! | `resend` | the request, kept for further attempts |
 //! | `transport` `outcome` | one attempt at one endpoint; how it ended |
@@ -43,6 +44,7 @@ mod outcome;
 mod overhead;
 mod resend;
 mod retry;
+mod steer;
 mod timeout;
 mod transport;
 mod unary;
@@ -148,8 +150,27 @@ impl Router {
         // A draining service still serves calls from nodes that do not know yet that it is draining.
         let local = method.local.as_ref().or(method.draining.as_ref().filter(|_| forwarded));
         let local = local.filter(|_| target.as_ref().is_none_or(|target| target == here));
+        let processes = local.map_or(&[][..], |_| &method.instances);
+        let unpinned = match forwarded {
+            true => Endpoints { local: processes, ..Endpoints::default() },
+            false => {
+                Endpoints { local: processes, remote: &method.providers, near: method.near, preferred: &[] }
+            }
+        };
+        let (mut idempotent, mut plan) = (method.is_repeatable(), None);
+        if let Some(route) = self.auth.cluster_policy().route(method.access, method.info.path.as_str()) {
+            idempotent = route.idempotent.unwrap_or(idempotent);
+            let drawn = request.headers_mut().remove(steer::SUBSET).filter(|_| forwarded);
+            let drawn = drawn.and_then(|subset| subset.to_str().ok()?.parse().ok());
+            // A caller that names a node has overruled the route.
+            if route.steers() && target.is_none() && forwarded == drawn.is_some() {
+                plan = Some(self.plan(route, method, unpinned, drawn, request.headers_mut())?);
+            }
+        }
         // A service inside this node cannot fail apart from it, so there is nothing to balance or to keep for a retry.
-        if let Some(LocalHandler { handler, process: None }) = local {
+        if let Some(LocalHandler { handler, process: None }) = local
+            && plan.as_ref().is_none_or(|plan| plan.in_process)
+        {
             self.introduce(caller, &mut request);
             return Ok(Either::Left(handler(request).map(move |response| {
                 let response = response.map_err(|refused| refused.fault)?;
@@ -160,14 +181,21 @@ impl Router {
                 Ok((self.served_here(response), here.clone()))
             })));
         }
-        let local = local.map_or(&[][..], |_| &method.instances);
         let endpoints = match &target {
-            _ if forwarded && local.is_empty() => return Err(self.not_provided(method.info.path.as_str())),
-            Some(target) if local.is_empty() => Endpoints::only(self.named(method, target)?),
-            None if !forwarded => Endpoints { local, remote: &method.providers, near: method.near },
-            Some(_) | None => Endpoints { local, ..Endpoints::default() },
+            _ if forwarded && processes.is_empty() => {
+                return Err(self.not_provided(method.info.path.as_str()));
+            }
+            Some(target) if processes.is_empty() => Endpoints::only(self.named(method, target)?),
+            Some(_) => Endpoints { local: processes, ..Endpoints::default() },
+            None => unpinned,
         };
-        Ok(Either::Right(Box::pin(Call { router: self, method, caller, deadline, endpoints }.run(request))))
+        let call = Call { router: self, method, caller, deadline, endpoints, idempotent };
+        Ok(Either::Right(match plan {
+            None => call.run(request).boxed(),
+            Some(plan) => {
+                async move { Call { endpoints: plan.endpoints(), ..call }.run(request).await }.boxed()
+            }
+        }))
     }
 
     /// The refusal of a forwarded call, which its entry node sends elsewhere.

@@ -20,7 +20,7 @@ use p2p_auth::auth::Caller;
 use p2p_client::outgoing::{Ahead, Outgoing};
 use p2p_core::{
     NodeId,
-    balancer::{ATTEMPTS_MAX, Attempts, Candidate, Condition, Progress, RetryReason, Tiers},
+    balancer::{ATTEMPTS_MAX, Attempts, Candidate, Condition, Gate, Progress, RetryReason, Tiers},
     method::StreamingKind,
 };
 use p2p_runtime::error::Fault;
@@ -43,6 +43,8 @@ pub(super) struct Endpoints<'a> {
     pub(super) remote: &'a [Arc<Endpoint>],
     /// How many of `remote`, at its start, are in this node's zone.
     pub(super) near: usize,
+    /// Whether each is meant for the first attempt; empty if all are.
+    pub(super) preferred: &'a [bool],
 }
 
 impl<'a> Endpoints<'a> {
@@ -54,13 +56,26 @@ impl<'a> Endpoints<'a> {
         Tiers { local: self.local.len(), near: self.near, far: self.remote.len() - self.near }
     }
 
-    fn get(self, index: usize) -> &'a Arc<Endpoint> {
+    /// 0 at this node, 1 in its zone, 2 elsewhere.
+    pub(super) fn tier(self, index: usize) -> usize {
+        usize::from(index >= self.local.len()) + usize::from(index >= self.local.len() + self.near)
+    }
+
+    pub(super) fn get(self, index: usize) -> &'a Arc<Endpoint> {
         self.local.get(index).unwrap_or_else(|| &self.remote[index - self.local.len()])
     }
 
     fn candidates(self) -> impl Fn(usize) -> Candidate {
         let now = std::time::Instant::now();
         move |index| self.get(index).candidate(now)
+    }
+
+    fn first_candidates(self) -> impl Fn(usize) -> Candidate {
+        let look = self.candidates();
+        move |index| match self.preferred.get(index) {
+            Some(false) => Candidate { cost: f64::MAX, gate: Gate::Shut { left: Duration::MAX } },
+            Some(true) | None => look(index),
+        }
     }
 }
 
@@ -72,6 +87,8 @@ pub(super) struct Call<'a> {
     pub(super) caller: &'a Arc<Caller>,
     pub(super) deadline: Option<Instant>,
     pub(super) endpoints: Endpoints<'a>,
+    /// Whether it may be repeated after it may have been processed.
+    pub(super) idempotent: bool,
 }
 
 impl Call<'_> {
@@ -98,13 +115,13 @@ impl Call<'_> {
         if self.is_entry() {
             router.budget().called(router.now());
         }
-        let can_hedge = method.is_repeatable() && request.is_complete();
+        let can_hedge = self.idempotent && request.is_complete();
 
-        let mut attempts = Attempts::new(endpoints.tiers(), method.is_repeatable());
+        let mut attempts = Attempts::new(endpoints.tiers(), self.idempotent);
         let sent: [SentOver; ATTEMPTS_MAX] = Default::default();
         let mut running = [const { None }; ATTEMPTS_MAX];
         let mut failure: Option<(Box<AttemptError>, usize)> = None;
-        let mut next = attempts.first(endpoints.candidates(), &mut rand::rng());
+        let mut next = attempts.first(endpoints.first_candidates(), &mut rand::rng());
         overhead.stop();
         let (response, endpoint) = loop {
             let latest = attempts.tried().len().saturating_sub(1);

@@ -21,6 +21,8 @@ pub enum DeadlineSource {
     Service,
     /// The node's `rpc_default_timeout`.
     Node,
+    /// The `timeout` of a route.
+    Route,
 }
 
 impl DeadlineSource {
@@ -31,6 +33,7 @@ impl DeadlineSource {
             Self::Service => {
                 "the call had no deadline, and exceeded the service's `timeout` (--call-timeout)"
             }
+            Self::Route => "the call exceeded the `timeout` of its route in the cluster's policy",
             Self::Node => "the call had no deadline, and exceeded the node's rpc_default_timeout",
         };
         Fault::new(Reason::DeadlineExceeded, message)
@@ -75,8 +78,18 @@ impl Router {
         headers: &HeaderMap,
     ) -> (Option<Instant>, DeadlineSource) {
         let after = |timeout| Instant::now().checked_add(timeout);
-        if let Some(own) = headers.get(GRPC_TIMEOUT).and_then(grpc_timeout) {
-            return (after(own), DeadlineSource::Caller);
+        let may_be_unary = matches!(streaming, StreamingKind::Unary | StreamingKind::Unspecified);
+        let of_route = self
+            .auth
+            .cluster_policy()
+            .route(method.access, method.info.path.as_str())
+            .and_then(|it| it.timeout);
+        match (headers.get(GRPC_TIMEOUT).and_then(grpc_timeout), of_route.filter(|_| may_be_unary)) {
+            (own, Some(limit)) if own.is_none_or(|own| limit < own) => {
+                return (after(limit), DeadlineSource::Route);
+            }
+            (Some(own), _) => return (after(own), DeadlineSource::Caller),
+            (None, _) => {}
         }
         let (timeout, source) = match (streaming, method.timeouts.call) {
             (StreamingKind::Unary | StreamingKind::Unspecified, Some(timeout)) => {

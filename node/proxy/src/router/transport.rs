@@ -76,6 +76,9 @@ impl Call<'_> {
         let unary = self.method.info.streaming == StreamingKind::Unary;
         let span = self.span(endpoint, request.headers_mut());
         let attempt = Attempt::start(endpoint, unary);
+        if !self.endpoints.preferred.is_empty() && !matches!(endpoint.transport, Transport::Peer) {
+            request.headers_mut().remove(super::steer::SUBSET);
+        }
         let outcome = match &endpoint.transport {
             Transport::Peer => self.send_to_peer(endpoint, request, attempt, sent).await,
             Transport::Upstream(upstream) => {
@@ -101,7 +104,7 @@ impl Call<'_> {
             }
         };
         let response = traced(outcome, span)?;
-        let buffered = unary && self.method.is_repeatable() && self.is_entry();
+        let buffered = unary && self.idempotent && self.is_entry();
         classify(if buffered { Box::pin(hold(response)).await } else { response })
     }
 

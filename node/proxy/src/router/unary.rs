@@ -241,9 +241,15 @@ impl Router {
         inherited.write(headers);
         let (response, node) = match target {
             Target::Provider(provider) if provider.node != *self.registry.node() => {
-                let forwarded =
-                    Call { router: self, method, caller, deadline, endpoints: Endpoints::only(provider) }
-                        .run(request);
+                let forwarded = Call {
+                    router: self,
+                    method,
+                    caller,
+                    deadline,
+                    endpoints: Endpoints::only(provider),
+                    idempotent: method.is_repeatable(),
+                }
+                .run(request);
                 within(deadline, Box::pin(forwarded)).await??
             }
             Target::Any => self.route(method, caller, deadline, request).await?,

@@ -29,7 +29,7 @@ async function refresh() {
   try {
     // First, and alone: viewers who may not see the members see nothing.
     const found = await members();
-    const asked = [json("/health"), ask("/metrics").then((answer) => answer.text()), json(`/cluster/events?limit=${EVENTS}`)];
+    const asked = [json("/health?callers"), ask("/metrics").then((answer) => answer.text()), json(`/cluster/events?limit=${EVENTS}`)];
     if (detail) asked.push(json(`/cluster/events?limit=${EVENTS}&node=${encodeURIComponent(detail.node)}`));
     const answers = await Promise.allSettled(asked);
     if (!looking.signal.aborted) show(found, ...answers);
@@ -89,6 +89,7 @@ function show(found, health, metrics, newest, told) {
   const or = (answer, name, drawn) => (answer.status === "rejected" ? put($(name), el("p", {}, `Not shown: ${answer.reason.message}.`)) : drawn());
   or(metrics, "node", drawNode);
   or(metrics, "calls", drawCalls);
+  or(health, "callers", () => drawCallers(about.callers));
   or(newest, "events", () => {
     const changes = events.filter(({ from, to }) => from !== to).slice(0, CHANGES);
     put($("events"), ...changes.map((event) => happened(event, true)));

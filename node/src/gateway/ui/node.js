@@ -2,6 +2,8 @@
 
 // Maximum number of methods listed.
 const METHODS = 12;
+// Maximum number of pairs of caller and service listed.
+const CALLERS = 50;
 
 // Calls per second, as a line over the time that the page has been open.
 function curveOf(values) {
@@ -68,6 +70,19 @@ function drawCalls() {
     ["Calls", ".n.w1", ({ calls }) => short(calls)],
     ["Errors", ".n.w2", ({ failed }) => short(failed)],
   ], all.slice(0, METHODS));
+}
+
+// Pairs with denials come first: they are what people look for.
+function drawCallers(pairs) {
+  if (!pairs?.length) return put($("callers"), el("caption", {}, pairs ? "No calls of user services yet." : "Not shown to you."));
+  const refusals = (many) => (many ? el("b.bad", {}, short(many)) : "0");
+  table($("callers"), [
+    ["Caller", ".id", ({ caller }) => caller],
+    ["Service", ".id", ({ service }) => service],
+    ["Allowed", ".n", ({ allowed, audited }) => short(allowed + audited)],
+    ["Would be denied", ".n.w1", ({ audited }) => refusals(audited)],
+    ["Denied", ".n", ({ denied }) => refusals(denied)],
+  ], pairs.toSorted((a, b) => b.denied + b.audited - a.denied - a.audited || b.allowed - a.allowed).slice(0, CALLERS));
 }
 
 const change = ({ from, to }) => [from !== to && from !== "unknown" ? [state(from), " → "] : [], state(to)].flat();

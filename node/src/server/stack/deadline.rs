@@ -22,6 +22,7 @@ use futures_util::FutureExt as _;
 use http::{HeaderMap, Response};
 use std::{
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
 };
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -97,7 +98,7 @@ struct Ends {
 }
 
 impl Ends {
-    fn of_call(stack: &Stack, method: &Method, caller: &Caller) -> Self {
+    fn of_call(stack: &Stack, method: &Method, caller: &Arc<Caller>) -> Self {
         let (path, stream) = (&method.info.path, is_stream(method.info.streaming));
         // The node's own streams may be quiet for long until something changes.
         let limit = (stream && !path.is_reserved())
@@ -119,8 +120,9 @@ impl Ends {
                 Fault::new(Reason::ShuttingDown, "this node is shutting down")
             })
         });
+        let denied = (stream && !path.is_reserved()).then(|| stack.router.auth().denied_later(caller, path));
         Self {
-            cancellation: first(stack.auth().withdrawn(caller), idle.or(draining)),
+            cancellation: first(first(stack.auth().withdrawn(caller), denied), idle.or(draining)),
             activity,
             ..Self::default()
         }

@@ -72,7 +72,8 @@ impl Client {
     /// Issues an access token that is valid for ten minutes.
     pub async fn issue(&self, subject: &str, scope: &[&str]) -> Result<String, Status> {
         let scope = scope.iter().map(|&glob| glob.to_owned()).collect();
-        let request = IssueTokenRequest { subject: subject.to_owned(), scope, ttl_seconds: 600 };
+        let request =
+            IssueTokenRequest { subject: subject.to_owned(), scope, ttl_seconds: 600, ..Default::default() };
         let answer = AuthServiceClient::new(self.channel.clone()).issue_token(request).await?;
         Ok(answer.into_inner().token)
     }

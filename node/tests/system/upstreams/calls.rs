@@ -117,8 +117,12 @@ async fn a_process_hears_who_calls_and_never_sees_a_token() {
     let (c1, _w1) = two_nodes(&certificates, &service(&process, "")).await;
     let admin = certificates.client(&c1, "admin").await;
     admin.awaits_provider(HELLO, "w1").await;
-    let token =
-        IssueTokenRequest { subject: "ci".to_owned(), scope: vec!["demo.*".to_owned()], ttl_seconds: 60 };
+    let token = IssueTokenRequest {
+        subject: "ci".to_owned(),
+        scope: vec!["demo.*".to_owned()],
+        ttl_seconds: 60,
+        ..Default::default()
+    };
     let issued = AuthServiceClient::new(admin.channel.clone()).issue_token(token).await.expect("issued");
     let token = issued.into_inner().token;
 

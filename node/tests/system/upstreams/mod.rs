@@ -10,6 +10,7 @@
 //! | `schemas` | services without a schema, patterns, .proto files, reflection |
 //! | `instances` | several processes of a service on one host; Unix sockets |
 //! | `credentials` `timeouts` | a service's own authentication; its own timeouts |
+//! | `policy` | the cluster's policy: workloads, rules, routes, and nodes that lack it |
 //! | `states` | draining, disabling and health, and who takes over |
 //! | `silence` `restarts` | frozen hosts and processes, dead connections, stalled uploads; what callers see of a restart |
 //! | `hostile` `liars` | processes that answer nonsense, hang, hang up or lie: a precise status, and a counter |
@@ -23,6 +24,7 @@ mod credentials;
 mod hostile;
 mod instances;
 mod liars;
+mod policy;
 mod process;
 mod registrations;
 mod restarts;

@@ -17,6 +17,8 @@ use std::{
 };
 
 const DAYS: u32 = 3650;
+/// Linux allows 107 bytes, and a node first binds a path that is a little longer. In a deeper directory, nodes get no socket.
+const SOCKET_PATH_MAX: usize = 100;
 
 /// Locks the directory for this process, until the returned file is dropped.
 pub(super) fn lock(dir: &Path) -> Result<File, Failure> {
@@ -115,6 +117,8 @@ struct Config {
     #[serde(skip_serializing_if = "Option::is_none")]
     ssl_ca_key_file: Option<PathBuf>,
     state_directory: PathBuf,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    listen_socket: Option<PathBuf>,
 }
 
 impl Config {
@@ -135,6 +139,8 @@ impl Config {
             ssl_ca_cert_file: plan.certificate("ca"),
             ssl_ca_key_file: is_coordinator.then(|| plan.key("ca")),
             state_directory: plan.state(&node.id),
+            listen_socket: Some(plan.config(&node.id).with_file_name("node.sock"))
+                .filter(|path| path.as_os_str().len() <= SOCKET_PATH_MAX),
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | module | what it holds |
 //! |---|---|
-//! | [`list`] [`describe`] [`call`] [`broadcast`] | the verbs |
+//! | [`list`] [`describe`] [`call`] [`broadcast`] [`explain`] | the verbs |
 //! | [`payload`] | requests from the command line, a file or stdin |
 //! | [`proto_text`] | a schema as `.proto` text, with its comments |
 //! | [`example`] | example requests in JSON |
@@ -11,6 +11,7 @@ pub(crate) mod broadcast;
 pub(crate) mod call;
 pub(crate) mod describe;
 mod example;
+pub(crate) mod explain;
 pub(crate) mod list;
 mod payload;
 pub(crate) mod proto_text;
@@ -23,4 +24,5 @@ pub(crate) enum RpcCommand {
     Describe(describe::DescribeArgs),
     Call(call::CallArgs),
     Broadcast(broadcast::BroadcastArgs),
+    Explain(explain::ExplainArgs),
 }

@@ -10,10 +10,12 @@ use crate::{
 };
 use clap::Args;
 use p2p_client::Connection;
-use p2p_core::{Scope, Subject};
+use p2p_core::{Scope, Subject, policy::NameGlob};
 use p2p_proto::v1::{AccessTokenInfo, IssueTokenRequest};
 use serde::Serialize;
 use std::time::Duration;
+
+const ISSUE_TOKEN: &str = "p2p.v1.AuthService/IssueToken";
 
 /// Issues an access token and prints it to stdout
 ///
@@ -41,6 +43,10 @@ pub(crate) struct IssueArgs {
     /// Lifetime of the token, as in 15m, 24h or 30d
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = ttl)]
     ttl: Duration,
+    /// Let the token issue others, but only for these subjects, as in 'ci-*'; the cluster's policy honours no other subject
+    /// that it gives out
+    #[arg(long, value_name = "GLOB", num_args = 1..)]
+    may_issue: Vec<NameGlob>,
 }
 
 /// The structured output.
@@ -63,16 +69,23 @@ fn ttl(text: &str) -> Result<Duration, String> {
 /// Runs the verb.
 pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output) -> Outcome {
     // One --scope may hold several globs, like the scope in the token.
-    let globs: Vec<&str> = args.scope.iter().flat_map(|text| text.split_whitespace()).collect();
+    let mut globs: Vec<&str> = args.scope.iter().flat_map(|text| text.split_whitespace()).collect();
+    if !args.may_issue.is_empty() && !globs.contains(&ISSUE_TOKEN) {
+        globs.push(ISSUE_TOKEN);
+    }
     let scope = Scope::parse(&globs).map_err(|error| Failure::usage(format!("--scope: {error}")))?;
     let request = IssueTokenRequest {
         subject: args.subject.to_string(),
         scope: scope.globs().iter().map(ToString::to_string).collect(),
         ttl_seconds: args.ttl.as_secs(),
+        may_issue: args.may_issue.iter().map(ToString::to_string).collect(),
     };
     let issue = async |connection: &Connection| connection.issue_token(request.clone()).await;
     let issued = session.at_any_coordinator(output, issue).await?;
     let info = issued.info.unwrap_or_default();
+    if info.may_issue.len() < args.may_issue.len() {
+        return Err(Failure::other("the coordinator is too old for --may-issue; upgrade it"));
+    }
     output.note(&hint(&info, unix_now()));
     let body = Issued { token: &issued.token, info: &info };
     // The response may come from any node and hold control characters.

@@ -52,7 +52,7 @@ fn furnish(dir: &Path, dev: &Dev) {
     fs::create_dir_all(dir.join("bin")).expect("made");
     symlink(env!("CARGO_BIN_EXE_p2pctl"), dir.join("bin/p2pctl")).expect("made");
     fs::create_dir(dir.join("config")).expect("made");
-    for name in ["coordinator.yaml", "worker.yaml"] {
+    for name in ["coordinator.yaml", "worker.yaml", "policy.yaml"] {
         fs::copy(repository.join("config").join(name), dir.join("config").join(name)).expect("copied");
     }
     // The default directory of `p2pctl dev`.

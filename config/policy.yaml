@@ -1,0 +1,22 @@
+# An example of the cluster's policy. docs/policy.md explains every key.
+#
+# To use: p2pctl policy check config/policy.yaml
+#         p2pctl policy apply config/policy.yaml
+
+mode: enforce    # audit admits, and logs and counts what would be denied
+default: allow   # deny closes all user services that no rule matches
+
+workloads:
+  orders: {nodes: ["web-*"], user: orders}
+
+access:
+  - methods: ["shop.Stock/*"]
+    allow: ["workload:orders", admin]
+
+routes:
+  - methods: ["shop.Stock/*"]
+    split: [{labels: {release: blue}, weight: 95}, {labels: {release: green}, weight: 5}]
+
+tests:
+  - {from: "workload:orders", method: shop.Stock/Get, expect: allow}
+  - {from: node, method: shop.Stock/Get, expect: deny}

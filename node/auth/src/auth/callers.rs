@@ -1,0 +1,83 @@
+//! Who calls which user service at this node. Callers are too many, and too easily made up, to be labels of metrics.
+
+use super::Caller;
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family},
+    registry::Registry,
+};
+use quick_cache::sync::Cache;
+use serde::Serialize;
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+/// The maximum number of pairs of caller and service; those that call least often are forgotten.
+const PAIRS_MAX: usize = 1024;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Outcome {
+    Allowed,
+    /// Allowed, although the policy would deny it.
+    Audited,
+    Denied,
+}
+
+/// The calls of one caller to one service.
+#[derive(Debug, Default, Serialize)]
+pub struct CallerCounts {
+    caller: String,
+    service: String,
+    allowed: AtomicU64,
+    audited: AtomicU64,
+    denied: AtomicU64,
+}
+
+#[derive(Debug)]
+pub(super) struct Callers {
+    /// By a keyed hash of the pair, so that a lookup allocates nothing.
+    pairs: Cache<u64, Arc<CallerCounts>>,
+    hasher: RandomState,
+    totals: [Counter; 3],
+}
+
+impl Callers {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let family = Family::<[(&str, &str); 1], Counter>::default();
+        let totals =
+            ["allowed", "audited", "denied"].map(|result| family.get_or_create_owned(&[("result", result)]));
+        registry.register(
+            "access_decisions",
+            "Calls of user services by decision; audited ones a policy would deny",
+            family,
+        );
+        Self { pairs: Cache::new(PAIRS_MAX), hasher: RandomState::new(), totals }
+    }
+
+    /// Counts a call of `path`, and returns how many of this caller to this service have had that outcome.
+    pub(super) fn count(&self, caller: &Caller, path: &str, outcome: Outcome) -> u64 {
+        let service = path.split_once('/').map_or(path, |(service, _)| service);
+        let key = self.hasher.hash_one((caller.header(), caller.user().map(|user| user.uid), service));
+        let pair = self.pairs.get(&key).unwrap_or_else(|| {
+            let pair = Arc::new(CallerCounts {
+                caller: caller.name(),
+                service: service.to_owned(),
+                ..Default::default()
+            });
+            self.pairs.insert(key, pair.clone());
+            pair
+        });
+        self.totals[outcome as usize].inc();
+        [&pair.allowed, &pair.audited, &pair.denied][outcome as usize].fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// All pairs, by service and caller.
+    pub(super) fn all(&self) -> Vec<Arc<CallerCounts>> {
+        let mut all: Vec<_> = self.pairs.iter().map(|(_, pair)| pair).collect();
+        all.sort_by(|one, other| (&one.service, &one.caller).cmp(&(&other.service, &other.caller)));
+        all
+    }
+}

@@ -1,0 +1,63 @@
+//! Which subjects a token may give to the tokens that it issues.
+
+use super::AccessToken;
+use p2p_core::{Subject, policy::NameGlob};
+
+/// The maximum number of patterns in `may_issue`.
+const MAX_PATTERNS: usize = 16;
+
+/// The claims by which a policy knows whether to honour a subject.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Delegation {
+    /// The only subjects for which the token may issue others. Without any it may choose freely, but vouches for none.
+    pub may_issue: Vec<NameGlob>,
+    /// Whether the token that issued it was entitled to choose its subject.
+    pub(super) vouched: bool,
+}
+
+impl Delegation {
+    /// For a token for `subject` that `minter`, or else an admin, issues.
+    ///
+    /// # Errors
+    ///
+    /// If the subject or a pattern lies beyond what the minter may issue.
+    pub fn new(
+        minter: Option<&AccessToken>,
+        subject: &Subject,
+        may_issue: Vec<NameGlob>,
+    ) -> Result<Self, String> {
+        if may_issue.len() > MAX_PATTERNS {
+            return Err(format!("may_issue has more than {MAX_PATTERNS} patterns"));
+        }
+        let Some(minter) = minter else { return Ok(Self { may_issue, vouched: false }) };
+        let limits = &minter.delegation.may_issue;
+        let refused = |what: String| {
+            let limits: Vec<_> = limits.iter().map(ToString::to_string).collect();
+            Err(format!("this token may not issue for {what}; its may_issue is [{}]", limits.join(", ")))
+        };
+        if let Some(beyond) = may_issue.iter().find(|glob| !limits.iter().any(|limit| limit.covers(glob))) {
+            return refused(beyond.to_string());
+        }
+        let is_own = subject == minter.subject();
+        let within = limits.iter().any(|limit| limit.matches(subject.as_str()));
+        if !limits.is_empty() && !within && !is_own {
+            return refused(subject.to_string());
+        }
+        // A token cannot shed its limits by issuing another.
+        let may_issue = if may_issue.is_empty() { limits.clone() } else { may_issue };
+        Ok(Self { may_issue, vouched: within || (is_own && minter.is_vouched_for()) })
+    }
+}
+
+impl AccessToken {
+    /// Whether an admin has chosen its subject, or has allowed its minter to.
+    pub(crate) fn is_vouched_for(&self) -> bool {
+        self.minters.is_empty() || self.delegation.vouched
+    }
+
+    /// The subjects for which it may issue tokens, if they are limited.
+    #[doc(hidden)]
+    pub fn may_issue(&self) -> &[NameGlob] {
+        &self.delegation.may_issue
+    }
+}

@@ -1,0 +1,181 @@
+//! What coordinators do: sign new versions, and sign the present one again when its signature stops counting.
+
+use super::PolicyKeeper;
+use crate::gossip::unix_ms;
+use bytes::Bytes;
+use p2p_core::{
+    Role,
+    gossip::View,
+    policy::{FEATURE, PolicyRefusal, Revision},
+};
+use p2p_proto::v1::{MemberState, PolicyContent};
+use p2p_runtime::error::{Fault, Reason};
+use prost::Message as _;
+use std::sync::Arc;
+
+/// The document of a new version.
+#[derive(Debug)]
+pub enum Change {
+    /// This one.
+    Document(String),
+    /// That of the version before the present one.
+    Rollback,
+}
+
+impl PolicyKeeper {
+    /// Makes a version that follows `base`. It is on disk, and on its way to the others, when this returns.
+    ///
+    /// # Errors
+    ///
+    /// For mistakes, a stale base, members that could not enforce it, or a failing disk. Nothing has changed then.
+    pub async fn apply(
+        self: &Arc<Self>,
+        change: Change,
+        base: u64,
+        by: String,
+    ) -> Result<Arc<Revision>, Fault> {
+        let refused = |why: String| Fault::new(Reason::Precondition, why);
+        let mut stored = self.stored.lock().await;
+        let (view, held) =
+            (self.gossip.view().borrow().clone(), self.gossip.policy().borrow().0.current.clone());
+        let own = held.as_ref().map_or(0, |held| held.content.version);
+        let newest = own.max(announced(&view, |role| role == Role::Coordinator));
+        if base != own || own != newest {
+            return Err(refused(format!(
+                "the policy is at version {newest}, but this change is based on version {base}; review it with `p2pctl policy diff`"
+            )));
+        }
+        let old: Vec<_> = Self::too_old(&view).take(10).collect();
+        if !old.is_empty() {
+            return Err(refused(format!(
+                "these members are too old to enforce a policy; upgrade or evict them: {}",
+                old.join(", ")
+            )));
+        }
+        let document = match (change, &held) {
+            (Change::Document(document), _) if document.trim().is_empty() => {
+                return Err(Fault::new(
+                    Reason::InvalidArgument,
+                    "the policy is empty; to drop all rules, apply `default: allow`",
+                ));
+            }
+            (Change::Document(document), _) => document,
+            (Change::Rollback, Some(held)) => held.content.previous_document.clone(),
+            (Change::Rollback, None) => {
+                return Err(refused("the cluster has no policy to roll back".to_owned()));
+            }
+        };
+        let parse = move || p2p_config::policy::parse(&document).map(|_| document);
+        let parsed = tokio::task::spawn_blocking(parse).await.map_err(Fault::internal)?;
+        let content = PolicyContent {
+            cluster_id: self.gossip.cluster().to_string(),
+            // Above any version that only workers hold, such as one of a coordinator that has been lost.
+            version: own.max(announced(&view, |_| true)) + 1,
+            applied_at_ms: unix_ms(),
+            applied_by: by,
+            document: parsed.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?,
+            ..PolicyContent::default()
+        };
+        let content = match &held {
+            Some(held) => held.followed_by(content),
+            None => content,
+        };
+        let revision = self.sign(content.encode_to_vec().into(), unix_ms());
+        let revision = revision
+            .map_err(|why| refused(format!("other nodes would refuse this coordinator's policy: {why}")))?;
+        let saved = self.store(&mut stored, &revision, None).await;
+        saved.map_err(|error| refused(format!("the policy could not be stored: {error}")))?;
+        self.gossip.adopt_policy(revision.clone()).await;
+        Ok(revision)
+    }
+
+    /// The members whose release knows no policy. Those that are down count, since they may return.
+    pub fn too_old(view: &View) -> impl Iterator<Item = &str> {
+        let members =
+            view.members.iter().filter(|(_, member)| !member.evicted && member.state != MemberState::Left);
+        let old = members
+            .filter(|(_, member)| !member.records.node.features.iter().any(|feature| feature == FEATURE));
+        old.map(|(node, _)| node.as_str())
+    }
+
+    /// New nodes refuse a signature whose root was replaced, or whose signer was evicted.
+    pub(super) async fn sign_again(&self, current: &Revision) {
+        if !self.is_coordinator() {
+            return;
+        }
+        let Err(reason) = self.verify(current) else { return };
+        // Fails until this coordinator's own certificate counts.
+        if let Ok(revision) =
+            self.sign(current.signed.content.clone(), unix_ms().max(current.stamp.signed_at_ms + 1))
+        {
+            p2p_runtime::warn!(version = current.content.version, %reason, "signed the policy again");
+            self.gossip.adopt_policy(revision).await;
+        }
+    }
+
+    fn sign(&self, content: Bytes, unix_ms: u64) -> Result<Arc<Revision>, PolicyRefusal> {
+        let chain =
+            self.keyring.0.current().chain_der().iter().map(|der| Bytes::copy_from_slice(der)).collect();
+        let revision = Revision::sign(content, unix_ms, chain, &self.keyring)?;
+        self.verify(&revision).map(|()| Arc::new(revision))
+    }
+
+    fn verify(&self, revision: &Revision) -> Result<(), PolicyRefusal> {
+        revision
+            .verify(self.gossip.cluster(), unix_ms(), &self.keyring, |node| self.revocations.is_evicted(node))
+    }
+}
+
+/// The highest version that members in some roles say they enforce. One that nodes would refuse is ignored, with room for
+/// clocks that are a day behind.
+fn announced(view: &View, counts: impl Fn(Role) -> bool) -> u64 {
+    let limit = Revision::max_version(unix_ms()).saturating_sub(24 * 60 * 60);
+    let members = view.members.values().filter(|member| member.may_serve() && counts(member.role()));
+    let versions = members.filter_map(|member| Some(member.records.node.policy.as_ref()?.version));
+    versions.filter(|version| *version < limit).max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_core::{
+        Epoch,
+        gossip::MemberView,
+        record::{RecordView, Signer},
+    };
+    use p2p_proto::v1::NodeRecord;
+
+    #[test]
+    fn members_without_the_feature_are_too_old_unless_they_have_left_or_are_evicted() {
+        let member = |name: &str, state, evicted, features: &[&str]| {
+            let id = format!("spiffe://test/worker/{name}").parse().unwrap();
+            let node = NodeRecord {
+                features: features.iter().map(ToString::to_string).collect(),
+                ..Default::default()
+            };
+            let signer = Signer { id, grant: None, expires_at: 0 };
+            let records =
+                Arc::new(RecordView { node, services: Default::default(), not_granted: Vec::new(), signer });
+            let rtt = Default::default();
+            let view = MemberView {
+                state,
+                since_unix_ms: 0,
+                epoch: Epoch(1),
+                current: true,
+                address: None,
+                rtt,
+                records,
+                evicted,
+            };
+            (name.parse().unwrap(), view)
+        };
+        let view = View::from_iter([
+            member("new", MemberState::Alive, false, &[FEATURE]),
+            member("old", MemberState::Alive, false, &[]),
+            member("down", MemberState::Down, false, &[]),
+            member("left", MemberState::Left, false, &[]),
+            member("evicted", MemberState::Down, true, &[]),
+        ]);
+        assert_eq!(Vec::from_iter(PolicyKeeper::too_old(&view)), ["down", "old"]);
+    }
+}

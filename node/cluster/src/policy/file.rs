@@ -1,0 +1,78 @@
+//! The policy on disk.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use p2p_core::{gossip::HeldPolicy, policy::Revision, record::Keyring};
+use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
+use p2p_proto::v1::SignedPolicy;
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+const NAME: &str = "policy.json";
+
+/// Encoded `SignedPolicy` messages, as base64.
+#[derive(Debug, Serialize, Deserialize)]
+struct Stored {
+    policy: String,
+    discarded: Option<String>,
+    /// Of `policy`. Its signature cannot show damage, because the root or the signer may no longer be trusted.
+    sha256: String,
+}
+
+/// `policy.json` in the state directory.
+#[derive(Debug)]
+pub struct PolicyFile {
+    file: StateFile<Stored>,
+    stored: Option<Stored>,
+    /// Whether there was a policy, even if it cannot be read.
+    pub(super) existed: bool,
+}
+
+impl PolicyFile {
+    /// Reads it. Blocks on the disk.
+    ///
+    /// # Errors
+    ///
+    /// If it exists but the system does not let us read it.
+    pub fn load(directory: &StateDirectory) -> Result<Self, PersistError> {
+        let (file, loaded) = StateFile::load(directory, NAME)?;
+        // A file that an earlier start has moved aside counts, or a second restart would open the node.
+        let entries = std::fs::read_dir(directory.path()).into_iter().flatten().flatten();
+        let existed = entries.into_iter().any(|entry| entry.file_name().to_string_lossy().starts_with(NAME));
+        Ok(Self { file, existed, stored: Loaded::ok(loaded) })
+    }
+
+    /// Takes what was stored, if it is intact.
+    pub(super) fn take(&mut self, keyring: &dyn Keyring) -> HeldPolicy {
+        let decode = |text: &String| {
+            let signed = SignedPolicy::decode(&*STANDARD.decode(text).ok()?).ok()?;
+            Revision::decode(signed, keyring).ok().map(Arc::new)
+        };
+        let stored = self.stored.take().filter(|stored| stored.sha256 == checksum(&stored.policy, keyring));
+        HeldPolicy {
+            current: stored.as_ref().and_then(|stored| decode(&stored.policy)),
+            discarded: stored.as_ref().and_then(|stored| decode(stored.discarded.as_ref()?)),
+            ..HeldPolicy::default()
+        }
+    }
+
+    /// Durable when this returns. Blocks on the disk.
+    pub(super) fn save(
+        &self,
+        current: &Revision,
+        discarded: Option<&Revision>,
+        keyring: &dyn Keyring,
+    ) -> Result<(), PersistError> {
+        let encode = |revision: &Revision| STANDARD.encode(revision.signed.encode_to_vec());
+        let policy = encode(current);
+        self.file.save(&Stored {
+            sha256: checksum(&policy, keyring),
+            policy,
+            discarded: discarded.map(encode),
+        })
+    }
+}
+
+fn checksum(text: &str, keyring: &dyn Keyring) -> String {
+    STANDARD.encode(keyring.digest(text.as_bytes()))
+}

@@ -1,0 +1,261 @@
+//! Keeps the cluster's policy in force at this node: gossip delivers versions, [`Auth`] enforces them.
+//!
+//! ```text
+//! apply ─ check ─ sign ─ disk ─► gossip ─► every node: parse ─ enforce ─ disk ─ publish the stamp
+//! ```
+//!
+//! A node that may lack a policy closes its user services; [`Wait`] and `why_closed` say when.
+
+mod apply;
+mod file;
+
+pub use apply::Change;
+pub use file::PolicyFile;
+
+use crate::gossip::{Gossip, NodeKeyring};
+use p2p_auth::{
+    auth::{Auth, PolicyState},
+    revocation::Revocations,
+};
+use p2p_core::{
+    Role,
+    gossip::{HeldPolicy, View},
+    policy::Revision,
+};
+use p2p_identity::IdentityStore;
+use p2p_proto::v1::PolicyStamp;
+use p2p_runtime::telemetry::Metrics;
+use prometheus_client::metrics::gauge::Gauge;
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::{Mutex, watch},
+    time::{Instant, sleep},
+};
+
+/// How long a start waits for a seed that neither responds nor refuses.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a node that serves without a policy goes on after it hears of the first one, which follows within milliseconds.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause between checks of the signature, and between attempts to store the policy.
+const UPKEEP_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a node without a stored policy waits to hear whether its cluster has one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// It has no cluster.
+    No,
+    /// Until a member responds, or none has.
+    ForSeeds,
+    /// Until a member responds: it has just joined, so there is one.
+    ForMember,
+}
+
+/// What is in force at this node.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Standing {
+    /// The version that it enforces.
+    pub enforced: Option<PolicyStamp>,
+    /// Why its user services are closed, if they are.
+    pub closed: Option<String>,
+}
+
+/// The policy of one node.
+#[derive(Debug)]
+pub struct PolicyKeeper {
+    keyring: NodeKeyring,
+    gossip: Gossip,
+    auth: Arc<Auth>,
+    revocations: Arc<Revocations>,
+    file: PolicyFile,
+    /// The version on disk. Locked while the file is written, and for a whole apply.
+    stored: Mutex<Option<PolicyStamp>>,
+    standing: watch::Sender<Standing>,
+    version: Gauge,
+    closed: Gauge,
+}
+
+const STARTING: &str = "it has not reached a member since its start";
+
+impl PolicyKeeper {
+    /// Restores the stored policy. User services stay closed until [`Self::run`] has decided.
+    pub async fn new(
+        mut file: PolicyFile,
+        identity: Arc<IdentityStore>,
+        gossip: Gossip,
+        auth: Arc<Auth>,
+        revocations: Arc<Revocations>,
+        metrics: &Metrics,
+    ) -> Arc<Self> {
+        let keyring = NodeKeyring(identity);
+        let HeldPolicy { current, discarded, .. } = file.take(&keyring);
+        let stored = Mutex::new(current.as_ref().map(|revision| revision.stamp.clone()));
+        // In this order, the engine finds the conflict again.
+        for revision in discarded.into_iter().chain(current) {
+            gossip.adopt_policy(revision).await;
+        }
+        let (version, closed) = (Gauge::default(), Gauge::default());
+        metrics.register(|registry| {
+            registry.register(
+                "policy_version",
+                "Version of the cluster's policy in force; 0 without one",
+                version.clone(),
+            );
+            registry.register(
+                "policy_awaited",
+                "1 while user services are closed for lack of the policy",
+                closed.clone(),
+            );
+        });
+        auth.set_cluster_policy(PolicyState::Awaited(STARTING.to_owned()));
+        let standing = watch::Sender::new(Standing { enforced: None, closed: Some(STARTING.to_owned()) });
+        Arc::new(Self { keyring, gossip, auth, revocations, file, stored, standing, version, closed })
+    }
+
+    /// What is in force, updated as it changes.
+    pub fn standing(&self) -> watch::Receiver<Standing> {
+        self.standing.subscribe()
+    }
+
+    /// Waits until the node knows whether there is a policy, but no longer than a seed may take.
+    pub async fn started(&self) {
+        let mut standing = self.standing();
+        let known = standing.wait_for(|standing| standing.closed.as_deref() != Some(STARTING));
+        tokio::time::timeout(CONTACT_TIMEOUT + UPKEEP_PAUSE, known).await.ok();
+    }
+
+    /// Follows gossip until that ends.
+    pub async fn run(self: Arc<Self>, mut wait: Wait) {
+        let (mut view, mut status) = (self.gossip.view(), self.gossip.policy());
+        let (started, mut seen, mut failing) = (Instant::now(), HeldPolicy::default(), false);
+        let mut due: Option<Instant> = None;
+        loop {
+            // The view first: gossip reports a policy before the members that it came with.
+            let members = view.borrow_and_update().clone();
+            let (held, seeds_failed) = status.borrow_and_update().clone();
+            let gave_up = seeds_failed || started.elapsed() >= CONTACT_TIMEOUT;
+            if members.members.len() > 1 || (wait == Wait::ForSeeds && gave_up) {
+                wait = Wait::No;
+            }
+            if let Some(refusal) = held.refusal.as_ref().filter(|_| held.refusal != seen.refusal) {
+                p2p_runtime::warn!(%refusal, "a peer's policy was refused");
+            }
+            match &held.current {
+                None => {
+                    let why = self.why_closed(&held, &members, wait);
+                    let would_close = why.is_some() && *self.standing.borrow() == Standing::default();
+                    due = would_close.then(|| due.unwrap_or_else(|| Instant::now() + DELIVERY_TIMEOUT));
+                    if due.is_none_or(|due| Instant::now() >= due) {
+                        self.put_in_force(None, why.map_or(PolicyState::Absent, PolicyState::Awaited));
+                    }
+                }
+                Some(current) => {
+                    due = None;
+                    if seen.current.as_ref().is_none_or(|seen| seen.stamp.digest != current.stamp.digest) {
+                        self.enforce(current.clone()).await;
+                    }
+                    let stored =
+                        self.store(&mut *self.stored.lock().await, current, held.discarded.clone()).await;
+                    if let Some(error) = stored.as_ref().err().filter(|_| !failing) {
+                        p2p_runtime::error!(%error, "the policy is in force, but could not be stored; trying again");
+                    }
+                    failing = stored.is_err();
+                    self.sign_again(current).await;
+                }
+            }
+            let has_upkeep = wait == Wait::ForSeeds
+                || failing
+                || due.is_some()
+                || (held.current.is_some() && self.is_coordinator());
+            seen = held;
+            let changed = tokio::select! {
+                changed = status.changed() => changed,
+                changed = view.changed(), if seen.current.is_none() => changed,
+                () = sleep(UPKEEP_PAUSE), if has_upkeep => Ok(()),
+            };
+            if changed.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn is_coordinator(&self) -> bool {
+        self.keyring.0.current().spiffe().role == Role::Coordinator
+    }
+
+    /// Why a node without a policy must not act as if the cluster had none. A worker's word does not count: it could close
+    /// all nodes.
+    fn why_closed(&self, held: &HeldPolicy, view: &View, wait: Wait) -> Option<String> {
+        let coordinators = view.members.values().filter(|it| it.role() == Role::Coordinator && !it.evicted);
+        let own = self.keyring.0.current().spiffe().clone();
+        let announced =
+            coordinators.filter(|it| it.records.signer.id != own).any(|it| it.records.node.policy.is_some());
+        let why = if self.file.existed {
+            "policy.json was damaged, and no member has sent the policy yet"
+        } else if held.orphaned {
+            "its signer is evicted, and no other coordinator has signed it yet"
+        } else if announced {
+            "no member has sent it with a valid signature yet"
+        } else if wait != Wait::No {
+            STARTING
+        } else {
+            return None;
+        };
+        Some(why.to_owned())
+    }
+
+    async fn enforce(&self, revision: Arc<Revision>) {
+        let (stamp, node) = (revision.stamp.clone(), self.keyring.0.current().spiffe().clone());
+        let parsed =
+            tokio::task::spawn_blocking(move || p2p_config::policy::parse(&revision.content.document)).await;
+        match parsed
+            .map_err(|error| error.to_string())
+            .and_then(|parsed| parsed.map_err(|error| error.to_string()))
+        {
+            Ok(policy) => {
+                p2p_runtime::info!(version = stamp.version, "policy in force");
+                self.put_in_force(Some(stamp), PolicyState::Active { policy: Box::new(policy), node });
+            }
+            Err(error) => {
+                let why = format!("this release cannot read version {}: {error}", stamp.version);
+                self.put_in_force(None, PolicyState::Awaited(why));
+            }
+        }
+    }
+
+    fn put_in_force(&self, enforced: Option<PolicyStamp>, state: PolicyState) {
+        let closed = if let PolicyState::Awaited(why) = &state { Some(why.clone()) } else { None };
+        let standing = Standing { enforced, closed };
+        self.closed.set(standing.closed.is_some().into());
+        if *self.standing.borrow() == standing {
+            return;
+        }
+        if let Some(reason) = standing.closed.as_deref().filter(|why| *why != STARTING) {
+            p2p_runtime::error!(reason, "user services are closed until this node has the cluster's policy");
+        }
+        self.version.set(standing.enforced.as_ref().map_or(0, |stamp| stamp.version.cast_signed()));
+        self.auth.set_cluster_policy(state);
+        self.standing.send_replace(standing);
+    }
+
+    /// Writes `revision` unless the version on disk, `stored`, is at least as new.
+    async fn store(
+        self: &Arc<Self>,
+        stored: &mut Option<PolicyStamp>,
+        revision: &Arc<Revision>,
+        discarded: Option<Arc<Revision>>,
+    ) -> Result<(), String> {
+        if stored.as_ref().is_some_and(|stored| Revision::order(stored) >= Revision::order(&revision.stamp)) {
+            return Ok(());
+        }
+        let (keeper, current) = (self.clone(), revision.clone());
+        let save = move || {
+            keeper
+                .file
+                .save(&current, discarded.as_deref(), &keeper.keyring)
+                .map_err(|error| error.to_string())
+        };
+        tokio::task::spawn_blocking(save).await.map_err(|error| error.to_string())??;
+        *stored = Some(revision.stamp.clone());
+        Ok(())
+    }
+}

@@ -1,0 +1,41 @@
+//! Patterns of names: of nodes, and of the subjects of tokens.
+
+use std::{fmt, str::FromStr};
+
+/// Why a text is no [`NameGlob`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("expected a name such as web-1, in which * stands for any text")]
+pub struct InvalidNameGlob;
+
+/// A name in which `*` stands for any text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NameGlob(Box<str>);
+
+impl NameGlob {
+    /// Whether it matches all of `name`.
+    pub fn matches(&self, name: &str) -> bool {
+        let mut parts = self.0.split('*');
+        let Some(rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
+        let Some(last) = parts.next_back() else { return rest.is_empty() };
+        let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
+        rest.is_some_and(|rest| rest.ends_with(last))
+    }
+
+    /// Whether it matches every name that `other` matches. Only a star matches the stars in the text of `other`.
+    pub fn covers(&self, other: &Self) -> bool {
+        self.matches(&other.0)
+    }
+}
+
+impl FromStr for NameGlob {
+    type Err = InvalidNameGlob;
+    fn from_str(text: &str) -> Result<Self, InvalidNameGlob> {
+        text.parse::<crate::Subject>().map(|_| Self(text.into())).map_err(|_| InvalidNameGlob)
+    }
+}
+
+impl fmt::Display for NameGlob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}

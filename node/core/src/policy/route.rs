@@ -1,0 +1,164 @@
+//! Routes: which instances of a service get a call.
+//!
+//! Keys are placed by rendezvous hashing (Thaler and Ravishankar 1998), among subsets with weights (Schindelhauer and
+//! Schomaker 2005). So every node makes the same choice without any shared state, losing an instance moves only its own keys,
+//! and raising a canary's weight moves keys only towards it.
+
+use rand::{Rng, RngExt as _};
+use std::{collections::BTreeMap, fmt, time::Duration};
+
+/// Labels by name.
+pub type Labels = BTreeMap<String, String>;
+
+/// How calls of some methods are sent.
+#[derive(Clone, Debug, Default)]
+pub struct Route {
+    /// Its line in the document.
+    pub line: u64,
+    /// Empty for all instances alike.
+    pub split: Vec<Subset>,
+    /// The longest that a unary call may take.
+    pub timeout: Option<Duration>,
+    /// Replaces what the schema says.
+    pub idempotent: Option<bool>,
+    /// The request header whose value chooses the instance, in lower case.
+    pub hash_on: Option<String>,
+}
+
+/// The instances with some labels, and their share of the calls.
+#[derive(Clone, Debug)]
+pub struct Subset {
+    /// All of these must match.
+    pub labels: Labels,
+    /// Relative to the other subsets; 0 for no calls.
+    pub weight: u32,
+}
+
+/// A process that takes calls.
+#[derive(Clone, Copy, Debug)]
+pub struct Instance<'a> {
+    /// Its node.
+    pub node: &'a str,
+    /// Its name there.
+    pub name: &'a str,
+    /// Its own labels, then those of its node.
+    pub labels: [&'a Labels; 2],
+    /// Whether nothing speaks against it.
+    pub healthy: bool,
+}
+
+/// Where one call may go. Instances are identified by their index.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Selection {
+    /// The index of the chosen subset; 0 without a split.
+    pub subset: usize,
+    /// The instances for the first attempt.
+    pub preferred: Vec<usize>,
+    /// The instances for any attempt: those in a subset with a weight.
+    pub eligible: Vec<usize>,
+}
+
+impl Subset {
+    /// Whether `instance` has its labels.
+    pub fn contains(&self, instance: &Instance<'_>) -> bool {
+        self.labels
+            .iter()
+            .all(|(name, value)| instance.labels.iter().find_map(|it| it.get(name)) == Some(value))
+    }
+}
+
+impl Route {
+    /// Whether it has a say in the choice of the instance.
+    pub fn steers(&self) -> bool {
+        !self.split.is_empty() || self.hash_on.is_some()
+    }
+
+    /// The subsets that get calls: those with a weight and a healthy instance, or else with any instance.
+    pub fn usable(&self, instances: &[Instance<'_>]) -> Vec<usize> {
+        let with = |wanted: fn(&Instance<'_>) -> bool| -> Vec<usize> {
+            let has = |subset: &Subset| {
+                subset.weight > 0 && instances.iter().any(|it| wanted(it) && subset.contains(it))
+            };
+            (0..self.split.len()).filter(|at| has(&self.split[*at])).collect()
+        };
+        Some(with(|instance| instance.healthy))
+            .filter(|usable| !usable.is_empty())
+            .unwrap_or_else(|| with(|_| true))
+    }
+
+    /// Selects instances for a call whose `hash_on` header is `key`; `None` if none is eligible. A provider passes the subset
+    /// that the entry node has `drawn`.
+    pub fn select(
+        &self,
+        instances: &[Instance<'_>],
+        key: Option<&[u8]>,
+        drawn: Option<usize>,
+        rng: &mut impl Rng,
+    ) -> Option<Selection> {
+        let usable = self.usable(instances);
+        let seed = key.map_or_else(|| rng.random(), |key| hash(0, [key]));
+        let score = |at: &usize| {
+            let Subset { labels, weight } = &self.split[*at];
+            let place =
+                hash(seed, labels.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]));
+            f64::from(*weight) / -(((place >> 12) as f64 + 0.5) / (1_u64 << 52) as f64).ln()
+        };
+        let draw = || usable.iter().copied().max_by(|one, other| score(one).total_cmp(&score(other)));
+        let subset = drawn.filter(|drawn| usable.contains(drawn)).or_else(draw);
+        let within = |subsets: &[&Subset]| -> Vec<usize> {
+            let is_in =
+                |at: &usize| self.split.is_empty() || subsets.iter().any(|it| it.contains(&instances[*at]));
+            (0..instances.len()).filter(is_in).collect()
+        };
+        let eligible = within(&Vec::from_iter(self.split.iter().filter(|subset| subset.weight > 0)));
+        let mut preferred = within(subset.map(|at| &self.split[at]).as_slice());
+        if key.is_some() {
+            let rank = |at: &usize| {
+                let Instance { node, name, healthy, .. } = instances[*at];
+                (healthy, hash(seed, [node.as_bytes(), name.as_bytes()]))
+            };
+            preferred = preferred.into_iter().max_by_key(rank).into_iter().collect();
+        }
+        (!eligible.is_empty()).then(|| Selection { subset: subset.unwrap_or(0), preferred, eligible })
+    }
+}
+
+/// FNV-1a with the finalizer of SplitMix64. Nodes of all releases must agree on it.
+fn hash<'a>(seed: u64, parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
+    let bytes = parts.into_iter().flat_map(|part| part.iter().chain(&[0xff]));
+    let hash = bytes.fold(seed ^ 0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    });
+    let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    hash ^ (hash >> 31)
+}
+
+impl fmt::Display for Subset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let labels: Vec<_> = self.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        write!(f, "{{{}}}", labels.join(", "))
+    }
+}
+
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts: Vec<_> =
+            (self.split.iter().map(|subset| format!("{subset} with weight {}", subset.weight)))
+                .chain(self.hash_on.iter().map(|header| format!("hash on {header}")))
+                .chain(self.timeout.map(|timeout| format!("timeout {timeout:?}")))
+                .chain(
+                    self.idempotent.map(|idempotent| {
+                        if idempotent { "idempotent" } else { "not idempotent" }.to_owned()
+                    }),
+                )
+                .collect();
+        write!(
+            f,
+            "line {} of the policy{}{}",
+            self.line,
+            if parts.is_empty() { "" } else { ": " },
+            parts.join("; ")
+        )
+    }
+}

@@ -1,0 +1,127 @@
+use super::*;
+use crate::{Scope, testing::cluster};
+use proptest::prelude::*;
+use rand::{SeedableRng as _, rngs::StdRng};
+
+fn policy(allow: &[&str], via: Option<&str>) -> Policy {
+    let allow = allow.iter().map(|who| who.parse().expect("a caller")).collect();
+    let via = via.map(|via| vec![via.parse().expect("a glob")]);
+    let mut policy = Policy { default_deny: true, ..Policy::default() };
+    policy.access.push(&"shop.*".parse().expect("a scope"), Rule { line: 7, allow, via });
+    policy
+}
+
+#[test]
+fn a_certificate_is_believed_only_from_coordinators_listed_nodes_and_its_holder() {
+    let decide = |via, who: &str, forwarder: &str| {
+        let forwarder: SpiffeId = format!("spiffe://{}/{forwarder}", cluster()).parse().unwrap();
+        as_caller(&who.parse().unwrap(), &cluster(), |caller| {
+            policy(&["admin", "node"], via)
+                .decide(&Requester { forwarded_by: Some(&forwarder), ..*caller }, "shop.A/B")
+        })
+    };
+    assert_eq!(decide(None, "admin", "coordinator/c1"), Verdict::Allowed(7));
+    assert_eq!(decide(None, "admin", "worker/gateway-1"), Verdict::Doubted(7));
+    assert_eq!(decide(Some("gateway-*"), "admin", "worker/gateway-1"), Verdict::Allowed(7));
+    assert_eq!(decide(Some("gateway-*"), "admin", "coordinator/c1"), Verdict::Doubted(7));
+    assert_eq!(decide(None, "node", "worker/worker"), Verdict::Allowed(7));
+    assert_eq!(decide(None, "node", "worker/other"), Verdict::Doubted(7));
+}
+
+#[test]
+fn a_token_passes_neither_for_a_workload_nor_for_a_subject_that_nobody_vouches_for() {
+    let policy = policy(&["workload:orders", "billing"], None);
+    let decide = |subject: &str, subject_vouched, path| {
+        let principal = &Principal::Token(TokenHolder { subject: subject.parse().unwrap(), jti: "1".into() });
+        policy.decide(
+            &Requester {
+                principal,
+                workload: None,
+                uid: None,
+                forwarded_by: None,
+                in_scope: true,
+                subject_vouched,
+            },
+            path,
+        )
+    };
+    assert_eq!(decide("billing", true, "shop.A/B"), Verdict::Allowed(7));
+    assert_eq!(decide("billing", false, "shop.A/B"), Verdict::Denied(7));
+    assert_eq!(decide("workload:orders", true, "shop.A/B"), Verdict::Denied(7));
+    assert_eq!(decide("billing", true, "bank.A/B"), Verdict::DeniedByDefault);
+}
+
+proptest! {
+    #[test]
+    fn the_index_finds_the_first_rule_that_matches(
+        globs in prop::collection::vec(r"\*|[ab](\.[ab])?\.\*|[ab](\.[ab]){0,2}/[AB*]", 0..8),
+        path in r"[ab](\.[ab]){0,2}/[AB]",
+    ) {
+        let scopes: Vec<Scope> = globs.iter().map(|glob| glob.parse().unwrap()).collect();
+        let mut rules = Rules::default();
+        scopes.iter().enumerate().for_each(|(at, scope)| rules.push(scope, at));
+        prop_assert_eq!(rules.find(&path).copied(), scopes.iter().position(|scope| scope.matches(&path)));
+    }
+
+    #[test]
+    fn a_glob_matches_what_the_globs_that_it_covers_match(outer in "[ab*]{1,4}", inner in "[ab*]{1,4}", fill in "[ab]{0,2}") {
+        let name = inner.replace('*', &fill);
+        let [outer, inner] = [outer, inner].map(|text| text.parse::<NameGlob>().unwrap());
+        prop_assert!(inner.matches(&name));
+        prop_assert!(!outer.covers(&inner) || outer.matches(&name));
+    }
+}
+
+#[test]
+fn a_glob_matches_whole_names() {
+    for (glob, name) in [("web", "web-1"), ("web-*", "my-web-1"), ("*-1", "web-12"), ("ab*ba", "aba")] {
+        assert!(!glob.parse::<NameGlob>().unwrap().matches(name), "{glob} {name}");
+    }
+}
+
+/// The node that each of 10,000 calls prefers. A node is its name, which begins with its release, and whether it is healthy.
+fn spread<'a>(split: &[(&str, u32)], nodes: &[(&'a str, bool)], keyed: bool) -> Vec<Option<&'a str>> {
+    let release = |name: &str| Labels::from([("release".to_owned(), name[..1].to_owned())]);
+    let split =
+        split.iter().map(|(name, weight)| Subset { labels: release(name), weight: *weight }).collect();
+    let (route, none) = (Route { split, ..Route::default() }, Labels::new());
+    let labels: Vec<_> = nodes.iter().map(|(node, _)| release(node)).collect();
+    let instances = nodes.iter().zip(&labels);
+    let instances: Vec<_> = instances
+        .map(|(&(node, healthy), labels)| Instance { node, name: "", labels: [&none, labels], healthy })
+        .collect();
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut call = |key: String| route.select(&instances, keyed.then_some(key.as_bytes()), None, &mut rng);
+    (0..10_000).map(|key| Some(nodes[call(format!("user-{key}"))?.preferred[0]].0)).collect()
+}
+
+fn share(calls: &[Option<&str>], node: &str) -> usize {
+    (calls.iter().filter(|to| **to == Some(node)).count() + 50) / 100
+}
+
+#[test]
+fn subsets_get_their_weights_and_that_of_an_empty_one_goes_to_the_others() {
+    let split = [("b", 75), ("g", 25), ("r", 0)];
+    for keyed in [false, true] {
+        assert!(
+            (24..=26)
+                .contains(&share(&spread(&split, &[("b1", true), ("g1", true), ("r1", true)], keyed), "g1"))
+        );
+        assert_eq!(share(&spread(&split, &[("g1", true), ("r1", true)], keyed), "g1"), 100);
+        assert_eq!(share(&spread(&split, &[("b1", false), ("g1", true)], keyed), "g1"), 100);
+        assert_eq!(share(&spread(&split, &[("b1", false), ("r1", true)], keyed), "b1"), 100);
+        assert_eq!(spread(&split, &[("r1", true), ("x1", true)], keyed)[0], None);
+    }
+}
+
+#[test]
+fn only_the_keys_of_a_lost_instance_move_and_the_order_of_instances_is_irrelevant() {
+    let before = spread(&[], &[("a", true), ("b", true), ("c", true), ("d", true)], true);
+    assert!(["a", "b", "c", "d"].iter().all(|node| (23..=27).contains(&share(&before, node))));
+    let after = spread(&[], &[("d", true), ("c", true), ("a", true)], true);
+    assert!(before.iter().zip(&after).all(|(before, after)| before == after || *before == Some("b")));
+    assert_eq!(after, spread(&[], &[("a", true), ("b", false), ("c", true), ("d", true)], true));
+    let [small, large] =
+        [5, 50].map(|weight| spread(&[("b", 95), ("g", weight)], &[("b1", true), ("g1", true)], true));
+    assert!(small.iter().zip(&large).all(|(small, large)| small == large || *large == Some("g1")));
+}

@@ -1,0 +1,208 @@
+//! Applies a route of the cluster's policy to the endpoints of a call, and explains the result.
+//!
+//! The entry node chooses among the instances of all nodes, and the provider among its own by the same function.
+
+use super::{Router, retry::Endpoints};
+use crate::registry::{Endpoint, LocalServices, Method};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use p2p_core::{
+    NodeId,
+    balancer::{Condition, Gate},
+    gossip::View,
+    policy::{Instance, Labels, Route},
+};
+use p2p_proto::v1::{ExplainedEndpoint, ServiceState};
+use p2p_runtime::error::{Fault, Reason};
+use std::{sync::Arc, time::Instant};
+
+/// Tells the provider that the call follows a route, and which subset of its split was drawn.
+pub(super) const SUBSET: HeaderName = HeaderName::from_static("p2p-subset");
+
+static NO_LABELS: Labels = Labels::new();
+
+/// The endpoints that a route leaves to a call.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// Whether the service inside this node takes it.
+    pub(super) in_process: bool,
+    local: Vec<Arc<Endpoint>>,
+    remote: Vec<Arc<Endpoint>>,
+    near: usize,
+    preferred: Vec<bool>,
+}
+
+impl Plan {
+    pub(super) fn endpoints(&self) -> Endpoints<'_> {
+        Endpoints { local: &self.local, remote: &self.remote, near: self.near, preferred: &self.preferred }
+    }
+}
+
+/// All instances that take calls of a method.
+struct Instances<'a> {
+    all: Vec<Instance<'a>>,
+    /// The index of each one's endpoint; `None` for the service inside this node.
+    endpoint: Vec<Option<usize>>,
+}
+
+impl<'a> Instances<'a> {
+    fn of(
+        here: &'a NodeId,
+        method: &Method,
+        endpoints: Endpoints<'a>,
+        view: &'a View,
+        local: &'a LocalServices,
+    ) -> Self {
+        let (now, mut found) = (Instant::now(), Self { all: Vec::new(), endpoint: Vec::new() });
+        let mut add = |endpoint: Option<usize>, node: &'a NodeId, name, labels| {
+            let of_node = view.members.get(node).map_or(&NO_LABELS, |member| &member.records.node.labels);
+            let healthy =
+                endpoint.is_none_or(|at| !matches!(endpoints.get(at).candidate(now).gate, Gate::Shut { .. }));
+            found.all.push(Instance { node: node.as_str(), name, labels: [labels, of_node], healthy });
+            found.endpoint.push(endpoint);
+        };
+        let service = method.info.path.service();
+        if method.local.as_ref().is_some_and(|local| local.process.is_none()) {
+            add(None, here, "", local.get(service).map_or(&NO_LABELS, |service| &service.labels));
+        }
+        for (at, endpoint) in endpoints.local.iter().enumerate() {
+            let services = [service, endpoint.service()].into_iter().filter_map(|name| local.get(name));
+            let process =
+                services.flat_map(|it| &it.processes).find(|it| Arc::ptr_eq(&it.endpoint, endpoint));
+            let (name, labels) =
+                process.map_or(("", &NO_LABELS), |it| (it.offer.instance.as_str(), &it.offer.labels));
+            add(Some(at), here, name, labels);
+        }
+        for (at, endpoint) in (endpoints.local.len()..).zip(endpoints.remote) {
+            let member = view.members.get(&endpoint.node);
+            let record = member.and_then(|member| member.records.services.get(endpoint.service()));
+            let instances = record.map_or(&[][..], |record| &record.instances);
+            if instances.is_empty() {
+                add(Some(at), &endpoint.node, "", record.map_or(&NO_LABELS, |record| &record.labels));
+            }
+            let any_serves = instances.iter().any(|instance| instance.state() == ServiceState::Serving);
+            for instance in instances.iter().filter(|it| !any_serves || it.state() == ServiceState::Serving) {
+                add(Some(at), &endpoint.node, &instance.name, &instance.labels);
+            }
+        }
+        found
+    }
+}
+
+impl Router {
+    /// Narrows `endpoints` by `route`. `drawn` is the entry node's [`SUBSET`], if this is the provider.
+    pub(super) fn plan(
+        &self,
+        route: &Route,
+        method: &Method,
+        endpoints: Endpoints<'_>,
+        drawn: Option<usize>,
+        headers: &mut HeaderMap,
+    ) -> Result<Plan, Fault> {
+        let (view, local) = (self.registry.members(), self.registry.local());
+        let instances = Instances::of(self.registry.node(), method, endpoints, &view, &local);
+        let key = route.hash_on.as_ref().and_then(|name| headers.get(name)).map(HeaderValue::as_bytes);
+        let Some(selection) = route.select(&instances.all, key, drawn, &mut rand::rng()) else {
+            let path = &method.info.path;
+            return Err(match (drawn, instances.all.is_empty()) {
+                (Some(_), _) => self.not_provided(path.as_str()),
+                (None, true) => self.registry.no_provider(path),
+                (None, false) => Fault::new(
+                    Reason::NoProvider,
+                    format!(
+                        "no provider of {path} has the labels of its route; see `p2pctl rpc explain {path}`"
+                    ),
+                ),
+            });
+        };
+        let mut plan = Plan::default();
+        let mut is_preferred = vec![None; endpoints.local.len() + endpoints.remote.len()];
+        for (instances_of, preferred) in [(&selection.eligible, false), (&selection.preferred, true)] {
+            for instance in instances_of {
+                match instances.endpoint[*instance] {
+                    Some(at) => is_preferred[at] = Some(preferred),
+                    None => plan.in_process = preferred,
+                }
+            }
+        }
+        for (at, preferred) in is_preferred.into_iter().enumerate().filter_map(|(at, it)| Some((at, it?))) {
+            let tier = endpoints.tier(at);
+            if tier == 0 { &mut plan.local } else { &mut plan.remote }.push(endpoints.get(at).clone());
+            plan.near += usize::from(tier == 1);
+            plan.preferred.push(preferred);
+        }
+        if !plan.in_process && !plan.remote.is_empty() {
+            headers.insert(SUBSET, selection.subset.into());
+        }
+        Ok(plan)
+    }
+
+    /// Each instance of the method's service, with why calls that enter here go there or not.
+    #[doc(hidden)]
+    pub fn explain(&self, method: &Method, route: Option<&Route>) -> Vec<ExplainedEndpoint> {
+        let (view, local) = (self.registry.members(), self.registry.local());
+        let processes = method.local.as_ref().map_or(&[][..], |_| &method.instances);
+        let endpoints =
+            Endpoints { local: processes, remote: &method.providers, near: method.near, preferred: &[] };
+        let Instances { all, endpoint } =
+            Instances::of(self.registry.node(), method, endpoints, &view, &local);
+        let unrouted = Route::default();
+        let route = route.unwrap_or(&unrouted);
+        let usable: Vec<_> = route.usable(&all).into_iter().map(|at| &route.split[at]).collect();
+        let total: f64 = usable.iter().map(|subset| f64::from(subset.weight)).sum();
+        let tier = |at: usize| endpoint[at].map_or(0, |at| endpoints.tier(at));
+        let rank = |at: usize| (!all[at].healthy, if route.hash_on.is_some() { 0 } else { tier(at) });
+        let explain = |at: usize| {
+            let subset = usable.iter().find(|subset| subset.contains(&all[at]));
+            let rivals =
+                (0..all.len()).filter(|other| subset.is_none_or(|subset| subset.contains(&all[*other])));
+            let is_best = rivals.map(rank).min() == Some(rank(at));
+            let place = ["at this node", "in this zone", "at another node"][tier(at)];
+            match (endpoint[at].filter(|_| !all[at].healthy).map(|at| endpoints.get(at).condition()), subset)
+            {
+                (Some(Condition::Responsive), _) => {
+                    (false, "ejected because its calls fail; a last resort".to_owned())
+                }
+                (Some(condition), _) => (false, format!("{}; a last resort", condition.word())),
+                (None, None) if !route.split.is_empty() => {
+                    (false, "in no subset that has a weight".to_owned())
+                }
+                (None, _) if !is_best => (false, format!("{place}; a nearer one is healthy")),
+                (None, None) => (true, format!("healthy, {place}")),
+                (None, Some(subset)) => {
+                    let share = f64::from(subset.weight) * 100.0 / total;
+                    (
+                        true,
+                        format!(
+                            "healthy, {place}; {subset} gets {} % of the calls",
+                            (share * 10.0).round() / 10.0
+                        ),
+                    )
+                }
+            }
+        };
+        let row = |node: &str, instance: &str, (chosen, reason)| ExplainedEndpoint {
+            node_id: node.to_owned(),
+            instance: instance.to_owned(),
+            chosen,
+            reason,
+        };
+        let mut rows: Vec<_> =
+            (0..all.len()).map(|at| row(all[at].node, all[at].name, explain(at))).collect();
+        for (node, member) in &view.members {
+            let Some(record) = member.records.services.get(method.info.path.service()) else { continue };
+            let named = record.instances.iter().map(|instance| (instance.name.as_str(), instance.state()));
+            for (name, state) in named.chain(record.instances.is_empty().then(|| ("", record.state()))) {
+                let reason = match state {
+                    _ if all.iter().any(|it| it.node == node.as_str() && it.name == name) => continue,
+                    _ if !member.may_serve() => "its node is down or has left",
+                    ServiceState::Serving => "it does not provide this method",
+                    ServiceState::Draining => "it is draining",
+                    ServiceState::Disabled => "it is disabled",
+                    ServiceState::NotServing | ServiceState::Unspecified => "it is not serving",
+                };
+                rows.push(row(node.as_str(), name, (false, reason.to_owned())));
+            }
+        }
+        rows
+    }
+}

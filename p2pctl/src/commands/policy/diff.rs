@@ -1,0 +1,56 @@
+//! `p2pctl policy diff`
+
+use crate::{
+    error::{Exit, Outcome},
+    output::{Output, printable},
+    session::Session,
+};
+use clap::Args;
+use p2p_proto::v1::{GetPolicyRequest, PolicyInfo};
+use serde::Serialize;
+use std::{path::PathBuf, time::Duration};
+
+/// After this time, a diff is finished roughly.
+const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Shows what applying a policy file would change
+///
+/// Use it to review a change. It checks the file like `policy check`, and changes nothing. Pass the version that it names to
+/// `policy apply --base-version`, so that nobody else's change is overwritten in between.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl policy diff config/policy.yaml
+  p2pctl policy diff config/policy.yaml -o json")]
+pub(crate) struct DiffArgs {
+    /// The policy in YAML; - for stdin
+    file: PathBuf,
+}
+
+/// The structured output.
+#[derive(Serialize)]
+struct Compared<'a> {
+    base_version: u64,
+    diff: &'a str,
+}
+
+/// Runs the verb.
+pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let document = super::check::read(&args.file)?;
+    let connection = session.connect().await?;
+    let base = session.answer(connection.policy(GetPolicyRequest::default())).await?;
+    let diff = unified(&base, &document, &args.file.display().to_string());
+    if diff.is_empty() {
+        output.note(&format!("The file is the same as version {}.", base.version));
+    }
+    output
+        .object("PolicyDiff", &Compared { base_version: base.version, diff: &diff }, |_| printable(&diff))?;
+    Ok(Exit::Success)
+}
+
+/// The unified diff from `base` to `document`; empty if they are the same.
+pub(super) fn unified(base: &PolicyInfo, document: &str, name: &str) -> String {
+    let diff =
+        similar::TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(base.document.as_str(), document);
+    diff.unified_diff().header(&format!("version {}", base.version), name).to_string()
+}

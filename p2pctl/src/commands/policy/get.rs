@@ -1,0 +1,48 @@
+//! `p2pctl policy get`
+
+use crate::{
+    error::{Exit, Failure, Outcome},
+    output::{
+        Output, printable,
+        time::{relative, unix_now},
+    },
+    session::Session,
+};
+use clap::Args;
+use p2p_proto::v1::GetPolicyRequest;
+
+/// Prints the policy that a node holds
+///
+/// Use it to edit the policy in force: the document goes to stdout as it was applied, and its version and the number of
+/// nodes that enforce it to stderr.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl policy get
+  p2pctl policy get -o json")]
+pub(crate) struct GetArgs {
+    /// Print the version that lost to one applied on the other side of a partition
+    #[arg(long)]
+    discarded: bool,
+}
+
+/// Runs the verb.
+pub(super) async fn run(args: &GetArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let connection = session.connect().await?;
+    let info = session.answer(connection.policy(GetPolicyRequest { discarded: args.discarded })).await?;
+    if info.version == 0 {
+        let none =
+            if args.discarded { "this node has discarded no policy" } else { "the cluster has no policy" };
+        return Err(Failure::not_found(none));
+    }
+    let when = relative(info.applied_at.as_ref(), unix_now());
+    let (version, by) = (info.version, &info.applied_by);
+    output.note(&format!(
+        "Version {version}, applied by {by} {when}; enforced on {} of {} nodes.",
+        info.enforced, info.nodes
+    ));
+    output.object("Policy", &info, |_| {
+        info.document.split('\t').map(printable).collect::<Vec<_>>().join("\t")
+    })?;
+    Ok(Exit::Success)
+}

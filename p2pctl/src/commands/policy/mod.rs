@@ -1,0 +1,29 @@
+//! `p2pctl policy`: the document that says who may call which service, and where calls go.
+
+mod apply;
+mod check;
+mod diff;
+mod get;
+
+use crate::{error::Outcome, output::Output, session::Session};
+use clap::Subcommand;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum PolicyCommand {
+    Apply(apply::ApplyArgs),
+    Get(get::GetArgs),
+    Diff(diff::DiffArgs),
+    Check(check::CheckArgs),
+    Rollback(apply::RollbackArgs),
+}
+
+/// Runs the verb.
+pub(crate) async fn run(command: &PolicyCommand, session: &Session<'_>, output: &Output) -> Outcome {
+    match command {
+        PolicyCommand::Apply(args) => apply::run(args, session, output).await,
+        PolicyCommand::Get(args) => get::run(args, session, output).await,
+        PolicyCommand::Diff(args) => diff::run(args, session, output).await,
+        PolicyCommand::Check(args) => check::run(args, output),
+        PolicyCommand::Rollback(args) => apply::roll_back(args, session, output).await,
+    }
+}

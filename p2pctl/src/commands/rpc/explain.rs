@@ -1,0 +1,62 @@
+//! `p2pctl rpc explain`
+
+use crate::{
+    error::{Exit, Outcome},
+    output::{Output, printable, table::Table},
+    session::Session,
+};
+use clap::Args;
+use p2p_core::{MethodPath, policy::Allow};
+use p2p_proto::v1::ExplainRequest;
+
+/// Says whether a call would be allowed, and where it would go
+///
+/// Use it when a call is denied, or reaches the wrong instance. It shows the deciding rule, the route, and each endpoint with
+/// why it would or would not be chosen, all as the node that you ask sees it. The provider's own `access` can still refuse.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl rpc explain shop.Stock/Get
+  p2pctl rpc explain shop.Stock/Get --as workload:orders")]
+pub(crate) struct ExplainArgs {
+    /// The method, as in shop.Stock/Get
+    method: MethodPath,
+    /// Another caller than you: workload:NAME, admin, node, anonymous, a SPIFFE id, or the subject of a token
+    #[arg(long = "as", value_name = "PRINCIPAL")]
+    principal: Option<Allow>,
+}
+
+/// Runs the verb.
+pub(crate) async fn run(args: &ExplainArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let principal = args.principal.as_ref().map(ToString::to_string).unwrap_or_default();
+    let connection = session.connect().await?;
+    let told = session
+        .answer(connection.explain(ExplainRequest { method: args.method.to_string(), principal }))
+        .await?;
+    output.object("Explanation", &told, |output| {
+        let mut table = Table::new(&["NODE", "INSTANCE", "CHOSEN", "WHY"]);
+        for endpoint in &told.endpoints {
+            let instance = if endpoint.instance.is_empty() { "-" } else { &endpoint.instance };
+            let cells = [
+                endpoint.node_id.as_str(),
+                instance,
+                if endpoint.chosen { "yes" } else { "no" },
+                &endpoint.reason,
+            ];
+            table.row(cells.map(|text| text.to_owned().into()).into());
+        }
+        let verdict = if told.allowed { "may" } else { "may not" };
+        let route = if told.route.is_empty() { "none" } else { &told.route };
+        let head = format!(
+            "{} {verdict} call {} at {}\nrule:  {}\nroute: {route}\n\n",
+            told.principal, args.method, told.node_id, told.reason
+        );
+        printable(&head)
+            + &if told.endpoints.is_empty() {
+                "No node provides it.\n".to_owned()
+            } else {
+                output.render(&table)
+            }
+    })?;
+    Ok(Exit::Success)
+}
