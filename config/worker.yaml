@@ -52,6 +52,13 @@ coordinator_addresses: ["127.0.0.1:8001"]
 # or if the host is on several networks. Default: the address from which the node reaches the others.
 # advertise_addresses: ["10.0.0.5"]
 
+# Whether other nodes cannot connect to this one, as behind NAT without a forwarded port. They then reach it through
+# relays. Not for coordinators.
+# outbound_only: false
+
+# Whether this node relays connections between members that cannot dial each other. It cannot read them.
+# relay_enabled: true
+
 # The maximum number of connections to other nodes that stay open while neither gossip nor a call uses them. Beyond it,
 # the least recently used are closed. A value below 16 costs handshakes.
 # peer_connections_max: 256

@@ -3,8 +3,19 @@
 use prost::Message as _;
 use std::{env, fs, path::PathBuf};
 
-const FILES: [&str; 10] =
-    ["gossip", "cluster", "registry", "rpc", "system", "enrollment", "auth", "revocation", "peer", "policy"];
+const FILES: [&str; 11] = [
+    "gossip",
+    "cluster",
+    "registry",
+    "rpc",
+    "system",
+    "enrollment",
+    "auth",
+    "revocation",
+    "peer",
+    "policy",
+    "relay",
+];
 /// Standard services that no crate provides completely.
 const STANDARD: [&str; 1] = ["grpc/health/v1/health.proto"];
 
@@ -80,6 +91,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "p2p.v1.AccessTokenInfo.may_issue",
             "#[serde(skip_serializing_if = \"Vec::is_empty\")]",
         )
+        .field_attribute(
+            "p2p.v1.NodeInfo.outbound_only",
+            "#[serde(skip_serializing_if = \"std::ops::Not::not\")]",
+        )
+        .field_attribute("p2p.v1.NodeInfo.via", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
+        .field_attribute(
+            "p2p.v1.WhyResponse.outbound_only",
+            "#[serde(skip_serializing_if = \"std::ops::Not::not\")]",
+        )
+        .field_attribute("p2p.v1.WhyResponse.via", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
         .type_attribute("p2p.v1.PolicyInfo", json)
         .field_attribute("p2p.v1.PolicyInfo.applied_at", "#[serde(with = \"crate::json::timestamp\")]")
         .type_attribute("p2p.v1.ExplainResponse", json)

@@ -111,7 +111,9 @@ def serve_mirror(cluster: Cluster, received: list[bytes]) -> Any:
     server = grpc.server(ThreadPoolExecutor(2), [grpc.method_handlers_generic_handler("mirror.Mirror", methods)])
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
-    cluster.p2pctl("services", "register", f"--proto={cluster.directory}/mirror.proto", f"--upstream=http://127.0.0.1:{port}")
+    cluster.p2pctl(
+        "services", "register", f"--proto={cluster.directory}/mirror.proto", f"--upstream=http://127.0.0.1:{port}"
+    )
     return server
 
 
@@ -200,7 +202,9 @@ def check_company_ca(cluster: Cluster) -> None:
     (folder / "certs").mkdir(parents=True)
     new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -addext keyUsage=keyCertSign -subj"
     root = f"{new} /DC=com/DC=example/CN=Root -keyout root.key -out root.pem"
-    issuer = f"{new} /DC=com/DC=example/CN=P2P -keyout certs/ca_key.pem -out certs/ca_cert.pem -CA root.pem -CAkey root.key"
+    issuer = (
+        f"{new} /DC=com/DC=example/CN=P2P -keyout certs/ca_key.pem -out certs/ca_cert.pem -CA root.pem -CAkey root.key"
+    )
     released.run("sh", "-c", f"({root} && {issuer} && p2pctl certs generate --days 7) 2>&1", cwd=folder)
     _, seed = start(cluster, folder, f"{ROOT}/config/coordinator.yaml", "enrolled_certificate_ttl=10s")
     (folder / "token").write_text(as_admin(folder, seed, "cluster", "join-token", "create"))
@@ -210,7 +214,17 @@ def check_company_ca(cluster: Cluster) -> None:
     wait_for(lambda: (folder / "new/cert.pem").read_text() != first, "a renewal", 30, 0.2)
     token = as_admin(folder, seed, "token", "issue", "--subject", "curl", "--scope", "p2p.v1.ClusterService/*")
     for address in seed, joined:
-        curl = ["curl", "-sS", "--fail", "--noproxy", "*", "--cacert", "root.pem", "-H", f"authorization: Bearer {token}"]
+        curl = [
+            "curl",
+            "-sS",
+            "--fail",
+            "--noproxy",
+            "*",
+            "--cacert",
+            "root.pem",
+            "-H",
+            f"authorization: Bearer {token}",
+        ]
         nodes = json.loads(released.run(*curl, f"https://{address}/cluster/nodes", cwd=folder))
         expect(len(nodes["items"]), 2, "members")
     print("company CA: passed", flush=True)
@@ -269,7 +283,10 @@ def main() -> None:
     arguments = parser.parse_args()
     released.enter_grpc_environment()
     folder = Path(arguments.binaries or binaries(True)).resolve()
-    with Cluster(folder, ["entry", "traced", "limited"], {"rate_limit_enabled": False}) as cluster, ThreadPoolExecutor() as pool:
+    with (
+        Cluster(folder, ["entry", "traced", "limited"], {"rate_limit_enabled": False}) as cluster,
+        ThreadPoolExecutor() as pool,
+    ):
         os.environ.update(PATH=f"{folder}:{os.environ['PATH']}", XDG_CONFIG_HOME=cluster.directory)
         os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0")
         Path(cluster.directory, "mirror.proto").write_text(PROTO)

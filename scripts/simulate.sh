@@ -6,6 +6,7 @@
 #   scripts/simulate.sh campaign FIRST..END [NODES]   only these seeds, with NODES nodes or a range FROM..BELOW (3..65)
 #   scripts/simulate.sh figures [SIZES] [LOSS]        CSV with a line for each size (16,64,128,256,512,1000), at LOSS (0.01)
 #   scripts/simulate.sh vast [SIZES] [LOSS]           how fast one change spreads among 10,000 nodes; needs 20 GB of memory
+#   scripts/simulate.sh relays                        1,000 nodes, 90 % of them outbound-only, whose relays restart
 #   scripts/simulate.sh speed                         how long ten minutes of 1,000 nodes take
 #
 # A failing run prints its seed and its last events, and makes the exit code non-zero. scripts/plot_figures.py draws the
@@ -41,6 +42,7 @@ case $what in
         export SIM_SIZES SIM_LOSS
         simulate figures::vast
         ;;
+    relays) simulate relays::a_thousand ;;
     speed) simulate figures::speed ;;
     campaign)
         if [ $# -gt 1 ]; then
@@ -52,5 +54,5 @@ case $what in
             exit "$code"
         fi
         ;;
-    *) echo "simulate.sh: unknown command $what; use campaign, figures, vast or speed, or see --help" >&2; exit 2 ;;
+    *) echo "simulate.sh: unknown command $what; use campaign, figures, vast, relays or speed, or see --help" >&2; exit 2 ;;
 esac

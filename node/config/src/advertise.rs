@@ -10,9 +10,12 @@ const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 
 
 /// The addresses to advertise for a node that listens on `listening`, most preferred first: the configured ones;
 /// otherwise the bound address, unless it is unspecified; otherwise the source address towards a seed or of the default
-/// route; otherwise loopback.
+/// route; otherwise that of an interface; otherwise loopback. An outbound-only node has one that cannot be dialled.
 pub async fn addresses(config: &Config, listening: SocketAddr) -> Vec<SocketAddr> {
     let port = listening.port();
+    if config.outbound_only {
+        return vec![p2p_core::relay::OUTBOUND_ONLY];
+    }
     if !config.advertise_addresses.is_empty() {
         return config.advertise_addresses.iter().map(|address| address.socket_addr(port)).collect();
     }
@@ -22,13 +25,50 @@ pub async fn addresses(config: &Config, listening: SocketAddr) -> Vec<SocketAddr
     let seeds = &config.coordinator_addresses;
     // In parallel, so that silent name servers cost only one timeout.
     let resolved = join_all(seeds.iter().map(resolve)).await.concat();
-    let found = towards_others(listening, seeds, resolved, source_towards);
+    let found =
+        towards_others(listening, seeds, resolved, source_towards).or_else(|| of_interface(listening));
     if found.is_none() {
         p2p_runtime::warn!(
             "no route to other hosts; advertising loopback, which they cannot reach (set advertise_addresses instead)"
         );
     }
     vec![SocketAddr::new(found.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port)]
+}
+
+/// The address to advertise in place of `current`, if the host no longer reaches any of `others` from that.
+#[doc(hidden)]
+pub fn successor(current: IpAddr, listening: SocketAddr, others: &[SocketAddr]) -> Option<IpAddr> {
+    let heard = |target: &SocketAddr| listening.is_ipv6() || target.is_ipv4();
+    let sources: Vec<_> =
+        others.iter().copied().chain([NOWHERE]).filter(heard).filter_map(source_towards).collect();
+    // In a cluster on one host, loopback is right whatever other routes there are.
+    if sources.contains(&current) {
+        return None;
+    }
+    let routed = sources.into_iter().find(|ip| !ip.is_loopback());
+    routed.or_else(|| of_interface(listening).filter(|_| current.is_loopback() || !is_local(current)))
+}
+
+/// Whether this host has the address.
+#[doc(hidden)]
+pub fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).err().is_none_or(|error| error.kind() != std::io::ErrorKind::AddrNotAvailable)
+}
+
+/// The first address of a running interface that others could dial, IPv4 before IPv6.
+fn of_interface(listening: SocketAddr) -> Option<IpAddr> {
+    let running = nix::ifaddrs::getifaddrs()
+        .ok()?
+        .filter(|it| it.flags.contains(nix::net::if_::InterfaceFlags::IFF_RUNNING));
+    let addresses = running.filter_map(|it| it.address).filter_map(|address| {
+        let v4 = address.as_sockaddr_in().map(|it| it.ip()).filter(|ip| !ip.is_link_local());
+        let v6 = address
+            .as_sockaddr_in6()
+            .map(|it| it.ip())
+            .filter(|ip| listening.is_ipv6() && !ip.is_unicast_link_local());
+        v4.map(IpAddr::V4).or(v6.map(IpAddr::V6))
+    });
+    addresses.filter(|ip| !ip.is_loopback()).min_by_key(IpAddr::is_ipv6)
 }
 
 /// The `source` address towards other nodes: that of the route to one of `resolved`, the addresses of `seeds`, or else of
@@ -41,11 +81,17 @@ fn towards_others(
     resolved: Vec<SocketAddr>,
     source: impl Fn(SocketAddr) -> Option<IpAddr>,
 ) -> Option<IpAddr> {
-    let on_one_host = !seeds.is_empty() && seeds.iter().all(says_loopback);
+    let on_one_host = is_on_one_host(seeds);
     // A socket on [::] accepts IPv4, too.
     let heard = |target: &SocketAddr| listening.is_ipv6() || target.is_ipv4();
     let mut sources = resolved.into_iter().chain([NOWHERE]).filter(heard).filter_map(source);
     sources.find(|ip| on_one_host || !ip.is_loopback())
+}
+
+/// Whether `seeds` are those of a cluster on one host.
+#[doc(hidden)]
+pub fn is_on_one_host(seeds: &[SeedAddress]) -> bool {
+    !seeds.is_empty() && seeds.iter().all(says_loopback)
 }
 
 fn says_loopback(seed: &SeedAddress) -> bool {

@@ -55,6 +55,19 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
     {
         check.refuse(&["services"], "an upstream is this node's own listen_socket".to_owned());
     }
+    if parsed.outbound_only == Some(true) {
+        if parsed.coordinator_mode == Some(true) {
+            check.refuse(
+                &["outbound_only"],
+                "hosts must reach a coordinator to join, so it cannot be outbound-only".to_owned(),
+            );
+        } else if parsed.advertise_addresses.as_ref().is_some_and(|addresses| !addresses.is_empty()) {
+            check.refuse(
+                &["outbound_only"],
+                "nobody dials an outbound-only node; remove advertise_addresses".to_owned(),
+            );
+        }
+    }
     check.errors
 }
 

@@ -64,8 +64,16 @@ settings! {
 
     /// The addresses at which other nodes should dial this one: "IP", which implies this node's own port, or
     /// "IP:port". Set it behind NAT or if the host is on several networks. If it is empty, the node
-    /// advertises the address from which it reaches the others. At most 16.
+    /// advertises the address from which it reaches the others, and follows its changes. At most 16.
     advertise_addresses: Vec<AdvertiseAddress> = "[]", at start;
+
+    /// Whether other nodes cannot connect to this one, as behind NAT without a forwarded port. It then stays
+    /// connected to two relays, through which they reach it. Not for coordinators.
+    outbound_only: bool = "false", at start;
+
+    /// Whether this node relays connections between members that cannot dial each other. It cannot read them.
+    /// Turn it off where traffic is scarce or expensive.
+    relay_enabled: bool = "true", at start;
 
     /// The node's location: a rack, data centre or cloud zone. It is shown in the cluster view, and calls
     /// received by this node go to providers in the same zone while there are any. Give nodes that are close

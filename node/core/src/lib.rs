@@ -16,6 +16,7 @@
 //! | [`gossip`] | the engine: membership, records and revocations of one node as one state machine |
 //! | [`wire`] | the frame around a gossip message, and its compression |
 //! | [`balancer`] [`retry`] | choice of provider; the retry budget |
+//! | `relay` | choice of relays |
 //! | [`calls`] | bookkeeping for a peer stream: calls in flight and their credit |
 //! | [`suggest`] | "did you mean": the nearest known name |
 //!
@@ -34,6 +35,8 @@ pub mod policy;
 pub mod principal;
 mod queue;
 pub mod record;
+#[doc(hidden)]
+pub mod relay;
 pub mod retry;
 pub mod revocation;
 pub mod scope;

@@ -23,7 +23,10 @@ use std::{
     task::{Context, Poll},
     time::Duration,
 };
-use tokio::net::TcpStream;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
 use tokio_rustls::TlsConnector;
 use tonic::body::Body;
 
@@ -52,13 +55,13 @@ pub enum DialError {
         address: SocketAddr,
     },
     /// No answer in time.
-    #[error("{address} did not answer within {}s; is a firewall in between?", super::DIAL_TIMEOUT.as_secs())]
+    #[error("{} did not answer within {}s; is a firewall in between?", shown(address), super::DIAL_TIMEOUT.as_secs())]
     Timeout {
         /// The dialled address.
         address: SocketAddr,
     },
     /// The network failed.
-    #[error("{address} cannot be reached: {error}")]
+    #[error("{} cannot be reached: {error}", shown(address))]
     Network {
         /// The dialled address.
         address: SocketAddr,
@@ -91,6 +94,14 @@ pub enum DialError {
         /// The node that answered.
         found: NodeId,
     },
+}
+
+fn shown(address: &SocketAddr) -> String {
+    if *address == p2p_core::relay::OUTBOUND_ONLY {
+        "the outbound-only node".to_owned()
+    } else {
+        address.to_string()
+    }
 }
 
 impl DialError {
@@ -131,6 +142,7 @@ pub struct PeerConnection {
     pub(super) caller: Arc<Connection>,
     /// The peer stream over this connection.
     pub(super) stream: Arc<Slot>,
+    via: Option<NodeId>,
 }
 
 impl PeerConnection {
@@ -145,6 +157,16 @@ impl PeerConnection {
     /// Limits the connection's validity to `expires`, the end of this node's own certificate.
     pub(super) fn until(self, expires: UnixTime) -> Self {
         Self { expires: self.expires.min(expires), ..self }
+    }
+
+    pub(super) fn through(self, relay: NodeId) -> Self {
+        Self { via: Some(relay), ..self }
+    }
+
+    /// The relay that carries it, if any.
+    #[doc(hidden)]
+    pub fn via(&self) -> Option<&NodeId> {
+        self.via.as_ref()
     }
 
     /// Whether it is in use: by a gossip stream, or a call.
@@ -219,22 +241,27 @@ pub async fn dial(
     config: Arc<rustls::ClientConfig>,
     live: &Live,
 ) -> Result<PeerConnection, DialError> {
-    dial_for(false, address, config, live).await
+    handshake(false, address, connect(address).await?, config, live).await
 }
 
-/// [`dial`], which tells the peer whether the connection is only for `gossip`.
-pub(super) async fn dial_for(
-    gossip: bool,
-    address: SocketAddr,
-    config: Arc<rustls::ClientConfig>,
-    live: &Live,
-) -> Result<PeerConnection, DialError> {
+pub(super) async fn connect(address: SocketAddr) -> Result<TcpStream, DialError> {
     let network = |error: io::Error| match error.kind() == io::ErrorKind::ConnectionRefused {
         true => DialError::Refused { address },
         false => DialError::Network { address, error },
     };
     let tcp = TcpStream::connect(address).await.map_err(network)?;
     tcp.set_nodelay(true).map_err(network)?;
+    Ok(tcp)
+}
+
+/// Opens a connection over `tcp`, or a tunnel. Tells the peer whether it is only for `gossip`.
+pub(super) async fn handshake(
+    gossip: bool,
+    address: SocketAddr,
+    tcp: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    config: Arc<rustls::ClientConfig>,
+    live: &Live,
+) -> Result<PeerConnection, DialError> {
     let liveness = Arc::<Liveness>::default();
     let tcp = Tap::through(tcp, Monitored(liveness.clone()));
     let tls_error = |why: String| DialError::Tls { address, why };
@@ -298,6 +325,7 @@ pub(super) async fn dial_for(
         broken,
         caller,
         stream,
+        via: None,
     })
 }
 

@@ -4,12 +4,15 @@
 //! ([`stream`]), that of the main runtime gossip; without call threads, it carries all. It is dialled on first use, by one dialler at a time, within [`DIAL_TIMEOUT`]. The pool drops it when
 //! it breaks, one of its certificates expires or is replaced, or it has been unused for [`IDLE_MAX`]. Beyond
 //! `peer_connections_max` idle connections, the least recently used are dropped. A dropped connection closes once its last call
-//! has ended. One that falls silent is replaced (`liveness`, `recovery`).
+//! has ended. One that falls silent is replaced (`liveness`, `recovery`). A peer that cannot be dialled is reached through a
+//! `relay`.
 
 mod dial;
 #[doc(hidden)]
 pub mod liveness;
 mod recovery;
+#[doc(hidden)]
+pub mod relay;
 mod send;
 mod severable;
 pub mod stream;
@@ -42,7 +45,10 @@ use std::{
     },
     time::{Duration, Instant},
 };
-use tokio::sync::{OwnedMutexGuard, oneshot, watch};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::{OwnedMutexGuard, oneshot, watch},
+};
 
 /// Timeout of a dial: TCP, TLS and the HTTP/2 preface.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,6 +80,10 @@ impl Slot {
 
     fn usable_at(&self, address: SocketAddr, present: &Identity) -> Option<PeerConnection> {
         self.connection().as_ref().filter(|open| open.is_usable_at(address, present)).cloned()
+    }
+
+    fn via(&self) -> Option<NodeId> {
+        self.connection().as_ref()?.via().cloned()
     }
 
     fn is_in_use(&self) -> bool {
@@ -118,6 +128,7 @@ pub struct PeerPool {
     streams: Arc<Streams>,
     view: watch::Sender<Arc<View>>,
     unreachable: watch::Sender<BTreeSet<NodeId>>,
+    relays: relay::Relays,
     open: Gauge,
     dials: Family<DialLabels, Counter>,
 }
@@ -156,6 +167,7 @@ impl PeerPool {
             streams,
             view,
             unreachable,
+            relays: relay::Relays::new(metrics),
             open,
             dials,
         }
@@ -170,6 +182,12 @@ impl PeerPool {
     /// The identity that it dials with.
     pub fn identity(&self) -> &IdentityStore {
         &self.identity
+    }
+
+    /// What it knows about relays.
+    #[doc(hidden)]
+    pub fn relays(&self) -> &relay::Relays {
+        &self.relays
     }
 
     /// Peer streams.
@@ -204,13 +222,23 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
+        self.get_by(node, address, true).await
+    }
+
+    /// [`Self::get`]. A new connection goes through a relay only if it `may_relay`.
+    async fn get_by(
+        self: &Arc<Self>,
+        node: &NodeId,
+        address: SocketAddr,
+        may_relay: bool,
+    ) -> Result<PeerConnection, Arc<DialError>> {
         let place = (node.clone(), address);
         let slot = self.slot(&place);
         if let Some(open) = slot.usable_at(address, &self.identity.current()) {
             return Ok(open);
         }
         let silent = slot.connection().clone().filter(|open| open.liveness().is_silent());
-        let connecting = self.connect(place, slot);
+        let connecting = self.connect(place, slot, may_relay);
         let Some(silent) = silent else { return connecting.await };
         tokio::select! {
             connected = connecting => connected,
@@ -223,6 +251,7 @@ impl PeerPool {
         self: &Arc<Self>,
         place: Place,
         slot: Arc<Slot>,
+        may_relay: bool,
     ) -> Result<PeerConnection, Arc<DialError>> {
         let (asked, address) = (Instant::now(), place.1);
         let failure = slot.dialling.clone().lock_owned().await;
@@ -235,7 +264,7 @@ impl PeerPool {
         // A silent connection may recover before the dial succeeds.
         slot.connection().take_if(|old| !old.liveness().is_silent() || old.liveness().closed.is_cancelled());
         let (result, dialled) = oneshot::channel();
-        tokio::spawn(self.clone().fill(place, slot, failure, result));
+        tokio::spawn(self.clone().fill(place, slot, may_relay, failure, result));
         let panicked = |_| {
             let error = io::Error::other("its dial ended without a result");
             Err(Arc::new(DialError::Network { address, error }))
@@ -248,6 +277,7 @@ impl PeerPool {
         self: Arc<Self>,
         place: Place,
         slot: Arc<Slot>,
+        may_relay: bool,
         mut last: OwnedMutexGuard<Option<Failure>>,
         result: oneshot::Sender<Result<PeerConnection, Arc<DialError>>>,
     ) {
@@ -262,11 +292,15 @@ impl PeerPool {
             }
         };
         // Errors of sending mean that nobody is waiting any more.
-        match liveness::beside(overdue, self.dial(*address)).await.and_then(|dialled| dialled.expect(node)) {
+        match liveness::beside(overdue, self.checked(*address, self.reach(&place, may_relay)))
+            .await
+            .and_then(|dialled| dialled.expect(node))
+        {
             Ok(dialled) => {
                 // A silent connection that has recovered meanwhile stays, with its streams.
                 let dialled = slot.usable_at(*address, &self.identity.current()).unwrap_or(dialled);
                 *slot.connection() = Some(dialled.clone());
+                self.note_path(&dialled);
                 result.send(Ok(dialled)).ok();
             }
             Err(error) => {
@@ -286,7 +320,9 @@ impl PeerPool {
     /// Dials an address whose node is not known, such as a seed's. The returned connection names the node that answered, and
     /// joins the pool.
     pub async fn get_any(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
-        let dialled = self.dial(address).await?;
+        let dialled = self
+            .checked(address, async { self.handshake(address, dial::connect(address).await?).await })
+            .await?;
         if dialled.node == self.identity.current().spiffe().name {
             return Ok(dialled);
         }
@@ -329,11 +365,29 @@ impl PeerPool {
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
     }
 
-    async fn dial(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
+    async fn handshake(
+        &self,
+        address: SocketAddr,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> Result<PeerConnection, DialError> {
         let present = self.identity.current();
         let for_gossip = self.gossip_lane.get() == Some(&Lane::current());
-        let dialling =
-            dial::dial_for(for_gossip, address, present.peer_client_config(), self.revocations.live());
+        let dialled = dial::handshake(
+            for_gossip,
+            address,
+            stream,
+            present.peer_client_config(),
+            self.revocations.live(),
+        );
+        Ok(dialled.await?.until(present.not_after()))
+    }
+
+    /// Limits a dial in time, refuses an evicted node, and counts the result.
+    async fn checked(
+        &self,
+        address: SocketAddr,
+        dialling: impl Future<Output = Result<PeerConnection, DialError>>,
+    ) -> Result<PeerConnection, DialError> {
         let is_banned = |dialled: &PeerConnection| {
             let certificate = dialled.caller.certificate.as_ref();
             certificate.is_some_and(|certificate| self.identity.bans().banned_of(certificate).is_some())
@@ -341,7 +395,7 @@ impl PeerPool {
         let result = match tokio::time::timeout(DIAL_TIMEOUT, dialling).await {
             // Checked after the connection was registered: an eviction after this check closes it.
             Ok(Ok(dialled)) if is_banned(&dialled) => Err(DialError::Evicted { address, node: dialled.node }),
-            Ok(result) => result.map(|connection| connection.until(present.not_after())),
+            Ok(result) => result,
             Err(_elapsed) => Err(DialError::Timeout { address }),
         };
         let word = result.as_ref().map_or_else(DialError::word, |_| "ok");

@@ -86,6 +86,12 @@ impl Liveness {
         }
     }
 
+    pub(crate) async fn fell_silent(&self) {
+        while !self.is_silent() {
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
     pub(crate) fn is_monitored(&self) -> bool {
         self.monitored.load(Relaxed)
     }

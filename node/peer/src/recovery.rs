@@ -40,6 +40,7 @@ impl PeerPool {
     pub fn follow(self: &Arc<Self>, view: &Arc<View>) {
         let before = self.view.send_replace(view.clone());
         self.streams.close_earlier(&before, view);
+        self.follow_relays(view);
         self.check_all(|(node, address)| {
             let (Some(known), Some(member)) = (before.members.get(node), view.members.get(node)) else {
                 return false;
@@ -48,6 +49,14 @@ impl PeerPool {
                 && known.state != member.state
                 && known.address == Some(*address)
         });
+    }
+
+    /// Closes all connections, with their calls: the address that they were made from is gone.
+    pub fn sever(&self) {
+        let slots = std::mem::take(&mut *self.slots());
+        for connection in slots.values().filter_map(|slot| slot.connection().take()) {
+            connection.liveness().closed.cancel();
+        }
     }
 
     /// [`Self::get`] for a call: a peer that does not respond is reported as [unreachable](Self::unreachable).
@@ -90,7 +99,7 @@ impl PeerPool {
     }
 
     /// Probes the connections of all lanes to the places that are `in_doubt`.
-    fn check_all(self: &Arc<Self>, in_doubt: impl Fn(&Place) -> bool) {
+    pub(crate) fn check_all(self: &Arc<Self>, in_doubt: impl Fn(&Place) -> bool) {
         let slots: Vec<_> = self
             .slots()
             .iter()
@@ -108,7 +117,7 @@ impl PeerPool {
         }
     }
 
-    fn monitor(self: &Arc<Self>, connection: &PeerConnection) {
+    pub(crate) fn monitor(self: &Arc<Self>, connection: &PeerConnection) {
         if !connection.liveness().is_monitored() {
             self.monitor_with(
                 connection.liveness(),
@@ -135,6 +144,7 @@ impl PeerPool {
         }
         // What has cut off one connection has probably cut off those of the other lanes.
         self.check_all(|other| other == place);
+        self.relays.relink.send(place.0.clone()).ok();
         let (pool, place) = (self.clone(), place.clone());
         tokio::spawn(async move {
             let connected = async {
@@ -151,7 +161,7 @@ impl PeerPool {
     }
 
     /// Waits until the cluster knows no running node at `place`.
-    async fn gone(&self, (node, address): &Place) {
+    pub(crate) async fn gone(&self, (node, address): &Place) {
         let is_gone = |view: &Arc<View>| {
             view.members.get(node).is_none_or(|member| {
                 matches!(member.state, MemberState::Down | MemberState::Left)

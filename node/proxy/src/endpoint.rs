@@ -11,7 +11,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -49,6 +49,8 @@ pub struct Endpoint {
     service: Option<ServiceName>,
     /// Calls from here that have not been answered completely.
     in_flight: AtomicUsize,
+    /// Whether calls from here go through a relay.
+    pub(crate) relayed: AtomicBool,
     standing: Mutex<Standing>,
     /// The origin of its [`Moment`]s.
     known_since: Instant,
@@ -82,6 +84,7 @@ impl Endpoint {
             transport: Transport::Peer,
             service: None,
             in_flight: AtomicUsize::new(0),
+            relayed: AtomicBool::new(address == p2p_core::relay::OUTBOUND_ONLY),
             standing: Mutex::default(),
             known_since: Instant::now(),
             ejections: Counter::default(),
@@ -96,6 +99,10 @@ impl Endpoint {
     /// The service or pattern under which it is published.
     pub(crate) fn service(&self) -> &str {
         self.service.as_ref().map_or("", ServiceName::as_str)
+    }
+
+    pub(crate) fn is_relayed(&self) -> bool {
+        self.relayed.load(Ordering::Relaxed)
     }
 
     /// Whether it responds.

@@ -374,7 +374,7 @@ impl NodeBuilder {
             (identity, issuer.clone(), anchors.clone()),
             gossip.clone(),
             registry.clone(),
-            advertised,
+            (advertised, config.relay_enabled),
             spoken_of,
             policy.standing(),
             &metrics,
@@ -416,6 +416,9 @@ impl NodeBuilder {
         node.follow_signers(verifier, signer_file);
         node.remember_services(prepared.known_services);
         node.rotate_signers().await?;
+        if !alone {
+            node.stay_reachable(config);
+        }
         node.follow_policy(policy, wait).await;
         tracing::info!(
             node = %own_id.name,

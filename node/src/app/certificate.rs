@@ -80,7 +80,7 @@ async fn revive(
 
 /// Names for a coordinator's next certificate, in addition to those in the present one.
 pub(super) fn names(config: &Config, advertised: &[SocketAddr]) -> Vec<San> {
-    let advertised = advertised.iter().map(|address| San::Ip(address.ip()));
+    let advertised = advertised.iter().filter(|_| !config.outbound_only).map(|address| San::Ip(address.ip()));
     configured::names(config).into_iter().chain(advertised).collect()
 }
 

@@ -15,6 +15,7 @@
 //! | `run` | a node as a process: configuration, signals, exit codes |
 //! | `arguments` | the command line of that process |
 
+mod address;
 mod arguments;
 pub mod builder;
 mod certificate;

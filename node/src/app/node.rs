@@ -101,9 +101,13 @@ impl Node {
         self.parts.listening
     }
 
-    /// The address that it advertises to others.
+    /// The address that it advertises to others; for an outbound-only node, the one on which it listens.
     pub fn advertised(&self) -> SocketAddr {
-        self.parts.publisher.advertised().unwrap_or(self.parts.listening)
+        self.parts
+            .publisher
+            .advertised()
+            .filter(|address| *address != p2p_core::relay::OUTBOUND_ONLY)
+            .unwrap_or(self.parts.listening)
     }
 
     /// The cluster as the node sees it, and its changes.
@@ -127,6 +131,17 @@ impl Node {
         self.background.push(tokio::spawn(keeper.clone().run(wait)));
         self.background.push(tokio::spawn(publish::follow_policy(self.parts.publisher.clone())));
         keeper.started().await;
+    }
+
+    /// Starts to keep relays, or to follow the host's address.
+    pub(super) fn stay_reachable(&mut self, config: Config) {
+        let NodeParts { listening, publisher, gossip, .. } = &self.parts;
+        self.background.push(tokio::spawn(super::address::stay_reachable(
+            config,
+            *listening,
+            publisher.clone(),
+            gossip.clone(),
+        )));
     }
 
     /// Starts to save the names of the cluster's services.
@@ -263,15 +278,17 @@ async fn one_ended(tasks: &mut FuturesUnordered<JoinHandle<()>>) {
 
 /// Keeps the registry's endpoints, and the connections to them, in sync with the cluster.
 async fn follow_cluster(registry: Arc<Registry>, pool: Arc<PeerPool>, mut view: watch::Receiver<Arc<View>>) {
-    let mut unreachable = pool.unreachable();
+    let (mut unreachable, mut detours) = (pool.unreachable(), pool.relays().detours());
     loop {
         let now = view.borrow_and_update().clone();
         pool.follow(&now);
         let nodes = unreachable.borrow_and_update().clone();
+        registry.set_detoured(detours.borrow_and_update().keys().cloned().collect());
         registry.update_with_unreachable(now, nodes);
         let changed = tokio::select! {
             changed = view.changed() => changed,
             changed = unreachable.changed() => changed,
+            changed = detours.changed() => changed,
         };
         if changed.is_err() {
             return;

@@ -10,7 +10,11 @@ use crate::{
 };
 use bytes::Bytes;
 use p2p_cluster::policy::Standing;
-use p2p_core::record::{OwnRecords, Refusal};
+use p2p_core::{
+    policy,
+    record::{OwnRecords, Refusal},
+    relay,
+};
 use p2p_proto::v1::{NodeRecord, TokenSigner};
 use prometheus_client::metrics::gauge::Gauge;
 use std::{
@@ -45,7 +49,8 @@ pub(super) struct Publisher {
     pub(super) anchors: Arc<Anchors>,
     gossip: Gossip,
     registry: Arc<Registry>,
-    advertised: Vec<SocketAddr>,
+    advertised: std::sync::Mutex<Vec<SocketAddr>>,
+    relay_enabled: bool,
     /// The node's zone and labels.
     spoken_of: std::sync::Mutex<(String, Labels)>,
     policy: watch::Receiver<Standing>,
@@ -59,7 +64,7 @@ impl Publisher {
         (identity, issuer, anchors): (Arc<IdentityStore>, Arc<Issuer>, Arc<Anchors>),
         gossip: Gossip,
         registry: Arc<Registry>,
-        advertised: Vec<SocketAddr>,
+        (advertised, relay_enabled): (Vec<SocketAddr>, bool),
         spoken_of: (String, Labels),
         policy: watch::Receiver<Standing>,
         metrics: &Metrics,
@@ -88,7 +93,8 @@ impl Publisher {
             anchors,
             gossip,
             registry,
-            advertised,
+            advertised: advertised.into(),
+            relay_enabled,
             spoken_of: spoken_of.into(),
             policy,
             expiry,
@@ -97,7 +103,16 @@ impl Publisher {
     }
 
     pub(super) fn advertised(&self) -> Option<SocketAddr> {
-        self.advertised.first().copied()
+        self.addresses().first().copied()
+    }
+
+    fn addresses(&self) -> std::sync::MutexGuard<'_, Vec<SocketAddr>> {
+        self.advertised.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Advertises `address` from the next publication on. Returns the one before.
+    pub(super) fn move_to(&self, address: SocketAddr) -> Option<SocketAddr> {
+        std::mem::replace(&mut *self.addresses(), vec![address]).first().copied()
     }
 
     /// Publishes this node's record and services, with the identity in force.
@@ -111,16 +126,20 @@ impl Publisher {
         let signers = signers
             .map(|chain| TokenSigner { certificate_chain: chain.into_iter().map(Bytes::from).collect() });
         let (zone, labels) = self.spoken_of.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let outbound_only = self.advertised() == Some(relay::OUTBOUND_ONLY);
+        let relays = (self.relay_enabled && !outbound_only).then_some(relay::RELAY);
         let node = NodeRecord {
             certificate_chain: identity.chain_der().iter().map(|der| Bytes::copy_from_slice(der)).collect(),
-            addresses: self.advertised.iter().map(ToString::to_string).collect(),
+            addresses: self.addresses().iter().filter(|_| !outbound_only).map(ToString::to_string).collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             zone,
             labels: labels.as_map().clone(),
             leaving: false,
             token_signers: signers.collect(),
             bundle_serial: self.anchors.serial(),
-            features: vec![p2p_core::policy::FEATURE.to_owned()],
+            features: [policy::FEATURE, relay::TUNNEL].into_iter().chain(relays).map(str::to_owned).collect(),
+            outbound_only,
+            relays: self.gossip.pool().relays().homes().borrow().iter().map(ToString::to_string).collect(),
             policy: self.policy.borrow().enforced.clone(),
         };
         self.gossip.publish(OwnRecords { node, services: self.registry.records() }).await

@@ -9,6 +9,7 @@ use p2p_proto::{
     v1::{Leg, MemberState},
 };
 use std::{net::SocketAddr, sync::Arc, time::Duration};
+use tokio::sync::watch;
 
 /// Timeout for all members together.
 const WALK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,7 +28,8 @@ pub(super) struct Walk {
 }
 
 /// Calls every other member that has neither left nor been evicted.
-pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, view: &View) -> Walk {
+pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, views: &watch::Receiver<Arc<View>>) -> Walk {
+    let view = views.borrow().clone();
     let members = view.members.iter().filter(|(node, member)| {
         *node != own && !member.evicted && !matches!(member.state, MemberState::Left)
     });
@@ -39,8 +41,17 @@ pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, view: &View) -> Wal
         let limit = deadline.min(tokio::time::Instant::now() + ANSWER_TIMEOUT);
         let answered = tokio::time::timeout_at(limit, ask(pool, &node, address)).await;
         let answered = answered.unwrap_or_else(|_elapsed| Err("no answer in time".to_owned()));
+        // One that is still alive after it has not answered is running: gossip hears from it on other paths.
+        let now = views.borrow().members.get(&node).map(|member| member.state);
+        let state = now.filter(|_| answered.is_err()).unwrap_or(state);
+        let address = address.filter(|address| *address != p2p_core::relay::OUTBOUND_ONLY);
         let address = address.map(|address| address.to_string()).unwrap_or_default();
-        leg(node, address, state, answered)
+        let detour = pool.relays().detours().borrow().get(&node).map(ToString::to_string);
+        match detour.filter(|_| answered.is_ok()) {
+            Some(via) => leg(node, address, state, Err("no direct connection".to_owned()))
+                .map(|leg| Leg { via, ..leg }),
+            None => leg(node, address, state, answered),
+        }
     });
     let mut broken: Vec<Leg> =
         stream::iter(legs).buffer_unordered(AT_ONCE).filter_map(std::future::ready).collect().await;
@@ -55,6 +66,7 @@ fn leg(node: NodeId, address: String, state: MemberState, answered: Result<(), S
         address,
         state: state.into(),
         reason: answered.err().unwrap_or_default(),
+        via: String::new(),
     })
 }
 

@@ -57,9 +57,9 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
         let config = config.clone();
         tokio::task::spawn_blocking(move || files::all(&config, role, file.as_deref()))
     };
-    let view = gossip.view().borrow().clone();
+    let views = gossip.view();
     let (on_disk, drift, legs) =
-        tokio::join!(on_disk, running.reload(true), legs::walk(gossip.pool(), node, &view));
+        tokio::join!(on_disk, running.reload(true), legs::walk(gossip.pool(), node, &views));
 
     let mut findings = on_disk.unwrap_or_default();
     findings.extend(drift.ok().and_then(|answer| drifted(&answer, running)));

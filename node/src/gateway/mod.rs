@@ -6,7 +6,7 @@
 //! | `GET /livez` | anybody | 200 while the process lives |
 //! | `GET /readyz` | anybody | 200 while it accepts calls, otherwise 503; `?verbose` lists each check |
 //! | `GET /health` | anybody; details for members | `healthy`, `degraded`, or 503; `?callers` lists who calls which service |
-//! | `GET /metrics` | anybody, or members (`metrics_require_auth`) | Prometheus text or OpenMetrics, gzip if asked for |
+//! | `GET /metrics` | anybody, or members (`metrics_require_auth`) | Prometheus text or OpenMetrics, gzip if asked for; `?node=` for members: those of another |
 //! | `GET /.well-known/jwks.json` | anybody | the keys that verify access tokens (RFC 7517) |
 //! | `GET /cluster/nodes` | members | the members, as in `p2pctl cluster nodes -o json`; filtered by role and state, in pages |
 //! | `GET /cluster/events` | members | the newest events of members, as in `p2pctl cluster events -o json`; of all or of one |
@@ -25,6 +25,7 @@ mod events;
 mod jsonrpc;
 mod metadata;
 mod nodes;
+mod scrape;
 mod targets;
 mod ui;
 
@@ -143,10 +144,16 @@ impl Gateway {
             Endpoint::Livez => Ok(json_answer(StatusCode::OK, &json!({"status": "alive"}))),
             Endpoint::Readyz => Ok(self.ready(request.uri().query())),
             Endpoint::Health => Ok(self.health(caller, request.uri().query())),
-            Endpoint::Metrics => self.metrics(request.headers()).await,
+            Endpoint::Metrics => {
+                let mut query = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
+                match query.find(|(name, node)| name == "node" && node != self.parts.facts.node.as_str()) {
+                    Some((_, node)) => scrape::of_member(&self.parts, caller, &node, request.headers()).await,
+                    None => self.metrics(request.headers()).await,
+                }
+            }
             Endpoint::ClusterNodes => {
                 let query = nodes::Query::parse(request.uri().query().unwrap_or_default())?;
-                let list = query.page(cluster::nodes(&self.parts.gossip.view().borrow()));
+                let list = query.page(cluster::members(&self.parts));
                 packed(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::ClusterEvents => {
@@ -167,6 +174,10 @@ impl Gateway {
             Endpoint::Rpc => jsonrpc::answer_request(&self.parts, caller, request).await,
             Endpoint::Ui => Ok(ui::answer(request.headers())),
         }
+    }
+
+    pub(crate) fn pool(&self) -> &crate::peer::PeerPool {
+        self.parts.gossip.pool()
     }
 
     fn is_ready(&self) -> bool {

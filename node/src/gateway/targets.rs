@@ -10,16 +10,28 @@ use serde_json::{Value, json};
 /// One group for each node: its preferred address, and labels that tell its series from those of others.
 pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
     let group = |node: &NodeInfo| {
-        let address = node.addresses.first()?;
-        let labels = json!({
+        let address = if node.outbound_only { relay_of(node, nodes)? } else { node.addresses.first()? };
+        let mut labels = json!({
             "cluster_id": cluster.to_string(),
             "node_id": node.node_id,
             "role": node.role,
             "zone": node.zone,
         });
+        if node.outbound_only {
+            // Its series stay the same whichever node is asked for them.
+            labels["instance"] = json!(node.node_id);
+            labels["__param_node"] = json!(node.node_id);
+        }
         is_target(node).then(|| json!({"targets": [address], "labels": labels}))
     };
     nodes.iter().filter_map(group).collect()
+}
+
+/// The address of a node to ask for the metrics of an outbound-only one: its relay, or any that is alive.
+fn relay_of<'a>(node: &NodeInfo, nodes: &'a [NodeInfo]) -> Option<&'a String> {
+    let alive =
+        nodes.iter().filter(|other| other.state() == MemberState::Alive && !other.addresses.is_empty());
+    alive.min_by_key(|other| !node.via.contains(&other.node_id))?.addresses.first()
 }
 
 fn is_target(node: &NodeInfo) -> bool {

@@ -25,7 +25,7 @@ impl ClusterService for Cluster {
         &self,
         _request: Request<ListNodesRequest>,
     ) -> Result<Response<ListNodesResponse>, Status> {
-        Ok(Response::new(ListNodesResponse { nodes: nodes(&self.0.gossip.view().borrow()) }))
+        Ok(Response::new(ListNodesResponse { nodes: members(&self.0) }))
     }
 
     async fn get_status(
@@ -67,6 +67,28 @@ pub fn nodes(view: &View) -> Vec<NodeInfo> {
     view.members.iter().map(|(node, member)| node_info(node, member)).collect()
 }
 
+/// [`nodes`], with the relays through which this node reaches them.
+pub(crate) fn members(parts: &Parts) -> Vec<NodeInfo> {
+    let view = parts.gossip.view().borrow().clone();
+    view.members
+        .iter()
+        .map(|(node, member)| NodeInfo { via: via(parts, node, member), ..node_info(node, member) })
+        .collect()
+}
+
+/// The relays through which this node reaches a member.
+pub(super) fn via(parts: &Parts, node: &NodeId, member: &MemberView) -> Vec<String> {
+    let detour = parts.gossip.pool().relays().detours().borrow().get(node).map(ToString::to_string);
+    detour.map_or_else(|| relays(member), |relay| vec![relay])
+}
+
+/// Those that an outbound-only member lists. It may list anything.
+fn relays(member: &MemberView) -> Vec<String> {
+    let listed =
+        member.records.node.relays.iter().filter(|name| member.may_serve() && name.parse::<NodeId>().is_ok());
+    listed.take(3).cloned().collect()
+}
+
 fn node_info(node: &NodeId, member: &MemberView) -> NodeInfo {
     let record = &member.records.node;
     let idle = member.records.services.iter().filter(|(_, service)| service.state() != ServiceState::Serving);
@@ -84,6 +106,8 @@ fn node_info(node: &NodeId, member: &MemberView) -> NodeInfo {
         last_change: Some(timestamp_ms(member.since_unix_ms)),
         cert_expires_at: Some(Timestamp { seconds: member.records.signer.expires_at, nanos: 0 }),
         evicted: member.evicted,
+        outbound_only: record.outbound_only,
+        via: relays(member),
         service_states: idle
             .map(|(name, service)| (name.to_string(), service.state().word().to_owned()))
             .collect(),
@@ -129,6 +153,19 @@ fn problems(parts: &Parts, view: &View) -> Vec<String> {
             "revocations were lost, and no other node has restored them yet: no access token is accepted here"
                 .to_owned(),
         );
+    }
+    let own = view.members.get(&parts.facts.node).map(|own| &own.records.node);
+    if own.is_some_and(|own| own.outbound_only && own.relays.is_empty()) {
+        problems.push(
+            "this outbound-only node is connected to no relay, so other nodes cannot reach it".to_owned(),
+        );
+    }
+    if let Some(address) =
+        own.and_then(|own| own.addresses.first()).filter(|_| parts.gossip.pool().is_undialable())
+    {
+        problems.push(format!(
+            "other nodes cannot connect to this one at {address}; open the port, or set advertise_addresses or outbound_only"
+        ));
     }
     for (node, member) in &view.members {
         match member.state {

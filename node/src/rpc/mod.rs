@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `p2p.v1.GossipService` | nodes | `gossip` |
 //! | `p2p.v1.PeerService` | nodes | `peer` |
+//! | `p2p.v1.RelayService` | nodes | `relay` |
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
 //! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, DeregisterService, SetServiceState | `registry` `services` |
 //! | `p2p.v1.RpcService` | nodes, admins | `call` `broadcast` |
@@ -28,6 +29,7 @@ mod peer;
 pub(crate) mod policy;
 mod reflection;
 mod registry;
+mod relay;
 mod revoke;
 mod services;
 mod settings;
@@ -134,6 +136,8 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         .max_decoding_message_size(MAX_FRAME);
     let peers =
         PeerServiceServer::new(peer::PeerCalls(parts.streams.clone())).max_decoding_message_size(FRAME_MAX);
+    let relay = p2p_proto::v1::relay_service_server::RelayServiceServer::new(relay::Relay::new(parts))
+        .max_decoding_message_size(crate::peer::relay::DATA_MAX + 16);
     let cluster = ClusterServiceServer::new(cluster::Cluster(parts.clone()));
     let registry = RegistryServiceServer::new(registry::Methods(parts.clone()))
         .max_decoding_message_size(MAX_REGISTRATION_BYTES);
@@ -158,6 +162,7 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
     Ok(vec![
         LocalService::new(gossip, ours.clone())?,
         LocalService::new(peers, ours.clone())?,
+        LocalService::new(relay, ours.clone())?,
         LocalService::new(decompressing!(cluster), ours.clone())?,
         LocalService::new(decompressing!(registry), ours.clone())?,
         LocalService::new(decompressing!(call), ours.clone())?,

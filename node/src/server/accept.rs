@@ -17,7 +17,7 @@ use crate::{
     error::{Fault, Reason},
     identity::{GOSSIP_ALPN, IdentityStore, PeerCertificate, explain},
     pace::Paced,
-    peer,
+    peer::{self, relay::Tunnel},
     revocation::LiveConnection,
     shutdown::{Phase, ShutdownWatch},
     tap::Tap,
@@ -203,6 +203,45 @@ async fn prove(
     });
     let tls = handshake.await.map_err(|_elapsed| Refusal::Timeout)??;
     let connection = connection_of(&tls, peer).inspect_err(|_| failures.note(peer.ip()))?;
+    register(server, identity, tls, connection, ticket)
+}
+
+/// Serves a connection that a member has opened through a relay. It has no address: the relay's would pass for its own.
+pub(super) async fn serve_tunnel(
+    server: &Arc<Server>,
+    tunnel: Tunnel,
+    ticket: Arc<Ticket>,
+    shutdown: ShutdownWatch,
+) -> Result<(), Refusal> {
+    let Security::Tls(identity) = &server.security else { return Err(Refusal::Garbage) };
+    let handshake = Box::pin(TlsAcceptor::from(identity.current().server_config()).accept(tunnel.0));
+    let tls = tokio::time::timeout(server.admission.limits().handshake, handshake)
+        .await
+        .map_err(|_| Refusal::Timeout)?;
+    let tls = Box::new(tls.map_err(|error| Refusal::Handshake(explain::handshake(&error)))?);
+    let connection = connection_of(&tls, p2p_core::relay::OUTBOUND_ONLY)?;
+    if connection.peer().is_none() {
+        return Err(Refusal::Certificate("only nodes may connect through a relay".to_owned()));
+    }
+    let proven = register(server, identity, tls, connection, &ticket)?;
+    match server.threads.main().filter(|_| proven.stream.get_ref().1.alpn_protocol() == Some(GOSSIP_ALPN)) {
+        None => speak_http(server, proven, ticket, shutdown).await,
+        Some(main) => {
+            let server = server.clone();
+            let serving = main.spawn(async move { speak_http(&server, proven, ticket, shutdown).await });
+            AbortOnDropHandle::new(serving).await.map_err(io::Error::other)?
+        }
+    }
+}
+
+/// Makes a connection end when its certificate is revoked.
+fn register<S>(
+    server: &Server,
+    identity: &IdentityStore,
+    tls: Box<TlsStream<S>>,
+    connection: Connection,
+    ticket: &Ticket,
+) -> Result<Proven<Box<TlsStream<S>>>, Refusal> {
     if connection.certificate.is_some() {
         ticket.is_member();
     }
@@ -285,7 +324,7 @@ async fn linger(tcp: &mut TcpStream) {
 
 /// Identifies the client by its certificate. The handshake verified the chain, but a resumed session was not verified again,
 /// so the validity period is checked here.
-fn connection_of(tls: &TlsStream<TcpStream>, peer: SocketAddr) -> Result<Connection, Refusal> {
+fn connection_of<S>(tls: &TlsStream<S>, peer: SocketAddr) -> Result<Connection, Refusal> {
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
     if chain.is_empty() {
         return Ok(Connection::new(peer.ip(), Principal::Anonymous));

@@ -175,7 +175,7 @@ impl Server {
         mut shutdown: ShutdownWatch,
     ) {
         let connections = TaskTracker::new();
-        let watch = shutdown.clone();
+        let (watch, mut tunnels) = (shutdown.clone(), self.stack.gateway().pool().tunnels());
         loop {
             let accept_local = async {
                 match &local {
@@ -189,6 +189,10 @@ impl Server {
                     accepted.and_then(|(stream, peer)| {
                         stream.into_std().map(|stream| self.admit(stream, peer, &connections, &watch))
                     })
+                }
+                Some(tunnel) = tunnels.recv() => {
+                    self.admit_tunnel(tunnel, &connections, &watch);
+                    Ok(())
                 }
                 accepted = accept_local => {
                     let stream = accepted.and_then(|(stream, _)| stream.into_std());
@@ -204,7 +208,7 @@ impl Server {
                 }
             }
         }
-        drop((listener, local));
+        drop((listener, local, tunnels));
         connections.close();
         connections.wait().await;
     }
@@ -260,6 +264,30 @@ impl Server {
                 () = ticket.ended() => Ok(()),
             };
             server.note(served, &"the local socket");
+        };
+        connections.spawn_on(task, &runtime);
+    }
+
+    /// [`Self::admit`] for a tunnel.
+    fn admit_tunnel(
+        self: &Arc<Self>,
+        tunnel: crate::peer::relay::Tunnel,
+        connections: &TaskTracker,
+        shutdown: &ShutdownWatch,
+    ) {
+        let ticket = match self.admission.admit(p2p_core::relay::OUTBOUND_ONLY.ip(), true) {
+            Ok(ticket) => Arc::new(ticket),
+            Err(limit) => return self.metrics.refused(limit),
+        };
+        let (server, shutdown, thread) = (self.clone(), shutdown.clone(), self.threads.assign());
+        let runtime = Handle::clone(&thread);
+        let task = async move {
+            let served = tokio::select! {
+                served = accept::serve_tunnel(&server, tunnel, ticket.clone(), shutdown) => served,
+                () = ticket.ended() => Ok(()),
+            };
+            server.note(served, &"a tunnel");
+            drop(thread);
         };
         connections.spawn_on(task, &runtime);
     }

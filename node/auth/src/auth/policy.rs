@@ -120,6 +120,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.RegistryService/ListServices", Access::Member),
     ("p2p.v1.RegistryService/RegisterService", Access::Admin),
     ("p2p.v1.RegistryService/SetServiceState", Access::Admin),
+    ("p2p.v1.RelayService/*", Access::Node),
     ("p2p.v1.RpcService/Broadcast", Access::Member),
     ("p2p.v1.RpcService/Call", Access::Member),
     ("p2p.v1.SystemService/Echo", Access::Member),

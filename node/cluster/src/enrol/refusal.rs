@@ -75,7 +75,8 @@ pub enum Refusal {
     /// The address that the node advertises does not accept connections.
     #[error(
         "the coordinator cannot reach this node at {address} ({why}); open the port to the other nodes, or set \
-         advertise_addresses to an address that they reach. The join token can still be used"
+         advertise_addresses to an address that they reach. Behind NAT, set outbound_only instead (p2pctl join --outbound-only). \
+         The join token can still be used"
     )]
     Unreachable {
         /// The address.

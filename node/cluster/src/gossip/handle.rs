@@ -34,6 +34,7 @@ pub(super) enum Command {
     },
     SeedAnswered(PeerConnection),
     SeedsDone,
+    Moved(std::net::SocketAddr),
     AdoptPolicy {
         revision: Arc<Revision>,
         done: oneshot::Sender<()>,
@@ -227,6 +228,12 @@ impl Gossip {
         let (done, answer) = oneshot::channel();
         self.tell(Command::Publish { records: Box::new(records), done }).await;
         answer.await.unwrap_or(Ok(()))
+    }
+
+    /// Continues at a new address.
+    #[doc(hidden)]
+    pub async fn move_to(&self, address: std::net::SocketAddr) {
+        self.tell(Command::Moved(address)).await;
     }
 
     /// Tells the cluster that this node is shutting down.

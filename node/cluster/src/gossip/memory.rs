@@ -1,6 +1,7 @@
 //! The members' addresses, saved for the next start of this node, and for the end of a partition: members that were out of
 //! reach for so long that they are forgotten are still looked for.
 
+use p2p_core::relay::OUTBOUND_ONLY;
 use p2p_core::{NodeId, gossip::View};
 use p2p_persist::{GossipFile, KnownMember, PersistError};
 use p2p_proto::v1::MemberState;
@@ -53,7 +54,7 @@ impl Memory {
             let others = now.members.iter().filter(|(node, member)| **node != self.own && !member.evicted);
             let mut alive = others
                 .filter(|(_, member)| member.state == MemberState::Alive)
-                .filter_map(|(_, member)| member.address);
+                .filter_map(|(_, member)| member.address.filter(|address| *address != OUTBOUND_ONLY));
             if now.members.len() <= FORGOTTEN_MAX && alive.any(|address| !saved.contains(&address)) {
                 return;
             }
@@ -97,7 +98,7 @@ fn known(view: &View, own: &NodeId, before: Vec<KnownMember>, unix_s: u64) -> Op
     for (node, member) in others() {
         if member.state == MemberState::Left || member.evicted {
             known.remove(node);
-        } else if let Some(address) = member.address {
+        } else if let Some(address) = member.address.filter(|address| *address != OUTBOUND_ONLY) {
             let (node_id, epoch) = (node.clone(), member.epoch);
             known.insert(node.clone(), KnownMember { node_id, epoch, address, forgotten_at: 0 });
         }

@@ -183,6 +183,7 @@ struct Task {
 impl Task {
     async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         let mut trust = self.setup.anchors.subscribe();
+        let mut relinks = self.setup.pool.relays().relinks();
         loop {
             let deadline = self.engine.next_deadline();
             let deadline = self.tidy_deadline().map_or(deadline, |tidy| deadline.min(tidy));
@@ -198,6 +199,11 @@ impl Task {
                         self.push_bundle();
                         self.tidy_soon();
                     }
+                    None
+                }
+                Ok(node) = relinks.recv() => {
+                    // The next message dials anew.
+                    self.hang_up(&node);
                     None
                 }
                 () = tokio::time::sleep_until(wake.into()) => None,
@@ -304,6 +310,10 @@ impl Task {
             Command::Dialled { node, result } => self.dialled(&node, result),
             Command::SeedAnswered(connection) => self.seed_answered(connection),
             Command::SeedsDone => (self.seeds_running, self.seeds_dialled) = (false, true),
+            Command::Moved(address) => {
+                self.links.clear();
+                self.engine.move_to(now, address);
+            }
             Command::AdoptPolicy { revision, done } => {
                 self.engine.adopt_policy(revision);
                 self.show_policy();

@@ -13,6 +13,8 @@ const CONFLICT_LIMIT: usize = 3;
 const CONFLICT_WINDOW: Duration = Duration::from_secs(60);
 /// The minimum time between two unproven later lives that make this node take a higher epoch.
 const CLAIM_PAUSE: Duration = Duration::from_secs(10);
+/// How long a node without relays blames itself. After that, it may be the relays that are gone.
+const CUT_OFF_MAX: Duration = Duration::from_secs(30);
 /// Longer than any process lives after it has left its cluster.
 const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
@@ -26,6 +28,12 @@ impl Engine {
         let state =
             records.seal(&self.config.cluster, &own.node, own.epoch, self.sequence, self.keyring.as_ref());
         let merged = self.store.merge(state, unix_ms, self.keyring.as_ref())?;
+        // A node that has lost its relays has probably lost its network, and accuses nobody for a while.
+        if !records.node.relays.is_empty() {
+            self.membership.cut_off_until = now;
+        } else if !self.own.node.relays.is_empty() {
+            self.membership.cut_off_until = now + CUT_OFF_MAX;
+        }
         self.own = records;
         if let Merge::New(owner) = merged {
             self.own_state = self.store.full_version(&owner);
@@ -41,6 +49,17 @@ impl Engine {
         let mut records = self.own.clone();
         records.node.leaving = true;
         self.publish(now, unix_ms, records)
+    }
+
+    /// Continues at another address, as a new life. Connections made from the old one are the caller's to replace.
+    #[doc(hidden)]
+    pub fn move_to(&mut self, now: Moment, address: SocketAddr) {
+        let own = Life { address, generation: self.own().generation + 1, ..Life::clone(self.own()) };
+        self.membership.supersede(now, own.into());
+        self.seeds_at = now;
+        for neighbour in self.neighbours() {
+            self.membership.announce(now, neighbour);
+        }
     }
 
     /// Ends this node's membership. Call it last, because nothing is answered afterwards.

@@ -118,6 +118,8 @@ pub struct Membership {
     renewed_at: Option<Moment>,
     usurper: Option<Identity>,
     held_until: Option<Moment>,
+    /// Until when failed probes are put down to this node itself.
+    pub(crate) cut_off_until: Moment,
     max_lives: usize,
     left: bool,
     times_late: u64,
@@ -154,6 +156,7 @@ impl Membership {
             renewed_at: None,
             usurper: None,
             held_until: None,
+            cut_off_until: Moment::default(),
             max_lives: MAX_LIVES,
             left: false,
             times_late: 0,

@@ -178,6 +178,9 @@ impl Membership {
         let same = |member: &&Member<Identity>| member.id() == target && member.incarnation() == incarnation;
         let Some(state) = self.mirror.active(&target.node).filter(same).map(Member::state) else { return };
         self.health.worse();
+        if now < self.cut_off_until {
+            return;
+        }
         let reason = Reason::ProbeFailed { last_rtt: self.rtt(&target.node).get(), helpers };
         if state == State::Suspect {
             self.confirm(now, &target.node, reason);

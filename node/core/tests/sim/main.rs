@@ -21,6 +21,7 @@ mod figures;
 mod keyring;
 mod links;
 mod queue;
+mod relays;
 mod revoked;
 mod snapshot;
 mod tail;

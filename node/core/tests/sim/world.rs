@@ -68,6 +68,7 @@ pub struct World {
     pub interval: Duration,
     pub services: usize,
     pub tally: Tally,
+    pub relays: crate::relays::Relays,
     seed: u64,
     rng: StdRng,
     queue: Queue<(usize, Input)>,
@@ -117,6 +118,7 @@ impl World {
             interval: Duration::from_secs(5),
             services: 1,
             tally: Tally::default(),
+            relays: Default::default(),
             seed,
             rng: StdRng::seed_from_u64(seed),
             queue: Queue::new(),
@@ -229,7 +231,8 @@ impl World {
 
     /// Publishes the node's records with this version.
     pub fn publish(&mut self, index: usize, version: u64) {
-        let records = records(&self.processes[index].node, self.services, version);
+        let mut records = records(&self.processes[index].node, self.services, version);
+        self.relays.describe(index, &mut records.node);
         self.with(index, |engine, now, unix_ms| {
             engine.publish(now, unix_ms, records).expect("own records are good");
         });
@@ -412,6 +415,9 @@ impl World {
             // Nobody knows the address of a node that only answered.
             let target = self.listeners.get(&address).copied().filter(|target| *target == number);
             let Some(target) = target else { return };
+            if !self.finds_path(from, target) {
+                return;
+            }
             let there = &self.processes[target];
             if !there.running && there.refuses && there.island == self.processes[from].island {
                 let trip = self.there_and_back();

@@ -66,6 +66,7 @@ pub struct Registry {
     members: ArcSwap<View>,
     /// The members that do not respond to this node.
     unreachable: ArcSwap<BTreeSet<NodeId>>,
+    detoured: ArcSwap<BTreeSet<NodeId>>,
     remembered: ArcSwap<known::Remembered>,
     updated: watch::Sender<()>,
     local_changed: watch::Sender<()>,
@@ -83,6 +84,7 @@ impl Registry {
             view: Mutex::default(),
             members: ArcSwap::default(),
             unreachable: ArcSwap::default(),
+            detoured: ArcSwap::default(),
             remembered: ArcSwap::default(),
             updated: watch::Sender::new(()),
             local_changed: watch::Sender::new(()),
@@ -237,6 +239,13 @@ impl Registry {
         self.update(view);
     }
 
+    /// Marks the endpoints of members that are reached through a relay although they are not outbound-only. Takes effect with
+    /// the next update.
+    #[doc(hidden)]
+    pub fn set_detoured(&self, nodes: BTreeSet<NodeId>) {
+        self.detoured.store(Arc::new(nodes));
+    }
+
     fn view(&self) -> MutexGuard<'_, Arc<View>> {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -244,7 +253,7 @@ impl Registry {
     fn rebuild(&self, view: &View) {
         let swap = || {
             let table = Table::build(&self.node, &self.local(), view, &self.table.load(), &self.metrics);
-            table.set_conditions(view, &self.unreachable.load());
+            table.set_conditions(view, &self.unreachable.load(), &self.detoured.load());
             self.table.store(Arc::new(table));
             self.metrics.tidy(self.table().methods.values().map(|method| &method.metrics))
         };

@@ -298,10 +298,17 @@ impl Table {
     }
 
     /// Sets the condition of each endpoint at another node.
-    pub(super) fn set_conditions(&self, view: &View, unreachable: &BTreeSet<NodeId>) {
+    pub(super) fn set_conditions(
+        &self,
+        view: &View,
+        unreachable: &BTreeSet<NodeId>,
+        detoured: &BTreeSet<NodeId>,
+    ) {
         for (service, endpoints) in &self.services {
             for (node, endpoint) in endpoints.iter().filter(|(node, _)| self.nodes.contains_key(*node)) {
                 let Some(member) = view.members.get(node) else { continue };
+                let relayed = member.records.node.outbound_only || detoured.contains(node);
+                endpoint.relayed.store(relayed, std::sync::atomic::Ordering::Relaxed);
                 endpoint.set_condition(if unreachable.contains(node) {
                     Condition::Unreachable
                 } else if member.records.services.get(service).is_some_and(|record| record.unresponsive) {

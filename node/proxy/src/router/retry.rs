@@ -26,7 +26,7 @@ use p2p_core::{
 use p2p_runtime::error::Fault;
 use std::{
     future::{pending, poll_fn},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::Poll,
     time::Duration,
 };
@@ -66,15 +66,30 @@ impl<'a> Endpoints<'a> {
     }
 
     fn candidates(self) -> impl Fn(usize) -> Candidate {
-        let now = std::time::Instant::now();
-        move |index| self.get(index).candidate(now)
+        Self { preferred: &[], ..self }.first_candidates()
     }
 
+    /// An endpoint behind a relay is a last resort while a direct one is healthy.
     fn first_candidates(self) -> impl Fn(usize) -> Candidate {
-        let look = self.candidates();
-        move |index| match self.preferred.get(index) {
-            Some(false) => Candidate { cost: f64::MAX, gate: Gate::Shut { left: Duration::MAX } },
-            Some(true) | None => look(index),
+        let (now, has_direct) = (std::time::Instant::now(), OnceLock::new());
+        let is_meant = move |index| self.preferred.get(index) != Some(&false);
+        let is_healthy = |candidate: Candidate| !matches!(candidate.gate, Gate::Shut { .. });
+        let is_direct = move |index| {
+            is_meant(index) && !self.get(index).is_relayed() && is_healthy(self.get(index).candidate(now))
+        };
+        move |index| {
+            if !is_meant(index) {
+                return Candidate { cost: f64::MAX, gate: Gate::Shut { left: Duration::MAX } };
+            }
+            let candidate = self.get(index).candidate(now);
+            let yields = self.get(index).is_relayed()
+                && is_healthy(candidate)
+                && *has_direct.get_or_init(|| (0..self.local.len() + self.remote.len()).any(is_direct));
+            if yields {
+                Candidate { gate: Gate::Shut { left: Duration::ZERO }, ..candidate }
+            } else {
+                candidate
+            }
         }
     }
 }

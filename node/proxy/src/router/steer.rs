@@ -149,14 +149,16 @@ impl Router {
         let route = route.unwrap_or(&unrouted);
         let usable: Vec<_> = route.usable(&all).into_iter().map(|at| &route.split[at]).collect();
         let total: f64 = usable.iter().map(|subset| f64::from(subset.weight)).sum();
-        let tier = |at: usize| endpoint[at].map_or(0, |at| endpoints.tier(at));
+        let tier = |at: usize| {
+            endpoint[at].map_or(0, |at| if endpoints.get(at).is_relayed() { 3 } else { endpoints.tier(at) })
+        };
         let rank = |at: usize| (!all[at].healthy, if route.hash_on.is_some() { 0 } else { tier(at) });
         let explain = |at: usize| {
             let subset = usable.iter().find(|subset| subset.contains(&all[at]));
             let rivals =
                 (0..all.len()).filter(|other| subset.is_none_or(|subset| subset.contains(&all[*other])));
             let is_best = rivals.map(rank).min() == Some(rank(at));
-            let place = ["at this node", "in this zone", "at another node"][tier(at)];
+            let place = ["at this node", "in this zone", "at another node", "behind a relay"][tier(at)];
             match (endpoint[at].filter(|_| !all[at].healthy).map(|at| endpoints.get(at).condition()), subset)
             {
                 (Some(Condition::Responsive), _) => {

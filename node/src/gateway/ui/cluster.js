@@ -61,6 +61,8 @@ function chosen() {
 
 const name = (node) => el("button.link", { "data-node": node.node_id }, node.node_id);
 
+const path = (node) => (node.via ? `via ${node.via.join(", ")}` : node.outbound_only ? "no relay" : "direct");
+
 function left(node) {
   const many = days(node);
   return el(many < 7 ? "b.bad" : "span", { title: `expires ${new Date(node.cert_expires_at).toLocaleString()}` }, many < 0 ? "expired" : `${count(many)}d`);
@@ -73,7 +75,7 @@ function drawMembers() {
     ["State", "", (node) => state(standing(node)), "state"],
     ["Role", ".w2", (node) => node.role, "role"],
     ["Zone", ".w2", (node) => node.zone || "–", "zone"],
-    ["Address", ".w3", (node) => node.addresses[0] ?? "–"],
+    ["Address", ".w3", (node) => [node.addresses[0], node.via && path(node)].filter(Boolean).join(" ") || "–"],
     ["Version", ".w3", (node) => node.version, "version"],
     ["RTT", ".n", (node) => (node.rtt_ms == null ? "–" : `${node.rtt_ms.toFixed(1)} ms`), "rtt"],
     ["Changed", ".n", (node) => ago(node.last_change), "change"],
@@ -162,6 +164,7 @@ function drawDetail(node, told, by) {
       ...fact("Role", node.role),
       ...fact("Zone", node.zone || "–"),
       ...fact("Address", ...addresses),
+      ...fact("Path", path(node), node.outbound_only ? " (outbound-only)" : undefined),
       ...fact("Version", node.version),
       ...fact("Round trip", node.rtt_ms == null ? `never measured by ${by}` : `${node.rtt_ms.toFixed(1)} ms from ${by}`),
       ...fact("Certificate", left(node), ` left, until ${new Date(node.cert_expires_at).toLocaleString()}`),

@@ -111,6 +111,10 @@ pub(super) fn admit<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authentica
         }
     }
     let (limits, asked) = (&exchange.stack.limits, exchange.target.asked());
+    // Tunnels have limits of their own. Counted here, those of others could use up what a relay needs for its gossip.
+    if exchange.connection.peer().is_some() && asked.path == "p2p.v1.RelayService/Tunnel" {
+        return Ok(Authenticated { exchange, caller });
+    }
     let slot =
         limits.enter(asked.weight, asked.class, &caller).map_err(|fault| limits.refuse(&caller, fault))?;
     exchange.slot = Some(slot);

@@ -11,6 +11,7 @@
 //! | `instances` | several processes of a service on one host; Unix sockets |
 //! | `credentials` `timeouts` | a service's own authentication; its own timeouts |
 //! | `policy` | the cluster's policy: workloads, rules, routes, and nodes that lack it |
+//! | `relays` | outbound-only nodes and their relays; `scripts/check_nat.py` adds NAT and broken links |
 //! | `states` | draining, disabling and health, and who takes over |
 //! | `silence` `restarts` | frozen hosts and processes, dead connections, stalled uploads; what callers see of a restart |
 //! | `hostile` `liars` | processes that answer nonsense, hang, hang up or lie: a precise status, and a counter |
@@ -27,6 +28,7 @@ mod liars;
 mod policy;
 mod process;
 mod registrations;
+mod relays;
 mod restarts;
 mod schemas;
 mod silence;

@@ -121,9 +121,14 @@ fn expiry(node: &NodeInfo, now: i64) -> Cell {
 }
 
 fn addresses(node: &NodeInfo, detail: Detail) -> String {
-    match detail {
+    let addresses = match detail {
         Detail::Normal => node.addresses.first().cloned().unwrap_or_default(),
         Detail::Wide => node.addresses.join(","),
+    };
+    match (node.via.is_empty(), node.outbound_only) {
+        (true, true) => "no relay".to_owned(),
+        (true, false) => addresses,
+        (false, _) => format!("{addresses} via {}", node.via.join(",")).trim_start().to_owned(),
     }
 }
 
@@ -165,7 +170,7 @@ mod tests {
             last_change: Some(Timestamp { seconds: 400, nanos: 0 }),
             cert_expires_at: Some(Timestamp { seconds: 1_000 + 30 * 86_400, nanos: 0 }),
             evicted: false,
-            service_states: Default::default(),
+            ..NodeInfo::default()
         };
         vec![coordinator, worker]
     }

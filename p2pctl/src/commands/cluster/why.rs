@@ -58,7 +58,13 @@ fn text(why: &WhyResponse, output: &Output, now: i64) -> String {
     let since = why.since.as_ref().map(ToString::to_string).unwrap_or_default();
     let ago = relative(why.since.as_ref(), now);
     let summary = format!("{}: {state} since {since} ({ago}), according to {}\n", why.node_id, why.seen_by);
-    let summary = printable(&summary);
+    let path = match (why.via.join(", ").as_str(), why.outbound_only) {
+        ("", false) => String::new(),
+        ("", true) => "It is outbound-only, and connected to no relay.\n".to_owned(),
+        (via, true) => format!("It is outbound-only, and reached via {via}.\n"),
+        (via, false) => format!("There is no direct connection to it; it is reached via {via}.\n"),
+    };
+    let summary = printable(&(summary + &path));
     if why.evidence.is_empty() {
         let reason = if why.node_id == why.seen_by {
             "This is the answering node itself; ask another node about it."

@@ -1,7 +1,7 @@
 //! Broken connections between nodes, as each node reports them.
 
 use super::Finding;
-use p2p_proto::v1::Leg;
+use p2p_proto::v1::{Leg, MemberState};
 use std::collections::BTreeMap;
 
 /// One node's view of the others.
@@ -29,18 +29,35 @@ pub(super) fn broken(seen: &[Seen<'_>]) -> Vec<Finding> {
             .map(|seen| seen.by)
             .filter(|by| *by != member && !silent.iter().any(|(silent, _)| silent == by))
             .collect();
-        [unreached(member, &silent, &others), held_for_dead(member, &held, seen)].into_iter().flatten()
+        let (relayed, silent): (Vec<_>, Vec<_>) =
+            silent.into_iter().partition(|(_, leg)| !leg.via.is_empty());
+        let runs = seen.iter().any(|seen| seen.by == member)
+            || silent.iter().all(|(_, leg)| leg.state() == MemberState::Alive);
+        let findings = [
+            unreached(member, &silent, &others, runs),
+            detoured(member, &relayed),
+            held_for_dead(member, &held, seen),
+        ];
+        findings.into_iter().flatten()
     });
     found.collect()
 }
 
-fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str]) -> Option<Finding> {
+fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str], runs: bool) -> Option<Finding> {
     let (_, leg) = silent.first()?;
     let (address, reason) = (&leg.address, &leg.reason);
     // A member that has advertised no address has none.
     let at = if address.is_empty() { String::new() } else { format!(" at {address}") };
     let by = names(silent);
-    let (what, why, fix) = if reach.is_empty() {
+    let (what, why, fix) = if reach.is_empty() && runs {
+        (
+            format!("it runs, but none of the examined nodes ({by}) can reach it{at}: {reason}"),
+            "services that only it provides cannot be called",
+            "on its host, open the port or set advertise_addresses; behind NAT, `p2pctl config set outbound_only true`; then \
+             restart it"
+                .to_owned(),
+        )
+    } else if reach.is_empty() {
         (
             format!("none of the examined nodes ({by}) can reach it{at}: {reason}"),
             "services that only it provides cannot be called",
@@ -65,6 +82,24 @@ fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str]) -> Option<Fi
     Some(Finding { check: "unreachable_leg".into(), subject: member.to_owned(), what, why: why.into(), fix })
 }
 
+fn detoured(member: &str, relayed: &[(&str, &Leg)]) -> Option<Finding> {
+    let (by, leg) = relayed.first()?;
+    Some(Finding {
+        check: "relayed_leg".into(),
+        subject: member.to_owned(),
+        what: format!(
+            "{} cannot connect to it at {}; {by} reaches it via {}",
+            names(relayed),
+            leg.address,
+            leg.via
+        ),
+        why: "calls work, but are slower and depend on the relay".into(),
+        fix: format!(
+            "check firewalls and routes between {by} and {member}; they return to the direct path by themselves"
+        ),
+    })
+}
+
 fn held_for_dead(member: &str, held: &[(&str, &Leg)], seen: &[Seen<'_>]) -> Option<Finding> {
     let (by, leg) = held.first()?;
     let at = seen.iter().find(|seen| seen.by == *by).map_or("", |seen| seen.at);
@@ -86,10 +121,10 @@ fn names(legs: &[(&str, &Leg)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use p2p_proto::v1::MemberState;
 
     fn leg(node: &str, reason: &str, state: MemberState) -> Leg {
         Leg {
+            via: String::new(),
             node_id: node.into(),
             address: "10.0.0.7:8001".into(),
             state: state.into(),
@@ -108,6 +143,10 @@ mod tests {
         assert!(found[0].fix.contains("on the host of c, run `nc -vz 10.0.0.7 8001`"), "{}", found[0].fix);
 
         let found = broken(&[seen("c", &c), seen("w-2", &w2)]);
+        assert!(found[0].what.starts_with("it runs, but none") && found[0].fix.contains("outbound_only"));
+
+        let down = [leg("w-1", "no answer in time", MemberState::Down)];
+        let found = broken(&[seen("c", &down), seen("w-2", &w2)]);
         assert_eq!(
             found[0].what,
             "none of the examined nodes (c, w-2) can reach it at 10.0.0.7:8001: no answer in time"

@@ -63,7 +63,8 @@ pub(super) async fn survey(
     let status = entry.cluster_status().await.map_err(|error| session.call_failure(&error))?;
     let (options, own) = (session.options_for_others(&status.cluster_id)?, status.node_id);
     let asked = nodes.iter().filter(|node| node.state() != MemberState::Left && !node.evicted);
-    let asked = asked.map(|node| {
+    // An admin's requests are never relayed. The others tell whether they reach such a node.
+    let asked = asked.filter(|node| !node.outbound_only || node.node_id == own).map(|node| {
         let (options, own) = (&options, &own);
         async move {
             let result =

@@ -29,7 +29,7 @@ use std::time::Duration;
 ///
 /// Use it on each further host, with a token from `p2pctl cluster join-token create`. It checks the connection to the
 /// coordinator step by step, and reports where it fails. Then it generates the node's key, and the coordinator issues a
-/// certificate after checking that it can reach this host. It writes /etc/p2p/node.yaml with every key explained, and enables and
+/// certificate after checking that it can reach this host, unless that is --outbound-only. It writes /etc/p2p/node.yaml with every key explained, and enables and
 /// starts the systemd unit. Existing files are kept: a second run changes nothing, and an interrupted one can be repeated.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -46,6 +46,9 @@ pub(crate) struct JoinArgs {
     join_token: TokenSource,
     #[command(flatten)]
     node: NodeOptions,
+    /// For a host that other nodes cannot connect to, as behind NAT: they reach it through relays
+    #[arg(long, conflicts_with = "advertise")]
+    outbound_only: bool,
     #[command(flatten)]
     host: HostOptions,
 }
@@ -60,9 +63,11 @@ pub(crate) async fn run(args: &JoinArgs, patience: Duration, output: &Output) ->
 async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> Outcome {
     // 1. The identity of the node. With a certificate, it needs no token any more, as with --join of p2p-node.
     let token = read(&args.join_token);
-    let settings = match (Settings::existing(&setup.place, &args.node)?, &token) {
+    let mut node = args.node.clone();
+    node.outbound_only = args.outbound_only;
+    let settings = match (Settings::existing(&setup.place, &node)?, &token) {
         (Some(settings), _) => settings,
-        (None, Ok(token)) => Settings::draft(&args.node, draft(token, setup))?,
+        (None, Ok(token)) => Settings::draft(&node, draft(token, setup))?,
         (None, Err(failure)) => return Err(failure.clone()),
     };
     let files = setup.place.identity(&settings.config);
@@ -130,7 +135,11 @@ async fn enrol(
     setup.steps.checked("coordinator", format!("{} answers, and matches the token", coordinator.address))?;
     // Held open until the coordinator has connected back.
     let listening = setup.port(settings)?;
-    setup.steps.checked("address", format!("others will dial {}", joining.advertise))?;
+    let reached = match settings.config.outbound_only {
+        true => "others will reach it through relays".to_owned(),
+        false => format!("others will dial {}", joining.advertise),
+    };
+    setup.steps.checked("address", reached)?;
     let owners = setup.directories()?;
     if !setup.steps.dry_run() {
         coordinator.enrol(&token, &joining).await?;
@@ -163,7 +172,7 @@ async fn joining(settings: &Settings, setup: &Setup<'_>) -> Joining {
         cluster: config.cluster_id.clone(),
         files: setup.place.identity(config),
         advertise,
-        sans: node_sans(&config.node_id, &[San::Ip(advertise.ip())]),
+        sans: node_sans(&config.node_id, (!config.outbound_only).then(|| San::Ip(advertise.ip())).as_slice()),
     }
 }
 

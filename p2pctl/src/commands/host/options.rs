@@ -26,6 +26,9 @@ pub(super) struct NodeOptions {
     /// Service provided by a process on this host, as in shop.Orders=http://127.0.0.1:50051; repeat for more
     #[arg(long = "service", value_name = "NAME=URL")]
     services: Vec<Upstream>,
+    /// A flag of `join` alone.
+    #[arg(skip)]
+    pub(super) outbound_only: bool,
 }
 
 /// `NAME=URL`
@@ -78,7 +81,11 @@ impl NodeOptions {
         let zone = self.zone.as_deref().map(|zone| ("zone", Value::from(zone)));
         let lists = [("advertise_addresses", advertise), ("services", services)];
         let lists = lists.into_iter().filter(|(_, items): &(_, Vec<Value>)| !items.is_empty());
-        lists.map(|(key, items)| (key, Value::Sequence(items))).chain(zone).collect()
+        lists
+            .map(|(key, items)| (key, Value::Sequence(items)))
+            .chain(zone)
+            .chain(self.outbound_only.then(|| ("outbound_only", Value::from(true))))
+            .collect()
     }
 
     /// The first flag that conflicts with `config`. `services` is the value of that key as it stands in the file.
@@ -94,6 +101,9 @@ impl NodeOptions {
         }
         if let Some(zone) = self.zone.as_ref().filter(|zone| **zone != config.zone) {
             return difference("--zone", "zone", format!("{:?}", config.zone), format!("'\"{zone}\"'"));
+        }
+        if self.outbound_only && !config.outbound_only {
+            return difference("--outbound-only", "outbound_only", "false".to_owned(), "true".to_owned());
         }
         if !self.advertise.is_empty() && self.advertise != config.advertise_addresses {
             let (says, asked) = (list(&config.advertise_addresses), list(&self.advertise));

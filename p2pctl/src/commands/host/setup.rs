@@ -235,7 +235,7 @@ pub(super) async fn summary(place: &Place, settings: &Settings, cluster: &Cluste
 
 /// The address that others will dial. For another host, it is known only from the configuration.
 pub(super) async fn dialled(place: &Place, settings: &Settings) -> Option<SocketAddr> {
-    if !place.is_this_host() && !is_told(settings) {
+    if settings.config.outbound_only || (!place.is_this_host() && !is_told(settings)) {
         return None;
     }
     advertise::addresses(&settings.config, settings.listens()).await.first().copied()

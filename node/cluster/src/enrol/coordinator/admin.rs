@@ -82,7 +82,11 @@ impl Enrolment {
             return Err(invalid("a join token for one node has one use".to_owned()));
         }
         let expires = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + ttl);
-        let addresses = self.advertised.iter().take(MAX_ADDRESSES);
+        // The address may have changed since the start.
+        let own = self.view.borrow().members.get(&identity.spiffe().name).and_then(|own| own.address);
+        let moved = own.filter(|own| !self.advertised.contains(own));
+        let addresses =
+            moved.as_ref().map_or(&self.advertised[..], std::slice::from_ref).iter().take(MAX_ADDRESSES);
         let token = JoinToken {
             id: TokenId::new(random()?),
             secret: TokenSecret::new(random()?),

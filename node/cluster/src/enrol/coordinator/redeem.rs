@@ -7,7 +7,7 @@ use crate::enrol::{
     token::{Base64, Newest, Redeemable, StoredToken, Use, check_secret, hash},
 };
 use p2p_config::AdvertiseAddress;
-use p2p_core::{NodeId, Role, SpiffeId, grant::Grant};
+use p2p_core::{NodeId, Role, SpiffeId, grant::Grant, relay::OUTBOUND_ONLY};
 use p2p_identity::{Enrolled, LeafRequest, TokenId, TokenSecret, UnixTime, Validity, proven_key};
 use p2p_proto::{Timestamp, v1::JoinTokenState};
 use std::{
@@ -105,7 +105,9 @@ impl Enrolment {
             Step::Again(before) => return Ok((self.answer(*before), "again")),
             Step::DialBack(proven) => proven,
         };
-        self.dial_back(proven.address).await?;
+        if proven.address != OUTBOUND_ONLY {
+            self.dial_back(proven.address).await?;
+        }
         let this = self.clone();
         let issued = blocking(move || this.issue(&proven, &request, UnixTime::now()));
         let issued = issued.await.map_err(|_| Refusal::Interrupted)??;
@@ -229,7 +231,12 @@ impl Enrolment {
         self.check_free(&store, token, &proven.node, &proven.public_key, now)?;
         let grant = token.grant.as_ref().map(|globs| Grant::parse(globs)).transpose()?;
         let spiffe = SpiffeId::new(identity.cluster_id().clone(), token.role, proven.node.clone());
-        let (sans, left_out) = names.choose(proven.address.ip(), &asked.sans);
+        let dialled = if proven.address == OUTBOUND_ONLY {
+            std::net::Ipv4Addr::LOCALHOST.into()
+        } else {
+            proven.address.ip()
+        };
+        let (sans, left_out) = names.choose(dialled, &asked.sans);
         if !left_out.is_empty() {
             p2p_runtime::warn!(member = %proven.node, names = ?left_out, "names left out of the certificate: not valid, or another node's");
         }
@@ -295,6 +302,9 @@ fn advertised(text: &str) -> Result<SocketAddr, Refusal> {
         |why: String| Refusal::Malformed(format!("the address {:?} cannot be dialled: {why}", shown(text)));
     let address: SocketAddr =
         text.parse().map_err(|_| malformed("it is not of the form ip:port".to_owned()))?;
+    if address == OUTBOUND_ONLY {
+        return Ok(address);
+    }
     let checked: Result<AdvertiseAddress, _> = text.parse();
     checked.map(|_| address).map_err(|error| malformed(error.to_string()))
 }

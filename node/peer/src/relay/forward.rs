@@ -1,0 +1,251 @@
+//! The relay's part: it joins two legs, of members only, and never dials an address that a request names.
+
+use super::{
+    Data, Tunnel, lock,
+    tunnel::{self, holding, pipe},
+};
+use crate::PeerPool;
+use futures_util::{StreamExt as _, stream::BoxStream};
+use http::HeaderName;
+use p2p_core::{NodeId, relay::OUTBOUND_ONLY};
+use p2p_proto::v1::IncomingTunnel;
+use p2p_runtime::shutdown::{Phase, ShutdownWatch};
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+/// The member to which a tunnel leads.
+pub const TUNNEL_TO: HeaderName = HeaderName::from_static("p2p-tunnel-to");
+/// The incoming tunnel that an outbound-only node accepts.
+pub const TUNNEL_ID: HeaderName = HeaderName::from_static("p2p-tunnel-id");
+
+/// The maximum number of tunnels from one member to one other: one for each of its threads, and their successors. A further
+/// one replaces the oldest, which is most likely stale.
+const PER_PAIR: usize = 32;
+/// The maximum number that one member has opened through this node. Each buffers at most the windows of its two legs.
+const PER_MEMBER: usize = 1024;
+/// The maximum number of all.
+const TOTAL: usize = 16_384;
+/// Tunnels that may wait for an outbound-only node, or for this node's server.
+const BACKLOG: usize = 256;
+/// How long the far end has to accept.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A tunnel without any bytes for so long is dead: the connection inside sends a PING every 30 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// The interval of messages by which TCP notices a listener that has vanished.
+const KEEP_ALIVE: Duration = Duration::from_secs(30);
+
+/// The tunnels and listeners at a relay.
+#[derive(Default)]
+pub(super) struct Forwarder {
+    listeners: HashMap<NodeId, mpsc::Sender<u64>>,
+    pending: HashMap<u64, Pending>,
+    /// By the member that opened them, oldest first.
+    open: HashMap<NodeId, Vec<Open>>,
+    total: usize,
+    last_id: u64,
+}
+
+impl std::fmt::Debug for Forwarder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Forwarder").field("total", &self.total).finish_non_exhaustive()
+    }
+}
+
+struct Pending {
+    to: NodeId,
+    towards: Data,
+    back: oneshot::Sender<Data>,
+}
+
+struct Open {
+    id: u64,
+    to: NodeId,
+    closed: CancellationToken,
+}
+
+/// A tunnel's place in the limits, shared by its two directions.
+struct Permit {
+    pool: Arc<PeerPool>,
+    from: NodeId,
+    id: u64,
+    closed: CancellationToken,
+    active: AtomicBool,
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut forwarder = lock(&self.pool.relays.forwarder);
+        if let Some(open) = forwarder.open.get_mut(&self.from) {
+            open.retain(|open| open.id != self.id);
+            if open.is_empty() {
+                forwarder.open.remove(&self.from);
+            }
+        }
+        forwarder.total -= 1;
+        self.pool.relays.metrics.tunnels.dec();
+    }
+}
+
+impl Permit {
+    /// Counts the bytes of one direction. When it ends, so does the other.
+    fn watch(self: &Arc<Self>, data: Data) -> Data {
+        let permit = self.clone();
+        let counted = data.inspect(move |message| {
+            permit.active.store(true, Ordering::Relaxed);
+            permit.pool.relays.metrics.bytes.inc_by(message.data.len() as u64);
+        });
+        holding(
+            counted.take_until(self.closed.clone().cancelled_owned()).boxed(),
+            self.closed.clone().drop_guard(),
+        )
+    }
+}
+
+/// Withdraws a tunnel that was not accepted.
+struct Unaccepted<'a>(&'a PeerPool, u64);
+
+impl Drop for Unaccepted<'_> {
+    fn drop(&mut self) {
+        // Dropped after the lock, which its permit needs.
+        let _pending = { lock(&self.0.relays.forwarder).pending.remove(&self.1) };
+    }
+}
+
+#[doc(hidden)]
+impl PeerPool {
+    /// Returns the tunnels that end at this node, for its server. Until this is called, none are accepted.
+    pub fn tunnels(&self) -> mpsc::Receiver<Tunnel> {
+        let (sender, tunnels) = mpsc::channel(BACKLOG);
+        self.relays.server.get_or_init(|| sender);
+        tunnels
+    }
+
+    /// Hands a tunnel that ends here to the server, and returns its other direction.
+    pub fn deliver(&self, incoming: Data) -> Result<Data, Status> {
+        let (writer, outgoing) = pipe();
+        self.serve(Tunnel::new(incoming, writer)).map(|()| outgoing)
+    }
+
+    pub(super) fn serve(&self, tunnel: Tunnel) -> Result<(), Status> {
+        let taken = self.relays.server.get().is_some_and(|server| server.try_send(tunnel).is_ok());
+        if taken { Ok(()) } else { Err(Status::unavailable("the node accepts no connections now")) }
+    }
+
+    /// Relays a tunnel of the member `from` to the member `to`, and returns its other direction.
+    pub async fn forward(
+        self: &Arc<Self>,
+        from: &NodeId,
+        to: &NodeId,
+        towards: Data,
+    ) -> Result<Data, Status> {
+        let permit = self.permit(from, to)?;
+        let back = timeout(ACCEPT_TIMEOUT, self.far_leg(to, permit.watch(towards))).await;
+        let back =
+            back.map_err(|_elapsed| Status::unavailable(format!("{to} does not respond to the relay")))??;
+        let watched = Arc::downgrade(&permit);
+        tokio::spawn(permit.closed.clone().run_until_cancelled_owned(async move {
+            loop {
+                sleep(IDLE_TIMEOUT).await;
+                if let Some(idle) =
+                    watched.upgrade().filter(|permit| !permit.active.swap(false, Ordering::Relaxed))
+                {
+                    idle.closed.cancel();
+                }
+            }
+        }));
+        Ok(permit.watch(back))
+    }
+
+    fn permit(self: &Arc<Self>, from: &NodeId, to: &NodeId) -> Result<Arc<Permit>, Status> {
+        let view = self.view.borrow().clone();
+        if let Some(stranger) =
+            [from, to].into_iter().find(|node| view.members.get(*node).is_none_or(|it| it.evicted))
+        {
+            return Err(Status::not_found(format!("the relay knows no member {stranger}")));
+        }
+        let mut forwarder = lock(&self.relays.forwarder);
+        if forwarder.total >= TOTAL || forwarder.open.get(from).is_some_and(|open| open.len() >= PER_MEMBER) {
+            self.relays.metrics.refused.inc();
+            return Err(Status::resource_exhausted("the relay has too many tunnels"));
+        }
+        forwarder.last_id += 1;
+        forwarder.total += 1;
+        let (id, closed) = (forwarder.last_id, CancellationToken::new());
+        let open = forwarder.open.entry(from.clone()).or_default();
+        // It keeps its place until it is gone, so that tunnels whose ends do not read cannot pile up.
+        if let Some(stale) = open.iter().filter(|open| open.to == *to).nth_back(PER_PAIR - 1) {
+            stale.closed.cancel();
+        }
+        open.push(Open { id, to: to.clone(), closed: closed.clone() });
+        self.relays.metrics.tunnels.inc();
+        Ok(Arc::new(Permit {
+            pool: self.clone(),
+            from: from.clone(),
+            id,
+            closed,
+            active: AtomicBool::new(true),
+        }))
+    }
+
+    /// Opens the leg to `to`.
+    pub(super) async fn far_leg(self: &Arc<Self>, to: &NodeId, towards: Data) -> Result<Data, Status> {
+        // Why a dial failed stays here: a member chooses its own address, and could scan this node's network.
+        let unreachable = || Status::unavailable(format!("the relay cannot reach {to}"));
+        let address = self.view.borrow().members.get(to).and_then(|member| member.address);
+        if address != Some(OUTBOUND_ONLY) {
+            let connection = self.direct(to).await.map_err(|_| unreachable())?;
+            return tunnel::open(connection, TUNNEL_TO, to.as_str(), towards)
+                .await
+                .map_err(|_| unreachable());
+        }
+        let (back, accepted) = oneshot::channel();
+        let (listener, pending) = {
+            let mut forwarder = lock(&self.relays.forwarder);
+            forwarder.last_id += 1;
+            let id = forwarder.last_id;
+            forwarder.pending.insert(id, Pending { to: to.clone(), towards, back });
+            (forwarder.listeners.get(to).cloned(), Unaccepted(self, id))
+        };
+        listener.and_then(|listener| listener.try_send(pending.1).ok()).ok_or_else(unreachable)?;
+        accepted.await.map_err(|_| unreachable())
+    }
+
+    /// Joins the leg by which the outbound-only node `by` accepts the tunnel `id`.
+    pub fn accept_tunnel(&self, by: &NodeId, id: u64, back: Data) -> Result<Data, Status> {
+        let pending = {
+            let mut forwarder = lock(&self.relays.forwarder);
+            let is_for_it = forwarder.pending.get(&id).is_some_and(|pending| pending.to == *by);
+            is_for_it.then(|| forwarder.pending.remove(&id)).flatten()
+        };
+        let joined = pending.and_then(|pending| pending.back.send(back).ok().map(|()| pending.towards));
+        joined.ok_or_else(|| Status::not_found("no such tunnel is waiting"))
+    }
+
+    /// Becomes a relay of the member `node`, until this node drains or `node` asks again.
+    pub fn listener(&self, node: &NodeId, mut shutdown: ShutdownWatch) -> BoxStream<'static, IncomingTunnel> {
+        let (sender, ids) = mpsc::channel(BACKLOG);
+        sender.try_send(0).ok();
+        let listeners = &mut lock(&self.relays.forwarder).listeners;
+        listeners.retain(|_, listener| !listener.is_closed());
+        listeners.insert(node.clone(), sender);
+        let next = |mut ids: mpsc::Receiver<u64>| async {
+            let id = timeout(KEEP_ALIVE, ids.recv()).await.unwrap_or(Some(0))?;
+            Some((IncomingTunnel { id }, ids))
+        };
+        futures_util::stream::unfold(ids, next)
+            .take_until(async move { shutdown.reached(Phase::Draining).await })
+            .boxed()
+    }
+}

@@ -1,0 +1,107 @@
+//! The ends of a tunnel, as byte streams.
+
+use crate::PeerConnection;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::BoxStream};
+use http::{HeaderName, Uri};
+use p2p_proto::v1::{TunnelData, relay_service_client::RelayServiceClient};
+use std::{
+    future::ready,
+    io,
+    pin::Pin,
+    task::{Context, Poll},
+};
+use tokio::io::{DuplexStream, Join};
+use tokio_util::io::{ReaderStream, StreamReader};
+use tonic::{Request, Status, Streaming};
+
+/// The maximum number of bytes in a message, and of those that wait to be sent.
+pub const DATA_MAX: usize = 64 * 1024;
+
+/// One direction of a tunnel.
+pub type Data = BoxStream<'static, TunnelData>;
+
+/// An end of a tunnel. Dropping it closes both directions.
+pub struct Tunnel(pub Join<StreamReader<BoxStream<'static, io::Result<Bytes>>, Bytes>, DuplexStream>);
+
+impl Tunnel {
+    /// Reads `incoming`, and writes to a [`pipe`].
+    pub(super) fn new(incoming: Data, writer: DuplexStream) -> Self {
+        Self(tokio::io::join(StreamReader::new(incoming.map(|message| Ok(message.data)).boxed()), writer))
+    }
+}
+
+impl std::fmt::Debug for Tunnel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Tunnel")
+    }
+}
+
+/// A writer, and the messages that carry what is written to it.
+pub(super) fn pipe() -> (DuplexStream, Data) {
+    let (writer, reader) = tokio::io::duplex(DATA_MAX);
+    let chunks = ReaderStream::with_capacity(reader, DATA_MAX / 2);
+    (writer, until_error(chunks).map(|data| TunnelData { data }).boxed())
+}
+
+/// The messages of a leg. An error ends them; the TLS inside tells that from a proper end.
+pub fn received(messages: Streaming<TunnelData>) -> Data {
+    until_error(messages).boxed()
+}
+
+fn until_error<T, E>(
+    items: impl futures_util::Stream<Item = Result<T, E>>,
+) -> impl futures_util::Stream<Item = T> {
+    items.scan((), |(), item| ready(item.ok()))
+}
+
+/// Keeps `guard` as long as the stream.
+pub(super) fn holding(data: Data, guard: impl Send + 'static) -> Data {
+    data.map(move |message| {
+        let _held = &guard;
+        message
+    })
+    .boxed()
+}
+
+pub(super) fn client(
+    connection: &PeerConnection,
+) -> RelayServiceClient<p2p_client::status::Tolerant<PeerConnection>> {
+    let origin = Uri::builder().scheme("https").authority(connection.address.to_string()).path_and_query("/");
+    let client = RelayServiceClient::with_origin(
+        p2p_client::status::Tolerant(connection.clone()),
+        origin.build().unwrap_or_default(),
+    );
+    client.max_decoding_message_size(DATA_MAX + 16)
+}
+
+/// Hides the lifetime of [`Data`], with which rustc cannot prove that a tonic call is `Send`.
+struct Outgoing(Data);
+
+impl futures_util::Stream for Outgoing {
+    type Item = TunnelData;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<TunnelData>> {
+        self.0.poll_next_unpin(context)
+    }
+}
+
+/// Opens a leg over `connection`, which stays in the pool as long as the leg is open.
+pub(super) async fn open(
+    connection: PeerConnection,
+    header: HeaderName,
+    value: &str,
+    outgoing: Data,
+) -> Result<Data, Status> {
+    let mut request = Request::new(Outgoing(outgoing));
+    let value = value.parse().map_err(|_| Status::internal("not a header value"))?;
+    request.metadata_mut().as_mut().insert(header, value);
+    // Only while it waits for the response, so that a leg that has died silently is noticed.
+    let waiting = connection.liveness().wait();
+    let mut client = client(&connection);
+    let response = tokio::select! {
+        response = client.tunnel(request) => response?,
+        () = waiting.on().fell_silent() => return Err(Status::aborted("the connection has fallen silent")),
+    };
+    Ok(holding(received(response.into_inner()), connection))
+}

@@ -1,0 +1,82 @@
+//! How other nodes reach this one, kept up to date: its relays if it is outbound-only, otherwise its address.
+
+use super::publish::Publisher;
+use crate::{
+    config::{Config, advertise},
+    gossip::Gossip,
+};
+use p2p_core::relay::OUTBOUND_ONLY;
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use tokio::time::sleep;
+
+/// Pause between looks at the host's routes. Nothing is sent.
+const LOOK_PAUSE: Duration = Duration::from_secs(1);
+/// The number of members towards which the routes are looked up.
+const MEMBERS: usize = 4;
+
+/// Runs as long as the node.
+pub(super) async fn stay_reachable(
+    config: Config,
+    listening: SocketAddr,
+    publisher: Arc<Publisher>,
+    gossip: Gossip,
+) {
+    let pool = gossip.pool().clone();
+    if config.outbound_only {
+        let mut homes = pool.relays().homes();
+        let publish = async {
+            while homes.changed().await.is_ok() {
+                publish(&publisher).await;
+            }
+        };
+        tokio::join!(pool.clone().keep_relays(), publish);
+    } else if config.advertise_addresses.is_empty() && listening.ip().is_unspecified() {
+        let on_one_host = advertise::is_on_one_host(&config.coordinator_addresses);
+        loop {
+            // The check starts anew with each address.
+            let address = tokio::select! {
+                () = pool.clone().check_dialable() => return,
+                address = next_address(listening, on_one_host, &publisher, &gossip) => address,
+            };
+            let before = publisher.move_to(address);
+            tracing::warn!(%address, "this host's address has changed");
+            if before.is_some_and(|before| !advertise::is_local(before.ip())) {
+                pool.sever();
+            }
+            gossip.move_to(address).await;
+            publish(&publisher).await;
+        }
+    } else {
+        pool.check_dialable().await;
+    }
+}
+
+async fn publish(publisher: &Publisher) {
+    if let Err(refusal) = publisher.publish().await {
+        tracing::error!(error = %refusal, "how to reach this node could not be published");
+    }
+}
+
+/// Waits until the advertised address is no longer the right one.
+async fn next_address(
+    listening: SocketAddr,
+    on_one_host: bool,
+    publisher: &Publisher,
+    gossip: &Gossip,
+) -> SocketAddr {
+    let own = publisher.identity.current().spiffe().name.clone();
+    loop {
+        sleep(LOOK_PAUSE).await;
+        let view = gossip.view().borrow().clone();
+        let others =
+            view.members.iter().filter(|(node, _)| **node != own).filter_map(|(_, member)| member.address);
+        let others: Vec<_> = others.filter(|address| *address != OUTBOUND_ONLY).take(MEMBERS).collect();
+        let current = publisher.advertised().unwrap_or(listening).ip();
+        // Until a member is known, the route to the seeds is the best guess.
+        let is_guess_good =
+            others.is_empty() && advertise::is_local(current) && (on_one_host || !current.is_loopback());
+        if let Some(ip) = advertise::successor(current, listening, &others).filter(|_| !is_guess_good) {
+            return SocketAddr::new(ip, listening.port());
+        }
+    }
+}

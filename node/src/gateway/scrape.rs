@@ -1,0 +1,50 @@
+//! `GET /metrics?node=NAME`: the metrics of another member, for a scraper that cannot connect to it.
+
+use super::{Format, packed};
+use crate::{
+    auth::{Access, Caller},
+    error::{Fault, Reason},
+    rpc::Parts,
+};
+use http::{HeaderMap, Request, Response, StatusCode, Uri};
+use http_body_util::{BodyExt as _, Limited};
+use tonic::body::Body;
+
+/// Maximum size of a member's metrics, in bytes.
+const METRICS_MAX: usize = 16 * 1024 * 1024;
+
+/// Always for members only: this node asks with its own certificate, whatever the other requires of scrapers.
+pub(super) async fn of_member(
+    parts: &Parts,
+    caller: &Caller,
+    name: &str,
+    headers: &HeaderMap,
+) -> Result<Response<Body>, Fault> {
+    parts.router.auth().authorize(
+        caller,
+        Access::Member,
+        "p2p.v1.SystemService/GetMetrics",
+        "the metrics of another node",
+    )?;
+    let view = parts.gossip.view().borrow().clone();
+    let member = name.parse().ok().and_then(|node| view.members.get_key_value(&node));
+    let member = member.and_then(|(node, member)| Some((node, member.address?)));
+    let (node, address) =
+        member.ok_or_else(|| Fault::new(Reason::NotFound, "`node` is not the id of a member"))?;
+    let failed =
+        |why: &dyn std::fmt::Display| Fault::new(Reason::ProviderUnreachable, format!("node {node}: {why}"));
+    let mut connection =
+        parts.gossip.pool().connection_for_call(node, address).await.map_err(|error| failed(&error))?;
+    let mut request = Box::new(Request::new(Body::empty()));
+    *request.uri_mut() = Uri::from_static("/metrics");
+    let _waiting = connection.liveness().wait();
+    let response = connection.send(request).await.map_err(|_| failed(&"the connection broke"))?;
+    if response.status() != StatusCode::OK {
+        return Err(failed(&response.status()));
+    }
+    let body =
+        Limited::new(response.into_body(), METRICS_MAX).collect().await.map_err(|error| failed(&error))?;
+    // The media type is ours, so that no member can serve a page from this node's origin.
+    packed(headers, Format::Prometheus.content_type(), String::from_utf8_lossy(&body.to_bytes()).into_owned())
+        .await
+}

@@ -1,0 +1,76 @@
+//! `p2p.v1.RelayService`: tunnels between members.
+
+use super::{Parts, calling_node};
+use crate::peer::relay::{TUNNEL_ID, TUNNEL_TO, received};
+use futures_util::{StreamExt as _, stream::BoxStream};
+use p2p_core::NodeId;
+use p2p_proto::v1::{
+    DialBackRequest, DialBackResponse, IncomingTunnel, ListenRequest, TunnelData,
+    relay_service_server::RelayService,
+};
+use tonic::{Request, Response, Status, Streaming};
+
+type Messages<T> = BoxStream<'static, Result<T, Status>>;
+
+#[derive(Debug)]
+pub(super) struct Relay {
+    parts: Parts,
+    enabled: bool,
+}
+
+impl Relay {
+    pub(super) fn new(parts: &Parts) -> Self {
+        let config = parts.running.in_force();
+        Self { parts: parts.clone(), enabled: config.relay_enabled && !config.outbound_only }
+    }
+
+    fn check_enabled(&self) -> Result<(), Status> {
+        if self.enabled {
+            Ok(())
+        } else {
+            Err(Status::failed_precondition("this node is no relay (relay_enabled)"))
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl RelayService for Relay {
+    type ListenStream = Messages<IncomingTunnel>;
+    type TunnelStream = Messages<TunnelData>;
+
+    async fn listen(&self, request: Request<ListenRequest>) -> Result<Response<Self::ListenStream>, Status> {
+        let (node, _) = calling_node(request.extensions())?;
+        self.check_enabled()?;
+        Ok(Response::new(
+            self.parts.gossip.pool().listener(&node, self.parts.shutdown.clone()).map(Ok).boxed(),
+        ))
+    }
+
+    async fn tunnel(
+        &self,
+        request: Request<Streaming<TunnelData>>,
+    ) -> Result<Response<Self::TunnelStream>, Status> {
+        let ((node, _), pool) = (calling_node(request.extensions())?, self.parts.gossip.pool());
+        let (metadata, _, messages) = request.into_parts();
+        let text = |name| metadata.as_ref().get(name)?.to_str().ok();
+        let to: Option<NodeId> = text(TUNNEL_TO).and_then(|text| text.parse().ok());
+        let back = match (to, text(TUNNEL_ID).and_then(|text| text.parse().ok())) {
+            (Some(to), _) if to == self.parts.facts.node => pool.deliver(received(messages))?,
+            (Some(to), _) => {
+                self.check_enabled()?;
+                pool.forward(&node, &to, received(messages)).await?
+            }
+            (None, Some(id)) => pool.accept_tunnel(&node, id, received(messages))?,
+            (None, None) => return Err(Status::invalid_argument("p2p-tunnel-to must be the id of a member")),
+        };
+        Ok(Response::new(back.map(Ok).boxed()))
+    }
+
+    async fn dial_back(
+        &self,
+        request: Request<DialBackRequest>,
+    ) -> Result<Response<DialBackResponse>, Status> {
+        let (node, _) = calling_node(request.extensions())?;
+        Ok(Response::new(DialBackResponse { reached: self.parts.gossip.pool().dial_back(&node).await }))
+    }
+}

@@ -1,0 +1,133 @@
+//! Calls to and from nodes that cannot be dialled.
+
+use super::{
+    calls::{HELLO, greets_in_every_kind, service},
+    process::{Kind, Process},
+};
+use crate::support::{Binary, Certificates, Client, NodeConfig, TestNode, eventually, sample};
+use greeter_proto::RepeatRequest;
+use p2p_proto::v1::{
+    EvictRequest, MemberState, TunnelData, cluster_service_client::ClusterServiceClient,
+    relay_service_client::RelayServiceClient,
+};
+use rustix::process::Signal;
+use tonic::{Code, Request};
+
+const NODES: [&str; 5] = ["c1:coordinator", "r1:worker", "r2:worker", "far:worker", "near:worker"];
+
+async fn member(certificates: &Certificates, name: &str, seed: &TestNode, keys: &[(&str, &str)]) -> TestNode {
+    let config = certificates.config(name).seeds(&[&seed.address.to_string()]);
+    let config = keys.iter().fold(config, |config: NodeConfig, (key, value)| config.set(key, value));
+    TestNode::start(Binary::Node, config).await
+}
+
+async fn awaits_relays(client: &Client, node: &str, relays: &[&str]) {
+    eventually("its relays", async || {
+        let members = client.members().await.map_err(|status| status.to_string())?;
+        let found = members.iter().find(|it| it.node_id == node).ok_or("unknown")?;
+        if found.outbound_only && found.via == relays { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
+}
+
+async fn awaits_greeting(client: &Client) {
+    eventually("a greeting", async || client.hello("you").await.map(drop).map_err(|it| it.to_string())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outbound_only_nodes_call_each_other_and_outlive_a_relay() {
+    let (process, certificates) =
+        (Process::start("process", Kind::default()).await, Certificates::new(&NODES));
+    let c1 = TestNode::start(Binary::Node, certificates.config("c1").set("relay_enabled", "false")).await;
+    let r1 = member(&certificates, "r1", &c1, &[]).await;
+    let services = service(&process, "");
+    let far = member(&certificates, "far", &c1, &[("outbound_only", "true"), ("services", &services)]).await;
+    let near = member(&certificates, "near", &c1, &[("outbound_only", "true")]).await;
+    for node in [&c1, &r1, &near] {
+        let client = certificates.client(node, "admin").await;
+        awaits_relays(&client, "far", &["r1"]).await;
+        client.awaits_provider(HELLO, "far").await;
+        greets_in_every_kind(&client, "process").await;
+    }
+    let (admin, at_near) =
+        (certificates.client(&c1, "admin").await, certificates.client(&near, "admin").await);
+    assert_eq!(sample(&admin.metrics().await, "p2p_relay_bytes_total"), Some(0.0));
+    assert!(sample(&at_near.metrics().await, "p2p_peer_connections_relayed{via=\"r1\"}") >= Some(1.0));
+
+    let get = async |client: &Client, path| client.http(true).get(client.url(path)).send().await.unwrap();
+    let targets: serde_json::Value = get(&admin, "/prometheus/targets").await.json().await.unwrap();
+    let target = targets.as_array().unwrap().iter().find(|it| it["labels"]["__param_node"] == "far").unwrap();
+    assert_eq!(target["targets"][0], r1.address.to_string());
+    let metrics = get(&admin, "/metrics?node=far").await.text().await.unwrap();
+    assert_eq!(sample(&metrics, "p2p_relays"), Some(1.0));
+    assert_eq!(get(&certificates.stranger(&c1).await, "/metrics?node=far").await.status(), 401);
+
+    let _r2 = member(&certificates, "r2", &c1, &[]).await;
+    awaits_relays(&at_near, "far", &["r1", "r2"]).await;
+    r1.signal(Signal::KILL);
+    awaits_relays(&at_near, "far", &["r2"]).await;
+    awaits_greeting(&at_near).await;
+    greets_in_every_kind(&at_near, "process").await;
+    for log in [c1.log(), near.log()] {
+        assert!(
+            !log.lines().any(|line| line.contains("member=far") && line.contains("to=\"down\"")),
+            "{log}"
+        );
+    }
+    far.signal(Signal::KILL);
+    admin.awaits_state("far", MemberState::Down).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_joins_only_members_and_an_eviction_closes_their_tunnels() {
+    let (process, certificates) =
+        (Process::start("process", Kind::default()).await, Certificates::new(&NODES));
+    let c1 = TestNode::start(Binary::Node, certificates.config("c1")).await;
+    let services = service(&process, "");
+    let _far = member(&certificates, "far", &c1, &[("outbound_only", "true"), ("services", &services)]).await;
+    let near = member(&certificates, "near", &c1, &[("outbound_only", "true")]).await;
+    let (admin, at_near) =
+        (certificates.client(&c1, "admin").await, certificates.client(&near, "admin").await);
+    awaits_relays(&at_near, "far", &["c1"]).await;
+
+    let tunnel = async |who, header: &'static str, value: &str| {
+        let mut request = Request::new(tokio_stream::pending::<TunnelData>());
+        request.metadata_mut().insert(header, value.parse().unwrap());
+        let channel = certificates.client(&c1, who).await.channel;
+        RelayServiceClient::new(channel).tunnel(request).await.map(drop).map_err(|status| status.code())
+    };
+    assert_eq!(
+        tunnel("near", "p2p-tunnel-to", &process.address.to_string()).await,
+        Err(Code::InvalidArgument)
+    );
+    assert_eq!(tunnel("near", "p2p-tunnel-to", "127.0.0.1").await, Err(Code::NotFound));
+    assert_eq!(tunnel("near", "p2p-tunnel-id", "1").await, Err(Code::NotFound));
+    assert_eq!(tunnel("r1", "p2p-tunnel-to", "far").await, Err(Code::NotFound), "it has not joined");
+    assert_eq!(tunnel("admin", "p2p-tunnel-to", "far").await, Err(Code::PermissionDenied));
+
+    // A tunnel that nobody reads holds up no other.
+    awaits_greeting(&at_near).await;
+    let flood = RepeatRequest { name: "x".repeat(500), count: 1000, pause_ms: 0 };
+    let _unread = at_near.greeter().repeat(flood).await.unwrap();
+    greets_in_every_kind(&admin, "process").await;
+    admin.awaits_sample("p2p_relay_tunnels", 1.0).await;
+    let evict = EvictRequest { node_id: "near".to_owned(), ..EvictRequest::default() };
+    ClusterServiceClient::new(admin.channel.clone()).evict(evict).await.unwrap();
+    eventually("no tunnels", async || match sample(&admin.metrics().await, "p2p_relay_tunnels") {
+        Some(0.0) => Ok(()),
+        open => Err(format!("{open:?}")),
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_nobody_can_dial_reports_degraded() {
+    let certificates = Certificates::new(&NODES);
+    let c1 = TestNode::start(Binary::Node, certificates.config("c1")).await;
+    let nowhere = format!("['{}']", p2p_testkit::reserve_address());
+    let far = member(&certificates, "far", &c1, &[("advertise_addresses", &nowhere)]).await;
+    let client = certificates.client(&far, "admin").await;
+    client.awaits_sample("p2p_undialable", 1.0).await;
+    let health = client.http(true).get(client.url("/health")).send().await.unwrap().text().await.unwrap();
+    assert!(health.contains("degraded") && health.contains("outbound_only"), "{health}");
+}

@@ -1,0 +1,317 @@
+#!/usr/bin/env python3
+"""Joins two hosts behind different NATs by token, streams between stock grpcio programs on them, and breaks their paths.
+
+    a ── NAT ─┐                ┌─ hub: the coordinator; shop: a provider that can be dialled
+              ├── a bridge ────┤
+    b ── NAT ─┘                └─ r1, r2: the relays
+
+Prints how long calls are interrupted by each fault. Runs in namespaces of its own. Needs unshare, iproute2 and nftables, and
+installs grpcio in the target directory.
+"""
+
+import argparse
+import json
+import os
+import re
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import h2load
+import proxy_pairs
+import released
+from nodes import ROOT, Process, Trouble, binaries, main_with, wait_for
+from released import run
+
+LIB = Path(ROOT, "scripts/lib")
+PUBLIC = {"hub": 1, "r1": 2, "r2": 3, "shop": 4, "old": 5, "nat-a": 11, "nat-b": 12}
+# What is not part of a known connection is dropped without a word.
+MASQUERADE = """table ip router {
+    chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade random; }
+    chain through { type filter hook forward priority 0; policy drop; ct state invalid drop;
+        ct state established,related accept; iifname lan accept; }
+    chain in { type filter hook input priority 0; policy drop; }
+}"""
+STOCK = {"name": "shop.Stock", "upstream": "http://127.0.0.1:50051", "proto": [str(LIB / "stock.proto")]}
+ECHO = {"name": proxy_pairs.SERVICE, "upstream": "http://127.0.0.1:50052", "health": "tcp", "reflection": False}
+# A call that takes longer counts as interrupted.
+SLOW = 0.5
+
+
+def address(host: str) -> str:
+    return f"10.99.0.{PUBLIC[host]}"
+
+
+def on(host: str, *lines: str) -> None:
+    for line in lines:
+        run("ip", "netns", "exec", host, *line.split())
+
+
+def build_network() -> None:
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")
+    run("ip", "link", "add", "internet", "up", "type", "bridge")
+    for host in *PUBLIC, "a", "b":
+        run("ip", "netns", "add", host)
+        on(host, "ip link set lo up")
+    for host in PUBLIC:
+        run("ip", *f"link add to-{host} up master internet type veth peer name eth0 netns {host}".split())
+        on(host, f"ip addr add {address(host)}/24 dev eth0", "ip link set eth0 up")
+    Path("router.nft").write_text(MASQUERADE + "\n")
+    for host in "a", "b":
+        router = f"nat-{host}"
+        on(router, f"ip link add lan up type veth peer name eth0 netns {host}", "ip addr add 192.168.1.1/24 dev lan")
+        on(router, "nft -f router.nft", "sysctl -q net.ipv4.ip_forward=1 net.netfilter.nf_conntrack_tcp_loose=0")
+        on(host, "ip addr add 192.168.1.2/24 dev eth0", "ip link set eth0 up", "ip route add default via 192.168.1.1")
+
+
+def start(host: str, name: str, *command: str | Path) -> Process:
+    return Process(name, ["ip", "netns", "exec", host, *command], f"{name}.log")
+
+
+def ctl(host: str, *arguments: str) -> str:
+    return run("p2pctl", "--endpoint", f"unix:{Path(host).resolve()}.sock", *arguments)
+
+
+def members(host: str) -> dict[str, Any]:
+    return {node["node_id"]: node for node in json.loads(ctl(host, "cluster", "nodes", "-o", "json"))["items"]}
+
+
+def configure(host: str, **more: object) -> None:
+    settings = proxy_pairs.SETTINGS | {
+        "node_id": host,
+        "coordinator_addresses": [] if host == "hub" else [f"{address('hub')}:8001"],
+        "listen_socket": f"{Path(host).resolve()}.sock",
+        "state_directory": f"{host}.state",
+        "rate_limit_enabled": False,
+        "ssl_cert_file": f"{host}_cert.pem",
+        "ssl_key_file": f"{host}_key.pem",
+    }
+    Path(f"{host}.yaml").write_text(json.dumps(settings | more))
+
+
+def start_node(host: str, binary: str | Path = "p2p-node") -> Process:
+    node = start(host, host, binary, "--config", f"{host}.yaml")
+    wait_for(lambda: node.alive() and " listening " in Path(node.log).read_text()[node.log_start :], f"{host} listens")
+    return node
+
+
+def join(host: str, **more: object) -> None:
+    """Without --outbound-only, the coordinator's dial-back must fail and say what to do."""
+    token = Path(f"{host}.token")
+    token.write_text(ctl("hub", "cluster", "join-token", "create", "--uses", "2"))
+    command = ["ip", "netns", "exec", host, "p2pctl", "join", f"@{token}", f"--node={host}", f"--root={host}.root"]
+    installed = Path(f"{host}.root/usr/local/bin")
+    installed.mkdir(parents=True)
+    (installed / "p2p-node").symlink_to(run("which", "p2p-node"))
+    Path(f"{host}.root/etc").mkdir()
+    Path(f"{host}.root/etc/passwd").write_text("p2p:x:0:0::/:/bin/false\n")
+    Path(f"{host}.root/etc/group").write_text("p2p:x:0:\n")
+    refused = subprocess.run(command, capture_output=True, text=True)
+    if refused.returncode == 0 or "--outbound-only" not in refused.stderr:
+        raise Trouble(f"a join behind NAT does not suggest --outbound-only: {refused.stdout}{refused.stderr}")
+    run(*command, "--outbound-only")
+    written = Path(f"{host}.root/etc/p2p/node.yaml").read_text()
+    files = dict(re.findall(r'(?m)^(ssl_(?:cert|key|ca_cert)_file): "?([^"\n]+)', written))
+    if "\noutbound_only: true" not in written or not files:
+        raise Trouble(f"p2pctl join has written:\n{written}")
+    configure(host, outbound_only=True, **{key: f"{host}.root{path}" for key, path in files.items()}, **more)
+
+
+def stub(host: str) -> Any:
+    import grpc
+    import stock_pb2_grpc
+
+    return stock_pb2_grpc.StockStub(grpc.insecure_channel(f"unix:{Path(host).resolve()}.sock"))
+
+
+def succeeds(client: Any, provider: str) -> bool:
+    import grpc
+    from stock_pb2 import Item
+
+    try:
+        client.Get(Item(name="tea"), timeout=SLOW, metadata=[("p2p-target-node", provider)])
+    except grpc.RpcError:
+        return False
+    return True
+
+
+def check_streams(client: Any, provider: str) -> None:
+    from stock_pb2 import Item
+
+    item, options = Item(name="tea", amount=1000), {"timeout": 30, "metadata": [("p2p-target-node", provider)]}
+    wait_for(partial(succeeds, client, provider), f"{provider} serves")
+    found = (
+        [level.amount for level in client.Watch(item, **options)],
+        client.Count(iter([item] * 3), **options).amount,
+        [level.amount for level in client.Trade(iter([item] * 2), **options)],
+    )
+    if found != (list(range(1000)), 3000, [1001, 1001]):
+        raise Trouble(f"the streams of {provider} have returned {found}")
+
+
+def interruption(client: Any, provider: str, fault: Callable[[], object], calm: float = 3) -> float:
+    """Calls 20 times a second until none has failed for `calm` seconds. Returns when the last failing call began."""
+    wait_for(partial(succeeds, client, provider), f"{provider} serves")
+    calls: list[tuple[float, Future[bool]]] = []
+    fault()
+    began, last = time.monotonic(), 0.0
+    with ThreadPoolExecutor(16) as pool:
+        while (now := time.monotonic() - began) < last + calm:
+            if now > 40:
+                raise Trouble(f"calls to {provider} do not resume")
+            calls.append((now + 0.05, pool.submit(succeeds, client, provider)))
+            time.sleep(0.05)
+            last = max((at for at, call in calls if call.done() and not call.result()), default=0.0)
+    return last
+
+
+def readdress(host: str, number: int) -> None:
+    """Masquerading forgets its mappings when the address is removed."""
+    PUBLIC[host] = number
+    on(host, "ip addr flush dev eth0", f"ip addr add {address(host)}/24 dev eth0")
+
+
+def awaits_relays() -> None:
+    def has_both() -> bool:
+        return all(members("a")[host].get("via") == ["r1", "r2"] for host in ("a", "b"))
+
+    wait_for(has_both, "a and b have both relays", 60, 0.3)
+
+
+def measure_faults(nodes: dict[str, Process]) -> dict[str, float]:
+    behind_nat, public = stub("a"), stub("hub")
+    table = {"a relay is killed": 0.0, "a relay falls silent": 0.0}
+    for row, how in zip(list(table), (signal.SIGKILL, signal.SIGSTOP), strict=True):
+        # Both in turn, since calls may pass either.
+        for relay in "r1", "r2":
+            awaits_relays()
+            table[row] = max(table[row], interruption(behind_nat, "b", partial(nodes[relay].child.send_signal, how)))
+            nodes[relay].stop(signal.SIGKILL)
+            nodes[relay] = start_node(relay)
+    for row, host, number in [
+        ("the provider's NAT forgets its mappings", "nat-b", 12),
+        ("the caller's NAT forgets its mappings", "nat-a", 11),
+        ("the address of the provider's NAT changes", "nat-b", 22),
+    ]:
+        awaits_relays()
+        table[row] = interruption(behind_nat, "b", partial(readdress, host, number))
+
+    cut = "nft add table ip cut ; add chain ip cut in { type filter hook input priority 0 ; } ; add rule ip cut in"
+    broken = partial(on, "shop", f"{cut} ip saddr {address('hub')} drop")
+    table["the link to a sole provider breaks"] = interruption(public, "shop", broken)
+    if not members("hub")["shop"].get("via"):
+        raise Trouble("`cluster nodes` does not show the relay")
+    if interruption(public, "shop", partial(on, "shop", "nft delete table ip cut"), calm=12) > 0:
+        raise Trouble("a call has failed on the return to the direct path")
+    wait_for(lambda: not members("hub")["shop"].get("via"), "the direct path", pause=0.3)
+    table["the address of a provider changes"] = interruption(public, "shop", partial(readdress, "shop", 24))
+    return table
+
+
+def measure_throughput(echo: Path) -> str:
+    """Messages of 256 KiB each way, from h2load on a."""
+    rates: dict[str, list[float]] = {"shop": [], "b": []}
+    for provider in rates:
+        start(provider, f"{provider}.echo", echo, "127.0.0.1:50052")
+    wait_for(lambda: "not_serving" not in ctl("a", "services", "list"), "the echo servers", pause=0.5)
+    body, calls = bytes(256 << 10), 1000
+    for _ in range(5):
+        for provider, measured in rates.items():
+            method, pin = f"/{proxy_pairs.SERVICE}/Get", ["-H", f"p2p-target-node: {provider}"]
+            load = h2load.Load(".", "127.0.0.1:8001", 1, 8, method=method, body=body, more=pin)
+            load.command[:0] = ["ip", "netns", "exec", "a"]
+            seconds, received = load.send(calls, load.at)
+            if received < calls * len(body):
+                raise Trouble(f"calls to {provider} have failed")
+            measured.append(received / seconds / 1e6)
+    direct, relayed = map(statistics.median, rates.values())
+    return f"{relayed / direct:.2f} ({relayed:.0f} and {direct:.0f} MB/s)"
+
+
+def check_released() -> None:
+    """It cannot dial a or b, but must not take them for dead."""
+    check_streams(stub_of_released(), "shop")
+    for host in "hub", "old", "shop":
+        if downs := re.findall(r'member=(?:a|b|old|shop|hub) .*to="down"', Path(f"{host}.log").read_text()):
+            raise Trouble(f"{host} has declared running nodes down: {downs}")
+    if {members("old")[host]["state"] for host in ("a", "b")} != {"alive"}:
+        raise Trouble("the released node does not see a and b alive")
+
+
+def stub_of_released() -> Any:
+    """Its HTTP/2 library refuses the socket's path as the authority."""
+    import grpc
+    import stock_pb2_grpc
+
+    channel = grpc.insecure_channel(f"unix:{Path('old.sock').resolve()}", [("grpc.default_authority", "localhost")])
+    return stock_pb2_grpc.StockStub(channel)
+
+
+def isolated(arguments: argparse.Namespace) -> None:
+    build_network()
+    released.protoc(f"-I{LIB}", "--python_out=.", "--grpc_python_out=.", "stock.proto")
+    sys.path.insert(0, os.getcwd())
+    os.environ.update(PYTHONPATH=os.getcwd(), XDG_CONFIG_HOME=os.getcwd(), GRPC_ENABLE_FORK_SUPPORT="0")
+    hosts = " ".join(f"--node {host}" for host in ("hub:coordinator", "r1", "r2", "shop", "old"))
+    run("sh", "-c", f"p2pctl certs generate --out . {hosts} 2>&1")
+    services = [STOCK, ECHO] if arguments.throughput else [STOCK]
+    configure("hub", coordinator_mode=True, relay_enabled=False, advertise_addresses=[address("hub")])
+    configure("shop", relay_enabled=False, services=services)
+    for host in "r1", "r2", "old":
+        configure(host)
+    for host in "shop", "b":
+        start(host, f"{host}.stock", sys.executable, LIB / "stock_server.py", "50051")
+    nodes = {host: start_node(host) for host in ("hub", "r1", "r2", "shop")}
+    if arguments.released:
+        start_node("old", arguments.released / "p2p-node")
+    join("a")
+    join("b", services=services)
+    nodes |= {host: start_node(host) for host in ("a", "b")}
+    for caller, provider in ("a", "b"), ("hub", "b"), ("a", "shop"):
+        check_streams(stub(caller), provider)
+    print(ctl("a", "cluster", "nodes"), "", sep="\n", flush=True)
+    throughput = measure_throughput(arguments.binaries / "examples/echo") if arguments.throughput else None
+    table = {row: f"{seconds:.1f} s" for row, seconds in measure_faults(nodes).items()}
+    check_streams(stub("a"), "b")
+    if arguments.released:
+        check_released()
+    print("| fault | calls resume after |\n|---|---|", *(f"| {row} | {it} |" for row, it in table.items()), sep="\n")
+    if throughput:
+        print(f"\nrelayed / direct throughput: {throughput}")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    folder: dict[str, Any] = {"type": lambda path: Path(path).resolve(), "metavar": "DIR"}
+    parser.add_argument("--binaries", **folder, help="default: build them in the release profile")
+    parser.add_argument("--released", **folder, help=f"add a node from the binaries of {released.COMMIT}")
+    parser.add_argument("--throughput", action="store_true", help="also compare relayed with direct; needs h2load")
+    parser.add_argument("--isolated", type=Path, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.isolated:
+        if os.getpid() != 1:
+            raise Trouble("--isolated needs new namespaces")
+        os.chdir(arguments.isolated)
+        isolated(arguments)
+        return 0
+    released.enter_grpc_environment()
+    built = arguments.binaries or binaries(True, "--bins", "--example", "echo")
+    os.environ["PATH"] = f"{built}:{os.environ['PATH']}:/usr/sbin"
+    logs = tempfile.mkdtemp(prefix="p2p-nat-")
+    unshare = ["unshare", "--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    code = subprocess.call([*unshare, sys.executable, *sys.argv, f"--binaries={built}", f"--isolated={logs}"])
+    print(f"the logs are in {logs}", file=sys.stderr) if code else run("rm", "-r", logs)
+    return code
+
+
+if __name__ == "__main__":
+    main_with(main)
