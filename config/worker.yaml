@@ -112,6 +112,11 @@ ssl_key_file: "certs/worker_key.pem"
 # The CA's private key. A worker needs none and should have none. Default: ca_key.pem in the same place.
 # ssl_ca_key_file: "certs/ca_key.pem"
 
+# A certificate that browsers trust, with its intermediates, and its key: certbot's fullchain.pem and privkey.pem. It is
+# shown to clients that ask for one of its names, and read again when the files change.
+# public_cert_file:
+# public_key_file:
+
 # On coordinators: the lifetime of the certificates issued to nodes, at least 10s. Nodes renew them after two thirds of
 # it. A shorter lifetime limits what a stolen key is worth, but also how long coordinators may be down: a third of it.
 # enrolled_certificate_ttl: 30d
@@ -235,6 +240,9 @@ service_state_file: "service_state.json"
 
 # Whether /metrics requires a certificate or token. Turn it on if the port is open to strangers. [reload]
 # metrics_require_auth: false
+
+# The origins whose web pages may call methods by Connect or gRPC-Web, such as "https://app.example.com". [reload]
+# cors_allowed_origins: []
 
 # Rules on who may call which methods, checked before the built-in table (docs/api.md). The first rule that matches a
 # method decides alone: callers that it does not list are refused. methods: shop.Orders/Get, shop.Orders/*, shop.* or "*";

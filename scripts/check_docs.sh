@@ -90,7 +90,7 @@ follow() {
     folder=$(mktemp -d "$work/XXXXXX")
     XDG_CONFIG_HOME=$folder python3 scripts/lib/run_docs.py --folder "$folder" "$@"
 }
-follow docs/tutorial.md README.md#add-your-own-service docs/tokens.md docs/calling.md docs/limits.md docs/operating.md \
+follow docs/tutorial.md README.md#add-your-own-service docs/tokens.md docs/calling.md docs/web.md docs/limits.md docs/operating.md \
     docs/troubleshooting.md docs/networks.md docs/upgrading.md docs/certificates.md docs/ca.md
 follow docs/joining.md
 follow docs/disaster.md

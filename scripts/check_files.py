@@ -37,7 +37,8 @@ PROTO = """
 syntax = "proto3";
 package mirror;
 import "google/protobuf/any.proto"; import "google/protobuf/duration.proto"; import "google/protobuf/field_mask.proto";
-import "google/protobuf/struct.proto"; import "google/protobuf/timestamp.proto"; import "google/protobuf/wrappers.proto";
+import "google/protobuf/struct.proto"; import "google/protobuf/timestamp.proto";
+import "google/protobuf/wrappers.proto";
 service Mirror { rpc Echo(Value) returns (Value); rpc Fail(Value) returns (Value); }
 enum Colour { NONE = 0; RED = 1; }
 message Value {

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Joins two hosts behind different NATs by token, streams between stock grpcio programs on them, and breaks their paths.
+"""Joins two hosts behind different NATs by token, streams between grpcio programs on them, and breaks their paths.
 
     a ── NAT ─┐                ┌─ hub: the coordinator; shop: a provider that can be dialled
               ├── a bridge ────┤
     b ── NAT ─┘                └─ r1, r2: the relays
 
-Prints how long calls are interrupted by each fault. Runs in namespaces of its own. Needs unshare, iproute2 and nftables, and
-installs grpcio in the target directory.
+Prints how long calls are interrupted by each fault. Runs in namespaces of its own.
+Needs unshare, iproute2 and nftables, and installs grpcio in the target directory.
 """
 
 import argparse

@@ -7,7 +7,7 @@
 #   p2pctl token issue --subject prometheus --scope p2p.v1.ClusterService/ListNodes \
 #       --scope p2p.v1.SystemService/GetMetrics --ttl 30d > /etc/prometheus/p2p/token
 #
-# The second scope is for nodes with metrics_require_auth: true.
+# The second scope is for outbound-only nodes, and for those with metrics_require_auth: true.
 
 global:
   scrape_interval: 15s

@@ -5,6 +5,7 @@ Usage: stock_server.py PORT [reflection] [gzip]. SIGUSR1 makes it report NOT_SER
 
 import signal
 import sys
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -22,8 +23,12 @@ class Stock:
             context.abort(grpc.StatusCode.INVALID_ARGUMENT, "which item?")
         return stock_pb2.Level(name=item.name, caller=dict(context.invocation_metadata()).get("authorization"))
 
-    def Watch(self, item: Any, _context: Any) -> Iterator[Any]:
-        return (stock_pb2.Level(amount=amount) for amount in range(item.amount))
+    def Watch(self, item: Any, context: Any) -> Iterator[Any]:
+        yield from (stock_pb2.Level(amount=amount) for amount in range(item.amount))
+        ended = threading.Event()
+        if item.name == "for ever" and context.add_callback(ended.set):
+            ended.wait()
+            print("a watch has ended", flush=True)
 
     def Count(self, items: Iterator[Any], _context: Any) -> Any:
         return stock_pb2.Level(amount=sum(item.amount for item in items))

@@ -49,7 +49,7 @@ pub(crate) fn client_config(options: &ConnectOptions) -> Result<Arc<ClientConfig
             builder.with_client_auth_cert(chain, key).map_err(|error| files_error(&error))?
         }
     };
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.alpn_protocols = vec![b"h2".to_vec(), p2p_core::CLUSTER_ALPN.to_vec()];
     Ok(Arc::new(config))
 }
 

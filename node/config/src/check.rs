@@ -68,6 +68,14 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
             );
         }
     }
+    if let (Some(cert), Some(key)) = (&parsed.public_cert_file, &parsed.public_key_file)
+        && cert.is_some() != key.is_some()
+    {
+        check.refuse(
+            &["public_cert_file", "public_key_file"],
+            "set both public_cert_file and public_key_file, or neither".to_owned(),
+        );
+    }
     check.errors
 }
 
@@ -174,6 +182,8 @@ impl Check<'_> {
             ("ssl_key_file", parsed.ssl_key_file.clone()),
             ("ssl_ca_cert_file", parsed.ssl_ca_cert_file.clone()),
             ("ssl_ca_key_file", parsed.ssl_ca_key_file.clone()),
+            ("public_cert_file", parsed.public_cert_file.clone().flatten()),
+            ("public_key_file", parsed.public_key_file.clone().flatten()),
             ("join_token_file", parsed.join_token_file.clone().flatten()),
         ];
         let written = [

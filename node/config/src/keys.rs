@@ -10,6 +10,7 @@ use super::{
     audit::AuditTarget,
     limit::{LimitRules, Network},
     name::{FileName, Labels, LogFormat},
+    origin::WebOrigin,
     service::Services,
     table::{Derived, settings},
 };
@@ -224,6 +225,14 @@ settings! {
     /// Default: ca_key.pem in the same place.
     ssl_ca_key_file: PathBuf = "" or ca_key_beside, at start;
 
+    /// A certificate that browsers trust, followed by its intermediates, such as certbot's fullchain.pem. It
+    /// is shown to clients that ask for one of its names; all others get the cluster's. It is read again
+    /// when the file changes. Empty for none.
+    public_cert_file: Option<PathBuf> = "", at start;
+
+    /// The RSA or ECDSA key of public_cert_file, such as certbot's privkey.pem.
+    public_key_file: Option<PathBuf> = "", at start;
+
     /// The lifetime of the certificates that this coordinator issues to nodes, at least 10s. Nodes renew them
     /// after two thirds of it. A shorter lifetime limits what a stolen key is worth, but also how long
     /// coordinators may be down: a third of it.
@@ -308,6 +317,11 @@ settings! {
     /// Whether /metrics requires a certificate or token. Off by default, as scrapers expect; turn it on if
     /// the port is open to strangers, because metrics name services, methods and zones.
     metrics_require_auth: bool = "false", at reload;
+
+    /// The origins whose web pages may call methods by Connect or gRPC-Web, such as `https://app.example.com`,
+    /// or "*" for all. They need a token, or a rule that admits anonymous callers: a page never gets the
+    /// rights of its visitor's certificate. At most 64.
+    cors_allowed_origins: Vec<WebOrigin> = "[]", at reload;
 
     /// Rules on who may call which methods, checked before the built-in table: a list of rules such as
     /// {methods: [p2p.v1.ClusterService/ListNodes], allow: ["anonymous"]}. The first rule that matches a

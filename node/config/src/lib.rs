@@ -37,6 +37,8 @@ mod keys;
 pub mod limit;
 pub mod name;
 #[doc(hidden)]
+pub mod origin;
+#[doc(hidden)]
 pub mod policy;
 pub mod raw;
 mod resolve;

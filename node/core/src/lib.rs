@@ -55,3 +55,7 @@ pub use principal::{Principal, Subject, TokenHolder};
 pub use scope::Scope;
 pub use spiffe::{Role, SpiffeId};
 pub use time::Moment;
+
+/// Offered beside `h2`, and never chosen, by clients that expect the cluster's certificate whatever name they have dialled.
+#[doc(hidden)]
+pub const CLUSTER_ALPN: &[u8] = b"p2p-cluster";

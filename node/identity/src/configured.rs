@@ -72,6 +72,7 @@ impl BootstrapPolicy {
 ///
 /// A problem that prevents the node from starting until a file is fixed.
 pub fn check(config: &Config, files: &IdentityFiles, now: UnixTime) -> Result<Vec<String>, IdentityError> {
+    super::public::PublicFiles::of(config).map(|files| files.load()).transpose()?;
     match usable(config, files, now) {
         Err(new @ IdentityError::NoCertificate { .. }) => Ok(vec![new.to_string()]),
         looked => looked,

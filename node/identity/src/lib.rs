@@ -57,6 +57,8 @@ pub mod key;
 pub mod local;
 pub mod pem;
 pub mod pinned;
+#[doc(hidden)]
+pub mod public;
 pub mod renewed;
 pub mod rotation;
 mod san;

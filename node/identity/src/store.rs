@@ -6,6 +6,7 @@ use super::{
     local::{Expected, Identity, IdentityFiles},
 };
 use arc_swap::ArcSwap;
+use rustls::sign::CertifiedKey;
 use rustls_pki_types::UnixTime;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -24,6 +25,7 @@ pub enum Reloaded {
 #[derive(Debug)]
 pub struct IdentityStore {
     current: ArcSwap<Identity>,
+    public: arc_swap::ArcSwapOption<CertifiedKey>,
     files: IdentityFiles,
     expected: Expected,
     bans: Bans,
@@ -39,12 +41,28 @@ impl IdentityStore {
         // A running node cannot move to another cluster.
         let expected = Expected { cluster_id: Some(identity.cluster_id().clone()), ..expected };
         let current = ArcSwap::from_pointee(identity);
-        Ok(Self { current, files, expected, bans, alone: Mutex::default() })
+        Ok(Self { current, public: None.into(), files, expected, bans, alone: Mutex::default() })
     }
 
     /// The current identity.
     pub fn current(&self) -> Arc<Identity> {
         self.current.load_full()
+    }
+
+    /// TLS for the next client: that of the current identity, with the public certificate if there is one.
+    #[doc(hidden)]
+    pub fn listener_config(&self) -> Arc<rustls::ServerConfig> {
+        let cluster = self.current.load().server_config();
+        match self.public.load_full() {
+            Some(public) => super::public::beside(&cluster, public),
+            None => cluster,
+        }
+    }
+
+    /// Shows `public` to clients that ask for its names. Returns whether it differs from the one before.
+    #[doc(hidden)]
+    pub fn set_public(&self, public: &Arc<CertifiedKey>) -> bool {
+        self.public.swap(Some(public.clone())).is_none_or(|before| before.cert != public.cert)
     }
 
     /// The bans that certificate verification uses; to be kept up to date by the owner of that information. They

@@ -162,6 +162,9 @@ impl NodeBuilder {
         let renewals = metrics.register(RenewalMetrics::register);
         let identity =
             certificate::obtain(&config, source, listening, &mut prepared.tokens, &renewals).await?;
+        if let Some(files) = p2p_identity::public::PublicFiles::of(&config) {
+            identity.set_public(&files.load()?);
+        }
         let identity = Arc::new(identity);
         let anchors = Anchors::new(prepared.anchors, identity.clone());
         let present = identity.current();
@@ -333,6 +336,7 @@ impl NodeBuilder {
             watch.clone(),
             &metrics,
         ));
+        stack.allow_origins(config.cors_allowed_origins.clone());
         if config.peer_stream_enabled && !alone {
             let address = advertised.first().copied().unwrap_or(listening);
             let registry = registry.clone();

@@ -87,6 +87,10 @@ impl Node {
         ]
         .into_iter()
         .collect();
+        let public = p2p_identity::public::PublicFiles::of(&parts.live.config());
+        background.extend(
+            public.map(|files| tokio::spawn(upkeep::watch_public(files, publisher.identity.clone()))),
+        );
         let renewing = parts.renewer.take();
         let renewing = renewing.map(|(renewer, metrics)| upkeep::renew(publisher.clone(), renewer, metrics));
         background.extend(renewing.map(tokio::spawn));

@@ -204,6 +204,7 @@ impl Live {
         parts.server.limit_to((&config).into());
         parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
         parts.stack.set_timeouts(config.rpc_default_timeout, config.rpc_stream_idle_timeout);
+        parts.stack.allow_origins(config.cors_allowed_origins);
         parts.upstreams.allow_remote(config.register_remote_upstreams);
         parts.auth.reconfigure(config.access, config.trusted_proxies);
         let other_services = parts.upstreams.reconfigure(specs).await;

@@ -8,6 +8,7 @@ use crate::{
         needs_reissue, schedule,
     },
 };
+use p2p_identity::public::PublicFiles;
 use std::{sync::Arc, time::Duration};
 
 /// Interval at which the certificate files are checked for changes.
@@ -39,6 +40,27 @@ impl Failed {
             Self::Renew(error) => error.word(),
             Self::Reload(_) => "files",
         }
+    }
+}
+
+/// Reloads the public certificate whenever its files change.
+pub(super) async fn watch_public(files: PublicFiles, identity: Arc<IdentityStore>) {
+    let mut reported = None;
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let files = files.clone();
+        let Ok(loaded) = tokio::task::spawn_blocking(move || files.load()).await else { return };
+        if loaded.as_ref().is_ok_and(|public| identity.set_public(public)) {
+            tracing::info!("new public certificate in force");
+        }
+        let error = loaded.err().map(|error| error.to_string());
+        if let Some(error) = error.as_ref().filter(|_| error != reported) {
+            tracing::warn!(
+                error,
+                "the public certificate has changed but cannot be used; the one in force stays"
+            );
+        }
+        reported = error;
     }
 }
 

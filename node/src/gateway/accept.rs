@@ -21,7 +21,7 @@ pub(super) fn names(headers: &HeaderMap, media: &str) -> bool {
 }
 
 /// Whether the client accepts gzip, which it must say explicitly.
-pub(super) fn takes_gzip(headers: &HeaderMap) -> bool {
+pub(crate) fn takes_gzip(headers: &HeaderMap) -> bool {
     let exactness = |coding: &str| match coding {
         coding if coding.eq_ignore_ascii_case("gzip") => Some(1),
         "*" => Some(0),

@@ -10,8 +10,8 @@ use http::Method;
 use p2p_core::MethodPath;
 
 /// The response to plain HTTP on the path of a method.
-const CALL_BY_GRPC: &str = "this is the path of a gRPC method, which needs POST over HTTP/2 with application/grpc; \
-    to call methods with JSON, use POST /rpc";
+const CALL_BY_GRPC: &str = "this is the path of a method; POST to it with application/json or application/proto (Connect), \
+    application/grpc-web, or application/grpc over HTTP/2";
 
 /// An endpoint of the gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -30,7 +30,7 @@ pub(super) fn of(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Servers fail a call for characters that gRPC does not allow (gRPC over HTTP/2, "Custom-Metadata").
-fn is_metadata(name: &HeaderName, value: &HeaderValue) -> bool {
+pub(crate) fn is_metadata(name: &HeaderName, value: &HeaderValue) -> bool {
     let name = name.as_str();
     !OMITTED.contains(&name)
         && !OMITTED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))

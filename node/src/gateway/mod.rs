@@ -16,7 +16,7 @@
 //! | `GET /ui` | anybody; its data: members | a web page that shows what the other endpoints return |
 //!
 //! HEAD is answered like GET without the body, OPTIONS with the methods that an endpoint supports, or for `*` with all of
-//! them. Other methods get 405, other paths 404 (those of gRPC methods 415), and requests that accept none of the available
+//! them. Other methods get 405, other paths 404 (those of methods 415, unless `server::web` takes them), and requests that accept none of the available
 //! media types 406. Errors are problem documents (RFC 9457), whatever `Accept` says.
 
 mod accept;
@@ -29,7 +29,9 @@ mod scrape;
 mod targets;
 mod ui;
 
+pub(crate) use accept::takes_gzip;
 pub use endpoint::Endpoint;
+pub(crate) use metadata::is_metadata;
 
 use crate::{
     auth::{Access, Caller, access_of},

@@ -185,7 +185,7 @@ async fn prove(
     ticket: &Ticket,
 ) -> Result<Proven<Box<TlsStream<TcpStream>>>, Refusal> {
     let failures = server.stack.limits().failures();
-    let acceptor = TlsAcceptor::from(identity.current().server_config());
+    let acceptor = TlsAcceptor::from(identity.listener_config());
     let handshake = tokio::time::timeout(server.admission.limits().handshake, async {
         expect_tls(&mut tcp).await?;
         match acceptor.accept(tcp).into_fallible().await {

@@ -12,6 +12,7 @@
 //! | `host` | checks of the host that a request names, against DNS rebinding among others |
 //! | `preface` `unparsed` | the deadline for the head of a request; the answer to one that cannot be parsed |
 //! | [`stack`] `traced` | the layers that each request passes; the same within a span |
+//! | `web` | gRPC-Web, Connect and CORS, in front of the stack |
 //! | `kind` | classification of requests |
 //! | `answer` `unread` | response bodies: deadline and accounting; clients that do not read them |
 //! | `whole` `ask` `idle` | request bodies: aborted and unread ones; those of streams; idle streams |
@@ -39,6 +40,7 @@ mod traced;
 mod unparsed;
 mod unread;
 mod unseen;
+mod web;
 mod whole;
 
 pub use answer::AnswerBody;

@@ -5,10 +5,12 @@ mod exchange;
 mod layer;
 mod steps;
 
+use super::web::{self, Dialect, Origins};
 use super::{answer::AnswerBody, faults::Faults, unseen::Unseen};
 use crate::{
     audit::Audit,
     auth::{Auth, Connection},
+    config::origin::WebOrigin,
     error::{Fault, Reason},
     gateway::{Endpoint, Gateway, options_of_all},
     limit::{Limits, RateLimitLayer},
@@ -19,6 +21,7 @@ use crate::{
 };
 use deadline::Deadline;
 use exchange::{Exchange, Target};
+use futures_util::FutureExt as _;
 use futures_util::future::Either;
 use http::{Request, Response};
 use layer::step;
@@ -67,6 +70,10 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     let (stack, request) = (exchange.stack, &mut exchange.request);
     match &route {
         Route::Method(method) => {
+            if let Some(dialect) = request.extensions().get::<Arc<Dialect>>().cloned() {
+                return Box::pin(web::call(&stack.router, (method, &caller), deadline, dialect, request))
+                    .await;
+            }
             let routed =
                 stack.router.dispatch(method, &caller, deadline, Box::new(std::mem::take(request)))?;
             Ok(routed.await?.0)
@@ -95,6 +102,7 @@ pub struct Stack {
     shutdown: ShutdownWatch,
     http_requests: Family<HttpLabels, Counter>,
     faults: Faults,
+    pub(super) origins: Origins,
 }
 
 impl Stack {
@@ -134,6 +142,7 @@ impl Stack {
             shutdown,
             http_requests,
             faults,
+            origins: Origins::default(),
         }
     }
 
@@ -141,6 +150,11 @@ impl Stack {
     pub(crate) fn set_timeouts(&self, call: Duration, stream_idle: Duration) {
         self.router.set_default_timeout(call);
         self.stream_idle_timeout.set(stream_idle.as_secs_f64());
+    }
+
+    /// Sets the origins whose pages may call methods.
+    pub(crate) fn allow_origins(&self, origins: Vec<WebOrigin>) {
+        self.origins.set(origins);
     }
 
     fn stream_idle_timeout(&self) -> Duration {
@@ -160,6 +174,18 @@ impl Stack {
     /// It is boxed here and in all steps, and functions that only choose the next step are not async: each async function would
     /// hold the request twice, and what a call needs should fit into the processor's cache together with many others.
     pub fn answer(
+        &self,
+        connection: Arc<Connection>,
+        request: Box<Request<Body>>,
+    ) -> impl Future<Output = Response<AnswerBody>> {
+        match self.is_of_web(&connection, &request) {
+            false => Either::Left(self.answer_native(connection, request)),
+            true => Either::Right(self.answer_web(connection, request).boxed()),
+        }
+    }
+
+    /// Handles a request that needs no translation.
+    pub(super) fn answer_native(
         &self,
         connection: Arc<Connection>,
         mut request: Box<Request<Body>>,

@@ -3,9 +3,10 @@
 use crate::support::{Binary, Certificates, Client, NodeConfig, TestNode, eventually};
 use p2p_node::identity::{Ca, UnixTime, Validity};
 use p2p_proto::v1::{
-    CreateJoinTokenRequest, IssueTokenRequest, MemberState, RotateCaAction, RotateCaRequest, RotateCaStatus,
-    RotationStep, VerifyTokenRequest, auth_service_client::AuthServiceClient,
-    enrollment_service_client::EnrollmentServiceClient, revoke_token_request::What,
+    ApplyPolicyRequest, CreateJoinTokenRequest, IssueTokenRequest, MemberState, RotateCaAction,
+    RotateCaRequest, RotateCaStatus, RotationStep, VerifyTokenRequest,
+    auth_service_client::AuthServiceClient, enrollment_service_client::EnrollmentServiceClient,
+    policy_service_client::PolicyServiceClient, revoke_token_request::What,
 };
 use std::fs;
 use tonic::{Code, Status};
@@ -182,6 +183,9 @@ async fn what_a_coordinator_has_revoked_that_is_gone_stays_revoked_for_those_who
     second.awaits_verdict(&leaked, "").await;
     second.revoke(What::Token(leaked.clone())).await.expect("revoked");
     admin.awaits_verdict(&leaked, "revoked").await;
+    let policy = ApplyPolicyRequest { document: "default: deny".to_owned(), ..Default::default() };
+    PolicyServiceClient::new(second.channel.clone()).apply_policy(policy).await.expect("applied");
+    admin.awaits_sample("p2p_policy_version", 1.0).await;
     c2.signal(rustix::process::Signal::KILL);
     c2.ends().await;
     admin.awaits_state("c2", MemberState::Down).await;
@@ -203,4 +207,6 @@ async fn what_a_coordinator_has_revoked_that_is_gone_stays_revoked_for_those_who
     let w9 = join(&certificates, &admin, "w9", "worker").await;
     let client = Client::connect(w9.address, &new_roots, identity()).await;
     client.awaits_verdict(&leaked, "revoked").await;
+    // So does the policy that it has signed.
+    client.awaits_sample("p2p_policy_version", 1.0).await;
 }

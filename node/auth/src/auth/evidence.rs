@@ -107,6 +107,12 @@ impl Connection {
         Self { address, ..self.clone() }
     }
 
+    /// The same connection, without the rights that it has proved.
+    #[doc(hidden)]
+    pub fn anonymous(&self) -> Self {
+        Self { live: self.live.clone(), ..Self::new(self.address, Principal::Anonymous) }
+    }
+
     /// Whether its opener is trusted for being on this host, not for credentials.
     pub fn is_believed_for_its_place(&self) -> bool {
         self.user.is_some() || (self.certificate.is_none() && self.principal != Principal::Anonymous)

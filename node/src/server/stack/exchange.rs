@@ -10,6 +10,7 @@ use crate::{
     server::{
         answer::{AnswerBody, Call, without_body},
         kind::Asked,
+        web::Dialect,
         whole::drain,
     },
 };
@@ -112,6 +113,8 @@ impl<'a> Exchange<'a> {
         };
         if let Target::Http(endpoint) = self.target {
             response = self.finish_http(endpoint, response).await;
+        } else if self.request.extensions().get::<Arc<Dialect>>().is_some_and(|it| !it.may_be_duplex()) {
+            drain(std::mem::take(self.request.body_mut())).await;
         }
         self.finish(response)
     }

@@ -26,7 +26,7 @@ use tonic::body::Body;
 pub(super) enum Route {
     Method(Arc<Method>),
     Gateway(Endpoint),
-    /// `OPTIONS *`.
+    /// `OPTIONS *`, or a preflight for a method.
     Options,
 }
 
@@ -61,7 +61,8 @@ fn method_of(registry: &Registry, path: &str) -> Target {
 
 fn endpoint_of(request: &Request<Body>) -> Result<Endpoint, Fault> {
     if grpc_media_type(request.headers()).is_some() {
-        let text = "gRPC needs POST over HTTP/2 with application/grpc; gRPC-Web and HTTP/1.1 clients can use POST /rpc";
+        let text =
+            "gRPC needs POST over HTTP/2 with application/grpc; over HTTP/1.1, use Connect or gRPC-Web";
         return Err(Fault::new(Reason::UnsupportedMediaType, text));
     }
     Endpoint::resolve(request.uri().path())
@@ -156,7 +157,7 @@ pub(super) fn authorize<'a, 's>(request: Authenticated<'a, 's>) -> Result<Author
 fn authorize_http(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Caller) -> Result<Route, Fault> {
     host::check_named(request)?;
     let options = request.method() == http::Method::OPTIONS;
-    if options && request.uri().path() == "*" {
+    if options && (request.uri().path() == "*" || stack.names_a_method(request.uri().path())) {
         return Ok(Route::Options);
     }
     let endpoint = endpoint_of(request)?;

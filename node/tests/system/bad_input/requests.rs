@@ -109,14 +109,14 @@ async fn what_speaks_grpc_otherwise_is_told_so() {
         call.header("content-type", kind).body(vec![0; 5])
     };
     for (http2, kind) in [
-        (true, "application/grpc-web+proto"),
-        (false, "application/grpc-web-text"),
-        (true, "application/json"),
-        (false, "application/json"),
+        (true, "application/grpc-web+thrift"),
+        (false, "application/connect"),
+        (true, "text/plain"),
+        (false, "application/x-www-form-urlencoded"),
     ] {
         let answer = hello(http2, kind).send().await.expect("an answer");
         assert_eq!(answer.status(), 415, "{kind}");
-        assert!(answer.text().await.expect("text").contains("POST /rpc"));
+        assert!(answer.text().await.expect("text").contains("Connect"));
     }
     assert_eq!(hello(false, "application/grpc").send().await.expect("an answer").status(), 415);
     admin.awaits_sample("p2p_request_faults_total{reason=\"UNSUPPORTED_MEDIA_TYPE\"}", 5.0).await;

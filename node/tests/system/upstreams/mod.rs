@@ -12,6 +12,7 @@
 //! | `credentials` `timeouts` | a service's own authentication; its own timeouts |
 //! | `policy` | the cluster's policy: workloads, rules, routes, and nodes that lack it |
 //! | `relays` | outbound-only nodes and their relays; `scripts/check_nat.py` adds NAT and broken links |
+//! | `web` | Connect and gRPC-Web, CORS, the public certificate; `scripts/check_web.py` adds the clients of others |
 //! | `states` | draining, disabling and health, and who takes over |
 //! | `silence` `restarts` | frozen hosts and processes, dead connections, stalled uploads; what callers see of a restart |
 //! | `hostile` `liars` | processes that answer nonsense, hang, hang up or lie: a precise status, and a counter |
@@ -35,3 +36,4 @@ mod silence;
 mod states;
 mod timeouts;
 mod traces;
+mod web;

@@ -1,0 +1,177 @@
+//! An authorized web call: its messages travel through the cluster as uncompressed protobuf.
+
+use super::{
+    dialect::{Dialect, Protocol},
+    messages::{Encoding, Messages, envelope, packed},
+    retain,
+};
+use crate::{
+    auth::{Access, Caller, TARGET_NODE},
+    error::{Fault, Reason},
+    gateway::is_metadata,
+    registry::Method,
+    router::{AnswerLimit, GRPC_TIMEOUT, JsonMethod, Router},
+    server::kind::asks_on,
+};
+use bytes::Bytes;
+use futures_util::stream::{try_unfold, unfold};
+use http::{HeaderValue, Request, Response, header};
+use http_body::Frame;
+use http_body_util::{Full, StreamBody};
+use p2p_core::method::{Idempotency, StreamingKind};
+use std::sync::Arc;
+use tokio::time::Instant;
+use tonic::{Status, body::Body};
+
+/// The largest request to a method that needs no credentials, such as a health check.
+const PUBLIC_REQUEST_MAX: usize = 64 * 1024;
+
+/// Translates the messages of one call.
+#[derive(Clone)]
+struct Codec {
+    dialect: Arc<Dialect>,
+    json: Option<JsonMethod>,
+    limit: AnswerLimit,
+    request_limit: usize,
+}
+
+/// Borrows the request until it is sent, so that the stack can drain one that is refused.
+pub(in crate::server) async fn call(
+    router: &Router,
+    (mut method, caller): (&Method, &Arc<Caller>),
+    deadline: Option<Instant>,
+    dialect: Arc<Dialect>,
+    request: &mut Request<Body>,
+) -> Result<Response<Body>, Fault> {
+    let mistake = dialect.mistake.get().cloned().or_else(|| misfit(&dialect, method));
+    if let Some(mistake) = mistake {
+        return Err(dialect.mistake.get_or_init(|| mistake).clone());
+    }
+    let limit = router.answer_limit();
+    let request_limit =
+        if method.access == Access::Public { limit.bytes.min(PUBLIC_REQUEST_MAX) } else { limit.bytes };
+    let mut codec = Codec { dialect: dialect.clone(), json: None, limit, request_limit };
+    if dialect.json {
+        // A provider with other descriptors might interpret the message differently.
+        let target = request.headers().get(TARGET_NODE).and_then(|value| value.to_str().ok()?.parse().ok());
+        method = target.map_or(method.described(), |node| method.described_by(&node));
+        codec.json = Some(router.json_method(method).await?);
+    }
+    *request.body_mut() = match dialect.protocol != Protocol::Unary && asks_on(method.info.streaming) {
+        true => codec.clone().requests(std::mem::take(request.body_mut())),
+        false => Body::new(Full::new(codec.only_request(request.body_mut()).await?)),
+    };
+    let headers = request.headers_mut();
+    retain(headers, |name, value| match name.as_str() {
+        "traceparent" | "tracestate" => true,
+        "x-grpc-web" => false,
+        text => {
+            name == GRPC_TIMEOUT
+                || text.starts_with("p2p-")
+                || (is_metadata(name, value) && !text.starts_with("connect-"))
+        }
+    });
+    headers.insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    headers.insert(header::TE, HeaderValue::from_static("trailers"));
+    let routed = router.dispatch(method, caller, deadline, Box::new(std::mem::take(request)))?.await;
+    if let Some(mistake) = dialect.mistake.get() {
+        return Err(mistake.clone());
+    }
+    let (mut head, body) = routed?.0.into_parts();
+    if head.headers.contains_key(Status::GRPC_STATUS) {
+        return Ok(Response::from_parts(head, Body::empty()));
+    }
+    let encoding = Encoding::named(head.headers.remove("grpc-encoding").as_ref().map(HeaderValue::as_bytes));
+    Ok(Response::from_parts(head, codec.responses(body, encoding.map_err(of_provider)?)))
+}
+
+/// Why `method` cannot be called in this way.
+fn misfit(dialect: &Dialect, method: &Method) -> Option<Fault> {
+    let path = &method.info.path;
+    let (reason, text) = match (dialect.protocol, method.info.streaming) {
+        (Protocol::Unary, StreamingKind::Server | StreamingKind::Client | StreamingKind::Bidi) => (
+            Reason::UnsupportedMediaType,
+            "streams; use application/connect+json or application/connect+proto",
+        ),
+        (Protocol::Stream, StreamingKind::Unary) => {
+            (Reason::UnsupportedMediaType, "is unary; use application/json or application/proto")
+        }
+        (_, StreamingKind::Bidi) if !dialect.http2 => {
+            (Reason::Unknown, "streams in both directions, which needs HTTP/2")
+        }
+        _ if dialect.query.is_some() && method.info.idempotency != Idempotency::NoSideEffects => (
+            Reason::MethodNotAllowed,
+            "needs POST; GET is for methods with idempotency_level = NO_SIDE_EFFECTS",
+        ),
+        _ => return None,
+    };
+    Some(Fault::new(reason, format!("{path} {text}")))
+}
+
+fn of_provider(fault: Fault) -> Fault {
+    let reason = if fault.reason == Reason::TooLarge { Reason::TooLarge } else { Reason::ProviderLost };
+    Fault::new(reason, format!("the provider's response: {fault}"))
+}
+
+impl Codec {
+    fn request(&self, message: &[u8]) -> Result<Bytes, Fault> {
+        let Some(json) = &self.json else { return Ok(envelope(0, message)) };
+        // `curl --json @FILE` sends a file as it was saved.
+        let text = String::from_utf8(p2p_runtime::text::decode(message));
+        let text = text.map_err(|_| Fault::new(Reason::InvalidArgument, "the JSON message is not UTF-8"))?;
+        Ok(envelope(0, &json.encode(if text.is_empty() { "{}" } else { &text })?))
+    }
+
+    /// Read before the call is sent, so that a bad request reaches no provider.
+    async fn only_request(&self, body: &mut Body) -> Result<Bytes, Fault> {
+        let (dialect, limit) = (&self.dialect, self.request_limit);
+        let mut messages = Messages::new(body, dialect.encoding, limit);
+        let message = match (&dialect.query, dialect.protocol) {
+            (Some(message), _) => dialect.encoding.decompress(message.clone(), limit)?,
+            (None, Protocol::Unary) => messages.bare().await?,
+            (None, _) => match messages.next().await? {
+                Some(message) if messages.next().await?.is_none() => message,
+                // UNIMPLEMENTED is gRPC's code for a wrong number of messages.
+                _ => return Err(Fault::new(Reason::Unknown, "the method takes exactly one message")),
+            },
+        };
+        self.request(&message)
+    }
+
+    fn requests(self, body: Body) -> Body {
+        let messages = Messages::new(body, self.dialect.encoding, self.request_limit);
+        Body::new(StreamBody::new(try_unfold((self, messages), |(codec, mut messages)| async move {
+            match messages.next().await.and_then(|next| next.map(|it| codec.request(&it)).transpose()) {
+                Ok(next) => Ok(next.map(|message| (Frame::data(message), (codec, messages)))),
+                Err(fault) => Err(codec.dialect.mistake.get_or_init(|| fault).to_status()),
+            }
+        })))
+    }
+
+    fn response(&self, message: Bytes) -> Result<Bytes, Fault> {
+        Ok(match &self.json {
+            Some(json) => packed(json.decode(message, self.limit)?.as_bytes(), self.dialect.takes_gzip),
+            None => packed(&message, self.dialect.takes_gzip),
+        })
+    }
+
+    /// One frame for each message, then trailers.
+    fn responses(self, body: Body, encoding: Encoding) -> Body {
+        let messages = Messages::new(body, encoding, self.limit.bytes);
+        Body::new(StreamBody::new(unfold(Some((self, messages)), |state| async move {
+            let (codec, mut messages) = state?;
+            let next = messages.next().await.map_err(of_provider);
+            let end = match next.and_then(|next| next.map(|it| codec.response(it)).transpose()) {
+                Ok(Some(message)) => {
+                    return Some((Ok::<_, Status>(Frame::data(message)), Some((codec, messages))));
+                }
+                Ok(None) => messages
+                    .trailers
+                    .ok_or_else(|| Fault::new(Reason::ProviderLost, "the provider sent no status")),
+                Err(fault) => Err(fault),
+            };
+            let end = codec.dialect.mistake.get().cloned().map_or(end, Err);
+            Some((Ok(Frame::trailers(end.unwrap_or_else(|fault| fault.to_trailers()))), None))
+        })))
+    }
+}

@@ -1,0 +1,133 @@
+//! gRPC responses as Connect responses, which have no HTTP trailers.
+
+use super::{
+    dialect::Dialect,
+    is_shown,
+    messages::{COMPRESSED, PREFIX, envelope},
+    retain,
+};
+use crate::{error::Reason, server::AnswerBody};
+use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, Full};
+use p2p_client::status;
+use prost::Message as _;
+use serde_json::{Value, json};
+use tonic::{Code, Status, body::Body};
+
+/// The flag of the envelope that ends a stream.
+const END: u8 = 2;
+
+/// Waits for the status, which the HTTP status has to tell.
+pub(super) async fn unary(dialect: &Dialect, response: Response<AnswerBody>) -> Response<Body> {
+    let (mut head, mut body) = response.into_parts();
+    let (mut message, mut trailers) = (None::<Bytes>, HeaderMap::new());
+    let status = loop {
+        match body.frame().await.map(|frame| frame.map(Frame::into_data)) {
+            Some(Ok(Ok(data))) if message.is_none() => message = Some(data),
+            Some(Ok(Ok(_))) => break Status::unimplemented("the method responds with a stream"),
+            Some(Ok(Err(frame))) => trailers = frame.into_trailers().unwrap_or_default(),
+            Some(Err(status)) => break status,
+            None => break status_in(if trailers.is_empty() { &head.headers } else { &trailers }),
+        }
+    };
+    let headers = &mut head.headers;
+    retain(headers, is_shown);
+    for (name, value) in trailers.iter().filter(|(name, value)| is_shown(name, value)) {
+        if let Ok(name) = HeaderName::try_from(format!("trailer-{name}")) {
+            headers.try_append(name, value.clone()).ok();
+        }
+    }
+    let status = match (status.code(), message) {
+        (Code::Ok, Some(message)) => {
+            if message.first() == Some(&COMPRESSED) {
+                headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+            }
+            return Response::from_parts(head, Body::new(Full::new(message.slice(PREFIX..))));
+        }
+        (Code::Ok, None) => Status::unimplemented("the method has responded without a message"),
+        _ => status,
+    };
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    let pause =
+        status.metadata().get("grpc-retry-pushback-ms").and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+    headers.extend(pause.map(|millis| (header::RETRY_AFTER, millis.div_ceil(1000).max(1).into())));
+    head.status = match dialect.mistake.get().map(|mistake| mistake.reason) {
+        Some(Reason::UnsupportedMediaType) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+        Some(Reason::MethodNotAllowed) => {
+            headers.insert(header::ALLOW, HeaderValue::from_static("POST"));
+            StatusCode::METHOD_NOT_ALLOWED
+        }
+        _ => {
+            StatusCode::from_u16(name_and_http(status.code()).1).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+        }
+    };
+    Response::from_parts(head, Body::new(Full::new(Bytes::from(error(&status).to_string()))))
+}
+
+/// The status and the trailers become the last envelope.
+pub(super) fn stream(response: Response<AnswerBody>) -> Response<Body> {
+    let (mut head, body) = response.into_parts();
+    let body =
+        match head.headers.contains_key(Status::GRPC_STATUS) {
+            true => Body::new(Full::new(end(&head.headers))),
+            false => Body::new(body.map_frame(|frame| {
+                frame.into_trailers().map_or_else(|data| data, |it| Frame::data(end(&it)))
+            })),
+        };
+    retain(&mut head.headers, is_shown);
+    Response::from_parts(head, body)
+}
+
+fn status_in(trailers: &HeaderMap) -> Status {
+    status::read(trailers).unwrap_or_else(|| Status::internal("the provider sent no status"))
+}
+
+fn end(trailers: &HeaderMap) -> Bytes {
+    let (status, mut end) = (status_in(trailers), json!({}));
+    if status.code() != Code::Ok {
+        end["error"] = error(&status);
+    }
+    for name in trailers.keys() {
+        let values = trailers.get_all(name).iter().filter(|value| is_shown(name, value));
+        let values: Vec<_> = values.filter_map(|value| value.to_str().ok()).collect();
+        if !values.is_empty() {
+            end["metadata"][name.as_str()] = json!(values);
+        }
+    }
+    envelope(END, end.to_string().as_bytes())
+}
+
+fn error(status: &Status) -> Value {
+    let mut error = json!({"code": name_and_http(status.code()).0, "message": status.message()});
+    let details = tonic_types::Status::decode(status.details()).unwrap_or_default().details;
+    if !details.is_empty() {
+        let detail = |any: &prost_types::Any| json!({"type": any.type_url.rsplit('/').next(), "value": STANDARD_NO_PAD.encode(&any.value)});
+        error["details"] = details.iter().map(detail).collect();
+    }
+    error
+}
+
+/// The table "Error Codes" of the protocol.
+fn name_and_http(code: Code) -> (&'static str, u16) {
+    match code {
+        Code::Cancelled => ("canceled", 499),
+        Code::Ok | Code::Unknown => ("unknown", 500),
+        Code::InvalidArgument => ("invalid_argument", 400),
+        Code::DeadlineExceeded => ("deadline_exceeded", 504),
+        Code::NotFound => ("not_found", 404),
+        Code::AlreadyExists => ("already_exists", 409),
+        Code::PermissionDenied => ("permission_denied", 403),
+        Code::ResourceExhausted => ("resource_exhausted", 429),
+        Code::FailedPrecondition => ("failed_precondition", 400),
+        Code::Aborted => ("aborted", 409),
+        Code::OutOfRange => ("out_of_range", 400),
+        Code::Unimplemented => ("unimplemented", 501),
+        Code::Internal => ("internal", 500),
+        Code::Unavailable => ("unavailable", 503),
+        Code::DataLoss => ("data_loss", 500),
+        Code::Unauthenticated => ("unauthenticated", 401),
+    }
+}

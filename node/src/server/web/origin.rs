@@ -1,0 +1,74 @@
+//! Requests of pages from other origins. Those in `cors_allowed_origins` may send tokens and read responses. None of them gets
+//! the rights of the connection, which a browser lends to any page: its client certificate, or being on this host.
+
+use crate::config::origin::WebOrigin;
+use arc_swap::ArcSwap;
+use http::{HeaderMap, HeaderValue, Method, Request, header};
+use std::sync::Arc;
+
+/// How long browsers may remember a preflight, in seconds.
+const MAX_AGE: &str = "600";
+
+/// The value of `cors_allowed_origins`.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Origins(ArcSwap<Vec<WebOrigin>>);
+
+/// What a response tells the browser.
+pub(super) struct Cors {
+    allowed: Option<HeaderValue>,
+    /// The headers that a preflight asks about.
+    preflight: Option<Option<HeaderValue>>,
+}
+
+impl Origins {
+    pub(in crate::server) fn set(&self, origins: Vec<WebOrigin>) {
+        self.0.store(Arc::new(origins));
+    }
+
+    /// The origin of a request, if it is allowed.
+    pub(super) fn allowed<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
+        headers
+            .get(header::ORIGIN)
+            .filter(|origin| self.0.load().iter().any(|it| it.covers(origin.as_bytes())))
+    }
+
+    pub(super) fn cors<B>(&self, request: &Request<B>) -> Cors {
+        let asked = || request.headers().get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned();
+        Cors {
+            allowed: self.allowed(request.headers()).cloned(),
+            preflight: (request.method() == Method::OPTIONS).then(asked),
+        }
+    }
+}
+
+impl Cors {
+    pub(super) fn write(self, headers: &mut HeaderMap) {
+        headers.append(header::VARY, HeaderValue::from_static("origin"));
+        let Some(origin) = self.allowed else { return };
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        let Some(asked) = self.preflight else {
+            headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
+            return;
+        };
+        // Any metadata may be sent. `*` would not cover `authorization`.
+        headers.extend(asked.map(|asked| (header::ACCESS_CONTROL_ALLOW_HEADERS, asked)));
+        headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, POST"));
+        headers.insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static(MAX_AGE));
+    }
+}
+
+/// Whether a page of another origin may have caused `request`. Pages cannot set the headers that tell.
+pub(super) fn is_of_another_site<B>(request: &Request<B>) -> bool {
+    let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+    match (text("sec-fetch-site"), text("origin")) {
+        (Some(site), _) => !matches!(site, "same-origin" | "none"),
+        (None, Some(origin)) => {
+            let host = request.uri().authority().map(|it| it.as_str()).or(text("host"));
+            origin.split_once("://").is_none_or(|(_, origin)| Some(origin) != host)
+        }
+        // Images and links have no `Origin`, and in older browsers or at http://0.0.0.0 no `Sec-Fetch-Site` either.
+        (None, None) => {
+            request.method() == Method::GET && text("user-agent").is_some_and(|it| it.starts_with("Mozilla/"))
+        }
+    }
+}

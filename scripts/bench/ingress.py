@@ -1,0 +1,123 @@
+#!/usr/bin/env python3
+"""What a policy and the web protocols add to a call through two nodes, and how fast a policy is enforced.
+
+Needs h2load and valgrind. docs/benchmarks.md has the method.
+"""
+
+import argparse
+import json
+import os
+import statistics
+import sys
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
+import h2load
+import instructions
+import proxy_pairs
+from nodes import Cluster, Node, Trouble, binaries, free_ports, main_with, program, wait_for
+from proxy_pairs import SERVICE, Pair
+
+MEDIA = {"gRPC": "application/grpc", "gRPC-Web": "application/grpc-web+proto", "Connect": "application/proto"}
+CALLS = 30_000
+
+
+def start(cluster: Cluster, counted: bool) -> Pair:
+    port = free_ports(1)[0]
+    cluster.run("echo", [program(cluster.folder, "examples", "echo"), f"127.0.0.1:{port}"])
+    return proxy_pairs.nodes(cluster, port, None, counted=counted)
+
+
+def load(cluster: Cluster, pair: Pair, protocol: str = "gRPC") -> Any:
+    """Connect takes the envelope for a part of the message, which the service returns unread."""
+    made = h2load.Load(cluster.directory, pair.address, *instructions.AT, method=f"/{SERVICE}/Get")
+    made.command = [word.replace(MEDIA["gRPC"], MEDIA[protocol]) for word in made.command]
+    if made.send(1, (1, 1), patience=instructions.PATIENCE)[1] < h2load.NAME_BYTES:
+        raise Trouble(f"the call by {protocol} has failed")
+    return made
+
+
+def policy(cluster: Cluster, rules: int, mark: int = 0) -> str:
+    """The rule that decides is the last."""
+    lines = [f"  - {{methods: ['team{number}.Service/*'], allow: [admin]}}" for number in range(1, rules)]
+    path = Path(cluster.directory, "policy.yaml")
+    path.write_text(
+        "\n".join([f"# {mark}", "access:", *lines, f"  - {{methods: ['{SERVICE}/*'], allow: [anonymous]}}"])
+    )
+    return str(path)
+
+
+def enforces(nodes: list[Any], version: int) -> bool:
+    return all(node.metric("p2p_policy_version") == version for node in nodes)
+
+
+def protocols(folder: str) -> None:
+    with Cluster(folder, ["entry", "provider"]) as cluster:
+        pair = start(cluster, counted=False)
+        micros: dict[str, list[float]] = {protocol: [] for protocol in MEDIA}
+        for _ in range(7):
+            for protocol, measured in micros.items():
+                sender, before = load(cluster, pair, protocol), sum(it.cpu_seconds() for it in pair.processes)
+                if sender.send(CALLS, (8, 32))[1] < CALLS * h2load.NAME_BYTES:
+                    raise Trouble(f"calls by {protocol} have failed")
+                measured.append((sum(it.cpu_seconds() for it in pair.processes) - before) * 1e6 / CALLS)
+    for protocol, measured in micros.items():
+        ratio = statistics.median(own / native for own, native in zip(measured, micros["gRPC"], strict=True))
+        print(f"{protocol}: {statistics.median(measured):.0f} us of CPU time per call, {ratio:.2f} times gRPC")
+
+
+def rules(folder: str) -> None:
+    for count in 0, 1000:
+        with Cluster(folder, ["entry", "provider"]) as cluster:
+            pair = start(cluster, counted=True)
+            if count:
+                cluster.p2pctl("--timeout=25s", "policy", "apply", policy(cluster, count))
+                wait_for(partial(enforces, pair.processes, 1), "the policy", instructions.PATIENCE, 1)
+            print(
+                f"{count} rules: {instructions.counted(load(cluster, pair), pair.processes):,.0f} instructions per call"
+            )
+
+
+def spread(folder: str) -> None:
+    names = [f"n{number}" for number in range(16)]
+    with Cluster(folder, names, {"rate_limit_enabled": False}) as cluster:
+        nodes: list[Node] = []
+        for name in names:
+            nodes.append(cluster.start(name))
+            wait_for(nodes[-1].ready, f"{name} is ready")
+        wait_for(lambda: all(list(it.states().values()) == ["alive"] * 16 for it in nodes), "a cluster", pause=0.5)
+        seconds = []
+        for version in range(1, 8):
+            path, began = policy(cluster, 1000, version), time.monotonic()
+            cluster.p2pctl("policy", "apply", path)
+            wait_for(partial(enforces, nodes, version), "the policy")
+            seconds.append(time.monotonic() - began)
+            time.sleep(1)
+        print(f"1000 rules on 16 nodes: {statistics.median(seconds):.2f} s, at most {max(seconds):.2f} s")
+        request = Path(cluster.directory, "request.json")
+        request.write_text(json.dumps({"document": "#" * 3_000_000, "baseVersion": 7}))
+        began = time.monotonic()
+        try:
+            cluster.p2pctl("rpc", "call", "p2p.v1.PolicyService/ApplyPolicy", f"@{request}")
+        except Trouble as refusal:
+            print(f"3 MB are refused after {time.monotonic() - began:.2f} s: {refusal}")
+        else:
+            raise Trouble("a policy of 3 MB was accepted")
+
+
+def main() -> None:
+    parts = {part.__name__: part for part in (protocols, spread, rules)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", choices=parts)
+    parser.add_argument("--binaries", type=os.path.abspath, metavar="DIR", help="default: a release build")
+    arguments = parser.parse_args()
+    folder = arguments.binaries or binaries(True, "--bins", "--example=echo")
+    for name in [arguments.only] if arguments.only else parts:
+        parts[name](folder)
+
+
+if __name__ == "__main__":
+    main_with(main)
