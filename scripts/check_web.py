@@ -72,7 +72,11 @@ def check_buf(url: str, token: str) -> None:
             ("Trade", item * 2, [{"amount": 3}] * 2),
         ]:
             expect(call(protocol, method, data, schema), (responses, ""), f"buf curl, {protocol}, {method}")
-        expect(call(protocol, "Get", item, "--reflect-header=*"), ([{"name": "tea"}], ""), f"buf curl, {protocol}, by reflection")
+        expect(
+            call(protocol, "Get", item, "--reflect-header=*"),
+            ([{"name": "tea"}], ""),
+            f"buf curl, {protocol}, by reflection",
+        )
         error = json.loads(call(protocol, "Get", "{}", schema)[1])
         expect(error, {"code": "invalid_argument", "message": "which item?"}, f"buf curl, {protocol}, an error")
         print(f"buf curl, {protocol}: passed", flush=True)
