@@ -51,7 +51,7 @@ def policy(cluster: Cluster, rules: int, mark: int = 0) -> str:
 
 
 def enforces(nodes: list[Any], version: int) -> bool:
-    return all(node.metric("p2p_policy_version") == version for node in nodes)
+    return all(node.alive() and node.metric("p2p_policy_version") == version for node in nodes)
 
 
 def protocols(folder: str) -> None:
@@ -73,9 +73,9 @@ def rules(folder: str) -> None:
     for count in 0, 1000:
         with Cluster(folder, ["entry", "provider"]) as cluster:
             pair = start(cluster, counted=True)
-            if count:
-                cluster.p2pctl("--timeout=25s", "policy", "apply", policy(cluster, count))
-                wait_for(partial(enforces, pair.processes, 1), "the policy", instructions.PATIENCE, 1)
+            # Not by /metrics, at which valgrind 3.19 aborts.
+            if count and "on 2 of 2 nodes" not in cluster.p2pctl("policy", "apply", policy(cluster, count)):
+                raise Trouble("the policy is not enforced")
             print(
                 f"{count} rules: {instructions.counted(load(cluster, pair), pair.processes):,.0f} instructions per call"
             )
