@@ -1,6 +1,6 @@
 //! Response bodies: enforce the deadline, and account for the call when they end.
 
-use super::{admission::Begun, idle::Activity, kind::is_stream};
+use super::{admission::Begun, boundary::Boundary, idle::Activity, kind::is_stream};
 use crate::{
     audit::Act,
     auth::Withdrawn,
@@ -11,16 +11,22 @@ use crate::{
     telemetry::trace::Span,
 };
 use bytes::Bytes;
+use futures_util::stream;
 use http::{HeaderMap, Response, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use http_body_util::StreamBody;
 use std::{
     fmt,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 use tokio::time::{Instant, Sleep};
 use tonic::{Code, Status, body::Body};
+
+/// How long a stream may take beyond its deadline to complete a message. Clients report a partial one in place of the status.
+const GRACE: Duration = Duration::from_millis(500);
 
 /// A call in progress. Records its metrics when the response ends or the caller cancels.
 #[derive(Debug)]
@@ -74,6 +80,10 @@ pub struct AnswerBody {
     deadline: Option<Instant>,
     source: DeadlineSource,
     timer: Option<Pin<Box<Sleep>>>,
+    /// Set for streams with a deadline.
+    boundary: Option<Boundary>,
+    /// Whether the deadline has passed, and was moved by [`GRACE`].
+    in_grace: bool,
     withdrawn: Option<Withdrawn>,
     /// Set for streams with an idle timeout.
     activity: Option<Activity>,
@@ -102,6 +112,8 @@ impl AnswerBody {
             deadline,
             source: DeadlineSource::Caller,
             timer: None,
+            boundary: None,
+            in_grace: false,
             withdrawn,
             activity: None,
             slot: None,
@@ -111,6 +123,8 @@ impl AnswerBody {
 
     /// Records `call` and frees `slot` when the body ends.
     pub(super) fn account(&mut self, call: Option<Call>, slot: Option<Slot>) {
+        let stream = call.as_ref().is_some_and(|call| is_stream(call.method.info.streaming));
+        self.boundary = (stream && self.deadline.is_some()).then(Boundary::default);
         (self.call, self.slot) = (call, slot);
     }
 
@@ -145,7 +159,28 @@ impl AnswerBody {
             return Some(fault);
         }
         let passed = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        if passed && !self.in_grace && self.boundary.as_ref().is_some_and(Boundary::is_within_message) {
+            (self.in_grace, self.deadline, self.timer) = (true, Some(Instant::now() + GRACE), None);
+            let _due = self.poll_deadline(context);
+            return None;
+        }
         passed.then(|| self.source.exceeded())
+    }
+
+    /// Follows the messages in `data`. After the deadline, only the rest of the current one passes.
+    fn pass(&mut self, mut data: Bytes) -> Bytes {
+        let Some(boundary) = &mut self.boundary else { return data };
+        let mut passed = boundary.advance(&data);
+        while !self.in_grace && passed < data.len() {
+            passed += boundary.advance(&data[passed..]);
+        }
+        if self.in_grace && !boundary.is_within_message() {
+            data.truncate(passed);
+            // Messages may have been dropped, so the provider's status no longer counts.
+            self.inner = Body::new(StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>()));
+            self.deadline = Some(Instant::now());
+        }
+        data
     }
 
     /// Polls the deadline timer.
@@ -205,6 +240,12 @@ impl HttpBody for AnswerBody {
         if let (Poll::Ready(_), Some(begun)) = (&polled, &mut this.begun) {
             begun.answered();
         }
+        if matches!(&polled, Poll::Ready(Some(frame)) if !frame.as_ref().is_ok_and(Frame::is_data)) {
+            this.boundary = None;
+            if this.in_grace {
+                this.deadline = Some(Instant::now());
+            }
+        }
         match polled {
             // A response that never pauses does not reach `Pending`, so the deadline is checked here, too. And one that
             // fails because its request was cut off ends with the reason for that.
@@ -218,6 +259,7 @@ impl HttpBody for AnswerBody {
                 if let Some(activity) = &this.activity {
                     activity.note();
                 }
+                let frame = frame.map(|frame| frame.map(|it| it.map_data(|data| this.pass(data))));
                 let frame = frame.map(|frame| frame.map(refuse_oversized).map(|it| this.hands_over(it)));
                 let ended = match &frame {
                     Some(Ok(frame)) => match (frame.trailers_ref(), &mut this.call) {
@@ -267,7 +309,7 @@ pub(super) fn without_body(answer: Response<AnswerBody>) -> Response<AnswerBody>
 mod tests {
     use super::*;
     use crate::error::Reason;
-    use http_body_util::{BodyExt as _, StreamBody};
+    use http_body_util::BodyExt as _;
     use std::future::ready;
 
     /// The final status of a response whose body ends with `last`.
@@ -276,6 +318,32 @@ mod tests {
         let mut answer = AnswerBody::new(inner, None, withdrawn);
         let frame = answer.frame().await.expect("more").expect("a frame");
         Code::from_bytes(frame.trailers_ref().expect("trailers")[Status::GRPC_STATUS].as_bytes())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deadline_ends_a_stream_between_messages() {
+        let sent = Bytes::from([&[0, 0, 0, 1, 2][..], &[7; 258]].concat().repeat(3));
+        for (before, stalls) in (0..=526).flat_map(|before| [(before, false), (before, true)]) {
+            let (sender, frames) = tokio::sync::mpsc::unbounded_channel::<Result<_, Status>>();
+            let inner = StreamBody::new(tokio_stream::wrappers::UnboundedReceiverStream::new(frames));
+            let deadline = Instant::now() + Duration::from_secs(1);
+            let mut answer = AnswerBody::new(Body::new(inner), Some(deadline), None);
+            answer.boundary = Some(Boundary::default());
+            sender.send(Ok(Frame::data(sent.slice(..before)))).unwrap();
+            answer.frame().await.unwrap().unwrap();
+            tokio::time::sleep_until(deadline).await;
+            if !stalls {
+                sender.send(Ok(Frame::data(sent.slice(before..)))).unwrap();
+                sender.send(Ok(Frame::trailers(crate::error::trailers_of(Status::ok(""))))).unwrap();
+            }
+            let rest = answer.collect().await.unwrap();
+            assert_eq!(rest.trailers().unwrap()[Status::GRPC_STATUS], "4");
+            assert_eq!(
+                before + rest.to_bytes().len(),
+                if stalls { before } else { before.next_multiple_of(263) }
+            );
+            assert_eq!(deadline.elapsed() >= GRACE, stalls && before % 263 != 0);
+        }
     }
 
     #[tokio::test]

@@ -14,7 +14,7 @@
 //! | [`stack`] `traced` | the layers that each request passes; the same within a span |
 //! | `web` | gRPC-Web, Connect and CORS, in front of the stack |
 //! | `kind` | classification of requests |
-//! | `answer` `unread` | response bodies: deadline and accounting; clients that do not read them |
+//! | `answer` `boundary` `unread` | response bodies: deadline and accounting; where messages end; clients that do not read them |
 //! | `whole` `ask` `idle` | request bodies: aborted and unread ones; those of streams; idle streams |
 //! | `unseen` | requests that the HTTP/2 library refuses itself |
 //! | `faults` `metrics` | metrics of failed requests, and of connections |
@@ -24,6 +24,7 @@ mod admission;
 mod answer;
 mod ask;
 mod authority;
+mod boundary;
 mod ends;
 mod expiry;
 mod faults;

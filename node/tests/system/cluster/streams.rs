@@ -106,9 +106,7 @@ async fn a_deadline_is_kept_by_the_node_when_the_client_does_not() {
                 Err(status) => break status,
             }
         };
-        // When the deadline falls within a message, tonic's client reports the partial message and hides the status.
-        let is_cut = status.message().contains("Unexpected EOF") && started.elapsed().as_secs() >= 2;
-        assert!(status.code() == Code::DeadlineExceeded || is_cut, "{status}");
+        assert_eq!(status.code(), Code::DeadlineExceeded, "{status}");
         assert!(count > 0, "some came in time");
         assert!(started.elapsed() < PATIENCE, "it took {:?}", started.elapsed());
     }
