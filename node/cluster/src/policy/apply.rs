@@ -4,11 +4,12 @@ use super::PolicyKeeper;
 use crate::gossip::unix_ms;
 use bytes::Bytes;
 use p2p_core::{
-    Role,
+    NodeId, Role,
     gossip::View,
     policy::{FEATURE, PolicyRefusal, Revision},
 };
-use p2p_proto::v1::{MemberState, PolicyContent};
+use p2p_identity::Identity;
+use p2p_proto::v1::{MemberState, PolicyContent, PolicyStamp};
 use p2p_runtime::error::{Fault, Reason};
 use prost::Message as _;
 use std::sync::Arc;
@@ -20,6 +21,14 @@ pub enum Change {
     Document(String),
     /// That of the version before the present one.
     Rollback,
+}
+
+/// A valid signature, and what that depends on. Verifying it again would hash the whole document.
+pub(super) struct Verified {
+    stamp: PolicyStamp,
+    /// Replaced when the trusted roots change.
+    identity: Arc<Identity>,
+    signer: NodeId,
 }
 
 impl PolicyKeeper {
@@ -99,11 +108,22 @@ impl PolicyKeeper {
     }
 
     /// New nodes refuse a signature whose root was replaced, or whose signer was evicted.
-    pub(super) async fn sign_again(&self, current: &Revision) {
-        if !self.is_coordinator() {
+    pub(super) async fn sign_again(&self, current: &Revision, verified: &mut Option<Verified>) {
+        let identity = self.keyring.0.current();
+        let still_holds = |known: &Verified| {
+            known.stamp == current.stamp
+                && Arc::ptr_eq(&known.identity, &identity)
+                && !self.revocations.is_evicted(&known.signer)
+        };
+        if !self.is_coordinator() || verified.as_ref().is_some_and(still_holds) {
             return;
         }
-        let Err(reason) = self.verify(current) else { return };
+        let reason = match self.verify(current) {
+            Ok(signer) => {
+                return *verified = Some(Verified { stamp: current.stamp.clone(), identity, signer });
+            }
+            Err(reason) => reason,
+        };
         // Fails until this coordinator's own certificate counts.
         if let Ok(revision) =
             self.sign(current.signed.content.clone(), unix_ms().max(current.stamp.signed_at_ms + 1))
@@ -117,10 +137,10 @@ impl PolicyKeeper {
         let chain =
             self.keyring.0.current().chain_der().iter().map(|der| Bytes::copy_from_slice(der)).collect();
         let revision = Revision::sign(content, unix_ms, chain, &self.keyring)?;
-        self.verify(&revision).map(|()| Arc::new(revision))
+        self.verify(&revision).map(|_| Arc::new(revision))
     }
 
-    fn verify(&self, revision: &Revision) -> Result<(), PolicyRefusal> {
+    fn verify(&self, revision: &Revision) -> Result<NodeId, PolicyRefusal> {
         revision
             .verify(self.gossip.cluster(), unix_ms(), &self.keyring, |node| self.revocations.is_evicted(node))
     }

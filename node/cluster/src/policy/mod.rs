@@ -127,7 +127,7 @@ impl PolicyKeeper {
     pub async fn run(self: Arc<Self>, mut wait: Wait) {
         let (mut view, mut status) = (self.gossip.view(), self.gossip.policy());
         let (started, mut seen, mut failing) = (Instant::now(), HeldPolicy::default(), false);
-        let mut due: Option<Instant> = None;
+        let (mut due, mut verified) = (None::<Instant>, None);
         loop {
             // The view first: gossip reports a policy before the members that it came with.
             let members = view.borrow_and_update().clone();
@@ -159,7 +159,7 @@ impl PolicyKeeper {
                         p2p_runtime::error!(%error, "the policy is in force, but could not be stored; trying again");
                     }
                     failing = stored.is_err();
-                    self.sign_again(current).await;
+                    self.sign_again(current, &mut verified).await;
                 }
             }
             let has_upkeep = wait == Wait::ForSeeds

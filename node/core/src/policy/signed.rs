@@ -84,14 +84,14 @@ impl Revision {
         }
     }
 
-    /// Checks that a coordinator of `cluster` has signed it that is not evicted.
+    /// Checks that a coordinator of `cluster` has signed it that is not evicted, and returns its name.
     pub fn verify(
         &self,
         cluster: &ClusterId,
         unix_ms: u64,
         keyring: &dyn Keyring,
         is_evicted: impl Fn(&NodeId) -> bool,
-    ) -> Result<(), PolicyRefusal> {
+    ) -> Result<NodeId, PolicyRefusal> {
         let SignedPolicy { content, signed_at_ms, certificate_chain, signature } = &self.signed;
         let latest = Epoch(self.content.applied_at_ms.max(*signed_at_ms));
         if self.content.version > Self::max_version(unix_ms) || latest.is_too_far_ahead(unix_ms) {
@@ -106,7 +106,7 @@ impl Revision {
         {
             return Err(PolicyRefusal::Signer(signer.to_string()));
         }
-        if is_evicted(&signer.name) { Err(PolicyRefusal::Evicted(signer.name)) } else { Ok(()) }
+        if is_evicted(&signer.name) { Err(PolicyRefusal::Evicted(signer.name)) } else { Ok(signer.name) }
     }
 
     /// The highest version that is accepted. It grows with the time, so a stolen coordinator cannot use up the numbers.
