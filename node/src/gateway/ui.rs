@@ -45,8 +45,8 @@ struct Page {
 }
 
 static MADE: LazyLock<Page> = LazyLock::new(|| {
-    // Comments are for readers of the source.
-    let lines = SCRIPT.lines().filter(|line| !line.trim_start().starts_with("//"));
+    // Comments and indentation are for readers of the source.
+    let lines = SCRIPT.lines().map(str::trim_start).filter(|line| !line.starts_with("//"));
     let script: String = lines.flat_map(|line| [line, "\n"]).collect();
     let plain = PAGE.replace("/*STYLE*/", STYLE).replace("/*SCRIPT*/", &script);
     let packed = gzip(plain.as_bytes()).ok().map(Bytes::from);
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     /// Maximum size of the uncompressed page, in bytes.
-    const SIZE_MAX: usize = 45_000;
+    const SIZE_MAX: usize = 40_000;
 
     #[test]
     fn the_page_is_small_and_whole() {
