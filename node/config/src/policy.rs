@@ -308,6 +308,16 @@ mod tests {
     }
 
     #[test]
+    fn three_thousand_rules_fit() {
+        let rules = (0..3000)
+            .map(|at| format!("  - methods: [team{at}.Service/*]\n    allow: [admin, deploy-{at}]\n"));
+        assert_eq!(
+            parse(&format!("access:\n{}", String::from_iter(rules))).unwrap().access.entries().len(),
+            3000
+        );
+    }
+
+    #[test]
     fn mistakes_name_their_line_and_cause() {
         for (right, wrong, expected) in [
             ("mode: enforce", "mode: enforced", "line 1: \"enforced\": expected enforce or audit"),

@@ -7,8 +7,8 @@ use super::{
 use crate::support::{Binary, Certificates, Client, NodeConfig, TestNode, eventually, sample};
 use greeter_proto::RepeatRequest;
 use p2p_proto::v1::{
-    EvictRequest, MemberState, TunnelData, cluster_service_client::ClusterServiceClient,
-    relay_service_client::RelayServiceClient,
+    CreateJoinTokenRequest, EvictRequest, MemberState, TunnelData,
+    cluster_service_client::ClusterServiceClient, relay_service_client::RelayServiceClient,
 };
 use rustix::process::Signal;
 use tonic::{Code, Request};
@@ -109,7 +109,9 @@ async fn a_relay_joins_only_members_and_an_eviction_closes_their_tunnels() {
     awaits_greeting(&at_near).await;
     let flood = RepeatRequest { name: "x".repeat(500), count: 1000, pause_ms: 0 };
     let _unread = at_near.greeter().repeat(flood).await.unwrap();
+    near.signal(Signal::STOP);
     greets_in_every_kind(&admin, "process").await;
+    near.signal(Signal::CONT);
     admin.awaits_sample("p2p_relay_tunnels", 1.0).await;
     let evict = EvictRequest { node_id: "near".to_owned(), ..EvictRequest::default() };
     ClusterServiceClient::new(admin.channel.clone()).evict(evict).await.unwrap();
@@ -130,4 +132,51 @@ async fn a_node_that_nobody_can_dial_reports_degraded() {
     client.awaits_sample("p2p_undialable", 1.0).await;
     let health = client.http(true).get(client.url("/health")).send().await.unwrap().text().await.unwrap();
     assert!(health.contains("degraded") && health.contains("outbound_only"), "{health}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outbound_only_node_joins_by_token_and_renews_its_certificate() {
+    let certificates = Certificates::new(&NODES);
+    let c1 =
+        TestNode::start(Binary::Node, certificates.config("c1").set("enrolled_certificate_ttl", "10s")).await;
+    let (admin, token) = (certificates.client(&c1, "admin").await, certificates.path("token"));
+    std::fs::write(&token, admin.join_token(CreateJoinTokenRequest::default()).await.unwrap()).unwrap();
+    let _new =
+        TestNode::start(Binary::Node, NodeConfig::joining("new", &token).set("outbound_only", "true")).await;
+    awaits_relays(&admin, "new", &["c1"]).await;
+    let expiry = async || {
+        let members = admin.members().await.unwrap();
+        members.into_iter().find(|it| it.node_id == "new").unwrap().cert_expires_at
+    };
+    let first = expiry().await;
+    eventually("a renewal and a call", async || {
+        Some(expiry().await).filter(|now| *now != first).ok_or("the first certificate")?;
+        let called = admin.call("p2p.v1.SystemService/Echo", "new", "{}").await;
+        called.map(drop).map_err(|status| status.to_string())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_opens_tunnel_after_tunnel_loses_its_oldest() {
+    let certificates = Certificates::new(&NODES);
+    let c1 = TestNode::start(Binary::Node, certificates.config("c1")).await;
+    let keys = [("outbound_only", "true"), ("tls_handshake_timeout", "10m")];
+    let _far = member(&certificates, "far", &c1, &keys).await;
+    let _r1 = member(&certificates, "r1", &c1, &[("relay_enabled", "false")]).await;
+    let client = certificates.client(&c1, "r1").await;
+    awaits_relays(&client, "far", &["c1"]).await;
+    client.awaits_state("r1", MemberState::Alive).await;
+    let mut tunnels = Vec::new();
+    for _ in 0..40 {
+        let mut request = Request::new(tokio_stream::pending::<TunnelData>());
+        request.metadata_mut().insert("p2p-tunnel-to", "far".parse().unwrap());
+        tunnels.push(
+            RelayServiceClient::new(client.channel.clone()).tunnel(request).await.unwrap().into_inner(),
+        );
+    }
+    for oldest in &mut tunnels[..8] {
+        assert!(!matches!(oldest.message().await, Ok(Some(_))));
+    }
+    assert!(futures_util::FutureExt::now_or_never(tunnels[39].message()).is_none(), "the newest is open");
 }
