@@ -31,7 +31,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import released
-from nodes import ROOT, Cluster, Node, Process, Trouble, binaries, free_ports, main_with, wait_for
+from expectations import expect
+from nodes import ROOT, Cluster, Node, Process, binaries, free_ports, main_with, wait_for
 
 PROTO = """
 syntax = "proto3";
@@ -77,11 +78,6 @@ FIELDS: dict[str, list[Any]] = {
     "wrapped": [0, "-Infinity"],
     "wrappedUnsigned": ["18446744073709551615"],
 }
-
-
-def expect(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise Trouble(f"{what}: expected {wanted!r}, got {found!r}")
 
 
 def post(node: Node, body: bytes, headers: dict[str, str] | None = None) -> Any:

@@ -21,20 +21,12 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import released
-from nodes import ROOT, Cluster, Node, Process, Trouble, binaries, free_ports, main_with, wait_for
+from expectations import expect, has_printed
+from nodes import ROOT, Cluster, Node, Process, binaries, free_ports, main_with, wait_for
 
 LIB = Path(ROOT, "scripts/lib")
 TOOLS = released.TARGET / "interop"
 NPM = ["@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1", "@grpc/reflection@1.0.4", "grpc-health-check@2.1.0"]
-
-
-def expect(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise Trouble(f"{what}: expected {wanted!r}, got {found!r}")
-
-
-def has_printed(process: Process, text: str) -> bool:
-    return bool(process.alive()) and text in Path(process.log).read_text()
 
 
 class Pair:

@@ -21,7 +21,8 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import released
 from browser import Browser
-from nodes import ROOT, Cluster, Process, Trouble, binaries, free_ports, main_with, wait_for
+from expectations import expect, has_printed
+from nodes import ROOT, Cluster, Process, binaries, free_ports, main_with, wait_for
 from released import run
 
 LIB = Path(ROOT, "scripts/lib")
@@ -34,15 +35,6 @@ NPM = [
     "esbuild@0.28.2",
 ]
 BUF = TOOLS / "node_modules/.bin/buf"
-
-
-def expect(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise Trouble(f"{what}: expected {wanted!r}, got {found!r}")
-
-
-def has_printed(process: Process, text: str, times: int = 1) -> bool:
-    return bool(process.alive()) and Path(process.log).read_text().count(text) >= times
 
 
 def check_curl(url: str, token: str) -> None:

@@ -67,7 +67,7 @@ mod tests {
                 PrivateKeyDer::try_from(own.signing_key.serialize_der()).expect("a key"),
             )
             .expect("a configuration");
-        config.alpn_protocols = vec![b"h2".to_vec(), p2p_core::CLUSTER_ALPN.to_vec()];
+        config.alpn_protocols = vec![b"h2".to_vec()];
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let port = listener.local_addr().expect("bound").port();
         let acceptor = TlsAcceptor::from(Arc::new(config));

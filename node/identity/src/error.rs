@@ -202,7 +202,7 @@ pub enum IdentityError {
         reason: InvalidRoots,
     },
     /// rustls rejects the chain or the key.
-    #[error("TLS cannot use the certificate in {}: {source}", path.display())]
+    #[error("TLS cannot use the certificate in {}: {}", path.display(), source.to_string().trim_start_matches("other error: "))]
     Tls {
         /// The file.
         path: PathBuf,

@@ -52,6 +52,7 @@ impl PeerPool {
     }
 
     /// Closes all connections, with their calls: the address that they were made from is gone.
+    #[doc(hidden)]
     pub fn sever(&self) {
         let slots = std::mem::take(&mut *self.slots());
         for connection in slots.values().filter_map(|slot| slot.connection().take()) {

@@ -5,8 +5,12 @@ mod exchange;
 mod layer;
 mod steps;
 
-use super::web::{self, Dialect, Origins};
-use super::{answer::AnswerBody, faults::Faults, unseen::Unseen};
+use super::{
+    answer::AnswerBody,
+    faults::Faults,
+    unseen::Unseen,
+    web::{self, Dialect, Origins},
+};
 use crate::{
     audit::Audit,
     auth::{Auth, Connection},
@@ -21,8 +25,7 @@ use crate::{
 };
 use deadline::Deadline;
 use exchange::{Exchange, Target};
-use futures_util::FutureExt as _;
-use futures_util::future::Either;
+use futures_util::{FutureExt as _, future::Either};
 use http::{Request, Response};
 use layer::step;
 use prometheus_client::{

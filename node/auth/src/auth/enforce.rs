@@ -108,7 +108,7 @@ impl Decision {
 
     fn reason(&self, requester: &Requester<'_>) -> String {
         let policy = match self.verdict {
-            Verdict::Unruled => "no rule of a policy matches".to_owned(),
+            Verdict::Unruled => "no policy rule matches".to_owned(),
             Verdict::Allowed(line) => format!("the rule in line {line} of the policy lists the caller"),
             Verdict::Denied(line) => {
                 let hint = match requester.principal {
@@ -135,7 +135,7 @@ impl Decision {
             (Some(true), _) => "; this node's `access` lists the caller",
             (Some(false), _) => "; this node's `access` does not list the caller",
             (None, Verdict::Allowed(_)) => "",
-            (None, _) => "; without one, all callers with credentials are admitted",
+            (None, _) => ", so any caller with credentials is admitted",
         };
         format!("{policy}{audit}{own}")
     }

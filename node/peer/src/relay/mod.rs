@@ -23,12 +23,13 @@ mod tunnel;
 pub use forward::{TUNNEL_ID, TUNNEL_TO};
 pub use tunnel::{DATA_MAX, Data, Tunnel, received};
 
+use p2p_client::stream::lock;
 use p2p_core::NodeId;
 use p2p_runtime::telemetry::Metrics;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError, atomic::AtomicBool},
+    sync::{Mutex, OnceLock, atomic::AtomicBool},
     time::Instant,
 };
 use tokio::sync::{broadcast, mpsc, watch};
@@ -115,8 +116,4 @@ impl Relays {
     pub fn relinks(&self) -> broadcast::Receiver<NodeId> {
         self.relink.subscribe()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
