@@ -119,7 +119,7 @@ impl Codec {
         // `curl --json @FILE` sends a file as it was saved.
         let text = String::from_utf8(p2p_runtime::text::decode(message));
         let text = text.map_err(|_| Fault::new(Reason::InvalidArgument, "the JSON message is not UTF-8"))?;
-        Ok(envelope(0, &json.encode(if text.is_empty() { "{}" } else { &text })?))
+        Ok(envelope(0, &json.encode(&text)?))
     }
 
     /// Read before the call is sent, so that a bad request reaches no provider.

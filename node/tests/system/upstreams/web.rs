@@ -166,6 +166,7 @@ async fn bad_requests_get_the_error_of_their_protocol() {
     for (request, status, code, text) in [
         (post(b"{\"nam\": 1}"), 400, "invalid_argument", "nam"),
         (post(b"{\"name\": \"\xff\"}"), 400, "invalid_argument", "UTF-8"),
+        (post(b""), 400, "invalid_argument", "JSON"),
         (post(&[b' '; 10_001]), 429, "resource_exhausted", "rpc_max_message_bytes"),
         (
             post(&gzip(&vec![b' '; 1 << 20])).header("content-encoding", "gzip"),
