@@ -5,6 +5,7 @@ Needs h2load and valgrind. docs/benchmarks.md has the method.
 """
 
 import argparse
+import contextlib
 import json
 import os
 import statistics
@@ -54,6 +55,11 @@ def enforces(nodes: list[Any], version: int) -> bool:
     return all(node.alive() and node.metric("p2p_policy_version") == version for node in nodes)
 
 
+def both_enforce(cluster: Cluster) -> bool:
+    """Not by /metrics, at which valgrind 3.19 aborts."""
+    return bool(json.loads(cluster.p2pctl("policy", "get", "-o", "json"))["enforced"] == 2)
+
+
 def protocols(folder: str) -> None:
     with Cluster(folder, ["entry", "provider"]) as cluster:
         pair = start(cluster, counted=False)
@@ -73,9 +79,11 @@ def rules(folder: str) -> None:
     for count in 0, 1000:
         with Cluster(folder, ["entry", "provider"]) as cluster:
             pair = start(cluster, counted=True)
-            # Not by /metrics, at which valgrind 3.19 aborts.
-            if count and "on 2 of 2 nodes" not in cluster.p2pctl("policy", "apply", policy(cluster, count)):
-                raise Trouble("the policy is not enforced")
+            if count:
+                # Under valgrind, it may not spread within the 3 s that p2pctl waits.
+                with contextlib.suppress(Trouble):
+                    cluster.p2pctl("policy", "apply", policy(cluster, count))
+                wait_for(partial(both_enforce, cluster), "the policy", instructions.PATIENCE, 1)
             print(
                 f"{count} rules: {instructions.counted(load(cluster, pair), pair.processes):,.0f} instructions per call"
             )
