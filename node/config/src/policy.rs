@@ -1,23 +1,34 @@
 //! Reads the YAML of the cluster's policy, and runs its tests. docs/policy.md explains the keys.
 
-use super::{error::one_line, parse_duration};
+use super::{error::one_line, parse_duration, sources::no_break_space};
 use p2p_core::{
     MethodPath, Scope,
     method::is_reserved,
     policy::{
-        Allow, Labels, MAX_DOCUMENT_BYTES, NameGlob, Policy, Route, Rule, Subset, Verdict, Workload,
+        Allow, Labels, MAX_DOCUMENT_BYTES, NameGlob, Policy, Route, Rule, Rules, Subset, Verdict, Workload,
         as_caller,
     },
     suggest::nearest,
 };
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use serde_saphyr::{MergeKeyPolicy, MessageFormatter as _, Options, Spanned, UserMessageFormatter};
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
+/// The document that leaves all as without a policy.
+pub const NO_RULES: &str = "default: allow";
+
 /// The maximum number of subsets in a split; each call looks at all of them.
 const MAX_SUBSETS: usize = 16;
-/// The maximum number of mistakes that are reported.
+/// The maximum number of mistakes, or of warnings, that are reported.
 const MAX_MISTAKES: usize = 20;
+
+/// The parser's words for a wrong shape, and ours.
+const SHAPES: [(&str, &str); 4] = [
+    ("expected mapping start", "expected `key: value`"),
+    ("expected sequence start", "expected a list, such as [a, b]"),
+    ("expected string scalar", "expected text; put it in quotes, and write workload:NAME without a space"),
+    ("null is not allowed here", "a value is missing; write `key: value`, with a space after the colon"),
+];
 
 /// The mistakes in a document, as `line N: what` each.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,12 +41,18 @@ type Text = Spanned<String>;
 #[serde(default, deny_unknown_fields)]
 struct Document {
     mode: Option<Text>,
+    #[serde(deserialize_with = "not_null")]
     default: Option<Text>,
     // Optional, because a key whose entries are all commented out is null.
     workloads: Option<BTreeMap<String, WorkloadEntry>>,
     access: Option<Vec<RuleEntry>>,
     routes: Option<Vec<RouteEntry>>,
     tests: Option<Vec<TestEntry>>,
+}
+
+/// A bare `default:` must not mean `allow`.
+fn not_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Text>, D::Error> {
+    Text::deserialize(deserializer).map(Some)
 }
 
 #[derive(Deserialize)]
@@ -85,28 +102,55 @@ struct TestEntry {
 ///
 /// The first mistake of syntax or shape; otherwise all mistakes of meaning; otherwise all failing tests.
 pub fn parse(text: &str) -> Result<Policy, Mistakes> {
+    read(text).map(|reader| reader.policy)
+}
+
+/// Checks a document that is to be applied, and returns its warnings, as `line N: what` each.
+///
+/// # Errors
+///
+/// As [`parse`], and for an empty document: a truncated file must not drop all rules.
+pub fn check(text: &str) -> Result<Vec<String>, Mistakes> {
+    let reader = read(text)?;
+    if !reader.has_keys {
+        return Err(Mistakes(vec![format!("the policy is empty; to drop all rules, apply `{NO_RULES}`")]));
+    }
+    Ok(by_line(reader.warnings))
+}
+
+fn read(text: &str) -> Result<Reader, Mistakes> {
     if text.len() > MAX_DOCUMENT_BYTES {
         return Err(Mistakes(vec![format!("the policy is larger than {} KiB", MAX_DOCUMENT_BYTES / 1024)]));
     }
     let document: Option<Document> =
         serde_saphyr::from_str_with_options(text, options()).map_err(|error| {
-            let message = one_line(&UserMessageFormatter.format_message(error.without_snippet()));
-            Mistakes(vec![format!("line {}: {message}", error.location().map_or(1, |at| at.line()))])
+            let at = error.location().map_or(1, |at| at.line());
+            let message = UserMessageFormatter.format_message(error.without_snippet());
+            let message = SHAPES.iter().find(|(theirs, _)| *theirs == message).map_or(&*message, |it| it.1);
+            Mistakes(by_line(vec![no_break_space(text, at).unwrap_or_else(|| (at, message.to_owned()))]))
         })?;
-    let (document, mut reader) = (document.unwrap_or_default(), Reader::default());
-    reader.policy.audit = document.mode.is_some_and(|mode| reader.is(&mode, "audit", "enforce"));
-    reader.policy.default_deny = document.default.is_some_and(|default| reader.is(&default, "deny", "allow"));
-    document.workloads.into_iter().flatten().for_each(|(name, entry)| reader.workload(&name, entry));
-    document.access.iter().flatten().for_each(|entry| reader.rule(entry));
-    document.routes.into_iter().flatten().for_each(|entry| reader.route(entry));
+    let Document { mode, default, workloads, access, routes, tests } = document.unwrap_or_default();
+    let has_keys = mode.is_some()
+        || default.is_some()
+        || workloads.is_some()
+        || access.is_some()
+        || routes.is_some()
+        || tests.is_some();
+    let mut reader = Reader { has_keys, ..Reader::default() };
+    reader.policy.audit = mode.is_some_and(|mode| reader.is(&mode, "audit", "enforce"));
+    reader.policy.default_deny = default.is_some_and(|default| reader.is(&default, "deny", "allow"));
+    workloads.into_iter().flatten().for_each(|(name, entry)| reader.workload(&name, entry));
+    access.iter().flatten().for_each(|entry| reader.rule(entry));
+    routes.into_iter().flatten().for_each(|entry| reader.route(entry));
     if reader.mistakes.is_empty() {
-        document.tests.iter().flatten().for_each(|entry| reader.test(entry));
+        tests.iter().flatten().for_each(|entry| reader.test(entry));
     }
-    let Reader { policy, mut mistakes } = reader;
-    mistakes.sort();
-    let mistakes =
-        mistakes.iter().take(MAX_MISTAKES).map(|(line, what)| format!("line {line}: {}", one_line(what)));
-    Some(Mistakes(mistakes.collect())).filter(|it| !it.0.is_empty()).map_or(Ok(policy), Err)
+    if reader.mistakes.is_empty() { Ok(reader) } else { Err(Mistakes(by_line(reader.mistakes))) }
+}
+
+fn by_line(mut remarks: Vec<(u64, String)>) -> Vec<String> {
+    remarks.sort();
+    remarks.iter().take(MAX_MISTAKES).map(|(line, what)| format!("line {line}: {}", one_line(what))).collect()
 }
 
 fn options() -> Options {
@@ -123,10 +167,20 @@ fn line<T>(value: &Spanned<T>) -> u64 {
     value.referenced.line()
 }
 
+/// A warning if an entry of `earlier` already matches all that one of `methods` does.
+fn shadowed<T>(earlier: &Rules<T>, methods: &Scope, line: fn(&T) -> u64) -> Option<String> {
+    methods.globs().iter().find_map(|glob| {
+        let first = line(earlier.covering(glob)?);
+        Some(format!("this entry never applies to {glob}, because the one in line {first} matches first"))
+    })
+}
+
 #[derive(Default)]
 struct Reader {
     policy: Policy,
     mistakes: Vec<(u64, String)>,
+    warnings: Vec<(u64, String)>,
+    has_keys: bool,
 }
 
 impl Reader {
@@ -213,7 +267,9 @@ impl Reader {
         let allow = entry.allow.iter().filter_map(|text| self.caller(text)).collect();
         let via = entry.via.as_deref().map(|via| self.nodes(via));
         if let Some(methods) = self.methods(&entry.methods) {
-            self.policy.access.push(&methods, Rule { line: line(&entry.methods), allow, via });
+            let at = line(&entry.methods);
+            self.warnings.extend(shadowed(&self.policy.access, &methods, |it| it.line).map(|why| (at, why)));
+            self.policy.access.push(&methods, Rule { line: at, allow, via });
         }
     }
 
@@ -221,6 +277,10 @@ impl Reader {
         let (at, known) = (line(&entry.methods), self.mistakes.len());
         let mut subset = |entry: SubsetEntry| {
             let weight = entry.weight.value.parse().map_err(|_| "expected a whole number as the weight");
+            // A label that no instance can have would silently match none.
+            if let Err(why) = super::Labels::try_from(entry.labels.clone()) {
+                self.mistakes.push((line(&entry.weight), why.to_string()));
+            }
             Some(Subset { weight: self.checked(&entry.weight, weight)?, labels: entry.labels })
         };
         let split: Vec<Subset> = entry.split.into_iter().filter_map(&mut subset).collect();
@@ -251,6 +311,7 @@ impl Reader {
             )
         });
         if let Some(methods) = self.methods(&entry.methods) {
+            self.warnings.extend(shadowed(&self.policy.routes, &methods, |it| it.line).map(|why| (at, why)));
             self.policy
                 .routes
                 .push(&methods, Route { line: at, split, timeout, idempotent: entry.idempotent, hash_on });
@@ -308,6 +369,36 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_document_cannot_be_applied() {
+        for text in ["", " \n", "# a comment\r\n", "---\n", "{}", "null", "access:\n# - methods: []\n"] {
+            assert!(check(text).unwrap_err().to_string().contains("is empty"), "{text:?}");
+        }
+        assert_eq!(check("default: allow # a\u{a0}comment"), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn an_entry_behind_a_wider_one_is_warned_of() {
+        let globs = ["*", "a.*", "a.b.*", "a.b.C/*", "a.b.C/D"];
+        for (key, rest) in [("access", "allow: [admin]"), ("routes", "timeout: 1s")] {
+            let warnings = |first: &str, second: &str| {
+                check(&format!(
+                    "{key}:\n- {{methods: ['{first}'], {rest}}}\n- {{methods: ['{second}'], {rest}}}"
+                ))
+            };
+            for (at, wide) in globs.iter().enumerate() {
+                for narrow in &globs[at..] {
+                    let warning = format!(
+                        "line 3: this entry never applies to {narrow}, because the one in line 2 matches first"
+                    );
+                    assert_eq!(warnings(wide, narrow), Ok(vec![warning]));
+                    assert_eq!(warnings(narrow, wide).unwrap().is_empty(), wide != narrow, "{narrow} {wide}");
+                }
+            }
+            assert_eq!(warnings("a.b.*", "a.bc.*"), Ok(Vec::new()));
+        }
+    }
+
+    #[test]
     fn three_thousand_rules_fit() {
         let rules = (0..3000)
             .map(|at| format!("  - methods: [team{at}.Service/*]\n    allow: [admin, deploy-{at}]\n"));
@@ -336,6 +427,13 @@ mod tests {
                 "line 6: \"p2p.v1.PolicyService/*\" belongs to the nodes",
             ),
             ("weight: 95", "weight: -1", "line 11: \"-1\": expected a whole number"),
+            ("default: deny", "default:", "line 2: a value is missing"),
+            ("default: deny", "default:\u{a0}deny", "line 2: the line has a no-break space"),
+            ("[\"gateway-*\"]", "gateway-1", "line 8: expected a list"),
+            ("[\"workload:orders\",", "[workload: orders,", "line 7: expected text"),
+            ("{nodes: [\"web-*\"], user: orders}", "orders", "line 4: expected `key: value`"),
+            ("release: blue", "release=blue", "line 11: a value is missing"),
+            ("release: blue", "my release: blue", "line 11: label name \"my release\""),
             ("green", "blue", "line 10: a split has"),
             ("2s", "soon", "line 12: \"soon\""),
             ("x-user-id", "authorization", "line 14: \"authorization\""),

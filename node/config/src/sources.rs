@@ -232,18 +232,17 @@ pub(super) fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, (u64,
         let at = usize::try_from(line).ok().and_then(|line| text.lines().nth(line.checked_sub(1)?));
         let value = at.and_then(|at| at.split_whitespace().nth(1)).filter(|value| value.ends_with("::"));
         let hint = if value.is_some() { "; put an IPv6 address in quotes, as in \"::\"" } else { "" };
-        // Pasted from a web page. YAML takes it for part of a word, and stumbles only later.
-        let pasted = text
-            .lines()
-            .zip(1..=line)
-            .find(|(text, _)| text.split('#').next().unwrap_or_default().contains('\u{a0}'));
-        match pasted {
-            Some((_, line)) => {
-                (line, Problem::Syntax("the line has a no-break space (U+00A0); type a plain one".to_owned()))
-            }
-            None => (line, Problem::Syntax(one_line(&message) + hint)),
-        }
+        let (line, message) = no_break_space(text, line).unwrap_or_else(|| (line, one_line(&message) + hint));
+        (line, Problem::Syntax(message))
     })
+}
+
+/// The first line up to `last` that was pasted from a web page, and what to do. YAML takes a no-break space for part of a word,
+/// and stumbles only later.
+pub(super) fn no_break_space(text: &str, last: u64) -> Option<(u64, String)> {
+    let is_pasted = |text: &str| text.split('#').next().unwrap_or_default().contains('\u{a0}');
+    let (_, line) = text.lines().zip(1..=last).find(|(text, _)| is_pasted(text))?;
+    Some((line, "the line has a no-break space (U+00A0); type a plain one".to_owned()))
 }
 
 /// The top level of a file: its entries in order, including repeated keys.

@@ -15,6 +15,7 @@ mod examples;
 mod help;
 mod host;
 mod lasting;
+mod policy;
 mod released;
 mod reload;
 mod rpc;

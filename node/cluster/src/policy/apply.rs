@@ -3,6 +3,7 @@
 use super::PolicyKeeper;
 use crate::gossip::unix_ms;
 use bytes::Bytes;
+use p2p_config::policy::{NO_RULES, check};
 use p2p_core::{
     NodeId, Role,
     gossip::View,
@@ -62,19 +63,16 @@ impl PolicyKeeper {
             )));
         }
         let document = match (change, &held) {
-            (Change::Document(document), _) if document.trim().is_empty() => {
-                return Err(Fault::new(
-                    Reason::InvalidArgument,
-                    "the policy is empty; to drop all rules, apply `default: allow`",
-                ));
-            }
             (Change::Document(document), _) => document,
+            (Change::Rollback, Some(held)) if held.content.previous_document.is_empty() => {
+                format!("{NO_RULES}\n")
+            }
             (Change::Rollback, Some(held)) => held.content.previous_document.clone(),
             (Change::Rollback, None) => {
                 return Err(refused("the cluster has no policy to roll back".to_owned()));
             }
         };
-        let parse = move || p2p_config::policy::parse(&document).map(|_| document);
+        let parse = move || check(&document).map(|_| document);
         let parsed = tokio::task::spawn_blocking(parse).await.map_err(Fault::internal)?;
         let content = PolicyContent {
             cluster_id: self.gossip.cluster().to_string(),

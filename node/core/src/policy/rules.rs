@@ -1,6 +1,6 @@
 //! A list in which the first entry that matches a method decides, with an index: a lookup costs the same for any length.
 
-use crate::Scope;
+use crate::{Scope, scope::MethodGlob};
 use std::collections::HashMap;
 
 /// Entries, each for some methods of user services.
@@ -45,6 +45,13 @@ impl<T> Rules<T> {
         let packages = service.match_indices('.').filter_map(|(dot, _)| self.packages.get(&service[..dot]));
         let found = [self.methods.get(path), self.services.get(service), self.all.as_ref()];
         found.into_iter().flatten().chain(packages).min().map(|at| &self.entries[*at])
+    }
+
+    /// The first entry that matches all that `glob` does.
+    pub fn covering(&self, glob: &MethodGlob) -> Option<&T> {
+        // No service or method is named `*`, so only entries that are at least as wide match it.
+        let glob = glob.to_string();
+        self.find(&if glob.contains('/') { glob } else { glob + "/*" })
     }
 
     /// All entries, in order.

@@ -152,6 +152,7 @@ async fn a_new_deny_ends_streams_and_bad_changes_change_nothing() {
         (2, "\ndefault: maybe", "line 2"),
         (2, failing, "this test fails"),
         (2, " ", "is empty"),
+        (2, "# default: deny", "is empty"),
         (2, &huge, "256 KiB"),
     ] {
         let request = ApplyPolicyRequest { base_version, document: document.to_owned(), rollback: false };

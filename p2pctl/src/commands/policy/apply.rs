@@ -61,7 +61,7 @@ struct Applied<'a> {
 
 /// Runs `apply`.
 pub(super) async fn run(args: &ApplyArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    change(Some(super::check::read(&args.file)?), &args.base, session, output).await
+    change(Some(super::check::read(&args.file, output)?), &args.base, session, output).await
 }
 
 /// Runs `rollback`.

@@ -36,14 +36,14 @@ struct Checked<'a> {
 
 /// Runs the verb.
 pub(super) fn run(args: &CheckArgs, output: &Output) -> Outcome {
-    read(&args.file)?;
+    read(&args.file, output)?;
     let text = |_: &Output| format!("{}: the policy is valid, and its tests pass\n", args.file.display());
     output.object("PolicyCheck", &Checked { file: &args.file, valid: true }, text)?;
     Ok(Exit::Success)
 }
 
-/// The text of a valid policy.
-pub(super) fn read(path: &Path) -> Result<String, Failure> {
+/// The text of a valid policy. Prints its warnings.
+pub(super) fn read(path: &Path, output: &Output) -> Result<String, Failure> {
     let invalid = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
     let source: Box<dyn io::Read> = match path == Path::new("-") {
         true => Box::new(io::stdin()),
@@ -53,16 +53,14 @@ pub(super) fn read(path: &Path) -> Result<String, Failure> {
     let read = text::reader(source).take(MAX_DOCUMENT_BYTES as u64 + 1).read_to_end(&mut bytes);
     read.map_err(|error| Failure::usage(invalid(&error)))?;
     let document = String::from_utf8_lossy(&bytes);
-    if let Err(mistakes) = policy::parse(&document) {
-        return Err(Failure::usage(mistakes.0.iter().map(|it| invalid(it)).collect::<Vec<_>>().join("\n")));
-    }
-    if document.split(['\n', '\r']).all(|line| line.trim().is_empty() || line.trim().starts_with('#')) {
-        return Err(Failure::usage(invalid(
-            &"the policy is empty; to drop all rules, apply `default: allow`",
-        )));
-    }
+    let warnings = policy::check(&document).map_err(|mistakes| {
+        Failure::usage(mistakes.0.iter().map(|it| invalid(it)).collect::<Vec<_>>().join("\n"))
+    })?;
     if let Err(error) = str::from_utf8(&bytes) {
         return Err(Failure::usage(invalid(&format!("byte {} is not UTF-8 text", error.valid_up_to() + 1))));
+    }
+    for warning in warnings {
+        output.note(&format!("warning: {}", invalid(&warning)));
     }
     // So that a diff shows only what was edited.
     Ok(document.replace("\r\n", "\n"))

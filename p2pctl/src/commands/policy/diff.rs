@@ -36,7 +36,7 @@ struct Compared<'a> {
 
 /// Runs the verb.
 pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let document = super::check::read(&args.file)?;
+    let document = super::check::read(&args.file, output)?;
     let connection = session.connect().await?;
     let base = session.answer(connection.policy(GetPolicyRequest::default())).await?;
     let diff = unified(&base, &document, &args.file.display().to_string());
