@@ -110,11 +110,9 @@ pub struct ConfigError {
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: ", self.origin)?;
-        if let Some(key) = &self.key {
-            write!(f, "{}: ", one_line(key))?;
-        }
-        fmt::Display::fmt(&self.problem, f)
+        let key = self.key.as_ref().map(|key| format!("{key}: ")).unwrap_or_default();
+        // Any part may quote the user's text.
+        f.write_str(&one_line(&format!("{}: {key}{}", self.origin, self.problem)))
     }
 }
 

@@ -309,3 +309,9 @@ fn a_no_break_space_is_named_with_its_line() {
     let error = Config::from_yaml("node_id:\u{a0}a\nport: 1\n", "pasted").unwrap_err().to_string();
     assert!(error.contains("pasted:1") && error.contains("no-break space"), "{error}");
 }
+
+#[test]
+fn errors_escape_the_control_characters_that_they_quote() {
+    let error = Config::from_yaml("services: [{\"\\e[2J\\nx\": 1}]", "a.yaml").unwrap_err().to_string();
+    assert!(error.contains("no field \\u{1b}[2J\\nx") && !error.contains(char::is_control), "{error:?}");
+}
