@@ -15,6 +15,15 @@
 //! | `grpc.health.v1.Health` | anybody; nodes, admins: List | `health` |
 //! | `grpc.reflection.v1`, `v1alpha` | nodes, admins; tokens: the services in their scope | `reflection` |
 
+/// Callers may compress whatever they send. tonic applies the size limits to the result, too.
+macro_rules! decompressing {
+    ($server:expr) => {
+        $server
+            .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
+            .accept_compressed(tonic::codec::CompressionEncoding::Deflate)
+    };
+}
+
 pub mod cluster;
 pub mod events;
 
@@ -65,7 +74,7 @@ use p2p_proto::{
     },
 };
 use std::sync::Arc;
-use tonic::{Extensions, Status, codec::CompressionEncoding};
+use tonic::{Extensions, Status};
 use tonic_reflection::pb::{v1, v1alpha};
 
 /// The method for generic calls.
@@ -148,14 +157,6 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
     let auth =
         AuthServiceServer::new(auth::AccessTokens(parts.clone())).max_decoding_message_size(MAX_AUTH_BYTES);
     let reflection = reflection::Reflection(parts.router.clone());
-    // Callers may compress whatever they send. tonic applies the size limits to the result, too.
-    macro_rules! decompressing {
-        ($server:expr) => {
-            $server
-                .accept_compressed(CompressionEncoding::Gzip)
-                .accept_compressed(CompressionEncoding::Deflate)
-        };
-    }
     let reflection_v1 = v1::server_reflection_server::ServerReflectionServer::new(reflection.clone());
     let reflection_alpha = v1alpha::server_reflection_server::ServerReflectionServer::new(reflection);
     let health = HealthServer::new(health::Health(parts.clone()));

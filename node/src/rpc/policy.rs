@@ -21,7 +21,7 @@ use std::{
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
-use tonic::{Request, Response, Status, codec::CompressionEncoding};
+use tonic::{Request, Response, Status};
 
 /// How long an apply waits for the members to enforce it.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,9 +31,7 @@ const MISSING_MAX: usize = 100;
 /// The service, for the registry.
 pub(crate) fn service(parts: &Parts, keeper: Arc<PolicyKeeper>) -> Result<LocalService, ServiceError> {
     let server = PolicyServiceServer::new(Policies { parts: parts.clone(), keeper });
-    let server =
-        server.accept_compressed(CompressionEncoding::Gzip).accept_compressed(CompressionEncoding::Deflate);
-    LocalService::new(server, Arc::new(Schema::built_in(p2p_proto::DESCRIPTORS)))
+    LocalService::new(decompressing!(server), Arc::new(Schema::built_in(p2p_proto::DESCRIPTORS)))
 }
 
 #[derive(Debug)]

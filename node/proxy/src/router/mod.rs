@@ -13,6 +13,7 @@
 //! | `transport` `outcome` | one attempt at one endpoint; how it ended |
 //! | `attempt` `forwarded` `buffer` | its record for load balancing; the response's way back; buffering of responses |
 //! | `generic` `unary` `descriptors` | calls that this node makes for callers without stubs |
+//! | `messages` | envelopes and compression, for those calls and for web clients |
 //! | `deadline` `timeout` | `grpc-timeout`; the limits of calls without one |
 //! | `metrics` `overhead` | metrics; the time that a hop adds |
 
@@ -39,6 +40,8 @@ mod deadline;
 mod descriptors;
 mod forwarded;
 mod generic;
+#[doc(hidden)]
+pub mod messages;
 mod metrics;
 mod outcome;
 mod overhead;

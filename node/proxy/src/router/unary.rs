@@ -2,12 +2,12 @@
 
 use super::{
     Router,
+    messages::{Encoding, PREFIX, envelope},
     retry::{Call, Endpoints},
     within,
 };
 use crate::registry::{Endpoint, Method};
-use bytes::{BufMut as _, Bytes, BytesMut};
-use flate2::read::{GzDecoder, ZlibDecoder};
+use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use p2p_auth::{
@@ -22,12 +22,9 @@ use p2p_runtime::{
 };
 use p2p_schema::{decode_json, encode_json};
 use prost_reflect::MethodDescriptor;
-use std::{io::Read, sync::Arc};
+use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Code, Status, body::Body};
-
-/// Bytes before each gRPC message: a flag and the length (gRPC over HTTP/2, "Length-Prefixed-Message").
-const PREFIX: usize = 5;
 
 const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
@@ -312,13 +309,9 @@ fn refuse_itself(path: &MethodPath) -> Result<(), Fault> {
 }
 
 fn framed(message: &[u8]) -> Result<Bytes, Fault> {
-    let length = u32::try_from(message.len())
+    u32::try_from(message.len())
         .map_err(|_| Fault::new(Reason::TooLarge, "the message is larger than 4 GiB"))?;
-    let mut frame = BytesMut::with_capacity(PREFIX + message.len());
-    frame.put_u8(0);
-    frame.put_u32(length);
-    frame.put_slice(message);
-    Ok(frame.freeze())
+    Ok(envelope(0, message))
 }
 
 /// The message of a unary response, decompressed by its `encoding`.
@@ -335,17 +328,15 @@ fn message_in(
     if compressed > 1 || message.len() != u32::from_be_bytes(length) as usize {
         return malformed("is not a single gRPC message");
     }
-    let decoder: Box<dyn Read> = match encoding.map(HeaderValue::as_bytes) {
+    let encoding = match Encoding::named(encoding.map(HeaderValue::as_bytes)) {
         _ if compressed == 0 => return Ok(Ok(message)),
-        Some(b"gzip") => Box::new(GzDecoder::new(&message[..])),
-        Some(b"deflate") => Box::new(ZlibDecoder::new(&message[..])),
-        Some(_) | None => return malformed("is compressed with neither gzip nor deflate"),
+        Ok(Encoding::Identity) | Err(_) => return malformed("is compressed with neither gzip nor deflate"),
+        Ok(encoding) => encoding,
     };
-    let mut plain = Vec::new();
-    match decoder.take(limit.bytes as u64 + 1).read_to_end(&mut plain) {
-        Ok(size) if size > limit.bytes => Err(limit.exceeded()),
-        Ok(_) => Ok(Ok(plain.into())),
-        Err(error) => malformed(&format!("cannot be decompressed: {error}")),
+    match encoding.decompress(message, limit.bytes) {
+        Ok(plain) => Ok(Ok(plain)),
+        Err(fault) if fault.reason == Reason::TooLarge => Err(limit.exceeded()),
+        Err(fault) => malformed(&format!("is invalid: {fault}")),
     }
 }
 
@@ -356,6 +347,7 @@ mod tests {
         Compression,
         read::{GzEncoder, ZlibEncoder},
     };
+    use std::io::Read;
 
     fn read(mut compressed: impl Read, encoding: &'static str) -> Result<Result<Bytes, Status>, Fault> {
         let mut message = Vec::new();
@@ -374,6 +366,8 @@ mod tests {
         let (fits, bomb, level) = (&[7; 1000][..], &[7; 1001][..], Compression::default());
         assert_eq!(read(GzEncoder::new(fits, level), "gzip").unwrap().unwrap(), fits);
         assert_eq!(read(ZlibEncoder::new(fits, level), "deflate").unwrap().unwrap(), fits);
+        let members = GzEncoder::new(&fits[..1], level).chain(GzEncoder::new(&fits[1..], level));
+        assert_eq!(read(members, "gzip").unwrap().unwrap(), fits);
         assert_eq!(read(GzEncoder::new(bomb, level), "gzip").unwrap_err().reason, Reason::TooLarge);
         assert_eq!(read(ZlibEncoder::new(bomb, level), "deflate").unwrap_err().reason, Reason::TooLarge);
         for encoding in ["gzip", "snappy"] {

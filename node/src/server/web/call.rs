@@ -2,7 +2,6 @@
 
 use super::{
     dialect::{Dialect, Protocol},
-    messages::{Encoding, Messages, envelope, packed},
     retain,
 };
 use crate::{
@@ -10,7 +9,10 @@ use crate::{
     error::{Fault, Reason},
     gateway::is_metadata,
     registry::Method,
-    router::{AnswerLimit, GRPC_TIMEOUT, JsonMethod, Router},
+    router::{
+        AnswerLimit, GRPC_TIMEOUT, JsonMethod, Router,
+        messages::{Encoding, Messages, envelope, packed},
+    },
     server::kind::asks_on,
 };
 use bytes::Bytes;

@@ -1,12 +1,11 @@
 //! gRPC responses as Connect responses, which have no HTTP trailers.
 
-use super::{
-    dialect::Dialect,
-    is_shown,
-    messages::{COMPRESSED, PREFIX, envelope},
-    retain,
+use super::{dialect::Dialect, is_shown, retain};
+use crate::{
+    error::Reason,
+    router::messages::{COMPRESSED, PREFIX, envelope},
+    server::AnswerBody,
 };
-use crate::{error::Reason, server::AnswerBody};
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};

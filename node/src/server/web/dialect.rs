@@ -1,10 +1,9 @@
 //! What a web request asks for (<https://connectrpc.com/docs/protocol>; gRPC's PROTOCOL-WEB.md).
 
-use super::messages::Encoding;
 use crate::{
     error::{Fault, Reason},
     gateway::takes_gzip,
-    router::{GRPC_TIMEOUT, timeout_header},
+    router::{GRPC_TIMEOUT, messages::Encoding, timeout_header},
 };
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -65,7 +64,7 @@ pub(in crate::server) struct Dialect {
 
 impl Dialect {
     /// `None` for a request in none of the protocols.
-    pub(super) fn of<B>(request: &Request<B>) -> Option<Self> {
+    pub(in crate::server) fn of<B>(request: &Request<B>) -> Option<Self> {
         let headers = request.headers();
         let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let get = request.method() == Method::GET;
@@ -131,7 +130,7 @@ impl Dialect {
     }
 
     /// The timeout as gRPC's header.
-    pub(super) fn timeout(&self) -> Option<(HeaderName, HeaderValue)> {
+    pub(in crate::server) fn timeout(&self) -> Option<(HeaderName, HeaderValue)> {
         Some((GRPC_TIMEOUT, timeout_header(Instant::now().checked_add(self.timeout?)?)))
     }
 

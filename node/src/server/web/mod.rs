@@ -10,14 +10,12 @@
 //! |---|---|
 //! | `dialect` | the protocol, codec, compression and timeout that a request asks for |
 //! | `call` | the messages of an authorized call, in both directions |
-//! | `messages` | envelopes and compression, within the size limit |
 //! | `connect` | a gRPC response as a Connect response |
 //! | `origin` | CORS, and requests that other sites have caused |
 
 mod call;
 mod connect;
 mod dialect;
-mod messages;
 mod origin;
 
 pub(super) use call::call;

@@ -1,6 +1,5 @@
 //! Messages in envelopes: a flag, a length, and the bytes. gRPC, gRPC-Web and Connect streams share them.
 
-use crate::error::{Fault, Reason};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use flate2::{
     Compression,
@@ -8,23 +7,24 @@ use flate2::{
 };
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
+use p2p_runtime::error::{Fault, Reason};
 use std::io::Read;
 use tonic::body::Body;
 
-pub(super) const PREFIX: usize = 5;
-pub(super) const COMPRESSED: u8 = 1;
+pub const PREFIX: usize = 5;
+pub const COMPRESSED: u8 = 1;
 /// Smaller messages gain too little from compression.
 const COMPRESSED_MIN: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Encoding {
+pub enum Encoding {
     Identity,
     Gzip,
     Deflate,
 }
 
 impl Encoding {
-    pub(super) fn named(name: Option<&[u8]>) -> Result<Self, Fault> {
+    pub fn named(name: Option<&[u8]>) -> Result<Self, Fault> {
         match name.map(<[u8]>::to_ascii_lowercase).as_deref() {
             None | Some(b"" | b"identity") => Ok(Self::Identity),
             Some(b"gzip") => Ok(Self::Gzip),
@@ -36,7 +36,7 @@ impl Encoding {
     }
 
     /// Stops at `limit` bytes.
-    pub(super) fn decompress(self, message: Bytes, limit: usize) -> Result<Bytes, Fault> {
+    pub fn decompress(self, message: Bytes, limit: usize) -> Result<Bytes, Fault> {
         let decoder: Box<dyn Read> = match self {
             Self::Gzip if !message.is_empty() => Box::new(MultiGzDecoder::new(&message[..])),
             Self::Deflate if !message.is_empty() => Box::new(ZlibDecoder::new(&message[..])),
@@ -61,7 +61,7 @@ fn malformed(text: &str) -> Fault {
 }
 
 /// Callers keep `message` within the size limit, which fits the four bytes of the length.
-pub(super) fn envelope(flags: u8, message: &[u8]) -> Bytes {
+pub fn envelope(flags: u8, message: &[u8]) -> Bytes {
     let mut envelope = BytesMut::with_capacity(PREFIX + message.len());
     envelope.put_u8(flags);
     envelope.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
@@ -70,7 +70,7 @@ pub(super) fn envelope(flags: u8, message: &[u8]) -> Bytes {
 }
 
 /// An envelope whose message is compressed if that is allowed and pays.
-pub(super) fn packed(message: &[u8], takes_gzip: bool) -> Bytes {
+pub fn packed(message: &[u8], takes_gzip: bool) -> Bytes {
     let mut packed = Vec::new();
     let pays = takes_gzip
         && message.len() >= COMPRESSED_MIN
@@ -81,22 +81,23 @@ pub(super) fn packed(message: &[u8], takes_gzip: bool) -> Bytes {
 }
 
 /// Reads the messages of a body, and holds at most one.
-pub(super) struct Messages<B = Body> {
+#[derive(Debug)]
+pub struct Messages<B = Body> {
     body: B,
     buffer: BytesMut,
     encoding: Encoding,
     limit: usize,
     /// Known once there are no more messages.
-    pub(super) trailers: Option<HeaderMap>,
+    pub trailers: Option<HeaderMap>,
 }
 
 impl<B: http_body::Body<Data = Bytes, Error = tonic::Status> + Unpin> Messages<B> {
-    pub(super) fn new(body: B, encoding: Encoding, limit: usize) -> Self {
+    pub fn new(body: B, encoding: Encoding, limit: usize) -> Self {
         Self { body, buffer: BytesMut::new(), encoding, limit, trailers: None }
     }
 
     /// The next message, decompressed.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
         loop {
             if let Some(&[flags, length @ ..]) = self.buffer.first_chunk::<PREFIX>() {
                 let length = u32::from_be_bytes(length) as usize;
@@ -127,7 +128,7 @@ impl<B: http_body::Body<Data = Bytes, Error = tonic::Status> + Unpin> Messages<B
     }
 
     /// The whole body as one message without an envelope, decompressed.
-    pub(super) async fn bare(mut self) -> Result<Bytes, Fault> {
+    pub async fn bare(mut self) -> Result<Bytes, Fault> {
         while self.fill().await? {
             if self.buffer.len() > self.limit {
                 return Err(too_large(self.limit));
