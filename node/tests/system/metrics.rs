@@ -21,6 +21,8 @@ those of the HTTP endpoints, codes and statuses those of gRPC and HTTP.
 - **Processes**: the series of a service with an upstream exist while the service is configured or registered at the node.
 - **Number of series**: at most 512 methods are counted by name (`p2p_methods_limit`), all others together as method `other`. \
 Requests for unknown methods are counted without a name. No label names a peer, address or client.
+- **Relays**: `p2p_peer_connections_relayed{via}` is the exception. This \
+gauge of the node's connections through each relay has series only while there are some, so the tables omit it.
 - **Zones**: `member_zone` is the zone of the members that are counted or measured; `zone`, which Prometheus adds, is that of the \
 node that does so. The 32 zones with the most members have series of their own.
 - **Routed calls** are counted by both nodes that they pass: with `at=\"entry\"` by the node that the caller is connected to, and \
