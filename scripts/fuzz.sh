@@ -1,7 +1,7 @@
 #!/bin/sh
-# Feeds mutated inputs to all code that parses data from other nodes: frames and their envelope, messages, packets of the
-# failure detector, owners' states, revocation segments. A failing input is kept in node/core/fuzz/failures, and the exit
-# code is then non-zero. Not part of `cargo test`; `.ci/run` runs it briefly.
+# Feeds mutated inputs to the parsers of gossip, of requests, of the policy and the configuration, and of names and addresses.
+# A failing input is kept in node/core/fuzz/failures, and the exit code is then non-zero. Not part of `cargo test`; `.ci/run`
+# runs it briefly.
 #
 # Arguments: SECONDS in total (default 10), then options of the fuzzer: --seed N, --target NAME, --input FILE,
 # --make-corpus

@@ -42,7 +42,7 @@ impl Authority {
         Self { http2, head: Vec::new(), payload: PREFACE_LEN, field: None }
     }
 
-    fn mend(&mut self, mut bytes: &mut [u8]) {
+    pub(super) fn mend(&mut self, mut bytes: &mut [u8]) {
         while self.http2 && !bytes.is_empty() {
             let wanted = if self.payload > 0 { self.payload } else { FRAME_HEAD_LEN - self.head.len() };
             let part;

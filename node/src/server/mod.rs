@@ -17,6 +17,7 @@
 //! | `answer` `boundary` `unread` | response bodies: deadline and accounting; where messages end; clients that do not read them |
 //! | `whole` `ask` `idle` | request bodies: aborted and unread ones; those of streams; idle streams |
 //! | `unseen` | requests that the HTTP/2 library refuses itself |
+//! | `fuzz` | fuzz targets for the private parsers here |
 //! | `faults` `metrics` | metrics of failed requests, and of connections |
 
 mod accept;
@@ -28,6 +29,9 @@ mod boundary;
 mod ends;
 mod expiry;
 mod faults;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod fuzz;
 mod host;
 mod http2;
 mod idle;

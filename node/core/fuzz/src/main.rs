@@ -1,4 +1,4 @@
-//! Feeds mutated inputs, for a given time, to the code that reads bytes from other nodes.
+//! Feeds mutated inputs, for a given time, to the code that reads bytes from other nodes, clients and files.
 //!
 //! ```text
 //! corpus/<target>/*  →  mutate (seeded)  →  targets::<target>(&[u8])  →  panic?  →  failures/<target>-<seed>-<round>
@@ -34,9 +34,9 @@ Usage: p2p-core-fuzz [--seconds N] [--seed N] [--target NAME] [--input FILE | --
 
   --seconds N    total time, shared by the targets (default 10)
   --seed N       seed of the mutations (default: the current time)
-  --target NAME  run only this target: frame, message, packet, state, segment
+  --target NAME  run only this target: a folder of node/core/fuzz/corpus
   --input FILE   feed this file to --target once
-  --make-corpus  generate the corpus again";
+  --make-corpus  generate the corpus of gossip again";
 
 /// The time limit per input; exceeding it is reported as a failure.
 const SLOW: Duration = Duration::from_secs(2);

@@ -2,11 +2,13 @@
 
 use crate::cluster::{START_MS, at_ms, cluster, drain, engine, introduced, node};
 use p2p_core::{gossip, wire};
+use p2p_node::{identity, server};
 use p2p_proto::v1::{
     GossipFrame, GossipMessage, Hello, OwnerState, OwnerStates, PolicyOffer, PolicyStamp, RevocationSegment,
     RevocationSegments, SignedPolicy, gossip_message::Kind,
 };
 use prost::Message as _;
+use std::{fmt::Display, str::FromStr};
 
 /// A named function that takes an input.
 pub(crate) struct Target {
@@ -15,13 +17,18 @@ pub(crate) struct Target {
 }
 
 /// All targets.
-pub(crate) const TARGETS: [Target; 6] = [
+pub(crate) const TARGETS: [Target; 11] = [
     Target { name: "frame", run: frame },
     Target { name: "message", run: message },
     Target { name: "packet", run: |bytes| feed(Kind::Membership(bytes.to_vec().into())) },
     Target { name: "state", run: state },
     Target { name: "segment", run: segment },
     Target { name: "policy", run: policy },
+    Target { name: "config", run: config },
+    Target { name: "word", run: word },
+    Target { name: "connection", run: server::fuzz::connection },
+    Target { name: "head", run: server::fuzz::head },
+    Target { name: "body", run: server::fuzz::body },
 ];
 
 /// Decodes a frame and its envelope. The content must be bounded, and unchanged after another round trip.
@@ -63,7 +70,7 @@ fn meet(hello: &Hello) {
 
 /// Reads the YAML of a policy, and the same bytes as the content of a signed one.
 fn policy(bytes: &[u8]) {
-    if let Err(mistakes) = p2p_config::policy::parse(&String::from_utf8_lossy(bytes)) {
+    if let Err(mistakes) = p2p_config::policy::check(&String::from_utf8_lossy(bytes)) {
         assert!(mistakes.0.iter().all(|mistake| !mistake.contains(char::is_control)), "{mistakes:?}");
     }
     let policy = Some(SignedPolicy { content: bytes.to_vec().into(), ..SignedPolicy::default() });
@@ -71,6 +78,45 @@ fn policy(bytes: &[u8]) {
         stamp: Some(PolicyStamp { version: 1, ..PolicyStamp::default() }),
         policy,
     }));
+}
+
+/// Reads a node's configuration. Its errors are printed to terminals.
+fn config(bytes: &[u8]) {
+    if let Err(errors) = p2p_config::Config::from_yaml(&String::from_utf8_lossy(bytes), "node.yaml") {
+        let errors = errors.to_string();
+        assert!(!errors.contains(|c: char| c.is_control() && c != '\n'), "{errors:?}");
+    }
+}
+
+/// Reads each line as every kind of name and address. What is read must read the same after it is printed.
+fn word(bytes: &[u8]) {
+    fn read<T: FromStr + Display>(text: &str) {
+        let printed = |text: &str| text.parse::<T>().ok().map(|value| value.to_string());
+        if let Some(once) = printed(text) {
+            assert_eq!(printed(&once).as_ref(), Some(&once), "{text:?} as {}", std::any::type_name::<T>());
+        }
+    }
+    for text in String::from_utf8_lossy(bytes).lines() {
+        read::<p2p_core::NodeId>(text);
+        read::<p2p_core::MethodPath>(text);
+        read::<p2p_core::Scope>(text);
+        read::<p2p_core::SpiffeId>(text);
+        read::<p2p_core::Subject>(text);
+        read::<p2p_core::policy::Allow>(text);
+        read::<p2p_core::policy::NameGlob>(text);
+        read::<p2p_config::AdvertiseAddress>(text);
+        read::<p2p_config::Network>(text);
+        read::<p2p_config::SeedAddress>(text);
+        read::<p2p_config::service::UpstreamAddress>(text);
+        read::<identity::San>(text);
+        if let Ok(duration) = p2p_config::parse_duration(text) {
+            assert_eq!(
+                p2p_config::parse_duration(&p2p_config::format_duration(duration)),
+                Ok(duration),
+                "{text:?}"
+            );
+        }
+    }
 }
 
 /// Decodes a manifest with its records.

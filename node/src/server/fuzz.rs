@@ -1,0 +1,68 @@
+//! Fuzz targets for the parsers of what clients send. `scripts/fuzz.sh` runs them.
+
+use super::{authority::Authority, boundary::Boundary, web::Dialect};
+use crate::{
+    router::{
+        GRPC_TIMEOUT, grpc_timeout,
+        messages::{Encoding, Messages},
+    },
+    telemetry::trace::TraceContext,
+};
+use bytes::Bytes;
+use futures_util::{FutureExt as _, stream};
+use http::Request;
+use http_body::Frame;
+use http_body_util::StreamBody;
+
+/// Small enough for mutated messages to exceed it.
+const MESSAGE_MAX: usize = 2000;
+
+/// The start of an HTTP/2 connection. Only `%` may change, and in the same way however the bytes arrive.
+pub fn connection(bytes: &[u8]) {
+    let mended = |size: usize| {
+        let (mut bytes, mut authority) = (bytes.to_vec(), Authority::new(true));
+        bytes.chunks_mut(size).for_each(|chunk| authority.mend(chunk));
+        bytes
+    };
+    let whole = mended(usize::MAX);
+    assert!(bytes.iter().zip(&whole).all(|(was, is)| was == is || (*was, *is) == (b'%', b'-')));
+    assert_eq!((&mended(1), &mended(7)), (&whole, &whole));
+}
+
+/// A body of enveloped messages. Its two readers must agree on where they end.
+pub fn body(bytes: &[u8]) {
+    for (encoding, size) in [(Encoding::Gzip, usize::MAX), (Encoding::Deflate, 3)] {
+        let (mut boundary, mut ends) = (Boundary::default(), 0);
+        for mut chunk in bytes.chunks(size) {
+            while !chunk.is_empty() {
+                chunk = &chunk[boundary.advance(chunk)..];
+                ends += usize::from(!boundary.is_within_message());
+            }
+        }
+        let frames = bytes.chunks(size).map(|chunk| Ok(Frame::data(Bytes::copy_from_slice(chunk))));
+        let mut messages = Messages::new(StreamBody::new(stream::iter(frames)), encoding, MESSAGE_MAX);
+        let next = || messages.next().now_or_never().expect("the body is ready").transpose();
+        if let Ok(messages) = std::iter::from_fn(next).collect::<Result<Vec<Bytes>, _>>() {
+            assert_eq!((messages.len(), boundary.is_within_message()), (ends, false));
+            assert!(messages.iter().all(|message| message.len() <= MESSAGE_MAX));
+        }
+    }
+}
+
+/// The head of a request: `METHOD URI`, then `name: value` on each line.
+pub fn head(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    let mut lines = text.lines();
+    let Some((method, uri)) = lines.next().and_then(|line| line.split_once(' ')) else { return };
+    let headers = lines.filter_map(|line| line.split_once(": "));
+    let request =
+        headers.fold(Request::builder().method(method).uri(uri), |it, (name, value)| it.header(name, value));
+    let Ok(request) = request.body(()) else { return };
+    std::hint::black_box((
+        TraceContext::of(request.headers()),
+        request.headers().get(GRPC_TIMEOUT).map(grpc_timeout),
+    ));
+    if let Some((_, timeout)) = Dialect::of(&request).and_then(|dialect| dialect.timeout()) {
+        assert!(grpc_timeout(&timeout).is_some(), "{timeout:?} is no grpc-timeout");
+    }
+}
