@@ -13,7 +13,7 @@ except where gRPC specifies it, nor a panic. At the end, no call may be in progr
 anything was.
 
 Needs python3 with venv, and a network for the first run, which installs schemathesis and h2 into a virtual environment in
-target/fuzz_http. h2load (Debian: nghttp2-client) is skipped if it is missing. Takes about three minutes after the build.
+target/fuzz_http. h2load (Debian: nghttp2-client) is skipped if it is missing. Takes some minutes after the build.
 """
 
 import argparse

@@ -5,6 +5,7 @@ is something wrong. Silently closing the connection is a valid response to bytes
 """
 
 import collections
+import concurrent.futures
 import os
 import random
 import socket
@@ -191,6 +192,7 @@ def mutated(rng, good):
 def http2(target, rng, mutations):
     seen, wrong = collections.Counter(), []
     grpc(target, rng, seen, wrong)
+    cases = []
     for _ in range(mutations):
         connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding=None))
         connection.initiate_connection()
@@ -203,7 +205,11 @@ def http2(target, rng, mutations):
         bad = good[:24] + mutated(rng, good[24:])
         # The last frame closes the connection, after the frames before it have been answered.
         goaway = struct.pack(">I", 8)[1:] + b"\x07\0\0\0\0\0" + bytes(8)
-        answer = target.ask("h2", bad + goaway)
+        cases.append(bad + goaway)
+    # After a truncated frame the node waits for the rest, so the waits must overlap.
+    with concurrent.futures.ThreadPoolExecutor(8) as pool:
+        answers = list(pool.map(lambda case: target.ask("h2", case), cases))
+    for answer in answers:
         seen["mutated frames: answered" if answer else "mutated frames: closed" if answer == b"" else "mutated frames: no end"] += 1
     return seen, wrong
 
