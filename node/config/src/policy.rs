@@ -26,7 +26,7 @@ const MAX_MISTAKES: usize = 20;
 const SHAPES: [(&str, &str); 4] = [
     ("expected mapping start", "expected `key: value`"),
     ("expected sequence start", "expected a list, such as [a, b]"),
-    ("expected string scalar", "expected text; put it in quotes, and write workload:NAME without a space"),
+    ("expected string scalar", "expected text, not a list or `key: value` (workload:NAME has no space)"),
     ("null is not allowed here", "a value is missing; write `key: value`, with a space after the colon"),
 ];
 
@@ -84,7 +84,7 @@ struct RouteEntry {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SubsetEntry {
-    labels: Labels,
+    labels: Spanned<Labels>,
     weight: Text,
 }
 
@@ -109,7 +109,7 @@ pub fn parse(text: &str) -> Result<Policy, Mistakes> {
 ///
 /// # Errors
 ///
-/// As [`parse`], and for an empty document: a truncated file must not drop all rules.
+/// As [`parse`], and for a document without keys, which would drop all rules by accident.
 pub fn check(text: &str) -> Result<Vec<String>, Mistakes> {
     let reader = read(text)?;
     if !reader.has_keys {
@@ -278,10 +278,10 @@ impl Reader {
         let mut subset = |entry: SubsetEntry| {
             let weight = entry.weight.value.parse().map_err(|_| "expected a whole number as the weight");
             // A label that no instance can have would silently match none.
-            if let Err(why) = super::Labels::try_from(entry.labels.clone()) {
-                self.mistakes.push((line(&entry.weight), why.to_string()));
+            if let Err(why) = super::Labels::try_from(entry.labels.value.clone()) {
+                self.mistakes.push((line(&entry.labels), why.to_string()));
             }
-            Some(Subset { weight: self.checked(&entry.weight, weight)?, labels: entry.labels })
+            Some(Subset { weight: self.checked(&entry.weight, weight)?, labels: entry.labels.value })
         };
         let split: Vec<Subset> = entry.split.into_iter().filter_map(&mut subset).collect();
         let repeats =
@@ -434,6 +434,7 @@ mod tests {
             ("{nodes: [\"web-*\"], user: orders}", "orders", "line 4: expected `key: value`"),
             ("release: blue", "release=blue", "line 11: a value is missing"),
             ("release: blue", "my release: blue", "line 11: label name \"my release\""),
+            ("release: blue}, weight", "my release: blue},\n      weight", "line 11: label name"),
             ("green", "blue", "line 10: a split has"),
             ("2s", "soon", "line 12: \"soon\""),
             ("x-user-id", "authorization", "line 14: \"authorization\""),
