@@ -25,7 +25,7 @@ pub(crate) const TARGETS: [Target; 11] = [
     Target { name: "segment", run: segment },
     Target { name: "policy", run: policy },
     Target { name: "config", run: config },
-    Target { name: "word", run: word },
+    Target { name: "names", run: names },
     Target { name: "connection", run: server::fuzz::connection },
     Target { name: "head", run: server::fuzz::head },
     Target { name: "body", run: server::fuzz::body },
@@ -89,7 +89,7 @@ fn config(bytes: &[u8]) {
 }
 
 /// Reads each line as every kind of name and address. What is read must read the same after it is printed.
-fn word(bytes: &[u8]) {
+fn names(bytes: &[u8]) {
     fn read<T: FromStr + Display>(text: &str) {
         let printed = |text: &str| text.parse::<T>().ok().map(|value| value.to_string());
         if let Some(once) = printed(text) {

@@ -11,6 +11,7 @@ use p2p_runtime::error::{Fault, Reason};
 use std::io::Read;
 use tonic::body::Body;
 
+/// Bytes before each message: a flag and the length (gRPC over HTTP/2, "Length-Prefixed-Message").
 pub const PREFIX: usize = 5;
 pub const COMPRESSED: u8 = 1;
 /// Smaller messages gain too little from compression.
