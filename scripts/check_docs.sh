@@ -91,9 +91,10 @@ follow() {
     XDG_CONFIG_HOME=$folder python3 scripts/lib/run_docs.py --folder "$folder" "$@"
 }
 follow docs/tutorial.md README.md#add-your-own-service docs/tokens.md docs/calling.md docs/web.md docs/limits.md docs/operating.md \
-    docs/troubleshooting.md docs/networks.md docs/upgrading.md docs/certificates.md docs/ca.md
+    docs/troubleshooting.md docs/networks.md docs/upgrading.md docs/certificates.md#lifetimes \
+    docs/certificates.md#admin-certificates docs/certificates.md#rotating-the-root docs/certificates.md#backups
 follow docs/joining.md
-follow docs/disaster.md
+follow docs/certificates.md#recovery-drill
 follow docs/configuration.md
 follow docs/languages.md docs/services.md
 follow docs/tracing.md

@@ -233,14 +233,14 @@ tar --extract --gzip --file "$target"/dist/p2p-core-*.tar.gz --directory "$work/
     --wildcards '*/bin/*'
 rm "$work"/w-2/root/p2p-node_*.deb
 boot w-2
-follow README.md#quick-start docs/joining.md#adding-and-removing-nodes
+follow README.md#install docs/joining.md#adding-and-removing-nodes
 await c-1 'w-2 worker alive 10.0.0.3:8001' p2pctl cluster nodes
 
 echo "==> a second coordinator, and a new root"
 make c-2 4
 boot c-2
 install_package c-2
-follow docs/ca.md#several-coordinators docs/ca.md#rotating-the-root
+follow docs/certificates.md#several-coordinators docs/certificates.md#rotating-the-root
 await c-1 'c-2 coordinator alive' p2pctl cluster nodes
 
 echo "==> by hand"
@@ -267,7 +267,7 @@ make c-1 1
 cp "$work/shop-ca.backup" "$work/c-1/root/"
 boot c-1
 install_package c-1
-follow docs/disaster.md#the-coordinator-with-the-root-key-is-gone
+follow docs/certificates.md#the-coordinator-with-the-root-key-is-gone
 await c-1 'w-1 worker alive' p2pctl cluster nodes
 
 echo "==> leave"
@@ -287,7 +287,7 @@ on c-1 systemctl stop p2p-node
 on c-1 sh -c 'echo damaged >/var/lib/p2p-node/jwt_blacklist.json'
 on c-1 systemctl start p2p-node
 if list_nodes; then echo "a token is accepted that may be revoked" >&2; exit 1; fi
-follow docs/disaster.md#revocations-on-disk-were-damaged
+follow docs/certificates.md#revocations-on-disk-were-damaged
 list_nodes
 
 echo "==> removal of the package"

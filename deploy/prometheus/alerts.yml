@@ -37,7 +37,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: No coordinator of {{ $labels.cluster_id }} answers
-          action: Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/ca.md).
+          action: Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md).
 
       - alert: P2pNodeRestarts
         expr: changes(process_start_time_seconds{job="p2p"}[15m]) > 3
@@ -152,7 +152,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.node_id }} refuses gossip from other nodes ({{ $labels.reason }})
-          action: Its log names the peer. docs/bad-input.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA.
+          action: Its log names the peer. docs/troubleshooting.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA.
 
   - name: p2p-calls
     rules:
@@ -269,7 +269,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: A root certificate of {{ $labels.cluster_id }} expires in {{ $value | humanizeDuration }}
-          action: Rotate the root with `p2pctl ca rotate` (docs/ca.md). Once it has expired, nodes trust nobody.
+          action: Rotate the root with `p2pctl ca rotate` (docs/certificates.md). Once it has expired, nodes trust nobody.
 
       # It is reissued when four months are left.
       - alert: P2pCoordinatorCaExpires

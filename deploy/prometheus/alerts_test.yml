@@ -191,7 +191,7 @@ tests:
           - exp_labels: { cluster_id: shop, severity: critical }
             exp_annotations:
               summary: "No coordinator of shop answers"
-              action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/ca.md)."
+              action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md)."
 
   - name: every alert fires for a node with every problem
     interval: 1m
@@ -262,7 +262,7 @@ tests:
           - exp_labels: { cluster_id: shop, severity: critical }
             exp_annotations:
               summary: "No coordinator of shop answers"
-              action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/ca.md)."
+              action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md)."
       - eval_time: 2h
         alertname: P2pNodeRestarts
         exp_alerts:
@@ -360,7 +360,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, reason: untrusted, severity: warning }
             exp_annotations:
               summary: "Node c1 refuses gossip from other nodes (untrusted)"
-              action: "Its log names the peer. docs/bad-input.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA."
+              action: "Its log names the peer. docs/troubleshooting.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA."
       - eval_time: 2h
         alertname: P2pMethodFails
         exp_alerts:
@@ -462,7 +462,7 @@ tests:
           - exp_labels: { cluster_id: shop, severity: critical }
             exp_annotations:
               summary: "A root certificate of shop expires in 29d 22h 0m 0s"
-              action: "Rotate the root with `p2pctl ca rotate` (docs/ca.md). Once it has expired, nodes trust nobody."
+              action: "Rotate the root with `p2pctl ca rotate` (docs/certificates.md). Once it has expired, nodes trust nobody."
       - eval_time: 2h
         alertname: P2pCoordinatorCaExpires
         exp_alerts:
