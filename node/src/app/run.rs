@@ -29,6 +29,14 @@ pub fn run_with_services(
     file: ConfigFile,
     add: impl FnOnce(NodeBuilder) -> Result<NodeBuilder, ServiceError>,
 ) -> ExitCode {
+    run(file, Box::new(add))
+}
+
+type AddServices<'a> = Box<dyn FnOnce(NodeBuilder) -> Result<NodeBuilder, ServiceError> + 'a>;
+
+/// Not generic, or every program that calls it would compile the node's start and its tasks again.
+#[inline(never)]
+fn run(file: ConfigFile, add: AddServices<'_>) -> ExitCode {
     let config = match file.load() {
         Ok(config) => config,
         Err(errors) => {
