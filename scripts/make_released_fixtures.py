@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Has the released binaries write the fixtures in node/tests/released and p2pctl/tests/released.
+"""Has the binaries of the latest release write its fixtures in node/tests/released and p2pctl/tests/released.
 
 Three nodes are killed during a rotation of the CA: c1 holds the root, c2 joined as a coordinator, w1 as a worker.
 They run in namespaces of their own (unshare, ip), so that no name, address or path of this host gets into a file.
@@ -24,7 +24,29 @@ import released
 from nodes import ROOT, Process, main_with, wait_for
 from released import run
 
-NODE, CLI = Path(ROOT, "node/tests/released"), Path(ROOT, "p2pctl/tests/released")
+NODE = Path(ROOT, "node/tests/released", released.COMMIT)
+CLI = Path(ROOT, "p2pctl/tests/released", released.COMMIT)
+# Uses every key of the format.
+POLICY = """\
+mode: enforce
+default: deny
+workloads:
+  orders: {nodes: ["w*"], user: 1234}
+access:
+  - methods: ["shop.Orders/*"]
+    allow: ["workload:orders", admin, alice]
+    via: ["w*"]
+  - methods: ["shop.Prices/Get"]
+    allow: [anonymous]
+routes:
+  - methods: ["shop.Orders/*"]
+    split: [{labels: {tier: gold}, weight: 95}, {labels: {tier: green}, weight: 5}]
+    timeout: 2s
+    idempotent: true
+    hash_on: x-user-id
+tests:
+  - {from: "workload:orders", method: shop.Orders/Get, expect: allow}
+"""
 PORTS = {"c1": 8001, "c2": 8002, "w1": 8003}
 
 
@@ -83,8 +105,17 @@ def register_services() -> None:
         upstream = "https://127.0.0.1:8004 --tls-ca c1/ca_cert.pem" if name == "Stock" else "http://127.0.0.1:8004"
         options = "--descriptors shop.binpb --health-interval 7s --max-concurrent 9 --lease 2d --label tier=gold"
         p2pctl(f"services register shop.{name} --upstream {upstream} {options}", "w1")
+    options = "--instance green --no-reflection --health none --call-timeout 3s --stream-idle-timeout 0"
+    for name in "shop.Orders", "shop.v2.*":
+        p2pctl(f"services register {name} --upstream unix:/srv/shop.sock {options} --label tier=green", "w1")
     p2pctl("services drain shop.Prices", "w1")
     p2pctl("services disable shop.Stock --yes", "w1")
+
+
+def apply_policies() -> None:
+    for document in "default: allow\n", POLICY:
+        Path("policy.yaml").write_text(document)
+        p2pctl("policy apply policy.yaml", "c1")
 
 
 def write_nodes() -> None:
@@ -97,7 +128,9 @@ def write_nodes() -> None:
     p2pctl(f"cluster join-token revoke {unwanted['id']}", "c1")
     issuers = {"alice": "c1", "bob": "c2", "in-snapshot": "c1", "in-journal": "c2"}
     tokens = {name: p2pctl(f"token issue --subject {name} --scope shop.*", node) for name, node in issuers.items()}
+    tokens["issuer"] = p2pctl("token issue --subject issuer --scope shop.* --may-issue ci-*", "c1")
     register_services()
+    apply_policies()
 
     p2pctl(f"token revoke --token {tokens['in-snapshot']}", "c1")
     p2pctl("cluster evict stolen-1 --unknown --yes", "c1")
@@ -115,12 +148,17 @@ def write_nodes() -> None:
     responses = {name: [exchange(name, "AuthService/ListRevocations")] if name != "w1" else [] for name in PORTS}
     for name in PORTS:
         responses[name] += [exchange(name, "AuthService/VerifyToken", token=token) for token in tokens.values()]
+    for name in "c1", "c2":
+        policy = exchange(name, "PolicyService/GetPolicy")
+        # Only what was stored, without the count of nodes that enforce it.
+        policy["result"] = {key: policy["result"][key] for key in ("version", "document", "appliedBy", "appliedAt")}
+        responses[name].append(policy)
     responses["c1"].append(exchange("c1", "EnrollmentService/ListJoinTokens"))
     services = exchange("w1", "RegistryService/ListServices")
     # Only what was stored; health and leases start afresh.
-    stored = "url", "configured", "registeredBy", "state", "health", "maxConcurrent"
+    stored = "url", "configured", "registeredBy", "state", "health", "maxConcurrent", "instance"
     services["result"]["services"] = [
-        {"name": service["name"], "upstream": {key: service["upstream"][key] for key in stored}}
+        {"name": service["name"], "upstreams": [{key: it[key] for key in stored} for it in service["upstreams"]]}
         for service in services["result"]["services"]
     ]
     responses["w1"].append(services)
@@ -187,7 +225,7 @@ def main() -> None:
     os.environ.update(PATH=f"{folder}:{os.environ['PATH']}", XDG_CONFIG_HOME="/srv")
     for fixtures in NODE, CLI:
         shutil.rmtree(fixtures, ignore_errors=True)
-        fixtures.mkdir()
+        fixtures.mkdir(parents=True)
 
     write_nodes()
     run("install", "-D", folder / "p2p-node", "host/usr/local/bin/p2p-node")

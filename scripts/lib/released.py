@@ -1,5 +1,6 @@
-"""The released commit (docs/upgrading.md): its source, its binaries, and the stock gRPC tools to use them with."""
+"""The latest release (docs/upgrading.md): its source, its binaries, and the stock gRPC tools to use them with."""
 
+import json
 import os
 import subprocess
 import sys
@@ -7,7 +8,7 @@ from pathlib import Path
 
 from nodes import ROOT, Trouble
 
-COMMIT = "f5b34c1"
+COMMIT = "14e6974"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
 GRPC = [f"grpcio{part}==1.86.0" for part in ("", "-tools", "-health-checking", "-reflection")]
@@ -31,15 +32,36 @@ def source() -> Path:
     return folder
 
 
-def build(workspace: Path, target: Path) -> Path:
+def cargo(workspace: Path, *arguments: str) -> Path:
+    """Runs cargo in a copy of the released source, and returns the folder of its output.
+
+    Intermediate files are shared with this tree, so that common dependencies are compiled once.
+    """
+    output = WORK / "target"
+    run(
+        "cargo",
+        *arguments,
+        f"--config=build.build-dir={json.dumps(str(TARGET))}",
+        "--target-dir",
+        output,
+        cwd=workspace,
+    )
+    return output
+
+
+def build(workspace: Path) -> Path:
     """Builds the debug binaries of a workspace, and returns their folder."""
-    run("cargo", "build", "--locked", "--workspace", "--bins", "--target-dir", target, cwd=workspace)
-    return target / "debug"
+    # With an example, dependencies get the same features as in `cargo test`, which has already compiled them.
+    arguments = "build", "--locked", "--workspace", "--bins", "--example", "echo"
+    if workspace != Path(ROOT):
+        return cargo(workspace, *arguments) / "debug"
+    run("cargo", *arguments, cwd=ROOT)
+    return TARGET / "debug"
 
 
 def binaries(given: Path | None) -> Path:
     """Returns the folder of the released binaries, which are built unless one is given."""
-    return given.resolve() if given else build(source(), WORK / "target")
+    return given.resolve() if given else build(source())
 
 
 def enter_grpc_environment() -> None:

@@ -1,7 +1,9 @@
-//! The compatibility promises (docs/upgrading.md), against what the released commit wrote into `tests/released`.
+//! The compatibility promises (docs/upgrading.md), against what the released commits wrote into `tests/released`.
 
 #[rustfmt::skip]
-mod paths;
+mod paths_14e6974;
+#[rustfmt::skip]
+mod paths_f5b34c1;
 
 use crate::support::{Binary, NodeConfig, TestNode};
 use p2p_node::config::Config;
@@ -15,12 +17,16 @@ use std::{
 };
 use tempfile::TempDir;
 
-fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(name)
+/// Its interface includes those of the releases before it.
+const LATEST: &str = "14e6974";
+const RELEASES: [&str; 2] = ["f5b34c1", LATEST];
+
+fn fixture(release: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(release).join(name)
 }
 
-fn read(name: &str) -> String {
-    fs::read_to_string(fixture(name)).expect("a fixture")
+fn read(release: &str, name: &str) -> String {
+    fs::read_to_string(fixture(release, name)).expect("a fixture")
 }
 
 fn run(command: &mut Command) -> String {
@@ -30,21 +36,27 @@ fn run(command: &mut Command) -> String {
 }
 
 /// Starts a node on a copy of its released files, at the time of their writing. It has no peers that could repair a loss.
-async fn start(name: &str) -> (TestNode, reqwest::Client, TempDir) {
+async fn start(release: &str, name: &str) -> (TestNode, reqwest::Client, TempDir) {
     let home = tempfile::tempdir().expect("a directory");
     let path = |file| home.path().join(file).display().to_string();
-    run(Command::new("cp").arg("-rT").arg(fixture(name)).arg(home.path()));
+    run(Command::new("cp").arg("-rT").arg(fixture(release, name)).arg(home.path()));
     run(Command::new("chmod").args(["-R", "go="]).arg(home.path()));
     let now = i128::from(UNIX_EPOCH.elapsed().expect("after 1970").as_secs());
-    let age = now - read("written_at.txt").trim().parse::<i128>().expect("seconds");
+    let age = now - read(release, "written_at.txt").trim().parse::<i128>().expect("seconds");
     let options = ["-shared", "-fPIC", &format!("-DAGE_SECONDS={age}"), "-o", &path("sandbox.so")];
-    run(Command::new("cc").args(options).arg(fixture("../system/released/sandbox.c")));
+    run(Command::new("cc").args(options).arg(fixture("..", "system/released/sandbox.c")));
     let config = NodeConfig::new(home.path(), name)
         .set("state_directory", &path("state"))
         .set("listen_socket", &path("socket"))
         .variable("LD_PRELOAD", &path("sandbox.so"));
     let http = reqwest::Client::builder().no_proxy().unix_socket(path("socket")).build().expect("a client");
     (TestNode::start(Binary::Node, config).await, http, home)
+}
+
+async fn call(http: &reqwest::Client, method: &str, params: &Value) -> Value {
+    let request = json!({"jsonrpc": "2.0", "id": 1, "method": method, "params": params});
+    let response = http.post("http://localhost/rpc").json(&request).send().await.expect("a response");
+    response.json().await.expect("JSON")
 }
 
 /// Whether `now` equals `released`, apart from added fields.
@@ -62,18 +74,17 @@ fn covers(now: &Value, released: &Value) -> bool {
 
 #[tokio::test]
 async fn state_files_and_journals_open_whole() {
-    for name in ["c1", "c2", "w1"] {
-        let (node, http, home) = start(name).await;
-        let exchanges: Vec<Value> = serde_json::from_str(&read(&format!("{name}/responses.json"))).unwrap();
+    for (release, name) in RELEASES.into_iter().flat_map(|it| [(it, "c1"), (it, "c2"), (it, "w1")]) {
+        let (node, http, home) = start(release, name).await;
+        let exchanges: Vec<Value> =
+            serde_json::from_str(&read(release, &format!("{name}/responses.json"))).unwrap();
         assert!(exchanges.len() >= 5);
         for released in exchanges {
-            let request = json!({"jsonrpc": "2.0", "id": 1, "method": released["method"], "params": released["params"]});
-            let now: Value =
-                http.post("http://localhost/rpc").json(&request).send().await.unwrap().json().await.unwrap();
+            let now = call(&http, released["method"].as_str().unwrap(), &released["params"]).await;
             assert!(covers(&now["result"], &released["result"]), "{name}: {now:#} instead of {released:#}");
         }
         // What no response shows: the members, and the rotation that waits for w1.
-        for file in fs::read_dir(fixture(name).join("state")).unwrap().map(Result::unwrap) {
+        for file in fs::read_dir(fixture(release, name).join("state")).unwrap().map(Result::unwrap) {
             let now = fs::read(home.path().join("state").join(file.file_name())).expect("not moved aside");
             if matches!(
                 file.file_name().to_str(),
@@ -91,30 +102,72 @@ async fn state_files_and_journals_open_whole() {
 }
 
 #[tokio::test]
+async fn the_stored_policy_is_enforced_and_the_one_before_it_can_be_restored() {
+    let (_node, http, _home) = start(LATEST, "c1").await;
+    for (principal, allowed) in [("workload:orders", true), ("alice", true), ("bob", false)] {
+        let params = json!({"method": "shop.Orders/Get", "principal": principal});
+        let explained = call(&http, "p2p.v1.PolicyService/Explain", &params).await;
+        assert_eq!(explained["result"]["allowed"], allowed, "{explained:#}");
+    }
+    let rollback = json!({"baseVersion": 2, "rollback": true});
+    let applied = call(&http, "p2p.v1.PolicyService/ApplyPolicy", &rollback).await;
+    assert_eq!(applied["result"]["document"], "default: allow\n", "{applied:#}");
+}
+
+#[tokio::test]
+async fn known_services_keep_their_last_provider() {
+    let (_node, http, _home) = start(LATEST, "c1").await;
+    for method in ["shop.Orders/Get", "shop.v2.Carts/Get"] {
+        let response = call(&http, method, &json!({})).await;
+        assert!(response["error"]["message"].as_str().unwrap().contains("w1 is down"), "{response:#}");
+    }
+}
+
+#[tokio::test]
 async fn metrics_routes_flags_and_configuration_keys_remain() {
-    let (_node, http, _home) = start("w1").await;
+    let (_node, http, _home) = start(LATEST, "w1").await;
     let get =
         async |path| http.get(format!("http://localhost{path}")).send().await.unwrap().text().await.unwrap();
     let metrics = get("/metrics").await;
-    for metric in read("metrics.txt").lines() {
+    for metric in read(LATEST, "metrics.txt").lines() {
         assert!(metrics.contains(&format!("# TYPE {metric}\n")), "{metric}");
     }
     let api: Value = serde_json::from_str(&get("/openapi.json").await).unwrap();
-    for (method, path) in read("routes.txt").lines().map(|line| line.split_once(' ').unwrap()) {
+    for (method, path) in read(LATEST, "routes.txt").lines().map(|line| line.split_once(' ').unwrap()) {
         assert!(api["paths"][path][method].is_object(), "{method} {path}");
     }
     let help = run(Command::new(env!("CARGO_BIN_EXE_p2p-node")).arg("--help"));
-    for flag in read("flags.txt").lines() {
+    for flag in read(LATEST, "flags.txt").lines() {
         assert!(help.split([' ', ',', '\n']).any(|word| word == flag), "{flag}");
     }
     let with = |yaml: &str| Config::from_yaml(&format!("node_id: a\n{yaml}"), "test").unwrap();
-    let changed = with(&read("defaults.yaml")).differences(&with(""));
+    let changed = with(&read(LATEST, "defaults.yaml")).differences(&with(""));
     assert!(changed.is_empty(), "{changed:?}");
+}
+
+fn released_protos() -> DescriptorPool {
+    DescriptorPool::decode(&*fs::read(fixture(LATEST, "protos.binpb")).expect("a fixture"))
+        .expect("descriptors")
+}
+
+/// Rust callers build requests in full, and an older node would ignore a new field. A request that needs more gets a new method.
+#[test]
+fn released_requests_gain_no_fields() {
+    let (released, now) = (released_protos(), DescriptorPool::decode(p2p_proto::DESCRIPTORS).unwrap());
+    let methods: Vec<_> =
+        released.services().flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
+    let requests: Vec<_> =
+        methods.iter().map(MethodDescriptor::input).filter(|it| it.name().ends_with("Request")).collect();
+    assert!(requests.len() > 30);
+    for request in requests {
+        let fields = now.get_message_by_name(request.full_name()).map(|it| it.fields().len());
+        assert_eq!(fields, Some(request.fields().len()), "{}", request.full_name());
+    }
 }
 
 #[test]
 fn protobuf_definitions_only_grow() {
-    let released = DescriptorPool::decode(&*fs::read(fixture("protos.binpb")).unwrap()).unwrap();
+    let released = released_protos();
     let now = DescriptorPool::decode(p2p_proto::DESCRIPTORS).unwrap();
     let field = |it: FieldDescriptor| {
         format!("{} {} {:?} {:?}", it.full_name(), it.number(), it.cardinality(), it.kind())

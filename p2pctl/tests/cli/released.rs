@@ -1,15 +1,19 @@
-//! The compatibility promises (docs/upgrading.md), against what the released commit wrote into `tests/released`.
+//! The compatibility promises (docs/upgrading.md), against what the released commits wrote into `tests/released`.
 
 use crate::support::{p2pctl, text};
 use std::{fs, path::Path, process::Command};
 use tempfile::TempDir;
 
-/// A copy of the fixtures that only this user can read.
-fn fixtures() -> TempDir {
+const RELEASES: [&str; 2] = ["f5b34c1", "14e6974"];
+
+/// A copy of the fixtures of `release` that only this user can read.
+fn fixtures(release: &str) -> TempDir {
     let home = tempfile::tempdir().expect("a directory");
-    let script = "umask 077 && cp -rT \"$0/tests/released\" . && install -Dm 600 contexts.yaml .config/p2pctl/config.yaml";
-    let copied =
-        Command::new("sh").args(["-c", script, env!("CARGO_MANIFEST_DIR")]).current_dir(&home).status();
+    let script = "umask 077 && cp -rT \"$0/tests/released/$1\" . && install -Dm 600 contexts.yaml .config/p2pctl/config.yaml";
+    let copied = Command::new("sh")
+        .args(["-c", script, env!("CARGO_MANIFEST_DIR"), release])
+        .current_dir(&home)
+        .status();
     assert!(copied.expect("started").success());
     home
 }
@@ -22,43 +26,53 @@ fn run(home: &Path, line: &str) -> String {
 
 #[test]
 fn ca_backups_restore_every_file() {
-    let home = fixtures();
-    let read = |path: String| fs::read_to_string(home.path().join(path)).unwrap();
-    for (kind, files) in [("root", &["cert", "key"][..]), ("intermediate", &["cert", "key", "issuer_cert"])] {
-        run(
-            home.path(),
-            &format!("ca restore {kind}.backup --ca-dir restored-{kind} --passphrase-file passphrase"),
-        );
-        for file in files {
-            assert_eq!(read(format!("restored-{kind}/ca_{file}.pem")), read(format!("{kind}/ca_{file}.pem")));
+    for home in RELEASES.map(fixtures) {
+        let read = |path: String| fs::read_to_string(home.path().join(path)).unwrap();
+        for (kind, files) in
+            [("root", &["cert", "key"][..]), ("intermediate", &["cert", "key", "issuer_cert"])]
+        {
+            run(
+                home.path(),
+                &format!("ca restore {kind}.backup --ca-dir restored-{kind} --passphrase-file passphrase"),
+            );
+            for file in files {
+                assert_eq!(
+                    read(format!("restored-{kind}/ca_{file}.pem")),
+                    read(format!("{kind}/ca_{file}.pem"))
+                );
+            }
         }
     }
 }
 
 #[test]
 fn contexts_are_read_and_written_back_whole() {
-    let home = fixtures();
-    let read = |path| {
-        serde_yaml::from_slice::<serde_json::Value>(&fs::read(home.path().join(path)).unwrap()).unwrap()
-    };
-    assert_eq!(run(home.path(), "context current").trim(), "office");
-    run(home.path(), "context use shop");
-    assert_eq!(run(home.path(), "context current").trim(), "shop");
-    run(home.path(), "context use office");
-    assert_eq!(read(".config/p2pctl/config.yaml"), read("contexts.yaml"));
+    for home in RELEASES.map(fixtures) {
+        let read = |path| {
+            serde_yaml::from_slice::<serde_json::Value>(&fs::read(home.path().join(path)).unwrap()).unwrap()
+        };
+        assert_eq!(run(home.path(), "context current").trim(), "office");
+        run(home.path(), "context use shop");
+        assert_eq!(run(home.path(), "context current").trim(), "shop");
+        run(home.path(), "context use office");
+        assert_eq!(read(".config/p2pctl/config.yaml"), read("contexts.yaml"));
+    }
 }
 
 #[test]
 fn the_configuration_of_a_host_loads() {
-    let config = p2p_node::config::Config::from_yaml(include_str!("../released/node.yaml"), "test").unwrap();
-    assert_eq!((config.node_id.as_str(), config.coordinator_mode), ("c1", true));
+    for home in RELEASES.map(fixtures) {
+        let yaml = fs::read_to_string(home.path().join("node.yaml")).unwrap();
+        let config = p2p_node::config::Config::from_yaml(&yaml, "test").unwrap();
+        assert_eq!((config.node_id.as_str(), config.coordinator_mode), ("c1", true));
+    }
 }
 
 #[test]
 fn verbs_and_flags_remain() {
     let home = tempfile::tempdir().unwrap();
     for (verb, flags) in
-        include_str!("../released/flags.txt").lines().map(|line| line.split_once(':').unwrap())
+        include_str!("../released/14e6974/flags.txt").lines().map(|line| line.split_once(':').unwrap())
     {
         let help = run(home.path(), &format!("{verb} --help"));
         for flag in flags.split_whitespace() {

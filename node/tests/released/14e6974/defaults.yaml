@@ -6,6 +6,8 @@ coordinator_mode: false
 coordinator_addresses: []
 join_token_file: null
 advertise_addresses: []
+outbound_only: false
+relay_enabled: true
 zone: ""
 labels: {}
 gossip_interval_min: "5s"
@@ -15,6 +17,7 @@ gossip_compression_enabled: true
 gossip_compression_threshold: 1024
 peer_connections_max: 256
 peer_stream_enabled: true
+call_threads: null
 rate_limit_enabled: true
 rate_limit_rpc_requests: 100
 rate_limit_rpc_burst: 20
@@ -37,6 +40,8 @@ ssl_cert_file: "node_cert.pem"
 ssl_key_file: "node_key.pem"
 ssl_ca_cert_file: null
 ssl_ca_key_file: null
+public_cert_file: null
+public_key_file: null
 enrolled_certificate_ttl: "30d"
 recover_window: "30d"
 state_directory: "data"
@@ -56,6 +61,7 @@ connection_idle_timeout: "10m"
 tls_handshake_timeout: "10s"
 http_preface_timeout: "10s"
 metrics_require_auth: false
+cors_allowed_origins: []
 access: []
 services: []
 register_remote_upstreams: false
