@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
-"""Upgrades a cluster of the released commit to this tree node by node, and rolls it back, under load.
+"""Upgrades a cluster of the latest release to this tree node by node, and rolls it back, under load.
 
     grpcio client -> entry-1 or entry-2 -> provider-1 or provider-2 -> grpcio server
 
 The client makes up to 200 calls per second, of all four streaming kinds, with an access token and no retry policy.
-An entry is out of rotation while it restarts.
-Before each restart, the coordinator issues tokens, revokes one and evicts a name. After it, every node must know all
-of that, and each entry must reach each provider. A node of each version also joins at a coordinator of the other.
+An entry is out of rotation while it restarts. provider-2 is outbound-only, and a policy is in force.
+Before each restart, the coordinator issues tokens, revokes one, evicts a name and applies a new version of the policy.
+After it, every node must know all of that, and each entry must reach each provider and deny what the policy denies.
+A node of each version also joins at a coordinator of the other.
 
 Exit code 1 if a call fails or state is lost. Listens on loopback only, and installs grpcio in target/released.
 """
@@ -33,6 +34,12 @@ ENTRIES, PROVIDERS = ["entry-1", "entry-2"], ["provider-1", "provider-2"]
 ORDER = ["provider-1", "entry-1", "coordinator", "provider-2", "entry-2"]
 METHODS = ["Get", "Watch", "Count", "Trade"]
 PAUSE_SECONDS = 0.02
+OUTBOUND_ONLY = "provider-2"
+POLICY = """\
+default: deny
+access:
+  - {{methods: ["shop.Stock/*"], allow: [shopper, "guest-{version}"]}}
+"""
 
 
 class Client:
@@ -76,6 +83,13 @@ class Client:
     def reaches(self, provider: str, method: str) -> bool:
         return self.call(method) == provider
 
+    def is_denied(self) -> bool:
+        try:
+            self.call("Get")
+        except Trouble as trouble:
+            return "PERMISSION_DENIED" in str(trouble)
+        return False
+
 
 @contextmanager
 def load(client: Client, step: str) -> Iterator[None]:
@@ -114,8 +128,10 @@ class Rollout:
         self.tokens: list[str] = []
         self.revoked: set[str] = set()
         self.join_tokens: list[str] = []
+        self.policy_version = 0
         for name in sorted(ORDER):
             self.start(name, old)
+        self.outsider = self.p2pctl("coordinator", "token issue --subject outsider --scope shop.*")
         for name in PROVIDERS:
             port = free_ports(1)[0]
             server = cluster.run(f"{name}-server", [sys.executable, LIB / "stock_service.py", str(port), name])
@@ -131,7 +147,9 @@ class Rollout:
 
     def start(self, name: str, folder: Path, port: int | None = None) -> None:
         # Without seeds, a restarted node depends on the members that it has stored.
-        self.nodes[name] = self.cluster.start(name, binary=folder / "p2p-node", port=port, joins=port is None)
+        settings = {"outbound_only": True, "advertise_addresses": []} if name == OUTBOUND_ONLY else {}
+        joins = port is None or name == OUTBOUND_ONLY
+        self.nodes[name] = self.cluster.start(name, folder / "p2p-node", port=port, joins=joins, settings=settings)
         wait_for(self.nodes[name].ready, f"{name} is ready")
 
     def restart(self, name: str, folder: Path) -> None:
@@ -159,6 +177,10 @@ class Rollout:
         self.p2pctl("coordinator", f"token revoke --subject {subject}")
         self.p2pctl("coordinator", f"cluster evict {node} --unknown --yes")
         self.revoked |= {subject, node}
+        self.policy_version += 1
+        policy = Path(self.cluster.directory, "policy.yaml")
+        policy.write_text(POLICY.format(version=self.policy_version))
+        self.p2pctl("coordinator", f"policy apply {policy}")
 
     def check_node(self, name: str) -> None:
         def sees_members() -> bool:
@@ -172,9 +194,13 @@ class Rollout:
             members = json.loads(self.nodes[name].get("/cluster/nodes")[1])["items"]
             return sorted(member["node_id"] for member in members if "shop.Stock" in member["services"]) == PROVIDERS
 
+        def has_policy() -> bool:
+            return self.p2pctl(name, "policy get") == POLICY.format(version=self.policy_version).strip()
+
         wait_for(sees_members, f"{name} sees all members alive")
         wait_for(has_revocations, f"{name} lists all revocations")
         wait_for(has_providers, f"{name} knows both providers")
+        wait_for(has_policy, f"{name} holds the policy")
         for token in self.tokens:
             self.p2pctl(name, f"token inspect {token}")
         # Peers would repair the loss, and so hide it.
@@ -191,6 +217,8 @@ class Rollout:
             for provider in PROVIDERS:
                 for method in METHODS:
                     wait_for(partial(client.reaches, provider, method), f"{entry} routes {method} to {provider}")
+            if not Client(self.cluster, [self.nodes[entry]], self.outsider).is_denied():
+                raise Trouble(f"{entry} does not enforce the policy")
 
 
 def main() -> None:
@@ -200,7 +228,7 @@ def main() -> None:
     arguments = parser.parse_args()
     released.enter_grpc_environment()
     old = released.binaries(arguments.released)
-    new = arguments.head.resolve() if arguments.head else released.build(Path(ROOT), released.TARGET)
+    new = arguments.head.resolve() if arguments.head else released.build(Path(ROOT))
     if not (new / "p2p-node").exists():
         raise Trouble(f"{new} has no p2p-node")
 
@@ -214,7 +242,6 @@ def main() -> None:
         rollout.check()
         for direction, before, after in ("upgrade", old, new), ("rollback", new, old):
             for name in ORDER:
-                # A node listens a moment before it knows the cluster, and the released one says UNIMPLEMENTED then.
                 client = Client(cluster, [rollout.nodes[it] for it in ENTRIES if it != name], rollout.tokens[0])
                 with load(client, f"{direction} of {name}"):
                     rollout.add_state()

@@ -209,9 +209,9 @@ class Cluster:
     def tls_arguments(self, name):
         return ["--ca", self.certificate("ca"), "--cert", self.certificate(name), "--key", self.key(name)]
 
-    def start(self, name, binary=None, cores=None, port=None, joins=True, before=()):
+    def start(self, name, binary=None, cores=None, port=None, joins=True, before=(), settings=None):
         """Starts a node. The first one with `joins` is the seed of the others; one without it stays alone. `before` is a prefix
-        for its command, such as env(1)."""
+        for its command, such as env(1). `settings` apply to this node only."""
         port = port or free_ports(1)[0]
         config = {
             "node_id": name,
@@ -225,6 +225,7 @@ class Cluster:
             "ssl_ca_cert_file": self.certificate("ca"),
             "state_directory": os.path.join(self.directory, name),
             **self.settings,
+            **(settings or {}),
         }
         path = os.path.join(self.directory, f"{name}.yaml")
         with open(path, "w") as file:

@@ -1,0 +1,45 @@
+#!/usr/bin/env python3
+"""Compiles the p2pctl and the examples of the latest release, unchanged, against the crates of this tree.
+
+Unlike the list of released paths in the tests, this sees signatures, and messages that callers build in full.
+"""
+
+import argparse
+import re
+import shutil
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import released
+from nodes import ROOT, main_with
+
+# The crates that have examples, by their folder.
+WITH_EXAMPLES = {"node": "p2p-node", "node/client": "p2p-client"}
+
+
+def keep_only_examples(folder: Path, crate: str) -> None:
+    """Turns a crate into a package of its examples, which depends on the present crate of that name."""
+    for part in "src", "tests":
+        shutil.rmtree(folder / part, ignore_errors=True)
+    manifest = (folder / "Cargo.toml").read_text().replace(f'name = "{crate}"', f'name = "{crate}-examples"', 1)
+    (folder / "Cargo.toml").write_text(manifest.replace("[dependencies]", f"[dependencies]\n{crate}.workspace = true"))
+
+
+def main() -> None:
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+    workspace = released.WORK / "programs"
+    shutil.rmtree(workspace, ignore_errors=True)
+    shutil.copytree(released.source(), workspace)
+    for folder, crate in WITH_EXAMPLES.items():
+        keep_only_examples(workspace / folder, crate)
+    manifest = (workspace / "Cargo.toml").read_text()
+    manifest = re.sub(r"(?m)^members = .*", f"members = {['p2pctl', *WITH_EXAMPLES]}", manifest)
+    (workspace / "Cargo.toml").write_text(manifest.replace('{ path = "', f'{{ path = "{ROOT}/'))
+    shutil.copy(Path(ROOT, "Cargo.lock"), workspace)
+    released.cargo(workspace, "check", "--workspace", "--bins", "--examples")
+    print(f"the p2pctl and the examples of {released.COMMIT} compile")
+
+
+if __name__ == "__main__":
+    main_with(main)
