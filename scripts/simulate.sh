@@ -9,8 +9,7 @@
 #   scripts/simulate.sh relays                        1,000 nodes, 90 % of them outbound-only, whose relays restart
 #   scripts/simulate.sh speed                         how long ten minutes of 1,000 nodes take
 #
-# A failing run prints its seed and its last events, and makes the exit code non-zero. scripts/plot_figures.py draws the
-# plots of docs/benchmarks.md from the CSV.
+# A failing run prints its seed and its last events, and makes the exit code non-zero.
 set -eu
 cd "$(dirname "$0")/.."
 

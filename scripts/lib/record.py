@@ -51,7 +51,7 @@ def machine(folder):
         "kind": "machine",
         "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "command": " ".join([os.path.relpath(os.path.abspath(sys.argv[0]), ROOT), *words]),
-        "build": f"P2P Core {built[1]}" + (f" ({built[3]})" if built[2:3] == ["commit"] else ""),
+        "build": f"P2P Core {built[1]}",
         "cores": len(os.sched_getaffinity(0)),
         "processor": models[0] if models else platform.machine(),
         "kernel": platform.release(),

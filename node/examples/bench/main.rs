@@ -4,10 +4,7 @@
 //! |---|---|
 //! | `load` | a closed-loop load generator for unary calls over TLS |
 //! | `idle` `loris` | the cost of idle connections; slow-loris clients |
-//! | `flood` | a greedy client, for scripts/bench/flood.py |
 //! | `pace` | an open-loop load generator with a fixed rate, which counts failures, for scripts/bench/failover.py |
-//! | `durable` | acknowledged revocations, compared with a bare fsync loop, for scripts/bench/revocations.py |
-//! | `revocations` | the cost of 100,000 live revocations |
 //! | `telemetry` `collector` | the cost of metrics; a trace collector that stores nothing |
 //! | `measure` `through` | timing and counting; the client to use: our own or p2p-client |
 //! | `grpc` `process` | our own gRPC client; CPU time and memory of processes |
@@ -15,8 +12,6 @@
 //! They do not depend on the cluster: the scripts start the nodes and pass their addresses.
 
 mod collector;
-mod durable;
-mod flood;
 mod grpc;
 mod idle;
 mod load;
@@ -24,7 +19,6 @@ mod loris;
 mod measure;
 mod pace;
 mod process;
-mod revocations;
 mod telemetry;
 mod through;
 
@@ -46,16 +40,8 @@ enum Part {
     Idle(idle::IdleArgs),
     /// Holds connections open while sending next to nothing, and prints one line of JSON
     Loris(loris::LorisArgs),
-    /// Calls demo.v1.Greeter/SayHello without a pause, even if refused, and prints one line of JSON
-    Flood(flood::FloodArgs),
     /// Calls demo.v1.Greeter/SayHello at a fixed rate and prints one line of JSON
     Pace(pace::PaceArgs),
-    /// Revokes tokens at a coordinator as fast as they are acknowledged and prints one line of JSON
-    Revoke(durable::RevokeArgs),
-    /// Writes and syncs for many concurrent callers as fast as the disk allows, and prints one line of JSON
-    Fsync(durable::FsyncArgs),
-    /// Loads many revocations and prints one line of JSON
-    Revocations(revocations::RevocationsArgs),
     /// Counts requests, renders the metrics of a large cluster, and prints one line of JSON
     Telemetry(telemetry::TelemetryArgs),
     /// Accepts spans over HTTP until it is killed
@@ -81,11 +67,7 @@ fn main() -> anyhow::Result<()> {
         Part::Load(args) => load::run(&args),
         Part::Idle(args) => idle::run(&args),
         Part::Loris(args) => loris::run(&args),
-        Part::Flood(args) => flood::run(&args),
         Part::Pace(args) => pace::run(&args),
-        Part::Revoke(args) => durable::revoke(&args),
-        Part::Fsync(args) => durable::fsync(&args),
-        Part::Revocations(args) => revocations::run(&args),
         Part::Telemetry(args) => telemetry::run(&args),
         Part::Collector(args) => collector::run(args),
     }

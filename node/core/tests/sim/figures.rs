@@ -1,4 +1,4 @@
-//! Measures clusters of any size and prints CSV, from which the plots in docs/benchmarks.md are drawn.
+//! Measures clusters of any size and prints CSV, for docs/benchmarks.md.
 
 use crate::{TICK, converges, secs, world::World};
 use p2p_proto::v1::MemberState;

@@ -1,8 +1,7 @@
-use super::{keys::KEYS_MAX, *};
+use super::*;
 use governor::clock::FakeRelativeClock;
 use p2p_config::Config;
 use p2p_core::TokenHolder;
-use std::time::Instant;
 
 const GREET: &str = "demo.Greeter/Hi";
 const CALL: &str = "p2p.v1.RpcService/Call";
@@ -311,46 +310,6 @@ fn a_reload_changes_how_many_failures_are_looked_at() {
         failures.note(bad);
     }
     assert!(failures.check(bad).is_ok(), "no limit");
-}
-
-/// Prints how much memory and time a million clients take. Timings of debug builds mean little.
-#[test]
-#[ignore = "a measurement: cargo test --release -p p2p-node --lib -- --ignored --nocapture a_million"]
-#[allow(clippy::print_stdout, reason = "a measurement")]
-fn a_million_clients_take_less_than_100_mb_and_a_pass_less_than_20_ms() {
-    let resident = || -> usize {
-        let pages = std::fs::read_to_string("/proc/self/statm").expect("this is Linux");
-        pages.split(' ').nth(1).and_then(|pages| pages.parse().ok()).map_or(0, |pages: usize| pages * 4096)
-    };
-    let clock = FakeRelativeClock::default();
-    let ledger = Ledger::new(Keys::with_capacity(KEYS_MAX * 2), clock.clone());
-    let budget = Budget::new(100, 20, &ledger).expect("a limit");
-    let (before, started) = (resident(), Instant::now());
-    for number in 0..1_000_000 {
-        if number == 500_000 {
-            clock.advance(Duration::from_millis(400));
-        }
-        budget.take(number, &ledger).expect("its first");
-    }
-    let (grown, filled) = (resident() - before, started.elapsed());
-    let mut longest = Duration::ZERO;
-    for (what, wait, left) in [("none", 0, 1_000_000), ("half", 400, 500_000), ("the rest", 400, 0)] {
-        clock.advance(Duration::from_millis(wait));
-        let (began, mut pass) = (Instant::now(), Duration::ZERO);
-        for () in ledger.forget_full() {
-            longest = longest.max(began.elapsed() - pass);
-            pass = began.elapsed();
-        }
-        println!("pass that forgets {what}: {pass:?}");
-        assert_eq!(ledger.len(), left, "{what}");
-    }
-    println!(
-        "{} MB, {} ns a call, longest step {longest:?}",
-        grown / 1_000_000,
-        filled.as_nanos() / 1_000_000
-    );
-    assert!(grown <= 100_000_000, "{grown} bytes");
-    assert!(longest <= Duration::from_millis(20), "{longest:?}");
 }
 
 #[test]
