@@ -22,9 +22,9 @@ debian=$(sed -n 's/^FROM \(debian:.*\)/\1/p' deploy/Dockerfile)
 # outside: prepares what needs a network, then runs this script again in namespaces of its own.
 outside() {
     for program in $programs; do
-        command -v "$program" >/dev/null || { echo "SKIP  $program is not installed; --help says where to get it"; exit 0; }
+        command -v "$program" >/dev/null || { echo "$program is not installed; --help says where to get it" >&2; exit 1; }
     done
-    [ "$(id -u)" = 0 ] || { echo "SKIP  only root can run this"; exit 0; }
+    [ "$(id -u)" = 0 ] || { echo "only root can run this" >&2; exit 1; }
 
     base=$target/containers/debian
     if ! [ -e "$base.tar" ]; then

@@ -5,11 +5,13 @@
 # first difference.
 #
 # Needs cargo, bash, curl, python3 with venv, and a network: the tutorial installs grpcio into a virtual environment, and a guide
-# builds a service in Rust. Parts of a page with other requirements (`<!-- needs: ... -->`) are skipped if these are missing.
+# builds a service in Rust. Parts of a page with other requirements (`<!-- needs: ... -->`) are skipped if these are
+# missing, or fail if the variable CI is set.
 # grpcurl comes from conda-forge, into target/interop, if micromamba is installed.
 #
 # Arguments: --clone (use a new clone of the last commit, built as the pages say), --install (as root: install Go with the command
-# in languages.md, for the parts that need it), --no-build (use existing binaries), --debug (use the debug profile), --links-only
+# in languages.md, for the parts that need it), --no-build (use existing binaries), --debug (use the debug profile), --links-only,
+# --tutorial-only (the tutorial, and the README's section that continues it)
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -18,6 +20,7 @@ install=
 build=yes
 profile=release
 links_only=
+tutorial_only=
 for argument; do
     case $argument in
         --clone) clone=yes ;;
@@ -25,6 +28,7 @@ for argument; do
         --no-build) build=no ;;
         --debug) profile=debug ;;
         --links-only) links_only=yes ;;
+        --tutorial-only) tutorial_only=yes ;;
         -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p}' "$0"; exit 0 ;;
         *) echo "unknown argument $argument; try --help" >&2; exit 2 ;;
     esac
@@ -90,6 +94,10 @@ follow() {
     folder=$(mktemp -d "$work/XXXXXX")
     XDG_CONFIG_HOME=$folder python3 scripts/lib/run_docs.py --folder "$folder" "$@"
 }
+if [ -n "$tutorial_only" ]; then
+    follow docs/tutorial.md README.md#add-your-own-service
+    exit 0
+fi
 follow docs/tutorial.md README.md#add-your-own-service docs/tokens.md docs/calling.md docs/web.md docs/limits.md docs/operating.md \
     docs/troubleshooting.md docs/networks.md docs/upgrading.md docs/certificates.md#lifetimes \
     docs/certificates.md#admin-certificates docs/certificates.md#rotating-the-root docs/certificates.md#backups

@@ -133,12 +133,12 @@ def stub(host: str) -> Any:
     return stock_pb2_grpc.StockStub(grpc.insecure_channel(f"unix:{Path(host).resolve()}.sock"))
 
 
-def succeeds(client: Any, provider: str) -> bool:
+def succeeds(client: Any, provider: str, timeout: float = SLOW) -> bool:
     import grpc
     from stock_pb2 import Item
 
     try:
-        client.Get(Item(name="tea"), timeout=SLOW, metadata=[("p2p-target-node", provider)])
+        client.Get(Item(name="tea"), timeout=timeout, metadata=[("p2p-target-node", provider)])
     except grpc.RpcError:
         return False
     return True
@@ -158,7 +158,9 @@ def check_streams(client: Any, provider: str) -> None:
         raise Trouble(f"the streams of {provider} have returned {found}")
 
 
-def interruption(client: Any, provider: str, fault: Callable[[], object], calm: float = 3) -> float:
+def interruption(
+    client: Any, provider: str, fault: Callable[[], object], calm: float = 3, timeout: float = SLOW
+) -> float:
     """Calls 20 times a second until none has failed for `calm` seconds. Returns when the last failing call began."""
     wait_for(partial(succeeds, client, provider), f"{provider} serves")
     calls: list[tuple[float, Future[bool]]] = []
@@ -168,7 +170,7 @@ def interruption(client: Any, provider: str, fault: Callable[[], object], calm: 
         while (now := time.monotonic() - began) < last + calm:
             if now > 40:
                 raise Trouble(f"calls to {provider} do not resume")
-            calls.append((now + 0.05, pool.submit(succeeds, client, provider)))
+            calls.append((now + 0.05, pool.submit(succeeds, client, provider, timeout)))
             time.sleep(0.05)
             last = max((at for at, call in calls if call.done() and not call.result()), default=0.0)
     return last
@@ -210,7 +212,7 @@ def measure_faults(nodes: dict[str, Process]) -> dict[str, float]:
     table["the link to a sole provider breaks"] = interruption(public, "shop", broken)
     if not members("hub")["shop"].get("via"):
         raise Trouble("`cluster nodes` does not show the relay")
-    if interruption(public, "shop", partial(on, "shop", "nft delete table ip cut"), calm=12) > 0:
+    if interruption(public, "shop", partial(on, "shop", "nft delete table ip cut"), calm=12, timeout=5) > 0:
         raise Trouble("a call has failed on the return to the direct path")
     wait_for(lambda: not members("hub")["shop"].get("via"), "the direct path", pause=0.3)
     table["the address of a provider changes"] = interruption(public, "shop", partial(readdress, "shop", 24))
@@ -238,22 +240,13 @@ def measure_throughput(echo: Path) -> str:
 
 
 def check_released() -> None:
-    """It cannot dial a or b, but must not take them for dead."""
-    check_streams(stub_of_released(), "shop")
+    for provider in "shop", "b":
+        check_streams(stub("old"), provider)
     for host in "hub", "old", "shop":
         if downs := re.findall(r'member=(?:a|b|old|shop|hub) .*to="down"', Path(f"{host}.log").read_text()):
             raise Trouble(f"{host} has declared running nodes down: {downs}")
     if {members("old")[host]["state"] for host in ("a", "b")} != {"alive"}:
         raise Trouble("the released node does not see a and b alive")
-
-
-def stub_of_released() -> Any:
-    """Its HTTP/2 library refuses the socket's path as the authority."""
-    import grpc
-    import stock_pb2_grpc
-
-    channel = grpc.insecure_channel(f"unix:{Path('old.sock').resolve()}", [("grpc.default_authority", "localhost")])
-    return stock_pb2_grpc.StockStub(channel)
 
 
 def isolated(arguments: argparse.Namespace) -> None:
@@ -266,7 +259,8 @@ def isolated(arguments: argparse.Namespace) -> None:
     services = [STOCK, ECHO] if arguments.throughput else [STOCK]
     configure("hub", coordinator_mode=True, relay_enabled=False, advertise_addresses=[address("hub")])
     configure("shop", relay_enabled=False, services=services)
-    for host in "r1", "r2", "old":
+    configure("old", relay_enabled=False)
+    for host in "r1", "r2":
         configure(host)
     for host in "shop", "b":
         start(host, f"{host}.stock", sys.executable, LIB / "stock_server.py", "50051")

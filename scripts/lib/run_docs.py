@@ -52,6 +52,8 @@ def free_ports(count):
 def is_possible(page, heading, needs):
     """Returns whether this machine has the programs that a section needs."""
     missing = [program for program in needs.split() if shutil.which(program) is None]
+    if missing and os.environ.get("CI"):
+        sys.exit(f'{page}, "{heading}": {", ".join(missing)} is missing')
     if missing:
         print(f'{page}, "{heading}": skipped, because of missing {", ".join(missing)}')
     return not missing
