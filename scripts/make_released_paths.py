@@ -62,6 +62,10 @@ def angled(parts: Iterable[str]) -> str:
     return f"<{text}>" if (text := ", ".join(parts)) else ""
 
 
+# The public path of each item of these crates, by its place of definition.
+PUBLIC_PATHS: dict[tuple[str, ...], str] = {}
+
+
 class Crate:
     def __init__(self, document: Json) -> None:
         self.document = document
@@ -69,6 +73,9 @@ class Crate:
         self.paths: dict[int, str] = {}
         root = self.item(document["root"])
         self.walk(root, root["name"])
+        for key, path in self.paths.items():
+            if summary := document["paths"].get(str(key)):
+                PUBLIC_PATHS.setdefault(tuple(summary["path"]), path)
 
     def item(self, key: int | None) -> Json:
         return dict(self.document["index"].get(str(key), {}))
@@ -91,6 +98,8 @@ class Crate:
         if key in self.paths:
             return self.paths[key]
         crate, *modules, name = self.document["paths"][str(key)]["path"]
+        if public := PUBLIC_PATHS.get((crate, *modules, name)):
+            return public
         if crate in ("core", "alloc", "std"):
             return f"std::{modules[0]}::{name}"
         crate = REEXPORTED_CRATES.get(crate, crate)

@@ -1697,9 +1697,9 @@ fn p2p_node_app_error() {
 
 fn p2p_node_app_node() {
     use p2p_node::app::node::{Node};
-    { fn f(a0: impl std::ops::FnOnce() -> std::result::Result<p2p_config::keys::Config, p2p_config::error::ConfigErrors> + std::marker::Send + 'static, a1: impl
-        std::ops::FnOnce() -> std::result::Result<p2p_config::keys::Config, p2p_config::error::ConfigErrors> + std::marker::Send + 'static) {
-        <Node>::reload(any(), a0); <Node>::preview_reload(any(), a1); members!(Node: listening advertised view metrics config broken shutdown); } }
+    { fn f(a0: impl std::ops::FnOnce() -> std::result::Result<p2p_config::Config, p2p_config::error::ConfigErrors> + std::marker::Send + 'static, a1: impl
+        std::ops::FnOnce() -> std::result::Result<p2p_config::Config, p2p_config::error::ConfigErrors> + std::marker::Send + 'static) { <Node>::reload(any(),
+        a0); <Node>::preview_reload(any(), a1); members!(Node: listening advertised view metrics config broken shutdown); } }
 }
 
 fn p2p_node_app_reload() {
