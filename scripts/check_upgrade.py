@@ -62,14 +62,14 @@ class Client:
         channel = grpc.secure_channel("ipv4:" + ",".join(node.address for node in nodes), tls, list(options.items()))
         self.stub, self.token = stock_pb2_grpc.StockStub(channel), token
 
-    def call(self, method: str) -> str:
+    def call(self, method: str, provider: str = "") -> str:
         """Checks the response to one call, and returns the name of its provider."""
         import grpc
         import stock_pb2
 
         item = stock_pb2.Item(name="tea", amount=3)
         request = iter([item, item]) if method in ("Count", "Trade") else item
-        metadata = [("authorization", f"Bearer {self.token}")]
+        metadata = [("authorization", f"Bearer {self.token}")] + [("p2p-target-node", provider)] * bool(provider)
         try:
             response = getattr(self.stub, method)(request, timeout=10, metadata=metadata)
             levels = list(response) if method in ("Watch", "Trade") else [response]
@@ -81,7 +81,12 @@ class Client:
         return str(levels[0].process)
 
     def reaches(self, provider: str, method: str) -> bool:
-        return self.call(method) == provider
+        """Names the provider, because one behind a relay is otherwise a last resort."""
+        try:
+            return self.call(method, provider) == provider
+        except Trouble as trouble:
+            print(f"{provider} is not reached yet: {trouble}")
+            return False
 
     def is_denied(self) -> bool:
         try:
