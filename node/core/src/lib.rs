@@ -18,6 +18,7 @@
 //! | [`balancer`] [`retry`] | choice of provider; the retry budget |
 //! | `relay` | choice of relays |
 //! | [`calls`] | bookkeeping for a peer stream: calls in flight and their credit |
+//! | `flow` | the windows of connections, and their limit under a memory budget |
 //! | [`suggest`] | "did you mean": the nearest known name |
 //!
 //! Data flows one way: frame → [`wire::open`] → [`gossip::Engine`] → [`membership`] / [`record`] /
@@ -25,6 +26,8 @@
 
 pub mod balancer;
 pub mod calls;
+#[doc(hidden)]
+pub mod flow;
 pub mod gossip;
 pub mod grant;
 pub mod id;

@@ -7,12 +7,13 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `window` | the credit of an answer |
+//! | `window` `grants` | the credit of an answer; how the caller renews and raises it |
 //! | `asked` | the calls that this side makes |
 //! | `served` | the calls that this side answers |
 //! | `resets` | detection of clients that cancel calls as soon as they have made them |
 
 mod asked;
+mod grants;
 mod resets;
 mod served;
 #[cfg(test)]
@@ -20,6 +21,8 @@ mod tests;
 mod window;
 
 pub use asked::{Arrival, Asked, Part};
+#[doc(hidden)]
+pub use grants::Grants;
 pub use resets::{AT_ONCE, RESETS_MAX, RESETS_WINDOW, Resets};
 pub use served::Served;
 pub use window::{Window, cost};
@@ -28,7 +31,7 @@ pub use window::{Window, cost};
 pub const REQUEST_MAX: usize = 64 * 1024;
 /// The maximum number of body bytes in one part of an answer.
 pub const CHUNK_MAX: usize = 16 * 1024;
-/// How many bytes of an answer's body may be sent ahead of its reader.
+/// How many bytes of an answer's body may be sent ahead of its reader, until the caller grants more.
 pub const CREDIT: u32 = 64 * 1024;
 /// The minimum credit that a part of an answer uses, which covers what the receiver needs to store it.
 pub const PART_MIN: u32 = 256;
@@ -61,8 +64,8 @@ pub enum Violation {
     /// More of an answer than the credit allows.
     #[error("more of an answer than its credit allows")]
     OverCredit,
-    /// More credit than an answer can have used.
-    #[error("credit beyond {CREDIT} bytes")]
+    /// More credit than an answer may have.
+    #[error("credit beyond {} bytes", crate::flow::WINDOW_MAX)]
     CreditOverflow,
     /// A request over [`REQUEST_MAX`].
     #[error("a request of more than {REQUEST_MAX} bytes")]
@@ -80,7 +83,7 @@ pub enum Violation {
     #[error("a call after the announced end of calls")]
     AfterClosing,
     /// Too many calls that were cancelled as soon as they were made.
-    #[error("more than {RESETS_MAX} calls cancelled immediately within {} s", RESETS_WINDOW.as_secs())]
+    #[error("more than {RESETS_MAX} calls cancelled immediately per {} s", RESETS_WINDOW.as_secs())]
     Resets,
     /// Too many calls beyond the agreed number, without reading the refusals.
     #[error("more calls than agreed")]

@@ -1,50 +1,68 @@
 //! Detection of clients that cancel calls as soon as they have made them (rapid reset, CVE-2023-44487).
 
+use super::CALLS_MAX;
 use crate::Moment;
 use std::time::Duration;
 
-/// How many calls a client may cancel immediately within [`RESETS_WINDOW`] before it is cut off.
+/// How many calls a client may keep cancelling immediately per [`RESETS_WINDOW`] without being cut off.
 pub const RESETS_MAX: u32 = 1000;
-/// The length of the window in which they are counted.
+/// The period of that rate.
 pub const RESETS_WINDOW: Duration = Duration::from_secs(10);
 /// A call counts as cancelled immediately within this time. Later cancellations are legitimate: the caller ran
 /// out of time or changed its mind.
 pub const AT_ONCE: Duration = Duration::from_millis(50);
 
-/// Counts the calls that one client has cancelled immediately.
-#[derive(Debug, Default)]
+/// How many times its streams a client may cancel at once. After a stall, all calls that timed out in it arrive together with
+/// their cancellations, and each may count twice.
+const BURST_PER_STREAM: u32 = 4;
+
+/// Judges the rate at which one client cancels calls immediately: a leaky bucket.
+#[derive(Debug)]
 pub struct Resets {
-    window: u128,
-    count: u32,
+    burst: u32,
+    /// When the bucket will be empty.
+    empty_at: Moment,
+}
+
+impl Default for Resets {
+    fn default() -> Self {
+        Self::for_streams(CALLS_MAX)
+    }
 }
 
 impl Resets {
+    /// For a client that may have this many concurrent calls.
+    pub fn for_streams(streams: u32) -> Self {
+        Self { burst: streams.saturating_mul(BURST_PER_STREAM).max(RESETS_MAX), empty_at: Moment::default() }
+    }
+
     /// Records a call cancelled at `now`, `after` it was made. Returns whether there are too many.
     pub fn taken_back(&mut self, now: Moment, after: Duration) -> bool {
         if after > AT_ONCE {
             return false;
         }
-        let window = now.elapsed().as_millis() / RESETS_WINDOW.as_millis();
-        if self.window != window {
-            *self = Self { window, count: 0 };
-        }
-        self.count += 1;
-        self.count > RESETS_MAX
+        let each = RESETS_WINDOW / RESETS_MAX;
+        self.empty_at = self.empty_at.max(now) + each;
+        self.empty_at.since(now) > each * self.burst
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proptest::prelude::*;
 
-    #[test]
-    fn what_is_taken_back_at_once_is_counted_and_what_ran_out_of_time_is_not() {
-        let (mut resets, now) = (Resets::default(), Moment::at(RESETS_WINDOW));
-        for _ in 0..RESETS_MAX {
-            assert!(!resets.taken_back(now, Duration::ZERO));
-            assert!(!resets.taken_back(now, AT_ONCE * 2));
+    proptest! {
+        #[test]
+        fn stalls_are_forgiven_and_floods_are_not(streams in 1..3000_u32, start in 0..100_000_u64) {
+            let (mut resets, mut now) = (Resets::for_streams(streams), Moment::at(Duration::from_millis(start)));
+            for _stall in 0..5 {
+                prop_assert!(!(0..2 * streams).any(|_| resets.taken_back(now, Duration::ZERO)));
+                prop_assert!(!(0..10_000).any(|_| resets.taken_back(now, 2 * AT_ONCE)), "these ran out of time");
+                now = now + Duration::from_secs(60);
+            }
+            let mut flood = (0..20_000).map(|millis| now + Duration::from_millis(millis));
+            prop_assert!(flood.any(|now| resets.taken_back(now, AT_ONCE)));
         }
-        assert!(resets.taken_back(now, AT_ONCE));
-        assert!(!resets.taken_back(now + RESETS_WINDOW, Duration::ZERO), "the next window");
     }
 }

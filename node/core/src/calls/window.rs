@@ -1,6 +1,7 @@
 //! The credit of an answer.
 
 use super::{CREDIT, PART_MIN, Violation};
+use crate::flow::WINDOW_MAX;
 
 /// How many more bytes of an answer's body may be sent. Both sides keep count: the sender to stay within the limit, the
 /// receiver to enforce it.
@@ -48,9 +49,9 @@ impl Window {
     ///
     /// # Errors
     ///
-    /// If that is more than the answer can have used.
+    /// If that makes it larger than any window.
     pub fn grant(&mut self, bytes: u32) -> Result<(), Violation> {
-        let left = self.left.checked_add(bytes).filter(|left| *left <= CREDIT);
+        let left = self.left.checked_add(bytes).filter(|left| *left <= WINDOW_MAX);
         self.left = left.ok_or(Violation::CreditOverflow)?;
         Ok(())
     }
