@@ -188,6 +188,9 @@ rate_limit_default_burst: 30
 # calls_max: 16384
 # calls_per_client_max: 1024
 
+# The memory for data that waits for a slow reader. As it fills, senders slow down; no call fails. [reload]
+# buffer_max_bytes: 268435456
+
 # --- Calls ---------------------------------------------------------------------------------------------------
 
 # The timeout of unary calls whose caller set no deadline; 0: no limit. Choose it above the slowest method that is called

@@ -21,7 +21,7 @@
 //! | run a node as the whole process, with signals, logs and exit codes | [`app::run_with_services`] |
 //! | start and stop a node in a runtime of your own | [`app::NodeBuilder`], [`app::Node`] |
 //! | read its settings | [`config::ConfigFile`], [`config::Config`] |
-//! | call services of the cluster | [`p2p_client`] |
+//! | call services of the cluster | the crate `p2p-client` |
 //!
 //! `examples/greeter` is a complete program.
 //!

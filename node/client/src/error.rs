@@ -208,14 +208,15 @@ pub(crate) fn innermost(error: &(dyn Error + 'static)) -> String {
     causes(error).last().unwrap_or(error).to_string()
 }
 
-/// The error and all its causes, outermost first, including those wrapped in an `io::Error`, which its `source` skips.
+/// The error and all its causes, outermost first, including those wrapped in an error of I/O or h2, which `source` skips.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |cause| {
         let cause: &'a (dyn Error + 'static) = *cause;
         let wrapped = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-        match wrapped {
-            Some(inner) => Some(inner as &(dyn Error + 'static)),
-            None => cause.source(),
+        match (wrapped, cause.downcast_ref::<h2::Error>().and_then(h2::Error::get_io)) {
+            (Some(inner), _) => Some(inner as &(dyn Error + 'static)),
+            (None, Some(inner)) => Some(inner),
+            (None, None) => cause.source(),
         }
     })
 }

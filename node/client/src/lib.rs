@@ -5,19 +5,14 @@
 //! | [`endpoint`] | node addresses in text form |
 //! | [`channel`] | a channel for generated clients, through one of several nodes |
 //! | [`connection`] | a client with one async method per administrative request |
-//! | [`stream`] [`outgoing`] * | calls as frames of a shared stream; a call that can be resent |
-//! | [`replay`] * | a request that is resent if the peer has provably not processed it |
-//! | [`resumed`] * | a body that was partly read ahead |
 //! | [`raw`] | calls with encoded messages, for tools that have descriptors instead of stubs |
-//! | [`head`] | size limits of headers and trailers |
-//! | [`http2`] * | common HTTP/2 settings of client connections |
-//! | [`staggered`] * | staggered connection attempts to several nodes or addresses |
-//! | `status` * | reading the status of a server that does not follow the specification |
 //! | `dial` `tls` | opening a connection |
 //! | [`error`] | errors of connections and calls, with a kind and a readable message |
 //! | [`refusal`] | detection of a node that refuses our certificate |
 //!
-//! Nodes use the modules marked *, too. Reading files and flags, and output, are left to the caller. Every node routes calls, so
+//! The other modules are re-exported from `p2p-transport`, which has the connections themselves.
+//!
+//! Reading files and flags, and output, are left to the caller. Every node routes calls, so
 //! one address is enough. With several, the next one takes over when a node dies or stops, until it is back. Data flows one way:
 //! [`ConnectOptions`] → [`Channel`] or [`Connection`] → an answer, or a [`CallError`].
 //!
@@ -51,22 +46,22 @@ pub mod connection;
 mod dial;
 pub mod endpoint;
 pub mod error;
-pub mod head;
 pub mod http2;
-pub mod outgoing;
 pub mod raw;
 pub mod refusal;
 pub mod replay;
-pub mod resumed;
-pub mod staggered;
-#[doc(hidden)]
-pub mod status;
-pub mod stream;
 mod tls;
 
 pub use channel::Channel;
 pub use connection::{Broadcast, ConnectOptions, Connection, Events, Identity, InvalidToken, Token};
 pub use endpoint::Endpoint;
 pub use error::{CallError, ConnectError, ErrorKind};
+pub use p2p_transport::{head, outgoing, resumed, stream};
 pub use raw::{RawAnswers, RawError};
+#[expect(deprecated, reason = "it is released")]
 pub use replay::{Replay, is_reset_here, is_unprocessed};
+
+/// Staggered connection attempts.
+pub mod staggered {
+    pub use p2p_transport::connect::connect;
+}

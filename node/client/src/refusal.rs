@@ -7,9 +7,9 @@
 use crate::{
     connection::ConnectOptions,
     error::{ConnectError, connect_error},
-    staggered::connect,
     tls::{client_config, server_name},
 };
+use p2p_transport::connect::connect;
 use std::time::Duration;
 use tokio::{io::AsyncReadExt as _, time::timeout};
 use tokio_rustls::TlsConnector;

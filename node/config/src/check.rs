@@ -16,6 +16,8 @@ use tracing_subscriber::EnvFilter;
 const MAX_ZONE_LEN: usize = 63;
 /// Smallest useful message limit, in bytes: room for a call with its metadata.
 const MIN_MESSAGE_BYTES: u32 = 1024;
+/// Smallest useful budget for waiting data, in bytes.
+const MIN_BUFFER_BYTES: u32 = 16 << 20;
 
 /// A node accepts 64 connections from another. Each call thread has one, and two while a certificate is renewed.
 const CALL_THREADS_MAX: u32 = 24;
@@ -42,6 +44,9 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
             &["rpc_max_message_bytes"],
             format!("found {bytes}, expected at least {MIN_MESSAGE_BYTES}"),
         );
+    }
+    if let Some(bytes @ ..MIN_BUFFER_BYTES) = parsed.buffer_max_bytes {
+        check.refuse(&["buffer_max_bytes"], format!("found {bytes}, expected at least {MIN_BUFFER_BYTES}"));
     }
     if let Some(threads) = parsed.call_threads.flatten().filter(|threads| *threads > CALL_THREADS_MAX) {
         check.refuse(&["call_threads"], format!("found {threads}, expected at most {CALL_THREADS_MAX}"));

@@ -200,6 +200,10 @@ settings! {
     /// take all of calls_max. It does not apply to nodes.
     calls_per_client_max: NonZeroU32 = "1024", at reload;
 
+    /// The memory for data of calls that waits for a slow reader, in bytes; at least 16777216. As it fills, flow-control
+    /// windows shrink: senders slow down, and no call fails. Raise it if p2p_stream_window_limit_bytes stays low.
+    buffer_max_bytes: u32 = "268435456", at reload;
+
     /// Whether the port uses TLS. Without it the node serves plain HTTP on loopback only and joins no
     /// cluster: for trying things out, or behind a proxy on the same host.
     https_enabled: bool = "true", at start;

@@ -1,43 +1,32 @@
 //! A single connection to another node.
 
-use super::{
-    liveness::{Liveness, Monitored, probe_request},
-    send::{self, SendError},
-    severable::{Broken, Severable},
-    stream::Slot,
-};
-use futures_util::future::BoxFuture;
-use http::{Request, Response, uri};
-use http_body_util::Full;
-use hyper::{body::Incoming, client::conn::http2};
-use hyper_util::rt::TokioIo;
-use p2p_auth::{auth::Connection, revocation::Live};
+use super::stream::Slot;
+use http::uri;
+use p2p_auth::{auth, revocation::Live};
 use p2p_core::NodeId;
 use p2p_identity::{GOSSIP_ALPN, Identity, PeerCertificate, explain, schedule};
-use p2p_runtime::{cork::Cork, tap::Tap};
+use p2p_transport::{
+    connect::connect_to_node,
+    connection::Connection,
+    error_chain,
+    liveness::{Liveness, Monitored},
+    settings::Outbound,
+    tap::{Reading, Tap},
+};
 use rustls_pki_types::{ServerName, UnixTime};
 use std::{
     io,
     net::SocketAddr,
-    sync::Arc,
+    pin::Pin,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
     time::Duration,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
 use tokio_rustls::TlsConnector;
-use tonic::body::Body;
-
-/// HTTP/2 window of a stream between nodes, in bytes: how much a node buffers of a call whose receiver does not read.
-pub const STREAM_WINDOW: u32 = 256 * 1024;
-/// HTTP/2 window of a connection between nodes: the maximum (RFC 9113 § 6.9.1). All calls between two nodes and their
-/// gossip share one connection. If its window were smaller than those of its streams together, a few calls whose receivers
-/// do not read would stall all others. The memory is bounded by the number of calls in flight times [`STREAM_WINDOW`].
-pub const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-/// Pause between HTTP/2 pings on a connection, which detect a peer that vanished silently.
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// How long calls in flight may continue after the peer's certificate has expired. New calls take another connection, so
 /// this only ever cuts off a stream that was opened before.
@@ -132,14 +121,10 @@ pub struct PeerConnection {
     pub expires: UnixTime,
     /// The TLS configuration that it was opened with.
     config: Arc<rustls::ClientConfig>,
-    sender: http2::SendRequest<Body>,
-    /// For probes, which hold it weakly so as not to keep the connection open.
-    probes: Arc<http2::SendRequest<Body>>,
-    liveness: Arc<Liveness>,
-    authority: uri::Authority,
-    broken: Broken,
+    connection: Connection,
+    broken: Arc<OnceLock<String>>,
     /// The peer as the caller of calls that arrive over this connection.
-    pub(super) caller: Arc<Connection>,
+    pub(super) caller: Arc<auth::Connection>,
     /// The peer stream over this connection.
     pub(super) stream: Arc<Slot>,
     via: Option<NodeId>,
@@ -171,8 +156,7 @@ impl PeerConnection {
 
     /// Whether it is in use: by a gossip stream, or a call.
     pub(super) fn is_held(&self) -> bool {
-        // Two references: ours, and that of the task that drives the connection.
-        !self.sender.is_closed() && (Arc::strong_count(&self.broken) > 2 || self.stream.has_calls())
+        self.connection.is_shared() || self.stream.has_calls()
     }
 
     /// Why the connection broke, if it did. With TLS 1.3, a client learns only from its first read that it was refused.
@@ -180,57 +164,45 @@ impl PeerConnection {
         self.broken.get().map(String::as_str)
     }
 
-    /// Whether new calls to `address` may use this connection. A connection that was opened with an identity other than
-    /// `present` is not reused, so that a renewed certificate takes effect without cutting off any call.
-    pub(super) fn is_usable_at(&self, address: SocketAddr, present: &Identity) -> bool {
-        self.address == address
-            && !self.sender.is_closed()
-            && !self.liveness.is_silent()
+    /// Whether new calls may use this connection. A connection that was opened with an identity other than `present` is not
+    /// reused, so that a renewed certificate takes effect without cutting off any call.
+    pub(super) fn is_usable(&self, present: &Identity) -> bool {
+        !self.liveness().is_silent()
             && Arc::ptr_eq(&self.config, &present.peer_client_config())
             && self.expires >= UnixTime::now()
     }
 
     #[doc(hidden)]
     pub fn liveness(&self) -> &Arc<Liveness> {
-        &self.liveness
+        self.connection.liveness()
     }
 
-    /// A function that probes this connection.
-    pub(super) fn prober(&self) -> impl Fn() -> BoxFuture<'static, ()> + use<> {
-        let (sender, authority, liveness) =
-            (Arc::downgrade(&self.probes), self.authority.clone(), self.liveness.clone());
-        move || {
-            let Some(sender) = sender.upgrade() else {
-                // The pool has let go of it, which is no evidence against it.
-                liveness.received();
-                return Box::pin(async {});
-            };
-            let mut request = probe_request().map(|message| Body::new(Full::new(message)));
-            send::address(&mut request, uri::Scheme::HTTPS, &authority);
-            let response = Arc::unwrap_or_clone(sender).send_request(request);
-            Box::pin(async { drop(response.await) })
-        }
-    }
-
-    /// Sends a request. Its URI needs only a path.
-    pub async fn send(&mut self, mut request: Box<Request<Body>>) -> Result<Response<Incoming>, SendError> {
-        send::address(&mut request, uri::Scheme::HTTPS, &self.authority);
-        send::send(&mut self.sender, request).await
+    /// The connection as a service for tonic's generated clients.
+    pub fn channel(&self) -> Connection {
+        self.connection.clone()
     }
 }
 
-/// For tonic's generated clients.
-impl tower::Service<Request<Body>> for PeerConnection {
-    type Response = Response<Incoming>;
-    type Error = hyper::Error;
-    type Future = std::pin::Pin<Box<dyn Future<Output = Result<Self::Response, hyper::Error>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), hyper::Error>> {
-        self.sender.poll_ready(context)
+impl AsRef<Connection> for PeerConnection {
+    fn as_ref(&self) -> &Connection {
+        &self.connection
     }
+}
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        Box::pin(self.sender.send_request(request))
+/// Keeps the first read error, for callers that otherwise only see that their call broke.
+struct FirstError(Arc<OnceLock<String>>);
+
+impl Reading for FirstError {
+    fn poll_read<S: AsyncRead>(
+        &mut self,
+        stream: Pin<&mut S>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        stream.poll_read(context, buffer).map_err(|error| {
+            self.0.get_or_init(|| explain::handshake(&error));
+            error
+        })
     }
 }
 
@@ -249,9 +221,7 @@ pub(super) async fn connect(address: SocketAddr) -> Result<TcpStream, DialError>
         true => DialError::Refused { address },
         false => DialError::Network { address, error },
     };
-    let tcp = TcpStream::connect(address).await.map_err(network)?;
-    tcp.set_nodelay(true).map_err(network)?;
-    Ok(tcp)
+    connect_to_node(address).await.map_err(network)
 }
 
 /// Opens a connection over `tcp`, or a tunnel. Tells the peer whether it is only for `gossip`.
@@ -286,57 +256,32 @@ pub(super) async fn handshake(
     let node = certificate.spiffe.node().cloned();
     let node = node.ok_or_else(|| tls_error(format!("{} is not a node", certificate.spiffe)))?;
     let live = live.register_holder(&certificate);
-    let (expires, broken) = (certificate.not_after, Broken::default());
-    let caller = Arc::new(Connection::with_certificate(address.ip(), certificate));
-    let abandoned = liveness.closed.clone();
-    let cut = async move {
+    let (expires, broken) = (certificate.not_after, Arc::<OnceLock<String>>::default());
+    let caller = Arc::new(auth::Connection::with_certificate(address.ip(), certificate));
+    let authority = address.to_string().parse().map_err(|_| tls_error("no authority".to_owned()))?;
+    let (tls, closed, why) =
+        (Tap::through(tls, FirstError(broken.clone())), liveness.closed.clone(), broken.clone());
+    let connection = Connection::open(tls, Outbound::Peer, (uri::Scheme::HTTPS, authority), liveness).await;
+    let connection = connection.map_err(|error| tls_error(error_chain(&error)))?;
+    tokio::spawn(async move {
         let overtime = Duration::from_secs(expires.as_secs()).saturating_add(OVERTIME);
         tokio::select! {
-            () = abandoned.cancelled() => "the node has stopped responding on this connection",
-            () = live.closed() => CERTIFICATE_ENDED,
-            () = schedule::reached(UnixTime::since_unix_epoch(overtime)) => CERTIFICATE_ENDED,
+            () = closed.cancelled() => return,
+            () = live.closed() => {}
+            () = schedule::reached(UnixTime::since_unix_epoch(overtime)) => {}
         }
-    };
-    let (sender, connection) = p2p_client::http2::builder()
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_while_idle(true)
-        .handshake(TokioIo::new(Severable::new(Cork::of_requests(tls), cut, broken.clone())))
-        .await
-        .map_err(|error| tls_error(error_chain(&error)))?;
-    let authority = address.to_string().parse().map_err(|_| tls_error("no authority".to_owned()))?;
-    let closed_node = node.clone();
-    tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            p2p_runtime::debug!(peer.id = %closed_node, error = error_chain(&error), "peer connection ended");
-        }
+        why.get_or_init(|| CERTIFICATE_ENDED.to_owned());
+        closed.cancel();
     });
-    let (stream, probes) = (Arc::default(), Arc::new(sender.clone()));
     Ok(PeerConnection {
         node,
         address,
         expires,
         config,
-        sender,
-        probes,
-        liveness,
-        authority,
+        connection,
         broken,
         caller,
-        stream,
+        stream: Arc::default(),
         via: None,
     })
-}
-
-/// Formats an error and its causes in one line.
-pub fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
 }

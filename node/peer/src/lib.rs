@@ -7,29 +7,26 @@
 //! has ended. One that falls silent is replaced (`liveness`, `recovery`). A peer that cannot be dialled is reached through a
 //! `relay`.
 
+mod connector;
 mod dial;
-#[doc(hidden)]
-pub mod liveness;
 mod recovery;
 #[doc(hidden)]
 pub mod relay;
 mod send;
-mod severable;
 pub mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use dial::{CONNECTION_WINDOW, DialError, OVERTIME, PeerConnection, STREAM_WINDOW, dial, error_chain};
-pub use send::{SendError, address, send};
+pub use dial::{DialError, OVERTIME, PeerConnection, dial};
+pub use p2p_transport::{connection::address, error_chain};
+#[expect(deprecated, reason = "it is released")]
+pub use send::{SendError, send};
 pub use stream::{PeerStream, Streams, Unanswered as StreamUnanswered, Way};
 
+use connector::{Paths, PeerConnector, Slot};
 use p2p_auth::revocation::Revocations;
-use p2p_core::{
-    NodeId,
-    balancer::{SILENCE_TIMEOUT, TICK},
-    gossip::View,
-};
-use p2p_identity::{Identity, IdentityStore};
+use p2p_core::{NodeId, gossip::View};
+use p2p_identity::IdentityStore;
 use p2p_runtime::{lane::Lane, telemetry::Metrics};
 use prometheus_client::{
     encoding::EncodeLabelSet,
@@ -37,74 +34,36 @@ use prometheus_client::{
 };
 use std::{
     collections::{BTreeSet, HashMap},
-    io,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
+        atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    sync::{OwnedMutexGuard, oneshot, watch},
+    sync::watch,
 };
 
 /// Timeout of a dial: TCP, TLS and the HTTP/2 preface.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long later callers share the error of a dial that timed out, instead of waiting for [`DIAL_TIMEOUT`] themselves.
-const TIMEOUT_SHARED: Duration = Duration::from_secs(1);
 /// How long a connection without gossip or new calls is kept.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
+/// The window with which a stream between nodes starts, in bytes.
+#[deprecated(note = "windows follow the link")]
+pub const STREAM_WINDOW: u32 = p2p_core::flow::WINDOW_BASE;
+/// The largest window of a connection (RFC 9113 § 6.9.1).
+#[deprecated(note = "windows follow the link")]
+pub const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct DialLabels {
     result: &'static str,
 }
 
-#[derive(Debug, Default)]
-struct Slot {
-    connection: Mutex<Option<PeerConnection>>,
-    /// The last failed dial. Locked while dialling, so that all waiting callers share one dial and its error.
-    dialling: Arc<tokio::sync::Mutex<Option<Failure>>>,
-    /// In milliseconds since the pool was created.
-    last_used: AtomicU64,
-    /// Whether calls have used it, and not only gossip.
-    has_calls: AtomicBool,
-}
-
-impl Slot {
-    fn connection(&self) -> MutexGuard<'_, Option<PeerConnection>> {
-        self.connection.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn usable_at(&self, address: SocketAddr, present: &Identity) -> Option<PeerConnection> {
-        self.connection().as_ref().filter(|open| open.is_usable_at(address, present)).cloned()
-    }
-
-    fn via(&self) -> Option<NodeId> {
-        self.connection().as_ref()?.via().cloned()
-    }
-
-    fn is_in_use(&self) -> bool {
-        self.dialling.try_lock().is_err() || self.connection().as_ref().is_some_and(PeerConnection::is_held)
-    }
-}
-
-/// A failed dial.
-#[derive(Debug)]
-struct Failure {
-    at: Instant,
-    error: Arc<DialError>,
-}
-
-impl Failure {
-    /// Whether the error also applies to a caller that asked at `asked`.
-    fn answers(&self, asked: Instant) -> bool {
-        let timed_out = matches!(*self.error, DialError::Timeout { .. });
-        let shared_for = if timed_out { TIMEOUT_SHARED } else { Duration::ZERO };
-        self.at + shared_for >= asked
-    }
+fn is_in_use(slot: &Slot) -> bool {
+    slot.is_dialling() || slot.has(PeerConnection::is_held)
 }
 
 /// A node and the address at which it is dialled.
@@ -114,6 +73,8 @@ type Slots = HashMap<(Place, Lane), Arc<Slot>>;
 /// Open connections to other nodes.
 #[derive(Debug)]
 pub struct PeerPool {
+    /// For the connectors. It is created unshared, and learns of its `Arc` before it first dials for a slot.
+    this: Arc<OnceLock<Weak<Self>>>,
     identity: Arc<IdentityStore>,
     revocations: Arc<Revocations>,
     limit: usize,
@@ -157,6 +118,7 @@ impl PeerPool {
         let (streams, start, slots) = (Streams::new(metrics), Instant::now(), Mutex::default());
         let (view, unreachable, gossip_lane, next_own_dial) = Default::default();
         Self {
+            this: Arc::default(),
             identity,
             revocations,
             limit,
@@ -197,14 +159,15 @@ impl PeerPool {
 
     /// An open peer stream to `node`, preferably over a connection that this side dialled. Never dials.
     pub fn stream(&self, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
-        let slot = self.slots().get(&((node.clone(), address), Lane::current())).cloned();
-        let ours = slot.and_then(|slot| {
-            slot.last_used.store(self.now(), Ordering::Relaxed);
-            let present = self.identity.current();
-            let connection = slot.connection();
-            connection.as_ref().filter(|open| open.is_usable_at(address, &present))?.stream(&self.streams)
+        let ours = self.existing_slot(&(node.clone(), address)).and_then(|slot| {
+            slot.connector().last_used.store(self.now(), Ordering::Relaxed);
+            slot.peek(|open| open.stream(&self.streams))?
         });
         ours.or_else(|| self.streams.accepted(node, address))
+    }
+
+    fn existing_slot(&self, place: &Place) -> Option<Arc<Slot>> {
+        self.slots().get(&(place.clone(), Lane::current())).cloned()
     }
 
     fn slots(&self) -> MutexGuard<'_, Slots> {
@@ -222,98 +185,25 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        self.get_by(node, address, true).await
+        self.get_by(node, address, Paths::Any).await
     }
 
-    /// [`Self::get`]. A new connection goes through a relay only if it `may_relay`.
+    /// [`Self::get`]. A new connection takes one of `paths`.
     async fn get_by(
         self: &Arc<Self>,
         node: &NodeId,
         address: SocketAddr,
-        may_relay: bool,
+        paths: Paths,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        let place = (node.clone(), address);
-        let slot = self.slot(&place);
-        if let Some(open) = slot.usable_at(address, &self.identity.current()) {
+        let slot = self.slot_to_dial(&(node.clone(), address));
+        if let Some(open) = slot.peek(PeerConnection::clone) {
             return Ok(open);
         }
-        let silent = slot.connection().clone().filter(|open| open.liveness().is_silent());
-        let connecting = self.connect(place, slot, may_relay);
-        let Some(silent) = silent else { return connecting.await };
+        let silent = slot.all().into_iter().find(|open| open.liveness().is_silent());
+        let Some(silent) = silent else { return slot.get(paths).await };
         tokio::select! {
-            connected = connecting => connected,
+            connected = slot.get(paths) => connected,
             () = silent.liveness().recovered() => Ok(silent),
-        }
-    }
-
-    /// Dials for `slot`, or shares the dial in progress.
-    async fn connect(
-        self: &Arc<Self>,
-        place: Place,
-        slot: Arc<Slot>,
-        may_relay: bool,
-    ) -> Result<PeerConnection, Arc<DialError>> {
-        let (asked, address) = (Instant::now(), place.1);
-        let failure = slot.dialling.clone().lock_owned().await;
-        if let Some(open) = slot.usable_at(address, &self.identity.current()) {
-            return Ok(open);
-        }
-        if let Some(failure) = failure.as_ref().filter(|failure| failure.answers(asked)) {
-            return Err(failure.error.clone());
-        }
-        // A silent connection may recover before the dial succeeds.
-        slot.connection().take_if(|old| !old.liveness().is_silent() || old.liveness().closed.is_cancelled());
-        let (result, dialled) = oneshot::channel();
-        tokio::spawn(self.clone().fill(place, slot, may_relay, failure, result));
-        let panicked = |_| {
-            let error = io::Error::other("its dial ended without a result");
-            Err(Arc::new(DialError::Network { address, error }))
-        };
-        dialled.await.unwrap_or_else(panicked)
-    }
-
-    /// Dials for a slot whose `last` failure is locked, and sends the outcome to `result`.
-    async fn fill(
-        self: Arc<Self>,
-        place: Place,
-        slot: Arc<Slot>,
-        may_relay: bool,
-        mut last: OwnedMutexGuard<Option<Failure>>,
-        result: oneshot::Sender<Result<PeerConnection, Arc<DialError>>>,
-    ) {
-        let (node, address) = &place;
-        let overdue = async {
-            tokio::time::sleep(SILENCE_TIMEOUT).await;
-            while !slot.has_calls.load(Ordering::Relaxed) {
-                tokio::time::sleep(TICK).await;
-            }
-            if slot.connection().is_none() {
-                self.reconnect(&place);
-            }
-        };
-        // Errors of sending mean that nobody is waiting any more.
-        match liveness::beside(overdue, self.checked(*address, self.reach(&place, may_relay)))
-            .await
-            .and_then(|dialled| dialled.expect(node))
-        {
-            Ok(dialled) => {
-                // A silent connection that has recovered meanwhile stays, with its streams.
-                let dialled = slot.usable_at(*address, &self.identity.current()).unwrap_or(dialled);
-                *slot.connection() = Some(dialled.clone());
-                self.note_path(&dialled);
-                result.send(Ok(dialled)).ok();
-            }
-            Err(error) => {
-                let error = Arc::new(error);
-                result.send(Err(error.clone())).ok();
-                let timed_out = matches!(*error, DialError::Timeout { .. });
-                *last = Some(Failure { at: Instant::now(), error });
-                drop(last);
-                if timed_out {
-                    tokio::time::sleep(TIMEOUT_SHARED).await;
-                }
-                self.forget(&place, &slot);
-            }
         }
     }
 
@@ -327,12 +217,8 @@ impl PeerPool {
             return Ok(dialled);
         }
         let slot = self.slot(&(dialled.node.clone(), address));
-        let _nobody_else = slot.dialling.lock().await;
-        if let Some(open) = slot.usable_at(address, &self.identity.current()) {
-            return Ok(open);
-        }
-        *slot.connection() = Some(dialled.clone());
-        Ok(dialled)
+        slot.insert(dialled.clone());
+        Ok(slot.peek(PeerConnection::clone).unwrap_or(dialled))
     }
 
     /// Drops every connection; those in use close when their calls end.
@@ -348,8 +234,8 @@ impl PeerPool {
         let idle_since = self.now().saturating_sub(u64::try_from(IDLE_MAX.as_millis()).unwrap_or(u64::MAX));
         let mut slots = self.slots();
         slots.retain(|_, slot| {
-            let recent = slot.last_used.load(Ordering::Relaxed) > idle_since;
-            recent || slot.is_in_use()
+            let recent = slot.connector().last_used.load(Ordering::Relaxed) > idle_since;
+            recent || is_in_use(slot)
         });
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
     }
@@ -403,6 +289,11 @@ impl PeerPool {
         result
     }
 
+    fn slot_to_dial(self: &Arc<Self>, place: &Place) -> Arc<Slot> {
+        self.this.get_or_init(|| Arc::downgrade(self));
+        self.slot(place)
+    }
+
     /// The current lane's slot of a node at an address, created if there is none.
     fn slot(&self, place: &Place) -> Arc<Slot> {
         let (now, key) = (self.now(), (place.clone(), Lane::current()));
@@ -410,8 +301,9 @@ impl PeerPool {
         if !slots.contains_key(&key) && slots.len() >= self.limit {
             self.make_room(&mut slots);
         }
-        let slot = slots.entry(key).or_default().clone();
-        slot.last_used.store(now, Ordering::Relaxed);
+        let slot =
+            slots.entry(key).or_insert_with(|| Slot::new(PeerConnector::new(self, place.clone()))).clone();
+        slot.connector().last_used.store(now, Ordering::Relaxed);
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
         slot
     }
@@ -419,9 +311,10 @@ impl PeerPool {
     /// Drops the least recently used idle connections until there is room for one more. Connections in use, including those
     /// used by gossip, do not count: dropping one would not close it, and a second one would be dialled beside it.
     fn make_room(&self, slots: &mut Slots) {
-        let idle = slots.iter().filter(|(_, slot)| !slot.is_in_use());
-        let mut idle: Vec<_> =
-            idle.map(|(place, slot)| (slot.last_used.load(Ordering::Relaxed), place.clone())).collect();
+        let idle = slots.iter().filter(|(_, slot)| !is_in_use(slot));
+        let mut idle: Vec<_> = idle
+            .map(|(place, slot)| (slot.connector().last_used.load(Ordering::Relaxed), place.clone()))
+            .collect();
         idle.sort_unstable_by_key(|(last_used, _)| *last_used);
         let excess = (idle.len() + 1).saturating_sub(self.limit);
         for (_, place) in idle.iter().take(excess) {
@@ -435,7 +328,7 @@ impl PeerPool {
         let mut slots = self.slots();
         let ours = slots.get(&key).is_some_and(|kept| Arc::ptr_eq(kept, slot));
         // Two references: the map's and ours. A caller waiting for a dial holds a third.
-        if ours && Arc::strong_count(slot) <= 2 && slot.connection().is_none() {
+        if ours && Arc::strong_count(slot) <= 2 && !slot.has(|_| true) {
             slots.remove(&key);
         }
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));

@@ -1,12 +1,11 @@
 //! Peers that stop responding: they are reported as unreachable and dialled again, and their dead connections are closed.
 
-use crate::{
-    DialError, PeerConnection, PeerPool, PeerStream, Place, Slot,
-    liveness::{Liveness, probe_request},
-};
+use crate::{DialError, PeerConnection, PeerPool, PeerStream, Place, Slot};
+use futures_util::{FutureExt as _, future::BoxFuture};
 use p2p_core::{NodeId, gossip::View};
 use p2p_proto::v1::MemberState;
 use p2p_runtime::lane::Lane;
+use p2p_transport::liveness::{Liveness, probe_request};
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
@@ -18,8 +17,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Pause between dials of an unreachable peer.
-const REDIAL_PAUSE: Duration = Duration::from_millis(500);
 /// Pause between dials that only spare calls a change of threads.
 const OWN_DIAL_PAUSE_MS: u64 = 100;
 /// An overloaded peer may accept a new connection before it has worked through the old one. Repeating its calls at once would
@@ -55,7 +52,7 @@ impl PeerPool {
     #[doc(hidden)]
     pub fn sever(&self) {
         let slots = std::mem::take(&mut *self.slots());
-        for connection in slots.values().filter_map(|slot| slot.connection().take()) {
+        for connection in slots.values().flat_map(|slot| slot.all()) {
             connection.liveness().closed.cancel();
         }
     }
@@ -66,25 +63,31 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        self.slot(&(node.clone(), address)).has_calls.store(true, Ordering::Relaxed);
+        self.slot(&(node.clone(), address)).connector().has_calls.store(true, Ordering::Relaxed);
         self.get(node, address).await.inspect(|connection| self.monitor(connection))
     }
 
-    /// The same for [`Self::stream`].
+    /// Drops a connection that takes no more calls.
+    pub fn discard(&self, connection: &PeerConnection) {
+        if let Some(slot) = self.existing_slot(&(connection.node.clone(), connection.address)) {
+            slot.remove(connection.as_ref());
+        }
+    }
+
+    /// [`Self::stream`] for a call, in the same way.
     pub fn stream_for_call(self: &Arc<Self>, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
         let stream = self.stream(node, address)?;
         let liveness = stream.0.liveness();
         if stream.0.accepted || !liveness.is_monitored() {
             let place = (node.clone(), address);
             // Our own connection is the fallback of an accepted stream, so both must be found dead at the same time.
-            let own = self.slots().get(&(place.clone(), Lane::current())).cloned();
-            match own {
+            match self.existing_slot(&place) {
                 Some(own) => self.check(&own),
                 None if stream.0.lane != Lane::current() => self.dial_own(&place),
                 None => {}
             }
             let shared = Arc::downgrade(&stream.0);
-            self.monitor_with(liveness, place, move || probe_stream(shared.clone()));
+            liveness.monitor(move || probe_stream(shared.clone()), self.replacer(place, liveness));
         }
         Some(stream)
     }
@@ -111,8 +114,7 @@ impl PeerPool {
     }
 
     fn check(self: &Arc<Self>, slot: &Slot) {
-        let connection = slot.connection().clone();
-        if let Some(connection) = connection {
+        for connection in slot.all() {
             self.monitor(&connection);
             connection.liveness().expect();
         }
@@ -120,22 +122,18 @@ impl PeerPool {
 
     pub(crate) fn monitor(self: &Arc<Self>, connection: &PeerConnection) {
         if !connection.liveness().is_monitored() {
-            self.monitor_with(
-                connection.liveness(),
-                (connection.node.clone(), connection.address),
-                connection.prober(),
-            );
+            let place = (connection.node.clone(), connection.address);
+            connection.as_ref().monitor(self.replacer(place, connection.liveness()));
         }
     }
 
-    fn monitor_with<P: Future<Output = ()> + Send>(
+    fn replacer(
         self: &Arc<Self>,
-        liveness: &Arc<Liveness>,
         place: Place,
-        probe: impl Fn() -> P + Send + Sync + 'static,
-    ) {
+        liveness: &Arc<Liveness>,
+    ) -> impl Fn() -> BoxFuture<'static, ()> + use<> {
         let (pool, silent) = (Arc::downgrade(self), liveness.clone());
-        liveness.monitor(probe, move || replace(pool.clone(), place.clone(), silent.clone()));
+        move || replace(pool.clone(), place.clone(), silent.clone()).boxed()
     }
 
     /// Reports a peer as unreachable, and dials it until it responds or is gone.
@@ -148,13 +146,9 @@ impl PeerPool {
         self.relays.relink.send(place.0.clone()).ok();
         let (pool, place) = (self.clone(), place.clone());
         tokio::spawn(async move {
-            let connected = async {
-                while pool.get(&place.0, place.1).await.is_err() {
-                    sleep(REDIAL_PAUSE).await;
-                }
-            };
+            let slot = pool.slot_to_dial(&place);
             tokio::select! {
-                () = connected => {}
+                _ = Slot::restore(Arc::downgrade(&slot)) => {}
                 () = pool.gone(&place) => {}
             }
             pool.unreachable.send_if_modified(|nodes| nodes.remove(&place.0));
@@ -175,7 +169,7 @@ impl PeerPool {
 }
 
 async fn probe_stream(shared: Weak<crate::stream::Shared>) {
-    let Some(stream) = shared.upgrade().map(p2p_client::stream::PeerStream) else { return };
+    let Some(stream) = shared.upgrade().map(p2p_transport::stream::PeerStream) else { return };
     // A stream that is full or closing cannot be probed, which is no evidence against it.
     drop(stream.call(&probe_request()).await);
     stream.0.liveness().received();

@@ -1,6 +1,6 @@
 //! Dials without an answer, dropped connections, and late answers.
 
-use super::*;
+use super::{connector::TIMEOUT_SHARED, *};
 use http::{Request, Response};
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -14,6 +14,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 use tonic::body::Body;
+use tower::ServiceExt as _;
 
 /// The pool of a node `c` of cluster `shop`, a few minutes old.
 fn pool(directory: &std::path::Path, limit: usize) -> Arc<PeerPool> {
@@ -66,7 +67,7 @@ impl PeerPool {
     fn unused_since(&self, address: SocketAddr, age: Duration) {
         let slots = self.slots();
         let (_, slot) = slots.iter().find(|(((_, at), _), _)| *at == address).unwrap();
-        slot.last_used.store(age.as_millis() as u64, Ordering::Relaxed);
+        slot.connector().last_used.store(age.as_millis() as u64, Ordering::Relaxed);
     }
 }
 
@@ -226,8 +227,8 @@ async fn answers_to_calls_that_were_taken_back_end_no_other() {
     let (address, mut begun) = answering_late(&pool, LATE).await;
     let connection = pool.get(&node, address).await.unwrap();
     let call = || {
-        let mut connection = connection.clone();
-        tokio::spawn(async move { connection.send(Box::new(Request::new(Body::empty()))).await.is_ok() })
+        let response = connection.channel().oneshot(Request::new(Body::empty()));
+        tokio::spawn(async move { response.await.is_ok() })
     };
     let kept = call();
     begun.wait_for(|begun| *begun == 1).await.unwrap();

@@ -127,6 +127,10 @@ impl NodeBuilder {
         let Self { mut config, mut services, join, accept_state_loss, reload_source } = self;
         let (started, started_at) = (SystemTime::now(), Instant::now());
 
+        if config.outbound_only {
+            p2p_transport::connect::allow_proxy();
+        }
+
         // 1. State directory, lock, epoch. All blocking.
         let prepare_config = config.clone();
         let mut prepared = tokio::task::spawn_blocking(move || prepare(&prepare_config)).await??;
@@ -181,6 +185,7 @@ impl NodeBuilder {
         if threads.main().is_some() {
             pool.reserve_for_gossip();
         }
+        super::buffers::start(&config, &metrics);
         metrics.observe_runtimes(threads.runtimes());
         let registry = Arc::new(Registry::new(own_id.name.clone(), &metrics));
         let revoked = revocations.clone();

@@ -17,6 +17,7 @@
 
 mod address;
 mod arguments;
+mod buffers;
 pub mod builder;
 mod certificate;
 pub mod error;

@@ -199,6 +199,7 @@ impl Live {
 
     /// Applies `config` to every part. Returns whether the provided services have changed.
     async fn apply(&self, config: Config, specs: Vec<Definition>, changed: &[&'static Key]) -> bool {
+        super::buffers::resize(&config);
         let parts = &self.parts;
         parts.limits.reconfigure(&config);
         parts.server.limit_to((&config).into());

@@ -2,7 +2,6 @@
 
 use crate::{auth::CALL_ID, peer::PeerPool};
 use futures_util::{StreamExt as _, stream};
-use p2p_client::status::Tolerant;
 use p2p_core::{NodeId, gossip::View};
 use p2p_proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
@@ -48,8 +47,10 @@ pub(super) async fn walk(pool: &Arc<PeerPool>, own: &NodeId, views: &watch::Rece
         let address = address.map(|address| address.to_string()).unwrap_or_default();
         let detour = pool.relays().detours().borrow().get(&node).map(ToString::to_string);
         match detour.filter(|_| answered.is_ok()) {
-            Some(via) => leg(node, address, state, Err("no direct connection".to_owned()))
-                .map(|leg| Leg { via, ..leg }),
+            Some(via) => {
+                let cause = pool.relays().detour_cause(&node).to_string();
+                leg(node, address, state, Err(cause)).map(|leg| Leg { via, ..leg })
+            }
             None => leg(node, address, state, answered),
         }
     });
@@ -74,9 +75,7 @@ fn leg(node: NodeId, address: String, state: MemberState, answered: Result<(), S
 async fn ask(pool: &Arc<PeerPool>, node: &NodeId, address: Option<SocketAddr>) -> Result<(), String> {
     let address = address.ok_or("its current address is not known")?;
     let connection = pool.get(node, address).await.map_err(|error| error.to_string())?;
-    let origin =
-        http::Uri::builder().scheme("https").authority(address.to_string()).path_and_query("/").build();
-    let mut client = HealthClient::with_origin(Tolerant(connection), origin.unwrap_or_default());
+    let mut client = HealthClient::new(connection.channel());
     match client.check(HealthCheckRequest { service: String::new() }).await {
         Ok(_) => Ok(()),
         // Every response of a node has this header, and no connection error does.

@@ -9,6 +9,7 @@ use crate::{
 use http::{HeaderMap, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use tonic::body::Body;
+use tower::ServiceExt as _;
 
 /// Maximum size of a member's metrics, in bytes.
 const METRICS_MAX: usize = 16 * 1024 * 1024;
@@ -33,12 +34,13 @@ pub(super) async fn of_member(
         member.ok_or_else(|| Fault::new(Reason::NotFound, "`node` is not the id of a member"))?;
     let failed =
         |why: &dyn std::fmt::Display| Fault::new(Reason::ProviderUnreachable, format!("node {node}: {why}"));
-    let mut connection =
+    let connection =
         parts.gossip.pool().connection_for_call(node, address).await.map_err(|error| failed(&error))?;
-    let mut request = Box::new(Request::new(Body::empty()));
+    let mut request = Request::new(Body::empty());
     *request.uri_mut() = Uri::from_static("/metrics");
     let _waiting = connection.liveness().wait();
-    let response = connection.send(request).await.map_err(|_| failed(&"the connection broke"))?;
+    let response =
+        connection.channel().oneshot(request).await.map_err(|_| failed(&"the connection broke"))?;
     if response.status() != StatusCode::OK {
         return Err(failed(&response.status()));
     }

@@ -26,8 +26,8 @@ use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use p2p_client::head::HEAD_MAX;
 use p2p_core::{NodeId, Principal, Role};
+use p2p_transport::head::HEAD_MAX;
 use rustls_pki_types::UnixTime;
 use std::{
     convert::Infallible,

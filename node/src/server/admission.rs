@@ -17,6 +17,7 @@ use super::{ServerLimits, metrics::ConnectionMetrics, unread::Unread};
 use crate::{limit::client_address, revocation::LiveConnection};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use p2p_core::calls::Resets;
 use rustix::process::{Resource, getrlimit};
 use std::{
     net::IpAddr,
@@ -92,7 +93,7 @@ impl Admission {
             live: OnceLock::new(),
             calls: AtomicU32::new(0),
             idle_since: AtomicU64::new(0),
-            resets: Mutex::default(),
+            resets: Mutex::new(Resets::for_streams(limits.streams)),
             ended: Mutex::default(),
             unread: Unread::default(),
             end: CancellationToken::new(),

@@ -167,6 +167,16 @@ impl AnswerBody {
         passed.then(|| self.source.exceeded())
     }
 
+    /// Ends the response when it is overdue, and returns its trailers. For a sender that waits for window, and so does not poll
+    /// the body.
+    pub(super) fn poll_overdue(&mut self, context: &mut Context<'_>) -> Poll<HeaderMap> {
+        let _due = self.poll_deadline(context);
+        match self.overdue(context) {
+            Some(fault) => Poll::Ready(self.end(&fault).into_trailers().unwrap_or_default()),
+            None => Poll::Pending,
+        }
+    }
+
     /// Follows the messages in `data`. After the deadline, only the rest of the current one passes.
     fn pass(&mut self, mut data: Bytes) -> Bytes {
         let Some(boundary) = &mut self.boundary else { return data };

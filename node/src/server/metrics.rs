@@ -1,9 +1,9 @@
 //! Connection metrics.
 
-use super::{ServerLimits, ends::Offence, http2::RESET_STREAMS_MAX};
+use super::{ServerLimits, ends::Offence};
 use crate::limit::LATE_PER_SECOND;
-use p2p_client::head::HEAD_MAX;
 use p2p_core::calls::RESETS_MAX;
+use p2p_transport::head::HEAD_MAX;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{
@@ -116,21 +116,11 @@ impl ConnectionMetrics {
         for (gauge, (name, help)) in metrics.times.iter().zip(times) {
             registry.register_with_unit(name, help, Unit::Seconds, gauge.clone());
         }
-        let resets = [
-            (
-                "connection_resets_limit",
-                "Calls that a client may cancel within 10 s, each as soon as it has made it, before its connection is closed",
-                i64::from(RESETS_MAX),
-            ),
-            (
-                "connection_resets_unseen_limit",
-                "Calls that a client may cancel before the node has looked at them, before its connection is closed",
-                i64::try_from(RESET_STREAMS_MAX).unwrap_or(i64::MAX),
-            ),
-        ];
-        for (name, help, limit) in resets {
-            registry.register(name, help, ConstGauge::new(limit));
-        }
+        let help = "Calls that a client may keep cancelling per 10 s, each as soon as it has made it, before its connection is closed";
+        registry.register("connection_resets_limit", help, ConstGauge::new(i64::from(RESETS_MAX)));
+        let help =
+            "Calls that a client may cancel before the node has looked at them (streams_per_connection_max)";
+        registry.register("connection_resets_unseen_limit", help, metrics.limits[3].clone());
         let headers = Gauge::<i64>::default();
         headers.set(i64::try_from(HEAD_MAX).unwrap_or(i64::MAX));
         registry.register("request_headers_limit_bytes", "Maximum size of a request's head", headers);

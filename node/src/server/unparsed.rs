@@ -9,7 +9,7 @@ use crate::{
     gateway::secure,
 };
 use http::{StatusCode, header};
-use p2p_client::head::HEAD_MAX;
+use p2p_transport::head::HEAD_MAX;
 use serde_json::json;
 use std::{
     io::{self, IoSlice},

@@ -5,7 +5,7 @@
 //! timer that ends with them.
 
 use bytes::Bytes;
-use p2p_client::stream::lock;
+use p2p_transport::lock;
 use std::{
     sync::{Arc, Mutex},
     time::Duration,

@@ -1,4 +1,7 @@
-use super::*;
+use super::{
+    entries::{IDLE, LOOK_BACK},
+    *,
+};
 use crate::{CallError, Connection};
 use http::{HeaderName, HeaderValue};
 use http_body::Frame;
@@ -113,10 +116,10 @@ async fn call(channel: &Channel) {
 
 /// Makes `node` close the connection in use, and waits until the channel has noticed.
 async fn closes(node: &Node, channel: &Channel) {
-    let open = channel.shared().state.lock().await.open.clone().expect("open");
+    let open = channel.pool().peek(Open::clone).expect("open");
     node.closing.send_replace(());
     let closed = async {
-        while open.closed.get().is_none() {
+        while !open.connection.is_closed() {
             yield_now().await;
         }
     };
@@ -128,15 +131,6 @@ async fn pass(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
-}
-
-#[test]
-fn entries_in_doubt_are_tried_last_and_the_latest_of_them_at_the_end() {
-    let mut state = State::default();
-    for entry in [0, 2, 0] {
-        state.doubt(entry);
-    }
-    assert_eq!(state.order(4), [1, 3, 2, 0]);
 }
 
 #[tokio::test]
@@ -198,14 +192,13 @@ async fn calls_that_were_refused_on_one_connection_leave_the_next_one_alone() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     let endpoint = format!("http://{address}").parse().expect("an endpoint");
-    let shared = Shared::new(Arc::new(ConnectOptions::new(endpoint))).expect("without TLS");
-    let old = shared.open().await.expect("open");
-    shared.leave(&old).await;
-    assert!(shared.state.lock().await.open.is_none());
-    let new = shared.open().await.expect("open again");
-    shared.leave(&old).await;
-    let kept = shared.state.lock().await.open.clone().expect("still open");
-    assert!(Arc::ptr_eq(&kept.stream, &new.stream));
+    let pool = Channel::new(Arc::new(ConnectOptions::new(endpoint))).expect("without TLS").pool();
+    let old = pool.get(()).await.expect("open");
+    Entries::leave(&pool, &old);
+    assert!(pool.all().is_empty());
+    let new = pool.get(()).await.expect("open again");
+    Entries::leave(&pool, &old);
+    assert_eq!(pool.peek(|kept| kept.connection.is(&new.connection)), Some(true));
 }
 
 #[tokio::test]

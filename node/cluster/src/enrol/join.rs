@@ -2,8 +2,7 @@
 
 use super::source::SourceError;
 use p2p_auth::revocation::Live;
-use p2p_client::status::Tolerant;
-use p2p_config::{SeedAddress, resolve};
+use p2p_config::resolve;
 use p2p_identity::{
     Enrolled, EnrolledError, JoinToken, Joining, NotTheCoordinator, PinnedCoordinator, UnfitToken, UnixTime,
 };
@@ -131,7 +130,7 @@ async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<Enrolled
         let addresses = resolve(seed).await;
         others |= addresses.is_empty();
         for address in addresses {
-            match ask_one(token, seed, address, request).await {
+            match ask_one(token, address, request).await {
                 Ok(enrolled) => return Ok(enrolled),
                 Err(Failed::Never(message)) => {
                     return Err(Round::Over(JoinError::Refused { address, message }));
@@ -157,7 +156,6 @@ async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<Enrolled
 
 async fn ask_one(
     token: &JoinToken,
-    seed: &SeedAddress,
     address: SocketAddr,
     request: &EnrollRequest,
 ) -> Result<Enrolled, Failed> {
@@ -171,9 +169,7 @@ async fn ask_one(
         (Err(_), Some(refused)) => return Err(Failed::Untrusted(refused)),
         (Err(error), None) => return Err(later(error.to_string())),
     };
-    let origin = http::Uri::builder().scheme("https").authority(seed.to_string()).path_and_query("/").build();
-    let origin = origin.map_err(|error| Failed::Never(error.to_string()))?;
-    let mut client = EnrollmentServiceClient::with_origin(Tolerant(connection), origin);
+    let mut client = EnrollmentServiceClient::new(connection.channel());
     let call = client.enroll(request.clone());
     let answer = match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(answer) => answer.map_err(|status| failed(&status))?.into_inner(),

@@ -5,13 +5,13 @@
 //! The connection is anonymous, since nobody accepts an expired certificate. The peer must be a node of the same
 //! cluster, and its answer is checked like any other, so nothing secret is sent and nothing unverified is trusted.
 
-use super::renew::{Failed, How, RenewError, Renewal, Tries, answer, client, names, own, resolve_all};
+use super::renew::{Failed, How, RenewError, Renewal, Tries, answer, names, own, resolve_all};
 use p2p_auth::revocation::Live;
 use p2p_config::SeedAddress;
 use p2p_core::Role;
 use p2p_identity::{Enrolled, Identity, IdentityFiles, RenewalKey, San, UnixTime, recovery_message};
 use p2p_peer::{DIAL_TIMEOUT, DialError, dial};
-use p2p_proto::v1::RecoverRequest;
+use p2p_proto::v1::{RecoverRequest, enrollment_service_client::EnrollmentServiceClient};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 /// The pause after the first round of addresses; doubles after each round.
@@ -49,7 +49,7 @@ async fn ask_one(
     let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial(address, config, &Live::default())).await;
     let dialled = dialled.unwrap_or(Err(DialError::Timeout { address }));
     let connection = dialled.map_err(|error| Failed::Later(error.to_string()))?;
-    answer(address, client(connection)?.recover(request)).await
+    answer(address, EnrollmentServiceClient::new(connection.channel()).recover(request)).await
 }
 
 /// The parts that a node needs to recover an expired certificate at startup.

@@ -6,7 +6,6 @@
 //! bans the new certificate just like the old one.
 
 use super::{CaMetrics, Enrolment, coordinator::blocking};
-use p2p_client::status::Tolerant;
 use p2p_core::{NodeId, Role, SpiffeId, gossip::View};
 use p2p_identity::{
     Anchors, IdentityStore, Reloaded, UnixTime,
@@ -170,9 +169,7 @@ impl CaKeeper {
         proof: Vec<Vec<u8>>,
     ) -> Result<Vec<Vec<u8>>, String> {
         let connection = self.pool.get(node, address).await.map_err(|error| error.to_string())?;
-        let origin = http::Uri::builder().scheme("https").authority(address.to_string()).path_and_query("/");
-        let origin = origin.build().map_err(|error| error.to_string())?;
-        let mut client = EnrollmentServiceClient::with_origin(Tolerant(connection), origin);
+        let mut client = EnrollmentServiceClient::new(connection.channel());
         let request = ReissueCaRequest { proof: proof.into_iter().map(Into::into).collect() };
         let answer = tokio::time::timeout(CALL_TIMEOUT, client.reissue_ca(request)).await;
         let answer = answer.map_err(|_elapsed| "no answer in time".to_owned())?;

@@ -8,7 +8,6 @@
 //! ```
 
 use super::recover;
-use p2p_client::status::Tolerant;
 use p2p_config::{SeedAddress, resolve};
 use p2p_core::{NodeId, Role, gossip::View};
 use p2p_identity::{
@@ -293,19 +292,7 @@ pub(super) async fn resolve_all(seeds: &[SeedAddress]) -> Vec<SocketAddr> {
 }
 
 async fn renew_at(connection: PeerConnection, request: RenewRequest) -> Result<Enrolled, Failed> {
-    let address = connection.address;
-    let mut client = client(connection)?;
-    answer(address, client.renew(request)).await
-}
-
-/// A client of the coordinator at the other end of `connection`.
-pub(super) fn client(
-    connection: PeerConnection,
-) -> Result<EnrollmentServiceClient<Tolerant<PeerConnection>>, Failed> {
-    let origin =
-        http::Uri::builder().scheme("https").authority(connection.address.to_string()).path_and_query("/");
-    let origin = origin.build().map_err(|error| Failed::Later(error.to_string()))?;
-    Ok(EnrollmentServiceClient::with_origin(Tolerant(connection), origin))
+    answer(connection.address, EnrollmentServiceClient::new(connection.channel()).renew(request)).await
 }
 
 /// Waits for an answer, up to [`CALL_TIMEOUT`].

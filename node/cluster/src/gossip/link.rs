@@ -9,7 +9,6 @@ use super::{
     skew,
     task::unix_ms,
 };
-use p2p_client::status::Tolerant;
 use p2p_core::{
     ClusterId, NodeId,
     gossip::{self, HelloMismatch, Peer},
@@ -157,9 +156,8 @@ pub(super) async fn open(
     inbox: Inbox,
 ) -> Result<Link, LinkError> {
     let peer = connection.node.clone();
-    let held = connection.clone();
     // When the connection breaks, the status only says that the call was cancelled.
-    let stream_error = |status: Status| match held.why_broken() {
+    let stream_error = |status: Status| match connection.why_broken() {
         Some(why) => LinkError::Broken { peer: peer.clone(), why: why.to_owned() },
         None => LinkError::Stream { peer: peer.clone(), status },
     };
@@ -167,11 +165,7 @@ pub(super) async fn open(
     if !frames_out.send(hello_frame(introduction.hello, &inbox.metrics)) {
         return Err(LinkError::Stopped);
     }
-    let origin =
-        http::Uri::builder().scheme("https").authority(connection.address.to_string()).path_and_query("/");
-    let origin = origin.build().map_err(|error| stream_error(Status::internal(error.to_string())))?;
-    let mut client =
-        GossipServiceClient::with_origin(Tolerant(connection), origin).max_decoding_message_size(MAX_FRAME);
+    let mut client = GossipServiceClient::new(connection.channel()).max_decoding_message_size(MAX_FRAME);
     let answer = tokio::time::timeout(HELLO_TIMEOUT, client.exchange(flow))
         .await
         .map_err(|_elapsed| LinkError::NoHello { peer: peer.clone() })?;
@@ -179,7 +173,7 @@ pub(super) async fn open(
     let hello = read_hello(&peer, &mut frames, &inbox.metrics).await?;
     let ahead = skew::ahead(&hello);
     let agreed = gossip::negotiate(&introduction.cluster, &introduction.own, &peer, &hello)?;
-    Ok(link((agreed, ahead), frames, frames_out, inbox, Some(held)))
+    Ok(link((agreed, ahead), frames, frames_out, inbox, Some(connection)))
 }
 
 /// Accepts a stream that `peer` opened: reads its hello and answers it. Further frames go to `inbox`.

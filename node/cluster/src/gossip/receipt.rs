@@ -6,7 +6,6 @@ use super::{
     metrics::{FrameSize, GossipMetrics},
 };
 use futures_util::{StreamExt as _, stream};
-use p2p_client::status::Tolerant;
 use p2p_core::NodeId;
 use p2p_peer::PeerPool;
 use p2p_proto::v1::{
@@ -98,9 +97,7 @@ async fn tell(
 ) -> Result<EnforceReceipt, String> {
     let address = address.ok_or("no address is known")?;
     let connection = pool.get(node, address).await.map_err(|error| error.to_string())?;
-    let origin =
-        http::Uri::builder().scheme("https").authority(address.to_string()).path_and_query("/").build();
-    let mut client = GossipServiceClient::with_origin(Tolerant(connection), origin.unwrap_or_default());
+    let mut client = GossipServiceClient::new(connection.channel());
     metrics.frame("sent", "revocations", &FrameSize::of(&frame));
     client.enforce(frame).await.map(tonic::Response::into_inner).map_err(|status| status.to_string())
 }

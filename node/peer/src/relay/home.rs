@@ -4,9 +4,8 @@ use super::{
     TUNNEL_ID, Tunnel,
     tunnel::{self, pipe},
 };
-use crate::{PeerConnection, PeerPool, liveness::probe_request};
+use crate::{PeerConnection, PeerPool};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use http_body_util::Full;
 use p2p_core::{
     Moment, NodeId,
     relay::{self, Homes},
@@ -19,7 +18,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::{interval, sleep, timeout};
-use tonic::{Status, body::Body};
+use tonic::Status;
 
 /// The interval at which a missing relay is looked for.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
@@ -107,11 +106,8 @@ impl PeerPool {
 
     /// Whether this node reaches `node` directly.
     pub async fn dial_back(self: &Arc<Self>, node: &NodeId) -> bool {
-        let probe = async {
-            let request = Box::new(probe_request().map(|message| Body::new(Full::new(message))));
-            self.direct(node).await.ok()?.send(request).await.ok()
-        };
-        timeout(REQUEST_TIMEOUT, probe).await.is_ok_and(|response| response.is_some())
+        let probe = async { Some(self.direct(node).await.ok()?.as_ref().probe().await) };
+        timeout(REQUEST_TIMEOUT, probe).await == Ok(Some(true))
     }
 
     /// Asks members from time to time to dial this node. Gossip cannot tell: it works over the connections that this node opens.

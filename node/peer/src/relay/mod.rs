@@ -21,11 +21,12 @@ mod path;
 mod tunnel;
 
 pub use forward::{TUNNEL_ID, TUNNEL_TO};
+pub use path::DetourCause;
 pub use tunnel::{DATA_MAX, Data, Tunnel, received};
 
-use p2p_client::stream::lock;
 use p2p_core::NodeId;
 use p2p_runtime::telemetry::Metrics;
+use p2p_transport::lock;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,6 +40,8 @@ use tokio::sync::{broadcast, mpsc, watch};
 pub struct Relays {
     /// The members that could be dialled but do not respond to this node, with the relay that reaches them.
     detours: watch::Sender<BTreeMap<NodeId, NodeId>>,
+    /// Why each detour began.
+    causes: Mutex<BTreeMap<NodeId, DetourCause>>,
     /// Since when members have refused connections.
     refusing: Mutex<BTreeMap<NodeId, Instant>>,
     /// The relays of this node, if it is outbound-only.
@@ -92,6 +95,7 @@ impl Relays {
         });
         Self {
             detours: watch::Sender::default(),
+            causes: Mutex::default(),
             refusing: Mutex::default(),
             homes: watch::Sender::default(),
             undialable: AtomicBool::new(false),
@@ -105,6 +109,11 @@ impl Relays {
     /// The members that are reached through a relay although they are not outbound-only, with that relay.
     pub fn detours(&self) -> watch::Receiver<BTreeMap<NodeId, NodeId>> {
         self.detours.subscribe()
+    }
+
+    /// Why the detour to `node` began.
+    pub fn detour_cause(&self, node: &NodeId) -> DetourCause {
+        lock(&self.causes).get(node).copied().unwrap_or(DetourCause::NoConnection)
     }
 
     /// The relays that this node is connected to, if it is outbound-only.

@@ -4,18 +4,22 @@ use super::{
     Data, TUNNEL_TO, Tunnel, lock,
     tunnel::{self, holding, pipe},
 };
-use crate::{DialError, PeerConnection, PeerPool, Place, Slot, dial};
+use crate::{DialError, Paths, PeerConnection, PeerPool, Place, Slot, dial};
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use p2p_core::{
     NodeId,
     gossip::View,
     relay::{self, DirectPath, OUTBOUND_ONLY},
 };
+use p2p_proto::v1::{EchoRequest, system_service_client::SystemServiceClient};
 use prometheus_client::metrics::{family::Family, gauge::Gauge};
 use std::{
     io,
     pin::pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 use tokio::{
@@ -27,10 +31,35 @@ use tonic::{Code, Status};
 /// How long TCP has before relays are tried beside it: two round trips around the world. The kernel of a busy host connects,
 /// too, so load alone starts no relay.
 const HEAD_START: Duration = Duration::from_millis(600);
+/// How much longer TLS has, once TCP has connected. A busy host needs time for it, and a relay would not help there.
+const HANDSHAKE_HEAD_START: Duration = Duration::from_secs(2);
+/// The size of the message that proves a path, in bytes: more than a jumbo frame.
+const PROOF_BYTES: usize = 10_000;
 /// How long a relay has before the next is tried beside it.
 const STAGGER: Duration = Duration::from_millis(300);
 /// A member that refuses connections for so long, and is still alive, is behind a firewall. Before, it has probably stopped.
 const REFUSING: Duration = Duration::from_secs(1);
+
+/// Why a member that could be dialled is reached through a relay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DetourCause {
+    /// TCP does not connect.
+    #[error("no direct connection")]
+    NoConnection,
+    /// It does, but nothing more gets through.
+    #[error(
+        "TCP connects, but TLS or larger packets get no response; is the MTU too large, or does a firewall inspect TLS?"
+    )]
+    Stalled,
+}
+
+/// Sends a large message each way. Probes, and even a resumed handshake, fit through a path that drops full packets.
+async fn prove_path(connection: PeerConnection) -> PeerConnection {
+    let request = EchoRequest { message: "x".repeat(PROOF_BYTES) };
+    // An error is a response, too, or the end of the connection, which its first user will see.
+    drop(SystemServiceClient::new(connection.channel()).echo(request).await);
+    connection
+}
 
 /// Counts a connection through a relay, until this is dropped.
 struct Counted(Family<[(&'static str, String); 1], Gauge>, [(&'static str, String); 1]);
@@ -48,37 +77,50 @@ impl PeerPool {
     pub(crate) fn reach<'a>(
         self: &'a Arc<Self>,
         place: &'a Place,
-        may_relay: bool,
+        paths: Paths,
     ) -> BoxFuture<'a, Result<PeerConnection, DialError>> {
         async move {
             let (node, address) = (&place.0, place.1);
             if address == OUTBOUND_ONLY {
                 return self.relayed(place).await;
             }
+            let may_relay = paths == Paths::Any;
             let is_detoured = may_relay && self.relays.detours.borrow().contains_key(node);
+            let connected = AtomicBool::new(false);
             let relayed = async {
-                sleep(if is_detoured { Duration::ZERO } else { HEAD_START }).await;
+                if !is_detoured {
+                    sleep(HEAD_START).await;
+                    if connected.load(Relaxed) {
+                        sleep(HANDSHAKE_HEAD_START).await;
+                    }
+                }
                 self.relayed(place).await
             };
             let direct = async {
                 sleep(if is_detoured { HEAD_START } else { Duration::ZERO }).await;
-                dial::connect(address).await
+                let tcp = dial::connect(address).await?;
+                connected.store(true, Relaxed);
+                lock(&self.relays.refusing).remove(node);
+                let connection = self.handshake(address, tcp).await?;
+                let in_doubt = is_detoured || self.unreachable.borrow().contains(node);
+                Ok(if in_doubt { prove_path(connection).await } else { connection })
             };
-            let tcp = tokio::select! {
+            let relayed = tokio::select! {
                 biased;
-                tcp = direct => tcp,
-                Ok(relayed) = relayed, if may_relay => return Ok(relayed),
+                direct = direct => match direct {
+                    Err(error) if may_relay && !connected.load(Relaxed) && self.is_cut_off(node, &error) => {
+                        self.relayed(place).await.or(Err(error))?
+                    }
+                    direct => return direct,
+                },
+                Ok(relayed) = relayed, if may_relay => relayed,
             };
-            match tcp {
-                Ok(tcp) => {
-                    lock(&self.relays.refusing).remove(node);
-                    self.handshake(address, tcp).await
-                }
-                Err(error) if may_relay && self.is_cut_off(node, &error) => {
-                    self.relayed(place).await.or(Err(error))
-                }
-                Err(error) => Err(error),
+            if !is_detoured {
+                let cause =
+                    if connected.load(Relaxed) { DetourCause::Stalled } else { DetourCause::NoConnection };
+                lock(&self.relays.causes).insert(node.clone(), cause);
             }
+            Ok(relayed)
         }
         .boxed()
     }
@@ -152,7 +194,7 @@ impl PeerPool {
         let address = address.filter(|address| *address != OUTBOUND_ONLY);
         let address = address.ok_or_else(|| Status::unavailable("it has no address"))?;
         let connection = self
-            .get_by(node, address, false)
+            .get_by(node, address, Paths::Direct)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         if connection.via().is_some() {
@@ -171,13 +213,15 @@ impl PeerPool {
             before.as_ref() != Some(relay)
         });
         if before.is_none() {
-            p2p_runtime::warn!(peer.id = %node, via = %relay, "no direct connection to the peer; using a relay");
+            let cause = self.relays.detour_cause(node);
+            p2p_runtime::warn!(peer.id = %node, via = %relay, %cause, "no direct connection to the peer; using a relay");
             tokio::spawn(self.clone().return_to_direct((node.clone(), connection.address)));
         }
     }
 
     async fn return_to_direct(self: Arc<Self>, place: Place) {
-        let is_relayed = |other: &Place, slot: &Slot| *other == place && slot.via().is_some();
+        let is_relayed =
+            |other: &Place, slot: &Slot| *other == place && slot.has(|open| open.via().is_some());
         let probe = async {
             let mut path = DirectPath::default();
             // Without a connection, the next dial finds out.
@@ -186,8 +230,10 @@ impl PeerPool {
                 if !self.slots().iter().any(|((other, _), slot)| is_relayed(other, slot)) {
                     return;
                 }
-                let dial =
-                    async { self.handshake(place.1, dial::connect(place.1).await?).await?.expect(&place.0) };
+                let dial = async {
+                    let connection = self.handshake(place.1, dial::connect(place.1).await?).await?;
+                    prove_path(connection).await.expect(&place.0)
+                };
                 if path.probed(matches!(timeout(DirectPath::PROBE_PAUSE, dial).await, Ok(Ok(_)))) {
                     p2p_runtime::info!(peer.id = %place.0, "the direct connection to the peer works again");
                     return;
@@ -211,14 +257,17 @@ impl PeerPool {
     pub(crate) fn follow_relays(&self, view: &View) {
         lock(&self.relays.refusing)
             .retain(|node, _| view.members.get(node).is_some_and(|member| member.may_serve()));
+        lock(&self.relays.causes).retain(|node, _| view.members.contains_key(node));
         self.retire(|_, slot| {
-            let Some(relay) = slot.via() else { return false };
-            let relay = view.members.get(&relay);
+            let Some(connection) = slot.all().into_iter().find(|open| open.via().is_some()) else {
+                return false;
+            };
+            let relay = connection.via().and_then(|relay| view.members.get(relay));
             if relay.is_some_and(|relay| relay.may_serve()) {
                 return false;
             }
             let is_leaving = relay.is_some_and(|relay| relay.records.node.leaving && !relay.evicted);
-            if let Some(connection) = slot.connection().as_ref().filter(|_| !is_leaving) {
+            if !is_leaving {
                 connection.liveness().closed.cancel();
             }
             true

@@ -3,8 +3,9 @@
 use crate::PeerConnection;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::BoxStream};
-use http::{HeaderName, Uri};
+use http::HeaderName;
 use p2p_proto::v1::{TunnelData, relay_service_client::RelayServiceClient};
+use p2p_transport::connection::Connection;
 use std::{
     future::ready,
     io,
@@ -64,15 +65,8 @@ pub(super) fn holding(data: Data, guard: impl Send + 'static) -> Data {
     .boxed()
 }
 
-pub(super) fn client(
-    connection: &PeerConnection,
-) -> RelayServiceClient<p2p_client::status::Tolerant<PeerConnection>> {
-    let origin = Uri::builder().scheme("https").authority(connection.address.to_string()).path_and_query("/");
-    let client = RelayServiceClient::with_origin(
-        p2p_client::status::Tolerant(connection.clone()),
-        origin.build().unwrap_or_default(),
-    );
-    client.max_decoding_message_size(DATA_MAX + 16)
+pub(super) fn client(connection: &PeerConnection) -> RelayServiceClient<Connection> {
+    RelayServiceClient::new(connection.channel()).max_decoding_message_size(DATA_MAX + 16)
 }
 
 /// Hides the lifetime of [`Data`], with which rustc cannot prove that a tonic call is `Send`.

@@ -1,14 +1,16 @@
 //! The life cycle of one stream: a hello each way, frames both ways, and its end.
 
 use super::{Serving, StreamMetrics, guest::Guest, shared::Shared};
-use crate::{PeerConnection, liveness::Liveness};
+use crate::PeerConnection;
 use p2p_auth::auth::Connection;
-use p2p_client::status::Tolerant;
-use p2p_client::stream::{FRAME_MAX, Outflow, Queue, queue};
 use p2p_core::calls::{CALLS_MAX, Violation};
 use p2p_identity::{UnixTime, schedule};
 use p2p_proto::v1::{PeerFrame, PeerHello, peer_frame::Kind, peer_service_client::PeerServiceClient};
 use p2p_runtime::shutdown::Phase;
+use p2p_transport::{
+    liveness::Liveness,
+    stream::{Asking, FRAME_MAX, LARGE_CREDIT, Outflow, Queue, queue},
+};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tonic::{Code, Status, Streaming};
 
@@ -76,7 +78,7 @@ pub(super) struct Opened {
 pub(super) fn greeting(serving: &Serving) -> (Queue, Outflow) {
     let (queue, flow) = queue();
     let address = serving.address.to_string();
-    let hello = PeerHello { address, calls_max: CALLS_MAX, features: Vec::new() };
+    let hello = PeerHello { address, calls_max: CALLS_MAX, features: vec![LARGE_CREDIT.to_owned()] };
     queue.send(0, Kind::Hello(hello), None);
     (queue, flow)
 }
@@ -88,11 +90,7 @@ pub(super) async fn open(
     metrics: &Arc<StreamMetrics>,
 ) -> Result<Opened, Fault> {
     let (queue, flow) = greeting(serving);
-    let origin =
-        http::Uri::builder().scheme("https").authority(connection.address.to_string()).path_and_query("/");
-    let origin = origin.build().map_err(|error| Fault::Status(Status::internal(error.to_string())))?;
-    let client = PeerServiceClient::with_origin(Tolerant(connection.clone()), origin);
-    let mut client = client.max_decoding_message_size(FRAME_MAX);
+    let mut client = PeerServiceClient::new(connection.channel()).max_decoding_message_size(FRAME_MAX);
     let flow = tokio_stream::StreamExt::map_while(flow, Result::ok);
     let answer = tokio::time::timeout(HELLO_TIMEOUT, client.calls(flow)).await;
     let frames = answer.map_err(|_elapsed| Fault::NoHello)?.map_err(Fault::Status)?.into_inner();
@@ -120,7 +118,8 @@ pub(super) async fn greet(
     match first {
         Ok(hello) => {
             let from = (serving.service.clone(), serving.is_unary.clone(), connection);
-            let shared = Shared::new(peer, hello.calls_max, queue, from, guest, dialled, metrics.clone());
+            let asking = Asking::new(peer, hello.calls_max, queue).with_features(&hello.features);
+            let shared = Shared::new(asking, from, guest, dialled, metrics.clone());
             Ok(Opened { shared, address: hello.address, frames })
         }
         Err(fault) => {

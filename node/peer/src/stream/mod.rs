@@ -13,11 +13,11 @@
 //! | `guest` | additional rules for clients' streams |
 //! | `metrics` | metrics |
 //!
-//! The caller's half is `p2p_client::stream`, which clients use as well: they open their own streams to their entry node
+//! The caller's half is `p2p_transport::stream`, which clients use as well: they open their own streams to their entry node
 //! ([`Opener::Client`]). The rules of calls and credit are in `p2p_core::calls`.
 //!
 //! **Limits**: calls in flight each way (1,024), bytes waiting to be sent (1 MiB), bytes of an answer that its caller has not
-//! taken (64 KiB), streams opened by one node (`ACCEPTED_PER_NODE`). The reader never waits for a call: what it hands on is bounded
+//! taken (its credit), streams opened by one node (`ACCEPTED_PER_NODE`). The reader never waits for a call: what it hands on is bounded
 //! by credit.
 //!
 //! **Closing**: a side that drains, drops the connection, reaches the end of a certificate or learns that the peer has restarted
@@ -34,7 +34,7 @@ mod tests;
 
 pub use guest::IsUnary;
 pub use metrics::Way;
-pub use p2p_client::stream::{FRAME_MAX, Outflow, Unanswered};
+pub use p2p_transport::stream::{FRAME_MAX, Outflow, Unanswered};
 pub use shared::Shared;
 
 use super::PeerConnection;
@@ -43,10 +43,10 @@ use guest::Guest;
 use http::{Request, Response};
 use metrics::StreamMetrics;
 use p2p_auth::auth::Connection;
-use p2p_client::stream::lock;
 use p2p_core::{NodeId, gossip::View};
 use p2p_proto::v1::PeerFrame;
 use p2p_runtime::{lane::Lane, shutdown::ShutdownWatch, telemetry::Metrics};
+use p2p_transport::lock;
 use std::{
     collections::HashMap,
     fmt,
@@ -69,10 +69,10 @@ pub type Service =
     Arc<dyn Fn(Arc<Connection>, Box<Request<Body>>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
 /// An open stream to a node.
-pub type PeerStream = p2p_client::stream::PeerStream<Shared>;
+pub type PeerStream = p2p_transport::stream::PeerStream<Shared>;
 
 fn stream_of(shared: &Arc<Shared>) -> PeerStream {
-    p2p_client::stream::PeerStream(shared.clone())
+    p2p_transport::stream::PeerStream(shared.clone())
 }
 
 /// The peer that opened a stream to this node.

@@ -5,10 +5,10 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Request, Response, StatusCode, uri::PathAndQuery};
 use http_body_util::BodyExt as _;
-use p2p_client::stream::{ANSWER_HEADERS_MAX, lock, pack as pack_within, room};
 use p2p_core::calls::{CHUNK_MAX, Violation, Window};
 use p2p_proto::v1::{PeerAnswer, peer_frame::Kind};
 use p2p_runtime::error::{Fault, Reason};
+use p2p_transport::stream::{ANSWER_HEADERS_MAX, lock, pack as pack_within, room};
 use std::{
     sync::{Arc, Mutex},
     time::{Duration, Instant},

@@ -6,12 +6,12 @@ use super::{
     metrics::Way,
     serve::{self, Serving},
 };
-use crate::liveness::Liveness;
 use p2p_auth::auth::Connection;
-use p2p_client::stream::{Asking, Carrier, Excess, Queue, lock, request};
 use p2p_core::calls::{CALLS_MAX, Served, Violation};
 use p2p_proto::v1::{PeerCall, PeerFrame, PeerRefusal, PeerRefusalReason, peer_frame::Kind};
 use p2p_runtime::lane::Lane;
+use p2p_transport::liveness::Liveness;
+use p2p_transport::stream::{Asking, Carrier, Excess, lock, request};
 use std::{
     fmt,
     sync::{
@@ -72,9 +72,7 @@ impl Carrier for Shared {
 
 impl Shared {
     pub(super) fn new(
-        peer: &str,
-        calls_max: u32,
-        queue: Queue,
+        asking: Asking,
         (service, is_unary, connection): (Service, IsUnary, Arc<Connection>),
         guest: Option<Guest>,
         dialled: Option<Arc<Liveness>>,
@@ -82,7 +80,7 @@ impl Shared {
     ) -> Arc<Self> {
         metrics.open.inc();
         Arc::new(Self {
-            asking: Asking::new(peer, calls_max, queue),
+            asking,
             served: Mutex::new(Served::new(CALLS_MAX as usize)),
             refusals: Arc::new(Semaphore::new(CALLS_MAX as usize)),
             closing: AtomicBool::new(false),

@@ -3,8 +3,9 @@
 use super::process::{Process, Timeouts};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use http_body::Body as HttpBody;
+use http_body_util::BodyExt as _;
 use p2p_config::Labels;
 use p2p_core::{
     ServiceName,
@@ -13,6 +14,7 @@ use p2p_core::{
 };
 use p2p_proto::v1::{Coverage, ServiceInstance, ServiceMethod, ServiceRecord, ServiceState};
 use p2p_runtime::error::Fault;
+use p2p_runtime::error::{IDLE, LOST, UNPROCESSED};
 use p2p_schema::{Schema, SchemaError};
 use std::{collections::BTreeMap, convert::Infallible, fmt, sync::Arc};
 use tonic::{body::Body, server::NamedService};
@@ -97,11 +99,12 @@ impl LocalService {
         if methods.len() > MAX_METHODS {
             return Err(ServiceError::Methods(name, methods.len()));
         }
+        let is_built_in = name.is_reserved();
         let handler: Handler = Arc::new(move |request| {
             let answer = service.clone().oneshot(*request);
-            Box::pin(answer.map(|answer| {
+            Box::pin(answer.map(move |answer| {
                 let Ok(response) = answer;
-                Ok(response.map(Body::new))
+                Ok(if is_built_in { response.map(Body::new) } else { without_node_marks(response) })
             }))
         });
         Ok(Self {
@@ -197,4 +200,26 @@ impl fmt::Debug for LocalService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LocalService").field("name", &self.name).finish_non_exhaustive()
     }
+}
+
+/// A service may return the status of a call of its own. What a node said about that call, above all that it was not processed,
+/// must not pass for this one.
+fn without_node_marks<B>(mut response: Response<B>) -> Response<Body>
+where
+    B: http_body::Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+{
+    fn unmark(headers: &mut HeaderMap) {
+        for mark in [UNPROCESSED, LOST, IDLE] {
+            headers.remove(mark);
+        }
+    }
+    unmark(response.headers_mut());
+    response.map(|body| {
+        Body::new(body.map_frame(|mut frame| {
+            if let Some(trailers) = frame.trailers_mut() {
+                unmark(trailers);
+            }
+            frame
+        }))
+    })
 }

@@ -7,10 +7,10 @@ use super::{
 use crate::registry::Endpoint;
 use bytes::Bytes;
 use http::{HeaderMap, Response};
-use p2p_client::is_reset_here;
 use p2p_core::balancer::{Outcome, RetryReason};
 use p2p_peer::PeerConnection;
 use p2p_runtime::error::{IDLE, LOST, UNPROCESSED};
+use p2p_transport::replay::is_reset_here;
 use std::{sync::Arc, time::Instant};
 use tonic::{Code, Status, body::Body};
 

@@ -5,8 +5,8 @@ use super::outcome::retry_reason;
 use http::{Response, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
-use p2p_client::resumed::Resumed;
 use p2p_core::calls::cost;
+use p2p_transport::resumed::Resumed;
 use std::collections::VecDeque;
 use tonic::body::Body;
 

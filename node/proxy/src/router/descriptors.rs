@@ -3,7 +3,6 @@
 use super::{Router, within};
 use crate::registry::{Endpoint, Method};
 use bytes::Bytes;
-use p2p_client::status::Tolerant;
 use p2p_core::balancer::Condition;
 use p2p_proto::v1::{GetDescriptorsRequest, registry_service_client::RegistryServiceClient};
 use p2p_runtime::error::{Fault, Reason};
@@ -123,7 +122,7 @@ impl Router {
             ..GetDescriptorsRequest::default()
         });
         request.metadata_mut().insert("p2p-hop", tonic::metadata::MetadataValue::from_static("1"));
-        let answer = RegistryServiceClient::with_origin(Tolerant(connection), origin(provider))
+        let answer = RegistryServiceClient::new(connection.channel())
             .max_decoding_message_size(MAX_DESCRIPTOR_BYTES)
             .get_descriptors(request)
             .await?;
@@ -133,13 +132,4 @@ impl Router {
 
 fn unusable(service: &str, why: &str) -> Fault {
     Fault::new(Reason::ProviderGarbled, format!("the descriptors of {service} cannot be used: {why}"))
-}
-
-fn origin(provider: &Endpoint) -> http::Uri {
-    http::Uri::builder()
-        .scheme("https")
-        .authority(provider.address.to_string())
-        .path_and_query("/")
-        .build()
-        .unwrap_or_default()
 }

@@ -55,10 +55,10 @@ mod unary;
 use deadline::timed_out;
 use generic::Generic;
 use metrics::RouterMetrics;
-use p2p_client::head::{self, HEAD_MAX};
+use p2p_transport::head::{self, HEAD_MAX};
 use retry::{Call, Endpoints};
 
-pub(crate) use {outcome::AttemptError, transport::OutboundRequest};
+pub(crate) use outcome::AttemptError;
 
 pub use deadline::{GRPC_TIMEOUT, grpc_timeout, timeout_header};
 #[doc(hidden)]
@@ -273,7 +273,7 @@ pub fn oversized(headers: &HeaderMap) -> Option<Fault> {
         return Some(Fault::new(Reason::HeadersTooLarge, text));
     }
     headers.get(tonic::Status::GRPC_STATUS).filter(|code| code.as_bytes() == b"11")?;
-    let status = p2p_client::status::read(headers)?;
+    let status = p2p_transport::status::read(headers)?;
     let too_large = status.message().contains("message length too large");
     too_large.then(|| Fault::new(Reason::TooLarge, status.message()))
 }

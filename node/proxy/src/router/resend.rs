@@ -1,9 +1,8 @@
 //! The request of a call, for each of its attempts. Each gets its own headers: a node gets the caller's token, a process must not.
 
-use super::transport::OutboundRequest;
 use bytes::Bytes;
 use http::{HeaderName, Request};
-use p2p_client::{outgoing::Outgoing, stream::Packed};
+use p2p_transport::{connection::OutboundRequest, outgoing::Outgoing, stream::Packed};
 
 /// The number of previous attempts that a provider may have processed (gRFC A6).
 const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");

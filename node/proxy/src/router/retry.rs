@@ -17,13 +17,13 @@ use crate::{endpoint::Endpoint, registry::Method};
 use futures_util::FutureExt as _;
 use http::{Request, Response};
 use p2p_auth::auth::Caller;
-use p2p_client::outgoing::{Ahead, Outgoing};
 use p2p_core::{
     NodeId,
     balancer::{ATTEMPTS_MAX, Attempts, Candidate, Condition, Gate, Progress, RetryReason, Tiers},
     method::StreamingKind,
 };
 use p2p_runtime::error::Fault;
+use p2p_transport::outgoing::{Ahead, Outgoing};
 use std::{
     future::{pending, poll_fn},
     sync::{Arc, OnceLock},

@@ -9,47 +9,23 @@ use super::{
     timeout_header,
 };
 use crate::endpoint::{Endpoint, Transport};
-use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, Response, header};
-use http_body_util::Full;
+use http::{HeaderMap, HeaderValue, Response, header};
 use p2p_auth::auth::SERVED_BY;
-use p2p_client::{is_unprocessed, stream::Packed};
 use p2p_core::{NodeId, balancer::RetryReason, method::StreamingKind};
-use p2p_peer::{
-    SendError, StreamUnanswered, Way, error_chain,
-    liveness::{Liveness, Waiting},
-};
+use p2p_peer::{StreamUnanswered, Way};
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::trace::Span,
 };
+use p2p_transport::{
+    connection::OutboundRequest,
+    error_chain,
+    liveness::{Liveness, Waiting},
+    replay::is_refusal,
+    stream::Packed,
+};
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::body::Body;
-
-/// The request of one attempt.
-#[derive(Debug)]
-pub(crate) enum OutboundRequest {
-    /// Small, and read to its end.
-    Complete(Box<Request<Bytes>>),
-    /// Passed on as it arrives.
-    Streaming(Box<Request<Body>>),
-}
-
-impl OutboundRequest {
-    pub(crate) fn headers_mut(&mut self) -> &mut HeaderMap {
-        match self {
-            Self::Complete(request) => request.headers_mut(),
-            Self::Streaming(request) => request.headers_mut(),
-        }
-    }
-
-    fn into_streaming(self) -> Box<Request<Body>> {
-        match self {
-            Self::Complete(request) => Box::new(request.map(|bytes| Body::new(Full::new(bytes)))),
-            Self::Streaming(request) => request,
-        }
-    }
-}
 
 /// The connection that has taken an attempt's request. While there is none, the attempt can be cancelled without a trace.
 #[derive(Debug, Default)]
@@ -156,20 +132,20 @@ impl Call<'_> {
             (None, request) => request,
         };
         // Boxed, so that the futures of calls that the stream takes stay small.
-        Box::pin(self.pass_through(endpoint, request.into_streaming(), attempt, sent)).await
+        Box::pin(self.pass_through(endpoint, request, attempt, sent)).await
     }
 
     async fn pass_through(
         &self,
         endpoint: &Endpoint,
-        mut request: Box<Request<Body>>,
+        mut request: OutboundRequest,
         mut attempt: Attempt,
         sent: &SentOver,
     ) -> Outcome {
         let (pool, node) = (&self.router.pool, &endpoint.node);
         let unprocessed =
             |reason, text| AttemptError::new(reason, Fault::new(Reason::ProviderUnreachable, text));
-        let mut connection = match pool.connection_for_call(node, endpoint.address).await {
+        let connection = match pool.connection_for_call(node, endpoint.address).await {
             Ok(connection) => connection,
             Err(error) => {
                 return attempt
@@ -178,20 +154,23 @@ impl Call<'_> {
         };
         pool.streams().sent(Way::Passthrough);
         self.commit(request.headers_mut(), connection.liveness(), sent);
-        let response = match connection.send(request).await {
-            Ok(response) => Ok(name_server(response, node)),
-            Err(SendError::Unsent(_)) => Err(unprocessed(
-                RetryReason::Closed,
-                format!("the connection to node {node} closed before the call was sent"),
-            )),
-            Err(SendError::Broken(error)) if is_unprocessed(&error) => Err(unprocessed(
-                RetryReason::Closed,
-                format!("node {node} is stopping and has not processed the call"),
-            )),
-            Err(SendError::Broken(error)) => {
-                attempt.broke(&error);
-                return Err(lost(node, &error));
+        let closed = |text| Err(unprocessed(RetryReason::Closed, text));
+        let response = match connection.as_ref().send(request) {
+            Err(_) => {
+                // It may have run out of stream ids, which nothing else would notice.
+                pool.discard(&connection);
+                closed(format!("the connection to node {node} closed before the call was sent"))
             }
+            Ok(response) => match response.await {
+                Ok(response) => Ok(name_server(response, node)),
+                Err(error) if is_refusal(&error) => {
+                    closed(format!("node {node} is stopping and has not processed the call"))
+                }
+                Err(error) => {
+                    attempt.broke(&error);
+                    return Err(lost(node, &error));
+                }
+            },
         };
         attempt.hold(connection);
         attempt.track(response)

@@ -14,13 +14,13 @@ use p2p_auth::{
     audit::Note,
     auth::{CALL_ID, Caller, TARGET_NODE},
 };
-use p2p_client::status;
 use p2p_core::{MethodPath, NodeId, method::StreamingKind};
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::trace::TraceHeaders,
 };
 use p2p_schema::{decode_json, encode_json};
+use p2p_transport::status;
 use prost_reflect::MethodDescriptor;
 use std::sync::Arc;
 use tokio::time::Instant;

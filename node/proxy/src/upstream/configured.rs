@@ -2,7 +2,7 @@
 
 use super::{
     Definition, Settings, UpstreamId,
-    channel::Channel,
+    channel::{self, Channel},
     health,
     hosted::{Hosted, Upstreams, offer},
     learn::{Learned, learn},
@@ -86,7 +86,7 @@ impl Upstreams {
     /// serving. If it is not, its predecessor goes all the same: the old methods must not be provided in its name.
     async fn run(self: &Arc<Self>, id: UpstreamId, wanted: Wanted) {
         let Wanted { settings, registered, asked } = wanted;
-        let channel = match Channel::new(&settings) {
+        let channel = match channel::open(&settings) {
             Ok(channel) => channel,
             Err(problem) => {
                 self.remove(&id);

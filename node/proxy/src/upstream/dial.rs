@@ -1,20 +1,20 @@
 //! Connecting to a process: DNS, TCP or a Unix socket, TLS, and the start of HTTP/2.
 
-use super::{Settings, connection::Connection, problem::Problem};
-use p2p_client::staggered::connect;
-use p2p_config::{SeedAddress, SeedHost, UpstreamAddress};
+use super::{Settings, preface::Looking, problem::Problem};
+use http::uri::Scheme;
+use p2p_config::{SeedHost, UpstreamAddress};
+use p2p_transport::{
+    connect::{Host, HostError},
+    connection::Connection,
+    error_chain,
+    settings::Outbound,
+};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use std::{
-    io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, path::Path, sync::Arc, time::Duration};
 use tokio::{
-    net::{TcpStream, UnixStream, lookup_host},
-    sync::Notify,
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, UnixStream},
 };
 use tokio_rustls::TlsConnector;
 
@@ -76,23 +76,28 @@ impl DialError {
 pub(super) struct Dialler {
     /// The URL at which it listens.
     pub(super) url: UpstreamAddress,
+    host: Host,
     tls: Option<Arc<ClientConfig>>,
 }
 
 impl Dialler {
     pub(super) fn new(settings: &Settings) -> Result<Self, Problem> {
-        Ok(Self { url: settings.address.clone(), tls: settings.tls()? })
+        Ok(Self::at(settings.address.clone(), settings.tls()?))
     }
 
-    /// Opens a connection. It notifies `freed` of each stream that becomes free.
-    pub(super) async fn dial(&self, freed: &Arc<Notify>) -> Result<Connection, DialError> {
-        self.in_time(self.open(freed)).await
+    fn at(url: UpstreamAddress, tls: Option<Arc<ClientConfig>>) -> Self {
+        Self { host: Host::new(authority(&url)), url, tls }
+    }
+
+    /// Opens a connection.
+    pub(super) async fn dial(&self) -> Result<Connection, DialError> {
+        self.in_time(self.open()).await
     }
 
     /// Tests whether the process accepts connections, by opening and closing one.
     pub(super) async fn knock(&self) -> Result<(), DialError> {
         match &self.url {
-            UpstreamAddress::Tcp(url) => self.in_time(self.connect(&url.address)).await.map(drop),
+            UpstreamAddress::Tcp(_) => self.in_time(self.connect()).await.map(drop),
             UpstreamAddress::Unix(path) => self.in_time(self.connect_unix(path)).await.map(drop),
         }
     }
@@ -102,21 +107,11 @@ impl Dialler {
         tokio::time::timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(timeout)
     }
 
-    async fn addresses(address: &SeedAddress) -> io::Result<Vec<SocketAddr>> {
-        let port = address.port;
-        Ok(match &address.host {
-            // Never resolved by DNS, so that it always means a process on this host.
-            SeedHost::Name(name) if name == "localhost" => {
-                vec![(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()]
-            }
-            SeedHost::Name(name) => lookup_host((name.as_str(), port)).await?.collect(),
-            SeedHost::Ip(ip) => vec![(*ip, port).into()],
+    async fn connect(&self) -> Result<TcpStream, DialError> {
+        self.host.connect(TcpStream::connect).await.map_err(|error| match error {
+            HostError::Unresolved(_) => DialError::Name(self.url.clone()),
+            HostError::Connect(error) => self.failed(error),
         })
-    }
-
-    async fn connect(&self, address: &SeedAddress) -> Result<TcpStream, DialError> {
-        let addresses = Self::addresses(address).await.map_err(|_error| DialError::Name(self.url.clone()))?;
-        connect(&addresses[..]).await.map_err(|error| self.failed(error))
     }
 
     async fn connect_unix(&self, path: &Path) -> Result<UnixStream, DialError> {
@@ -135,18 +130,15 @@ impl Dialler {
         }
     }
 
-    async fn open(&self, freed: &Arc<Notify>) -> Result<Connection, DialError> {
+    async fn open(&self) -> Result<Connection, DialError> {
         let address = match &self.url {
             UpstreamAddress::Tcp(url) => &url.address,
             UpstreamAddress::Unix(path) => {
-                return Connection::open(&self.url, self.connect_unix(path).await?, freed).await;
+                return self.handshake(self.connect_unix(path).await?).await;
             }
         };
-        let tcp = self.connect(address).await?;
-        if let Err(error) = tcp.set_nodelay(true) {
-            return Err(DialError::Network { url: self.url.clone(), error });
-        }
-        let Some(config) = &self.tls else { return Connection::open(&self.url, tcp, freed).await };
+        let tcp = self.connect().await?;
+        let Some(config) = &self.tls else { return self.handshake(tcp).await };
         let tls_error = |why: String| DialError::Tls { url: self.url.clone(), why };
         let name = match &address.host {
             SeedHost::Ip(ip) => ServerName::IpAddress((*ip).into()),
@@ -161,13 +153,39 @@ impl Dialler {
         if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
             return Err(tls_error("the process does not speak HTTP/2 (no ALPN h2)".to_owned()));
         }
-        Connection::open(&self.url, tls, freed).await
+        self.handshake(tls).await
+    }
+
+    /// Starts HTTP/2, and waits until the process responds: the kernel completes TCP connections even if the process does not
+    /// accept them.
+    async fn handshake<S>(&self, stream: S) -> Result<Connection, DialError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let invalid = |why: &str| self.failed(io::Error::new(io::ErrorKind::InvalidData, why));
+        let scheme = if self.url.is_tls() { Scheme::HTTPS } else { Scheme::HTTP };
+        let authority =
+            authority(&self.url).parse().map_err(|_| invalid("the address is not a valid authority"))?;
+        let (stream, protocol) = Looking::at(stream);
+        let opened = Connection::open(stream, Outbound::Upstream, (scheme, authority), Arc::default()).await;
+        let connection = opened.map_err(|error| invalid(&error_chain(&error)))?;
+        protocol.await.unwrap_or(Err("it closes the connection at once")).map_err(invalid)?;
+        Ok(connection)
+    }
+}
+
+fn authority(url: &UpstreamAddress) -> String {
+    match url {
+        UpstreamAddress::Tcp(url) => url.address.to_string(),
+        // As gRPC's own clients do.
+        UpstreamAddress::Unix(_) => "localhost".to_owned(),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::net::Ipv6Addr;
     use tokio::net::{TcpListener, TcpSocket};
 
     #[tokio::test]
@@ -186,6 +204,6 @@ mod tests {
             return p2p_testkit::skip("no IPv6 on loopback");
         };
         let url = format!("http://localhost:{}", address.port()).parse().expect("a URL");
-        Dialler { url, tls: None }.knock().await.expect("somebody accepts");
+        Dialler::at(url, None).knock().await.expect("somebody accepts");
     }
 }

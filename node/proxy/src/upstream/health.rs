@@ -18,12 +18,12 @@ const ANSWER_MAX: usize = 4096;
 pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Problem> {
     if matches!(settings.health, HealthCheck::Grpc | HealthCheck::Auto) {
         // Dials first: a dial has its own timeout, and a more precise error than a missing answer.
-        channel.get().await?;
+        channel.get(()).await?;
     }
     let asked = async {
         match settings.health {
             HealthCheck::None => Ok(()),
-            HealthCheck::Tcp => Ok(channel.knock().await?),
+            HealthCheck::Tcp => Ok(channel.connector().knock().await?),
             HealthCheck::Grpc => ask(name, channel).await.unwrap_or_else(|status| Err(refused(&status))),
             HealthCheck::Auto => ask(name, channel).await.unwrap_or_else(|status| {
                 // The process has responded. It has no health service, no status in it, or shows that only to its own users.
@@ -61,7 +61,7 @@ fn refused(status: &tonic::Status) -> Problem {
 }
 
 async fn ask_for(service: &str, channel: &Channel) -> Result<Result<(), Problem>, tonic::Status> {
-    let connection = match channel.get().await {
+    let connection = match channel.get(()).await {
         Ok(connection) => connection,
         Err(error) => return Ok(Err(error.into())),
     };

@@ -89,7 +89,7 @@ impl Hosted {
     /// Whether only timeouts speak against the process. They may mean that it is busy, so it remains a last resort.
     fn is_unresponsive(&self) -> bool {
         let timed_out = match &self.problem {
-            None => *self.upstream.channel.silence().borrow() > 0,
+            None => *self.upstream.channel.connector().silence().borrow() > 0,
             Some(problem) => matches!(problem, Problem::Timeout(_)),
         };
         timed_out && self.asked == ServiceState::Serving && self.learned.is_some()

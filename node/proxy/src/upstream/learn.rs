@@ -167,7 +167,7 @@ macro_rules! reflection {
 
             impl Conversation {
                 async fn begin(channel: &Channel, first: Ask) -> Result<Self, Problem> {
-                    let connection = channel.get().await?;
+                    let connection = channel.get(()).await?;
                     let (asking, questions) = mpsc::channel(1);
                     let mut client = ServerReflectionClient::new(connection)
                         .accept_compressed(CompressionEncoding::Gzip)

@@ -2,7 +2,7 @@
 //!
 //! The names are kept on disk, so that they are known, and UNAVAILABLE, if the node starts before the process.
 
-use super::{Definition, Settings, channel::Channel, hosted::Upstreams, learn::list, problem::Problem};
+use super::{Definition, Settings, channel, hosted::Upstreams, learn::list, problem::Problem};
 use p2p_core::ServiceName;
 use p2p_runtime::error::Fault;
 use std::{
@@ -27,12 +27,12 @@ impl Upstreams {
     /// Lists the services once for each connection, because another release may answer over a new one.
     async fn follow(self: Arc<Self>, settings: Settings) {
         // The settings were checked when they were loaded.
-        let Ok(channel) = Channel::new(&settings) else { return };
+        let Ok(channel) = channel::open(&settings) else { return };
         let (mut listed_over, mut failure) = (None, None);
         loop {
             let look = async {
                 if settings.descriptors.is_none() {
-                    channel.get().await.map_err(|error| Problem::from(error).to_string())?;
+                    channel.get(()).await.map_err(|error| Problem::from(error).to_string())?;
                 }
                 if listed_over != Some(channel.oldest()) {
                     let names = list(&settings, &channel).await.map_err(|problem| problem.to_string())?;

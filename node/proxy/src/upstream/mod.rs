@@ -4,10 +4,10 @@
 //! |---|---|
 //! | `definition` | an upstream, configured or registered |
 //! | `spec` | the released API, as adapters |
-//! | `channel` `connection` | its pool of HTTP/2 connections; a single connection and its capacity for calls |
+//! | `channel` | its pool of connections, and who is blamed for their silence |
 //! | `dial` | connecting: DNS, TCP, TLS and HTTP/2 |
 //! | `preface` | detection of the protocol by the first bytes received |
-//! | `relay` `body` `status` | a call to the process; its bodies; its status if the process sent none |
+//! | `relay` `status` | a call to the process; its status if the process sent none |
 //! | `learn` `descriptors` | discovery of its methods by reflection or from descriptors; validation of descriptors |
 //! | `health` | health checks |
 //! | `problem` | everything that can be wrong with it, with labels for metrics |
@@ -28,10 +28,8 @@
 //! The node passes bodies on as bytes. Descriptors from an upstream are accepted only within the limits in `descriptors`. If a
 //! process gives invalid answers, its callers get a precise status, and nobody else is affected.
 
-mod body;
 mod channel;
 mod configured;
-mod connection;
 mod definition;
 mod descriptors;
 mod dial;

@@ -3,7 +3,7 @@
 
 use super::{
     Definition, Settings, UpstreamId,
-    channel::Channel,
+    channel::{self, Channel},
     health,
     hosted::{Hosted, Upstreams, offer},
     learn::{Learned, learn, list},
@@ -124,7 +124,7 @@ impl Upstreams {
             Some(name) => vec![name.clone()],
             None => {
                 self.may_dial(settings).map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
-                let listed = async { list(settings, &Channel::new(settings)?).await };
+                let listed = async { list(settings, &channel::open(settings)?).await };
                 listed.await.map_err(|problem| self.refusal(None, settings, &problem))?
             }
         };
@@ -143,12 +143,12 @@ impl Upstreams {
     }
 
     async fn examine(&self, id: &UpstreamId, settings: &Settings) -> Result<Candidate, Problem> {
-        let channel = Channel::new(settings)?;
+        let channel = channel::open(settings)?;
         let works_elsewhere =
             |known: &Hosted| known.problem.is_none() && known.upstream.settings.address != settings.address;
         // A mistyped address must not replace one that works.
         if settings.health != HealthCheck::None && self.services().get(id).is_some_and(works_elsewhere) {
-            channel.get().await?;
+            channel.get(()).await?;
         }
         let learned = learn(&id.name, settings, &channel).await?;
         let problem = health::check(&id.name, settings, &channel).await.err();
@@ -371,7 +371,7 @@ pub(super) mod tests {
 
     /// Hosts [`stock`] as registered by `registered_by`, or as configured.
     fn run(upstreams: &Arc<Upstreams>, registered_by: Option<&str>) -> Arc<Upstream> {
-        let channel = Channel::new(&stock()).unwrap();
+        let channel = channel::open(&stock()).unwrap();
         let upstream =
             Upstream::new(UpstreamId::parse("shop.Stock").unwrap(), stock(), channel, &upstreams.metrics);
         let registered = registered_by.map(|by| (by.to_owned(), None));

@@ -1,4 +1,4 @@
-//! Detection of the protocol by the first bytes received. Without it, hyper would report HTTP/1 as a frame with an invalid size,
+//! Detection of the protocol by the first bytes received. Without it, h2 would report HTTP/1 as a frame with an invalid size,
 //! and regard a connection as open that the process has not accepted.
 
 use p2p_runtime::tap::{Reading, Tap};
@@ -61,7 +61,7 @@ impl Reading for Looking {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Another read means that hyper has processed the previous bytes, so the settings of the process are in effect.
+        // Another read means that h2 has processed the previous bytes, so the settings of the process are in effect.
         if self.seen.len() == FRAME_HEAD {
             self.tell(Ok(()));
         }

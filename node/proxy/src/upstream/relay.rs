@@ -3,26 +3,29 @@
 
 use super::{
     Settings, UpstreamId,
-    body::ResponseBody,
     channel::Channel,
-    connection::StreamPermit,
     metrics::{ServiceMetrics, UpstreamMetrics},
     status,
 };
 use crate::{
     registry::{Handler, Refused},
-    router::{AttemptError, OutboundRequest},
+    router::AttemptError,
 };
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::{Body as HttpBody, Frame};
-use p2p_client::replay::is_refusal;
 use p2p_config::{SeedHost, UpstreamAddress};
 use p2p_core::balancer::RetryReason;
-use p2p_peer::{error_chain, liveness::Liveness};
 use p2p_runtime::{
     error::{Fault, Reason, trailers_of},
     telemetry::trace::Span,
+};
+use p2p_transport::{
+    connection::{OutboundRequest, ResponseBody},
+    error_chain,
+    liveness::Liveness,
+    pool::StreamPermit,
+    replay::is_refusal,
 };
 use std::{
     convert::Infallible,
@@ -113,7 +116,7 @@ impl Upstream {
     pub(crate) async fn connect(self: &Arc<Self>, upload: bool) -> Result<CallPermit, Box<AttemptError>> {
         let busy = |fault| self.refuse("busy", RetryReason::Refused, fault);
         let slot = Slot::take(self).map_err(busy)?;
-        match self.channel.take(upload).await {
+        match self.channel.reserve(upload).await {
             Ok(Some(stream)) => Ok(CallPermit { slot, stream }),
             Ok(None) => {
                 let told = "takes no more concurrent calls over the connections that this node has to it";
@@ -137,7 +140,7 @@ impl Upstream {
 
     fn unreachable(&self, why: &str) -> Fault {
         self.gone.notify_one();
-        p2p_runtime::debug!(service = %self.name(), upstream = %self.channel.url(), why, "upstream not reached");
+        p2p_runtime::debug!(service = %self.name(), upstream = %self.channel.connector().url(), why, "upstream not reached");
         self.fault(Reason::ProviderUnreachable, "cannot be reached now; nothing was sent")
     }
 
@@ -158,7 +161,7 @@ impl Upstream {
         }
         self.gone.notify_one();
         self.metrics.call_failed("lost");
-        p2p_runtime::debug!(service = %self.name(), upstream = %self.channel.url(), why = error_chain(error), "upstream lost");
+        p2p_runtime::debug!(service = %self.name(), upstream = %self.channel.connector().url(), why = error_chain(error), "upstream lost");
         self.fault(Reason::ProviderLost, "failed during the call, which may have been processed")
             .to_status_with(code)
     }
@@ -189,20 +192,16 @@ pub(crate) struct CallPermit {
 
 impl CallPermit {
     pub(crate) fn liveness(&self) -> &Arc<Liveness> {
-        &self.stream.0.liveness
+        self.stream.connection().liveness()
     }
 
     /// Makes the call. Once the process may have seen it, failures are responses: the entry node decides about a retry.
-    pub(crate) async fn send(
-        self,
-        mut request: OutboundRequest,
-    ) -> Result<Response<Relayed>, Box<AttemptError>> {
-        let (upstream, connection) = (&self.slot.0, &self.stream.0);
+    pub(crate) async fn send(self, request: OutboundRequest) -> Result<Response<Relayed>, Box<AttemptError>> {
+        let (upstream, connection) = (&self.slot.0, self.stream.connection());
         let unprocessed = |error: h2::Error| {
-            upstream.channel.forget(connection);
+            upstream.channel.remove(connection);
             upstream.refuse("closed", RetryReason::Closed, upstream.unreachable(&error.to_string()))
         };
-        prepare(request.headers_mut());
         let (mut head, body) = match connection.send(request).map_err(unprocessed)?.await {
             Ok(response) => response.into_parts(),
             Err(error) if is_refusal(&error) => return Err(unprocessed(error)),
@@ -228,30 +227,10 @@ impl CallPermit {
     }
 }
 
-/// Removes what belongs to the previous hop. The router has already set the headers that identify the caller.
-fn prepare(headers: &mut HeaderMap) {
-    remove_matching(headers, |name| {
-        matches!(
-            name,
-            "host"
-                | "connection"
-                | "keep-alive"
-                | "proxy-connection"
-                | "transfer-encoding"
-                | "upgrade"
-                | "content-length"
-        )
-    });
-    headers.insert(header::TE, HeaderValue::from_static("trailers"));
-}
-
 /// Removes headers that only nodes may set, so that an upstream cannot impersonate one.
 fn strip(headers: &mut HeaderMap) {
-    remove_matching(headers, |name| name.starts_with(OURS));
-}
-
-fn remove_matching(headers: &mut HeaderMap, matches: impl Fn(&str) -> bool) {
-    let names: Vec<HeaderName> = headers.keys().filter(|name| matches(name.as_str())).cloned().collect();
+    let names: Vec<HeaderName> =
+        headers.keys().filter(|name| name.as_str().starts_with(OURS)).cloned().collect();
     for name in names {
         headers.remove(name);
     }

@@ -8,7 +8,7 @@ use super::{
     relay::Upstream,
 };
 use futures_util::FutureExt as _;
-use p2p_peer::liveness::beside;
+use p2p_transport::liveness::beside;
 use std::{
     panic::AssertUnwindSafe,
     sync::Arc,
@@ -47,7 +47,7 @@ impl Upstreams {
 
     /// Tells the cluster at once when the process stops or resumes responding.
     async fn publish_silence(&self, upstream: &Upstream) {
-        let mut silence = upstream.channel.silence();
+        let mut silence = upstream.channel.connector().silence();
         silence.mark_changed();
         while silence.changed().await.is_ok() {
             self.show(&mut self.services(), &upstream.id);
@@ -90,7 +90,7 @@ impl Upstreams {
         };
         let Upstream { id, settings, channel, .. } = upstream;
         self.granted(id, settings, registered)?;
-        channel.close_idle();
+        channel.close_spare();
         health::check(&id.name, settings, channel).await?;
         // Another release of the process may answer over a new connection.
         let reflected = settings.reflection && settings.descriptors.is_none();
@@ -168,8 +168,7 @@ async fn asked(upstream: &Upstream) {
 mod tests {
     use super::*;
     use crate::upstream::{
-        Settings, UpstreamId,
-        channel::Channel,
+        Settings, UpstreamId, channel,
         hosted::Hosted,
         orders::tests::{stock, upstreams},
     };
@@ -183,7 +182,7 @@ mod tests {
         let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
         let spec = Settings { address, ..stock() };
-        let channel = Channel::new(&spec).unwrap();
+        let channel = channel::open(&spec).unwrap();
         let upstream =
             Upstream::new(UpstreamId::parse("shop.Stock").unwrap(), spec, channel, &upstreams.metrics);
         // Learned over a connection that no longer exists.

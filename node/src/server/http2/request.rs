@@ -2,9 +2,10 @@
 
 use crate::server::admission::Activity;
 use bytes::Bytes;
-use h2::{Reason, RecvStream};
+use h2::Reason;
 use http::{Request, header::CONTENT_LENGTH};
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use p2p_transport::flow::RecvBody;
 use std::{
     pin::Pin,
     sync::Arc,
@@ -14,7 +15,7 @@ use tonic::{Code, Status, body::Body};
 
 /// If it breaks off, that counts against its connection: the client has cancelled the call, violated HTTP, or is gone.
 pub(super) struct RequestBody {
-    stream: RecvStream,
+    stream: RecvBody,
     /// By `content-length`, which h2 enforces.
     remaining: Option<u64>,
     activity: Activity,
@@ -22,7 +23,7 @@ pub(super) struct RequestBody {
 }
 
 impl RequestBody {
-    pub(super) fn wrap(request: Request<RecvStream>, activity: Activity) -> Box<Request<Body>> {
+    pub(super) fn wrap(request: Request<RecvBody>, activity: Activity) -> Box<Request<Body>> {
         let remaining =
             request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
         let began = activity.now();
@@ -30,15 +31,12 @@ impl RequestBody {
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
-        let Some(data) = ready!(self.stream.poll_data(context)?) else {
-            return Poll::Ready(
-                ready!(self.stream.poll_trailers(context)?).map(|trailers| Ok(Frame::trailers(trailers))),
-            );
-        };
-        // Fails only if the stream has ended.
-        self.stream.flow_control().release_capacity(data.len()).ok();
-        self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
-        Poll::Ready(Some(Ok(Frame::data(data))))
+        let frame = ready!(Pin::new(&mut self.stream).poll_frame(context)?);
+        if let (Some(remaining), Some(data)) = (&mut self.remaining, frame.as_ref().and_then(Frame::data_ref))
+        {
+            *remaining = remaining.saturating_sub(data.len() as u64);
+        }
+        Poll::Ready(frame.map(Ok))
     }
 }
 
@@ -55,7 +53,6 @@ impl HttpBody for RequestBody {
             let cancelled = matches!(error.reason(), Some(Reason::CANCEL | Reason::NO_ERROR));
             let code = if cancelled { Code::Cancelled } else { Code::Unknown };
             let mut status = Status::new(code, format!("the request broke off: {error}"));
-            // The next hop resets its stream with the same reason.
             status.set_source(Arc::new(error));
             status
         })

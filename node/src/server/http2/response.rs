@@ -2,15 +2,11 @@
 
 use crate::server::{AnswerBody, kind::grpc_media_type};
 use bytes::Bytes;
-use h2::{Reason, SendStream, server::SendResponse};
+use h2::{Reason, server::SendResponse};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body::Body as _;
-use std::{
-    future::poll_fn,
-    pin::{Pin, pin},
-    task::{Context, Poll, ready},
-    time::SystemTime,
-};
+use p2p_transport::flow::BodySender;
+use std::{future::poll_fn, pin::pin, task::Poll, time::SystemTime};
 
 /// Runs `handle`, and sends its response. Both end as soon as the client resets the stream or the connection closes.
 ///
@@ -27,67 +23,35 @@ pub(in crate::server) async fn respond<F: Future<Output = Response<AnswerBody>>>
         })
         .await
     };
-    let Some(mut sending) = response.and_then(|response| Sending::begin(response, &mut responder)) else {
+    let Some((mut sender, mut body)) = response.and_then(|response| send_head(response, &mut responder))
+    else {
         return;
     };
-    if poll_fn(|context| sending.poll(context)).await.is_err() {
-        sending.stream.send_reset(Reason::INTERNAL_ERROR);
+    let sent = poll_fn(|context| match sender.poll_send(context, &mut body) {
+        Poll::Pending if sender.is_blocked() => {
+            body.poll_overdue(context).map(|trailers| sender.end(trailers))
+        }
+        sent => sent,
+    });
+    if sent.await.is_err() {
+        sender.reset(Reason::INTERNAL_ERROR);
     }
 }
 
-/// A body on its way into a stream.
-struct Sending {
-    body: AnswerBody,
-    stream: SendStream<Bytes>,
-    /// Data that waits for window.
-    waiting: Option<Bytes>,
-    has_sent: bool,
-}
-
-impl Sending {
-    /// Sends the headers. `None` if nothing follows them.
-    fn begin(response: Response<AnswerBody>, responder: &mut SendResponse<Bytes>) -> Option<Self> {
-        let (mut head, body) = response.into_parts();
-        let ends = body.is_end_stream();
-        remove_connection_headers(&mut head.headers);
-        if grpc_media_type(&head.headers).is_none() {
-            add_http_headers(&mut head.headers, body.size_hint().exact().filter(|_| !ends));
-        }
-        let stream = responder.send_response(Response::from_parts(head, ()), ends);
-        let stream = stream.inspect_err(|_| responder.send_reset(Reason::INTERNAL_ERROR)).ok()?;
-        (!ends).then_some(Self { body, stream, waiting: None, has_sent: false })
+/// Sends the headers. `None` if nothing follows them.
+fn send_head(
+    response: Response<AnswerBody>,
+    responder: &mut SendResponse<Bytes>,
+) -> Option<(BodySender, AnswerBody)> {
+    let (mut head, body) = response.into_parts();
+    let ends = body.is_end_stream();
+    remove_connection_headers(&mut head.headers);
+    if grpc_media_type(&head.headers).is_none() {
+        add_http_headers(&mut head.headers, body.size_hint().exact().filter(|_| !ends));
     }
-
-    /// h2 buffers what exceeds the window. Data after the first waits for window, so it buffers at most one frame.
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
-        let ended = || h2::Error::from(Reason::INTERNAL_ERROR);
-        loop {
-            while self.waiting.is_some() && self.has_sent && self.stream.capacity() == 0 {
-                self.stream.reserve_capacity(1);
-                if self.stream.capacity() == 0 {
-                    ready!(self.stream.poll_capacity(context)).ok_or_else(ended)??;
-                }
-            }
-            if let Some(data) = self.waiting.take() {
-                let ends = self.body.is_end_stream();
-                self.stream.send_data(data, ends)?;
-                self.has_sent = true;
-                if ends {
-                    return Poll::Ready(Ok(()));
-                }
-            }
-            let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
-                return self.stream.poll_reset(context).map(|_| Ok(()));
-            };
-            let Some(frame) = frame else { return Poll::Ready(self.stream.send_data(Bytes::new(), true)) };
-            match frame.map_err(|_| ended())?.into_data() {
-                Ok(data) => self.waiting = Some(data).filter(|data| !data.is_empty()),
-                Err(frame) => {
-                    return Poll::Ready(self.stream.send_trailers(frame.into_trailers().unwrap_or_default()));
-                }
-            }
-        }
-    }
+    let stream = responder.send_response(Response::from_parts(head, ()), ends);
+    let stream = stream.inspect_err(|_| responder.send_reset(Reason::INTERNAL_ERROR)).ok()?;
+    (!ends).then(|| (BodySender::new(stream), body))
 }
 
 /// h2 refuses them (RFC 9113 § 8.2.2), and a service in this process may have set some.

@@ -16,8 +16,8 @@ use crate::{
     shutdown::Phase,
 };
 use http::Request;
-use p2p_client::head::{self, HEAD_MAX};
 use p2p_core::{MethodPath, Principal};
+use p2p_transport::head::{self, HEAD_MAX};
 use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::body::Body;

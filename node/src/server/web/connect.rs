@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full};
-use p2p_client::status;
+use p2p_transport::status;
 use prost::Message as _;
 use serde_json::{Value, json};
 use tonic::{Code, Status, body::Body};

@@ -79,6 +79,18 @@ async fn calls_that_are_taken_back_before_they_are_looked_at_end_their_connectio
     certificates.client(&node, "admin").await.hello("you").await.expect("greeted");
 }
 
+/// What a node reads after a stall of the link, in which every call of the client has timed out.
+#[tokio::test(flavor = "multi_thread")]
+async fn as_many_calls_as_a_client_may_have_can_time_out_together() {
+    let (certificates, node, token) = start().await;
+    let mut raw = Raw::connect(&certificates, node.address, HELLO, &bearer(&token)).await;
+    for whole in [true, false] {
+        let frames: Vec<u8> = (0..1000).flat_map(|_| begin_and_take_back(&mut raw, whole)).collect();
+        assert_eq!(raw.send(&frames).await, Ok(()));
+        assert_eq!(raw.send(&[]).await, Ok(()));
+    }
+}
+
 /// The frames of a call that the node itself has to reset: a window beyond 2^31-1 is a stream error (RFC 9113 § 6.9.1).
 fn begin_and_break(raw: &mut Raw) -> Vec<u8> {
     let (stream, begun) = raw.begin();

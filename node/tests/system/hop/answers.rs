@@ -10,9 +10,11 @@ use p2p_node::{
 };
 use prost::Message as _;
 use tonic::{Code, Request, Status, body::Body, metadata::MetadataValue};
+use tower::ServiceExt as _;
 
 both_ways!(
     metadata_and_errors_arrive_as_sent,
+    a_service_cannot_pass_on_that_a_call_was_not_processed,
     large_messages_arrive_whole,
     large_metadata_arrives_whole_or_is_refused_with_its_size,
     callers_that_do_not_read_take_little_and_hold_up_nobody,
@@ -52,8 +54,21 @@ async fn metadata_and_errors_arrive_as_sent(way: Way) {
     pair.went_its_way().await;
 }
 
+async fn a_service_cannot_pass_on_that_a_call_was_not_processed(way: Way) {
+    let pair = Pair::start(way).await;
+    let status = pair.client.hello("relayed").await.expect_err("as told");
+    assert_eq!((status.code(), status.message()), (Code::Unavailable, "an inner call"));
+    assert!(!status.metadata().contains_key("p2p-unprocessed"), "{status:?}");
+    pair.went_its_way().await;
+}
+
 async fn large_messages_arrive_whole(way: Way) {
     let pair = Pair::start(way).await;
+    // A request that is too large for a peer stream says nothing about later ones.
+    pair.client.hello(&format!("size:{}1", "0".repeat(70_000))).await.expect("answered");
+    if way == Way::Stream {
+        pair.client.awaits_sample("p2p_peer_stream_excess_total{reason=\"body\"}", 1.0).await;
+    }
     let calls = (0..8_usize).map(|number| {
         let (client, size) =
             (pair.client.clone(), [0, 1, 16_300, 65_500, 65_536, 100_000, 1 << 20, 3 << 20][number]);
@@ -70,12 +85,14 @@ async fn large_messages_arrive_whole(way: Way) {
         let reply = pair.client.hello(&"n".repeat(size)).await.expect("answered");
         assert_eq!(reply.message.len(), size + "Hello, !".len());
     }
-    if way == Way::Stream {
-        pair.client.awaits_sample("p2p_peer_stream_excess_total{reason=\"body\"}", 3.0).await;
-    }
+    // After a large response, the method's calls get HTTP/2 streams of their own.
+    let before = pair.sent(Way::Passthrough).await;
+    pair.client.hello("you").await.expect("greeted");
+    assert_eq!(pair.sent(Way::Passthrough).await, before + 1.0);
     pair.went_its_way().await;
 }
 
+#[expect(deprecated, reason = "it also tests the released way to send")]
 async fn large_metadata_arrives_whole_or_is_refused_with_its_size(way: Way) {
     let pair = Pair::start(way).await;
     let mut connection = connection(&pair).await;
@@ -150,12 +167,12 @@ async fn callers_that_do_not_read_take_little_and_hold_up_nobody(way: Way) {
     const UNREAD: usize = 60;
     const SIZE: usize = 3 << 20;
     let pair = Pair::start(way).await;
-    let mut connection = connection(&pair).await;
+    let connection = connection(&pair).await.channel();
     let before = resident(&pair);
     let mut unread = Vec::new();
     for _ in 0..UNREAD {
         let answer =
-            tokio::time::timeout(PATIENCE, connection.send(Box::new(raw(&format!("size:{SIZE}"))))).await;
+            tokio::time::timeout(PATIENCE, connection.clone().oneshot(raw(&format!("size:{SIZE}")))).await;
         unread.push(answer.expect("in time").expect("an answer"));
     }
     for _ in 0..200 {

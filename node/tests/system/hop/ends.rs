@@ -21,6 +21,7 @@ use std::{
 };
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
+use tower::ServiceExt as _;
 
 both_ways!(
     a_caller_that_turns_away_ends_its_call_at_the_provider,
@@ -74,8 +75,8 @@ async fn a_caller_that_turns_away_ends_its_call_at_the_provider(way: Way) {
     }
     pair.p1.told.awaits_given_up(3).await;
     // The same after the response has begun.
-    let mut connection = connection(&pair).await;
-    let answer = connection.send(Box::new(raw("size:3000000"))).await.expect("an answer");
+    let connection = connection(&pair).await;
+    let answer = connection.channel().oneshot(raw("size:3000000")).await.expect("an answer");
     drop(answer);
     let provider = pair.certificates.client(&pair.c1, "admin").await;
     provider
@@ -87,10 +88,10 @@ async fn a_caller_that_turns_away_ends_its_call_at_the_provider(way: Way) {
 
 async fn a_deadline_ends_the_call_on_both_sides(way: Way) {
     let pair = Pair::start(way).await;
-    let mut connection = connection(&pair).await;
+    let connection = connection(&pair).await;
     let mut request = raw("wait");
     request.headers_mut().insert("grpc-timeout", "300m".parse().expect("a value"));
-    let answer = tokio::time::timeout(PATIENCE, connection.send(Box::new(request))).await;
+    let answer = tokio::time::timeout(PATIENCE, connection.channel().oneshot(request)).await;
     let answer = answer.expect("in time").expect("an answer");
     assert_eq!(answer.headers()["grpc-status"], "4", "{answer:?}");
     pair.p1.told.awaits_given_up(1).await;
@@ -134,8 +135,8 @@ async fn a_provider_whose_calls_fail_is_ejected_and_that_is_seen(way: Way) {
 async fn a_provider_that_dies_loses_its_calls_and_says_so(way: Way) {
     let mut pair = Pair::start(way).await;
     let calls = pair.waiting(3).await;
-    let mut connection = connection(&pair).await;
-    let begun = connection.send(Box::new(raw("size:3000000"))).await.expect("an answer");
+    let connection = connection(&pair).await;
+    let begun = connection.channel().oneshot(raw("size:3000000")).await.expect("an answer");
     pair.p1.kill();
     for call in calls {
         assert_lost(&ended(call).await.expect_err("lost"));

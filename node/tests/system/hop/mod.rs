@@ -62,6 +62,7 @@ impl Pair {
             // All clients share one peer stream.
             .set("call_threads", "1")
             .set("calls_per_client_max", "2048")
+            .set("buffer_max_bytes", "33554432")
             // The tests decide how long calls take, however busy the host is.
             .set("rpc_default_timeout", "10m");
         let c1 = TestNode::start(Binary::Node, config).await;

@@ -11,6 +11,7 @@ use crate::support::{
 use p2p_node::{
     app::{Node, NodeBuilder},
     config::Config,
+    error::{Fault, Reason},
 };
 use std::{
     net::SocketAddr,
@@ -37,6 +38,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 /// - `size:N`: responds with N bytes
 /// - `head:N`: responds with N bytes of metadata in its headers
 /// - `later`: responds only to a retry
+/// - `relayed`: fails with the status of a call of its own, which a node has refused unprocessed
 /// - `unavailable`: is never available
 /// - `fail`: fails with error details and metadata
 /// - `fail:N`: fails with N bytes of metadata; a stream does so after its first message
@@ -125,6 +127,8 @@ impl Greeter for Told {
             let mut status = Status::with_error_details(Code::InvalidArgument, "as told: naïve", details);
             status.metadata_mut().insert_bin("x-trailer-bin", MetadataValue::from_bytes(&[0, 255, 10]));
             return Err(status);
+        } else if name == "relayed" {
+            return Err(Fault::new(Reason::ProviderUnreachable, "an inner call").to_status());
         } else if name == "unavailable" {
             return Err(Status::unavailable("as told"));
         } else if name == "later" {

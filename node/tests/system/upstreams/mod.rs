@@ -5,6 +5,7 @@
 //! | `process` | support: a greeter process, with or without reflection and health checks |
 //! | `connections` | further connections when one is full, replacements for dead ones |
 //! | `calls` | calls of every kind through another node arrive as sent, with deadlines and cancellation |
+//! | `backpressure` | streams that wait for window: their memory, and their end |
 //! | `costs` | allocations per call, call threads, the peer stream without a schema |
 //! | `registrations` | services come and go: registered, with a lease, or from the configuration |
 //! | `schemas` | services without a schema, patterns, .proto files, reflection |
@@ -18,6 +19,7 @@
 //! | `hostile` `liars` | processes that answer nonsense, hang, hang up or lie: a precise status, and a counter |
 //! | `collector` `traces` | a trace collector; one trace across nodes and processes |
 
+mod backpressure;
 mod calls;
 mod collector;
 mod connections;

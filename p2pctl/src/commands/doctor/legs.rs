@@ -88,9 +88,10 @@ fn detoured(member: &str, relayed: &[(&str, &Leg)]) -> Option<Finding> {
         check: "relayed_leg".into(),
         subject: member.to_owned(),
         what: format!(
-            "{} cannot connect to it at {}; {by} reaches it via {}",
+            "{} cannot connect to it at {} ({}); {by} reaches it via {}",
             names(relayed),
             leg.address,
+            leg.reason,
             leg.via
         ),
         why: "calls work, but are slower and depend on the relay".into(),

@@ -84,7 +84,7 @@ fn request(method: &str) -> (oneshot::Sender<()>, Box<Request<Body>>) {
 #[tokio::test]
 async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
     let (spec, metrics) = (process().await, Metrics::default());
-    let channel = Channel::new(&spec).expect("without TLS");
+    let channel = channel::open(&spec).expect("without TLS");
     let upstreams = metrics.register(UpstreamMetrics::register);
     let upstream = Upstream::new(UpstreamId::parse("shop.Stock").expect("a name"), spec, channel, &upstreams);
 

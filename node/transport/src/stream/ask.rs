@@ -5,10 +5,11 @@ use super::{
     asking::Excess,
     frame::{self, ANSWER_HEADERS_MAX, Packed, unpack},
 };
+use crate::flow::{Budget, Charge, Loan, MERGED_BELOW};
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use p2p_core::calls::{CREDIT, HEADERS_MAX, REQUEST_MAX, cost};
+use p2p_core::calls::{CREDIT, Grants, HEADERS_MAX, REQUEST_MAX, cost};
 use p2p_proto::v1::{PeerAnswer, PeerCancel, PeerRefusalReason, peer_frame::Kind};
 use std::{
     pin::Pin,
@@ -16,9 +17,6 @@ use std::{
     task::{Context, Poll, ready},
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-
-/// The number of bytes that a caller reads before it grants the provider new credit.
-const GRANT: u32 = CREDIT / 2;
 
 /// The stream ended while a call was in flight; the provider may have processed the call.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -31,8 +29,27 @@ impl Lost {
     }
 }
 
+/// A part of a response that waits for its reader.
+#[derive(Debug)]
+pub(super) struct Queued {
+    part: PeerAnswer,
+    _charge: Option<Charge>,
+}
+
+impl Queued {
+    pub(super) fn new(mut part: PeerAnswer) -> Self {
+        // A response has only one last part, and most have no other that waits.
+        let charge = (!part.end).then(|| Budget::global().charge(cost(part.body.len()) as usize));
+        if !part.end && part.body.len() < MERGED_BELOW {
+            // It would keep the whole buffer that it was decoded from.
+            part.body = Bytes::copy_from_slice(&part.body);
+        }
+        Self { part, _charge: charge }
+    }
+}
+
 /// The rest of a response as it arrives. The channel is bounded by the credit.
-type Rest = mpsc::UnboundedReceiver<Result<PeerAnswer, Lost>>;
+type Rest = mpsc::UnboundedReceiver<Result<Queued, Lost>>;
 
 /// The caller that waits for a response.
 #[derive(Debug)]
@@ -40,7 +57,7 @@ pub(super) enum Waiter {
     /// Waits for the first part.
     Head(oneshot::Sender<Reply>),
     /// Waits for further parts.
-    Rest(mpsc::UnboundedSender<Result<PeerAnswer, Lost>>),
+    Rest(mpsc::UnboundedSender<Result<Queued, Lost>>),
 }
 
 /// The first reaction to a call.
@@ -78,7 +95,10 @@ impl<C: Carrier> PeerStream<C> {
         let why = match send(carrier, request) {
             Err(why) => why,
             Ok((in_flight, reply)) => match reply.await {
-                Ok(Reply::Answer(answer, rest)) => return answered(in_flight, answer, rest),
+                Ok(Reply::Answer(answer, rest)) => {
+                    let rest = rest.map(|parts| Box::new(Remainder::new(parts, request.call.path.clone())));
+                    return answered(in_flight, answer, rest);
+                }
                 Ok(Reply::Lost(lost)) => return Err(Unanswered::Lost(lost)),
                 Ok(Reply::Refused(reason)) => Excess::Refused(reason),
                 Err(_) => {
@@ -111,6 +131,9 @@ fn send<C: Carrier>(
     if book.closed {
         return Err(Excess::Closing);
     }
+    if book.has_large_responses(&call.path) {
+        return Err(Excess::Body);
+    }
     let number = book.asked.open(Waiter::Head(waiter));
     // Queued under the lock, so that calls leave in the order of their numbers, and none after the closing frame.
     asking.queue.send(number, Kind::Request(call.clone()), Some(room));
@@ -142,7 +165,7 @@ impl<C: Carrier> Drop for InFlight<C> {
 fn answered<C: Carrier>(
     in_flight: InFlight<C>,
     mut answer: PeerAnswer,
-    rest: Option<Rest>,
+    rest: Option<Box<Remainder>>,
 ) -> Result<Response<AnswerBody<C>>, Unanswered> {
     let garbled = || Lost::new(&in_flight.carrier.asking().peer, "it sent malformed response headers");
     let status = match answer.http_status {
@@ -153,13 +176,28 @@ fn answered<C: Carrier>(
     let (Ok(headers), Ok(status)) = (headers, status) else {
         return Err(Unanswered::Lost(garbled()));
     };
-    let mut body =
-        AnswerBody { data: None, trailers: None, ended: false, rest, taken: 0, in_flight: Some(in_flight) };
+    let mut body = AnswerBody { data: None, trailers: None, ended: false, rest, in_flight: Some(in_flight) };
     body.absorb(answer).map_err(Unanswered::Lost)?;
     let mut response = Response::new(body);
     *response.status_mut() = status;
     *response.headers_mut() = headers;
     Ok(response)
+}
+
+/// What a response of several parts needs.
+#[derive(Debug)]
+struct Remainder {
+    parts: Rest,
+    grants: Grants,
+    loan: Loan,
+    /// That of its method, until the response has turned out to be large.
+    path: Option<Bytes>,
+}
+
+impl Remainder {
+    fn new(parts: Rest, path: Bytes) -> Self {
+        Self { parts, grants: Grants::default(), loan: Budget::global().loan(), path: Some(path) }
+    }
 }
 
 /// The body of a response, fed by its frames.
@@ -168,9 +206,7 @@ pub struct AnswerBody<C: Carrier> {
     data: Option<Bytes>,
     trailers: Option<HeaderMap>,
     ended: bool,
-    rest: Option<Rest>,
-    /// The number of bytes read since credit was last granted.
-    taken: u32,
+    rest: Option<Box<Remainder>>,
     in_flight: Option<InFlight<C>>,
 }
 
@@ -200,17 +236,20 @@ impl<C: Carrier> AnswerBody<C> {
         why
     }
 
-    /// Counts `bytes` as read, and grants the provider new credit when enough were.
-    fn grant(&mut self, bytes: usize) -> Result<(), Lost> {
-        let Some(InFlight { carrier, number, .. }) = self.in_flight.as_ref().filter(|_| !self.ended) else {
+    /// Counts `part` as read, and grants the provider new credit when enough was.
+    fn grant(&mut self, part: &[u8]) -> Result<(), Lost> {
+        let (Some(InFlight { carrier, number, .. }), Some(rest)) = (&self.in_flight, &mut self.rest) else {
             return Ok(());
         };
-        self.taken += cost(bytes);
-        if self.taken < GRANT {
-            return Ok(());
+        let Some(wanted) = rest.grants.read(part) else { return Ok(()) };
+        let asking = carrier.asking();
+        let limit = if asking.large_credit { rest.loan.limit() } else { CREDIT };
+        let granted = rest.grants.grant(wanted.min(limit));
+        rest.loan.set(rest.grants.extra());
+        if let Some(path) = rest.path.take() {
+            asking.book().note_large_response(&path);
         }
-        let (asking, granted) = (carrier.asking(), std::mem::take(&mut self.taken));
-        if asking.book().asked.taken(*number, granted) {
+        if granted > 0 && asking.book().asked.taken(*number, granted) {
             let Ok(permit) = asking.grants.clone().try_acquire_owned() else {
                 return Err(self.lost("it sends without reading"));
             };
@@ -231,7 +270,7 @@ impl<C: Carrier> HttpBody for AnswerBody<C> {
         let this = self.get_mut();
         loop {
             if let Some(data) = this.data.take() {
-                if let Err(lost) = this.grant(data.len()) {
+                if let Err(lost) = this.grant(&data) {
                     return Poll::Ready(Some(Err(this.end(lost))));
                 }
                 return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -240,9 +279,9 @@ impl<C: Carrier> HttpBody for AnswerBody<C> {
                 return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
             }
             let Some(rest) = this.rest.as_mut().filter(|_| !this.ended) else { return Poll::Ready(None) };
-            let part = ready!(rest.poll_recv(context));
+            let part = ready!(rest.parts.poll_recv(context));
             let part = part.unwrap_or_else(|| Err(this.lost("its reader has ended")));
-            if let Err(lost) = part.and_then(|part| this.absorb(part)) {
+            if let Err(lost) = part.and_then(|queued| this.absorb(queued.part)) {
                 return Poll::Ready(Some(Err(this.end(lost))));
             }
         }

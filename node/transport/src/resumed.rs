@@ -11,7 +11,7 @@ use tonic::{Status, body::Body};
 
 /// The frames already read of a body, followed by the rest of it.
 ///
-/// It recognizes its last frame, which may be an empty one that only ends the call. Otherwise hyper would send that frame without
+/// It recognizes its last frame, which may be an empty one that only ends the call. Otherwise that frame could be sent without
 /// END_STREAM, and h2 closes a connection, with all its calls, at the 101st such frame.
 #[derive(Debug)]
 pub struct Resumed {

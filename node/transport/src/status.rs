@@ -81,24 +81,6 @@ impl<B: HttpBody + Unpin> HttpBody for Readable<B> {
     }
 }
 
-/// Wraps a connection for a generated client, so that the client can read any status.
-#[derive(Clone, Debug)]
-pub struct Tolerant<S>(pub S);
-
-impl<R, B, S: tower::Service<R, Response = Response<B>>> tower::Service<R> for Tolerant<S> {
-    type Response = Response<Readable<B>>;
-    type Error = S::Error;
-    type Future = futures_util::future::MapOk<S::Future, fn(Response<B>) -> Self::Response>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.0.poll_ready(context)
-    }
-
-    fn call(&mut self, request: R) -> Self::Future {
-        futures_util::TryFutureExt::map_ok(self.0.call(request), readable)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

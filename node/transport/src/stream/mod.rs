@@ -9,23 +9,25 @@
 //! | `ask` | a call and its response |
 //! | `frame` | conversion between HTTP and frames |
 //! | `queue` | outgoing frames |
-//! | `entry` | a client's own stream to its entry node |
 //!
 //! The rules for calls and credit are in `p2p_core::calls`, the provider's side, which only nodes have, in
 //! `p2p_node::peer::stream`.
 
 mod ask;
 mod asking;
-pub(crate) mod entry;
 mod frame;
 mod queue;
 
 pub use ask::{AnswerBody, Lost, Unanswered};
+#[doc(hidden)]
+pub use asking::LARGE_CREDIT;
 pub use asking::{Asking, Excess, ROOM};
 pub use frame::{ANSWER_HEADERS_MAX, FRAME_MAX, Packed, full, pack, request, room};
 pub use queue::{Outflow, Queue, queue};
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+pub use crate::lock;
+
+use std::sync::Arc;
 
 /// One end of a stream, which carries calls.
 pub trait Carrier: Send + Sync + 'static {
@@ -47,9 +49,4 @@ impl<C> Clone for PeerStream<C> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
-}
-
-/// Locks `mutex` and ignores poisoning: nothing done under these locks can panic halfway through a change.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -13,7 +13,12 @@ const HEAD_START: Duration = Duration::from_millis(250);
 ///
 /// A refusal, if there was one, otherwise the last error. A refusal is more informative than, say, the lack of an IPv6 route.
 pub async fn connect(to: impl ToSocketAddrs) -> io::Result<TcpStream> {
-    let tries: Vec<_> = lookup_host(to).await?.map(TcpStream::connect).collect();
+    first_address(lookup_host(to).await?.map(TcpStream::connect).collect()).await
+}
+
+pub(super) async fn first_address(
+    tries: Vec<impl Future<Output = io::Result<TcpStream>>>,
+) -> io::Result<TcpStream> {
     first_of(tries, HEAD_START).await.map_err(|errors| {
         let telling = errors.into_iter().max_by_key(|error| error.kind() == io::ErrorKind::ConnectionRefused);
         telling.unwrap_or_else(|| io::ErrorKind::NotFound.into())
@@ -27,7 +32,7 @@ pub async fn connect(to: impl ToSocketAddrs) -> io::Result<TcpStream> {
 /// # Errors
 ///
 /// The errors of all attempts, in the order in which they failed.
-pub(crate) async fn first_of<T, E>(
+pub async fn first_of<T, E>(
     tries: Vec<impl Future<Output = Result<T, E>>>,
     head_start: Duration,
 ) -> Result<T, Vec<E>> {

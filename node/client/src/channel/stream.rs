@@ -1,17 +1,19 @@
 //! A client's own stream to its entry node, for outgoing calls only.
 
-use super::{Asking, Carrier, Excess, FRAME_MAX, Outflow, PeerStream, Queue, queue};
-use crate::status::Tolerant;
-use http::{HeaderValue, Request, Response, Uri, header::AUTHORIZATION};
-use hyper::{body::Incoming, client::conn::http2::SendRequest};
+use crate::{connection::ConnectOptions, endpoint::Endpoint};
+use http::{HeaderValue, Request, header::AUTHORIZATION};
 use p2p_core::calls::Violation;
 use p2p_proto::{
     health::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient},
     v1::{PeerFrame, PeerHello, peer_frame::Kind, peer_service_client::PeerServiceClient},
 };
+use p2p_transport::{
+    connection::Connection,
+    lock,
+    stream::{Asking, Carrier, Excess, FRAME_MAX, Outflow, PeerStream, Queue, queue},
+};
 use std::{
     collections::HashSet,
-    pin::Pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -34,7 +36,7 @@ const RETRY: Duration = Duration::from_secs(30);
 
 /// The client's end of a stream.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(super) struct Entry {
     asking: Asking,
     closing: AtomicBool,
     over: AtomicBool,
@@ -66,13 +68,13 @@ impl Carrier for Entry {
 
 impl Entry {
     /// Whether calls to the method at `path` may go over the stream, as far as is known.
-    pub(crate) fn takes(&self, path: &str) -> bool {
-        !super::lock(&self.streaming).contains(path)
+    pub(super) fn takes(&self, path: &str) -> bool {
+        !lock(&self.streaming).contains(path)
     }
 
     /// Remembers that the node does not accept calls to the method at `path` over the stream.
-    pub(crate) fn passes_through(&self, path: &str) {
-        let mut streaming = super::lock(&self.streaming);
+    pub(super) fn passes_through(&self, path: &str) {
+        let mut streaming = lock(&self.streaming);
         if streaming.len() < STREAMING_MAX {
             streaming.insert(path.to_owned());
         }
@@ -102,7 +104,7 @@ impl Entry {
 
 /// The stream over a connection. It is closed with the connection's last user, once its calls have finished.
 #[derive(Debug, Default)]
-pub(crate) struct Slot(Mutex<State>);
+pub(super) struct Slot(Mutex<State>);
 
 #[derive(Debug)]
 enum State {
@@ -121,7 +123,7 @@ impl Default for State {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        if let State::Open(PeerStream(entry)) = &*super::lock(&self.0) {
+        if let State::Open(PeerStream(entry)) = &*lock(&self.0) {
             entry.close();
         }
     }
@@ -129,11 +131,11 @@ impl Drop for Slot {
 
 impl Slot {
     /// The stream for the next small call over `connection`. If there is none, one may be opened for later calls.
-    pub(crate) fn stream(
+    pub(super) fn stream(
         self: &Arc<Self>,
-        connection: impl FnOnce() -> Connection,
+        connection: impl FnOnce() -> Authorized,
     ) -> Option<PeerStream<Entry>> {
-        let mut state = super::lock(&self.0);
+        let mut state = lock(&self.0);
         match &mut *state {
             State::Open(stream) if !stream.0.closing.load(Ordering::Acquire) => return Some(stream.clone()),
             State::Open(_) => {
@@ -159,7 +161,7 @@ impl Slot {
                 Some((stream, frames)) => (State::Open(stream.clone()), Some((stream, frames))),
                 None => (State::Failed(Instant::now()), None),
             };
-            *super::lock(&slot.0) = now;
+            *lock(&slot.0) = now;
             // Released, so that the stream ends with the connection.
             drop(slot);
             if let Some((PeerStream(entry), frames)) = frames {
@@ -172,29 +174,30 @@ impl Slot {
 
 /// A connection to a node, as a service for generated clients.
 #[derive(Clone)]
-pub(crate) struct Connection {
-    pub(crate) sender: SendRequest<Body>,
-    pub(crate) origin: Uri,
+pub(super) struct Authorized {
+    connection: Connection,
+    authority: String,
     /// Authenticates the opening of the stream. Each call over it has a token of its own.
-    pub(crate) token: Option<HeaderValue>,
+    token: Option<HeaderValue>,
 }
 
-impl Connection {
+impl Authorized {
+    pub(super) fn new(connection: Connection, endpoint: &Endpoint, options: &ConnectOptions) -> Self {
+        let token = options.token.as_ref().map(|token| token.header().clone());
+        Self { connection, authority: endpoint.authority().to_owned(), token }
+    }
+
     /// Whether the node reports that it serves `service`, itself or through other nodes.
-    pub(crate) async fn serves(self, service: String) -> bool {
-        let origin = self.origin.clone();
-        let answer =
-            HealthClient::with_origin(Tolerant(self), origin).check(HealthCheckRequest { service }).await;
+    pub(super) async fn serves(self, service: String) -> bool {
+        let answer = HealthClient::new(self).check(HealthCheckRequest { service }).await;
         answer.is_ok_and(|answer| answer.into_inner().status() == ServingStatus::Serving)
     }
 
     /// Opens a stream. `None` if the node does not support it, or does not answer.
     async fn open(self) -> Option<(PeerStream<Entry>, Streaming<PeerFrame>)> {
         let (queue, flow) = greeting();
-        let peer = self.origin.authority().map_or("the node", |authority| authority.as_str()).to_owned();
-        let origin = self.origin.clone();
-        let mut client =
-            PeerServiceClient::with_origin(Tolerant(self), origin).max_decoding_message_size(FRAME_MAX);
+        let peer = self.authority.clone();
+        let mut client = PeerServiceClient::new(self).max_decoding_message_size(FRAME_MAX);
         let flow = tokio_stream::StreamExt::map_while(flow, Result::ok);
         let greeted = async {
             let mut frames = client.client_calls(flow).await.ok()?.into_inner();
@@ -202,7 +205,7 @@ impl Connection {
             Some((hello, frames))
         };
         let (hello, frames) = tokio::time::timeout(HELLO_TIMEOUT, greeted).await.ok()??;
-        let asking = Asking::new(&peer, hello.calls_max, queue);
+        let asking = Asking::new(&peer, hello.calls_max, queue).with_features(&hello.features);
         let (closing, over, made) = (AtomicBool::new(false), AtomicBool::new(false), AtomicU64::new(0));
         let streaming = Mutex::default();
         Some((PeerStream(Arc::new(Entry { asking, closing, over, made, streaming })), frames))
@@ -217,20 +220,20 @@ fn greeting() -> (Queue, Outflow) {
     (queue, flow)
 }
 
-impl tower::Service<Request<Body>> for Connection {
-    type Response = Response<Incoming>;
-    type Error = hyper::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, hyper::Error>> + Send>>;
+impl tower::Service<Request<Body>> for Authorized {
+    type Response = <Connection as tower::Service<Request<Body>>>::Response;
+    type Error = h2::Error;
+    type Future = <Connection as tower::Service<Request<Body>>>::Future;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), hyper::Error>> {
-        self.sender.poll_ready(context)
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        self.connection.poll_ready(context)
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(token) = &self.token {
             request.headers_mut().insert(AUTHORIZATION, token.clone());
         }
-        Box::pin(self.sender.send_request(request))
+        self.connection.call(request)
     }
 }
 

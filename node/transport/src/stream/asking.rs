@@ -1,13 +1,18 @@
 //! The calls in flight of one end of a stream, and the handling of frames about them.
 
 use super::{
-    ask::{Lost, Reply, Waiter},
+    ask::{Lost, Queued, Reply, Waiter},
     lock,
     queue::Queue,
 };
+use bytes::Bytes;
 use p2p_core::calls::{Arrival, Asked, CALLS_MAX, Part, Violation};
 use p2p_proto::v1::{PeerAnswer, PeerClosing, PeerRefusalReason, peer_frame::Kind};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard},
+    time::{Duration, Instant},
+};
 use tokio::sync::{Semaphore, mpsc};
 
 /// Maximum number of bytes of calls and responses in a stream's queue. Further calls are sent as requests of their own, further
@@ -15,11 +20,17 @@ use tokio::sync::{Semaphore, mpsc};
 pub const ROOM: usize = 1024 * 1024;
 /// Maximum number of credit frames in the queue. An honest peer reads its credit before it sends more of a response.
 const GRANTS_MAX: usize = 4 * CALLS_MAX as usize;
+/// How long the calls of a method are sent as requests of their own after it had a large response.
+const LARGE_FOR: Duration = Duration::from_secs(300);
+/// Maximum number of such methods that are remembered.
+const LARGE_MAX: usize = 256;
+/// The feature, in a hello, of accepting more credit for a response than it starts with.
+pub const LARGE_CREDIT: &str = "large-credit";
 
 /// Why a stream does not carry a call, which is then sent as a request of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Excess {
-    /// Its body is too large.
+    /// Its body is too large, or a recent response of its method was.
     Body,
     /// Its headers are too large.
     Headers,
@@ -38,6 +49,23 @@ pub(super) struct Book {
     pub(super) asked: Asked<Waiter>,
     /// No more calls are made, and the peer has been told.
     pub(super) closed: bool,
+    /// When methods last had a large response, by their path.
+    large: HashMap<Bytes, Instant>,
+}
+
+impl Book {
+    /// Large responses are better off on HTTP/2 streams of their own, whose windows follow the link. Here they would also
+    /// delay the small ones that queue behind them.
+    pub(super) fn note_large_response(&mut self, path: &[u8]) {
+        if self.large.len() >= LARGE_MAX {
+            self.large.clear();
+        }
+        self.large.insert(Bytes::copy_from_slice(path), Instant::now());
+    }
+
+    pub(super) fn has_large_responses(&self, path: &[u8]) -> bool {
+        self.large.get(path).is_some_and(|at| at.elapsed() < LARGE_FOR)
+    }
 }
 
 /// The calls that one end of a stream makes.
@@ -50,6 +78,8 @@ pub struct Asking {
     pub(super) calls: Arc<Semaphore>,
     room: Arc<Semaphore>,
     pub(super) grants: Arc<Semaphore>,
+    /// Whether the peer has the feature [`LARGE_CREDIT`].
+    pub(super) large_credit: bool,
 }
 
 impl Asking {
@@ -62,7 +92,14 @@ impl Asking {
             calls: Arc::new(Semaphore::new(calls_max.min(CALLS_MAX) as usize)),
             room: Arc::new(Semaphore::new(ROOM)),
             grants: Arc::new(Semaphore::new(GRANTS_MAX)),
+            large_credit: false,
         }
+    }
+
+    /// Makes use of the `features` in the peer's hello.
+    #[must_use]
+    pub fn with_features(self, features: &[String]) -> Self {
+        Self { large_credit: features.iter().any(|feature| feature == LARGE_CREDIT), ..self }
     }
 
     /// The name of the peer.
@@ -98,14 +135,14 @@ impl Asking {
         // A send fails if the caller has just gone away; it then cancels the call itself.
         match book.asked.answered(number, part)? {
             Arrival::Nobody => {}
-            Arrival::More(Waiter::Rest(waiter)) => drop(waiter.send(Ok(answer))),
+            Arrival::More(Waiter::Rest(waiter)) => drop(waiter.send(Ok(Queued::new(answer)))),
             Arrival::More(waiter) => {
                 let (rest, more) = mpsc::unbounded_channel();
                 if let Waiter::Head(head) = std::mem::replace(waiter, Waiter::Rest(rest)) {
                     head.send(Reply::Answer(answer, Some(more))).ok();
                 }
             }
-            Arrival::Last(Waiter::Rest(waiter)) => drop(waiter.send(Ok(answer))),
+            Arrival::Last(Waiter::Rest(waiter)) => drop(waiter.send(Ok(Queued::new(answer)))),
             Arrival::Last(Waiter::Head(waiter)) => drop(waiter.send(Reply::Answer(answer, None))),
         }
         Ok(())

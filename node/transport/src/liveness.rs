@@ -1,9 +1,9 @@
 //! Whether a connection, to a node or to a process, still responds. Drives [`SilenceDetector`].
 
+use crate::tap::Reading;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Uri, header};
 use p2p_core::balancer::{ConnectionState, SilenceDetector, TICK};
-use p2p_runtime::tap::Reading;
 use std::{
     future::pending,
     io,
@@ -32,7 +32,7 @@ pub struct Liveness {
     wake: Notify,
     /// Cancelled when another connection has taken over from this silent one.
     pub replaced: CancellationToken,
-    /// Cancelled when the connection has ended. Cancelling it ends a connection between nodes.
+    /// Cancelled when the connection has ended. Cancelling it ends the connection.
     pub closed: CancellationToken,
 }
 
@@ -80,19 +80,22 @@ impl Liveness {
         self.silent.load(Relaxed)
     }
 
-    pub(crate) async fn recovered(&self) {
+    /// Waits until it is no longer silent.
+    pub async fn recovered(&self) {
         while self.is_silent() {
             tokio::time::sleep(TICK).await;
         }
     }
 
-    pub(crate) async fn fell_silent(&self) {
+    /// Waits until it is silent.
+    pub async fn fell_silent(&self) {
         while !self.is_silent() {
             tokio::time::sleep(TICK).await;
         }
     }
 
-    pub(crate) fn is_monitored(&self) -> bool {
+    /// Whether [`Self::monitor`] was called.
+    pub fn is_monitored(&self) -> bool {
         self.monitored.load(Relaxed)
     }
 
@@ -169,7 +172,7 @@ pub fn probe_request() -> Request<Bytes> {
 
 /// Counts every byte of a socket as a sign of life: on a saturated link, the probe's response queues behind other data.
 #[derive(Debug)]
-pub(crate) struct Monitored(pub(crate) Arc<Liveness>);
+pub struct Monitored(pub Arc<Liveness>);
 
 impl Reading for Monitored {
     fn poll_read<S: AsyncRead>(
@@ -179,11 +182,5 @@ impl Reading for Monitored {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         stream.poll_read(context, buffer).map_ok(|()| self.0.received())
-    }
-}
-
-impl Drop for Monitored {
-    fn drop(&mut self) {
-        self.0.closed.cancel();
     }
 }

@@ -1,0 +1,213 @@
+//! The connector of a channel: which of its nodes gets the calls.
+
+use super::stream;
+use crate::{
+    connection::ConnectOptions, dial::Dialler, endpoint::Endpoint, error::ConnectError, tls::client_config,
+};
+use p2p_transport::{
+    connect::first_of,
+    connection::Connection,
+    lock,
+    pool::{Connector, Pool},
+};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::{task::JoinSet, time::Instant};
+
+/// How long a node has to answer before the next is tried in parallel.
+const HEAD_START: Duration = Duration::from_secs(2);
+/// Minimum interval at which preferred nodes are asked whether they serve again.
+pub(super) const LOOK_BACK: Duration = Duration::from_secs(30);
+/// Time without a call after which a connection closed by its node counts as closed for being idle. A node that shuts down
+/// closes connections in the same way; when it is back soon after, it may not know yet which nodes provide which services.
+pub(super) const IDLE: Duration = Duration::from_secs(30);
+
+/// A connection to one of the entries.
+#[derive(Clone, Debug)]
+pub(super) struct Open {
+    pub(super) connection: Connection,
+    pub(super) stream: Arc<stream::Slot>,
+    entry: usize,
+}
+
+impl AsRef<Connection> for Open {
+    fn as_ref(&self) -> &Connection {
+        &self.connection
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The connection for new calls, also after it has ended, and the time of its last call.
+    current: Option<(Open, Instant)>,
+    /// Entries in doubt, the most recent at the end.
+    doubted: Vec<usize>,
+    /// When an entry last came into doubt, or preferred entries were last asked.
+    looked: Option<Instant>,
+    /// The task that asks them; it ends with the channel.
+    looking: JoinSet<()>,
+}
+
+impl State {
+    /// The order in which `count` entries are tried: as given, except that those in doubt come last.
+    fn order(&self, count: usize) -> Vec<usize> {
+        let mut order: Vec<_> = (0..count).collect();
+        order.sort_by_key(|entry| self.doubted.iter().position(|doubted| doubted == entry));
+        order
+    }
+
+    fn doubt(&mut self, entry: usize) {
+        self.doubted.retain(|doubted| *doubted != entry);
+        self.doubted.push(entry);
+        self.looked = Some(Instant::now());
+    }
+
+    fn entry(&self) -> Option<usize> {
+        self.current.as_ref().map(|(open, _)| open.entry)
+    }
+}
+
+/// The nodes of a channel, in order of preference.
+#[derive(Debug)]
+pub(super) struct Entries {
+    pub(super) options: Arc<ConnectOptions>,
+    diallers: Vec<Arc<Dialler>>,
+    state: Mutex<State>,
+}
+
+impl Entries {
+    pub(super) fn new(options: Arc<ConnectOptions>) -> Result<Self, ConnectError> {
+        let endpoints = std::iter::once(&options.endpoint).chain(&options.others);
+        let tls = match endpoints.clone().all(Endpoint::is_plain) {
+            true => None,
+            false => Some(client_config(&options)?),
+        };
+        let diallers =
+            endpoints.map(|endpoint| Arc::new(Dialler::new(endpoint.clone(), tls.clone()))).collect();
+        Ok(Self { options, diallers, state: Mutex::default() })
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.diallers.len()
+    }
+
+    pub(super) fn endpoints(&self) -> Vec<&Endpoint> {
+        self.diallers.iter().map(|dialler| &dialler.endpoint).collect()
+    }
+
+    pub(super) fn endpoint(&self, open: &Open) -> &Endpoint {
+        &self.diallers[open.entry].endpoint
+    }
+
+    /// The node that calls go to at present, or that is tried first.
+    pub(super) fn current(&self) -> &Endpoint {
+        let state = lock(&self.state);
+        &self.diallers[state.entry().unwrap_or_else(|| state.order(self.len())[0])].endpoint
+    }
+
+    /// `open` as a service for generated clients.
+    pub(super) fn for_clients(&self, open: &Open) -> stream::Authorized {
+        stream::Authorized::new(open.connection.clone(), self.endpoint(open), &self.options)
+    }
+
+    fn dial(&self, entry: usize) -> impl Future<Output = Result<Open, ConnectError>> + Send + use<> {
+        let (dialler, options) = (self.diallers[entry].clone(), self.options.clone());
+        async move { Ok(Open { connection: dialler.dial(&options).await?, stream: Arc::default(), entry }) }
+    }
+
+    /// Opens a new connection to an entry, if the entry reports that it serves `service`.
+    fn ask(&self, entry: usize, service: &str) -> impl Future<Output = Result<Open, ()>> + Send + use<> {
+        let (dialled, service) = (self.dial(entry), service.to_owned());
+        let (dialler, options) = (self.diallers[entry].clone(), self.options.clone());
+        async move {
+            let open = dialled.await.map_err(drop)?;
+            let serves =
+                stream::Authorized::new(open.connection.clone(), &dialler.endpoint, &options).serves(service);
+            let serves = tokio::time::timeout(options.timeout, serves).await.unwrap_or(false);
+            if serves { Ok(open) } else { Err(()) }
+        }
+    }
+
+    /// Records a call to `path`. At most once per [`LOOK_BACK`], asks the entries preferred to the present one whether they
+    /// serve its service, and moves new calls to the first that does.
+    pub(super) fn note_call(pool: &Arc<Pool<Self>>, path: &str) {
+        let (this, now) = (pool.connector(), Instant::now());
+        let mut state = lock(&this.state);
+        let Some((current, used)) = &mut state.current else { return };
+        *used = now;
+        let earlier = 0..current.entry;
+        if earlier.is_empty() || state.looked.is_some_and(|at| now - at < LOOK_BACK) {
+            return;
+        }
+        state.looked = Some(now);
+        let service = path.split('/').nth(1).unwrap_or_default();
+        let tries: Vec<_> = earlier.map(|entry| this.ask(entry, service)).collect();
+        let pool = Arc::downgrade(pool);
+        state.looking = JoinSet::new();
+        state.looking.spawn(async move {
+            let Ok(open) = first_of(tries, HEAD_START).await else { return };
+            let Some(pool) = pool.upgrade() else { return };
+            let present = lock(&pool.connector().state).entry();
+            if present.is_none_or(|present| open.entry < present) {
+                pool.insert(open);
+            }
+        });
+    }
+
+    /// Abandons the connection `gone`, unless it was replaced already.
+    pub(super) fn leave(pool: &Pool<Self>, gone: &Open) {
+        let mut state = lock(&pool.connector().state);
+        if state.current.take_if(|(open, _)| open.connection.is(&gone.connection)).is_some() {
+            state.doubt(gone.entry);
+        }
+        pool.remove(&gone.connection);
+    }
+}
+
+impl Connector for Entries {
+    type Connection = Open;
+    type Error = ConnectError;
+    type Options = ();
+
+    async fn connect(&self, (): ()) -> Result<Open, ConnectError> {
+        let order = {
+            let mut state = lock(&self.state);
+            if let Some((ended, used)) = state.current.take()
+                && ended.connection.going_away().is_none_or(|at| at - used < IDLE)
+            {
+                state.doubt(ended.entry);
+            }
+            state.order(self.len())
+        };
+        let tries = order.iter().map(|entry| self.dial(*entry)).collect();
+        let open = first_of(tries, HEAD_START).await;
+        let open = open.map_err(|errors| errors.into_iter().next().unwrap_or(ConnectError::NoCa))?;
+        // Those before it had their chance.
+        let mut state = lock(&self.state);
+        order.into_iter().take_while(|entry| *entry != open.entry).for_each(|passed| state.doubt(passed));
+        Ok(open)
+    }
+
+    fn added(pool: &Arc<Pool<Self>>, open: &Open) {
+        let mut state = lock(&pool.connector().state);
+        state.doubted.retain(|doubted| *doubted != open.entry);
+        state.current = Some((open.clone(), Instant::now()));
+        pool.retain(|other| other.connection.is(&open.connection));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_in_doubt_are_tried_last_and_the_latest_of_them_at_the_end() {
+        let mut state = State::default();
+        for entry in [0, 2, 0] {
+            state.doubt(entry);
+        }
+        assert_eq!(state.order(4), [1, 3, 2, 0]);
+    }
+}

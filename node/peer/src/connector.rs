@@ -1,0 +1,104 @@
+//! The connector of one peer.
+
+use crate::{DialError, PeerConnection, PeerPool, Place};
+use p2p_core::balancer::{SILENCE_TIMEOUT, TICK};
+use p2p_identity::IdentityStore;
+use p2p_transport::{
+    liveness::beside,
+    pool::{Connector, Pool},
+};
+use std::{
+    io,
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+/// How long later callers share the error of a dial that timed out, instead of waiting for a timeout themselves.
+pub(crate) const TIMEOUT_SHARED: Duration = Duration::from_secs(1);
+
+/// One lane's connection to one peer.
+pub(crate) type Slot = Pool<PeerConnector>;
+
+/// The paths that a new connection may take.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Paths {
+    #[default]
+    Any,
+    /// For a leg of a tunnel.
+    Direct,
+}
+
+#[derive(Debug)]
+pub(crate) struct PeerConnector {
+    peers: Arc<OnceLock<Weak<PeerPool>>>,
+    identity: Arc<IdentityStore>,
+    place: Place,
+    /// In milliseconds since `peers` was created.
+    pub(crate) last_used: AtomicU64,
+    /// Whether calls have used it, and not only gossip.
+    pub(crate) has_calls: AtomicBool,
+}
+
+impl PeerConnector {
+    pub(crate) fn new(peers: &PeerPool, place: Place) -> Self {
+        Self {
+            peers: peers.this.clone(),
+            identity: peers.identity.clone(),
+            place,
+            last_used: AtomicU64::new(0),
+            has_calls: AtomicBool::new(false),
+        }
+    }
+
+    fn peers(&self) -> Option<Arc<PeerPool>> {
+        self.peers.get()?.upgrade()
+    }
+}
+
+impl Connector for PeerConnector {
+    type Connection = PeerConnection;
+    type Error = DialError;
+    type Options = Paths;
+
+    async fn connect(&self, paths: Paths) -> Result<PeerConnection, DialError> {
+        let (node, address) = (&self.place.0, self.place.1);
+        let stopped = || DialError::Network { address, error: io::Error::other("this node has stopped") };
+        let peers = self.peers().ok_or_else(stopped)?;
+        let overdue = async {
+            tokio::time::sleep(SILENCE_TIMEOUT).await;
+            while !self.has_calls.load(Ordering::Relaxed) {
+                tokio::time::sleep(TICK).await;
+            }
+            if peers.existing_slot(&self.place).is_none_or(|slot| slot.peek(|_| ()).is_none()) {
+                peers.reconnect(&self.place);
+            }
+        };
+        beside(overdue, peers.checked(address, peers.reach(&self.place, paths))).await?.expect(node)
+    }
+
+    fn is_usable(&self, connection: &PeerConnection) -> bool {
+        connection.is_usable(&self.identity.current())
+    }
+
+    fn backoff(error: &DialError) -> Duration {
+        if matches!(error, DialError::Timeout { .. }) { TIMEOUT_SHARED } else { Duration::ZERO }
+    }
+
+    fn added(slot: &Arc<Slot>, connection: &PeerConnection) {
+        // A silent connection that has recovered meanwhile stays, with its streams.
+        let Some(kept) = slot.peek(PeerConnection::channel) else { return };
+        slot.retain(|open| open.as_ref().is(&kept));
+        if let Some(peers) = slot.connector().peers().filter(|_| connection.as_ref().is(&kept)) {
+            peers.note_path(connection);
+        }
+    }
+
+    fn failed(slot: &Arc<Slot>) {
+        if let Some(peers) = slot.connector().peers() {
+            peers.forget(&slot.connector().place, slot);
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! The memory budget for data that waits for its reader: its size, and its metrics.
+
+use crate::{config::Config, telemetry::Metrics};
+use p2p_transport::flow::Budget;
+use prometheus_client::{
+    encoding::{EncodeMetric, MetricEncoder},
+    metrics::MetricType,
+    registry::Unit,
+};
+
+/// A gauge that is read from the budget at each scrape.
+#[derive(Debug)]
+struct Reading(fn(&Budget) -> usize);
+
+impl EncodeMetric for Reading {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> std::fmt::Result {
+        encoder.encode_gauge(&i64::try_from(self.0(Budget::global())).unwrap_or(i64::MAX))
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Gauge
+    }
+}
+
+pub(super) fn start(config: &Config, metrics: &Metrics) {
+    resize(config);
+    let gauges = [
+        ("buffered", "Data of calls that waits for its reader", Reading(Budget::held)),
+        ("buffered_limit", "Memory budget for that data (buffer_max_bytes)", Reading(Budget::size)),
+        (
+            "stream_window_limit",
+            "The largest flow-control window that the budget allows a stream now",
+            Reading(|budget| budget.window_limit() as usize),
+        ),
+    ];
+    metrics.register(|registry| {
+        for (name, help, gauge) in gauges {
+            registry.register_with_unit(name, help, Unit::Bytes, gauge);
+        }
+    });
+}
+
+pub(super) fn resize(config: &Config) {
+    Budget::global().resize(config.buffer_max_bytes as usize);
+}

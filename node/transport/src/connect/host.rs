@@ -1,0 +1,122 @@
+//! A host name whose addresses outlast an outage of DNS, as they do in gRPC's own clients.
+
+use super::staggered::first_address;
+use futures_util::future::BoxFuture;
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    net::{TcpStream, lookup_host},
+    sync::{Mutex, watch},
+    time::timeout,
+};
+
+/// How long a lookup has before the last known addresses are tried. It goes on, for the next dial.
+const LOOKUP_PATIENCE: Duration = Duration::from_millis(250);
+
+type Lookup = fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
+
+/// Why there is no connection.
+#[derive(Debug)]
+pub enum HostError {
+    /// The name has never resolved.
+    Unresolved(io::Error),
+    /// No address accepts one.
+    Connect(io::Error),
+}
+
+/// `HOST:PORT`, looked up for each connection.
+#[derive(Debug)]
+pub struct Host {
+    authority: String,
+    lookup: Lookup,
+    known: watch::Sender<Vec<SocketAddr>>,
+    /// Held by the lookup in progress: each blocks a thread, for many seconds if no name server responds.
+    looking: Arc<Mutex<()>>,
+}
+
+impl Host {
+    /// A host that was not looked up yet.
+    pub fn new(authority: String) -> Self {
+        let lookup: Lookup = |authority| Box::pin(async { Ok(lookup_host(authority).await?.collect()) });
+        Self { authority, lookup, known: watch::Sender::default(), looking: Arc::default() }
+    }
+
+    /// Connects to the first of its addresses at which `connect` succeeds.
+    ///
+    /// # Errors
+    ///
+    /// It has none, or none responds.
+    pub async fn connect<F>(&self, connect: impl Fn(SocketAddr) -> F) -> Result<TcpStream, HostError>
+    where
+        F: Future<Output = io::Result<TcpStream>>,
+    {
+        let addresses = self.addresses().await.map_err(HostError::Unresolved)?;
+        let stream =
+            first_address(addresses.into_iter().map(connect).collect()).await.map_err(HostError::Connect)?;
+        stream.set_nodelay(true).map_err(HostError::Connect)?;
+        Ok(stream)
+    }
+
+    async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        if let Ok(address) = self.authority.parse() {
+            return Ok(vec![address]);
+        }
+        // Never resolved by DNS, so that it always means this host (RFC 6761 § 6.3).
+        if let Some(Ok(port)) = self.authority.strip_prefix("localhost:").map(str::parse) {
+            return Ok(vec![(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()]);
+        }
+        if self.known.borrow().is_empty() {
+            self.refresh().await?;
+        } else {
+            // Whatever goes wrong, the last known addresses stay.
+            drop(timeout(LOOKUP_PATIENCE, self.refresh()).await);
+        }
+        Ok(self.known.borrow().clone())
+    }
+
+    async fn refresh(&self) -> io::Result<()> {
+        let alone = self.looking.clone().lock_owned().await;
+        let (lookup, known) = ((self.lookup)(self.authority.clone()), self.known.clone());
+        let refreshed = tokio::spawn(async move {
+            let _alone = alone;
+            let addresses = Some(lookup.await?).filter(|addresses| !addresses.is_empty());
+            known.send_replace(addresses.ok_or(io::ErrorKind::NotFound)?);
+            Ok(())
+        });
+        refreshed.await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::future::{pending, ready};
+
+    fn at(port: u16) -> Vec<SocketAddr> {
+        vec![(Ipv4Addr::LOCALHOST, port).into()]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_known_addresses_outlast_an_outage_and_a_change_is_followed() {
+        let fails: Lookup = |_| Box::pin(ready(Err(io::Error::other("no such name"))));
+        let mut host = Host { lookup: fails, ..Host::new("stock.test:1".to_owned()) };
+        assert!(host.addresses().await.is_err());
+        let steps: [(Lookup, u16); 6] = [
+            (|_| Box::pin(ready(Ok(at(1)))), 1),
+            (fails, 1),
+            (|_| Box::pin(ready(Ok(Vec::new()))), 1),
+            (|_| Box::pin(ready(Ok(at(2)))), 2),
+            (|_| Box::pin(pending()), 2),
+            // No second lookup starts while that one hangs.
+            (|_| unreachable!(), 2),
+        ];
+        for (lookup, port) in steps {
+            host.lookup = lookup;
+            assert_eq!(host.addresses().await.unwrap(), at(port));
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! The ways to a TCP port.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `staggered` | attempts at several addresses, of which the first wins |
+//! | `host` | a name, with its last known addresses |
+//! | `proxy` | an HTTP proxy |
+//!
+//! Tunnels through relays need the cluster, and are in `p2p-peer`.
+
+mod host;
+mod proxy;
+mod staggered;
+
+pub use host::{Host, HostError};
+pub use proxy::{allow_proxy, connect_to_node};
+pub use staggered::{connect, first_of};

@@ -1,0 +1,376 @@
+//! One HTTP/2 client connection, shared by all calls to its destination.
+
+use crate::{
+    cork::Cork,
+    flow::{self, BodySender, FlowControl, RecvBody},
+    liveness::{Liveness, probe_request},
+    settings::Outbound,
+    status::{Readable, readable},
+};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use h2::client::SendRequest;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri, Version, header, uri};
+use http_body::{Body as HttpBody, Frame};
+use http_body_util::Full;
+use std::{
+    future::poll_fn,
+    pin::{Pin, pin},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{Instant, sleep},
+};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::AbortOnDropHandle,
+};
+use tonic::{Status, body::Body};
+
+/// Streams that calls leave to health checks and probes, which must not wait for long calls.
+const SPARE_STREAMS: usize = 1;
+/// How long an upload waits for window before it counts as stalled.
+const STALLED_AFTER: Duration = Duration::from_millis(100);
+
+/// A request to be sent.
+#[derive(Debug)]
+pub enum OutboundRequest {
+    /// Small, and read to its end.
+    Complete(Box<Request<Bytes>>),
+    /// Passed on as it arrives.
+    Streaming(Box<Request<Body>>),
+}
+
+impl OutboundRequest {
+    /// Its headers.
+    pub fn headers_mut(&mut self) -> &mut HeaderMap {
+        match self {
+            Self::Complete(request) => request.headers_mut(),
+            Self::Streaming(request) => request.headers_mut(),
+        }
+    }
+
+    /// The request with a body of the general kind.
+    pub fn into_streaming(self) -> Box<Request<Body>> {
+        match self {
+            Self::Complete(request) => Box::new(request.map(|bytes| Body::new(Full::new(bytes)))),
+            Self::Streaming(request) => request,
+        }
+    }
+}
+
+/// An open connection. Clones share it; it closes once all of them and all its calls are gone, or when its
+/// [`Liveness::closed`] is cancelled.
+#[derive(Clone, Debug)]
+pub struct Connection(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    sender: SendRequest<Bytes>,
+    scheme: uri::Scheme,
+    authority: uri::Authority,
+    flow: Arc<flow::Shared>,
+    liveness: Arc<Liveness>,
+    opened: Instant,
+    ended: Arc<AtomicBool>,
+    /// The number of streams reserved by calls.
+    reserved: AtomicUsize,
+    /// Cloned by each upload while the server does not read it.
+    stalled: Arc<()>,
+    /// Ends probes, which would keep a dead connection open.
+    released: DropGuard,
+}
+
+impl Connection {
+    /// Starts HTTP/2 over `stream`, without waiting for the server. Requests go to `scheme` and `authority`.
+    ///
+    /// # Errors
+    ///
+    /// The preface cannot be written.
+    pub async fn open<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+        stream: S,
+        outbound: Outbound,
+        (scheme, authority): (uri::Scheme, uri::Authority),
+        liveness: Arc<Liveness>,
+    ) -> Result<Self, h2::Error> {
+        let (sender, mut http2, mut flow) = FlowControl::connect(Cork::of_requests(stream), outbound).await?;
+        let inner = Inner {
+            sender,
+            scheme,
+            authority: authority.clone(),
+            flow: flow.shared().clone(),
+            liveness: liveness.clone(),
+            opened: Instant::now(),
+            ended: Arc::default(),
+            reserved: AtomicUsize::new(0),
+            stalled: Arc::default(),
+            released: CancellationToken::new().drop_guard(),
+        };
+        let ended = inner.ended.clone();
+        let driver = tokio::spawn(async move {
+            let result = poll_fn(|context| match Pin::new(&mut http2).poll(context) {
+                Poll::Ready(result) => Poll::Ready(result.map_err(|error| error.to_string())),
+                Poll::Pending => {
+                    flow.poll(context, &mut http2).map(|()| Err("no response to a ping".to_owned()))
+                }
+            });
+            if let Err(error) = result.await {
+                tracing::debug!(target: "p2p_node::transport", %authority, error, "connection ended");
+            }
+        });
+        // In a task of its own, so that the driver does not poll the token for every frame.
+        tokio::spawn(async move {
+            liveness.closed.run_until_cancelled(AbortOnDropHandle::new(driver)).await;
+            ended.store(true, Relaxed);
+            liveness.closed.cancel();
+        });
+        Ok(Self(Arc::new(inner)))
+    }
+
+    /// Whether it still responds.
+    pub fn liveness(&self) -> &Arc<Liveness> {
+        &self.0.liveness
+    }
+
+    /// When it was opened.
+    pub fn opened(&self) -> Instant {
+        self.0.opened
+    }
+
+    /// When the server sent GOAWAY, if it has.
+    pub fn going_away(&self) -> Option<Instant> {
+        self.0.flow.going_away.get().copied()
+    }
+
+    /// Whether it takes no more calls.
+    pub fn is_closed(&self) -> bool {
+        self.0.ended.load(Relaxed) || self.going_away().is_some()
+    }
+
+    /// Whether both are the same connection.
+    pub fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    /// Whether there are clones of it.
+    pub fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
+    /// Reserves a stream, if the server allows one more.
+    pub(crate) fn reserve(&self) -> bool {
+        let room = self.0.sender.current_max_send_streams().saturating_sub(SPARE_STREAMS).max(1);
+        self.0
+            .reserved
+            .try_update(Relaxed, Relaxed, |reserved| (reserved < room).then_some(reserved + 1))
+            .is_ok()
+    }
+
+    pub(crate) fn release(&self) {
+        self.0.reserved.fetch_sub(1, Relaxed);
+    }
+
+    pub(crate) fn has_reservations(&self) -> bool {
+        self.0.reserved.load(Relaxed) > 0
+    }
+
+    /// Whether an upload waits for the server to read, and may have used up the window of the whole connection.
+    pub(crate) fn is_congested(&self) -> bool {
+        Arc::strong_count(&self.0.stalled) > 1
+    }
+
+    /// Sends a request; only the path of its URI is used. Dropping the future or the response cancels the call.
+    ///
+    /// # Errors
+    ///
+    /// The connection has ended. Nothing was sent.
+    pub fn send(
+        &self,
+        request: OutboundRequest,
+    ) -> Result<impl Future<Output = Result<Response<ResponseBody>, h2::Error>> + use<>, h2::Error> {
+        let Inner { sender, scheme, authority, flow, liveness, stalled, .. } = &*self.0;
+        let open = |head| {
+            let mut head = Request::from_parts(head, ());
+            address(&mut head, scheme.clone(), authority);
+            remove_hop_headers(head.headers_mut());
+            sender.clone().send_request(head, false)
+        };
+        let (response, upload) = match request {
+            OutboundRequest::Complete(request) => {
+                let (head, body) = request.into_parts();
+                let (response, mut stream) = open(head)?;
+                // If the stream has failed already, the response says why.
+                stream.send_data(body, true).ok();
+                (response, None)
+            }
+            OutboundRequest::Streaming(request) => {
+                let (head, body) = request.into_parts();
+                let (response, stream) = open(head)?;
+                let task = tokio::spawn(upload(body, BodySender::new(stream), Arc::downgrade(stalled)));
+                (response, Some(AbortOnDropHandle::new(task)))
+            }
+        };
+        let (flow, liveness) = (flow.clone(), liveness.clone());
+        liveness.expect();
+        Ok(async move {
+            let response = response.await?;
+            // The transport of a process that hangs may still send DEADLINE_EXCEEDED and CANCELLED.
+            if response.headers().get(Status::GRPC_STATUS).is_none_or(|code| code != "4" && code != "1") {
+                liveness.received();
+            }
+            Ok(response.map(|stream| ResponseBody { body: flow.body(stream), liveness, upload }))
+        })
+    }
+
+    /// Waits for the server to react to a probe. Returns false if the connection ends instead.
+    pub fn probe(&self) -> impl Future<Output = bool> + use<> {
+        let response = self.send(OutboundRequest::Complete(Box::new(probe_request())));
+        async {
+            match response {
+                Ok(response) => response.await.err().is_none_or(|error| error.is_reset()),
+                Err(_) => false,
+            }
+        }
+    }
+
+    /// Probes the connection when responses are late, and runs `recover` while the probe is, too. Only the first call has an
+    /// effect.
+    pub fn monitor<R: Future<Output = ()> + Send>(&self, recover: impl Fn() -> R + Send + Sync + 'static) {
+        let (connection, liveness) = (Arc::downgrade(&self.0), Arc::downgrade(&self.0.liveness));
+        let released = self.0.released.token().clone();
+        let probe = move || {
+            let probe = connection.upgrade().map(|inner| Self(inner).probe());
+            let (liveness, released) = (liveness.upgrade(), released.clone());
+            async move {
+                if let Some(probe) = probe
+                    && released.run_until_cancelled(probe).await.is_none()
+                {
+                    return;
+                }
+                // After GOAWAY, or without any user, a connection cannot be probed. That is no evidence against it.
+                liveness.inspect(|liveness| liveness.received());
+            }
+        };
+        self.0.liveness.monitor(probe, recover);
+    }
+}
+
+impl AsRef<Self> for Connection {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}
+
+/// For tonic's generated clients. As with tonic's own channel, a request goes on when its response is dropped.
+impl tower::Service<Request<Body>> for Connection {
+    type Response = Response<Readable<ResponseBody>>;
+    type Error = h2::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, h2::Error>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let response = self.send(OutboundRequest::Streaming(Box::new(request)));
+        Box::pin(async { Ok(readable(response?.await?.map(ResponseBody::detach_request))) })
+    }
+}
+
+/// Addresses `request` to `authority` over HTTP/2. Only the path of its URI is kept.
+pub fn address<B>(request: &mut Request<B>, scheme: uri::Scheme, authority: &uri::Authority) {
+    let mut parts = uri::Parts::default();
+    parts.scheme = Some(scheme);
+    parts.authority = Some(authority.clone());
+    parts.path_and_query = request.uri().path_and_query().cloned();
+    if let Ok(uri) = Uri::from_parts(parts) {
+        *request.uri_mut() = uri;
+    }
+    *request.version_mut() = Version::HTTP_2;
+}
+
+/// Removes what belongs to the previous hop (RFC 9113 § 8.2.2).
+fn remove_hop_headers(headers: &mut HeaderMap) {
+    let is_of_hop = |name: &&HeaderName| {
+        matches!(
+            name.as_str(),
+            "host"
+                | "connection"
+                | "keep-alive"
+                | "proxy-connection"
+                | "transfer-encoding"
+                | "upgrade"
+                | "content-length"
+        )
+    };
+    while let Some(name) = headers.keys().find(is_of_hop).cloned() {
+        headers.remove(name);
+    }
+    headers.insert(header::TE, HeaderValue::from_static("trailers"));
+}
+
+/// Sends `body`, holding `stalled` while the server does not read. Failures show in the response.
+async fn upload(mut body: Body, mut sender: BodySender, stalled: Weak<()>) {
+    let mut stall = pin!(None);
+    poll_fn(|context| {
+        let before = sender.sent();
+        if sender.poll_send(context, &mut body).is_ready() {
+            return Poll::Ready(());
+        }
+        if !sender.is_blocked() {
+            stall.set(None);
+        } else if stall.is_none() || sender.sent() != before {
+            stall.set(Some(async {
+                sleep(STALLED_AFTER).await;
+                let _stalled = stalled.upgrade();
+                std::future::pending().await
+            }));
+        }
+        stall.as_mut().as_pin_mut().map_or(Poll::Pending, |stall| stall.poll(context))
+    })
+    .await;
+}
+
+/// The body of a response. Dropping it cancels the call, even if its request waits for window.
+#[derive(Debug)]
+pub struct ResponseBody {
+    body: RecvBody,
+    liveness: Arc<Liveness>,
+    upload: Option<AbortOnDropHandle<()>>,
+}
+
+impl ResponseBody {
+    /// Lets the request go on when this is dropped.
+    pub fn detach_request(mut self) -> Self {
+        if let Some(upload) = self.upload.take() {
+            upload.detach();
+        }
+        self
+    }
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context)?);
+        if frame.as_ref().is_some_and(Frame::is_data) {
+            self.liveness.received();
+        }
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}

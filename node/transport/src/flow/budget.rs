@@ -1,0 +1,153 @@
+//! The memory that waiting data may take.
+
+use crate::lock;
+use p2p_core::flow::{WINDOW_MAX, window_limit};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Mutex,
+        atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed},
+    },
+    task::Waker,
+};
+
+/// The size of a budget that nobody has set, in bytes.
+const DEFAULT_SIZE: usize = 256 << 20;
+
+/// Counts the data that waits for its reader, and limits the windows of all connections by what is left. It refuses nothing.
+#[derive(Debug)]
+pub struct Budget {
+    size: AtomicUsize,
+    held: AtomicUsize,
+    /// Credit that was granted beyond the usual, and cannot be taken back.
+    lent: AtomicUsize,
+    window_limit: AtomicU32,
+    /// The connections, to be woken when the limit falls: an idle one could otherwise take a burst with its old window.
+    connections: Mutex<BTreeMap<usize, Waker>>,
+}
+
+impl Budget {
+    pub(super) const fn new() -> Self {
+        Self {
+            size: AtomicUsize::new(DEFAULT_SIZE),
+            held: AtomicUsize::new(0),
+            lent: AtomicUsize::new(0),
+            window_limit: AtomicU32::new(WINDOW_MAX),
+            connections: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    /// The budget of this process, whose memory it protects.
+    pub fn global() -> &'static Self {
+        static GLOBAL: Budget = Budget::new();
+        &GLOBAL
+    }
+
+    /// Changes its size, in bytes.
+    pub fn resize(&self, size: usize) {
+        self.size.store(size, Relaxed);
+        self.review();
+    }
+
+    /// Its size, in bytes.
+    pub fn size(&self) -> usize {
+        self.size.load(Relaxed)
+    }
+
+    /// The bytes that wait for their readers.
+    pub fn held(&self) -> usize {
+        self.held.load(Relaxed)
+    }
+
+    /// The largest window that a stream may have now.
+    pub fn window_limit(&self) -> u32 {
+        self.window_limit.load(Relaxed)
+    }
+
+    /// Counts `bytes` as held, until the result is dropped.
+    pub(crate) fn charge(&'static self, bytes: usize) -> Charge {
+        let mut charge = Charge { budget: self, bytes: 0 };
+        charge.set(bytes);
+        charge
+    }
+
+    /// A loan of nothing yet.
+    pub(crate) fn loan(&'static self) -> Loan {
+        Loan { budget: self, bytes: 0 }
+    }
+
+    fn review(&self) {
+        let (size, held, before) = (self.size(), self.held(), self.window_limit());
+        let limit = window_limit(size, held);
+        if limit < before {
+            self.window_limit.store(limit, Relaxed);
+            lock(&self.connections).values().for_each(Waker::wake_by_ref);
+        } else if limit > before {
+            // With a margin, so that it does not flap.
+            self.window_limit.fetch_max(window_limit(size, held + held / 32), Relaxed);
+        }
+    }
+
+    pub(super) fn subscribe(&self, connection: usize, waker: &Waker) {
+        lock(&self.connections).insert(connection, waker.clone());
+    }
+
+    pub(super) fn unsubscribe(&self, connection: usize) {
+        let _waker = lock(&self.connections).remove(&connection);
+    }
+}
+
+/// Bytes that count as held.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    budget: &'static Budget,
+    bytes: usize,
+}
+
+impl Charge {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn set(&mut self, bytes: usize) {
+        if bytes != self.bytes {
+            self.budget.held.fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
+            self.bytes = bytes;
+            self.budget.review();
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// Credit on a peer stream beyond what each call starts with. All loans together get an eighth of the budget.
+#[derive(Debug)]
+pub(crate) struct Loan {
+    budget: &'static Budget,
+    bytes: usize,
+}
+
+impl Loan {
+    /// How large it could be now.
+    pub(crate) fn limit(&self) -> u32 {
+        let left = (self.budget.size() / 8).saturating_sub(self.budget.lent.load(Relaxed));
+        u32::try_from(self.bytes + left).unwrap_or(u32::MAX).min(self.budget.window_limit())
+    }
+
+    pub(crate) fn set(&mut self, bytes: u32) {
+        let before = std::mem::replace(&mut self.bytes, bytes as usize);
+        if before != self.bytes {
+            self.budget.lent.fetch_add(self.bytes.wrapping_sub(before), Relaxed);
+        }
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}

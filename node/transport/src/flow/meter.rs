@@ -1,0 +1,174 @@
+//! What arrives on a connection, by the heads of its frames (RFC 9113 § 4.1). h2 does not tell before a reader asks.
+
+use super::Shared;
+use crate::{lock, tap::Reading};
+use p2p_core::calls::PART_MIN;
+use std::{
+    io,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+use tokio::{
+    io::{AsyncRead, ReadBuf},
+    time::Instant,
+};
+
+const HEAD: usize = 9;
+/// Frame types, and a flag.
+const DATA: u8 = 0;
+const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
+const ACK: u8 = 1;
+
+/// How much data may arrive before its streams are counted against the budget, in bytes. Small calls have ended by then.
+const UNCOUNTED_MAX: usize = 32 * 1024;
+/// How much h2 may read in one go. It would go on as long as the socket has data.
+const BATCH_MAX: usize = 256 * 1024;
+
+/// What has happened since the connection's task last asked.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Arrivals {
+    /// Whether any byte has arrived.
+    pub(super) any: bool,
+    /// The bytes in DATA frames.
+    pub(super) data: u64,
+    /// Whether our settings were acknowledged.
+    pub(super) acknowledged: bool,
+}
+
+/// Follows the frames of a connection.
+#[derive(Debug, Default)]
+pub(super) struct Meter {
+    /// The head of the current frame, of which `known` bytes have passed.
+    head: [u8; HEAD],
+    known: usize,
+    /// Bytes that follow until the next frame.
+    rest: usize,
+    /// The stream of the current frame, if that has data.
+    current: Option<u32>,
+    going_away: bool,
+    arrivals: Arrivals,
+    /// The streams with data that was not counted yet, and what that costs.
+    streams: Vec<u32>,
+    uncounted: usize,
+}
+
+impl Meter {
+    /// A meter whose frames begin after `preface` bytes.
+    pub(super) fn after(preface: usize) -> Self {
+        Self { rest: preface, ..Self::default() }
+    }
+
+    fn read(&mut self, mut bytes: &[u8]) {
+        self.arrivals.any |= !bytes.is_empty();
+        while !bytes.is_empty() {
+            if self.rest > 0 {
+                let length = self.rest.min(bytes.len());
+                (self.rest, bytes) = (self.rest - length, &bytes[length..]);
+                self.payload(length);
+            } else if let (0, Some((head, rest))) = (self.known, bytes.split_first_chunk()) {
+                bytes = rest;
+                self.begin(*head);
+            } else {
+                self.head[self.known] = bytes[0];
+                (self.known, bytes) = ((self.known + 1) % HEAD, &bytes[1..]);
+                if self.known == 0 {
+                    self.begin(self.head);
+                }
+            }
+        }
+    }
+
+    fn begin(&mut self, [high, middle, low, kind, flags, stream @ ..]: [u8; HEAD]) {
+        self.rest = u32::from_be_bytes([0, high, middle, low]) as usize;
+        self.current = (kind == DATA).then(|| u32::from_be_bytes(stream) & (u32::MAX >> 1));
+        self.arrivals.acknowledged |= kind == SETTINGS && flags & ACK != 0;
+        self.going_away |= kind == GOAWAY;
+    }
+
+    fn payload(&mut self, length: usize) {
+        let Some(stream) = self.current else { return };
+        self.arrivals.data += length as u64;
+        // h2 hands out only whole frames.
+        if self.rest == 0 && self.streams.last() != Some(&stream) {
+            self.streams.push(stream);
+        }
+        self.uncounted += length.max(PART_MIN as usize);
+    }
+
+    /// What has arrived, and the streams to count against the budget now.
+    pub(super) fn take(&mut self) -> (Arrivals, Vec<u32>) {
+        let mut streams = Vec::new();
+        if self.uncounted >= UNCOUNTED_MAX {
+            (self.uncounted, streams) = (0, std::mem::take(&mut self.streams));
+        }
+        (std::mem::take(&mut self.arrivals), streams)
+    }
+}
+
+/// Feeds the meter of a connection.
+#[derive(Debug)]
+pub struct Metered(pub(super) Arc<Shared>);
+
+impl Reading for Metered {
+    fn poll_read<S: AsyncRead>(
+        &mut self,
+        stream: Pin<&mut S>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut meter = lock(&self.0.meter);
+        if meter.uncounted >= BATCH_MAX {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let before = buffer.filled().len();
+        ready!(stream.poll_read(context, buffer))?;
+        meter.read(&buffer.filled()[before..]);
+        if meter.going_away {
+            self.0.going_away.get_or_init(Instant::now);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Reads `bytes` in one piece and in two, which must come to the same. For the fuzz targets.
+pub fn fuzz_meter(bytes: &[u8]) {
+    let read = |at: usize| {
+        let mut meter = Meter::default();
+        meter.read(&bytes[..at]);
+        meter.read(&bytes[at..]);
+        (meter.arrivals, meter.streams, meter.going_away)
+    };
+    assert_eq!(read(0), read(bytes.len() / 2));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::{collection::vec, prelude::*};
+
+    proptest! {
+        #[test]
+        fn frames_are_followed_however_they_are_cut(
+            frames in vec((0..9_u8, 0..2_u8, 1..4_u8, 0..=255_u8), 0..20),
+            piece in 1..40_usize,
+        ) {
+            let mut bytes = vec![GOAWAY; 24];
+            for &(kind, flags, stream, length) in &frames {
+                bytes.extend([0, 0, length, kind, flags, 0, 0, 0, stream]);
+                bytes.extend(vec![GOAWAY; length.into()]);
+            }
+            let mut meter = Meter::after(24);
+            bytes.chunks(piece).for_each(|piece| meter.read(piece));
+            let data = frames.iter().filter(|(kind, .., length)| *kind == DATA && *length > 0);
+            let mut streams: Vec<u32> = data.clone().map(|frame| frame.2.into()).collect();
+            streams.dedup();
+            prop_assert_eq!(meter.streams, streams);
+            prop_assert_eq!(meter.arrivals.data, data.map(|frame| u64::from(frame.3)).sum::<u64>());
+            prop_assert_eq!(meter.arrivals.acknowledged, frames.iter().any(|frame| (frame.0, frame.1) == (SETTINGS, ACK)));
+            prop_assert_eq!(meter.going_away, frames.iter().any(|frame| frame.0 == GOAWAY));
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! HTTP/2 flow control, of clients and servers alike.
+//!
+//! All streams of a connection have the same window, which follows the link and the [`Budget`]. The connection's own window is
+//! what its stalled streams hold plus room for the others, so they never hold those up.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `mod` | what a connection's task does after each poll of h2: count, ping, resize |
+//! | `meter` | what has arrived |
+//! | `budget` | the memory that waiting data may take |
+//! | `receive` `send` | the two halves of a stream |
+
+mod budget;
+mod meter;
+mod receive;
+mod send;
+#[cfg(test)]
+mod tests;
+
+pub use budget::Budget;
+pub(crate) use budget::{Charge, Loan};
+pub use meter::{Metered, fuzz_meter};
+pub(crate) use receive::MERGED_BELOW;
+pub use receive::RecvBody;
+pub use send::BodySender;
+
+use crate::{
+    lock,
+    settings::{self, Inbound, KeepAlive, Outbound},
+    tap::Tap,
+};
+use bytes::Bytes;
+use h2::{Ping, PingPong, RecvStream, client, server};
+use meter::Meter;
+use p2p_core::{
+    Moment,
+    flow::{WINDOW_BASE, WindowEstimator, connection_window},
+};
+use receive::Inbox;
+use std::{
+    collections::BTreeMap,
+    pin::Pin,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{Instant, Sleep, sleep},
+};
+
+/// The length of a client's preface (RFC 9113 § 3.4).
+const PREFACE: usize = 24;
+/// The largest window of HTTP/2 (RFC 9113 § 6.9.1).
+const WINDOW_LIMIT: usize = (1 << 31) - 1;
+
+/// What a connection's task, its socket and its streams share.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    budget: &'static Budget,
+    meter: Mutex<Meter>,
+    inboxes: Mutex<BTreeMap<u32, Arc<Mutex<Inbox>>>>,
+    /// The bytes that its streams hold.
+    held: AtomicUsize,
+    /// When the other side sent GOAWAY.
+    pub(crate) going_away: OnceLock<Instant>,
+}
+
+impl Shared {
+    pub(crate) fn body(self: &Arc<Self>, stream: RecvStream) -> RecvBody {
+        RecvBody::new(stream, self)
+    }
+}
+
+/// The windows of an HTTP/2 connection of either side.
+pub trait Windows {
+    /// Announces the window of all streams. Fails while the last one is not acknowledged.
+    fn set_stream_window(&mut self, size: u32) -> Result<(), h2::Error>;
+    /// Sets the window of the connection.
+    fn set_connection_window(&mut self, size: u32);
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Windows for client::Connection<S, Bytes> {
+    fn set_stream_window(&mut self, size: u32) -> Result<(), h2::Error> {
+        self.set_initial_window_size(size)
+    }
+
+    fn set_connection_window(&mut self, size: u32) {
+        self.set_target_window_size(size);
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Windows for server::Connection<S, Bytes> {
+    fn set_stream_window(&mut self, size: u32) -> Result<(), h2::Error> {
+        self.set_initial_window_size(size)
+    }
+
+    fn set_connection_window(&mut self, size: u32) {
+        self.set_target_window_size(size);
+    }
+}
+
+/// What the other side knows of our settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Announcement {
+    First,
+    Pending,
+    Acknowledged,
+}
+
+/// The flow control of one connection. Its task calls [`Self::poll`] whenever h2 has nothing more to do.
+#[derive(Debug)]
+pub struct FlowControl {
+    shared: Arc<Shared>,
+    began: Instant,
+    estimator: WindowEstimator,
+    stream_window: u32,
+    connection_window: u32,
+    announcement: Announcement,
+    subscribed: bool,
+    pings: Option<PingPong>,
+    keep_alive: Option<(KeepAlive, Pin<Box<Sleep>>)>,
+    /// Whether that timer runs for the timeout of a ping, and whether nothing has arrived since.
+    pinged: bool,
+    quiet: bool,
+}
+
+impl FlowControl {
+    fn new(budget: &'static Budget, preface: usize, keep_alive: Option<KeepAlive>) -> Self {
+        let stream_window = WINDOW_BASE.min(budget.window_limit());
+        let shared = Shared {
+            budget,
+            meter: Mutex::new(Meter::after(preface)),
+            inboxes: Mutex::default(),
+            held: AtomicUsize::new(0),
+            going_away: OnceLock::new(),
+        };
+        Self {
+            shared: Arc::new(shared),
+            began: Instant::now(),
+            estimator: WindowEstimator::default(),
+            stream_window,
+            connection_window: connection_window(stream_window),
+            announcement: Announcement::First,
+            subscribed: false,
+            pings: None,
+            keep_alive: keep_alive.map(|keep_alive| (keep_alive, Box::pin(sleep(keep_alive.interval)))),
+            pinged: false,
+            quiet: false,
+        }
+    }
+
+    /// Starts HTTP/2 as a server.
+    ///
+    /// # Errors
+    ///
+    /// The client does not speak it, or is gone.
+    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        stream: S,
+        inbound: Inbound,
+        budget: &'static Budget,
+    ) -> Result<(server::Connection<Tap<S, Metered>, Bytes>, Self), h2::Error> {
+        let mut flow = Self::new(budget, PREFACE, inbound.keep_alive());
+        let stream = Tap::through(stream, Metered(flow.shared.clone()));
+        let mut http2 = settings::server(inbound, flow.stream_window).handshake(stream).await?;
+        flow.pings = http2.ping_pong();
+        Ok((http2, flow))
+    }
+
+    /// Starts HTTP/2 as a client.
+    pub(crate) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
+        stream: S,
+        outbound: Outbound,
+    ) -> Result<(client::SendRequest<Bytes>, client::Connection<Tap<S, Metered>, Bytes>, Self), h2::Error>
+    {
+        let mut flow = Self::new(Budget::global(), 0, outbound.keep_alive());
+        let stream = Tap::through(stream, Metered(flow.shared.clone()));
+        let (sender, mut http2) = settings::client(flow.stream_window).handshake(stream).await?;
+        flow.pings = http2.ping_pong();
+        Ok((sender, http2, flow))
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// The body that arrives on a stream of this connection.
+    pub fn body(&self, stream: RecvStream) -> RecvBody {
+        self.shared.body(stream)
+    }
+
+    /// Reacts to what has arrived. Ready once the other side has vanished.
+    pub fn poll(&mut self, context: &mut Context<'_>, http2: &mut impl Windows) -> Poll<()> {
+        if !std::mem::replace(&mut self.subscribed, true) {
+            self.shared.budget.subscribe(Arc::as_ptr(&self.shared).addr(), context.waker());
+        }
+        let (arrivals, streams) = lock(&self.shared.meter).take();
+        if !streams.is_empty() {
+            let inboxes = lock(&self.shared.inboxes);
+            streams.iter().filter_map(|id| inboxes.get(id)).for_each(|inbox| lock(inbox).count(&self.shared));
+        }
+        if arrivals.acknowledged {
+            if self.announcement == Announcement::First {
+                self.estimator.established(self.now());
+            }
+            self.announcement = Announcement::Acknowledged;
+        }
+        let began = self.began;
+        if self.estimator.received(arrivals.data, || Moment::at(began.elapsed())) {
+            self.ping();
+        }
+        self.quiet &= !arrivals.any;
+        if self.poll_vanished(context).is_ready() {
+            return Poll::Ready(());
+        }
+        if self.estimator.is_sampling()
+            && self.pings.as_mut().is_some_and(|pings| pings.poll_pong(context).is_ready())
+        {
+            self.estimator.pong_received(self.now());
+        }
+        // A sender that does not acknowledge a smaller window gets no larger one for the connection, either.
+        if self.announcement == Announcement::Acknowledged {
+            self.resize(context, http2);
+        }
+        Poll::Pending
+    }
+
+    fn resize(&mut self, context: &mut Context<'_>, http2: &mut impl Windows) {
+        let window = self.estimator.window().min(self.shared.budget.window_limit());
+        if window != self.stream_window && http2.set_stream_window(window).is_ok() {
+            (self.stream_window, self.announcement) = (window, Announcement::Pending);
+            // h2 sends the settings when it is polled again.
+            context.waker().wake_by_ref();
+        }
+        let window = self.shared.held.load(Relaxed) + connection_window(self.stream_window) as usize;
+        let window = u32::try_from(window.min(WINDOW_LIMIT)).expect("below 2^31");
+        if window != self.connection_window {
+            self.connection_window = window;
+            http2.set_connection_window(window);
+        }
+    }
+
+    fn ping(&mut self) {
+        // Fails while the last one awaits its response.
+        if self.pings.as_mut().is_some_and(|pings| pings.send_ping(Ping::opaque()).is_ok()) {
+            self.estimator.ping_sent(self.now());
+        }
+    }
+
+    /// Any byte counts as a response, because on a saturated link a ping queues behind other data.
+    fn poll_vanished(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while let Some((keep_alive, timer)) = &mut self.keep_alive
+            && timer.as_mut().poll(context).is_ready()
+        {
+            if self.quiet {
+                return Poll::Ready(());
+            }
+            // The timer alternates between the ping and its timeout.
+            self.pinged = !self.pinged;
+            let next =
+                if self.pinged { keep_alive.timeout } else { keep_alive.interval - keep_alive.timeout };
+            timer.as_mut().reset(Instant::now() + next);
+            if self.pinged {
+                self.quiet = true;
+                self.ping();
+            }
+        }
+        Poll::Pending
+    }
+
+    fn now(&self) -> Moment {
+        Moment::at(self.began.elapsed())
+    }
+}
+
+impl Drop for FlowControl {
+    fn drop(&mut self) {
+        self.shared.budget.unsubscribe(Arc::as_ptr(&self.shared).addr());
+    }
+}

@@ -1,0 +1,177 @@
+//! The receiving half of a stream.
+
+use super::{Shared, budget::Charge};
+use crate::lock;
+use bytes::{Bytes, BytesMut};
+use h2::RecvStream;
+use http::HeaderMap;
+use http_body::{Body, Frame};
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    task::{Context, Poll, Waker, ready},
+};
+
+/// Smaller frames are copied together while they wait. Each would keep its whole read buffer alive, and a slot in h2.
+pub(crate) const MERGED_BELOW: usize = 8 * 1024;
+
+/// The data of a stream that its reader has not taken yet.
+#[derive(Debug)]
+pub(super) struct Inbox {
+    stream: RecvStream,
+    /// What was taken out of h2, followed by `merged`. Its window is returned only when the reader takes it.
+    parts: VecDeque<Bytes>,
+    merged: BytesMut,
+    /// h2 knows one waker per stream, which [`Self::count`] replaces.
+    reader: Waker,
+    charge: Charge,
+}
+
+impl Inbox {
+    /// Merges the small frames that have arrived, and counts all unread data against the budget.
+    pub(super) fn count(&mut self, connection: &Shared) {
+        let reader = self.reader.clone();
+        // If the reader waits, h2 has woken it for these. An error or the end will be reported again.
+        while let Poll::Ready(Some(Ok(data))) = self.stream.poll_data(&mut Context::from_waker(&reader)) {
+            if !self.merged.is_empty() && self.merged.len() + data.len() > MERGED_BELOW {
+                // A copy has no spare capacity.
+                self.parts.push_back(Bytes::copy_from_slice(&std::mem::take(&mut self.merged)));
+            }
+            if data.len() < MERGED_BELOW {
+                self.merged.extend_from_slice(&data);
+            } else {
+                self.parts.push_back(data);
+            }
+        }
+        let unread = self.stream.flow_control().used_capacity();
+        self.hold(unread, connection);
+    }
+
+    fn hold(&mut self, bytes: usize, connection: &Shared) {
+        if bytes != self.charge.bytes() {
+            connection.held.fetch_add(bytes.wrapping_sub(self.charge.bytes()), Relaxed);
+            self.charge.set(bytes);
+        }
+    }
+
+    fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        if let Some(data) = self.parts.pop_front() {
+            return Poll::Ready(Some(Ok(data)));
+        }
+        if !self.merged.is_empty() {
+            return Poll::Ready(Some(Ok(std::mem::take(&mut self.merged).freeze())));
+        }
+        self.reader.clone_from(context.waker());
+        self.stream.poll_data(context)
+    }
+
+    fn poll_frame(
+        &mut self,
+        context: &mut Context<'_>,
+        connection: &Shared,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        while let Some(data) = ready!(self.poll_data(context)?) {
+            // Passing empty frames on would make the next node close its connection at the 101st that ends nothing.
+            if !data.is_empty() {
+                // Fails only if the stream has ended.
+                self.stream.flow_control().release_capacity(data.len()).ok();
+                self.hold(self.charge.bytes().saturating_sub(data.len()), connection);
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
+        }
+        Poll::Ready(ready!(self.stream.poll_trailers(context)?).map(|trailers| Ok(Frame::trailers(trailers))))
+    }
+}
+
+/// A stream that the connection's task can reach, even if its reader never polls it.
+#[derive(Debug)]
+struct Registered {
+    inbox: Arc<Mutex<Inbox>>,
+    id: u32,
+    connection: Arc<Shared>,
+}
+
+impl Drop for Registered {
+    fn drop(&mut self) {
+        lock(&self.connection.inboxes).remove(&self.id);
+        lock(&self.inbox).hold(0, &self.connection);
+    }
+}
+
+#[derive(Debug)]
+enum Rest {
+    /// Nothing follows but these trailers.
+    Ended(Option<HeaderMap>),
+    Open(Registered),
+}
+
+/// The body of a request or response. It yields no empty frames.
+#[derive(Debug)]
+pub struct RecvBody {
+    first: Option<Bytes>,
+    rest: Rest,
+}
+
+impl RecvBody {
+    pub(super) fn new(mut stream: RecvStream, connection: &Arc<Shared>) -> Self {
+        // Most bodies are one frame that has arrived with the headers, and need no bookkeeping.
+        let now = &mut Context::from_waker(Waker::noop());
+        let first = match stream.poll_data(now) {
+            Poll::Ready(Some(Ok(data))) if !data.is_empty() => Some(data),
+            Poll::Ready(_) | Poll::Pending => None,
+        };
+        if let Some(data) = &first {
+            // Fails only if the stream has ended.
+            stream.flow_control().release_capacity(data.len()).ok();
+        }
+        if let Poll::Ready(Ok(trailers)) = stream.poll_trailers(now) {
+            return Self { first, rest: Rest::Ended(trailers) };
+        }
+        let id = stream.stream_id().as_u32();
+        let mut inbox = Inbox {
+            stream,
+            parts: VecDeque::new(),
+            merged: BytesMut::new(),
+            reader: Waker::noop().clone(),
+            charge: connection.budget.charge(0),
+        };
+        // Under the lock, so that the connection's task cannot miss data between counting and registering.
+        let mut inboxes = lock(&connection.inboxes);
+        inbox.count(connection);
+        let inbox = Arc::new(Mutex::new(inbox));
+        inboxes.insert(id, inbox.clone());
+        Self { first, rest: Rest::Open(Registered { inbox, id, connection: connection.clone() }) }
+    }
+}
+
+impl Body for RecvBody {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        if let Some(data) = self.first.take() {
+            return Poll::Ready(Some(Ok(Frame::data(data))));
+        }
+        match &mut self.rest {
+            Rest::Ended(trailers) => {
+                Poll::Ready(trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
+            }
+            Rest::Open(open) => lock(&open.inbox).poll_frame(context, &open.connection),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.first.is_none()
+            && match &self.rest {
+                Rest::Ended(trailers) => trailers.is_none(),
+                Rest::Open(open) => {
+                    let inbox = lock(&open.inbox);
+                    inbox.parts.is_empty() && inbox.merged.is_empty() && inbox.stream.is_end_stream()
+                }
+            }
+    }
+}

@@ -1,0 +1,123 @@
+//! The sending half of a stream.
+
+use super::{Budget, budget::Charge};
+use crate::settings::SEND_BUFFER;
+use bytes::Bytes;
+use h2::{Reason, SendStream};
+use http::HeaderMap;
+use http_body::Body;
+use p2p_core::flow::WINDOW_MIN;
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+/// Copies a body into a stream. h2 gets only what the window allows, so that trailers never queue behind data.
+///
+/// Dropped before the body's end, it resets the stream: the receiver must not take a part for the whole.
+#[derive(Debug)]
+pub struct BodySender {
+    stream: SendStream<Bytes>,
+    /// Data that waits for window.
+    waiting: Bytes,
+    /// Set while it does.
+    blocked: Option<Charge>,
+    sent: usize,
+    complete: bool,
+}
+
+impl BodySender {
+    /// A sender that has sent nothing yet.
+    pub fn new(stream: SendStream<Bytes>) -> Self {
+        Self { stream, waiting: Bytes::new(), blocked: None, sent: 0, complete: false }
+    }
+
+    /// Sends as much of `body` as possible.
+    ///
+    /// # Errors
+    ///
+    /// The body has failed, or the stream was reset.
+    pub fn poll_send<B: Body<Data = Bytes> + Unpin>(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut B,
+    ) -> Poll<Result<(), h2::Error>> {
+        while !self.complete {
+            if !self.waiting.is_empty() {
+                let length = ready!(self.poll_window(context))?;
+                let part = self.waiting.split_to(length);
+                let ends = self.waiting.is_empty() && body.is_end_stream();
+                self.stream.send_data(part, ends)?;
+                self.sent += length;
+                self.complete = ends;
+                continue;
+            }
+            let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) else {
+                return self.stream.poll_reset(context).map(|reason| Err(reason?.into()));
+            };
+            match frame.transpose().map_err(|_| Reason::INTERNAL_ERROR)?.map(|frame| frame.into_data()) {
+                Some(Ok(data)) => self.waiting = data,
+                Some(Err(frame)) => self.end(frame.into_trailers().unwrap_or_default())?,
+                None => {
+                    self.stream.send_data(Bytes::new(), true)?;
+                    self.complete = true;
+                }
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Waits until some of the data can be sent, and returns how much.
+    fn poll_window(&mut self, context: &mut Context<'_>) -> Poll<Result<usize, h2::Error>> {
+        let length = self.waiting.len();
+        // Spares small calls the question.
+        if self.sent == 0 && length <= WINDOW_MIN as usize {
+            return Poll::Ready(Ok(length));
+        }
+        self.stream.reserve_capacity(length);
+        loop {
+            if let capacity @ 1.. = self.stream.capacity() {
+                self.blocked = None;
+                return Poll::Ready(Ok(capacity.min(length)));
+            }
+            // What h2 holds, or else the frame that waits here.
+            self.blocked.get_or_insert_with(|| Budget::global().charge(SEND_BUFFER));
+            ready!(self.stream.poll_capacity(context)).ok_or(Reason::CANCEL)??;
+        }
+    }
+
+    /// The number of bytes sent so far.
+    pub(crate) fn sent(&self) -> usize {
+        self.sent
+    }
+
+    /// Whether data waits for window. The body is not polled meanwhile.
+    pub fn is_blocked(&self) -> bool {
+        self.blocked.is_some()
+    }
+
+    /// Ends the stream with `trailers`, and drops the data that waits.
+    ///
+    /// # Errors
+    ///
+    /// The stream was reset.
+    pub fn end(&mut self, trailers: HeaderMap) -> Result<(), h2::Error> {
+        self.stream.send_trailers(trailers)?;
+        self.complete = true;
+        Ok(())
+    }
+
+    /// Resets the stream.
+    pub fn reset(&mut self, reason: Reason) {
+        self.stream.send_reset(reason);
+        self.complete = true;
+    }
+}
+
+impl Drop for BodySender {
+    fn drop(&mut self) {
+        if !self.complete {
+            self.reset(Reason::CANCEL);
+        }
+    }
+}

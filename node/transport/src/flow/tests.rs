@@ -1,0 +1,210 @@
+//! Flow control against a stock h2 peer, over links in virtual time.
+
+use super::*;
+use crate::connection::{Connection, OutboundRequest};
+use h2::{SendStream, client::SendRequest, server::SendResponse};
+use http::{Request, Response, uri};
+use http_body_util::{BodyExt as _, Full};
+use std::{future::poll_fn, time::Duration};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
+    sync::mpsc,
+    task::JoinHandle,
+    time::{sleep_until, timeout},
+};
+use tonic::body::Body;
+
+const FAR: Duration = Duration::from_millis(100);
+/// Long enough for everything to come to rest, and too short for a keep-alive ping.
+const SETTLED: Duration = Duration::from_secs(10);
+
+/// The ends of a link with this round trip and no limit of bandwidth.
+fn link(round_trip: Duration) -> (DuplexStream, DuplexStream) {
+    let ((near, near_inside), (far, far_inside)) = (tokio::io::duplex(1 << 16), tokio::io::duplex(1 << 16));
+    let ((near_reader, near_writer), (far_reader, far_writer)) =
+        (tokio::io::split(near_inside), tokio::io::split(far_inside));
+    for (mut reader, mut writer) in [(near_reader, far_writer), (far_reader, near_writer)] {
+        let (send, mut line) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            let mut chunk = vec![0; 1 << 16];
+            while let Ok(length @ 1..) = reader.read(&mut chunk).await {
+                send.send((Instant::now() + round_trip / 2, chunk[..length].to_vec())).ok();
+            }
+        });
+        tokio::spawn(async move {
+            while let Some((due, chunk)) = line.recv().await {
+                if due > Instant::now() {
+                    sleep_until(due).await;
+                }
+                writer.write_all(&chunk).await.ok();
+            }
+        });
+    }
+    (near, far)
+}
+
+type Accepted = (RecvBody, SendResponse<Bytes>);
+
+/// Our server, with a budget of its own.
+struct Server {
+    budget: &'static Budget,
+    requests: mpsc::UnboundedReceiver<Accepted>,
+    task: JoinHandle<()>,
+}
+
+impl Server {
+    fn start(stream: DuplexStream, budget_size: usize) -> Self {
+        let budget: &Budget = Box::leak(Box::new(Budget::new()));
+        budget.resize(budget_size);
+        let (accepted, requests) = mpsc::unbounded_channel();
+        let task = tokio::spawn(async move {
+            let (mut http2, mut flow) =
+                FlowControl::accept(stream, Inbound::Client { streams: 1024 }, budget).await.unwrap();
+            poll_fn(|context| {
+                while let Poll::Ready(request) = http2.poll_accept(context) {
+                    let Some(Ok((request, responder))) = request else { return Poll::Ready(()) };
+                    accepted.send((flow.body(request.into_body()), responder)).unwrap();
+                }
+                flow.poll(context, &mut http2)
+            })
+            .await;
+        });
+        Self { budget, requests, task }
+    }
+
+    async fn accept(&mut self) -> Accepted {
+        self.requests.recv().await.unwrap()
+    }
+}
+
+async fn stock_client(round_trip: Duration, budget_size: usize) -> (SendRequest<Bytes>, Server) {
+    let (near, far) = link(round_trip);
+    let server = Server::start(far, budget_size);
+    let (client, connection) = h2::client::handshake(near).await.unwrap();
+    tokio::spawn(connection);
+    sleep(3 * round_trip + Duration::from_millis(1)).await;
+    (client, server)
+}
+
+async fn our_client(stream: DuplexStream) -> Connection {
+    let origin = (uri::Scheme::HTTP, uri::Authority::from_static("test"));
+    Connection::open(stream, Outbound::Upstream, origin, Arc::default()).await.unwrap()
+}
+
+/// Starts an upload. h2 keeps what the window does not allow yet.
+fn upload(client: &SendRequest<Bytes>, parts: impl IntoIterator<Item = Bytes>) -> SendStream<Bytes> {
+    let (_, mut stream) =
+        client.clone().send_request(Request::post("http://test/").body(()).unwrap(), false).unwrap();
+    parts.into_iter().for_each(|part| stream.send_data(part, false).unwrap());
+    stream.send_data(Bytes::new(), true).unwrap();
+    stream
+}
+
+fn zeros(length: usize) -> Bytes {
+    Bytes::from(vec![0; length])
+}
+
+async fn length(mut body: impl http_body::Body<Data = Bytes, Error = h2::Error> + Unpin) -> usize {
+    let mut length = 0;
+    while let Some(frame) = body.frame().await {
+        length += frame.unwrap().into_data().unwrap().len();
+    }
+    length
+}
+
+fn round_trips(since: Instant) -> u128 {
+    since.elapsed().as_millis().div_ceil(FAR.as_millis())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_request_takes_one_round_trip_and_a_long_stream_grows_its_window() {
+    let (client, mut server) = stock_client(FAR, 256 << 20).await;
+    for (megabytes, most) in [(3, 1), (64, 8)] {
+        let (_stream, since) = (upload(&client, [zeros(megabytes << 20)]), Instant::now());
+        assert_eq!(length(server.accept().await.0).await, megabytes << 20);
+        assert!(round_trips(since) <= most, "{megabytes} MiB took {:?}", since.elapsed());
+    }
+    assert_eq!(server.budget.held(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_response_takes_one_round_trip() {
+    let (near, far) = link(FAR);
+    let (mut server, client) = (Server::start(far, 256 << 20), our_client(near).await);
+    sleep(SETTLED).await;
+    let since = Instant::now();
+    let response = client.send(OutboundRequest::Complete(Box::default())).unwrap();
+    let (_request, mut responder) = server.accept().await;
+    let mut sender = BodySender::new(responder.send_response(Response::new(()), false).unwrap());
+    let mut body = Full::new(zeros(3 << 20));
+    tokio::spawn(poll_fn(move |context| sender.poll_send(context, &mut body)));
+    assert_eq!(length(response.await.unwrap().into_body()).await, 3 << 20);
+    assert_eq!(round_trips(since), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_thousand_stalled_streams_stay_within_the_budget_and_hold_up_no_other() {
+    const BUDGET: usize = 64 << 20;
+    let megabyte = zeros(1 << 20);
+    for round_trip in [Duration::ZERO, FAR] {
+        let (client, mut server) = stock_client(round_trip, BUDGET).await;
+        let uploads: Vec<_> = (0..1000).map(|_| upload(&client, [megabyte.clone()])).collect();
+        sleep(SETTLED).await;
+        let stalled: Vec<_> = std::iter::from_fn(|| server.requests.try_recv().ok()).collect();
+        let held = server.budget.held();
+        assert!(stalled.len() == 1000 && (BUDGET / 4..=BUDGET).contains(&held), "{held}");
+
+        let _other = upload(&client, [zeros(100_000)]);
+        assert_eq!(timeout(SETTLED, length(server.accept().await.0)).await, Ok(100_000));
+        let mut stalled = stalled.into_iter();
+        assert_eq!(length(stalled.next().unwrap().0).await, 1 << 20, "one that resumes has lost nothing");
+        drop((stalled, uploads));
+        assert_eq!((server.budget.held(), server.budget.window_limit()), (0, 4 << 20));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn tiny_frames_for_a_paused_reader_are_merged_and_slow_their_sender() {
+    let (client, mut server) = stock_client(Duration::ZERO, 256 << 20).await;
+    let sent: Vec<u8> = (0..700_000_u32).map(|at| at as u8).collect();
+    let _stream = upload(&client, sent.chunks(7).map(Bytes::copy_from_slice));
+    let (mut body, _responder) = server.accept().await;
+    sleep(SETTLED).await;
+    assert!(server.budget.held().abs_diff(WINDOW_BASE as usize) < 10_000, "{}", server.budget.held());
+    let (mut received, mut frames) = (Vec::new(), 0);
+    while received.len() < 200_000 {
+        received.extend(body.frame().await.unwrap().unwrap().into_data().unwrap());
+        frames += 1;
+    }
+    assert!(frames < 30, "{frames}");
+    received.extend(body.collect().await.unwrap().to_bytes());
+    assert!(received == sent);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_is_dropped_while_its_request_waits_for_window_is_reset() {
+    let (near, far) = link(Duration::ZERO);
+    let (mut server, client) = (Server::start(far, 256 << 20), our_client(near).await);
+    let request = Request::new(Body::new(Full::new(zeros(32 << 20))));
+    let response = client.send(OutboundRequest::Streaming(Box::new(request))).unwrap();
+    let (_request, mut responder) = server.accept().await;
+    let mut stream = responder.send_response(Response::new(()), false).unwrap();
+    let response = response.await.unwrap();
+    sleep(SETTLED).await;
+    assert!(client.is_congested());
+    drop(response);
+    let reset = timeout(SETTLED, poll_fn(|context| stream.poll_reset(context))).await;
+    assert_eq!(reset.unwrap().unwrap(), h2::Reason::CANCEL);
+    assert!(!client.is_congested());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_has_vanished_once_it_ignores_a_ping() {
+    let (near, far) = link(Duration::ZERO);
+    let (server, since) = (Server::start(far, 256 << 20), Instant::now());
+    let KeepAlive { interval, timeout: patience } = Inbound::Client { streams: 1 }.keep_alive().unwrap();
+    let (_sender, mut client) = h2::client::handshake(near).await.unwrap();
+    timeout(interval * 7 / 2, &mut client).await.unwrap_err();
+    server.task.await.unwrap();
+    assert_eq!(since.elapsed().as_secs(), (interval * 4 + patience).as_secs());
+}

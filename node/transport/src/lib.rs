@@ -1,0 +1,49 @@
+//! The connection layer below the client library, the peers and the upstreams. Internal: programs use `p2p-client`.
+//!
+//! ```text
+//! Pool ──► Connection ──► flow control ──► a byte stream from a connector
+//! ```
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`pool`] | the connections to one destination: dial, stream limits, replacement |
+//! | [`connection`] [`liveness`] | one HTTP/2 client connection; whether it still responds |
+//! | [`settings`] | every HTTP/2 setting, of clients and servers |
+//! | [`flow`] | windows that follow the link, under one memory budget; bodies in both directions |
+//! | [`connect`] | TCP with last known addresses, and HTTP proxies |
+//! | [`stream`] | the caller's half of the peer stream |
+//! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
+//! | [`head`] [`status`] | limits of headers; statuses of servers that do not follow the specification |
+//! | [`cork`] [`tap`] [`lane`] | byte streams that batch writes or inspect reads; the runtime of a connection |
+//!
+//! Whom to trust is not decided here: each [`pool::Connector`] brings its own TLS. The sizes of windows are decided in
+//! `p2p_core::flow`.
+
+pub mod connect;
+pub mod connection;
+pub mod cork;
+pub mod flow;
+pub mod head;
+pub mod lane;
+pub mod liveness;
+pub mod outgoing;
+pub mod pool;
+pub mod replay;
+pub mod resumed;
+pub mod settings;
+pub mod status;
+pub mod stream;
+pub mod tap;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Locks `mutex` and ignores poisoning: nothing done under these locks can panic halfway through a change.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Formats an error and its causes in one line.
+pub fn error_chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(Some(error), |&error| error.source().map(|cause| cause as _));
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}

@@ -1,0 +1,113 @@
+//! Every HTTP/2 setting, of both directions. Windows only start here; [`crate::flow`] changes them.
+
+use crate::head::HEAD_TAKEN;
+use p2p_core::flow::connection_window;
+use std::time::Duration;
+
+/// How many cancelled calls a client connection remembers. For five seconds, responses to them are ignored; by default, h2
+/// takes more than a few for an attack, and closes the connection with all its calls.
+pub const CANCELLED_MAX: usize = 16 * 1024;
+/// How much of one stream may wait for the socket, in bytes.
+pub(crate) const SEND_BUFFER: usize = 32 * 1024;
+/// How many streams a client opens before it knows the server's limit (RFC 9113 § 6.5.2 recommends no lower one).
+const FIRST_STREAMS: usize = 100;
+/// h2 would close a connection that holds many small frames. We merge them instead, and their window slows the sender.
+const SMALL_FRAMES: usize = usize::MAX;
+
+/// Pings that detect a host that has vanished.
+#[derive(Clone, Copy, Debug)]
+pub struct KeepAlive {
+    pub(crate) interval: Duration,
+    /// How long the other side may stay silent after a ping.
+    pub(crate) timeout: Duration,
+}
+
+impl KeepAlive {
+    const fn seconds(interval: u64, timeout: u64) -> Option<Self> {
+        Some(Self { interval: Duration::from_secs(interval), timeout: Duration::from_secs(timeout) })
+    }
+}
+
+/// What a connection is opened to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outbound {
+    /// A node, by a client.
+    Entry,
+    /// A node, by another.
+    Peer,
+    /// A service's process.
+    Upstream,
+}
+
+impl Outbound {
+    pub(crate) fn keep_alive(self) -> Option<KeepAlive> {
+        match self {
+            Self::Entry => KeepAlive::seconds(15, 10),
+            Self::Peer => KeepAlive::seconds(30, 20),
+            // gRPC servers close a connection that pings while it is quiet.
+            Self::Upstream => None,
+        }
+    }
+}
+
+/// The settings of a client connection whose streams start with `window`.
+pub(crate) fn client(window: u32) -> h2::client::Builder {
+    let mut builder = h2::client::Builder::new();
+    builder
+        .enable_push(false)
+        .max_header_list_size(HEAD_TAKEN)
+        .initial_window_size(window)
+        .initial_connection_window_size(connection_window(window))
+        .max_send_buffer_size(SEND_BUFFER)
+        .data_frame_budget(SMALL_FRAMES)
+        .initial_max_send_streams(FIRST_STREAMS)
+        .max_concurrent_reset_streams(CANCELLED_MAX)
+        .max_local_error_reset_streams(None);
+    builder
+}
+
+/// Who has opened a connection to this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Inbound {
+    /// A client.
+    Client {
+        /// Its limit of concurrent streams.
+        streams: u32,
+    },
+    /// Another node.
+    Peer,
+}
+
+impl Inbound {
+    pub(crate) fn keep_alive(self) -> Option<KeepAlive> {
+        match self {
+            Self::Client { .. } => KeepAlive::seconds(30, 20),
+            // Nodes also ping from their side, and monitor each other.
+            Self::Peer => KeepAlive::seconds(120, 20),
+        }
+    }
+}
+
+/// The settings of a server connection whose streams start with `window`.
+pub(crate) fn server(inbound: Inbound, window: u32) -> h2::server::Builder {
+    let mut builder = h2::server::Builder::new();
+    builder
+        .max_header_list_size(HEAD_TAKEN)
+        .initial_window_size(window)
+        .initial_connection_window_size(connection_window(window))
+        .max_send_buffer_size(SEND_BUFFER)
+        .data_frame_budget(SMALL_FRAMES);
+    match inbound {
+        // After a stall, all calls that timed out in it arrive together with their resets. Floods (CVE-2023-44487) are told by
+        // their rate, in `p2p_core::calls::Resets`.
+        Inbound::Client { streams } => {
+            builder.max_concurrent_streams(streams).max_pending_accept_reset_streams(streams as usize)
+        }
+        // One connection carries the calls of many clients. Calls beyond a stream limit would silently wait at the sender;
+        // those refused by `calls_max` go to another provider instead. Cancellations are limited where a call enters.
+        Inbound::Peer => {
+            builder.max_pending_accept_reset_streams(usize::MAX).max_local_error_reset_streams(None)
+        }
+    };
+    builder
+}
