@@ -18,7 +18,7 @@ use std::{
     pin::{Pin, pin},
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
     time::Duration,
@@ -78,7 +78,6 @@ struct Inner {
     flow: Arc<flow::Shared>,
     liveness: Arc<Liveness>,
     opened: Instant,
-    ended: Arc<AtomicBool>,
     /// The number of streams reserved by calls.
     reserved: AtomicUsize,
     /// Cloned by each upload while the server does not read it.
@@ -107,12 +106,11 @@ impl Connection {
             flow: flow.shared().clone(),
             liveness: liveness.clone(),
             opened: Instant::now(),
-            ended: Arc::default(),
             reserved: AtomicUsize::new(0),
             stalled: Arc::default(),
             released: CancellationToken::new().drop_guard(),
         };
-        let ended = inner.ended.clone();
+        let shared = inner.flow.clone();
         let driver = tokio::spawn(async move {
             let result = poll_fn(|context| match Pin::new(&mut http2).poll(context) {
                 Poll::Ready(result) => Poll::Ready(result.map_err(|error| error.to_string())),
@@ -127,7 +125,7 @@ impl Connection {
         // In a task of its own, so that the driver does not poll the token for every frame.
         tokio::spawn(async move {
             liveness.closed.run_until_cancelled(AbortOnDropHandle::new(driver)).await;
-            ended.store(true, Relaxed);
+            shared.ended.store(true, Relaxed);
             liveness.closed.cancel();
         });
         Ok(Self(Arc::new(inner)))
@@ -150,7 +148,7 @@ impl Connection {
 
     /// Whether it takes no more calls.
     pub fn is_closed(&self) -> bool {
-        self.0.ended.load(Relaxed) || self.going_away().is_some()
+        self.0.flow.ended.load(Relaxed) || self.going_away().is_some()
     }
 
     /// Whether both are the same connection.
@@ -219,7 +217,10 @@ impl Connection {
         let (flow, liveness) = (flow.clone(), liveness.clone());
         liveness.expect();
         Ok(async move {
-            let response = response.await?;
+            // Its task may still be closing it when the retry looks for a connection.
+            let response = response.await.inspect_err(|error| {
+                flow.ended.fetch_or(error.is_io() || error.is_go_away(), Relaxed);
+            })?;
             // The transport of a process that hangs may still send DEADLINE_EXCEEDED and CANCELLED.
             if response.headers().get(Status::GRPC_STATUS).is_none_or(|code| code != "4" && code != "1") {
                 liveness.received();

@@ -120,7 +120,7 @@ mod tests {
         );
         let refused = connect("wr0ng", "").await.unwrap_err().to_string();
         assert!(
-            refused.contains(&proxy.to_string()) && refused.contains("authentication required"),
+            refused.contains(&proxy.to_string()) && refused.contains("authorization required"),
             "{refused}"
         );
         assert!(!refused.contains("wr0ng"), "{refused}");

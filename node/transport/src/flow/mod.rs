@@ -42,7 +42,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll},
 };
@@ -66,6 +66,8 @@ pub(crate) struct Shared {
     held: AtomicUsize,
     /// When the other side sent GOAWAY.
     pub(crate) going_away: OnceLock<Instant>,
+    /// Whether the connection has failed or was closed.
+    pub(crate) ended: AtomicBool,
 }
 
 impl Shared {
@@ -136,6 +138,7 @@ impl FlowControl {
             inboxes: Mutex::default(),
             held: AtomicUsize::new(0),
             going_away: OnceLock::new(),
+            ended: AtomicBool::new(false),
         };
         Self {
             shared: Arc::new(shared),
