@@ -169,14 +169,14 @@ async fn a_client_that_takes_back_call_after_call_is_ended() {
     let admission = admission(10, 10, 10);
     let (ticket, node) = (admission.admit(A, false).expect("room"), admission.admit(B, false).expect("room"));
     node.is_member();
+    let patient = ticket.activity().begin();
+    tokio::time::advance(AT_ONCE * 2).await;
     for _ in 0..RESETS_MAX {
         drop(ticket.activity().begin());
         ticket.activity().begin().answered();
         node.activity().broke_off(0);
     }
     // A client whose timeout expired is no attacker.
-    let patient = ticket.activity().begin();
-    tokio::time::advance(AT_ONCE * 2).await;
     drop(patient);
     assert!(!is_ended(&ticket));
     ticket.activity().broke_off(ticket.activity().now());

@@ -4,14 +4,15 @@ use super::{
     gossip::{Liar, framed, refused, states},
     raw::Raw,
 };
-use crate::support::{Binary, Certificates, Client, TestNode, eventually, sample};
+use crate::support::{Binary, Certificates, Client, TestNode, endpoint, eventually, sample};
 use p2p_core::Epoch;
 use p2p_node::identity::UnixTime;
 use p2p_proto::v1::{
     Digest, GetInfoRequest, GossipFrame, MemberState, OwnerState, OwnerStates, RevocationSegment,
-    RevocationSegments, StatesRequest, gossip_message::Kind,
+    RevocationSegments, StatesRequest, gossip_message::Kind, gossip_service_client::GossipServiceClient,
 };
 use tokio::{net::TcpListener, sync::mpsc};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 /// How much a node's memory may grow, whatever it is sent: the buffers for messages, and what the allocator retains.
@@ -129,8 +130,14 @@ async fn forged_records_without_end_are_looked_at_for_a_while_only() {
 async fn a_peer_that_never_reads_is_cut_off() {
     let mut cluster = start().await;
     let before = cluster.c1.resident_bytes();
-    let (sender, answers) =
-        cluster.liar.gossip(&cluster.c1, vec![cluster.liar.hello()]).await.expect("a stream");
+    // With a window that does not grow.
+    let (ca, liar) = (cluster.certificates.read("ca_cert.pem"), cluster.certificates.pair("w9"));
+    let channel =
+        endpoint(cluster.c1.address, &ca, Some(&liar)).initial_stream_window_size(65_535).connect_lazy();
+    let (sender, frames) = mpsc::channel(16);
+    sender.send(framed(cluster.liar.hello())).await.expect("room");
+    let answers =
+        GossipServiceClient::new(channel).exchange(ReceiverStream::new(frames)).await.expect("a stream");
     let question = Kind::StatesRequest(StatesRequest { owners: vec!["c1".to_owned(), "w1".to_owned()] });
     let flood = flood(sender, framed(question));
     cluster.observer.awaits_sample(&refused("stalled"), 1.0).await;

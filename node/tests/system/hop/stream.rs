@@ -206,7 +206,7 @@ async fn a_peer_that_breaks_a_rule_loses_its_stream() {
         ("never made", 9, Kind::Credit(1)),
         ("never made", 9, Kind::Cancel(PeerCancel {})),
         ("never made", 9, answer(1)),
-        ("credit beyond", 1, Kind::Credit(1)),
+        ("credit beyond", 1, Kind::Credit(p2p_core::flow::WINDOW_MAX)),
         ("not higher", 1, request("you".to_owned())),
         ("a request of more", 2, request("n".repeat(66_000))),
         ("malformed", 2, Kind::Request(PeerCall { path: "no path".into(), ..PeerCall::default() })),

@@ -180,7 +180,7 @@ impl Client {
     }
 }
 
-fn endpoint(address: SocketAddr, ca: &str, identity: Option<&(String, String)>) -> Endpoint {
+pub fn endpoint(address: SocketAddr, ca: &str, identity: Option<&(String, String)>) -> Endpoint {
     let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).domain_name("localhost");
     if let Some((certificate, key)) = identity {
         tls = tls.identity(Identity::from_pem(certificate, key));

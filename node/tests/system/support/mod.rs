@@ -19,7 +19,7 @@ mod process;
 pub mod service;
 
 pub use certificates::{CLUSTER, Certificates, in_days, write_with_mode};
-pub use client::{Client, error_details, sample};
+pub use client::{Client, endpoint, error_details, sample};
 pub use greeter_proto as greeter;
 pub use process::{Binary, NodeConfig, TestNode};
 

@@ -132,6 +132,21 @@ pub struct TestNode {
     log: watch::Receiver<String>,
     /// Holds the configuration file and the state directory.
     home: TempDir,
+    _shown: ShownOnFailure,
+}
+
+/// A node's name and log, whose end is printed if its test fails.
+#[derive(Debug)]
+struct ShownOnFailure(String, watch::Receiver<String>);
+
+impl Drop for ShownOnFailure {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = self.1.borrow();
+            let lines: Vec<&str> = log.lines().collect();
+            eprintln!("-- the log of {}\n{}", self.0, lines[lines.len().saturating_sub(60)..].join("\n"));
+        }
+    }
 }
 
 /// How a process ended.
@@ -153,7 +168,8 @@ impl TestNode {
         let port = reserve_port();
         let (child, log) = spawn(binary, &config, home.path(), port);
         let address = SocketAddr::from(([127, 0, 0, 1], 0));
-        let mut node = Self { config, address, port, child, log, home };
+        let _shown = ShownOnFailure(config.name.clone(), log.clone());
+        let mut node = Self { config, address, port, child, log, home, _shown };
         let line = node.logs("listening").await;
         // The log is text or JSON.
         let address = line.split_whitespace().find_map(|field| field.strip_prefix("address="));

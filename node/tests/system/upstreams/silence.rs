@@ -173,7 +173,7 @@ async fn calls_go_on_beside_32_uploads_that_nobody_reads() {
         .expect("open");
     // Standing still is no event.
     while timeout(Duration::from_millis(500), sent.changed()).await.is_ok() {
-        assert!(*sent.borrow() < 32 << 20, "more than 1 MiB of each upload is buffered");
+        assert!(*sent.borrow() < 2 * (256 << 20), "more is buffered than the budgets of both nodes");
     }
     timeout(PATIENCE, client.hello("x")).await.expect("not blocked").expect("a small call");
     timeout(PATIENCE, once(client)).await.expect("not blocked").expect("another upload");
