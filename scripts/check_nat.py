@@ -3,7 +3,7 @@
 
     a ── NAT ─┐                ┌─ hub: the coordinator; shop: a provider that can be dialled
               ├── a bridge ────┤
-    b ── NAT ─┘                └─ r1, r2: the relays
+    b ── NAT ─┘                └─ r1, r2: the relays; edge: a host that may connect only to an HTTP proxy
 
 Prints how long calls are interrupted by each fault. Runs in namespaces of its own.
 Needs unshare, iproute2 and nftables, and installs grpcio in the target directory.
@@ -13,13 +13,14 @@ import argparse
 import json
 import os
 import re
+import shlex
 import signal
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -29,11 +30,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import h2load
 import proxy_pairs
 import released
+from expectations import has_printed
 from nodes import ROOT, Process, Trouble, binaries, main_with, wait_for
 from released import run
 
 LIB = Path(ROOT, "scripts/lib")
-PUBLIC = {"hub": 1, "r1": 2, "r2": 3, "shop": 4, "old": 5, "nat-a": 11, "nat-b": 12}
+PUBLIC = {"hub": 1, "r1": 2, "r2": 3, "shop": 4, "old": 5, "edge": 6, "proxy": 7, "nat-a": 11, "nat-b": 12}
 # What is not part of a known connection is dropped without a word.
 MASQUERADE = """table ip router {
     chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade random; }
@@ -98,26 +100,28 @@ def configure(host: str, **more: object) -> None:
     Path(f"{host}.yaml").write_text(json.dumps(settings | more))
 
 
-def start_node(host: str, binary: str | Path = "p2p-node") -> Process:
-    node = start(host, host, binary, "--config", f"{host}.yaml")
+def start_node(host: str, binary: str | Path = "p2p-node", variables: Sequence[str] = ()) -> Process:
+    node = start(host, host, "env", *variables, binary, "--config", f"{host}.yaml")
     wait_for(lambda: node.alive() and " listening " in Path(node.log).read_text()[node.log_start :], f"{host} listens")
     return node
 
 
-def join(host: str, **more: object) -> None:
-    """Without --outbound-only, the coordinator's dial-back must fail and say what to do."""
+def join(host: str, variables: Sequence[str] = (), **more: object) -> None:
+    """Behind NAT, without --outbound-only, the coordinator's dial-back must fail and say what to do."""
     token = Path(f"{host}.token")
     token.write_text(ctl("hub", "cluster", "join-token", "create", "--uses", "2"))
-    command = ["ip", "netns", "exec", host, "p2pctl", "join", f"@{token}", f"--node={host}", f"--root={host}.root"]
+    command = ["ip", "netns", "exec", host, "env", *variables]
+    command += ["p2pctl", "join", f"@{token}", f"--node={host}", f"--root={host}.root"]
     installed = Path(f"{host}.root/usr/local/bin")
     installed.mkdir(parents=True)
     (installed / "p2p-node").symlink_to(run("which", "p2p-node"))
     Path(f"{host}.root/etc").mkdir()
     Path(f"{host}.root/etc/passwd").write_text("p2p:x:0:0::/:/bin/false\n")
     Path(f"{host}.root/etc/group").write_text("p2p:x:0:\n")
-    refused = subprocess.run(command, capture_output=True, text=True)
-    if refused.returncode == 0 or "--outbound-only" not in refused.stderr:
-        raise Trouble(f"a join behind NAT does not suggest --outbound-only: {refused.stdout}{refused.stderr}")
+    if host not in PUBLIC:
+        refused = subprocess.run(command, capture_output=True, text=True)
+        if refused.returncode == 0 or "--outbound-only" not in refused.stderr:
+            raise Trouble(f"a join behind NAT does not suggest --outbound-only: {refused.stdout}{refused.stderr}")
     run(*command, "--outbound-only")
     written = Path(f"{host}.root/etc/p2p/node.yaml").read_text()
     files = dict(re.findall(r'(?m)^(ssl_(?:cert|key|ca_cert)_file): "?([^"\n]+)', written))
@@ -138,7 +142,8 @@ def succeeds(client: Any, provider: str, timeout: float = SLOW) -> bool:
     from stock_pb2 import Item
 
     try:
-        client.Get(Item(name="tea"), timeout=timeout, metadata=[("p2p-target-node", provider)])
+        # Larger than a packet.
+        client.Get(Item(name="tea" * 2000), timeout=timeout, metadata=[("p2p-target-node", provider)])
     except grpc.RpcError:
         return False
     return True
@@ -189,6 +194,37 @@ def awaits_relays() -> None:
     wait_for(has_both, "a and b have both relays", 60, 0.3)
 
 
+def drop(host: str, hook: str, match: str) -> None:
+    chain = f"add chain ip cut {hook} {{ type filter hook {hook} priority 0 ; }}"
+    on(host, f"nft add table ip cut ; {chain} ; add rule ip cut {hook} {match} drop")
+
+
+def measure_detour(client: Any, match: str, cause: str) -> float:
+    """Drops packets from hub to shop, and returns how long calls were interrupted. They must stay on the relay."""
+    seconds = interruption(client, "shop", partial(drop, "shop", "input", f"ip saddr {address('hub')} {match}"))
+    if interruption(client, "shop", lambda: None, calm=8, timeout=5) > 0 or not members("hub")["shop"].get("via"):
+        raise Trouble("calls do not stay on the relay, or `cluster nodes` does not show it")
+    doctor = ["p2pctl", "--endpoint", f"unix:{Path('hub.sock').resolve()}", "doctor"]
+    if cause not in (findings := subprocess.run(doctor, capture_output=True, text=True).stdout):
+        raise Trouble(f"`doctor` does not say {cause!r}:\n{findings}")
+    if interruption(client, "shop", partial(on, "shop", "nft delete table ip cut"), calm=12, timeout=5) > 0:
+        raise Trouble("a call has failed on the return to the direct path")
+    wait_for(lambda: not members("hub")["shop"].get("via"), "the direct path", pause=0.3)
+    return seconds
+
+
+def check_proxy() -> None:
+    proxy = start("proxy", "proxy", sys.executable, LIB / "connect_proxy.py", "3128", "ada:s3cret")
+    wait_for(lambda: has_printed(proxy, "ready"), "the proxy listens")
+    drop("edge", "output", f"oifname eth0 ip daddr != {address('proxy')}")
+    start("edge", "edge.stock", sys.executable, LIB / "stock_server.py", "50051")
+    join("edge", [f"HTTPS_PROXY=http://ada:s3cret@{address('proxy')}:3128"], services=[STOCK])
+    # As systemd would start it.
+    start_node("edge", variables=shlex.split(Path("edge.root/etc/p2p/environment").read_text()))
+    for caller, provider in ("edge", "b"), ("hub", "edge"):
+        check_streams(stub(caller), provider)
+
+
 def measure_faults(nodes: dict[str, Process]) -> dict[str, float]:
     behind_nat, public = stub("a"), stub("hub")
     table = {"a relay is killed": 0.0, "a relay falls silent": 0.0}
@@ -207,14 +243,8 @@ def measure_faults(nodes: dict[str, Process]) -> dict[str, float]:
         awaits_relays()
         table[row] = interruption(behind_nat, "b", partial(readdress, host, number))
 
-    cut = "nft add table ip cut ; add chain ip cut in { type filter hook input priority 0 ; } ; add rule ip cut in"
-    broken = partial(on, "shop", f"{cut} ip saddr {address('hub')} drop")
-    table["the link to a sole provider breaks"] = interruption(public, "shop", broken)
-    if not members("hub")["shop"].get("via"):
-        raise Trouble("`cluster nodes` does not show the relay")
-    if interruption(public, "shop", partial(on, "shop", "nft delete table ip cut"), calm=12, timeout=5) > 0:
-        raise Trouble("a call has failed on the return to the direct path")
-    wait_for(lambda: not members("hub")["shop"].get("via"), "the direct path", pause=0.3)
+    table["the link to a sole provider breaks"] = measure_detour(public, "", "no direct connection")
+    table["it drops packets above 1,400 bytes"] = measure_detour(public, "ip length > 1400", "MTU")
     table["the address of a provider changes"] = interruption(public, "shop", partial(readdress, "shop", 24))
     return table
 
@@ -276,6 +306,7 @@ def isolated(arguments: argparse.Namespace) -> None:
     throughput = measure_throughput(arguments.binaries / "examples/echo") if arguments.throughput else None
     table = {row: f"{seconds:.1f} s" for row, seconds in measure_faults(nodes).items()}
     check_streams(stub("a"), "b")
+    check_proxy()
     if arguments.released:
         check_released()
     print("| fault | calls resume after |\n|---|---|", *(f"| {row} | {it} |" for row, it in table.items()), sep="\n")
@@ -299,6 +330,8 @@ def main() -> int:
         return 0
     released.enter_grpc_environment()
     built = arguments.binaries or binaries(True, "--bins", "--example", "echo")
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        del os.environ[name]
     os.environ["PATH"] = f"{built}:{os.environ['PATH']}:/usr/sbin"
     logs = tempfile.mkdtemp(prefix="p2p-nat-")
     unshare = ["unshare", "--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]

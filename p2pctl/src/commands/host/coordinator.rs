@@ -11,10 +11,7 @@ use p2p_node::{
     identity::{Enrolled, EnrolledError, JoinToken, Joining, PinnedCoordinator, UnixTime},
 };
 use std::{io, net::SocketAddr, time::Duration};
-use tokio::{
-    net::{TcpStream, lookup_host},
-    time::timeout,
-};
+use tokio::{net::lookup_host, time::timeout};
 
 /// An authenticated connection to the token's coordinator.
 #[derive(Debug)]
@@ -101,7 +98,7 @@ fn unresolved(seed: &SeedAddress, why: &str) -> Failure {
 }
 
 async fn connect(token: &JoinToken, address: SocketAddr, patience: Duration) -> Result<Connection, Failure> {
-    let tcp = timeout(patience, TcpStream::connect(address)).await;
+    let tcp = timeout(patience, p2p_transport::connect::connect_to_node(address)).await;
     match tcp.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into())) {
         Ok(stream) => drop(stream),
         Err(error) => return Err(closed(address, &error, patience)),

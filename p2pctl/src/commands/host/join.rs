@@ -46,7 +46,7 @@ pub(crate) struct JoinArgs {
     join_token: TokenSource,
     #[command(flatten)]
     node: NodeOptions,
-    /// For a host that other nodes cannot connect to, as behind NAT: they reach it through relays
+    /// For a host that other nodes cannot connect to, as behind NAT: they reach it through relays. It also tries HTTPS_PROXY
     #[arg(long, conflicts_with = "advertise")]
     outbound_only: bool,
     #[command(flatten)]
@@ -70,6 +70,9 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
         (None, Ok(token)) => Settings::draft(&node, draft(token, setup))?,
         (None, Err(failure)) => return Err(failure.clone()),
     };
+    if settings.config.outbound_only {
+        p2p_transport::connect::allow_proxy();
+    }
     let files = setup.place.identity(&settings.config);
     if !setup.steps.dry_run() {
         certificates::complete(&files)?;
@@ -84,6 +87,9 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
 
     // 3. The configuration, and the node itself.
     setup.configuration(&settings, owners)?;
+    if settings.config.outbound_only {
+        super::proxy::keep(setup)?;
+    }
     let runs = setup.service(&settings, 1).await?;
     let node = summary(&setup.place, &settings, &cluster).await;
     let outcome = setup.steps.finish(&node, &node.to_string());

@@ -7,6 +7,7 @@
 //! | [`settings`] [`options`] | the node's configuration: the existing one, or a new one from the flags |
 //! | [`certificates`] | the node's certificate: the existing one, or one from a new CA |
 //! | [`coordinator`] | the connection to the coordinator of a join token, checked step by step |
+//! | [`proxy`] | the HTTP proxy of an outbound-only node |
 //! | [`rights`] | the user that the node runs as, and the owners of its files |
 //! | [`service`] | the systemd unit, and the node's process on hosts without systemd |
 //! | [`setup`] | the code shared by `init` and `join` |
@@ -27,6 +28,7 @@ pub(crate) mod join;
 pub(crate) mod leave;
 mod options;
 mod place;
+mod proxy;
 mod rights;
 mod service;
 mod settings;
