@@ -215,7 +215,8 @@ rate_limit_default_burst: 30
 
 # Processes, in any language, that provide services through this node (docs/services.md has all fields). name is
 # package.Service or a pattern, package.*; without it, all that reflection lists. upstream is http://HOST:PORT, unix:PATH,
-# or https://HOST:PORT with tls_ca, the CA (PEM) to verify it against. instance tells apart several processes of a service.
+# or https://HOST:PORT with tls_ca, the CA (PEM) to verify it against, and tls_cert and tls_key if it demands a client
+# certificate. instance tells apart several processes of a service.
 # A schema is optional: it comes from gRPC reflection, or from the files in `proto`. health is auto (grpc.health.v1 if the
 # process implements it), grpc, tcp or none. At most 128; `p2pctl services register` adds others while the node runs.
 # [reload]

@@ -339,7 +339,8 @@ settings! {
     /// Processes, in any language, that provide services through this node: a list of mappings such as {name:
     /// shop.Orders, upstream: "http://127.0.0.1:50051"}. `name` may be a pattern such as shop.*; without it,
     /// all services of the process are provided. `instance` tells apart several processes of a service.
-    /// `upstream` may also be unix:PATH, or https:// with `tls_ca`. A schema is optional: it comes from gRPC
+    /// `upstream` may also be unix:PATH, or https:// with `tls_ca`, and with `tls_cert` and `tls_key` if it demands a
+    /// client certificate. A schema is optional: it comes from gRPC
     /// `reflection`, from `descriptors`, or from `proto` files with `import_paths`. `health` is auto, grpc,
     /// tcp or none, checked every `health_interval` (5s). Further fields: `max_concurrent`, `timeout`,
     /// `stream_idle_timeout`, `labels`. At most 128; `p2pctl services register` adds others while the node

@@ -256,6 +256,10 @@ pub struct UpstreamConfig {
     pub max_concurrent: Option<NonZeroU32>,
     /// A file with the CA certificates that an https upstream is verified against.
     pub tls_ca: Option<PathBuf>,
+    /// A file with the client certificate for an https upstream that demands one.
+    pub tls_cert: Option<PathBuf>,
+    /// A file with its private key.
+    pub tls_key: Option<PathBuf>,
     /// The labels published with the service.
     pub labels: Labels,
     /// Replaces `rpc_default_timeout`; zero for no limit.
@@ -293,6 +297,8 @@ impl UpstreamConfig {
                 "an https upstream needs tls_ca, the file of its CA",
             ),
             (!self.upstream.is_tls() && self.tls_ca.is_some(), "tls_ca is for https upstreams"),
+            (self.tls_cert.is_some() != self.tls_key.is_some(), "give both tls_cert and tls_key, or neither"),
+            (!self.upstream.is_tls() && self.tls_cert.is_some(), "tls_cert is for https upstreams"),
             (has_proto && has_descriptors, "give either descriptors or proto"),
             (!has_proto && !self.import_paths.is_empty(), "import_paths is for proto"),
             (
@@ -318,6 +324,8 @@ impl From<ServiceConfig> for UpstreamConfig {
             health_interval: service.health_interval,
             max_concurrent: service.max_concurrent,
             tls_ca: service.tls_ca,
+            tls_cert: None,
+            tls_key: None,
             labels: service.labels,
             timeout: None,
             stream_idle_timeout: None,
@@ -352,7 +360,7 @@ impl fmt::Display for Services {
     }
 }
 
-const FIELDS: [&str; 14] = [
+const FIELDS: [&str; 16] = [
     "name",
     "instance",
     "upstream",
@@ -364,6 +372,8 @@ const FIELDS: [&str; 14] = [
     "health_interval",
     "max_concurrent",
     "tls_ca",
+    "tls_cert",
+    "tls_key",
     "labels",
     "timeout",
     "stream_idle_timeout",
@@ -397,6 +407,8 @@ impl Setting for UpstreamConfig {
             health_interval: field(mapping.get("health_interval"))?.unwrap_or(HEALTH_INTERVAL),
             max_concurrent: field(mapping.get("max_concurrent"))?,
             tls_ca: field(mapping.get("tls_ca"))?,
+            tls_cert: field(mapping.get("tls_cert"))?,
+            tls_key: field(mapping.get("tls_key"))?,
             labels: field(mapping.get("labels"))?.unwrap_or_default(),
             timeout: field(mapping.get("timeout"))?,
             stream_idle_timeout: field(mapping.get("stream_idle_timeout"))?,
@@ -417,6 +429,8 @@ impl Setting for UpstreamConfig {
             ("health_interval", self.health_interval.show()),
             ("max_concurrent", self.max_concurrent.show()),
             ("tls_ca", self.tls_ca.show()),
+            ("tls_cert", self.tls_cert.show()),
+            ("tls_key", self.tls_key.show()),
             ("labels", self.labels.show()),
             ("timeout", self.timeout.show()),
             ("stream_idle_timeout", self.stream_idle_timeout.show()),

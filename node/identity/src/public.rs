@@ -8,7 +8,11 @@ use rustls::{
     sign::CertifiedKey,
 };
 use rustls_pki_types::{PrivateKeyDer, ServerName, pem::PemObject as _};
-use std::{error::Error, path::PathBuf, sync::Arc};
+use std::{
+    error::Error,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 /// `public_cert_file` and `public_key_file`.
 #[derive(Clone, Debug)]
@@ -25,21 +29,26 @@ impl PublicFiles {
 
     /// Reads both, and checks that they belong together.
     pub fn load(&self) -> Result<Arc<CertifiedKey>, IdentityError> {
-        let read = || -> Result<_, Box<dyn Error + Send + Sync>> {
-            let (chain, path) = (pem::read_certificates(&self.cert)?, self.key.display());
-            let key = PrivateKeyDer::from_pem_slice(&pem::read(&self.key)?);
-            let key = key.map_err(|_| format!("public_key_file {path} holds no unencrypted PEM key"))?;
-            let loaded = CertifiedKey::from_der(chain, key, &provider());
-            if matches!(loaded, Err(rustls::Error::InconsistentKeys(_))) {
-                return Err(format!("public_key_file {path} is the key of another certificate").into());
-            }
-            Ok(loaded?)
-        };
-        read().map(Arc::new).map_err(|error| IdentityError::Tls {
-            path: self.cert.clone(),
-            source: OtherError(error.into()).into(),
-        })
+        read_key_pair(&self.cert, &self.key, "public_key_file")
     }
+}
+
+/// Reads a certificate from outside the cluster and its `key`, which errors call `setting`, and checks that they belong together.
+pub fn read_key_pair(cert: &Path, key: &Path, setting: &str) -> Result<Arc<CertifiedKey>, IdentityError> {
+    let read = || -> Result<_, Box<dyn Error + Send + Sync>> {
+        let (chain, path) = (pem::read_certificates(cert)?, key.display());
+        let key = PrivateKeyDer::from_pem_slice(&pem::read(key)?);
+        let key = key.map_err(|_| format!("{setting} {path} holds no unencrypted PEM key"))?;
+        let loaded = CertifiedKey::from_der(chain, key, &provider());
+        if matches!(loaded, Err(rustls::Error::InconsistentKeys(_))) {
+            return Err(format!("{setting} {path} is the key of another certificate").into());
+        }
+        Ok(loaded?)
+    };
+    read().map(Arc::new).map_err(|error| IdentityError::Tls {
+        path: cert.to_owned(),
+        source: OtherError(error.into()).into(),
+    })
 }
 
 /// `cluster`, but with the `public` certificate for clients that ask for one of its names.

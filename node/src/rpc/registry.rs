@@ -5,13 +5,14 @@ use crate::{
     auth::{Access, Caller},
     error::{Fault, Reason},
     registry::{Method, Registry},
+    upstream::ClientCertificateFiles,
 };
 use p2p_core::suggest;
 use p2p_proto::v1::{
     DeregisterServiceRequest, DeregisterServiceResponse, GetDescriptorsRequest, GetDescriptorsResponse,
     ListMethodsRequest, ListMethodsResponse, ListServicesRequest, ListServicesResponse,
-    RegisterServiceRequest, RegisterServiceResponse, SetServiceStateRequest, SetServiceStateResponse,
-    registry_service_server::RegistryService,
+    RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest, SetServiceStateRequest,
+    SetServiceStateResponse, registry_service_server::RegistryService,
 };
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -65,7 +66,21 @@ impl RegistryService for Methods {
     ) -> Result<Response<RegisterServiceResponse>, Status> {
         let by = caller(request.extensions())?.principal.to_string();
         note(request.extensions(), || format!("service {}", request.get_ref().name));
-        let registered = services::register(&self.0, request.into_inner(), by).await;
+        let registered = services::register(&self.0, request.into_inner(), None, by).await;
+        registered.map(Response::new).map_err(|fault| fault.to_status())
+    }
+
+    async fn register_upstream(
+        &self,
+        request: Request<RegisterUpstreamRequest>,
+    ) -> Result<Response<RegisterServiceResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let by = caller(&extensions)?.principal.to_string();
+        let service = request.service.unwrap_or_default();
+        note(&extensions, || format!("service {}", service.name));
+        let files =
+            ClientCertificateFiles { cert: request.tls_cert_file.into(), key: request.tls_key_file.into() };
+        let registered = services::register(&self.0, service, Some(files), by).await;
         registered.map(Response::new).map_err(|fault| fault.to_status())
     }
 

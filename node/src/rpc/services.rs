@@ -8,7 +8,7 @@ use crate::{
     },
     error::{Fault, Reason},
     registry::{Provider, Snapshot, Timeouts},
-    upstream::{Definition, Selector, Settings},
+    upstream::{ClientCertificateFiles, Definition, Selector, Settings},
 };
 use p2p_core::{NodeId, ServiceName, balancer};
 use p2p_proto::v1::{
@@ -128,10 +128,14 @@ fn selector(text: &str) -> Result<Selector, Fault> {
 pub(super) async fn register(
     parts: &Parts,
     request: RegisterServiceRequest,
+    client_certificate: Option<ClientCertificateFiles>,
     by: String,
 ) -> Result<RegisterServiceResponse, Fault> {
     let lease = Duration::from_secs(request.lease_seconds);
-    let definition = definition(request)?;
+    let mut definition = definition(request)?;
+    if let Some(files) = client_certificate {
+        definition.settings.client_certificate = Some(usable(files, &definition.settings.address).await?);
+    }
     if lease > MAX_LEASE {
         return Err(invalid("a lease is at most 36500d; 0 means for ever"));
     }
@@ -153,6 +157,20 @@ pub(super) async fn register(
         replaced: registered.replaced,
         warnings: registered.warnings,
     })
+}
+
+async fn usable(
+    files: ClientCertificateFiles,
+    address: &UpstreamAddress,
+) -> Result<ClientCertificateFiles, Fault> {
+    if !address.is_tls() {
+        return Err(invalid("a client certificate is for https upstreams"));
+    }
+    if !files.cert.is_absolute() || !files.key.is_absolute() {
+        return Err(invalid("the client certificate and its key are absolute paths on the node's host"));
+    }
+    let read = tokio::task::spawn_blocking(move || files.read().map(|_| files)).await;
+    read.map_err(|_| Fault::internal("the client certificate could not be read"))?.map_err(invalid)
 }
 
 fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
@@ -183,6 +201,7 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
         health_interval,
         max_concurrent: NonZeroU32::new(request.max_concurrent),
         ca_pem,
+        client_certificate: None,
         labels: Labels::try_from(request.labels).map_err(invalid)?,
         timeouts: Timeouts::from_millis(request.timeout_ms, request.stream_idle_timeout_ms),
     };

@@ -119,6 +119,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.RegistryService/ListMethods", Access::Member),
     ("p2p.v1.RegistryService/ListServices", Access::Member),
     ("p2p.v1.RegistryService/RegisterService", Access::Admin),
+    ("p2p.v1.RegistryService/RegisterUpstream", Access::Admin),
     ("p2p.v1.RegistryService/SetServiceState", Access::Admin),
     ("p2p.v1.RelayService/*", Access::Node),
     ("p2p.v1.RpcService/Broadcast", Access::Member),

@@ -4,7 +4,8 @@ use super::{Connection, MAX_ANSWER_BYTES};
 use crate::CallError;
 use p2p_proto::v1::{
     DeregisterServiceRequest, ListServicesRequest, RegisterServiceRequest, RegisterServiceResponse,
-    ServiceInfo, ServiceState, SetServiceStateRequest, registry_service_client::RegistryServiceClient,
+    RegisterUpstreamRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
+    registry_service_client::RegistryServiceClient,
 };
 
 impl Connection {
@@ -28,6 +29,16 @@ impl Connection {
     ) -> Result<RegisterServiceResponse, CallError> {
         let mut client = RegistryServiceClient::new(self.channel());
         let response = client.register_service(self.request(request)).await;
+        self.answer(response).await
+    }
+
+    /// [`Self::register_services`] for an upstream that demands a client certificate.
+    pub async fn register_upstream(
+        &self,
+        request: RegisterUpstreamRequest,
+    ) -> Result<RegisterServiceResponse, CallError> {
+        let response =
+            RegistryServiceClient::new(self.channel()).register_upstream(self.request(request)).await;
         self.answer(response).await
     }
 

@@ -1,6 +1,6 @@
 //! The definition of an upstream, configured or registered.
 
-use super::{descriptors::MAX_BYTES, problem::Problem};
+use super::{ClientCertificateFiles, descriptors::MAX_BYTES, dial::DialError, problem::Problem};
 use crate::registry::Timeouts;
 use bytes::Bytes;
 use p2p_config::{HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig};
@@ -98,6 +98,8 @@ pub struct Settings {
     pub max_concurrent: Option<NonZeroU32>,
     /// The CA certificates against which its certificate is verified, as PEM.
     pub ca_pem: Option<Bytes>,
+    /// What this node presents if it demands a certificate.
+    pub client_certificate: Option<ClientCertificateFiles>,
     /// The labels published with the service.
     pub labels: Labels,
     /// The timeouts published with the service.
@@ -140,10 +142,15 @@ impl Definition {
                 .map(|path| read(path, MAX_CA_BYTES))
                 .transpose()?
                 .map(|pem| p2p_runtime::text::decode(&pem).into()),
+            client_certificate: (config.tls_cert.clone().zip(config.tls_key.clone()))
+                .map(|(cert, key)| ClientCertificateFiles { cert, key }),
             labels: config.labels.clone(),
             timeouts: Timeouts { call: config.timeout, stream_idle: config.stream_idle_timeout },
         };
         settings.tls().map_err(unusable)?;
+        if let Some(Err(why)) = settings.client_certificate.as_ref().map(ClientCertificateFiles::read) {
+            return Err(unusable(Arc::new(DialError::Tls { url: settings.address, why }).into()));
+        }
         Ok(Self { name: config.name.clone(), instance: config.instance.clone(), settings })
     }
 

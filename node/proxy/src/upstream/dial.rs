@@ -1,6 +1,6 @@
 //! Connecting to a process: DNS, TCP or a Unix socket, TLS, and the start of HTTP/2.
 
-use super::{Settings, preface::Looking, problem::Problem};
+use super::{Settings, client_certificate::ClientCertificate, preface::Looking, problem::Problem};
 use http::uri::Scheme;
 use p2p_config::{SeedHost, UpstreamAddress};
 use p2p_transport::{
@@ -78,15 +78,17 @@ pub(super) struct Dialler {
     pub(super) url: UpstreamAddress,
     host: Host,
     tls: Option<Arc<ClientConfig>>,
+    certificate: ClientCertificate,
 }
 
 impl Dialler {
     pub(super) fn new(settings: &Settings) -> Result<Self, Problem> {
-        Ok(Self::at(settings.address.clone(), settings.tls()?))
+        let certificate = ClientCertificate::new(settings.client_certificate.clone());
+        Ok(Self { certificate, ..Self::at(settings.address.clone(), settings.tls()?) })
     }
 
     fn at(url: UpstreamAddress, tls: Option<Arc<ClientConfig>>) -> Self {
-        Self { host: Host::new(authority(&url)), url, tls }
+        Self { host: Host::new(authority(&url)), url, tls, certificate: ClientCertificate::default() }
     }
 
     /// Opens a connection.
@@ -146,14 +148,25 @@ impl Dialler {
                 ServerName::try_from(name.clone()).map_err(|error| tls_error(error.to_string()))?
             }
         };
-        let tls = TlsConnector::from(config.clone())
-            .connect(name, tcp)
-            .await
-            .map_err(|error| tls_error(error.to_string()))?;
-        if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
-            return Err(tls_error("the process does not speak HTTP/2 (no ALPN h2)".to_owned()));
-        }
-        self.handshake(tls).await
+        let offer = self.certificate.offer().await.map_err(tls_error)?;
+        let mut config = ClientConfig::clone(config);
+        config.client_auth_cert_resolver = offer.clone();
+        let opened = async {
+            let tls = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
+            let tls = tls.map_err(|error| tls_error(error.to_string()))?;
+            if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
+                return Err(tls_error("the process does not speak HTTP/2 (no ALPN h2)".to_owned()));
+            }
+            self.handshake(tls).await
+        };
+        opened.await.map_err(|error| match (offer.refusal(), error) {
+            (Some(refusal), DialError::Network { .. }) => tls_error(refusal.to_owned()),
+            // With TLS 1.2, the refusal is part of the handshake.
+            (Some(refusal), DialError::Tls { why, .. }) if why.contains("alert") => {
+                tls_error(format!("{refusal} ({why})"))
+            }
+            (_, error) => error,
+        })
     }
 
     /// Starts HTTP/2, and waits until the process responds: the kernel completes TCP connections even if the process does not

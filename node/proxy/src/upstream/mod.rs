@@ -5,7 +5,7 @@
 //! | `definition` | an upstream, configured or registered |
 //! | `spec` | the released API, as adapters |
 //! | `channel` | its pool of connections, and who is blamed for their silence |
-//! | `dial` | connecting: DNS, TCP, TLS and HTTP/2 |
+//! | `dial` `client_certificate` | connecting: TCP, TLS and HTTP/2; what this node presents if asked |
 //! | `preface` | detection of the protocol by the first bytes received |
 //! | `relay` `status` | a call to the process; its status if the process sent none |
 //! | `learn` `descriptors` | discovery of its methods by reflection or from descriptors; validation of descriptors |
@@ -29,6 +29,7 @@
 //! process gives invalid answers, its callers get a precise status, and nobody else is affected.
 
 mod channel;
+mod client_certificate;
 mod configured;
 mod definition;
 mod descriptors;
@@ -48,6 +49,8 @@ mod state;
 mod status;
 mod watch;
 
+#[doc(hidden)]
+pub use client_certificate::ClientCertificateFiles;
 pub use definition::LoadError;
 #[doc(hidden)]
 pub use definition::{Definition, Settings, UpstreamId};

@@ -365,6 +365,7 @@ pub(super) mod tests {
             health_interval: HEALTH_INTERVAL,
             max_concurrent: None,
             ca_pem: None,
+            client_certificate: None,
             labels: Labels::default(),
         }
     }

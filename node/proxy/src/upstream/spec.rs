@@ -56,6 +56,7 @@ impl From<Spec> for Definition {
             health_interval,
             max_concurrent,
             ca_pem,
+            client_certificate: None,
             labels,
             timeouts: Timeouts::default(),
         };

@@ -1,6 +1,7 @@
 //! The persistent state of upstreams: registrations, and which services are drained or disabled. Every call blocks on the disk.
 
 use super::{
+    ClientCertificateFiles,
     definition::{MAX_CA_BYTES, Settings},
     descriptors::MAX_BYTES,
 };
@@ -73,6 +74,8 @@ pub(super) struct StoredRegistration {
     descriptors: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     ca_pem: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    client_certificate: Option<ClientCertificateFiles>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     labels: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -98,6 +101,7 @@ impl StoredRegistration {
             max_concurrent: spec.max_concurrent.map_or(0, NonZeroU32::get),
             descriptors: base64(&spec.descriptors).unwrap_or_default(),
             ca_pem: base64(&spec.ca_pem).unwrap_or_default(),
+            client_certificate: spec.client_certificate.clone(),
             labels: spec.labels.as_map().clone(),
             no_reflection: !spec.reflection,
             timeout_ms,
@@ -126,6 +130,7 @@ impl StoredRegistration {
             health_interval: if HEALTH_INTERVALS.contains(&interval) { interval } else { HEALTH_INTERVAL },
             max_concurrent: NonZeroU32::new(self.max_concurrent),
             ca_pem: bytes(&self.ca_pem, MAX_CA_BYTES)?,
+            client_certificate: self.client_certificate.clone(),
             labels: Labels::try_from(self.labels.clone()).ok()?,
         })
     }
@@ -193,6 +198,7 @@ mod tests {
             health_interval: Duration::from_millis(250),
             max_concurrent: NonZeroU32::new(7),
             ca_pem: Some(Bytes::from_static(b"pem")),
+            client_certificate: Some(ClientCertificateFiles { cert: "/c.pem".into(), key: "/k.pem".into() }),
             labels: Labels::try_from(BTreeMap::from([("tier".to_owned(), "gold".to_owned())]))
                 .expect("labels"),
         }

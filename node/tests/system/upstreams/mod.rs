@@ -10,7 +10,7 @@
 //! | `registrations` | services come and go: registered, with a lease, or from the configuration |
 //! | `schemas` | services without a schema, patterns, .proto files, reflection |
 //! | `instances` | several processes of a service on one host; Unix sockets |
-//! | `credentials` `timeouts` | a service's own authentication; its own timeouts |
+//! | `credentials` `client_certificates` `timeouts` | a service's own authentication; its own timeouts |
 //! | `policy` | the cluster's policy: workloads, rules, routes, and nodes that lack it |
 //! | `relays` | outbound-only nodes and their relays; `scripts/check_nat.py` adds NAT and broken links |
 //! | `web` | Connect and gRPC-Web, CORS, the public certificate; `scripts/check_web.py` adds the clients of others |
@@ -21,6 +21,7 @@
 
 mod backpressure;
 mod calls;
+mod client_certificates;
 mod collector;
 mod connections;
 mod costs;

@@ -19,7 +19,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{
     metadata::MetadataMap,
     service::{Routes, interceptor::InterceptedService},
-    transport::{Identity, Server, ServerTlsConfig},
+    transport::{Certificate, Identity, Server, ServerTlsConfig},
 };
 use tonic_health::server::HealthReporter;
 
@@ -40,13 +40,15 @@ pub(crate) struct Kind {
     pub(crate) health: bool,
     /// Certificate and key, PEM.
     pub(crate) tls: Option<(String, String)>,
+    /// The CA of the client certificates that it demands, PEM.
+    pub(crate) client_ca: Option<String>,
     /// The maximum number of concurrent calls per connection.
     pub(crate) streams: Option<u32>,
 }
 
 impl Default for Kind {
     fn default() -> Self {
-        Self { reflection: Reflection::V1, health: false, tls: None, streams: None }
+        Self { reflection: Reflection::V1, health: false, tls: None, client_ca: None, streams: None }
     }
 }
 
@@ -108,7 +110,10 @@ impl Process {
         }
         let mut server = Server::builder().max_concurrent_streams(kind.streams);
         if let Some((certificate, key)) = &kind.tls {
-            let tls = ServerTlsConfig::new().identity(Identity::from_pem(certificate, key));
+            let mut tls = ServerTlsConfig::new().identity(Identity::from_pem(certificate, key));
+            if let Some(ca) = &kind.client_ca {
+                tls = tls.client_ca_root(Certificate::from_pem(ca));
+            }
             server = server.tls_config(tls).expect("TLS");
         }
         let serving = server.add_routes(routes).serve_with_incoming(TcpListenerStream::new(listener));

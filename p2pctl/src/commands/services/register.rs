@@ -15,7 +15,8 @@ use p2p_node::{
     schema::compile::compile,
 };
 use p2p_proto::v1::{
-    MethodInfo, RegisterServiceRequest, ServiceInfo, ServiceState, StreamingKind, UpstreamInfo,
+    MethodInfo, RegisterServiceRequest, RegisterUpstreamRequest, ServiceInfo, ServiceState, StreamingKind,
+    UpstreamInfo,
 };
 use std::{
     fs::File,
@@ -87,6 +88,12 @@ pub(crate) struct RegisterArgs {
     /// CA certificate (PEM) to verify an https upstream with
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
+    /// Client certificate (PEM) for an https upstream that demands one: a file on the node's host, read for each connection
+    #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
+    tls_cert: Option<PathBuf>,
+    /// Private key (PEM) of that certificate, also on the node's host
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
     /// How long to keep the registration after the last successful health check; 0 means for ever
     #[arg(long, value_name = "TIME", default_value = "1d", value_parser = p2p_node::config::parse_duration)]
     lease: Duration,
@@ -99,7 +106,16 @@ pub(crate) struct RegisterArgs {
 pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let request = request(args)?;
     let connection = session.connect().await?;
-    let response = session.answer(connection.register_services(request)).await?;
+    let response = match args.tls_cert.as_deref().zip(args.tls_key.as_deref()) {
+        None => session.answer(connection.register_services(request)).await?,
+        Some((cert, key)) => {
+            let mut with_certificate = RegisterUpstreamRequest::default();
+            with_certificate.service = Some(request);
+            with_certificate.tls_cert_file = absolute(cert)?;
+            with_certificate.tls_key_file = absolute(key)?;
+            session.answer(connection.register_upstream(with_certificate)).await?
+        }
+    };
     let service = response.service.unwrap_or_default();
     let is_older = response.services.is_empty();
     let services = if is_older { vec![service.clone()] } else { response.services };
@@ -157,6 +173,12 @@ fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {
         lease_seconds,
         labels: labels::by_name(&args.labels)?,
     })
+}
+
+/// The node has another working directory.
+fn absolute(path: &Path) -> Result<String, Failure> {
+    let path = std::path::absolute(path).context("no working directory")?;
+    path.to_str().map(str::to_owned).ok_or_else(|| Failure::usage(format!("{} is not UTF-8", path.display())))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, Failure> {

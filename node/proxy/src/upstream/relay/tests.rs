@@ -64,6 +64,7 @@ async fn process() -> Settings {
         health_interval: HEALTH_INTERVAL,
         max_concurrent: None,
         ca_pem: None,
+        client_certificate: None,
         labels: Labels::default(),
     }
 }
@@ -84,7 +85,7 @@ fn request(method: &str) -> (oneshot::Sender<()>, Box<Request<Body>>) {
 #[tokio::test]
 async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
     let (spec, metrics) = (process().await, Metrics::default());
-    let channel = channel::open(&spec).expect("without TLS");
+    let channel = crate::upstream::channel::open(&spec).expect("without TLS");
     let upstreams = metrics.register(UpstreamMetrics::register);
     let upstream = Upstream::new(UpstreamId::parse("shop.Stock").expect("a name"), spec, channel, &upstreams);
 

@@ -1,0 +1,93 @@
+//! The certificate that this node presents to an upstream that demands one.
+
+use p2p_identity::public::read_key_pair;
+use p2p_transport::lock;
+use rustls::{SignatureScheme, client::ResolvesClientCert, sign::CertifiedKey};
+use serde::{Deserialize, Serialize};
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+/// `tls_cert` and `tls_key`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCertificateFiles {
+    /// The certificate and its chain.
+    pub cert: PathBuf,
+    /// Its private key.
+    pub key: PathBuf,
+}
+
+impl ClientCertificateFiles {
+    /// Reads both. Blocks on the disk.
+    ///
+    /// # Errors
+    ///
+    /// A sentence on why they are unusable.
+    pub fn read(&self) -> Result<Arc<CertifiedKey>, String> {
+        read_key_pair(&self.cert, &self.key, "tls_key").map_err(|error| format!("tls_cert: {error}"))
+    }
+}
+
+/// The client certificate of one upstream, if it has any.
+#[derive(Debug, Default)]
+pub(super) struct ClientCertificate {
+    files: Option<ClientCertificateFiles>,
+    /// Stands in while the files are unusable, as between the renewal of one and that of the other.
+    last: Mutex<Option<Arc<CertifiedKey>>>,
+}
+
+impl ClientCertificate {
+    pub(super) fn new(files: Option<ClientCertificateFiles>) -> Self {
+        Self { files, last: Mutex::default() }
+    }
+
+    /// What to present in the next handshake, as the files are now.
+    pub(super) async fn offer(&self) -> Result<Arc<Offer>, String> {
+        let Some(files) = self.files.clone() else { return Ok(Arc::default()) };
+        let read =
+            tokio::task::spawn_blocking(move || files.read()).await.map_err(|error| error.to_string())?;
+        let mut last = lock(&self.last);
+        match read {
+            Ok(key) => *last = Some(key),
+            Err(error) if last.is_none() => return Err(error),
+            Err(error) => {
+                p2p_runtime::warn!(error, "the client certificate cannot be read; using the last one")
+            }
+        }
+        Ok(Arc::new(Offer { key: last.clone(), demanded: AtomicBool::new(false) }))
+    }
+}
+
+/// The client's part of one handshake.
+#[derive(Debug, Default)]
+pub(super) struct Offer {
+    key: Option<Arc<CertifiedKey>>,
+    demanded: AtomicBool,
+}
+
+impl Offer {
+    /// Why the connection has probably failed. With TLS 1.3, a refused client only sees it close.
+    pub(super) fn refusal(&self) -> Option<&'static str> {
+        self.demanded.load(Relaxed).then_some(match self.key {
+            Some(_) => "the process did not accept the client certificate in tls_cert",
+            None => {
+                "the process demands a client certificate; set tls_cert and tls_key (--tls-cert, --tls-key)"
+            }
+        })
+    }
+}
+
+impl ResolvesClientCert for Offer {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.demanded.store(true, Relaxed);
+        self.key.clone()
+    }
+
+    fn has_certs(&self) -> bool {
+        self.key.is_some()
+    }
+}
