@@ -31,7 +31,7 @@ pub(in crate::server) async fn respond<F: Future<Output = Response<AnswerBody>>>
         Poll::Pending if sender.is_blocked() => {
             body.poll_overdue(context).map(|trailers| sender.end(trailers))
         }
-        sent => sent,
+        sent @ (Poll::Ready(_) | Poll::Pending) => sent,
     });
     if sent.await.is_err() {
         sender.reset(Reason::INTERNAL_ERROR);

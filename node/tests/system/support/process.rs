@@ -140,6 +140,7 @@ pub struct TestNode {
 struct ShownOnFailure(String, watch::Receiver<String>);
 
 impl Drop for ShownOnFailure {
+    #[expect(clippy::print_stderr, reason = "the test harness captures it")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             let log = self.1.borrow();
