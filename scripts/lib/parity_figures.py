@@ -39,13 +39,13 @@ def print_times(binaries: Path) -> None:
         leg = "relay" if testbed.relayed else setup.leg
         cells = [f"{seconds * 1000:.0f} ms" for seconds in (direct, routed)]
         if plan.method != "Get":
-            cells = [f"{cell}, {16 / seconds:.0f} MiB/s" for cell, seconds in zip(cells, (direct, routed), strict=True)]
+            cells = [f"{cell}, {64 / seconds:.0f} MiB/s" for cell, seconds in zip(cells, (direct, routed), strict=True)]
         print(f"| {case} | {setup.round_trip_ms} ms, {leg} | {' | '.join(cells)} | {routed / direct:.2f} |", flush=True)
 
     def streams(testbed: Testbed, leg: str) -> None:
         for setup in Setup(leg, 50), Setup(leg, 100):
-            row(testbed, "64 responses of 256 KiB", setup, replace(TINY, method="Watch", responses=(64, 256 * KIB)))
-            row(testbed, "64 requests of 256 KiB", setup, replace(TINY, method="Upload", requests=(64, 256 * KIB)))
+            row(testbed, "256 responses of 256 KiB", setup, replace(TINY, method="Watch", responses=(256, 256 * KIB)))
+            row(testbed, "256 requests of 256 KiB", setup, replace(TINY, method="Upload", requests=(256, 256 * KIB)))
 
     print("| case | round trip, leg | direct | through nodes | ratio |\n|---|---|---|---|---|")
     with Testbed(binaries) as testbed:

@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct WindowEstimator {
     window: u32,
-    /// Whether the window rests only on the first round trip, which a busy host makes long, too.
+    /// Whether the window rests only on one long round trip, which may as well be due to a busy host.
     guessed: bool,
     /// The shortest recent round trip, and when it was measured. Longer ones include time in queues.
     round_trip: Option<(Duration, Moment)>,
@@ -96,13 +96,16 @@ impl WindowEstimator {
         let recent =
             self.round_trip.filter(|(shortest, at)| *shortest < took && now.since(*at) < ROUND_TRIP_EXPIRY);
         let (shortest, _) = *self.round_trip.insert(recent.unwrap_or((took, now)));
-        let product =
-            u128::from(std::mem::take(&mut self.received)) * shortest.as_micros() / took.as_micros();
+        let received = std::mem::take(&mut self.received);
+        let product = u128::from(received) * shortest.as_micros() / took.as_micros();
         // A receiver returns window in steps, so a sender is already slowed at two thirds of it.
         let wanted = (3 * product).min(WINDOW_MAX.into());
         let wanted = u32::try_from(wanted).unwrap_or(WINDOW_MAX).next_power_of_two();
-        if self.guessed && shortest < LONG_LINK {
+        if self.guessed && took < LONG_LINK {
             (self.window, self.guessed) = (WINDOW_BASE, false);
+        } else if took >= LONG_LINK && self.window < WINDOW_LONG_LINK && received >= u64::from(self.window / 4) {
+            // The route may have become longer, which the shortest round trip shows only when it expires.
+            (self.window, self.guessed) = (WINDOW_LONG_LINK, true);
         }
         if wanted > self.window {
             self.guessed = false;
@@ -171,10 +174,9 @@ mod tests {
         fn a_window_fills_its_link_within_a_few_round_trips(megabytes in 1..100_u32, micros in 50..100_000_u64) {
             let link = (f64::from(megabytes) * 1e6, Duration::from_micros(micros));
             let (mut estimator, mut now) = connected(link.1);
-            let first = estimator.window();
             prop_assert!(transfer(&mut estimator, &mut now, link, 4) > 0.99);
             let product = link.0 * link.1.as_secs_f64();
-            prop_assert!(estimator.window() == first || f64::from(estimator.window()) <= 6.1 * product);
+            prop_assert!(estimator.window() <= WINDOW_LONG_LINK || f64::from(estimator.window()) <= 6.1 * product);
         }
 
         #[test]
@@ -195,7 +197,9 @@ mod tests {
     #[test]
     fn a_window_follows_a_route_that_has_become_longer() {
         let (mut estimator, mut now) = connected(Duration::from_micros(200));
-        assert!(transfer(&mut estimator, &mut now, (50e6, Duration::from_millis(100)), 130) > 0.99);
+        let link = (50e6, Duration::from_millis(100));
+        assert!(transfer(&mut estimator, &mut now, link, 2) > 0.5);
+        assert!(transfer(&mut estimator, &mut now, link, 130) > 0.99);
     }
 
     #[test]
