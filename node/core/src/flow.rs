@@ -103,7 +103,10 @@ impl WindowEstimator {
         let wanted = u32::try_from(wanted).unwrap_or(WINDOW_MAX).next_power_of_two();
         if self.guessed && took < LONG_LINK {
             (self.window, self.guessed) = (WINDOW_BASE, false);
-        } else if took >= LONG_LINK && self.window < WINDOW_LONG_LINK && received >= u64::from(self.window / 4) {
+        } else if took >= LONG_LINK
+            && self.window < WINDOW_LONG_LINK
+            && received >= u64::from(self.window / 4)
+        {
             // The route may have become longer, which the shortest round trip shows only when it expires.
             (self.window, self.guessed) = (WINDOW_LONG_LINK, true);
         }

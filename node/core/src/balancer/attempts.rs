@@ -99,7 +99,22 @@ impl Attempts {
 
     /// The endpoint for the first attempt.
     pub fn first(&mut self, look: impl Fn(usize) -> Candidate, rng: &mut impl Rng) -> Option<usize> {
-        let chosen = self.tiers.choose(&[], look, rng)?;
+        self.first_weighted(|index, _| look(index), |_| 1.0, |_| false, rng)
+    }
+
+    /// [`Self::first`] with shares by `weight`, which is above 0 and at most 1. If the best cost is `too_high` for the call's
+    /// deadline, `look` is asked to be lenient: piling more calls on the good endpoints would make all of them time out.
+    #[doc(hidden)]
+    pub fn first_weighted(
+        &mut self,
+        look: impl Fn(usize, bool) -> Candidate,
+        weight: impl Fn(usize) -> f64,
+        too_high: impl FnOnce(f64) -> bool,
+        rng: &mut impl Rng,
+    ) -> Option<usize> {
+        let mut choose =
+            |lenient| self.tiers.choose_weighted(&[], |index| look(index, lenient), &weight, rng);
+        let (chosen, _) = choose(false).filter(|(_, cost)| !too_high(*cost)).or_else(|| choose(true))?;
         Some(self.begin(chosen, RetryReason::NotSent))
     }
 
@@ -140,11 +155,12 @@ impl Attempts {
         }
         let occupied = pending.iter().filter(|(_, progress)| *progress != Progress::Replaced);
         let occupied: Vec<_> = occupied.map(|(endpoint, _)| *endpoint).collect();
-        let untried = self.tiers.choose_healthy(self.tried(), without_trials(&look), rng);
-        let chosen = untried.or_else(|| match occupied[..] {
+        let mut healthy =
+            |excluded| self.tiers.choose_healthy(excluded, &look, |_| 1.0, rng).map(|(index, _)| index);
+        let chosen = healthy(self.tried()).or_else(|| healthy(&occupied)).or_else(|| match occupied[..] {
             // It waits only on connections that were replaced, so any endpoint is better.
             [] => self.tiers.choose(&[], &look, rng),
-            _ => self.tiers.choose_healthy(&occupied, &look, rng),
+            _ => (0..self.tiers.count()).find(|at| !occupied.contains(at) && look(*at).gate == Gate::Trial),
         })?;
         Some(self.begin(chosen, reason))
     }

@@ -4,7 +4,7 @@
 //!           5 failures in a row, or half of at least 20 calls within 10 s
 //!   closed ──────────────────────────────────────────────────────────────► open, 5 s
 //!      ▲                                                                    │ ▲
-//!      │ it succeeds                                              time is up│ │ it fails: twice as long, at most 60 s
+//!      │ it succeeds                                              time is up│ │ it fails: twice as long, at most 20 s
 //!      └──────────────────────────── half-open: one call at a time ◄────────┘─┘
 //! ```
 
@@ -21,7 +21,7 @@ const ENOUGH: u32 = 20;
 /// The duration of the first ejection; each consecutive one lasts twice as long.
 const SHORTEST: Duration = Duration::from_secs(5);
 /// The upper bound of that duration.
-const LONGEST: Duration = Duration::from_secs(60);
+const LONGEST: Duration = Duration::from_secs(20);
 /// A trial that is still running after this time no longer blocks others: it may be waiting for its own caller.
 const TRIAL_MAX: Duration = Duration::from_secs(10);
 /// After this long without an ejection, the next one counts as the first again.
@@ -136,6 +136,8 @@ impl Circuit {
             open.trials = open.trials.saturating_sub(1);
             return match outcome {
                 Outcome::Unknown => false,
+                // Calls that had nowhere else to go do not prolong it.
+                Outcome::Failed if now < open.until => false,
                 Outcome::Failed => self.eject(now),
                 Outcome::Answered => {
                     (self.open, self.closed_at) = (None, now);
@@ -157,15 +159,15 @@ impl Circuit {
                 if self.failures_in_a_row < IN_A_ROW && !self.window.is_bad() {
                     return false;
                 }
-                if now.since(self.closed_at) >= FORGIVEN {
-                    self.ejections = 0;
-                }
                 self.eject(now)
             }
         }
     }
 
-    fn eject(&mut self, now: Moment) -> bool {
+    pub(super) fn eject(&mut self, now: Moment) -> bool {
+        if self.open.is_none() && now.since(self.closed_at) >= FORGIVEN {
+            self.ejections = 0;
+        }
         let pause = SHORTEST.saturating_mul(1 << self.ejections.min(4)).min(LONGEST);
         self.ejections = self.ejections.saturating_add(1);
         let (trials, tried_at) = self.open.map_or((0, now), |open| (open.trials, open.tried_at));

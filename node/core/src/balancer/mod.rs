@@ -1,34 +1,57 @@
-//! The choice of the provider for a call.
+//! The choice of the endpoint for a call.
 //!
 //! | file | contents |
 //! |---|---|
-//! | `mod` | healthy, then near, then the power of two choices |
+//! | `mod` | the cheapest of a few healthy endpoints, with a discount for near ones |
 //! | `attempts` | whether a call is retried or hedged, and where |
+//! | `standing` | what is known of an endpoint, and its cost |
+//! | `baseline` `pace` `in_flight` | how long a method takes; an endpoint's speed and concurrency; its calls |
+//! | `errors` `circuit` | whether an endpoint fails more than its siblings; for how long it is ejected |
 //! | `silence` | connections that have stopped responding |
-//! | `latency` | latency per provider: a peak-sensitive moving average |
-//! | `circuit` | circuit breakers, which eject failing providers |
-//!
-//! Of two random candidates, the cheaper one is tried, which keeps the longest queue exponentially shorter than a single
-//! random choice would (Mitzenmacher 2001, "The Power of Two Choices"). The cost of a candidate is its latency times the
-//! number of calls pending there. A choice examines only two candidates, however many there are; it examines all of them
-//! only if it meets an ejected one.
 
 mod attempts;
+mod baseline;
 mod circuit;
+mod errors;
+mod in_flight;
 mod latency;
+mod pace;
+#[cfg(test)]
+mod queues;
 mod silence;
 #[cfg(test)]
 mod simulation;
+mod standing;
 #[cfg(test)]
 mod tests;
 
 pub use attempts::{ATTEMPTS_MAX, Attempts, Progress, RetryReason};
+#[doc(hidden)]
+pub use baseline::Baseline;
 pub use circuit::{Circuit, CircuitState, Outcome};
+#[doc(hidden)]
+pub use in_flight::Workload;
+#[expect(deprecated, reason = "a released item")]
 pub use latency::Latency;
 pub use silence::{ConnectionState, SILENCE_TIMEOUT, SilenceDetector, TICK};
+#[doc(hidden)]
+pub use standing::{Change, Ejection, Ending, Report, Standing, Ticket};
 
 use rand::{Rng, RngExt as _};
-use std::time::Duration;
+use std::{
+    ops::Range,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+/// How many endpoints of each distance a choice examines. Two would leave the slowest calls twice as slow near saturation.
+const CHOICES: usize = 16;
+/// A nearer endpoint wins unless it costs this much more: a quarter of a call's usual time.
+const LOCALITY: f64 = 0.25;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// The state of one provider at the time of a choice.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -44,7 +67,7 @@ pub struct Candidate {
 pub enum Gate {
     /// Yes.
     Free,
-    /// It was ejected, and the next call tests whether it has recovered.
+    /// Its calls have failed, and the next one tests whether it has recovered.
     Trial,
     /// No, it is ejected.
     Shut {
@@ -83,61 +106,105 @@ pub struct Tiers {
     pub far: usize,
 }
 
+/// An endpoint's index, and its cost.
+type Choice = (usize, f64);
+
 impl Tiers {
-    /// Chooses an endpoint that is not `excluded`: healthy, then near, then least loaded. If none is healthy, the one that is
-    /// expected back first is better than none. `look` returns an endpoint's state.
+    /// Chooses an endpoint that is not `excluded`: the cheapest healthy one, with a discount for near ones. If none is healthy,
+    /// the one that is expected back first is better than none. `look` returns an endpoint's state.
     pub fn choose(
         self,
         excluded: &[usize],
-        mut look: impl FnMut(usize) -> Candidate,
+        look: impl FnMut(usize) -> Candidate,
         rng: &mut impl Rng,
     ) -> Option<usize> {
-        self.choose_healthy(excluded, &mut look, rng).or_else(|| {
-            let others = (0..self.local + self.near + self.far).filter(|index| !excluded.contains(index));
+        self.choose_weighted(excluded, look, |_| 1.0, rng).map(|(index, _)| index)
+    }
+
+    fn count(self) -> usize {
+        self.local + self.near + self.far
+    }
+
+    /// Among endpoints that cost the same, shares follow `weight`, which is above 0 and at most 1.
+    fn choose_weighted(
+        self,
+        excluded: &[usize],
+        mut look: impl FnMut(usize) -> Candidate,
+        weight: impl Fn(usize) -> f64,
+        rng: &mut impl Rng,
+    ) -> Option<Choice> {
+        if self.count() == 1 {
+            return excluded.is_empty().then_some((0, 0.0));
+        }
+        // An endpoint that is due for a trial gets the call if round robin would have given it to it.
+        let turn = (self.count() > 0).then(|| rng.random_range(0..self.count()))?;
+        if !excluded.contains(&turn) && look(turn).gate == Gate::Trial {
+            return Some((turn, 0.0));
+        }
+        self.choose_healthy(excluded, &mut look, weight, rng).or_else(|| {
+            let others = (turn..self.count()).chain(0..turn).filter(|index| !excluded.contains(index));
             let ranked = others.map(|index| match look(index) {
-                Candidate { gate: Gate::Shut { left }, cost } => (left, cost, index),
-                Candidate { gate: Gate::Free | Gate::Trial, cost } => (Duration::ZERO, cost, index),
+                Candidate { gate: Gate::Shut { left }, cost } => (Some(left), cost, index),
+                Candidate { gate: Gate::Free | Gate::Trial, cost } => (None, cost, index),
             });
-            ranked.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1))).map(|(_, _, index)| index)
+            ranked
+                .min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)))
+                .map(|(_, cost, index)| (index, cost))
         })
     }
 
+    /// Takes constant time, unless none of the endpoints that it draws is healthy.
     fn choose_healthy(
         self,
         excluded: &[usize],
         mut look: impl FnMut(usize) -> Candidate,
+        weight: impl Fn(usize) -> f64,
         rng: &mut impl Rng,
-    ) -> Option<usize> {
-        let mut healthy = |index: usize| {
+    ) -> Option<Choice> {
+        let mut cost = |index: usize| {
             let candidate = (!excluded.contains(&index)).then(|| look(index))?;
-            matches!(candidate.gate, Gate::Free | Gate::Trial).then_some((index, candidate))
+            (candidate.gate == Gate::Free).then_some(candidate.cost)
         };
         let zone = self.local + self.near;
-        [0..self.local, self.local..zone, zone..zone + self.far].into_iter().find_map(|tier| {
-            better_of_two(tier.len(), |nth| healthy(tier.start + nth), rng).or_else(|| {
-                let all: Vec<_> = tier.filter_map(&mut healthy).collect();
-                better_of_two(all.len(), |nth| Some(all[nth]), rng)
-            })
+        let tiers = [0..self.local, self.local..zone, zone..self.count()];
+        [CHOICES, usize::MAX].into_iter().find_map(|choices| {
+            let best =
+                tiers.iter().filter_map(|tier| cheapest(tier.clone(), choices, &mut cost, &weight, rng));
+            best.reduce(|nearer, other| if other.1 + LOCALITY < nearer.1 { other } else { nearer })
         })
     }
 }
 
-/// The better of two random endpoints out of `count`; `None` if `get` rejects one of them.
-fn better_of_two(
-    count: usize,
-    mut get: impl FnMut(usize) -> Option<(usize, Candidate)>,
+/// The cheapest of up to `choices` endpoints of a `tier`.
+fn cheapest(
+    tier: Range<usize>,
+    choices: usize,
+    mut cost: impl FnMut(usize) -> Option<f64>,
+    weight: impl Fn(usize) -> f64,
     rng: &mut impl Rng,
-) -> Option<usize> {
-    match count {
-        0 => return None,
-        1 => return Some(get(0)?.0),
-        _ => {}
+) -> Option<Choice> {
+    let (mut best, mut tied) = (None::<Choice>, 0.0);
+    for nth in 0..tier.len().min(choices) {
+        let (index, weight) = match tier.len() <= choices {
+            true => (tier.start + nth, weight(tier.start + nth)),
+            false => loop {
+                let drawn = rng.random_range(tier.clone());
+                if rng.random::<f64>() < weight(drawn) {
+                    break (drawn, 1.0);
+                }
+            },
+        };
+        let Some(cost) = cost(index) else { continue };
+        if best.is_none_or(|(_, lowest)| cost < lowest) {
+            (best, tied) = (Some((index, cost)), weight);
+        } else if best.is_some_and(|(_, lowest)| cost == lowest) {
+            tied += weight;
+            if rng.random::<f64>() * tied < weight {
+                best = Some((index, cost));
+            }
+        }
     }
-    let nth = rng.random_range(0..count);
-    let ((first, one), (second, other)) = (get(nth)?, get((nth + rng.random_range(1..count)) % count)?);
-    // An endpoint that is due for a trial gets it, whatever it costs.
-    let rank = |candidate: Candidate| (candidate.gate != Gate::Trial, candidate.cost);
-    Some(if rank(other) < rank(one) { second } else { first })
+    best
 }
 
 /// Whether an endpoint responds, as far as that is known without calling it.

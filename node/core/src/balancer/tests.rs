@@ -42,8 +42,9 @@ fn the_costliest_of_several_is_never_chosen_over_another_and_equals_share() {
 }
 
 #[test]
-fn near_ones_come_first_while_one_of_them_may_be_tried() {
-    let (busy, idle) = ((900.0, FREE), (1.0, FREE));
+fn near_ones_come_first_unless_they_cost_clearly_more() {
+    let (busy, idle) = ((1.2, FREE), (1.0, FREE));
+    assert_eq!(chosen(&[(1.3, FREE), idle], 1, &[]), [0, 1000]);
     let counts = chosen(&[busy, busy, idle, idle], 2, &[]);
     assert_eq!(counts[2] + counts[3], 0);
     assert_eq!(chosen(&[busy, busy, idle], 2, &[0, 1]), [0, 0, 1000]);
@@ -71,9 +72,9 @@ fn who_is_due_for_a_trial_gets_one_call_at_a_time() {
     assert_eq!(circuit.state(seconds(2.0)), CircuitState::Open { left: Duration::from_secs(4) });
     let now = seconds(6.0);
     assert_eq!((circuit.gate(now), circuit.state(now)), (Gate::Trial, CircuitState::HalfOpen));
-    // It is chosen whenever it is among the candidates, whatever it costs.
+    // It is chosen when it is its turn, whatever it costs.
     let counts = chosen(&[(900.0, circuit.gate(now)), (1.0, FREE)], 0, &[]);
-    assert_eq!(counts, [1000, 0]);
+    assert!((450..550).contains(&counts[0]), "{counts:?}");
     assert!(circuit.begin(now));
     assert_eq!(circuit.gate(now), Gate::Shut { left: Duration::ZERO });
     // A trial that hangs does not block others for long.
@@ -101,8 +102,9 @@ fn who_keeps_failing_is_ejected_for_twice_as_long_each_time_and_forgiven_after_a
     assert!(circuit.ended(now, false, Outcome::Failed));
     // A call that began earlier adds no evidence.
     assert!(!circuit.ended(now, false, Outcome::Failed));
-    for pause in [5, 10, 20, 40, 60, 60] {
+    for pause in [5, 10, 20, 20] {
         assert_eq!(circuit.state(now), CircuitState::Open { left: Duration::from_secs(pause) });
+        assert!(circuit.begin(now) && !circuit.ended(now, true, Outcome::Failed), "a last resort");
         now = now + Duration::from_secs(pause);
         assert!(circuit.begin(now));
         assert!(circuit.ended(now, true, Outcome::Failed));
@@ -119,7 +121,7 @@ fn who_keeps_failing_is_ejected_for_twice_as_long_each_time_and_forgiven_after_a
     };
     let soon = fails(&circuit, now + Duration::from_secs(59));
     let later = fails(&circuit, now + Duration::from_secs(61));
-    assert_eq!(soon, CircuitState::Open { left: Duration::from_secs(60) });
+    assert_eq!(soon, CircuitState::Open { left: Duration::from_secs(20) });
     assert_eq!(later, CircuitState::Open { left: Duration::from_secs(5) });
 }
 
@@ -139,46 +141,55 @@ fn half_of_enough_calls_within_the_window_eject_and_fewer_do_not() {
 }
 
 #[test]
-fn a_peak_counts_at_once_and_is_forgotten_with_time() {
-    let mut latency = Latency::default();
-    latency.observe(seconds(1.0), milliseconds(10));
-    latency.observe(seconds(1.1), milliseconds(400));
-    let average = |latency: &Latency, at: f64| latency.average(seconds(at)).expect("known").as_secs_f64();
-    assert!((average(&latency, 1.1) - 0.4).abs() < 1e-9);
-    // Fast answers lower it no faster than time does.
-    for _ in 0..1000 {
-        latency.observe(seconds(1.1), milliseconds(10));
-    }
-    assert!(average(&latency, 1.1) > 0.39);
-    latency.observe(seconds(11.1), milliseconds(10));
-    let after = average(&latency, 11.1);
-    assert!((after - (0.01 + 0.39 / std::f64::consts::E)).abs() < 1e-6, "{after}");
-    assert_eq!(latency.average(seconds(72.0)), None, "the measurement has expired");
-    // A caller that gives up has waited at least that long.
-    latency.gave_up(seconds(11.1), milliseconds(5));
-    assert!((average(&latency, 11.1) - after).abs() < 1e-9);
-    latency.gave_up(seconds(11.1), milliseconds(700));
-    assert!((average(&latency, 11.1) - 0.7).abs() < 1e-9);
-    // This also holds without measurements; otherwise impatient callers would choose that provider again and
-    // again.
-    let mut silent = Latency::default();
-    silent.gave_up(seconds(1.0), milliseconds(500));
-    assert!((average(&silent, 1.0) - 1.0).abs() < 1e-9);
+#[expect(deprecated)]
+fn the_released_latency_still_ranks_providers() {
+    let (now, mut fast, mut slow) = (seconds(1.0), Latency::default(), Latency::default());
+    assert!(fast.cost(now, 0) == 0.0 && fast.cost(now, 1) >= 1.0);
+    fast.observe(now, milliseconds(1));
+    slow.gave_up(now, milliseconds(400));
+    assert_eq!((fast.average(now), fast.average(seconds(72.0))), (Some(milliseconds(1)), None));
+    assert!(fast.cost(now, 0) < fast.cost(now, 1) && fast.cost(now, 9) < slow.cost(now, 0));
+    let before = fast.cost(now, 0);
+    fast.failed(now);
+    assert!(fast.cost(now, 0) > before && fast.cost(seconds(9.0), 0) == before);
 }
 
 #[test]
-fn an_unknown_provider_is_tried_first_but_not_flooded_and_a_failing_one_is_spared_for_seconds() {
-    let (unknown, mut known) = (Latency::default(), Latency::default());
-    known.observe(seconds(1.0), milliseconds(1));
-    let cost = |latency: &Latency, at: f64, in_flight| latency.cost(seconds(at), in_flight);
-    assert!(cost(&unknown, 1.0, 0) < cost(&known, 1.0, 0));
-    assert!(cost(&unknown, 1.0, 1) > cost(&known, 1.0, 100));
+fn a_choice_examines_a_constant_number_of_endpoints() {
+    let (tiers, mut looks) = (Tiers { local: 1000, near: 1000, far: 100_000 }, 0);
+    let look = |_| {
+        looks += 1;
+        Candidate { cost: 1.0, gate: FREE }
+    };
+    tiers.choose(&[], look, &mut StdRng::seed_from_u64(0));
+    assert_eq!(looks, 3 * CHOICES + 1);
+}
 
-    let mut failed = known.clone();
-    failed.failed(seconds(1.0));
-    assert!(cost(&failed, 1.0, 0) > cost(&known, 1.0, 500));
-    assert!(cost(&failed, 4.0, 0) > cost(&known, 4.0, 10));
-    assert!(cost(&failed, 9.0, 0) < cost(&known, 9.0, 1));
+#[test]
+fn a_quiet_call_without_a_schema_soon_stops_counting() {
+    let (watched, idle) = (Standing::default(), Standing::default());
+    let cost = |standing: &Standing, at| standing.candidate(seconds(at), Workload::Unknown, false).cost;
+    let watch = watched.begin(seconds(0.5), Workload::Unknown, None);
+    assert!(cost(&watched, 1.0) > cost(&idle, 1.0) && cost(&watched, 2.0) == cost(&idle, 2.0));
+    watched.begin(seconds(5.0), Workload::Unknown, None);
+    watched.release(&watch);
+    assert!(cost(&watched, 5.0) > cost(&idle, 5.0));
+}
+
+#[test]
+fn the_bad_requests_of_one_key_eject_nobody_but_those_of_many_do() {
+    for (keys, ejected) in [(3, false), (100, true)] {
+        let (all, baseline) = ([&Standing::default(), &Standing::default()], Baseline::default());
+        for call in 0..100_u32 {
+            let now = seconds(f64::from(call) / 10.0);
+            for (standing, ending) in all.iter().zip([Ending::Erred("INTERNAL"), Ending::Succeeded]) {
+                let ticket = standing.begin(now, Workload::Unary, Some((call % keys).into()));
+                standing.settle(now, &ticket, ending, &baseline, &all);
+                standing.release(&ticket);
+            }
+        }
+        assert_eq!(all[0].report(seconds(10.0)).ejection, ejected.then_some(Ejection::Errors("INTERNAL")));
+    }
 }
 
 fn gate() -> impl Strategy<Value = Gate> {
@@ -207,20 +218,20 @@ proptest! {
         let others = untried.iter().any(|index| !is_shut(index));
         // Ejected providers are chosen only if no others are left.
         prop_assert!(!is_shut(&index)  || !others);
-        // A far provider is chosen only if no near one may be tried.
-        let near_open = untried.iter().any(|index| *index < near && !is_shut(index));
-        prop_assert!(!(near_open && index >= near));
+        // A far provider is chosen only if it is cheaper than all near ones, or for a trial.
+        let is_no_worse = |other: &usize| *other < near && all[*other].1 == FREE && all[*other].0 <= all[index].0;
+        prop_assert!(index < near || all[index].1 == Gate::Trial || !untried.iter().any(is_no_worse));
     }
 
     #[test]
-    fn a_circuit_always_heals_and_never_shuts_for_more_than_a_minute(
+    fn a_circuit_always_heals_and_never_shuts_for_more_than_20_s(
         events in proptest::collection::vec((0_u64..8_000, 0_u8..3), 1..300),
     ) {
         let (mut circuit, mut now) = (Circuit::default(), Moment::default());
         for (pause, event) in events {
             now = now + milliseconds(pause);
             if let CircuitState::Open { left } = circuit.state(now) {
-                prop_assert!(left <= Duration::from_secs(60));
+                prop_assert!(left <= Duration::from_secs(20));
                 continue;
             }
             let trial = circuit.gate(now) == Gate::Trial;

@@ -1,0 +1,125 @@
+//! The balancer beside round robin and least-requests, on servers with queues.
+
+mod scenario;
+mod world;
+
+use super::Ending;
+use scenario::{Instance, Scenario};
+use world::{Policy, Run, run};
+
+/// `BALANCER_SEEDS=1000` runs more.
+#[test]
+fn it_fails_no_more_than_round_robin_and_is_about_as_fast_as_least_requests() {
+    let seeds = std::env::var("BALANCER_SEEDS").map_or(50, |seeds| seeds.parse().unwrap());
+    let lost = (0..seeds).map(Scenario::generate).filter_map(|scenario| {
+        let [ours, turns, least] =
+            [Policy::Ours, Policy::RoundRobin, Policy::LeastRequests].map(|it| run(&scenario, it));
+        let (more, slower) =
+            (ours.failed() - turns.failed(), ours.p99(scenario.timeout) / least.p99(scenario.timeout));
+        (more > 0.01 || slower > 1.5).then(|| format!("{more:+.3} failed, p99 × {slower:.2}: {scenario:?}"))
+    });
+    let lost: Vec<_> = lost.collect();
+    assert!(lost.is_empty(), "{} seeds:\n{}", lost.len(), lost.join("\n"));
+}
+
+/// Instances with many workers on these nodes; calls enter at node 0.
+fn on(nodes: &[usize]) -> Vec<Instance> {
+    nodes.iter().map(|node| Instance::on(*node, 64)).collect()
+}
+
+fn ours(scenario: impl Fn(u64) -> Scenario) -> impl Iterator<Item = (u64, Run)> {
+    (0..20).map(move |seed| (seed, run(&scenario(seed), Policy::Ours)))
+}
+
+#[test]
+fn an_instance_that_fails_at_once_is_out_within_5_s_and_back_within_30() {
+    for nodes in [&[1, 2][..], &[1, 2, 3], &[1, 1], &[1, 1, 2], &[0, 0, 0], &[0, 1, 2]] {
+        for (seed, run) in ours(|seed| {
+            let mut instances = on(nodes);
+            instances[0].errors = (1.0, 10.0..100.0);
+            Scenario::plain(seed, instances, 20.0, 160.0)
+        }) {
+            let share = |during| run.share(during, |it| it.instance == 0);
+            let shares = [share(10.0..15.0), share(15.0..25.0), share(25.0..100.0), share(130.0..160.0)];
+            let [first, soon, later, back] = shares;
+            assert!(
+                first < 0.2 && soon < 0.05 && later < 0.01 && back > 0.25,
+                "{nodes:?}, seed {seed}: {shares:?}"
+            );
+            assert!(run.ejections > 0, "{nodes:?}, seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn calls_stay_near_until_they_queue_there() {
+    for (workers, rate, near) in [(4, 10.0, 0.95..1.1), (4, 90.0, 0.3..0.5), (64, 200.0, 0.95..1.1)] {
+        for (seed, run) in ours(|seed| Scenario {
+            methods: vec![0.1],
+            ..Scenario::plain(seed, (0..3).map(|node| Instance::on(node, workers)).collect(), rate, 60.0)
+        }) {
+            let (stayed, failed) = (run.share(0.0..60.0, |it| it.instance == 0), run.failed());
+            assert!(
+                near.contains(&stayed) && failed == 0.0,
+                "{rate} a second, seed {seed}: {stayed}, {failed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn all_share_the_calls_again_soon_after_all_have_failed() {
+    for rate in [20.0, 200.0] {
+        for (seed, run) in ours(|seed| {
+            let mut instances = on(&[1, 2, 3]);
+            instances.iter_mut().for_each(|it| it.errors = (1.0, 10.0..10.2));
+            Scenario::plain(seed, instances, rate, 30.0)
+        }) {
+            let shares = [0, 1, 2].map(|at| run.share(15.0..25.0, |it| it.instance == at));
+            assert!(shares.iter().all(|share| *share > 0.2) && run.ejections == 0, "seed {seed}: {shares:?}");
+        }
+    }
+}
+
+#[test]
+fn shares_of_calls_and_of_streams_follow_instances() {
+    let cases = [(&[1, 1, 1, 2][..], 0.0), (&[1, 1, 1, 2], 0.5), (&[1, 2, 3], 1.0), (&[0, 1, 2], 1.0)];
+    for (nodes, streams) in cases {
+        let seconds = if streams == 1.0 { 7.5 } else { 100.0 };
+        for (seed, run) in
+            ours(|seed| Scenario { streams, ..Scenario::plain(seed, on(nodes), 20.0, seconds) })
+        {
+            for at in 0..nodes.len() {
+                let share = run.share(0.0..seconds, |it| it.instance == at) * nodes.len() as f64;
+                assert!((0.8..1.2).contains(&share), "{nodes:?}, seed {seed}: {share}");
+            }
+        }
+    }
+}
+
+#[test]
+fn bad_requests_short_deadlines_and_slow_methods_eject_nobody() {
+    for nodes in [&[1, 2][..], &[0, 1, 2], &[1, 1, 2, 3, 4]] {
+        for rate in [2.0, 20.0, 200.0] {
+            let plain = |seed| Scenario::plain(seed, on(nodes), rate, 2000.0 / rate);
+            let bad = |seed| Scenario { bad_requests: (seed + 1) as f64 / 20.0, ..plain(seed) };
+            let hasty = |seed| Scenario { timeout: 0.001, ..plain(seed) };
+            let mixed = |seed| Scenario { methods: vec![0.001, 0.5], ..plain(seed) };
+            for (seed, run) in ours(bad).chain(ours(hasty)).chain(ours(mixed)) {
+                assert_eq!(run.ejections, 0, "{nodes:?}, {rate} a second, seed {seed}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_rare_call_is_not_always_the_trial_of_a_failing_instance() {
+    for (seed, run) in ours(|seed| {
+        let mut instances = on(&[0, 1]);
+        instances[0].errors = (1.0, 0.0..f64::MAX);
+        Scenario::plain(seed, instances, 1.0 / 60.0, 60_000.0)
+    }) {
+        let failed = run.share(0.0..f64::MAX, |it| it.ending != Ending::Succeeded);
+        assert!(failed < 0.55, "seed {seed}: {failed}");
+    }
+}
