@@ -39,6 +39,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         .btree_map(".")
         .type_attribute("p2p.v1.RegisterUpstreamRequest", "#[non_exhaustive]")
+        .type_attribute("p2p.v1.EndStreamsRequest", "#[non_exhaustive]")
         .type_attribute("p2p.v1.NodeInfo", json)
         .field_attribute("p2p.v1.NodeInfo.state", "#[serde(with = \"crate::json::member_state\")]")
         .field_attribute("p2p.v1.NodeInfo.last_change", "#[serde(with = \"crate::json::timestamp\")]")
@@ -67,6 +68,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("p2p.v1.ServiceProvider", json)
         .field_attribute("p2p.v1.ServiceProvider.state", "#[serde(with = \"crate::json::service_state\")]")
         .field_attribute("p2p.v1.ServiceProvider.circuit", "#[serde(with = \"crate::json::circuit_state\")]")
+        .field_attribute(
+            "p2p.v1.ServiceProvider.ejection",
+            "#[serde(skip_serializing_if = \"String::is_empty\")]",
+        )
         .field_attribute(
             "p2p.v1.ServiceProvider.condition",
             "#[serde(skip_serializing_if = \"String::is_empty\")]",

@@ -77,7 +77,7 @@ settings! {
     relay_enabled: bool = "true", at start;
 
     /// The node's location: a rack, data centre or cloud zone. It is shown in the cluster view, and calls
-    /// received by this node go to providers in the same zone while there are any. Give nodes that are close
+    /// received by this node go to providers in the same zone until calls queue there. Give nodes that are close
     /// to each other the same zone, or leave it empty everywhere. At most 63 bytes.
     zone: String = "\"\"", at reload;
 

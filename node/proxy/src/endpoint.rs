@@ -1,20 +1,30 @@
 //! An endpoint: something that can serve calls, with its state for load balancing.
 
 use crate::{registry::Handler, upstream::Upstream};
+use arc_swap::ArcSwap;
 use p2p_core::{
     Moment, NodeId, ServiceName,
-    balancer::{Candidate, Circuit, CircuitState, Condition, Gate, Latency, Outcome},
+    balancer::{
+        Baseline, Candidate, Change, CircuitState, Condition, Ejection, Ending, Gate, Outcome, Standing,
+        Ticket, Workload,
+    },
 };
 use prometheus_client::metrics::counter::Counter;
 use std::{
     fmt,
     net::{Ipv4Addr, SocketAddr},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        Arc, LazyLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
+
+/// `now` on the clock that all endpoints share.
+pub(crate) fn moment(now: Instant) -> Moment {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    Moment::at(now.saturating_duration_since(*ORIGIN))
+}
 
 /// How calls reach an endpoint.
 #[derive(Clone)]
@@ -47,21 +57,14 @@ pub struct Endpoint {
     pub(crate) transport: Transport,
     /// The service; `None` for built-in services, whose calls go to a named node.
     service: Option<ServiceName>,
-    /// Calls from here that have not been answered completely.
-    in_flight: AtomicUsize,
     /// Whether calls from here go through a relay.
     pub(crate) relayed: AtomicBool,
-    standing: Mutex<Standing>,
-    /// The origin of its [`Moment`]s.
-    known_since: Instant,
+    pub(crate) standing: Arc<Standing>,
+    /// Those of all endpoints of its service.
+    pub(crate) siblings: ArcSwap<Vec<Arc<Standing>>>,
+    /// The bits of [`Self::weight`].
+    weight: AtomicU64,
     ejections: Counter,
-}
-
-#[derive(Debug, Default)]
-struct Standing {
-    latency: Latency,
-    circuit: Circuit,
-    condition: Condition,
 }
 
 /// The state of a provider, for display.
@@ -83,10 +86,10 @@ impl Endpoint {
             address,
             transport: Transport::Peer,
             service: None,
-            in_flight: AtomicUsize::new(0),
             relayed: AtomicBool::new(address == p2p_core::relay::OUTBOUND_ONLY),
-            standing: Mutex::default(),
-            known_since: Instant::now(),
+            standing: Arc::default(),
+            siblings: ArcSwap::default(),
+            weight: AtomicU64::new(1_f64.to_bits()),
             ejections: Counter::default(),
         }
     }
@@ -107,11 +110,11 @@ impl Endpoint {
 
     /// Whether it responds.
     pub fn condition(&self) -> Condition {
-        self.standing().condition
+        self.standing.report(moment(Instant::now())).condition
     }
 
     pub(crate) fn set_condition(&self, condition: Condition) {
-        let before = std::mem::replace(&mut self.standing().condition, condition);
+        let before = self.standing.set_condition(condition);
         let Some(service) = self.service.as_ref().filter(|_| before != condition) else { return };
         if condition == Condition::Responsive {
             p2p_runtime::info!(peer.id = %self.node, %service, "provider responds again");
@@ -125,89 +128,119 @@ impl Endpoint {
         Self { service, ejections, ..self }
     }
 
-    fn standing(&self) -> MutexGuard<'_, Standing> {
-        self.standing.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Sets the number of its healthy instances, and the `most` that any endpoint of the service has.
+    pub(crate) fn set_instances(&self, instances: u32, most: u32) {
+        self.standing.set_instances(instances);
+        self.weight.store((f64::from(instances) / f64::from(most)).to_bits(), Ordering::Relaxed);
     }
 
-    fn moment(&self, now: Instant) -> Moment {
-        Moment::at(now.saturating_duration_since(self.known_since))
+    /// Its share of the calls, relative to the endpoint with the most instances.
+    pub(crate) fn weight(&self) -> f64 {
+        f64::from_bits(self.weight.load(Ordering::Relaxed))
     }
 
-    /// Its current cost and circuit, for the choice between providers.
+    /// Its current cost and circuit, for the choice between providers of a unary call.
     pub fn candidate(&self, now: Instant) -> Candidate {
-        let (moment, in_flight) = (self.moment(now), self.in_flight.load(Ordering::Relaxed));
-        let standing = self.standing();
-        Candidate {
-            cost: standing.latency.cost(moment, in_flight),
-            gate: standing.condition.gate(standing.circuit.gate(moment)),
-        }
+        self.standing.candidate(moment(now), Workload::Unary, false)
     }
 
     /// The remaining time of its ejection, if it is ejected.
     pub(super) fn ejected_for(&self, now: Instant) -> Option<Duration> {
-        match self.candidate(now).gate {
+        match self.standing.gate(moment(now)) {
             Gate::Free | Gate::Trial => None,
             Gate::Shut { left } => Some(left),
         }
     }
 
+    /// Why it is ejected, until it passes a trial.
+    #[doc(hidden)]
+    pub fn ejection(&self) -> Option<Ejection> {
+        self.standing.report(moment(Instant::now())).ejection
+    }
+
     /// Its current state.
     pub fn snapshot(&self) -> Snapshot {
-        let moment = self.moment(Instant::now());
-        let standing = self.standing();
-        Snapshot {
-            circuit: standing.circuit.state(moment),
-            in_flight: self.in_flight.load(Ordering::Relaxed),
-            latency: standing.latency.average(moment),
+        let report = self.standing.report(moment(Instant::now()));
+        Snapshot { circuit: report.circuit, in_flight: report.in_flight as usize, latency: report.latency }
+    }
+
+    /// Records how a call ended, and reports an ejection or its end.
+    pub(crate) fn settle(&self, now: Moment, ticket: &Ticket, ending: Ending, baseline: &Baseline) {
+        // The calls of built-in services name their node, so it is never ejected.
+        let ending = if self.service.is_none() && ending == Ending::Broke { Ending::Refused } else { ending };
+        let service = self.service();
+        match self.standing.settle(now, ticket, ending, baseline, &self.siblings.load()) {
+            None => return,
+            Some(Change::Ejected { again: true, .. }) => drop(self.ejections.inc()),
+            Some(Change::Ejected { why, pause, again: false }) => {
+                self.ejections.inc();
+                p2p_runtime::warn!(peer.id = %self.node, %service, upstream = self.upstream(), seconds = pause.as_secs(), %why, "provider ejected: its calls fail");
+            }
+            Some(Change::Restored) => {
+                p2p_runtime::info!(peer.id = %self.node, %service, upstream = self.upstream(), "provider restored: its calls succeed again");
+            }
         }
+        if let Transport::Upstream(upstream) = &self.transport {
+            upstream.check_soon();
+        }
+    }
+
+    fn upstream(&self) -> Option<String> {
+        if let Transport::Upstream(upstream) = &self.transport {
+            Some(upstream.name().to_string())
+        } else {
+            None
+        }
+    }
+}
+
+/// What releases up to 0.1 offered for recording calls.
+impl Endpoint {
+    fn record(&self, now: Instant, took: Duration, trial: bool, ending: Ending) {
+        static BASELINE: LazyLock<Baseline> = LazyLock::new(Baseline::default);
+        let ticket = Ticket { trial, ..Ticket::ending(moment(now), took) };
+        self.settle(ticket.began + took, &ticket, ending, &BASELINE);
     }
 
     /// Records the start of a call. Returns whether the call is a trial of an ejected provider, to be passed to
     /// [`Self::settled`].
+    #[deprecated(note = "the router records its calls itself")]
     pub fn begin(&self, now: Instant) -> bool {
-        self.in_flight.fetch_add(1, Ordering::Relaxed);
-        self.standing().circuit.begin(self.moment(now))
+        self.standing.begin(moment(now), Workload::Unary, None).trial
     }
 
     /// Records that a call is no longer in flight.
+    #[deprecated(note = "the router records its calls itself")]
     pub fn ended(&self) {
-        self.in_flight.fetch_sub(1, Ordering::Relaxed);
+        self.standing.release(&Ticket::ending(Moment::default(), Duration::ZERO));
     }
 
     /// Records that a call was answered after `took`.
+    #[deprecated(note = "the router records its calls itself")]
     pub fn answered(&self, now: Instant, took: Duration) {
-        self.standing().latency.observe(self.moment(now), took);
+        self.record(now, took, false, Ending::Succeeded);
     }
 
     /// Records that a caller gave up after `waited` without an answer.
+    #[deprecated(note = "the router records its calls itself")]
     pub fn gave_up(&self, now: Instant, waited: Duration) {
-        self.standing().latency.gave_up(self.moment(now), waited);
+        self.record(now, waited, false, Ending::Abandoned);
     }
 
     /// Records that a call was refused, so that the next ones go elsewhere for a while.
+    #[deprecated(note = "the router records its calls itself")]
     pub fn refused(&self, now: Instant) {
-        self.standing().latency.failed(self.moment(now));
+        self.record(now, Duration::ZERO, false, Ending::Refused);
     }
 
     /// Records the outcome of a call for the circuit breaker.
+    #[deprecated(note = "the router records its calls itself")]
     pub fn settled(&self, now: Instant, trial: bool, outcome: Outcome) {
-        let moment = self.moment(now);
-        let mut standing = self.standing();
-        if outcome == Outcome::Failed {
-            standing.latency.failed(moment);
-        }
-        let Some(service) = &self.service else { return };
-        let was_ejected = standing.circuit.state(moment) != CircuitState::Closed;
-        let ejected = standing.circuit.ended(moment, trial, outcome);
-        let state = standing.circuit.state(moment);
-        drop(standing);
-        if ejected && let CircuitState::Open { left } = state {
-            self.ejections.inc();
-            if !was_ejected {
-                p2p_runtime::warn!(peer.id = %self.node, %service, seconds = left.as_secs(), "provider ejected: its calls fail");
-            }
-        } else if trial && was_ejected && state == CircuitState::Closed {
-            p2p_runtime::info!(peer.id = %self.node, %service, "provider restored: its calls succeed again");
-        }
+        let ending = match outcome {
+            Outcome::Answered => Ending::Rejected,
+            Outcome::Failed => Ending::Broke,
+            Outcome::Unknown => Ending::Void,
+        };
+        self.record(now, Duration::ZERO, trial, ending);
     }
 }

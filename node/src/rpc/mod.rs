@@ -6,7 +6,7 @@
 //! | `p2p.v1.PeerService` | nodes | `peer` |
 //! | `p2p.v1.RelayService` | nodes | `relay` |
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
-//! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, DeregisterService, SetServiceState | `registry` `services` |
+//! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, DeregisterService, SetServiceState, EndStreams | `registry` `services` |
 //! | `p2p.v1.RpcService` | nodes, admins | `call` `broadcast` |
 //! | `p2p.v1.SystemService` | nodes, admins; admins: Examine, GetConfig, Reload | `system` `settings` |
 //! | `p2p.v1.EnrollmentService` | admins; nodes: Renew; anybody with a join token or an old key: Enroll, Recover | `enrollment` |

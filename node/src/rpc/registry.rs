@@ -9,10 +9,11 @@ use crate::{
 };
 use p2p_core::suggest;
 use p2p_proto::v1::{
-    DeregisterServiceRequest, DeregisterServiceResponse, GetDescriptorsRequest, GetDescriptorsResponse,
-    ListMethodsRequest, ListMethodsResponse, ListServicesRequest, ListServicesResponse,
-    RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest, SetServiceStateRequest,
-    SetServiceStateResponse, registry_service_server::RegistryService,
+    DeregisterServiceRequest, DeregisterServiceResponse, EndStreamsRequest, EndStreamsResponse,
+    GetDescriptorsRequest, GetDescriptorsResponse, ListMethodsRequest, ListMethodsResponse,
+    ListServicesRequest, ListServicesResponse, RegisterServiceRequest, RegisterServiceResponse,
+    RegisterUpstreamRequest, SetServiceStateRequest, SetServiceStateResponse,
+    registry_service_server::RegistryService,
 };
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -93,6 +94,15 @@ impl RegistryService for Methods {
         deregistered
             .map(|in_flight| Response::new(DeregisterServiceResponse { in_flight }))
             .map_err(|fault| fault.to_status())
+    }
+
+    async fn end_streams(
+        &self,
+        request: Request<EndStreamsRequest>,
+    ) -> Result<Response<EndStreamsResponse>, Status> {
+        note(request.extensions(), || format!("service {}", request.get_ref().name));
+        let ended = services::end_streams(&self.0, &request.into_inner().name);
+        ended.map(|ended| Response::new(EndStreamsResponse { ended })).map_err(|fault| fault.to_status())
     }
 
     async fn set_service_state(

@@ -32,8 +32,11 @@ pub(super) fn list(parts: &Parts) -> Vec<ServiceInfo> {
         if service.methods.is_empty() {
             service.methods = record.methods.iter().map(|method| method.name.clone()).collect();
         }
-        let sole =
-            [ServiceInstance { name: String::new(), state: record.state, labels: record.labels.clone() }];
+        let sole = [ServiceInstance {
+            state: record.state,
+            labels: record.labels.clone(),
+            ..ServiceInstance::default()
+        }];
         for instance in if record.instances.is_empty() { &sole[..] } else { &record.instances } {
             let endpoint = match node == here {
                 true => registry.instance(&record.name, &instance.name),
@@ -79,6 +82,9 @@ fn provider(node: &NodeId, instance: &ServiceInstance, endpoint: Option<Arc<Prov
         instance: instance.name.clone(),
         state: instance.state,
         labels: instance.labels.clone(),
+        ejection: found
+            .and_then(|it| it.ejection())
+            .map_or_else(|| instance.ejection.clone(), |why| why.to_string()),
         ..ServiceProvider::default()
     };
     let Some(Snapshot { circuit, in_flight, latency }) = found.map(|provider| provider.snapshot()) else {
@@ -211,6 +217,11 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
 /// Removes a registration.
 pub(super) async fn deregister(parts: &Parts, service: &str) -> Result<u32, Fault> {
     parts.upstreams.delete(selector(service)?).await
+}
+
+/// Ends the open streams of a service.
+pub(super) fn end_streams(parts: &Parts, service: &str) -> Result<u32, Fault> {
+    parts.upstreams.end_streams(&selector(service)?).map(|ended| u32::try_from(ended).unwrap_or(u32::MAX))
 }
 
 /// Enables, drains or disables a service.

@@ -4,7 +4,7 @@ use super::{admission::Begun, boundary::Boundary, idle::Activity, kind::is_strea
 use crate::{
     audit::Act,
     auth::Withdrawn,
-    error::Fault,
+    error::{Fault, Reason},
     limit::Slot,
     registry::{Begun as Counted, Method, Part, code_word},
     router::{DeadlineSource, oversized},
@@ -80,11 +80,13 @@ pub struct AnswerBody {
     deadline: Option<Instant>,
     source: DeadlineSource,
     timer: Option<Pin<Box<Sleep>>>,
-    /// Set for streams with a deadline.
+    /// Set for streams.
     boundary: Option<Boundary>,
     /// Whether the deadline has passed, and was moved by [`GRACE`].
     in_grace: bool,
     withdrawn: Option<Withdrawn>,
+    /// Set if the deadline is that of a drain.
+    drained: Option<Box<Fault>>,
     /// Set for streams with an idle timeout.
     activity: Option<Activity>,
     /// Counts the call as in flight.
@@ -115,6 +117,7 @@ impl AnswerBody {
             boundary: None,
             in_grace: false,
             withdrawn,
+            drained: None,
             activity: None,
             slot: None,
             begun: None,
@@ -124,7 +127,7 @@ impl AnswerBody {
     /// Records `call` and frees `slot` when the body ends.
     pub(super) fn account(&mut self, call: Option<Call>, slot: Option<Slot>) {
         let stream = call.as_ref().is_some_and(|call| is_stream(call.method.info.streaming));
-        self.boundary = (stream && self.deadline.is_some()).then(Boundary::default);
+        self.boundary = stream.then(Boundary::default);
         (self.call, self.slot) = (call, slot);
     }
 
@@ -153,25 +156,32 @@ impl AnswerBody {
         Self { begun: Some(begun), ..self }
     }
 
-    /// The reason why the response must end now, if there is one.
-    fn overdue(&mut self, context: &mut Context<'_>) -> Option<Fault> {
+    /// The reason why the response must end now, if there is one. It is `blocked` while its last data waits for window.
+    fn overdue(&mut self, context: &mut Context<'_>, blocked: bool) -> Option<Fault> {
         if let Some(Poll::Ready(fault)) = self.withdrawn.as_mut().map(|it| it.as_mut().poll(context)) {
-            return Some(fault);
+            if fault.reason != Reason::NoProvider {
+                return Some(fault);
+            }
+            // Unlike a revocation, a drain has time for the rest of a message.
+            (self.withdrawn, self.drained, self.deadline) =
+                (None, Some(Box::new(fault)), Some(Instant::now()));
         }
+        let is_within =
+            |boundary: &Boundary| boundary.is_within_message() || (blocked && self.drained.is_some());
         let passed = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
-        if passed && !self.in_grace && self.boundary.as_ref().is_some_and(Boundary::is_within_message) {
+        if passed && !self.in_grace && self.boundary.as_ref().is_some_and(is_within) {
             (self.in_grace, self.deadline, self.timer) = (true, Some(Instant::now() + GRACE), None);
             let _due = self.poll_deadline(context);
             return None;
         }
-        passed.then(|| self.source.exceeded())
+        passed.then(|| self.drained.take().map_or_else(|| self.source.exceeded(), |fault| *fault))
     }
 
     /// Ends the response when it is overdue, and returns its trailers. For a sender that waits for window, and so does not poll
     /// the body.
     pub(super) fn poll_overdue(&mut self, context: &mut Context<'_>) -> Poll<HeaderMap> {
         let _due = self.poll_deadline(context);
-        match self.overdue(context) {
+        match self.overdue(context, true) {
             Some(fault) => Poll::Ready(self.end(&fault).into_trailers().unwrap_or_default()),
             None => Poll::Pending,
         }
@@ -261,7 +271,7 @@ impl HttpBody for AnswerBody {
             // fails because its request was cut off ends with the reason for that.
             Poll::Ready(Some(frame))
                 if !is_success(&frame)
-                    && let Some(fault) = this.overdue(context) =>
+                    && let Some(fault) = this.overdue(context, false) =>
             {
                 Poll::Ready(Some(Ok(this.end(&fault))))
             }
@@ -289,7 +299,7 @@ impl HttpBody for AnswerBody {
             }
             Poll::Pending => {
                 let _due = this.poll_deadline(context);
-                match this.overdue(context) {
+                match this.overdue(context, false) {
                     Some(fault) => Poll::Ready(Some(Ok(this.end(&fault)))),
                     None => Poll::Pending,
                 }
@@ -318,7 +328,6 @@ pub(super) fn without_body(answer: Response<AnswerBody>) -> Response<AnswerBody>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Reason;
     use http_body_util::BodyExt as _;
     use std::future::ready;
 
@@ -354,6 +363,19 @@ mod tests {
             );
             assert_eq!(deadline.elapsed() >= GRACE, stalls && before % 263 != 0);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_ends_a_stream_between_messages() {
+        let sent = Bytes::from([0, 0, 0, 0, 2, 7, 7].repeat(3));
+        let parts = [sent.slice(..3), sent.slice(3..)].map(|part| Ok::<_, Status>(Frame::data(part)));
+        let mut answer = AnswerBody::new(Body::new(StreamBody::new(stream::iter(parts))), None, None);
+        answer.boundary = Some(Boundary::default());
+        answer.frame().await.unwrap().unwrap();
+        answer.withdrawn = Some(Box::pin(ready(Fault::new(Reason::NoProvider, "drained"))));
+        let rest = answer.collect().await.unwrap();
+        assert_eq!(rest.trailers().unwrap()[Status::GRPC_STATUS], "14");
+        assert_eq!(rest.to_bytes(), sent.slice(3..7));
     }
 
     #[tokio::test]

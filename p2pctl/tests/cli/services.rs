@@ -79,6 +79,8 @@ fn a_service_is_registered_listed_drained_disabled_enabled_and_deregistered() {
     assert_eq!(drained, "shop.Stock is draining on this node, 0 calls in flight\n");
     let at_once = succeeds(&services(&["drain", "shop.Stock", "--wait", "100ms"]));
     assert_eq!(at_once, drained, "with nothing in flight no wait is too short");
+    let ending = services(&["drain", "shop.Stock", "--wait", "0", "--end-streams"]);
+    assert!(succeeds(&ending) == drained && text(&ending.stderr).contains("Ended 0 streams"));
     assert_eq!(listed()["state"], "draining");
     assert_eq!(states.next(), Some("draining".into()), "the list is printed again when a state has changed");
     watch.kill().and_then(|()| watch.wait()).expect("ended");

@@ -114,6 +114,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.PolicyService/Explain", Access::Member),
     ("p2p.v1.PolicyService/GetPolicy", Access::Member),
     ("p2p.v1.RegistryService/DeregisterService", Access::Admin),
+    ("p2p.v1.RegistryService/EndStreams", Access::Admin),
     // The handler checks the service: a token may read the schema of what it may call.
     ("p2p.v1.RegistryService/GetDescriptors", Access::Proven),
     ("p2p.v1.RegistryService/ListMethods", Access::Member),

@@ -3,8 +3,8 @@
 use super::{Connection, MAX_ANSWER_BYTES};
 use crate::CallError;
 use p2p_proto::v1::{
-    DeregisterServiceRequest, ListServicesRequest, RegisterServiceRequest, RegisterServiceResponse,
-    RegisterUpstreamRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
+    DeregisterServiceRequest, EndStreamsRequest, ListServicesRequest, RegisterServiceRequest,
+    RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
     registry_service_client::RegistryServiceClient,
 };
 
@@ -56,5 +56,17 @@ impl Connection {
         let request = SetServiceStateRequest { name: name.to_owned(), state: state.into() };
         let answer = client.set_service_state(self.request(request)).await;
         self.answer(answer).await.map(|answer| answer.service.unwrap_or_default())
+    }
+
+    /// Ends the open streams of a service at the node with UNAVAILABLE, and returns their number.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::set_service_state`].
+    pub async fn end_streams(&self, name: &str) -> Result<u32, CallError> {
+        let mut request = EndStreamsRequest::default();
+        request.name = name.to_owned();
+        let answer = RegistryServiceClient::new(self.channel()).end_streams(self.request(request)).await;
+        self.answer(answer).await.map(|answer| answer.ended)
     }
 }

@@ -8,7 +8,10 @@ use super::{
     ages::{Ages, Place},
     traffic::Traffic,
 };
-use p2p_core::method::{MethodInfo, StreamingKind};
+use p2p_core::{
+    balancer::Baseline,
+    method::{MethodInfo, StreamingKind},
+};
 use p2p_runtime::telemetry::{Durations, code_word};
 use prometheus_client::{
     collector::Collector,
@@ -100,6 +103,7 @@ struct Counts {
     /// Counts the traffic of users, if the method belongs to it.
     traffic: Option<Arc<Traffic>>,
     under_way: Arc<UnderWay>,
+    baseline: Baseline,
 }
 
 #[derive(Debug)]
@@ -129,7 +133,19 @@ impl MethodMetrics {
             durations: Durations::new(&BOUNDS),
         };
         let of = std::array::from_fn(of_part);
-        Self(Arc::new(Counts { of, provided: AtomicBool::new(false), streaming, traffic, under_way }))
+        Self(Arc::new(Counts {
+            of,
+            provided: AtomicBool::new(false),
+            streaming,
+            traffic,
+            under_way,
+            baseline: Baseline::default(),
+        }))
+    }
+
+    /// How long its calls usually take.
+    pub(crate) fn baseline(&self) -> &Baseline {
+        &self.0.baseline
     }
 
     /// Records the start of a request. Pass the result to [`Self::ended`].

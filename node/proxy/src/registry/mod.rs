@@ -133,8 +133,15 @@ impl Registry {
         };
         let endpoint = self.endpoint(&name, Transport::Handler(service.handler.clone()));
         let (state, handler) = (service.state, service.handler.clone());
-        let process =
-            Process { offer, state, unresponsive: false, coverage: Coverage::Listed, endpoint, handler };
+        let process = Process {
+            offer,
+            state,
+            unresponsive: false,
+            ejection: None,
+            coverage: Coverage::Listed,
+            endpoint,
+            handler,
+        };
         (service.processes, service.coverage) = (vec![Arc::new(process)], Coverage::Listed);
         local.insert(name, service);
         self.replace_local(local, &view);
@@ -254,6 +261,7 @@ impl Registry {
         let swap = || {
             let table = Table::build(&self.node, &self.local(), view, &self.table.load(), &self.metrics);
             table.set_conditions(view, &self.unreachable.load(), &self.detoured.load());
+            table.introduce_siblings(view, &self.local());
             self.table.store(Arc::new(table));
             self.metrics.tidy(self.table().methods.values().map(|method| &method.metrics))
         };

@@ -6,6 +6,7 @@ use super::{Endpoint, Handler, LocalService, LocalServices, precedence::specific
 use p2p_config::InstanceName;
 use p2p_core::{
     ServiceName,
+    balancer::Ejection,
     method::{Idempotency, MethodInfo},
 };
 use p2p_proto::v1::{Coverage, ServiceRecord, ServiceState};
@@ -88,6 +89,8 @@ pub(crate) struct Process {
     pub(crate) state: ServiceState,
     /// Whether it is busy or hangs, and gets calls only as a last resort.
     pub(crate) unresponsive: bool,
+    /// Why its endpoint is ejected.
+    pub(crate) ejection: Option<Ejection>,
     pub(crate) coverage: Coverage,
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) handler: Handler,

@@ -167,6 +167,7 @@ impl LocalService {
             name: process.offer.instance.as_str().to_owned(),
             state: process.state.into(),
             labels: process.offer.labels.clone(),
+            ejection: process.ejection.map(|why| why.to_string()).unwrap_or_default(),
         });
         ServiceRecord {
             name: self.name.to_string(),

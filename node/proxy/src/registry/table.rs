@@ -16,7 +16,7 @@ use p2p_core::{
     gossip::{MemberView, View},
     method::{Idempotency, MethodInfo, StreamingKind},
 };
-use p2p_proto::v1::{MethodInfo as MethodRow, ServiceRecord};
+use p2p_proto::v1::{MethodInfo as MethodRow, ServiceRecord, ServiceState};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -319,6 +319,31 @@ impl Table {
                     Condition::Suspect
                 });
             }
+        }
+    }
+
+    /// Tells each endpoint the others of its service, and its number of healthy instances.
+    pub(super) fn introduce_siblings(&self, view: &View, local: &BTreeMap<ServiceName, LocalService>) {
+        for (service, endpoints) in &self.services {
+            let instances = |endpoint: &Endpoint| {
+                let record =
+                    view.members.get(&endpoint.node).and_then(|member| member.records.services.get(service));
+                let instances = record.iter().flat_map(|record| &record.instances);
+                let healthy =
+                    instances.filter(|it| it.state() == ServiceState::Serving && it.ejection.is_empty());
+                u32::try_from(healthy.count()).unwrap_or(u32::MAX).max(1)
+            };
+            let remote = || endpoints.values().filter(|endpoint| self.nodes.contains_key(&endpoint.node));
+            let most = remote().map(|endpoint| instances(endpoint)).max().unwrap_or(1);
+            remote().for_each(|endpoint| endpoint.set_instances(instances(endpoint), most));
+            let processes = local.get(service).into_iter().flat_map(|service| &service.processes);
+            let all = processes
+                .filter(|process| process.is_serving())
+                .map(|process| &process.endpoint)
+                .chain(remote());
+            let siblings =
+                Arc::new(all.clone().map(|endpoint| endpoint.standing.clone()).collect::<Vec<_>>());
+            all.for_each(|endpoint| endpoint.siblings.store(siblings.clone()));
         }
     }
 

@@ -195,9 +195,8 @@ fn a_process_behind_this_node_is_passed_over_only_for_a_provider_that_does_bette
     (0..5).for_each(|_| fails(process, false));
     assert!(method.is_better_elsewhere(local), "the other one is well");
     (0..5).for_each(|_| fails(other, false));
-    fails(other, true);
     assert!(!method.is_better_elsewhere(local), "the other one is ejected for longer");
-    (0..2).for_each(|_| fails(process, true));
+    other.settled(std::time::Instant::now(), true, Outcome::Answered);
     assert!(method.is_better_elsewhere(local));
 }
 
@@ -299,6 +298,7 @@ fn providers_in_the_zone_of_this_node_come_first_and_a_suspect_is_a_last_resort(
     assert_eq!(providers(&members), ("w1 w2 w3 w4".to_owned(), 0));
 }
 
+#[expect(deprecated, reason = "it is released")]
 #[test]
 fn what_is_known_of_a_provider_stays_while_it_is_at_one_address() {
     let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());

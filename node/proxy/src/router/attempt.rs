@@ -4,40 +4,60 @@ use super::{
     forwarded::Forwarded,
     outcome::{self, AttemptError},
 };
-use crate::registry::Endpoint;
+use crate::{
+    endpoint::moment,
+    registry::{Endpoint, MethodMetrics},
+};
 use bytes::Bytes;
 use http::{HeaderMap, Response};
-use p2p_core::balancer::{Outcome, RetryReason};
+use p2p_core::{
+    Moment,
+    balancer::{Ending, RetryReason, Ticket, Workload},
+};
 use p2p_peer::PeerConnection;
-use p2p_runtime::error::{IDLE, LOST, UNPROCESSED};
+use p2p_runtime::{
+    error::{IDLE, LOST, UNPROCESSED},
+    telemetry::code_word,
+};
 use p2p_transport::replay::is_reset_here;
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tonic::{Code, Status, body::Body};
+
+/// A call that may be a stream and has lasted this long says nothing about its endpoint by how it ends, unless it breaks.
+const LASTING: Duration = Duration::from_secs(2);
 
 /// A call at a provider. It counts as in flight there until this is dropped.
 #[derive(Debug)]
 pub(super) struct Attempt {
     provider: Arc<Endpoint>,
-    started: Instant,
-    /// Whether the provider was ejected and this call probes whether it has recovered.
-    trial: bool,
-    /// Whether the outcome is the end of the answer. For a stream, which may never end, it is the beginning.
-    unary: bool,
-    answered: bool,
+    method: MethodMetrics,
+    ticket: Ticket,
+    /// When the headers of the response arrived. The rest also depends on how fast the caller reads.
+    answered: Option<Moment>,
     settled: bool,
     connection: Option<Box<PeerConnection>>,
 }
 
+fn now() -> Moment {
+    moment(Instant::now())
+}
+
 impl Attempt {
-    pub(super) fn start(provider: &Arc<Endpoint>, unary: bool) -> Self {
-        let started = Instant::now();
-        let trial = provider.begin(started);
+    /// `key` is what ties the call to `provider`, if it was not balanced.
+    pub(super) fn start(
+        provider: &Arc<Endpoint>,
+        method: &MethodMetrics,
+        workload: Workload,
+        key: Option<u64>,
+    ) -> Self {
         Self {
             provider: provider.clone(),
-            started,
-            trial,
-            unary,
-            answered: false,
+            method: method.clone(),
+            ticket: provider.standing.begin(now(), workload, key),
+            answered: None,
             settled: false,
             connection: None,
         }
@@ -49,7 +69,7 @@ impl Attempt {
 
     /// Keeps the connection of a stream in the pool, which closes it if its node goes down.
     pub(super) fn hold(&mut self, connection: PeerConnection) {
-        self.connection = (!self.unary).then(|| Box::new(connection));
+        self.connection = (self.ticket.workload != Workload::Unary).then(|| Box::new(connection));
     }
 
     /// Records what the transport returned. The attempt lasts as long as the body of a response.
@@ -58,93 +78,90 @@ impl Attempt {
         B: http_body::Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
     {
         let response = sent.inspect_err(|error| match error.reason {
-            RetryReason::NotSent | RetryReason::Lost | RetryReason::Pushback(_) => self.failed(),
-            RetryReason::Closed | RetryReason::Refused | RetryReason::Stalled => self.void(),
+            RetryReason::NotSent | RetryReason::Lost | RetryReason::Pushback(_) => self.settle(Ending::Broke),
+            RetryReason::Closed | RetryReason::Refused | RetryReason::Stalled => self.settle(Ending::Void),
         })?;
         self.head(&response);
         Ok(response.map(|body| Body::new(Forwarded::new(body, self))))
     }
 
-    /// Records the arrival of the answer's headers.
+    /// Records the arrival of the response's headers.
     fn head<B>(&mut self, response: &Response<B>) {
-        let now = Instant::now();
-        self.answered = true;
+        self.answered = Some(now());
         if response.headers().contains_key(UNPROCESSED) {
-            // The latency of a refusal means nothing, and a refusal by a leaving node says nothing about its health.
-            self.provider.refused(now);
-            self.settle(now, Outcome::Unknown);
-            return;
-        }
-        let ended = outcome(response.headers());
-        if ended == Some(Outcome::Unknown) {
-            // Neither does the time at which the caller cancelled.
-            return self.void();
-        }
-        self.provider.answered(now, now.saturating_duration_since(self.started));
-        if response.status() != http::StatusCode::OK {
+            self.settle(Ending::Refused);
+        } else if response.status() != http::StatusCode::OK {
             // Nodes answer gRPC calls with 200, unless the request's headers are too large for them.
-            self.settle(now, Outcome::Unknown);
-        } else if let Some(outcome) = ended {
-            self.settle(now, outcome);
-        } else if !self.unary {
-            self.settle(now, Outcome::Answered);
+            self.settle(Ending::Void);
+        } else if let Some(ending) = ending(response.headers()) {
+            self.settle(ending);
         }
     }
 
-    /// Records the end of the answer.
-    pub(super) fn trailers(&mut self, trailers: &HeaderMap) {
-        self.settle(Instant::now(), outcome(trailers).unwrap_or(Outcome::Unknown));
+    /// Records a part of the response. The first is the success of a stream, which may never end.
+    pub(super) fn data(&mut self) {
+        if self.ticket.workload == Workload::Stream {
+            self.settle(Ending::Succeeded);
+        }
     }
 
-    /// Records that the provider was not reached or did not answer.
-    fn failed(&mut self) {
-        self.answered = true;
-        self.settle(Instant::now(), Outcome::Failed);
+    /// Records the end of the response.
+    pub(super) fn trailers(&mut self, trailers: &HeaderMap) {
+        self.settle(ending(trailers).unwrap_or(Ending::Void));
     }
 
     /// Records that the connection or stream broke, which counts as a failure unless this side reset it.
     pub(super) fn broke(&mut self, error: &(dyn std::error::Error + 'static)) {
-        if is_reset_here(error) { self.void() } else { self.failed() }
+        self.settle(if is_reset_here(error) { Ending::Void } else { Ending::Broke });
     }
 
-    /// Records an outcome that says nothing about the provider.
-    fn void(&mut self) {
-        self.answered = true;
-        self.settle(Instant::now(), Outcome::Unknown);
-    }
-
-    fn settle(&mut self, now: Instant, outcome: Outcome) {
-        if !self.settled {
-            self.settled = true;
-            self.provider.settled(now, self.trial, outcome);
-        } else if outcome == Outcome::Failed {
-            // A stream that had started successfully.
-            self.provider.settled(now, false, outcome);
+    /// Only the first ending counts, and that a stream breaks later.
+    fn settle(&mut self, mut ending: Ending) {
+        let first = !std::mem::replace(&mut self.settled, true);
+        if !first && ending != Ending::Broke {
+            return;
         }
+        let (now, mut ticket) = (now(), Ticket { trial: self.ticket.trial && first, ..self.ticket });
+        if ticket.workload != Workload::Unary && now.since(ticket.began) > LASTING {
+            ticket.workload = Workload::Stream;
+            if matches!(ending, Ending::Erred(_)) {
+                ending = Ending::Void;
+            }
+        }
+        ticket.began = ticket.began + self.answered.map_or(Duration::ZERO, |answered| now.since(answered));
+        self.provider.settle(now, &ticket, ending, self.method.baseline());
     }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        let now = Instant::now();
-        if !self.answered {
-            self.provider.gave_up(now, now.saturating_duration_since(self.started));
-        }
-        self.settle(now, Outcome::Unknown);
-        self.provider.ended();
+        self.settle(if self.answered.is_some() { Ending::Void } else { Ending::Abandoned });
+        self.provider.standing.release(&self.ticket);
     }
 }
 
-/// What a status says about the provider: UNAVAILABLE means that it does not work, CANCELLED that the caller gave up. All others
-/// are answers.
-fn outcome(headers: &HeaderMap) -> Option<Outcome> {
-    let code = Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes());
-    Some(if code == Code::Cancelled || headers.contains_key(IDLE) {
-        Outcome::Unknown
-    } else if code == Code::Unavailable || (code != Code::Ok && headers.contains_key(LOST)) {
-        Outcome::Failed
-    } else {
-        Outcome::Answered
+/// What a status says about the provider.
+fn ending(headers: &HeaderMap) -> Option<Ending> {
+    Some(match Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes()) {
+        Code::Ok => Ending::Succeeded,
+        Code::Cancelled => Ending::Void,
+        _ if headers.contains_key(IDLE) => Ending::Void,
+        _ if headers.contains_key(LOST) => Ending::Broke,
+        Code::DeadlineExceeded => Ending::Abandoned,
+        code @ (Code::Unknown
+        | Code::Internal
+        | Code::Unavailable
+        | Code::DataLoss
+        | Code::ResourceExhausted) => Ending::Erred(code_word(code)),
+        Code::InvalidArgument
+        | Code::NotFound
+        | Code::AlreadyExists
+        | Code::PermissionDenied
+        | Code::FailedPrecondition
+        | Code::Aborted
+        | Code::OutOfRange
+        | Code::Unimplemented
+        | Code::Unauthenticated => Ending::Rejected,
     })
 }
 
@@ -161,7 +178,7 @@ mod tests {
     use p2p_schema::Schema;
 
     /// A process behind this node.
-    fn process() -> Arc<Endpoint> {
+    fn process() -> (Arc<Endpoint>, MethodMetrics) {
         let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
         let path = "shop.Orders/Get".parse().expect("a path");
         let (streaming, idempotency) = (StreamingKind::Unary, Idempotency::Unknown);
@@ -172,22 +189,27 @@ mod tests {
         let service = LocalService::of_upstream(name, methods, schema, ServiceState::Serving, handler);
         registry.host(service).expect("hosted");
         let method = registry.resolve("/shop.Orders/Get").expect("known");
-        method.local.as_ref().and_then(|local| local.process.clone()).expect("a process")
+        (
+            method.local.as_ref().and_then(|local| local.process.clone()).expect("a process"),
+            method.metrics.clone(),
+        )
     }
 
     #[test]
     fn a_call_that_was_taken_back_leaves_the_circuit_as_it_was() {
-        let process = process();
+        let (process, method) = process();
+        let lost =
+            || p2p_runtime::error::Fault::new(p2p_runtime::error::Reason::ProviderLost, "down").to_status();
         let answers = |status: Status| {
-            Attempt::start(&process, true).head(&status.into_http::<Body>());
+            Attempt::start(&process, &method, Workload::Unary, None).head(&status.into_http::<Body>());
             process.snapshot().circuit
         };
         for _ in 0..4 {
-            assert_eq!(answers(Status::unavailable("down")), CircuitState::Closed);
+            assert_eq!(answers(lost()), CircuitState::Closed);
         }
         for _ in 0..9 {
             assert_eq!(answers(Status::cancelled("gone")), CircuitState::Closed);
         }
-        assert!(matches!(answers(Status::unavailable("down")), CircuitState::Open { .. }), "five in a row");
+        assert!(matches!(answers(lost()), CircuitState::Open { .. }), "five in a row");
     }
 }

@@ -49,10 +49,11 @@ impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for Forwarded<B> {
                 Some(Ok(Frame::trailers(lost(this.attempt.provider(), &error))))
             }
             frame => {
-                if let Some(Ok(frame)) = &frame
-                    && let Some(trailers) = frame.trailers_ref()
-                {
-                    this.attempt.trailers(trailers);
+                if let Some(Ok(frame)) = &frame {
+                    match frame.trailers_ref() {
+                        Some(trailers) => this.attempt.trailers(trailers),
+                        None => this.attempt.data(),
+                    }
                 }
                 frame
             }

@@ -2,7 +2,7 @@
 
 use super::overhead::{BOUNDS, Overhead};
 use crate::registry::Registry;
-use p2p_core::balancer::{CircuitState, Condition, RetryReason};
+use p2p_core::balancer::{CircuitState, Condition, Ejection, RetryReason};
 use p2p_runtime::telemetry::Durations;
 use prometheus_client::{
     collector::Collector,
@@ -122,7 +122,11 @@ impl Collector for Circuits {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let (mut closed, mut open, mut half_open) = (0, 0, 0);
         let mut conditions = [0; Condition::ALL.len()];
+        let mut ejected = [("broken", 0), ("errors", 0)];
         for provider in self.0.table().endpoints() {
+            if let Some(why) = provider.ejection() {
+                ejected[usize::from(why != Ejection::Broken)].1 += 1;
+            }
             conditions[provider.condition() as usize] += 1;
             match provider.snapshot().circuit {
                 CircuitState::Closed => closed += 1,
@@ -142,6 +146,11 @@ impl Collector for Circuits {
         for (condition, count) in Condition::ALL.into_iter().zip(conditions) {
             ConstGauge::<i64>::new(count)
                 .encode(family.encode_family(&[("condition", condition.word())])?)?;
+        }
+        let help = "Providers of services that are ejected: calls do not reach them, or fail while those of others succeed.";
+        let mut family = encoder.encode_descriptor("endpoints_ejected", help, None, kind)?;
+        for (reason, count) in ejected {
+            ConstGauge::<i64>::new(count).encode(family.encode_family(&[("reason", reason)])?)?;
         }
         Ok(())
     }

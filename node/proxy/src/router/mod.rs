@@ -6,7 +6,7 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `mod` | the endpoints that may serve a call |
+//! | `mod` `endpoints` | the endpoints that may serve a call; their order for the balancer |
 //! | `steer` | those among them that a route of the policy selects |
 //! | `retry` | the retry loop, which asks the balancer for each attempt's endpoint |
 //! | `resend` | the request, kept for further attempts |
@@ -38,6 +38,7 @@ mod attempt;
 mod buffer;
 mod deadline;
 mod descriptors;
+mod endpoints;
 mod forwarded;
 mod generic;
 #[doc(hidden)]
@@ -53,10 +54,11 @@ mod transport;
 mod unary;
 
 use deadline::timed_out;
+use endpoints::Endpoints;
 use generic::Generic;
 use metrics::RouterMetrics;
 use p2p_transport::head::{self, HEAD_MAX};
-use retry::{Call, Endpoints};
+use retry::Call;
 
 pub(crate) use outcome::AttemptError;
 
@@ -157,7 +159,7 @@ impl Router {
         let unpinned = match forwarded {
             true => Endpoints { local: processes, ..Endpoints::default() },
             false => {
-                Endpoints { local: processes, remote: &method.providers, near: method.near, preferred: &[] }
+                Endpoints { local: processes, remote: &method.providers, near: method.near, steered: &[] }
             }
         };
         let (mut idempotent, mut plan) = (method.is_repeatable(), None);
@@ -192,7 +194,8 @@ impl Router {
             Some(_) => Endpoints { local: processes, ..Endpoints::default() },
             None => unpinned,
         };
-        let call = Call { router: self, method, caller, deadline, endpoints, idempotent };
+        let key = if target.is_some() { Some(0) } else { plan.as_ref().and_then(|plan| plan.key) };
+        let call = Call { router: self, method, caller, deadline, endpoints, idempotent, key };
         Ok(Either::Right(match plan {
             None => call.run(request).boxed(),
             Some(plan) => {

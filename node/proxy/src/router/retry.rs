@@ -4,29 +4,30 @@
 //! |---|---|---|
 //! | was not sent, or provably not processed | yes | no |
 //! | still waits for a connection to an unreachable endpoint | in its place, at a healthy endpoint | no |
-//! | waits for an endpoint that has stopped responding | if idempotent: beside it, at a healthy endpoint | no |
+//! | waits for a node that has stopped responding | if idempotent: beside it, at a healthy endpoint | no |
+//! | waits for a process that does not respond, and far longer than usual | the same | yes |
 //! | broke, and nothing of a response was passed on | if idempotent | yes |
 //! | got UNAVAILABLE with `grpc-retry-pushback-ms` (gRFC A6) | if idempotent, after that time | yes |
 //! | got any other response | no | |
 
 use super::{
-    Router, late, outcome::AttemptError, overhead::Overhead, resend::Resendable, timed_out,
-    transport::SentOver,
+    Router, endpoints::Endpoints, late, outcome::AttemptError, overhead::Overhead, resend::Resendable,
+    timed_out, transport::SentOver,
 };
-use crate::{endpoint::Endpoint, registry::Method};
+use crate::registry::Method;
 use futures_util::FutureExt as _;
 use http::{Request, Response};
 use p2p_auth::auth::Caller;
 use p2p_core::{
     NodeId,
-    balancer::{ATTEMPTS_MAX, Attempts, Candidate, Condition, Gate, Progress, RetryReason, Tiers},
+    balancer::{ATTEMPTS_MAX, Attempts, Condition, Progress, RetryReason, Workload},
     method::StreamingKind,
 };
 use p2p_runtime::error::Fault;
 use p2p_transport::outgoing::{Ahead, Outgoing};
 use std::{
     future::{pending, poll_fn},
-    sync::{Arc, OnceLock},
+    sync::Arc,
     task::Poll,
     time::Duration,
 };
@@ -35,64 +36,6 @@ use tonic::body::Body;
 
 /// How often a waiting call that could move checks whether it should.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The endpoints that may serve a call.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Endpoints<'a> {
-    pub(super) local: &'a [Arc<Endpoint>],
-    pub(super) remote: &'a [Arc<Endpoint>],
-    /// How many of `remote`, at its start, are in this node's zone.
-    pub(super) near: usize,
-    /// Whether each is meant for the first attempt; empty if all are.
-    pub(super) preferred: &'a [bool],
-}
-
-impl<'a> Endpoints<'a> {
-    pub(super) fn only(remote: &'a Arc<Endpoint>) -> Self {
-        Self { remote: std::slice::from_ref(remote), ..Self::default() }
-    }
-
-    fn tiers(self) -> Tiers {
-        Tiers { local: self.local.len(), near: self.near, far: self.remote.len() - self.near }
-    }
-
-    /// 0 at this node, 1 in its zone, 2 elsewhere.
-    pub(super) fn tier(self, index: usize) -> usize {
-        usize::from(index >= self.local.len()) + usize::from(index >= self.local.len() + self.near)
-    }
-
-    pub(super) fn get(self, index: usize) -> &'a Arc<Endpoint> {
-        self.local.get(index).unwrap_or_else(|| &self.remote[index - self.local.len()])
-    }
-
-    fn candidates(self) -> impl Fn(usize) -> Candidate {
-        Self { preferred: &[], ..self }.first_candidates()
-    }
-
-    /// An endpoint behind a relay is a last resort while a direct one is healthy.
-    fn first_candidates(self) -> impl Fn(usize) -> Candidate {
-        let (now, has_direct) = (std::time::Instant::now(), OnceLock::new());
-        let is_meant = move |index| self.preferred.get(index) != Some(&false);
-        let is_healthy = |candidate: Candidate| !matches!(candidate.gate, Gate::Shut { .. });
-        let is_direct = move |index| {
-            is_meant(index) && !self.get(index).is_relayed() && is_healthy(self.get(index).candidate(now))
-        };
-        move |index| {
-            if !is_meant(index) {
-                return Candidate { cost: f64::MAX, gate: Gate::Shut { left: Duration::MAX } };
-            }
-            let candidate = self.get(index).candidate(now);
-            let yields = self.get(index).is_relayed()
-                && is_healthy(candidate)
-                && *has_direct.get_or_init(|| (0..self.local.len() + self.remote.len()).any(is_direct));
-            if yields {
-                Candidate { gate: Gate::Shut { left: Duration::ZERO }, ..candidate }
-            } else {
-                candidate
-            }
-        }
-    }
-}
 
 /// What all attempts of a call share.
 #[derive(Clone, Copy, Debug)]
@@ -104,9 +47,32 @@ pub(super) struct Call<'a> {
     pub(super) endpoints: Endpoints<'a>,
     /// Whether it may be repeated after it may have been processed.
     pub(super) idempotent: bool,
+    /// What ties it to one endpoint, if it is not balanced.
+    pub(super) key: Option<u64>,
 }
 
 impl Call<'_> {
+    pub(super) fn workload(&self) -> Workload {
+        match self.method.info.streaming {
+            StreamingKind::Unary => Workload::Unary,
+            StreamingKind::Unspecified => Workload::Unknown,
+            StreamingKind::Server | StreamingKind::Client | StreamingKind::Bidi => Workload::Stream,
+        }
+    }
+
+    fn first(&self, attempts: &mut Attempts) -> Option<usize> {
+        let too_high = |cost| {
+            self.deadline.filter(|_| self.workload() != Workload::Stream).is_some_and(|deadline| {
+                self.method
+                    .metrics
+                    .baseline()
+                    .is_too_high(cost, || deadline.saturating_duration_since(Instant::now()))
+            })
+        };
+        let look = self.endpoints.first_candidates(self.workload());
+        attempts.first_weighted(look, |index| self.endpoints.weight(index), too_high, &mut rand::rng())
+    }
+
     /// Makes attempts until one has a final response. Returns it with the node that gave it.
     pub(super) async fn run(
         self,
@@ -136,13 +102,14 @@ impl Call<'_> {
         let sent: [SentOver; ATTEMPTS_MAX] = Default::default();
         let mut running = [const { None }; ATTEMPTS_MAX];
         let mut failure: Option<(Box<AttemptError>, usize)> = None;
-        let mut next = attempts.first(endpoints.first_candidates(), &mut rand::rng());
+        let mut next = self.first(&mut attempts);
+        let began = can_hedge.then(Instant::now);
         overhead.stop();
         let (response, endpoint) = loop {
             let latest = attempts.tried().len().saturating_sub(1);
             if let Some(endpoint) = next.take() {
                 let copy = request.take(attempts.processed());
-                running[latest] = Some(Box::pin(self.attempt(endpoints.get(endpoint), copy, &sent[latest])));
+                running[latest] = Some(Box::pin(self.attempt(endpoint, copy, &sent[latest])));
             } else if running.iter().all(Option::is_none) {
                 let (error, endpoint) =
                     failure.ok_or_else(|| router.registry.no_provider(&method.info.path))?;
@@ -172,7 +139,9 @@ impl Call<'_> {
                     }
                 }
                 None if can_hedge || sent[latest].get().is_none() => {
-                    next = self.hedge(&mut attempts, &mut running, &sent).filter(|_| request.rewind());
+                    let waited = began.map_or(Duration::ZERO, |began| began.elapsed());
+                    next =
+                        self.hedge(&mut attempts, &mut running, &sent, waited).filter(|_| request.rewind());
                 }
                 None => {}
             }
@@ -201,7 +170,8 @@ impl Call<'_> {
         if late || (reason.is_possibly_processed() && !self.is_entry()) {
             return None;
         }
-        let next = attempts.retry(failed, reason, self.endpoints.candidates(), &mut rand::rng())?;
+        let look = self.endpoints.next_candidates(self.workload(), attempts.tried());
+        let next = attempts.retry(failed, reason, look, &mut rand::rng())?;
         if reason.is_possibly_processed() && !router.budget().take(router.now()) {
             router.metrics.denied.inc();
             return None;
@@ -219,24 +189,39 @@ impl Call<'_> {
         attempts: &mut Attempts,
         running: &mut [Option<F>],
         sent: &[SentOver],
+        waited: Duration,
     ) -> Option<usize> {
-        let (mut pending, mut reason) = (Vec::new(), RetryReason::NotSent);
+        let (mut pending, mut reason, mut may_be_busy) = (Vec::new(), RetryReason::NotSent, false);
+        let overdue = self.method.metrics.baseline().is_overdue(waited);
         for (number, &endpoint) in
             attempts.tried().iter().enumerate().filter(|(number, _)| running[*number].is_some())
         {
             let connection = sent[number].get().inspect(|_| reason = RetryReason::Stalled);
-            pending.push((
-                endpoint,
-                match connection.filter(|connection| connection.is_silent()) {
-                    Some(silent) if silent.replaced.is_cancelled() => Progress::Replaced,
-                    None if self.endpoints.get(endpoint).condition() == Condition::Responsive => {
-                        Progress::Live
-                    }
-                    Some(_) | None => Progress::Stalled,
-                },
-            ));
+            let silent = connection.as_ref().filter(|connection| connection.is_silent());
+            let condition = self.endpoints.get(endpoint).condition();
+            // A node responds to probes itself; a process whose workers are all taken does not.
+            let is_process = match silent {
+                Some(_) => endpoint < self.endpoints.local.len(),
+                None => connection.is_some() && condition == Condition::Unresponsive,
+            };
+            let progress = match silent {
+                Some(silent) if silent.replaced.is_cancelled() && (overdue || !is_process) => {
+                    Progress::Replaced
+                }
+                None if condition == Condition::Responsive => Progress::Live,
+                Some(_) | None if is_process && !overdue => Progress::Live,
+                Some(_) | None => Progress::Stalled,
+            };
+            may_be_busy |= is_process && progress == Progress::Stalled;
+            pending.push((endpoint, progress));
         }
-        let next = attempts.hedge(&pending, reason, self.endpoints.candidates(), &mut rand::rng())?;
+        let look = self.endpoints.next_candidates(self.workload(), attempts.tried());
+        let mut hedged = attempts.clone();
+        let next = hedged.hedge(&pending, reason, look, &mut rand::rng())?;
+        if may_be_busy && !self.router.budget().take(self.router.now()) {
+            return None;
+        }
+        *attempts = hedged;
         if reason == RetryReason::NotSent {
             running.fill_with(|| None);
         }

@@ -2,21 +2,30 @@
 //!
 //! The entry node chooses among the instances of all nodes, and the provider among its own by the same function.
 
-use super::{Router, retry::Endpoints};
+use super::{
+    Router,
+    endpoints::{Endpoints, Rank},
+};
 use crate::registry::{Endpoint, LocalServices, Method};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use p2p_core::{
     NodeId,
-    balancer::{Condition, Gate},
+    balancer::Condition,
     gossip::View,
     policy::{Instance, Labels, Route},
 };
 use p2p_proto::v1::{ExplainedEndpoint, ServiceState};
 use p2p_runtime::error::{Fault, Reason};
-use std::{sync::Arc, time::Instant};
+use std::{
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    sync::Arc,
+    time::Instant,
+};
 
 /// Tells the provider that the call follows a route, and which subset of its split was drawn.
 pub(super) const SUBSET: HeaderName = HeaderName::from_static("p2p-subset");
+/// Its value when the subset that was drawn has no endpoint left.
+pub(super) const ANY_SUBSET: HeaderValue = HeaderValue::from_static("4294967295");
 
 static NO_LABELS: Labels = Labels::new();
 
@@ -28,12 +37,14 @@ pub(super) struct Plan {
     local: Vec<Arc<Endpoint>>,
     remote: Vec<Arc<Endpoint>>,
     near: usize,
-    preferred: Vec<bool>,
+    steered: Vec<(Rank, f64)>,
+    /// The hash of the call's `hash_on` header.
+    pub(super) key: Option<u64>,
 }
 
 impl Plan {
     pub(super) fn endpoints(&self) -> Endpoints<'_> {
-        Endpoints { local: &self.local, remote: &self.remote, near: self.near, preferred: &self.preferred }
+        Endpoints { local: &self.local, remote: &self.remote, near: self.near, steered: &self.steered }
     }
 }
 
@@ -55,8 +66,7 @@ impl<'a> Instances<'a> {
         let (now, mut found) = (Instant::now(), Self { all: Vec::new(), endpoint: Vec::new() });
         let mut add = |endpoint: Option<usize>, node: &'a NodeId, name, labels| {
             let of_node = view.members.get(node).map_or(&NO_LABELS, |member| &member.records.node.labels);
-            let healthy =
-                endpoint.is_none_or(|at| !matches!(endpoints.get(at).candidate(now).gate, Gate::Shut { .. }));
+            let healthy = endpoint.is_none_or(|at| endpoints.get(at).ejected_for(now).is_none());
             found.all.push(Instance { node: node.as_str(), name, labels: [labels, of_node], healthy });
             found.endpoint.push(endpoint);
         };
@@ -114,21 +124,42 @@ impl Router {
                 ),
             });
         };
-        let mut plan = Plan::default();
-        let mut is_preferred = vec![None; endpoints.local.len() + endpoints.remote.len()];
-        for (instances_of, preferred) in [(&selection.eligible, false), (&selection.preferred, true)] {
-            for instance in instances_of {
-                match instances.endpoint[*instance] {
-                    Some(at) => is_preferred[at] = Some(preferred),
-                    None => plan.in_process = preferred,
-                }
+        // A provider leaves a subset only if no other node has it. Otherwise it refuses, and the entry node tries those.
+        let confined = drawn.and_then(|drawn| route.split.get(drawn)).filter(|subset| {
+            let others = Endpoints { remote: &method.providers, ..Endpoints::default() };
+            let others = Instances::of(self.registry.node(), method, others, &view, &local);
+            others
+                .all
+                .iter()
+                .zip(&others.endpoint)
+                .any(|(it, at)| at.is_some() && it.healthy && subset.contains(it))
+        });
+        if confined.is_some() && drawn != Some(selection.subset) {
+            return Err(self.not_provided(method.info.path.as_str()));
+        }
+        let key = key.map(|key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key));
+        let mut plan = Plan { key, ..Plan::default() };
+        // The best rank among each endpoint's instances, and how many have it.
+        let mut ranks = vec![None::<(Rank, u32)>; endpoints.local.len() + endpoints.remote.len()];
+        for &instance in &selection.eligible {
+            let rank = match route.split.get(selection.subset) {
+                _ if selection.preferred.binary_search(&instance).is_ok() => Rank::Preferred,
+                Some(subset) if !subset.contains(&instances.all[instance]) => Rank::Eligible,
+                Some(_) | None => Rank::InSubset,
+            };
+            match instances.endpoint[instance].map(|at| &mut ranks[at]) {
+                None => plan.in_process = rank == Rank::Preferred,
+                Some(_) if rank == Rank::Eligible && confined.is_some() => {}
+                Some(Some((best, count))) if *best <= rank => *count += u32::from(*best == rank),
+                Some(best) => *best = Some((rank, 1)),
             }
         }
-        for (at, preferred) in is_preferred.into_iter().enumerate().filter_map(|(at, it)| Some((at, it?))) {
+        let most = ranks.iter().flatten().map(|(_, count)| *count).max().unwrap_or(1);
+        for (at, (rank, count)) in ranks.into_iter().enumerate().filter_map(|(at, it)| Some((at, it?))) {
             let tier = endpoints.tier(at);
             if tier == 0 { &mut plan.local } else { &mut plan.remote }.push(endpoints.get(at).clone());
             plan.near += usize::from(tier == 1);
-            plan.preferred.push(preferred);
+            plan.steered.push((rank, f64::from(count) / f64::from(most)));
         }
         if !plan.in_process && !plan.remote.is_empty() {
             headers.insert(SUBSET, selection.subset.into());
@@ -142,7 +173,7 @@ impl Router {
         let (view, local) = (self.registry.members(), self.registry.local());
         let processes = method.local.as_ref().map_or(&[][..], |_| &method.instances);
         let endpoints =
-            Endpoints { local: processes, remote: &method.providers, near: method.near, preferred: &[] };
+            Endpoints { local: processes, remote: &method.providers, near: method.near, steered: &[] };
         let Instances { all, endpoint } =
             Instances::of(self.registry.node(), method, endpoints, &view, &local);
         let unrouted = Route::default();
@@ -168,7 +199,10 @@ impl Router {
                 (None, None) if !route.split.is_empty() => {
                     (false, "in no subset that has a weight".to_owned())
                 }
-                (None, _) if !is_best => (false, format!("{place}; a nearer one is healthy")),
+                (None, _) if !is_best => (
+                    false,
+                    format!("{place}; a nearer one is healthy, and preferred until calls queue there"),
+                ),
                 (None, None) => (true, format!("healthy, {place}")),
                 (None, Some(subset)) => {
                     let share = f64::from(subset.weight) * 100.0 / total;

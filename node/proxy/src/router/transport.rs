@@ -4,8 +4,10 @@ use super::{
     GRPC_TIMEOUT,
     attempt::Attempt,
     buffer::hold,
+    endpoints::Rank,
     outcome::{AttemptError, Outcome, classify},
     retry::Call,
+    steer::{ANY_SUBSET, SUBSET},
     timeout_header,
 };
 use crate::endpoint::{Endpoint, Transport};
@@ -42,18 +44,21 @@ impl SentOver {
 }
 
 impl Call<'_> {
-    /// Sends `request` to `endpoint`, and waits for as much of the response as decides about a retry.
+    /// Sends `request` to the endpoint at `index`, and waits for as much of the response as decides about a retry.
     pub(super) async fn attempt(
         &self,
-        endpoint: &Arc<Endpoint>,
+        index: usize,
         mut request: OutboundRequest,
         sent: &SentOver,
     ) -> Outcome {
-        let unary = self.method.info.streaming == StreamingKind::Unary;
+        let (endpoint, unary) =
+            (self.endpoints.get(index), self.method.info.streaming == StreamingKind::Unary);
         let span = self.span(endpoint, request.headers_mut());
-        let attempt = Attempt::start(endpoint, unary);
-        if !self.endpoints.preferred.is_empty() && !matches!(endpoint.transport, Transport::Peer) {
-            request.headers_mut().remove(super::steer::SUBSET);
+        let attempt = Attempt::start(endpoint, &self.method.metrics, self.workload(), self.key);
+        if !self.endpoints.steered.is_empty() && !matches!(endpoint.transport, Transport::Peer) {
+            request.headers_mut().remove(SUBSET);
+        } else if self.endpoints.rank(index) == Rank::Eligible {
+            request.headers_mut().insert(SUBSET, ANY_SUBSET);
         }
         let outcome = match &endpoint.transport {
             Transport::Peer => self.send_to_peer(endpoint, request, attempt, sent).await,
@@ -62,7 +67,11 @@ impl Call<'_> {
                 let response = async {
                     let permit = upstream.connect(matches!(request, OutboundRequest::Streaming(_))).await?;
                     self.commit(request.headers_mut(), permit.liveness(), sent);
-                    permit.send(request).await
+                    if unary {
+                        permit.send(request).await
+                    } else {
+                        Box::pin(permit.send_stream(request)).await
+                    }
                 };
                 attempt.track(response.await).map(|response| self.router.served_here(response))
             }

@@ -2,8 +2,9 @@
 
 use super::{
     Router,
+    endpoints::Endpoints,
     messages::{Encoding, PREFIX, envelope},
-    retry::{Call, Endpoints},
+    retry::Call,
     within,
 };
 use crate::registry::{Endpoint, Method};
@@ -245,6 +246,7 @@ impl Router {
                     deadline,
                     endpoints: Endpoints::only(provider),
                     idempotent: method.is_repeatable(),
+                    key: Some(0),
                 }
                 .run(request);
                 within(deadline, Box::pin(forwarded)).await??

@@ -228,7 +228,9 @@ impl Upstreams {
         let is_current = |shown: &Arc<Process>| {
             let same_schema =
                 hosted.learned.as_ref().is_none_or(|it| Arc::ptr_eq(&it.services, &shown.offer.described));
-            (shown.state, shown.unresponsive) == (state, unresponsive) && same_schema
+            (shown.state, shown.unresponsive) == (state, unresponsive)
+                && same_schema
+                && shown.ejection == shown.endpoint.ejection()
         };
         if hosted.shown.as_ref().is_some_and(is_current) {
             return false;
@@ -247,7 +249,15 @@ impl Upstreams {
         let endpoint = running
             .unwrap_or_else(|| self.registry.endpoint(&id.name, Transport::Upstream(upstream.clone())));
         let coverage = if offer.described.is_empty() { Coverage::All } else { Coverage::Unlisted };
-        let process = Process { offer, state, unresponsive, coverage, endpoint, handler: upstream.handler() };
+        let process = Process {
+            offer,
+            state,
+            unresponsive,
+            ejection: endpoint.ejection(),
+            coverage,
+            endpoint,
+            handler: upstream.handler(),
+        };
         if process.takes_calls() {
             process.endpoint.set_condition(if unresponsive {
                 Condition::Unresponsive

@@ -58,6 +58,8 @@ pub use hosted::Upstreams;
 #[doc(hidden)]
 pub use orders::{Registered, Selector};
 pub use problem::Problem;
+#[doc(hidden)]
+pub use relay::StreamEnd;
 pub(crate) use relay::Upstream;
 pub use spec::{Registration, Spec};
 pub use state::ServiceFile;

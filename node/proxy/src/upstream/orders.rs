@@ -274,6 +274,17 @@ impl Upstreams {
         commit.await.map_err(Fault::internal)?
     }
 
+    /// Ends the open streams of upstreams with UNAVAILABLE, and returns their number.
+    ///
+    /// # Errors
+    ///
+    /// There is no such upstream.
+    #[doc(hidden)]
+    pub fn end_streams(&self, selector: &Selector) -> Result<usize, Fault> {
+        let (ids, services) = (self.select(selector)?, self.services());
+        Ok(ids.iter().filter_map(|id| services.get(id)).map(|hosted| hosted.upstream.end_streams()).sum())
+    }
+
     /// The upstreams that `selector` names; at least one.
     fn select(&self, Selector { name, instance }: &Selector) -> Result<Vec<UpstreamId>, Fault> {
         let services = self.services();

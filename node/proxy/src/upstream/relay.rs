@@ -12,6 +12,10 @@ use crate::{
     router::AttemptError,
 };
 use bytes::Bytes;
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::{Body as HttpBody, Frame};
 use p2p_config::{SeedHost, UpstreamAddress};
@@ -36,7 +40,7 @@ use std::{
     },
     task::{Context, Poll, ready},
 };
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tonic::{Code, Status, body::Body};
 
 /// The prefix of headers that only nodes may set.
@@ -52,6 +56,8 @@ pub(crate) struct Upstream {
     pub(super) metrics: ServiceMetrics,
     /// Notified when a call finds the process unreachable or lost, to trigger a check at once.
     pub(super) gone: Notify,
+    /// Ends the streams that are open.
+    end_streams: watch::Sender<()>,
 }
 
 impl Upstream {
@@ -67,6 +73,7 @@ impl Upstream {
             in_flight: AtomicU32::new(0),
             metrics: metrics.of(&id),
             gone: Notify::new(),
+            end_streams: watch::Sender::new(()),
             id,
             settings,
         })
@@ -79,6 +86,18 @@ impl Upstream {
     /// Calls that it has not answered completely.
     pub(super) fn in_flight(&self) -> u32 {
         self.in_flight.load(Ordering::Relaxed)
+    }
+
+    /// Triggers a check, after which its state is published.
+    pub(crate) fn check_soon(&self) {
+        self.gone.notify_one();
+    }
+
+    /// Ends its open streams with UNAVAILABLE, and returns how many there are.
+    pub(super) fn end_streams(&self) -> usize {
+        let open = self.end_streams.receiver_count();
+        self.end_streams.send_replace(());
+        open
     }
 
     /// A single attempt as a function, for [`LocalHandler`](crate::registry::LocalHandler). The router does not use it.
@@ -183,6 +202,11 @@ impl Upstream {
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
+/// An extension of a response: the fault with which its stream must end. The server awaits it, since it does not poll a body
+/// that waits for window.
+#[derive(Clone, Debug)]
+pub struct StreamEnd(pub Shared<BoxFuture<'static, Fault>>);
+
 /// Room for one call at an upstream.
 #[derive(Debug)]
 pub(crate) struct CallPermit {
@@ -193,6 +217,29 @@ pub(crate) struct CallPermit {
 impl CallPermit {
     pub(crate) fn liveness(&self) -> &Arc<Liveness> {
         self.stream.connection().liveness()
+    }
+
+    /// [`Self::send`] for a call that may last, until [`Upstream::end_streams`].
+    pub(crate) async fn send_stream(
+        self,
+        request: OutboundRequest,
+    ) -> Result<Response<Relayed>, Box<AttemptError>> {
+        let upstream = self.slot.0.clone();
+        let mut signal = upstream.end_streams.subscribe();
+        let ended = async move {
+            // Its sender lives as long as `upstream`.
+            signal.changed().await.ok();
+            upstream.fault(Reason::NoProvider, "is drained; open the stream again")
+        };
+        let mut ended = ended.boxed().shared();
+        tokio::select! {
+            biased;
+            fault = &mut ended => Ok(fault.to_status().into_http()),
+            response = self.send(request) => response.map(|mut response| {
+                response.extensions_mut().insert(StreamEnd(ended));
+                response
+            }),
+        }
     }
 
     /// Makes the call. Once the process may have seen it, failures are responses: the entry node decides about a retry.

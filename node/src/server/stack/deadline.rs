@@ -17,6 +17,7 @@ use crate::{
         kind::{asks_on, is_stream},
     },
     shutdown::Phase,
+    upstream::StreamEnd,
 };
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Response};
@@ -167,8 +168,11 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
             return Poll::Ready(Err(this.ends.source.exceeded()));
         }
         let source = this.ends.source;
-        polled.map_err(|fault| source.explain(fault)).map_ok(|response| {
+        polled.map_err(|fault| source.explain(fault)).map_ok(|mut response| {
             let Ends { deadline, source, cancellation, activity } = std::mem::take(this.ends);
+            let drained =
+                response.extensions_mut().remove().map(|StreamEnd(end)| -> Cancellation { Box::pin(end) });
+            let cancellation = first(cancellation, drained);
             response.map(|body| AnswerBody::new(body, deadline, cancellation).of_call(source, activity))
         })
     }

@@ -27,7 +27,7 @@ both_ways!(
     a_caller_that_turns_away_ends_its_call_at_the_provider,
     a_deadline_ends_the_call_on_both_sides,
     a_provider_that_says_when_is_asked_again_then,
-    a_provider_whose_calls_fail_is_ejected_and_that_is_seen,
+    the_errors_of_a_sole_provider_pass_and_do_not_eject_it,
     a_provider_that_dies_loses_its_calls_and_says_so,
     a_provider_that_drains_fails_no_call,
     certificates_are_replaced_under_running_calls,
@@ -108,7 +108,7 @@ async fn a_provider_that_says_when_is_asked_again_then(way: Way) {
     pair.went_its_way().await;
 }
 
-async fn a_provider_whose_calls_fail_is_ejected_and_that_is_seen(way: Way) {
+async fn the_errors_of_a_sole_provider_pass_and_do_not_eject_it(way: Way) {
     let pair = Pair::start(way).await;
     let circuit = async || {
         let mut registry = RegistryServiceClient::new(pair.client.channel.clone());
@@ -121,14 +121,11 @@ async fn a_provider_whose_calls_fail_is_ejected_and_that_is_seen(way: Way) {
         let status = pair.client.hello("unavailable").await.expect_err("as told");
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "as told"));
     }
-    // It may be half-open already, which happens after a few seconds.
-    assert_ne!(circuit().await, CircuitState::Closed);
+    assert_eq!(circuit().await, CircuitState::Closed, "nothing shows that another would do better");
     let metrics = pair.client.metrics().await;
-    assert_eq!(sample(&metrics, closed), Some(0.0));
-    assert_eq!(sample(&metrics, "p2p_provider_ejections_total"), Some(1.0));
-    // The only provider still gets calls, and recovers.
+    assert_eq!(sample(&metrics, closed), Some(1.0));
+    assert_eq!(sample(&metrics, "p2p_provider_ejections_total"), Some(0.0));
     pair.client.hello("you").await.expect("greeted");
-    pair.client.awaits_sample(closed, 1.0).await;
     pair.went_its_way().await;
 }
 

@@ -304,14 +304,20 @@ async fn a_process_that_is_unavailable_is_asked_again_when_it_says_so_and_passed
 
     // It has no health check, and its calls fail.
     register(&client, unasked(http2(unavailable).await)).await.expect("registered");
-    let mut failed = 0;
-    while let Err(status) = client.hello("x").await {
-        assert_eq!((status.code(), status.message()), (Code::Unavailable, "not now"));
-        failed += 1;
-        assert!(failed <= 5, "it is asked again and again");
-    }
-    let here = awaits(&client, ServiceState::Serving).await.providers.swap_remove(0);
-    assert!(here.node_id == "c1" && here.circuit() != CircuitState::Closed, "{here:?}");
+    crate::support::eventually("its ejection", async || {
+        for _ in 0..4 {
+            if let Err(status) = client.hello("x").await {
+                assert_eq!((status.code(), status.message()), (Code::Unavailable, "not now"));
+            }
+        }
+        let here = awaits(&client, ServiceState::Serving).await.providers.swap_remove(0);
+        if here.node_id == "c1" && here.circuit() != CircuitState::Closed {
+            Ok(())
+        } else {
+            Err(format!("{here:?}"))
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

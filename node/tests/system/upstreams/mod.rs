@@ -6,6 +6,7 @@
 //! | `connections` | further connections when one is full, replacements for dead ones |
 //! | `calls` | calls of every kind through another node arrive as sent, with deadlines and cancellation |
 //! | `backpressure` | streams that wait for window: their memory, and their end |
+//! | `balance` | instances that fail, stop or are drained, and where their calls go |
 //! | `costs` | allocations per call, call threads, the peer stream without a schema |
 //! | `registrations` | services come and go: registered, with a lease, or from the configuration |
 //! | `schemas` | services without a schema, patterns, .proto files, reflection |
@@ -20,6 +21,7 @@
 //! | `collector` `traces` | a trace collector; one trace across nodes and processes |
 
 mod backpressure;
+mod balance;
 mod calls;
 mod client_certificates;
 mod collector;

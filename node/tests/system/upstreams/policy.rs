@@ -32,7 +32,7 @@ async fn held(client: &Client) -> PolicyInfo {
 }
 
 /// Applies `document`, or rolls back if it is empty, and waits until all live nodes enforce it.
-async fn apply(admin: &Client, document: &str) {
+pub(super) async fn apply(admin: &Client, document: &str) {
     let (base_version, rollback) = (held(admin).await.version, document.is_empty());
     let request = ApplyPolicyRequest { base_version, document: document.to_owned(), rollback };
     policies(admin).apply_policy(request).await.expect("applied");
@@ -47,7 +47,10 @@ fn allow(callers: &str) -> String {
     format!("access: [{{methods: ['demo.*'], allow: [{callers}]}}]\n")
 }
 
-async fn hello(channel: &Channel, metadata: &[(&'static str, &str)]) -> Result<HelloReply, Status> {
+pub(super) async fn hello(
+    channel: &Channel,
+    metadata: &[(&'static str, &str)],
+) -> Result<HelloReply, Status> {
     let mut request = Request::new(HelloRequest { name: "you".to_owned() });
     for (key, value) in metadata {
         request.metadata_mut().insert(*key, value.parse().expect("a value"));

@@ -62,6 +62,8 @@ pub(crate) struct Process {
     described: Arc<AtomicUsize>,
     /// The metadata of the last call.
     last: Arc<Mutex<MetadataMap>>,
+    /// The status with which it fails all calls.
+    failure: Arc<Mutex<Option<tonic::Code>>>,
     runtime: Option<Runtime>,
 }
 
@@ -76,13 +78,16 @@ impl Process {
         let listener = runtime.spawn(TcpListener::bind(address)).await.expect("bound").expect("a port");
         let address = listener.local_addr().expect("an address");
         let (calls, last) = (Arc::new(AtomicUsize::new(0)), Arc::new(Mutex::new(MetadataMap::new())));
-        let (count, keep) = (calls.clone(), last.clone());
+        let failure = Arc::new(Mutex::new(None));
+        let (count, keep, fail) = (calls.clone(), last.clone(), failure.clone());
         let greeter = GreeterServer::with_interceptor(
             Greetings { node: name.to_owned() },
             move |request: tonic::Request<()>| {
                 count.fetch_add(1, Ordering::Relaxed);
                 *keep.lock().expect("not poisoned") = request.metadata().clone();
-                Ok(request)
+                fail.lock()
+                    .expect("not poisoned")
+                    .map_or(Ok(request), |code| Err(tonic::Status::new(code, "it fails")))
             },
         );
         let described = Arc::new(AtomicUsize::new(0));
@@ -118,7 +123,7 @@ impl Process {
         }
         let serving = server.add_routes(routes).serve_with_incoming(TcpListenerStream::new(listener));
         runtime.spawn(async move { serving.await.expect("serves") });
-        Self { address, health, calls, described, last, runtime: Some(runtime) }
+        Self { address, health, calls, described, last, failure, runtime: Some(runtime) }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -135,6 +140,10 @@ impl Process {
 
     pub(crate) fn last(&self) -> MetadataMap {
         self.last.lock().expect("not poisoned").clone()
+    }
+
+    pub(crate) fn fail_with(&self, code: Option<tonic::Code>) {
+        *self.failure.lock().expect("not poisoned") = code;
     }
 
     /// Blocks it for `time`, as if the system had suspended it: its only thread sleeps.

@@ -22,7 +22,7 @@ pub(super) const KIND: &str = "ServiceList";
 /// Use it to see which nodes provide a service and whether it takes calls. UPSTREAM, IN-FLIGHT and CIRCUIT are as seen by
 /// the connected node; choose another one with --endpoint. CIRCUIT shows whether that node sends calls to each provider:
 /// closed means yes, open 12s means not for another 12s because calls failed, and half-open means that it is trying a
-/// single call. A provider that is unresponsive (its process), suspect or unreachable (its node) gets calls only if no other
+/// single call; PROBLEM says why. A provider that is unresponsive (its process), suspect or unreachable (its node) gets calls only if no other
 /// is healthy. The brackets hold the calls in flight there and their recent latency. With --watch, p2pctl switches to
 /// another node if the connected one goes away.
 #[derive(Debug, Args)]
@@ -134,7 +134,9 @@ pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
             row.push(shared(circuits(service)));
             row.push(shared(labels(service)));
             row.push(shared(service.methods.join(",")));
-            row.push(text(upstream.map(|upstream| upstream.problem.clone())));
+            let own = upstream.map(|upstream| upstream.problem.clone()).filter(|problem| !problem.is_empty());
+            let problems = own.into_iter().chain(ejections(service).filter(|_| nth == 0));
+            row.push(problems.collect::<Vec<_>>().join("; ").into());
         }
         table.row(row);
     }
@@ -170,6 +172,7 @@ fn circuits(service: &ServiceInfo) -> String {
         let circuit = match provider.circuit() {
             CircuitState::Unspecified => return None,
             _ if !provider.condition.is_empty() => provider.condition.clone(),
+            CircuitState::Closed if !provider.ejection.is_empty() => "ejected there".to_owned(),
             CircuitState::Closed => "closed".to_owned(),
             CircuitState::Open => format!("open {}s", provider.circuit_open_seconds),
             CircuitState::HalfOpen => "half-open".to_owned(),
@@ -178,6 +181,12 @@ fn circuits(service: &ServiceInfo) -> String {
         Some(format!("{} {circuit} ({}{latency})", place(provider), provider.in_flight))
     });
     shown.collect::<Vec<_>>().join(", ")
+}
+
+/// Why each provider that is ejected is.
+fn ejections(service: &ServiceInfo) -> impl Iterator<Item = String> {
+    let ejected = service.providers.iter().filter(|provider| !provider.ejection.is_empty());
+    ejected.map(|provider| format!("{} is ejected: {}", place(provider), provider.ejection))
 }
 
 /// The labels of each provider that has some.

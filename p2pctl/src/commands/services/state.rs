@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 const LOOK: Duration = Duration::from_millis(500);
 /// A service counts as drained after this time without calls in flight: nodes that have not heard of it yet may still call.
 const QUIET: Duration = Duration::from_secs(1);
+const WAITING: &str = "waiting for calls in flight";
 
 /// Enables a disabled or drained service on the connected node
 ///
@@ -54,7 +55,7 @@ pub(crate) struct DisableArgs {
 #[command(after_help = "\
 Examples:
   p2pctl services drain shop.Orders
-  p2pctl services drain shop.Orders --wait 2m
+  p2pctl services drain shop.Orders --wait 2m --end-streams
   p2pctl services enable shop.Orders")]
 pub(crate) struct DrainArgs {
     #[command(flatten)]
@@ -62,6 +63,9 @@ pub(crate) struct DrainArgs {
     /// How long to wait for calls in flight; 0 does not wait
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = p2p_node::config::parse_duration)]
     wait: Duration,
+    /// End the streams that outlast --wait with UNAVAILABLE, so that their clients open them elsewhere
+    #[arg(long)]
+    end_streams: bool,
 }
 
 /// Runs `enable`.
@@ -88,8 +92,14 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
     let connection = session.connect().await?;
     let (target, name) = (&args.target, args.target.to_string());
     let mut service = session.answer(connection.set_service_state(&name, ServiceState::Draining)).await?;
-    let settles = settles(args, &connection, session, &mut service);
-    let settled = waiting("waiting for calls in flight", settles).await?;
+    let mut settled =
+        waiting(WAITING, settles(args.wait, target, &connection, session, &mut service)).await?;
+    if args.end_streams && (!settled || args.wait.is_zero()) {
+        let ended = session.answer(connection.end_streams(&name)).await?;
+        output.note(&format!("Ended {ended} streams."));
+        let wait = args.wait.min(2 * QUIET);
+        settled = waiting(WAITING, settles(wait, target, &connection, session, &mut service)).await?;
+    }
     show(&service, target, output)?;
     if settled {
         return Ok(Exit::Success);
@@ -101,22 +111,23 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
     )))
 }
 
-/// Waits until the service has had no calls in flight for [`QUIET`], for at most `--wait`. Returns whether all calls have
+/// Waits until the service has had no calls in flight for [`QUIET`], for at most `wait`. Returns whether all calls have
 /// finished, and leaves the latest state in `service`.
 async fn settles(
-    args: &DrainArgs,
+    wait: Duration,
+    target: &Target,
     connection: &Connection,
     session: &Session<'_>,
     service: &mut ServiceInfo,
 ) -> Result<bool, Failure> {
     let (began, mut quiet) = (Instant::now(), Instant::now());
-    while !args.wait.is_zero() && quiet.elapsed() < QUIET {
-        if began.elapsed() >= args.wait {
-            return Ok(in_flight(service, &args.target) == 0);
+    while !wait.is_zero() && quiet.elapsed() < QUIET {
+        if began.elapsed() >= wait {
+            return Ok(in_flight(service, target) == 0);
         }
         tokio::time::sleep(LOOK).await;
-        *service = look(connection, args.target.name.as_str(), session).await?;
-        if in_flight(service, &args.target) > 0 {
+        *service = look(connection, target.name.as_str(), session).await?;
+        if in_flight(service, target) > 0 {
             quiet = Instant::now();
         }
     }
