@@ -4,6 +4,7 @@ import time
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from nodes import Trouble
 from parity_call import Plan, wait_until_backed_up
@@ -42,21 +43,18 @@ def print_times(binaries: Path) -> None:
             cells = [f"{cell}, {64 / seconds:.0f} MiB/s" for cell, seconds in zip(cells, (direct, routed), strict=True)]
         print(f"| {case} | {setup.round_trip_ms} ms, {leg} | {' | '.join(cells)} | {routed / direct:.2f} |", flush=True)
 
-    def streams(testbed: Testbed, leg: str) -> None:
-        for setup in Setup(leg, 50), Setup(leg, 100):
-            row(testbed, "256 responses of 256 KiB", setup, replace(TINY, method="Watch", responses=(256, 256 * KIB)))
-            row(testbed, "256 requests of 256 KiB", setup, replace(TINY, method="Upload", requests=(256, 256 * KIB)))
-
     print("| case | round trip, leg | direct | through nodes | ratio |\n|---|---|---|---|---|")
-    with Testbed(binaries) as testbed:
+    with Testbed(binaries, lasting=Setup("peer", 50)) as testbed:
         for name, size in ("100 KB", 100_000), ("3 MiB", 3 * MIB):
             row(testbed, f"response of {name}", Setup("peer", 50), replace(TINY, responses=(1, size)))
             row(testbed, f"request of {name}", Setup("peer", 50), replace(TINY, requests=(1, size)))
         row(testbed, "tiny call beside 100 responses of 60 KB", Setup("peer", 50), TINY, beside=100)
-        for leg in LEGS:
-            streams(testbed, leg)
-    with Testbed(binaries, relayed=True) as testbed:
-        streams(testbed, "peer")
+    for leg, relayed in [*((leg, False) for leg in LEGS), ("peer", True)]:
+        for setup in Setup(leg, 50), Setup(leg, 100):
+            with Testbed(binaries, relayed, setup) as testbed:
+                for method, direction in ("Watch", "responses"), ("Upload", "requests"):
+                    messages: dict[str, Any] = {direction: (256, 256 * KIB)}
+                    row(testbed, f"256 {direction} of 256 KiB", setup, replace(TINY, method=method, **messages))
 
 
 def stalled_row(testbed: Testbed, count: int, reader: str, size: int) -> bool:

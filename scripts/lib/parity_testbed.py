@@ -62,14 +62,19 @@ class Client:
 
 
 class Testbed(ExitStack):
-    """If `relayed`, the provider is outbound-only, and the peer leg leads through a third node."""
+    """If `relayed`, the provider is outbound-only, and the peer leg leads through a third node.
 
-    def __init__(self, binaries: Path, relayed: bool = False) -> None:
+    The round trip of `lasting` holds from the start. Otherwise the nodes see a route that changes with each client.
+    """
+
+    def __init__(self, binaries: Path, relayed: bool = False, lasting: Setup | None = None) -> None:
         super().__init__()
         self.links = {name: Link() for name in ["direct", *LEGS]}
         self.nodes: dict[str, Node] = {}
         self.endpoints: dict[str, str] = {}
         self.relayed = relayed
+        if lasting:
+            self.links[lasting.leg].round_trip = self.round_trip(lasting, direct=False)
         with ExitStack() as stack:
             self.cluster = stack.enter_context(Cluster(binaries, ["entry", "relay", "provider"]))
             self.start_node("entry", {"relay_enabled": False} if relayed else {})
@@ -109,6 +114,10 @@ class Testbed(ExitStack):
             self.cluster.p2pctl("services", "register", upstream, *arguments, at=self.nodes["provider"].address)
         return server
 
+    def round_trip(self, setup: Setup, direct: bool) -> float:
+        """A relayed call crosses the peer link twice."""
+        return setup.round_trip_ms / 1000 / (2 if self.relayed and setup.leg == "peer" and not direct else 1)
+
     @contextmanager
     def client(self, setup: Setup, direct: bool) -> Iterator[Client]:
         """Opens a new connection. Both paths have the same round trip."""
@@ -127,10 +136,10 @@ class Testbed(ExitStack):
             tls = grpc.ssl_channel_credentials(*(Path(file).read_bytes() for file in files))
             channel = grpc.secure_channel(self.entry, tls, [*options, ("grpc.ssl_target_name_override", "localhost")])
         link = self.links["direct" if direct else setup.leg]
-        # A relayed call crosses the peer link twice.
-        link.round_trip = setup.round_trip_ms / 1000 / (2 if self.relayed and link is self.links["peer"] else 1)
+        before = link.round_trip
+        link.round_trip = before or self.round_trip(setup, direct)
         try:
             with channel:
                 yield Client(channel, f"{package}.{'Typed' if setup.schema else 'Untyped'}", credentials, link)
         finally:
-            link.round_trip = 0
+            link.round_trip = before

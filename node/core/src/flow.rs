@@ -9,8 +9,8 @@ use std::time::Duration;
 
 /// The window of a stream on a short link, in bytes.
 pub const WINDOW_BASE: u32 = 256 << 10;
-/// The largest window: about a gigabit a second at a round trip of 100 ms.
-pub const WINDOW_MAX: u32 = 16 << 20;
+/// The largest window: about two gigabits a second at a round trip of 100 ms.
+pub const WINDOW_MAX: u32 = 32 << 20;
 /// The smallest window, which keeps calls moving when the budget is used up.
 pub const WINDOW_MIN: u32 = 4 << 10;
 /// The first window on a long link. gRPC's C core starts with as much, so a first large message is no slower through us.
@@ -126,7 +126,7 @@ impl WindowEstimator {
 /// of them fit.
 pub fn window_limit(budget: usize, held: usize) -> u32 {
     let free = budget.saturating_sub(held);
-    let grown = free.saturating_sub(budget / 2) / 6;
+    let grown = free.saturating_sub(budget / 2) / 3;
     let plain = (free / 512).min(WINDOW_BASE as usize);
     1 << grown.max(plain).clamp(WINDOW_MIN as usize, WINDOW_MAX as usize).ilog2()
 }

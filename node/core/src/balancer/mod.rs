@@ -46,6 +46,8 @@ use std::{
 
 /// How many endpoints of each distance a choice examines. Two would leave the slowest calls twice as slow near saturation.
 const CHOICES: usize = 16;
+/// Bounds the draws for one choice, however many instances a node claims to have.
+const WEIGHT_MIN: f64 = 1.0 / 64.0;
 /// A nearer endpoint wins unless it costs this much more: a quarter of a call's usual time.
 const LOCALITY: f64 = 0.25;
 
@@ -134,7 +136,7 @@ impl Tiers {
         rng: &mut impl Rng,
     ) -> Option<Choice> {
         if self.count() == 1 {
-            return excluded.is_empty().then_some((0, 0.0));
+            return (!excluded.contains(&0)).then_some((0, 0.0));
         }
         // An endpoint that is due for a trial gets the call if round robin would have given it to it.
         let turn = (self.count() > 0).then(|| rng.random_range(0..self.count()))?;
@@ -189,7 +191,7 @@ fn cheapest(
             true => (tier.start + nth, weight(tier.start + nth)),
             false => loop {
                 let drawn = rng.random_range(tier.clone());
-                if rng.random::<f64>() < weight(drawn) {
+                if rng.random::<f64>() < weight(drawn).max(WEIGHT_MIN) {
                     break (drawn, 1.0);
                 }
             },
