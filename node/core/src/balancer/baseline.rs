@@ -6,8 +6,10 @@ use std::{sync::Mutex, time::Duration};
 
 /// Added to every latency: differences below it are noise of the scheduler.
 const JITTER: f64 = 0.001;
-/// The number of calls that the averages follow.
+/// The number of calls that the variance follows.
 const MEMORY: f64 = 100.0;
+/// The same for the mean. While it lags behind a change, whichever endpoint gets the calls looks slow.
+const MEAN_MEMORY: f64 = 10.0;
 /// The variance that is assumed before any is measured.
 const FIRST_VARIANCE: f64 = 0.1;
 /// How long a call of a method that has never succeeded may take before it counts as overdue.
@@ -51,13 +53,13 @@ impl Usual {
     pub(super) fn observe(&mut self, took: Duration, surprise: f64) {
         let variance = self.variance();
         self.samples = MEMORY.min(self.samples + 1.0);
-        self.mean += (logarithm(took) - self.mean) / self.samples;
+        self.mean += (logarithm(took) - self.mean) / self.samples.min(MEAN_MEMORY);
         self.variance = variance + (surprise.powi(2).min(4.0) - variance) / (self.samples + 2.0);
     }
 
     /// Records any successful call.
     pub(super) fn note(&mut self, took: Duration) {
-        self.longest = took.as_secs_f64().max(self.longest * (1.0 - 10.0 / MEMORY));
+        self.longest = took.as_secs_f64().max(self.longest * (1.0 - 1.0 / MEAN_MEMORY));
     }
 }
 

@@ -15,7 +15,9 @@ const SCORE_MAX: f64 = 12.0;
 /// It is ejected after this many errors in a row, once its siblings' error rate makes them this unlikely.
 const EJECTION: (u32, f64) = (5, 1e-7);
 /// What probation adds to the cost: enough to outweigh locality, and this for each error per call above the siblings'.
-const PENALTY: (f64, f64) = (0.3, 20.0);
+const PENALTY: (f64, f64) = (0.3, 30.0);
+/// An error rate this much above theirs is not worth longer queues elsewhere.
+const TOLERATED: f64 = 0.02;
 /// What the score loses each second.
 const FORGIVEN: f64 = 0.4;
 /// The pause between trials on probation.
@@ -168,7 +170,7 @@ impl Errors {
         if self.score(now) <= PROBATION {
             return 0.0;
         }
-        PENALTY.0 + PENALTY.1 * self.excess
+        PENALTY.0 + PENALTY.1 * (self.excess - TOLERATED).max(0.0)
     }
 
     /// Whether its next call is a trial, which ejects it or helps to clear it.

@@ -20,8 +20,8 @@ const TOLERANCE: f64 = 0.25;
 const FIRST_CONCURRENCY: f64 = 2.0;
 /// How much longer than predicted calls may take, as a logarithm, before the concurrency falls.
 const QUEUEING: f64 = 0.05;
-/// What each call adds to a concurrency that is too low to be tested otherwise.
-const CURIOSITY: f64 = 0.002;
+/// The least and the first step by which the concurrency is raised on trial. Each call that queues halves it.
+const CURIOSITY: (f64, f64) = (0.002, 0.2);
 /// The most that calls in flight add to the cost while none of them queues. Below the discount for locality.
 const BUSY: f64 = 0.2;
 
@@ -35,6 +35,7 @@ pub(super) struct Pace {
     variance: f64,
     /// Of each instance.
     concurrency: f64,
+    curiosity: f64,
 }
 
 impl Default for Pace {
@@ -45,6 +46,7 @@ impl Default for Pace {
             measured: Moment::default(),
             variance: 0.0,
             concurrency: FIRST_CONCURRENCY,
+            curiosity: CURIOSITY.1,
         }
     }
 }
@@ -80,8 +82,9 @@ impl Pace {
 
     /// Records a successful call.
     pub(super) fn observe(&mut self, now: Moment, ahead: f64, took: Duration, usual: &mut Usual) {
+        let unqueued = self.is_unqueued(ahead, usual.excess(took), usual.variance());
         let surprise = self.learn(now, ahead, usual.excess(took), usual.variance());
-        if self.is_unqueued(ahead) || !usual.is_known() {
+        if unqueued || !usual.is_known() {
             usual.observe(took, surprise);
         }
         usual.note(took);
@@ -95,25 +98,32 @@ impl Pace {
         }
     }
 
-    fn is_unqueued(&self, ahead: f64) -> bool {
-        ahead == 0.0 || 2.0 * (ahead + 1.0) <= self.concurrency
+    /// Whether a call's time is not due to those `ahead` of it: they were few, or it took longer than all of them in turn.
+    fn is_unqueued(&self, ahead: f64, excess: f64, variance: f64) -> bool {
+        ahead == 0.0
+            || 2.0 * (ahead + 1.0) <= self.concurrency
+            || excess > (ahead + 1.0).ln() + TOLERANCE + variance.sqrt()
     }
 
     /// Returns by how much the prediction was too low.
     fn learn(&mut self, now: Moment, ahead: f64, excess: f64, variance: f64) -> f64 {
         self.variance = variance;
-        let queueing = self.queueing(ahead);
+        let (queueing, unqueued) = (self.queueing(ahead), self.is_unqueued(ahead, excess, variance));
         let excess = excess - queueing.ln();
         let surprise = excess - self.estimate(now).0;
-        let unqueued = self.is_unqueued(ahead);
         if !unqueued {
             let error = (QUEUEING + self.slowness(now) - excess).clamp(-2.0, 2.0);
             // Calls near the concurrency say the most about it, and noise matters less the longer the queue is.
             let weight =
                 ((ahead + 1.0) / self.concurrency).min(1.0).powi(2) / (queueing + 4.0 * variance / queueing);
             self.concurrency = (self.concurrency + weight * error).max(1.0);
-        } else if self.concurrency < 2.0 {
-            self.concurrency += CURIOSITY;
+            if error < -TOLERANCE {
+                self.curiosity = CURIOSITY.0.max(self.curiosity / 2.0);
+            }
+        }
+        // Without a sign of queueing, try more: calls above the concurrency are too rare to raise it.
+        if surprise < QUEUEING && (!unqueued || self.concurrency < FIRST_CONCURRENCY) {
+            self.concurrency += self.curiosity;
         }
         // What the lowest concurrency cannot explain is slowness, too: from other nodes' calls, for example.
         if unqueued || self.concurrency == 1.0 {

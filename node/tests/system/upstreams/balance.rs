@@ -21,7 +21,7 @@ async fn instance(at: &Client, name: &str) -> Process {
     let labels = [("release".to_owned(), name.trim_end_matches(char::is_numeric).to_owned())].into();
     register(at, RegisterServiceRequest { labels, ..named(&format!("{GREETER}@{name}"), &process) })
         .await
-        .unwrap();
+        .expect("registered");
     process
 }
 

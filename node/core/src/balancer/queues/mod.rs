@@ -68,6 +68,25 @@ fn calls_stay_near_until_they_queue_there() {
 }
 
 #[test]
+fn when_a_method_becomes_slower_everywhere_calls_soon_go_where_they_did() {
+    for (nodes, expected) in [(&[1, 2, 0][..], 0.85..1.1), (&[1, 1, 1, 2], 0.2..0.3)] {
+        for quick_until in [0.3, 10.0] {
+            let runs = ours(|seed| Scenario {
+                methods: vec![0.1],
+                quick_until,
+                ..Scenario::plain(seed, on(nodes), 15.0, 40.0)
+            });
+            let last = |(_, run): (u64, Run)| {
+                run.share(quick_until + 8.0..quick_until + 28.0, |it| it.instance == nodes.len() - 1)
+            };
+            let shares: Vec<_> = runs.map(last).collect();
+            let mean = shares.iter().sum::<f64>() / shares.len() as f64;
+            assert!(expected.contains(&mean), "{nodes:?}, {quick_until} s: {shares:?}");
+        }
+    }
+}
+
+#[test]
 fn all_share_the_calls_again_soon_after_all_have_failed() {
     for rate in [20.0, 200.0] {
         for (seed, run) in ours(|seed| {

@@ -35,6 +35,8 @@ pub(super) struct Scenario {
     pub methods: Vec<f64>,
     /// The standard deviation of the logarithm of their times.
     pub spread: f64,
+    /// Until then, calls take a hundredth of that time.
+    pub quick_until: f64,
     pub timeout: f64,
     /// Calls per second.
     pub rate: f64,
@@ -67,6 +69,7 @@ impl Scenario {
             distance: 0.0,
             methods: vec![0.05],
             spread: 0.05,
+            quick_until: 0.0,
             timeout: 1.0,
             rate,
             seconds,
@@ -109,6 +112,7 @@ impl Scenario {
             timeout: distance + methods.last().unwrap() * rng.random_range(20.0..200.0),
             methods,
             spread: rng.random_range(0.05..1.0),
+            quick_until: 0.0,
             rate,
             seconds,
             bad_requests: 0.0,
@@ -140,11 +144,12 @@ impl Scenario {
             let method = rng.random_range(0..self.methods.len());
             let radius = (-2.0 * (1.0 - rng.random::<f64>()).ln()).sqrt();
             let normal = radius * (std::f64::consts::TAU * rng.random::<f64>()).cos();
+            let mean = self.methods[method] / if at < self.quick_until { 100.0 } else { 1.0 };
             Call {
                 at,
                 entry: rng.random_range(0..self.entries.len()),
                 method,
-                work: self.methods[method] * (self.spread * normal - self.spread.powi(2) / 2.0).exp(),
+                work: mean * (self.spread * normal - self.spread.powi(2) / 2.0).exp(),
                 is_bad: rng.random_bool(self.bad_requests),
                 is_stream: rng.random_bool(self.streams),
                 luck: rng.random(),
