@@ -17,6 +17,7 @@ SCHEMA = """syntax = "proto3";
 package bench;
 message Data {}
 service Work {
+  rpc Ping(Data) returns (Data);
   rpc Put(Data) returns (Data);
   rpc Get(Data) returns (Data) { option idempotency_level = NO_SIDE_EFFECTS; }
   rpc Watch(Data) returns (stream Data);
@@ -43,6 +44,7 @@ class Server:
         self.executions: list[float] = []
         unary = grpc.unary_unary_rpc_method_handler(self.work)
         methods = {"Put": unary, "Get": unary, "Watch": grpc.unary_stream_rpc_method_handler(self.watch)}
+        methods["Ping"] = grpc.unary_unary_rpc_method_handler(lambda *_: b"")
         # The health check takes a worker, as that of grpcio-health-checking does.
         health = {"Check": grpc.unary_unary_rpc_method_handler(lambda *_: b"\x08\x01")}
         services = {"bench.Work": methods, "grpc.health.v1.Health": health}
@@ -51,13 +53,11 @@ class Server:
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self.server.start()
 
-    def work(self, request: bytes, context: Any) -> bytes:
-        """A request with any content returns at once."""
+    def work(self, _request: bytes, context: Any) -> bytes:
         if self.failure:
             context.abort(self.failure, "no database")
-        if not request:
-            self.executions.append(time.monotonic())
-            time.sleep(self.seconds)
+        self.executions.append(time.monotonic())
+        time.sleep(self.seconds)
         return self.name
 
     def watch(self, _request: bytes, context: Any) -> Iterator[bytes]:
@@ -70,7 +70,7 @@ class Server:
 def responds(channel: Any, host: str | None = None) -> bool:
     try:
         metadata = [("p2p-target-node", host)] if host else []
-        channel.unary_unary("/bench.Work/Put")(b"quick", timeout=1, metadata=metadata)
+        channel.unary_unary("/bench.Work/Ping")(b"", timeout=1, metadata=metadata)
     except grpc.RpcError:
         return False
     return True

@@ -159,7 +159,7 @@ async fn a_thousand_stalled_streams_stay_within_the_budget_and_hold_up_no_other(
         let mut stalled = stalled.into_iter();
         assert_eq!(length(stalled.next().unwrap().0).await, 1 << 20, "one that resumes has lost nothing");
         drop((stalled, uploads));
-        assert_eq!((server.budget.held(), server.budget.window_limit()), (0, 4 << 20));
+        assert_eq!((server.budget.held(), server.budget.window_limit()), (0, 8 << 20));
     }
 }
 
