@@ -179,16 +179,17 @@ def check_first_steps(cluster: Cluster, script_first: bool) -> None:
     folder = Path(cluster.directory, f"clone-{script_first}")
     shutil.copytree(Path(ROOT, "config"), folder / "config")
     (folder / "scripts").mkdir()
+    # It is run through bash: a child of another thread may still hold the copy open, which fails an exec with ETXTBSY.
     script = shutil.copy(Path(ROOT, "scripts/generate_certs.sh"), folder / "scripts")
     (folder / "coordinator.yaml").write_text(
         "node_id: coordinator-1\ncoordinator_mode: true\nstate_directory: data/coordinator\n"
         "ssl_cert_file: coordinator_cert.pem\nssl_key_file: coordinator_key.pem\n"
     )
     if script_first:
-        released.run(script)
+        released.run("bash", script)
     _, seed = start(cluster, folder, "coordinator.yaml")
     if not script_first:
-        released.run(script)
+        released.run("bash", script)
     _, worker = start(cluster, folder, "config/worker.yaml", f"coordinator_addresses=[{seed}]")
     wait_for(lambda: "coordinator-1" in as_admin(folder, worker, "cluster", "nodes"), "one cluster", pause=0.2)
     print(f"first steps, {'script' if script_first else 'coordinator'} first: passed", flush=True)
