@@ -96,7 +96,7 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
         waiting(WAITING, settles(args.wait, target, &connection, session, &mut service)).await?;
     if args.end_streams && (!settled || args.wait.is_zero()) {
         let ended = session.answer(connection.end_streams(&name)).await?;
-        output.note(&format!("Ended {ended} streams."));
+        output.note(&format!("Ended {ended} stream{}.", if ended == 1 { "" } else { "s" }));
         let wait = args.wait.min(2 * QUIET);
         settled = waiting(WAITING, settles(wait, target, &connection, session, &mut service)).await?;
     }
