@@ -6,8 +6,8 @@
 //! token. Each gets a moment to prove itself, unless its address has many others at the same stage.
 //!
 //! So ten thousand clients that stall, at whatever stage, do not keep out one that works. A newcomer is refused only if all
-//! other connections are young, belong to members, or serve authenticated callers. Each node may have only a few
-//! connections: beyond that, a new one replaces one of its own.
+//! other connections still wait for their first response, belong to members, or serve authenticated callers. Each node may
+//! have only a few connections: beyond that, a new one replaces one of its own.
 
 mod table;
 
@@ -252,7 +252,7 @@ impl Begun {
 impl Drop for Begun {
     fn drop(&mut self) {
         let entry = &self.entry;
-        entry.idle_since.store(entry.age(), Ordering::Relaxed);
+        entry.idle_since.store(entry.age().max(1), Ordering::Relaxed);
         entry.calls.fetch_sub(1, Ordering::Relaxed);
         if !self.answered {
             entry.taken_back(self.began);

@@ -49,7 +49,7 @@ pub(super) struct Entry {
     /// The credentials that it depends on, once they are known; never set for users of this host.
     pub(super) live: OnceLock<LiveConnection>,
     pub(super) calls: AtomicU32,
-    /// End of the last call, in milliseconds since `opened`.
+    /// End of the last call, in milliseconds since `opened`; 0 until one has ended.
     pub(super) idle_since: AtomicU64,
     pub(super) resets: Mutex<Resets>,
     pub(super) ended: Mutex<Option<Ended>>,
@@ -170,8 +170,18 @@ impl Table {
     pub(super) fn make_room(&mut self, now: Instant, fit: impl Fn(&Entry) -> bool) -> bool {
         let yielding = self.open.iter().filter(|(_, entry)| fit(entry));
         let yielding = yielding.filter_map(|(number, entry)| Some((entry.yields(now)?, *number)));
-        let least = yielding.max().map(|(_, number)| number).or_else(|| self.stranger(now, fit));
+        let least = yielding.max().map(|(_, number)| number);
+        let least = least.or_else(|| self.stranger(now, &fit)).or_else(|| self.served(now, &fit));
         self.end(least)
+    }
+
+    /// The fallback if all are young: the longest idle connection of an anonymous client that has had its response.
+    fn served(&self, now: Instant, fit: impl Fn(&Entry) -> bool) -> Option<u64> {
+        let served = self.open.iter().filter(|(_, entry)| {
+            let is_idle = entry.calls.load(Ordering::Relaxed) == 0;
+            fit(entry) && is_idle && entry.idle_since.load(Ordering::Relaxed) > 0 && entry.is_of_stranger()
+        });
+        served.max_by_key(|(_, entry)| entry.idle(now)).map(|(number, _)| *number)
     }
 
     /// The fallback if all are busy: the oldest unauthenticated connection of the address that has the most. Its calls do

@@ -111,6 +111,26 @@ async fn where_all_are_busy_a_stranger_makes_room_and_who_is_known_does_not() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn in_a_burst_an_anonymous_client_makes_room_once_it_has_its_response() {
+    let (admission, live) = (admission(3, 100, 100), Live::default());
+    let connect = |principal| {
+        let ticket = admission.admit(A, false).expect("room");
+        ticket.speaks();
+        ticket.rests_on(&live.register(principal, Vec::new()));
+        ticket
+    };
+    let known = connect(Principal::Certificate("spiffe://c/admin/a".parse().expect("an id")));
+    drop(known.activity().begin());
+    let waiting = connect(Principal::Anonymous);
+    let served = connect(Principal::Anonymous);
+    let call = served.activity().begin();
+    assert_eq!(admission.admit(B, false).expect_err("no anonymous client has a response"), "limit");
+    drop(call);
+    let _next = admission.admit(B, false).expect("the served one makes room");
+    assert_eq!([&known, &waiting, &served].map(is_ended), [false, false, true]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_address_does_not_take_the_places_of_others_and_members_do_not_count() {
     let admission = admission(100, 2, 100);
     let first = admission.admit(A, false).expect("room");
