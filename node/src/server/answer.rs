@@ -14,15 +14,19 @@ use bytes::Bytes;
 use futures_util::stream;
 use http::{HeaderMap, Response, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt as _, StreamBody};
 use std::{
     fmt,
+    future::poll_fn,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
-use tokio::time::{Instant, Sleep};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, Sleep},
+};
 use tonic::{Code, Status, body::Body};
 
 /// How long a stream may take beyond its deadline to complete a message. Clients report a partial one in place of the status.
@@ -187,6 +191,37 @@ impl AnswerBody {
         }
     }
 
+    /// Moves a stream into a task of its own, where it ends in time even if nobody polls the returned body. For protocols that
+    /// carry the status in the body: their client finds it when it reads on.
+    pub(super) fn detach(mut self) -> Self {
+        if self.boundary.is_none() || self.is_end_stream() {
+            return self;
+        }
+        let (sender, mut frames) = mpsc::channel(1);
+        tokio::spawn(async move {
+            loop {
+                let permit = tokio::select! {
+                    biased;
+                    permit = sender.reserve() => permit,
+                    trailers = poll_fn(|context| self.poll_overdue(context)) => {
+                        let _client_left = sender.send(Ok(Frame::trailers(trailers))).await;
+                        return;
+                    }
+                };
+                let Ok(permit) = permit else { return };
+                tokio::select! {
+                    frame = self.frame() => match frame {
+                        Some(frame) => permit.send(frame),
+                        None => return,
+                    },
+                    () = sender.closed() => return,
+                }
+            }
+        });
+        let frames = stream::poll_fn(move |context| frames.poll_recv(context));
+        Self::new(Body::new(StreamBody::new(frames)), None, None)
+    }
+
     /// Follows the messages in `data`. After the deadline, only the rest of the current one passes.
     fn pass(&mut self, mut data: Bytes) -> Bytes {
         let Some(boundary) = &mut self.boundary else { return data };
@@ -328,7 +363,6 @@ pub(super) fn without_body(answer: Response<AnswerBody>) -> Response<AnswerBody>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use http_body_util::BodyExt as _;
     use std::future::ready;
 
     /// The final status of a response whose body ends with `last`.

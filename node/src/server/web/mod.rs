@@ -111,7 +111,8 @@ impl Stack {
                     headers.insert(name, HeaderValue::from_static(media));
                 }
                 let stack = service_fn(|request| {
-                    self.answer_native(connection.clone(), Box::new(request)).map(Ok::<_, Infallible>).boxed()
+                    let response = self.answer_native(connection.clone(), Box::new(request));
+                    response.map(|response| Ok::<_, Infallible>(response.map(AnswerBody::detach))).boxed()
                 });
                 let Ok(mut response) = GrpcWebLayer::new().layer(stack).call(request).await;
                 retain(response.headers_mut(), |name, value| {
@@ -124,7 +125,7 @@ impl Stack {
                 let response = self.answer_native(connection, Box::new(request)).await;
                 match dialect.protocol == Protocol::Unary {
                     true => connect::unary(&dialect, response).await,
-                    false => connect::stream(response),
+                    false => connect::stream(response.map(AnswerBody::detach)),
                 }
             }
         };

@@ -139,6 +139,27 @@ async fn a_deadline_and_an_idle_timeout_end_a_stream_that_waits_for_window() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deadline_ends_a_web_stream_whose_client_does_not_read() {
+    let mut path = Path::start("").await;
+    for (media, timeout_header, status) in [
+        ("application/connect+proto", ("connect-timeout-ms", "2000"), "deadline_exceeded"),
+        ("application/grpc-web+proto", ("grpc-timeout", "2S"), "grpc-status:4"),
+    ] {
+        let request = Request::post("/demo.v1.Greeter/Chat")
+            .header("content-type", media)
+            .header(timeout_header.0, timeout_header.1)
+            .body(endless());
+        let response = path.connect().await.oneshot(request.unwrap()).await.unwrap();
+        path.awaits_running(0).await;
+        // What was already on its way waits for the client.
+        path.awaits_buffered(0.0..=65_536.0).await;
+        let body = timeout(PATIENCE, response.into_body().collect()).await.unwrap().unwrap().to_bytes();
+        let end = String::from_utf8_lossy(&body[body.len() - 500..]);
+        assert!(end.contains(status), "{end}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_stops_ends_a_stream_that_waits_for_window() {
     let mut path = Path::start("").await;
     let _response = path.connect().await.oneshot(chat()).await.unwrap();
