@@ -66,7 +66,7 @@ pub enum DialError {
         why: String,
     },
     /// The node that answered is banned from the cluster.
-    #[error("{node} at {address} is evicted from the cluster")]
+    #[error("{node} at {address} was evicted from the cluster")]
     Evicted {
         /// The dialled address.
         address: SocketAddr,

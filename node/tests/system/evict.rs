@@ -70,7 +70,7 @@ async fn an_evicted_node_is_cut_off_at_once_and_stays_out_until_readmitted() {
     // Every node refuses its certificate, and says why.
     let banned = cluster.certificates.client(&cluster.g1, "admin").await;
     assert!(banned.members().await.is_ok(), "its own port still answers an admin");
-    cluster.w1.logs("evicted from the cluster").await;
+    cluster.w1.logs("was evicted from the cluster").await;
 
     // A restart does not help it.
     cluster.g1.signal(rustix::process::Signal::KILL);

@@ -304,9 +304,11 @@ async fn a_process_that_is_unavailable_is_asked_again_when_it_says_so_and_passed
 
     // It has no health check, and its calls fail.
     register(&client, unasked(http2(unavailable).await)).await.expect("registered");
+    let mut failed = 0;
     crate::support::eventually("its ejection", async || {
         for _ in 0..4 {
             if let Err(status) = client.hello("x").await {
+                failed += 1;
                 assert_eq!((status.code(), status.message()), (Code::Unavailable, "not now"));
             }
         }
@@ -318,6 +320,7 @@ async fn a_process_that_is_unavailable_is_asked_again_when_it_says_so_and_passed
         }
     })
     .await;
+    assert!(failed <= 25, "{failed} calls failed before the ejection");
 }
 
 #[tokio::test(flavor = "multi_thread")]

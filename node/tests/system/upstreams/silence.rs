@@ -1,14 +1,14 @@
 //! Failures that close no connection. These tests show that calls survive; `scripts/chaos.py` measures how fast.
 
 use super::{
-    calls::{HELLO, service, two_nodes, worker},
+    calls::{HELLO, service, two_nodes, two_nodes_with, worker},
     connections::way_to,
     hostile::{streams, unasked},
     process::{Kind, Process},
     registrations::{find, register, registration},
     states::awaits,
 };
-use crate::support::{Binary, Certificates, Client, Cluster, PATIENCE, TestNode, eventually};
+use crate::support::{Binary, Certificates, Client, Cluster, NodeConfig, PATIENCE, TestNode, eventually};
 use bytes::Bytes;
 use greeter_proto::{HelloRequest, RepeatRequest};
 use p2p_proto::v1::{RegisterServiceRequest, ServiceState};
@@ -151,7 +151,9 @@ async fn calls_go_on_beside_32_uploads_that_nobody_reads() {
         });
     });
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
-    let (c1, w1) = two_nodes(&certificates, "[]").await;
+    const BUDGET: usize = 16 << 20;
+    let budget = |config: NodeConfig| config.set("buffer_max_bytes", &BUDGET.to_string());
+    let (c1, w1) = two_nodes_with(&certificates, "[]", budget).await;
     register(&certificates.client(&w1, "admin").await, unasked(process.await)).await.expect("registered");
     let client = certificates.client(&c1, "admin").await;
     client.awaits_provider(HELLO, "w1").await;
@@ -173,7 +175,7 @@ async fn calls_go_on_beside_32_uploads_that_nobody_reads() {
         .expect("open");
     // Standing still is no event.
     while timeout(Duration::from_millis(500), sent.changed()).await.is_ok() {
-        assert!(*sent.borrow() < 2 * (256 << 20), "more is buffered than the budgets of both nodes");
+        assert!(*sent.borrow() < 2 * BUDGET, "more is buffered than the budgets of both nodes");
     }
     timeout(PATIENCE, client.hello("x")).await.expect("not blocked").expect("a small call");
     timeout(PATIENCE, once(client)).await.expect("not blocked").expect("another upload");
