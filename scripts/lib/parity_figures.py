@@ -36,14 +36,16 @@ def best_time(testbed: Testbed, setup: Setup, direct: bool, plan: Plan, beside: 
 def print_times(binaries: Path) -> None:
     def row(testbed: Testbed, case: str, setup: Setup, plan: Plan, beside: int = 0) -> None:
         others = [replace(TINY, responses=(1, 60_000))] * beside
-        direct, routed = (best_time(testbed, setup, path, plan, others) for path in (True, False))
+        paths = (setup, True), (replace(setup, direct_tls=True), True), (setup, False)
+        times = plain, tls, routed = [best_time(testbed, *path, plan, others) for path in paths]
         leg = "relay" if testbed.relayed else setup.leg
-        cells = [f"{seconds * 1000:.0f} ms" for seconds in (direct, routed)]
+        cells = [f"{seconds * 1000:.0f} ms" for seconds in times]
         if plan.method != "Get":
-            cells = [f"{cell}, {64 / seconds:.0f} MiB/s" for cell, seconds in zip(cells, (direct, routed), strict=True)]
-        print(f"| {case} | {setup.round_trip_ms} ms, {leg} | {' | '.join(cells)} | {routed / direct:.2f} |", flush=True)
+            cells = [f"{64 / seconds:.0f} MiB/s" for seconds in times]
+        cells.append(f"{routed / plain:.2f}, {routed / tls:.2f}")
+        print(f"| {case} | {setup.round_trip_ms} ms, {leg} | {' | '.join(cells)} |", flush=True)
 
-    print("| case | round trip, leg | direct | through nodes | ratio |\n|---|---|---|---|---|")
+    print("| case | round trip, leg | direct | direct with TLS | through nodes | time ÷ both |\n|---|---|---|---|---|---|")
     with Testbed(binaries, lasting=Setup("peer", 50)) as testbed:
         for name, size in ("100 KB", 100_000), ("3 MiB", 3 * MIB):
             row(testbed, f"response of {name}", Setup("peer", 50), replace(TINY, responses=(1, size)))

@@ -42,6 +42,8 @@ class Setup:
     token: bool = False
     schema: bool = True
     small_windows: bool = False
+    # Whether a direct connection is encrypted, as the path through nodes always is.
+    direct_tls: bool = False
 
 
 @dataclass
@@ -64,7 +66,8 @@ class Client:
 class Testbed(ExitStack):
     """If `relayed`, the provider is outbound-only, and the peer leg leads through a third node.
 
-    The round trip of `lasting` holds from the start. Otherwise the nodes see a route that changes with each client.
+    The round trip of `lasting` holds from the start, and only its leg has a forwarder, so that both paths pay for one.
+    Otherwise the nodes see a route that changes with each client.
     """
 
     def __init__(self, binaries: Path, relayed: bool = False, lasting: Setup | None = None) -> None:
@@ -73,6 +76,7 @@ class Testbed(ExitStack):
         self.nodes: dict[str, Node] = {}
         self.endpoints: dict[str, str] = {}
         self.relayed = relayed
+        self.lasting = lasting
         if lasting:
             self.links[lasting.leg].round_trip = self.round_trip(lasting, direct=False)
         with ExitStack() as stack:
@@ -81,7 +85,7 @@ class Testbed(ExitStack):
             if relayed:
                 self.start_node("relay", {})
             self.start_node("provider", {"outbound_only": True, "advertise_addresses": []} if relayed else {})
-            self.entry = self.links["client"].forward(self.nodes["entry"].port)
+            self.entry = self.forward("client", self.nodes["entry"].port)
             self.token = self.cluster.p2pctl("token", "issue", "--subject=parity", "--scope=stock.*", "--scope=small.*")
             for package, options in ("stock", []), ("small", SMALL_WINDOWS):
                 stack.callback(self.start_server(package, options).stop, 0)
@@ -90,9 +94,12 @@ class Testbed(ExitStack):
                     wait_for(partial(lambda it: it.status(Plan(timeout=5)) == "OK", client), f"{client.service} works")
             self.push(stack.pop_all())
 
+    def forward(self, leg: str, port: int) -> str:
+        return f"127.0.0.1:{port}" if self.lasting and self.lasting.leg != leg else self.links[leg].forward(port)
+
     def start_node(self, name: str, settings: dict[str, Any]) -> None:
         port = free_ports(1)[0]
-        self.endpoints[name] = self.links["peer"].forward(port)
+        self.endpoints[name] = self.forward("peer", port)
         addresses = {
             "advertise_addresses": [self.endpoints[name]],
             "coordinator_addresses": [self.endpoints["entry"]] if self.nodes else [],
@@ -105,9 +112,12 @@ class Testbed(ExitStack):
         # Each call in flight takes a thread.
         server = grpc.server(ThreadPoolExecutor(20_000), services, options=options)
         port = server.add_insecure_port("127.0.0.1:0")
+        pair = tuple(Path(file).read_bytes() for file in (self.cluster.key("entry"), self.cluster.certificate("entry")))
+        tls_port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
         server.start()
+        self.endpoints[f"{package} with TLS"] = self.links["direct"].forward(tls_port)
         self.endpoints[package] = self.links["direct"].forward(port)
-        upstream = f"--upstream=http://{self.links['upstream'].forward(port)}"
+        upstream = f"--upstream=http://{self.forward('upstream', port)}"
         schema = Path(self.cluster.directory, f"{package}.proto")
         schema.write_text(SCHEMA % package)
         for arguments in [f"{package}.Typed", f"--proto={schema}"], [f"{package}.Untyped"]:
@@ -125,7 +135,7 @@ class Testbed(ExitStack):
         options: list[tuple[str, Any]] = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
         options += SMALL_WINDOWS if setup.small_windows else []
         credentials: Metadata = ()
-        if direct:
+        if direct and not setup.direct_tls:
             channel = grpc.insecure_channel(self.endpoints[package], options)
         else:
             files = [self.cluster.certificate("ca")]
@@ -134,7 +144,8 @@ class Testbed(ExitStack):
             else:
                 files += [self.cluster.key("admin"), self.cluster.certificate("admin")]
             tls = grpc.ssl_channel_credentials(*(Path(file).read_bytes() for file in files))
-            channel = grpc.secure_channel(self.entry, tls, [*options, ("grpc.ssl_target_name_override", "localhost")])
+            endpoint = self.endpoints[f"{package} with TLS"] if direct else self.entry
+            channel = grpc.secure_channel(endpoint, tls, [*options, ("grpc.ssl_target_name_override", "localhost")])
         link = self.links["direct" if direct else setup.leg]
         before = link.round_trip
         link.round_trip = before or self.round_trip(setup, direct)
