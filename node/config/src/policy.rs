@@ -1,18 +1,23 @@
 //! Reads the YAML of the cluster's policy, and runs its tests. docs/policy.md explains the keys.
 
+mod warnings;
+
+pub use warnings::{Inventory, Offered};
+
 use super::{error::one_line, parse_duration, sources::no_break_space};
 use p2p_core::{
-    MethodPath, Scope,
+    MethodPath, NodeId, Scope, ServiceName,
     method::is_reserved,
     policy::{
-        Allow, Labels, MAX_DOCUMENT_BYTES, NameGlob, Policy, Route, Rule, Rules, Subset, Verdict, Workload,
-        as_caller,
+        Allow, Gate, Labels, MAX_DOCUMENT_BYTES, NameGlob, Policy, Providers, Route, Rule, Rules, Subset,
+        Workload, as_caller,
     },
     suggest::nearest,
 };
 use serde::{Deserialize, Deserializer};
 use serde_saphyr::{MergeKeyPolicy, MessageFormatter as _, Options, Spanned, UserMessageFormatter};
 use std::{collections::BTreeMap, fmt, str::FromStr};
+use warnings::Mention;
 
 /// The document that leaves all as without a policy.
 pub const NO_RULES: &str = "default: allow";
@@ -39,20 +44,25 @@ type Text = Spanned<String>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Document {
+struct Keys {
     mode: Option<Text>,
-    #[serde(deserialize_with = "not_null")]
+    // A bare `default:` must not mean `allow`.
+    #[serde(deserialize_with = "not_missing")]
     default: Option<Text>,
     // Optional, because a key whose entries are all commented out is null.
     workloads: Option<BTreeMap<String, WorkloadEntry>>,
     access: Option<Vec<RuleEntry>>,
+    // Even an empty key is one that older nodes cannot read.
+    #[serde(deserialize_with = "not_missing")]
+    providers: Option<Option<Vec<ProvidersEntry>>>,
     routes: Option<Vec<RouteEntry>>,
     tests: Option<Vec<TestEntry>>,
 }
 
-/// A bare `default:` must not mean `allow`.
-fn not_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Text>, D::Error> {
-    Text::deserialize(deserializer).map(Some)
+fn not_missing<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
 }
 
 #[derive(Deserialize)]
@@ -68,6 +78,13 @@ struct RuleEntry {
     methods: Spanned<Vec<String>>,
     allow: Vec<Text>,
     via: Option<Vec<Text>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ProvidersEntry {
+    services: Spanned<Vec<String>>,
+    nodes: Vec<Text>,
 }
 
 #[derive(Deserialize)]
@@ -91,61 +108,89 @@ struct SubsetEntry {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TestEntry {
-    from: Text,
-    method: Text,
+    from: Option<Text>,
+    method: Option<Text>,
+    #[serde(default, deserialize_with = "not_missing")]
+    node: Option<Text>,
+    #[serde(default, deserialize_with = "not_missing")]
+    provides: Option<Text>,
     expect: Text,
 }
 
-/// Reads a policy. An empty document is one that changes nothing.
+/// Reads a policy that was applied. Its tests are not run again: a later release may decide more strictly.
 ///
 /// # Errors
 ///
-/// The first mistake of syntax or shape; otherwise all mistakes of meaning; otherwise all failing tests.
-pub fn parse(text: &str) -> Result<Policy, Mistakes> {
-    read(text).map(|reader| reader.policy)
+/// The first mistake of syntax or shape; otherwise all mistakes of meaning.
+pub fn parse(text: &str) -> Result<Document, Mistakes> {
+    read(text).map(|(document, _)| document)
 }
 
-/// Checks a document that is to be applied, and returns its warnings, as `line N: what` each.
+/// Reads a policy that is to be applied.
 ///
 /// # Errors
 ///
-/// As [`parse`], and for a document without keys, which would drop all rules by accident.
-pub fn check(text: &str) -> Result<Vec<String>, Mistakes> {
-    let reader = read(text)?;
-    if !reader.has_keys {
+/// As [`parse`]; otherwise all failing tests. Also for a document without keys, which would drop all rules by accident.
+pub fn review(text: &str) -> Result<Document, Mistakes> {
+    let (document, tests) = read(text)?;
+    if !document.has_keys {
         return Err(Mistakes(vec![format!("the policy is empty; to drop all rules, apply `{NO_RULES}`")]));
     }
-    Ok(by_line(reader.warnings))
+    let mut reader = Reader { document, ..Reader::default() };
+    tests.iter().for_each(|entry| reader.test(entry));
+    reader.finish()
 }
 
-fn read(text: &str) -> Result<Reader, Mistakes> {
+/// The warnings of [`review`] that need no cluster.
+///
+/// # Errors
+///
+/// As [`review`].
+pub fn check(text: &str) -> Result<Vec<String>, Mistakes> {
+    review(text).map(|document| document.warnings(None))
+}
+
+/// A valid document.
+#[derive(Debug, Default)]
+pub struct Document {
+    /// What it says.
+    pub policy: Policy,
+    has_keys: bool,
+    shadowed: Vec<(u64, String)>,
+    mentions: Vec<(u64, Mention)>,
+}
+
+fn read(text: &str) -> Result<(Document, Vec<TestEntry>), Mistakes> {
     if text.len() > MAX_DOCUMENT_BYTES {
         return Err(Mistakes(vec![format!("the policy is larger than {} KiB", MAX_DOCUMENT_BYTES / 1024)]));
     }
-    let document: Option<Document> =
-        serde_saphyr::from_str_with_options(text, options()).map_err(|error| {
-            let at = error.location().map_or(1, |at| at.line());
-            let message = UserMessageFormatter.format_message(error.without_snippet());
-            let message = SHAPES.iter().find(|(theirs, _)| *theirs == message).map_or(&*message, |it| it.1);
-            Mistakes(by_line(vec![no_break_space(text, at).unwrap_or_else(|| (at, message.to_owned()))]))
-        })?;
-    let Document { mode, default, workloads, access, routes, tests } = document.unwrap_or_default();
+    let keys: Option<Keys> = serde_saphyr::from_str_with_options(text, options()).map_err(|error| {
+        let at = error.location().map_or(1, |at| at.line());
+        let message = UserMessageFormatter.format_message(error.without_snippet());
+        let message = SHAPES.iter().find(|(theirs, _)| *theirs == message).map_or(&*message, |it| it.1);
+        Mistakes(by_line(vec![no_break_space(text, at).unwrap_or_else(|| (at, message.to_owned()))]))
+    })?;
+    let Keys { mode, default, workloads, access, providers, routes, tests } = keys.unwrap_or_default();
     let has_keys = mode.is_some()
         || default.is_some()
         || workloads.is_some()
         || access.is_some()
+        || providers.iter().flatten().next().is_some()
         || routes.is_some()
         || tests.is_some();
-    let mut reader = Reader { has_keys, ..Reader::default() };
-    reader.policy.audit = mode.is_some_and(|mode| reader.is(&mode, "audit", "enforce"));
-    reader.policy.default_deny = default.is_some_and(|default| reader.is(&default, "deny", "allow"));
+    let tests = tests.unwrap_or_default();
+    let names_providers =
+        providers.is_some() || tests.iter().any(|it| it.node.is_some() || it.provides.is_some());
+    let document =
+        Document { has_keys, policy: Policy { names_providers, ..Policy::default() }, ..Document::default() };
+    let mut reader = Reader { document, ..Reader::default() };
+    reader.document.policy.audit = mode.is_some_and(|mode| reader.is(&mode, "audit", "enforce"));
+    reader.document.policy.default_deny = default.is_some_and(|default| reader.is(&default, "deny", "allow"));
     workloads.into_iter().flatten().for_each(|(name, entry)| reader.workload(&name, entry));
     access.iter().flatten().for_each(|entry| reader.rule(entry));
+    providers.iter().flatten().flatten().for_each(|entry| reader.providers(entry));
     routes.into_iter().flatten().for_each(|entry| reader.route(entry));
-    if reader.mistakes.is_empty() {
-        tests.iter().flatten().for_each(|entry| reader.test(entry));
-    }
-    if reader.mistakes.is_empty() { Ok(reader) } else { Err(Mistakes(by_line(reader.mistakes))) }
+    Ok((reader.finish()?, tests))
 }
 
 fn by_line(mut remarks: Vec<(u64, String)>) -> Vec<String> {
@@ -177,13 +222,15 @@ fn shadowed<T>(earlier: &Rules<T>, methods: &Scope, line: fn(&T) -> u64) -> Opti
 
 #[derive(Default)]
 struct Reader {
-    policy: Policy,
+    document: Document,
     mistakes: Vec<(u64, String)>,
-    warnings: Vec<(u64, String)>,
-    has_keys: bool,
 }
 
 impl Reader {
+    fn finish(self) -> Result<Document, Mistakes> {
+        if self.mistakes.is_empty() { Ok(self.document) } else { Err(Mistakes(by_line(self.mistakes))) }
+    }
+
     fn checked<T>(&mut self, text: &Text, value: Result<T, impl fmt::Display>) -> Option<T> {
         let shown: String = text.value.chars().take(100).collect();
         value.map_err(|why| self.mistakes.push((line(text), format!("{shown:?}: {why}")))).ok()
@@ -204,10 +251,12 @@ impl Reader {
     fn nodes(&mut self, texts: &[Text]) -> Vec<NameGlob> {
         // A name that no node can have would silently match none.
         let valid = |text: &Text| text.value.replace('*', "x").parse::<p2p_core::NodeId>().map(drop);
-        texts
-            .iter()
-            .filter_map(|text| self.checked(text, valid(text)).and_then(|()| self.parsed(text)))
-            .collect()
+        let mut read = |text: &Text| {
+            let glob: NameGlob = self.checked(text, valid(text)).and_then(|()| self.parsed(text))?;
+            self.document.mentions.push((line(text), Mention::Nodes(glob.clone())));
+            Some(glob)
+        };
+        texts.iter().filter_map(&mut read).collect()
     }
 
     fn methods(&mut self, texts: &Spanned<Vec<String>>) -> Option<Scope> {
@@ -219,7 +268,10 @@ impl Reader {
             Some(own) => Err(format!("{own:?} belongs to the nodes; a policy covers user services only")),
             None => Scope::parse(&texts.value).map_err(|error| error.to_string()),
         };
-        scope.map_err(|why| self.mistakes.push((line(texts), why))).ok()
+        let scope = scope.map_err(|why| self.mistakes.push((line(texts), why))).ok()?;
+        let globs = texts.value.iter().map(|glob| (line(texts), Mention::Methods(glob.clone())));
+        self.document.mentions.extend(globs);
+        Some(scope)
     }
 
     fn caller(&mut self, text: &Text) -> Option<Allow> {
@@ -227,7 +279,7 @@ impl Reader {
             return self.checked(text, Err("write a workload as workload:NAME"));
         }
         let who: Allow = self.parsed(text)?;
-        let known = || self.policy.workloads.keys().map(|name| name.as_str());
+        let known = || self.document.policy.workloads.keys().map(|name| &**name);
         let valid = match who.workload() {
             Some(name) if !known().any(|known| known == name) => Err(match nearest(name, known()) {
                 Some(near) => format!("no such workload; did you mean workload:{near}?"),
@@ -238,6 +290,11 @@ impl Reader {
             }
             _ => Ok(who),
         };
+        if let Ok(who @ Allow::Subject(subject)) = &valid
+            && who.workload().is_none()
+        {
+            self.document.mentions.push((line(text), Mention::Subject(subject.to_string())));
+        }
         self.checked(text, valid)
     }
 
@@ -252,13 +309,16 @@ impl Reader {
         let overlaps =
             |other: &Workload| other.nodes.iter().any(|a| nodes.iter().any(|b| a.covers(b) || b.covers(a)));
         if let Some((other, _)) =
-            self.policy.workloads.iter().find(|(_, other)| other.user == user && overlaps(other))
+            self.document.policy.workloads.iter().find(|(_, other)| other.user == user && overlaps(other))
         {
             self.mistakes
                 .push((at, format!("workloads {name} and {other} have the same user on the same nodes")));
         }
+        self.document.mentions.push((at, Mention::User(user.clone())));
         match name.parse() {
-            Ok(name) => drop(self.policy.workloads.insert(name, Workload { nodes, user })),
+            Ok(id) => {
+                drop(self.document.policy.workloads.insert(name.into(), Workload { name: id, nodes, user }))
+            }
             Err(why) => self.mistakes.push((at, format!("{name:?} is no name of a workload: {why}"))),
         }
     }
@@ -268,8 +328,44 @@ impl Reader {
         let via = entry.via.as_deref().map(|via| self.nodes(via));
         if let Some(methods) = self.methods(&entry.methods) {
             let at = line(&entry.methods);
-            self.warnings.extend(shadowed(&self.policy.access, &methods, |it| it.line).map(|why| (at, why)));
-            self.policy.access.push(&methods, Rule { line: at, allow, via });
+            self.document
+                .shadowed
+                .extend(shadowed(&self.document.policy.access, &methods, |it| it.line).map(|why| (at, why)));
+            self.document.policy.access.push(&methods, Rule { line: at, allow, via });
+        }
+    }
+
+    fn providers(&mut self, entry: &ProvidersEntry) {
+        let (at, nodes) = (line(&entry.services), self.nodes(&entry.nodes));
+        let mut globs = Vec::new();
+        for text in &entry.services.value {
+            match ServiceName::or_pattern(text) {
+                _ if text == "*" => globs.push(text.clone()),
+                Ok(name) if name.is_reserved() => {
+                    self.mistakes.push((
+                        at,
+                        format!("{text:?} belongs to the nodes; a policy covers user services only"),
+                    ));
+                }
+                Ok(name) => {
+                    self.document.mentions.push((at, Mention::Services(text.clone())));
+                    globs.push(name.package_pattern().map_or_else(|| format!("{name}/*"), |_| text.clone()));
+                }
+                Err(_) => self
+                    .mistakes
+                    .push((at, format!("{text:?}: write a service (shop.Orders), a package (shop.*) or *"))),
+            }
+        }
+        match Scope::parse(&globs) {
+            Ok(services) => {
+                let Document { policy, shadowed: warnings, .. } = &mut self.document;
+                warnings.extend(shadowed(&policy.providers, &services, |it| it.line).map(|why| (at, why)));
+                policy.providers.push(&services, Providers { line: at, nodes });
+            }
+            Err(_) if globs.len() < entry.services.value.len() => {}
+            Err(_) => self
+                .mistakes
+                .push((at, format!("an entry names 1 to {} services", p2p_core::scope::MAX_GLOBS))),
         }
     }
 
@@ -311,8 +407,15 @@ impl Reader {
             )
         });
         if let Some(methods) = self.methods(&entry.methods) {
-            self.warnings.extend(shadowed(&self.policy.routes, &methods, |it| it.line).map(|why| (at, why)));
-            self.policy
+            self.document
+                .shadowed
+                .extend(shadowed(&self.document.policy.routes, &methods, |it| it.line).map(|why| (at, why)));
+            let labels = split.iter().filter(|subset| subset.weight > 0).map(|subset| subset.labels.clone());
+            self.document
+                .mentions
+                .extend(labels.map(|labels| (at, Mention::Labels(methods.clone(), labels))));
+            self.document
+                .policy
                 .routes
                 .push(&methods, Route { line: at, split, timeout, idempotent: entry.idempotent, hash_on });
         }
@@ -320,28 +423,56 @@ impl Reader {
 
     fn test(&mut self, entry: &TestEntry) {
         let expected = self.is(&entry.expect, "allow", "deny");
-        let (Some(who), Some(path)) = (self.caller(&entry.from), self.parsed::<MethodPath>(&entry.method))
-        else {
-            return;
+        let outcome = match entry {
+            TestEntry { from: Some(from), method: Some(method), node: None, provides: None, .. } => {
+                self.test_call(from, method)
+            }
+            TestEntry { from: None, method: None, node: Some(node), provides: Some(service), .. } => {
+                self.test_provider(node, service)
+            }
+            _ => {
+                let why = "a test has `from` and `method`, or `node` and `provides`";
+                return self.mistakes.push((line(&entry.expect), why.to_owned()));
+            }
         };
-        if path.is_reserved() {
-            self.checked(&entry.method, Err::<(), _>("a policy covers user services only"));
-            return;
+        if let Some((_, at, why)) = outcome.filter(|(allowed, ..)| *allowed != expected) {
+            self.mistakes.push((at, format!("this test fails: {why}")));
         }
-        let cluster =
-            self.policy.cluster().cloned().unwrap_or_else(|| "cluster".parse().expect("a valid id"));
-        let (allowed, by) =
-            as_caller(&who, &cluster, |caller| match self.policy.decide(caller, path.as_str()) {
-                Verdict::Allowed(line) => (true, format!("the rule in line {line}")),
-                Verdict::Denied(line) | Verdict::Doubted(line) => (false, format!("the rule in line {line}")),
-                Verdict::Unruled => (caller.is(&Allow::Authenticated), "the default".to_owned()),
-                Verdict::DeniedByDefault => (false, "the default".to_owned()),
-            });
-        if allowed != expected {
-            let verb = if allowed { "allows" } else { "denies" };
-            self.mistakes
-                .push((line(&entry.from), format!("this test fails: {by} {verb} {who} to call {path}")));
-        }
+    }
+
+    /// Whether the call is allowed when the policy is enforced, the line of the test, and why.
+    fn test_call(&mut self, from: &Text, method: &Text) -> Option<(bool, u64, String)> {
+        let (who, path) = (self.caller(from), self.parsed::<MethodPath>(method));
+        let (who, path) = (who?, path?);
+        self.checked(
+            method,
+            if path.is_reserved() { Err("a policy covers user services only") } else { Ok(()) },
+        )?;
+        let policy = &mut self.document.policy;
+        let cluster = policy.cluster().cloned().unwrap_or_else(|| "cluster".parse().expect("a valid id"));
+        // A workload calls where it is placed.
+        let home = who.workload().and_then(|name| policy.workloads.get(name)?.nodes.first());
+        let node: NodeId =
+            home.map_or("node".to_owned(), |glob| glob.to_string().replace('*', "x")).parse().ok()?;
+        let audit = std::mem::take(&mut policy.audit);
+        let gate = Gate { policy: Some((policy, &node)), access: &Rules::default() };
+        let outcome = as_caller(&who, &cluster, |caller| {
+            let decision = gate.decide(caller, path.as_str());
+            let may = if decision.allowed { "may" } else { "may not" };
+            (decision.allowed, line(from), format!("{who} {may} call {path}: {}", decision.reason(caller)))
+        });
+        policy.audit = audit;
+        Some(outcome)
+    }
+
+    fn test_provider(&mut self, node: &Text, service: &Text) -> Option<(bool, u64, String)> {
+        let (id, name) =
+            (self.parsed::<NodeId>(node), self.checked(service, ServiceName::or_pattern(&service.value)));
+        let (id, name, policy) = (id?, name?, &self.document.policy);
+        let allowed = policy.excludes(&id, name.as_str()).is_none();
+        let by = policy.providers_of(name.as_str()).map(|entry| format!("the entry in line {}", entry.line));
+        let (may, by) = (if allowed { "may" } else { "may not" }, by.as_deref().unwrap_or("default"));
+        Some((allowed, line(node), format!("{id} {may} provide {name}, by {by}")))
     }
 }
 
@@ -349,13 +480,15 @@ impl Reader {
 mod tests {
     use super::*;
 
+    use p2p_core::policy::{FEATURE, PROVIDERS_FEATURE};
+
     const EXAMPLE: &str = include_str!("../../core/fuzz/corpus/policy/00");
 
     #[test]
     fn every_key_is_read_however_the_file_is_saved() {
         let quoted = EXAMPLE.replace("weight: 5", "weight: '5'").replace("true", "yes").replace('\n', "\r\n");
         for text in [EXAMPLE, &quoted] {
-            let policy = parse(text).unwrap();
+            let policy = parse(text).unwrap().policy;
             assert!(policy.default_deny && !policy.audit);
             assert!(policy.workloads.values().next().unwrap().runs_as(7, Some("orders")));
             assert_eq!(policy.access.find("shop.Stock/Get").unwrap().line, 6);
@@ -399,11 +532,51 @@ mod tests {
     }
 
     #[test]
+    fn the_first_entry_of_providers_decides_and_tests_assert_it() {
+        let providers = "providers:\n- {services: [shop.Payments], nodes: [pay-*]}\n- {services: [shop.*], nodes: [web]}\n";
+        for (node, service, expect) in [
+            ("pay-1", "shop.Payments", "allow"),
+            ("web", "shop.Payments", "deny"),
+            ("web", "shop.v2.Stock", "allow"),
+            ("pay-1", "'shop.v2.*'", "deny"),
+            ("any", "bank.Accounts", "allow"),
+        ] {
+            let test = |expect| {
+                check(&format!("{providers}tests: [{{node: {node}, provides: {service}, expect: {expect}}}]"))
+            };
+            assert_eq!(test(expect), Ok(Vec::new()));
+            let failure = test(if expect == "deny" { "allow" } else { "deny" }).unwrap_err().to_string();
+            assert!(failure.starts_with(&format!("line 4: this test fails: {node} may")), "{failure}");
+        }
+        for (wrong, why) in
+            [("shop.Payments/*", "write a service"), ("p2p.*", "belongs to the nodes"), ("", "1 to 64")]
+        {
+            let mistakes = check(&format!("providers: [{{services: [{wrong}], nodes: [a]}}]")).unwrap_err();
+            assert!(mistakes.to_string().contains(why), "{mistakes}");
+        }
+    }
+
+    #[test]
+    fn any_new_key_needs_members_that_can_read_it() {
+        let test = "tests: [{node: a, provides: a.B, expect: allow}]";
+        for text in ["default: deny\nproviders:", "providers: []", test] {
+            assert_eq!(review(text).unwrap().policy.feature(), PROVIDERS_FEATURE, "{text}");
+        }
+        assert_eq!(review(EXAMPLE).unwrap().policy.feature(), FEATURE);
+    }
+
+    #[test]
+    fn a_stored_document_loads_although_its_test_now_fails() {
+        let text = "access: [{methods: [a.B/Delete], allow: [admin]}]\ntests: [{from: ci, method: a.B/delete, expect: allow}]";
+        assert!(parse(text).is_ok() && check(text).is_err());
+    }
+
+    #[test]
     fn three_thousand_rules_fit() {
         let rules = (0..3000)
             .map(|at| format!("  - methods: [team{at}.Service/*]\n    allow: [admin, deploy-{at}]\n"));
         assert_eq!(
-            parse(&format!("access:\n{}", String::from_iter(rules))).unwrap().access.entries().len(),
+            parse(&format!("access:\n{}", String::from_iter(rules))).unwrap().policy.access.entries().len(),
             3000
         );
     }
@@ -441,10 +614,10 @@ mod tests {
             (
                 "expect: allow",
                 "expect: deny",
-                "line 16: this test fails: the rule in line 6 allows workload:orders",
+                "line 16: this test fails: workload:orders may call shop.Stock/Get: the rule in line 6",
             ),
         ] {
-            let mistakes = parse(&EXAMPLE.replacen(right, wrong, 1)).unwrap_err().to_string();
+            let mistakes = check(&EXAMPLE.replacen(right, wrong, 1)).unwrap_err().to_string();
             assert!(mistakes.starts_with(expected), "{wrong}: {mistakes}");
         }
         assert_eq!(parse("mode: a\ndefault: b").unwrap_err().0.len(), 2);

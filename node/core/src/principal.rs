@@ -30,6 +30,16 @@ impl Subject {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// Whether rules use it for another kind of caller. No new token gets such a subject.
+    #[doc(hidden)]
+    pub fn is_reserved(&self) -> bool {
+        let is = |text: &str, words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
+        match self.0.split_once(':') {
+            Some((kind, _)) => is(kind, &["workload", "uid", "token"]),
+            None => is(&self.0, &["anonymous", "authenticated", "admin", "node", "token"]),
+        }
+    }
 }
 
 impl FromStr for Subject {

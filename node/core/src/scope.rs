@@ -137,6 +137,26 @@ impl Scope {
         self.0.iter().any(|glob| glob.matches(path))
     }
 
+    /// [`Self::matches`] in any letter case, for what restricts a call: some servers ignore case.
+    #[doc(hidden)]
+    pub fn matches_in_any_case(&self, path: &str) -> bool {
+        let Some((service, method)) = path.split_once('/') else { return false };
+        self.0.iter().any(|glob| {
+            let reaches = match &glob.service {
+                Glob::Exactly(name) => name.as_str().eq_ignore_ascii_case(service),
+                Glob::Below(package) => {
+                    service.split_at_checked(package.as_str().len()).is_some_and(|(start, rest)| {
+                        start.eq_ignore_ascii_case(package.as_str())
+                            && rest.starts_with('.')
+                            && !is_reserved(service)
+                    })
+                }
+                Glob::All => !is_reserved(service),
+            };
+            reaches && glob.method.as_deref().is_none_or(|own| own.eq_ignore_ascii_case(method))
+        })
+    }
+
     /// Whether any glob matches a method of `service`.
     #[doc(hidden)]
     pub fn reaches(&self, service: &str) -> bool {

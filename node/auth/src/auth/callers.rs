@@ -60,7 +60,12 @@ impl Callers {
     /// Counts a call of `path`, and returns how many of this caller to this service have had that outcome.
     pub(super) fn count(&self, caller: &Caller, path: &str, outcome: Outcome) -> u64 {
         let service = path.split_once('/').map_or(path, |(service, _)| service);
-        let key = self.hasher.hash_one((caller.header(), caller.user().map(|user| user.uid), service));
+        let key = self.hasher.hash_one((
+            caller.header(),
+            caller.workload(),
+            caller.user().map(|user| user.uid),
+            service,
+        ));
         let pair = self.pairs.get(&key).unwrap_or_else(|| {
             let pair = Arc::new(CallerCounts {
                 caller: caller.name(),

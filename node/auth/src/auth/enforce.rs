@@ -1,10 +1,10 @@
-//! Enforces the cluster's policy on calls of user services. A node's own `access` can only narrow what it allows.
+//! Enforces the cluster's policy and the node's own `access` on calls of user services. [`Gate`] decides.
 
 use super::{Access, Auth, Caller, Withdrawn, callers::Outcome, policy};
 use arc_swap::Guard;
 use p2p_core::{
     Principal, SpiffeId,
-    policy::{Allow, Policy, Requester, Route, Verdict},
+    policy::{Allow, Decision, Gate, Identity, Policy, Requester, Route, Rule, Rules},
 };
 use p2p_runtime::error::{Fault, Reason};
 use std::{pin::pin, sync::Arc};
@@ -20,23 +20,29 @@ pub enum PolicyState {
     /// It is in force.
     Active {
         /// The policy.
-        policy: Box<Policy>,
+        policy: Arc<Policy>,
         /// This node.
         node: SpiffeId,
     },
 }
 
 impl PolicyState {
-    fn policy(&self) -> Option<&Policy> {
+    /// The policy, if one is in force.
+    pub fn policy(&self) -> Option<&Arc<Policy>> {
         match self {
             Self::Active { policy, .. } => Some(policy),
             Self::Absent | Self::Awaited(_) => None,
         }
     }
 
+    /// Why user services are closed, if they are.
+    pub fn awaited(&self) -> Option<&str> {
+        if let Self::Awaited(why) = self { Some(why) } else { None }
+    }
+
     /// The route of `path`, a method of the class `access`.
     pub fn route(&self, access: Access, path: &str) -> Option<&Route> {
-        self.policy().filter(|_| access == Access::Authenticated)?.routes.find(path)
+        self.policy().filter(|_| access == Access::Authenticated)?.routes.find_in_any_case(path)
     }
 
     /// Whether a rule opens `path` to anonymous callers.
@@ -45,99 +51,39 @@ impl PolicyState {
         rule.is_some_and(|rule| rule.allow.contains(&Allow::Anonymous))
     }
 
-    /// Gives a local user its workload. Drops a claimed certificate that the rule for `method` does not believe but admits
-    /// anyway, so that the service does not see it.
+    /// Gives a local user its workload, and the caller the identity that it has for `method`.
     pub(super) fn identify(&self, caller: &mut Caller, method: Option<&str>) {
         let Self::Active { policy, node } = self else { return };
-        if let Some(user) = caller.user() {
-            if let Some(name) = policy.workload_of(&node.name, user.uid, caller.connection.user_name()) {
-                caller.act_as(&node.cluster, name);
-            }
-        } else if let (Some(path), Principal::Certificate(_), Some(_)) =
-            (method, &caller.principal, &caller.forwarded_by)
-            && let Some(rule) = policy.access.find(path).filter(|_| !policy.audit)
-            && rule.allow.contains(&Allow::Anonymous)
-            && !rule.believes(&requester(caller, path))
+        if let Some(user) = caller.user()
+            && let Some(name) = policy.workload_of(&node.name, user.uid, caller.connection.user_name())
         {
-            caller.forget_claim();
+            caller.act_as(&node.cluster, name);
+        }
+        if let Some(path) = method {
+            caller.present_as(policy.identity(&caller.requester(path), path));
         }
     }
 
-    /// Whether the node that speaks for the caller's workload, if it has one, may do so.
-    fn believes_workload(&self, caller: &Caller) -> bool {
-        let Some(name) = caller.workload() else { return true };
-        let Self::Active { policy, node } = self else { return false };
-        policy.workloads.get(name).is_some_and(|workload| {
-            let is_user =
-                caller.user().is_none_or(|user| workload.runs_as(user.uid, caller.connection.user_name()));
-            is_user && workload.runs_on(caller.forwarded_by.as_ref().unwrap_or(&node.name))
-        })
-    }
-}
-
-fn requester<'a>(caller: &'a Caller, path: &str) -> Requester<'a> {
-    let workload = caller.workload().map(|name| name.as_str());
-    let forwarded_by = match &caller.connection.principal {
-        Principal::Certificate(node) => caller.forwarded_by.as_ref().map(|_| node),
-        Principal::Anonymous | Principal::Token(_) => None,
-    };
-    Requester {
-        principal: if workload.is_some() { &Principal::Anonymous } else { &caller.principal },
-        workload,
-        uid: caller.user().map(|user| user.uid),
-        forwarded_by,
-        in_scope: caller.token().is_some_and(|token| token.scope.matches(path)),
-        subject_vouched: caller.token().is_some_and(|token| token.is_vouched_for()),
-    }
-}
-
-/// What the policy and the node's own rules say about a call.
-struct Decision {
-    allowed: bool,
-    verdict: Verdict,
-    /// Whether the policy would deny it, but only audits.
-    audited: bool,
-    /// Whether the node's own rule for the method lists the caller, if it has one.
-    own: Option<bool>,
-}
-
-impl Decision {
-    fn is_by_policy(&self) -> bool {
-        !self.audited && !matches!(self.verdict, Verdict::Unruled | Verdict::Allowed(_))
-    }
-
-    fn reason(&self, requester: &Requester<'_>) -> String {
-        let policy = match self.verdict {
-            Verdict::Unruled => "no policy rule matches".to_owned(),
-            Verdict::Allowed(line) => format!("the rule in line {line} of the policy lists the caller"),
-            Verdict::Denied(line) => {
-                let hint = match requester.principal {
-                    Principal::Token(_) if !requester.in_scope => {
-                        ", or the token's scope does not include the method"
-                    }
-                    Principal::Token(_) if !requester.subject_vouched => {
-                        ", and ignores the subject of a token issued by one without --may-issue"
-                    }
-                    Principal::Token(_) | Principal::Anonymous | Principal::Certificate(_) => "",
-                };
-                format!("the rule in line {line} of the policy does not list the caller{hint}")
+    /// The decision of a node with this policy and the rules `access`.
+    ///
+    /// # Errors
+    ///
+    /// While the policy is awaited.
+    pub fn decide(
+        &self,
+        access: &Rules<Rule>,
+        requester: &Requester<'_>,
+        path: &str,
+    ) -> Result<Decision, Fault> {
+        let policy = match self {
+            Self::Absent => None,
+            Self::Active { policy, node } => Some((&**policy, &node.name)),
+            Self::Awaited(why) => {
+                let text = format!("this node serves no calls until it has the cluster's policy: {why}");
+                return Err(Fault::new(Reason::NotProvided, text));
             }
-            Verdict::Doubted(line) => format!(
-                "the rule in line {line} of the policy does not believe {} about a caller's certificate; call through a node in its \
-                 `via`, by default a coordinator",
-                requester.forwarded_by.map_or("", |node| node.name.as_str())
-            ),
-            Verdict::DeniedByDefault => "no rule of the policy matches, and its default is deny".to_owned(),
         };
-        let audit = if self.audited { ", but the policy only audits" } else { "" };
-        let own = match (self.own, self.verdict) {
-            _ if self.is_by_policy() => "",
-            (Some(true), _) => "; this node's `access` lists the caller",
-            (Some(false), _) => "; this node's `access` does not list the caller",
-            (None, Verdict::Allowed(_)) => "",
-            (None, _) => ", so any caller with credentials is admitted",
-        };
-        format!("{policy}{audit}{own}")
+        Ok(Gate { policy, access }.decide(requester, path))
     }
 }
 
@@ -155,55 +101,48 @@ impl Auth {
         self.policy_changed.notify_waiters();
     }
 
-    fn decide(&self, state: &PolicyState, requester: &Requester<'_>, path: &str) -> Decision {
-        let own =
-            self.policy.load().rules.find(path).map(|rule| rule.allow.iter().any(|who| requester.is(who)));
-        let verdict = state.policy().map_or(Verdict::Unruled, |policy| policy.decide(requester, path));
-        let as_without_policy = || own.unwrap_or_else(|| requester.is(&Allow::Authenticated));
-        let (allowed, audited) = match verdict {
-            Verdict::Unruled => (as_without_policy(), false),
-            Verdict::Allowed(_) => (own.unwrap_or(true), false),
-            Verdict::Denied(_) | Verdict::Doubted(_) | Verdict::DeniedByDefault => {
-                let audited = state.policy().is_some_and(|policy| policy.audit);
-                (audited && as_without_policy(), audited)
+    /// This node's decision about a call of `path`, a method of a user service.
+    #[doc(hidden)]
+    pub fn decide(&self, requester: &Requester<'_>, path: &str) -> Result<Decision, Fault> {
+        self.cluster_policy.load().decide(&self.policy.load().user_rules, requester, path)
+    }
+
+    /// `caller` as it appears in a call of `path` that this node makes on its behalf.
+    #[doc(hidden)]
+    pub fn on_behalf_of(&self, caller: &Arc<Caller>, access: Access, path: &str) -> Arc<Caller> {
+        let state = self.cluster_policy.load();
+        let policy = state.policy().filter(|_| access == Access::Authenticated);
+        match policy.map_or(Identity::Own, |policy| policy.identity(&caller.requester(path), path)) {
+            Identity::Own => caller.clone(),
+            other @ (Identity::WithoutWorkload | Identity::Anonymous) => {
+                let mut caller = Caller::clone(caller);
+                caller.present_as(other);
+                Arc::new(caller)
             }
-        };
-        Decision { allowed, verdict, audited, own }
+        }
     }
 
     /// Checks a call of `path`, a method of a user service. Returns why the policy would deny it if it did not only audit.
     pub(super) fn check_user_call(&self, caller: &Caller, path: &str) -> Result<Option<String>, Fault> {
-        let state = self.cluster_policy.load();
-        if let PolicyState::Awaited(why) = &**state {
-            return Err(Fault::new(
-                Reason::NotProvided,
-                format!("this node serves no calls until it has the cluster's policy: {why}"),
-            ));
-        }
-        let denied = |why: &str| {
-            let mut fault =
-                Fault::new(Reason::Denied, format!("{} may not call {path}: {why}", caller.name()));
-            fault.metadata = Some(Box::new(("principal", caller.name())));
-            fault
-        };
-        // Also while auditing: the service would see a false identity.
-        if !state.believes_workload(caller) {
-            return Err(denied("the policy does not place this workload on the node where the call entered"));
-        }
-        let requester = requester(caller, path);
-        let decision = self.decide(&state, &requester, path);
+        let requester = caller.requester(path);
+        let decision = self.decide(&requester, path)?;
         if decision.allowed {
             return Ok(decision.audited.then(|| decision.reason(&requester)));
         }
-        if requester.workload.is_none() {
-            // Callers without credentials learn nothing about the policy.
-            if !decision.is_by_policy()
-                || (caller.principal == Principal::Anonymous && caller.user().is_none())
-            {
-                policy::authorize(&self.policy.load().rules, caller, Access::Authenticated, path, path)?;
-            }
+        // Callers without credentials learn nothing about the policy.
+        if requester.is_anonymous() {
+            return Err(policy::needs_credentials(path));
         }
-        Err(denied(&decision.reason(&requester)))
+        let hint = match (requester.uid, requester.principal, requester.workload) {
+            (Some(uid), Principal::Anonymous, None) => {
+                format!("; make the user a workload of the policy, or without one list uid:{uid} in `access`")
+            }
+            _ => String::new(),
+        };
+        let text = format!("{requester} may not call {path}: {}{hint}", decision.reason(&requester));
+        let mut fault = Fault::new(Reason::Denied, text);
+        fault.metadata = Some(Box::new(("principal", caller.name())));
+        Err(fault)
     }
 
     /// [`Self::check_user_call`], counted.
@@ -246,29 +185,5 @@ impl Auth {
                 changed.await;
             }
         })
-    }
-
-    /// Whether `requester`, or else `caller`, may call `path` at this node, and why.
-    #[doc(hidden)]
-    pub fn explain(&self, caller: &Caller, other: Option<&Requester<'_>>, path: &str) -> (bool, String) {
-        let (state, requester) =
-            (self.cluster_policy.load(), other.copied().unwrap_or_else(|| requester(caller, path)));
-        if let PolicyState::Awaited(why) = &**state {
-            return (false, format!("this node lacks the policy: {why}"));
-        }
-        let is_declared =
-            |name| state.policy().is_some_and(|it| it.workloads.keys().any(|known| known.as_str() == name));
-        if requester.workload.is_some_and(|name| !is_declared(name)) {
-            return (false, "the policy declares no such workload".to_owned());
-        }
-        let decision = self.decide(&state, &requester, path);
-        let mut reason = decision.reason(&requester);
-        let rule = state.policy().and_then(|policy| policy.access.find(path));
-        if let (PolicyState::Active { node, .. }, Some(rule), true) = (&**state, rule, decision.allowed)
-            && !rule.believes(&Requester { forwarded_by: Some(node), ..requester })
-        {
-            reason += "; providers on other nodes do not believe this one about the certificate (`via`)";
-        }
-        (decision.allowed, reason)
     }
 }

@@ -9,7 +9,10 @@ use crate::{
     token::{AccessToken, TokenRefusal, Verifier},
 };
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
-use p2p_core::{ClusterId, NodeId, Principal, SpiffeId};
+use p2p_core::{
+    ClusterId, NodeId, Principal, SpiffeId,
+    policy::{Identity, Requester},
+};
 use p2p_identity::PeerCertificate;
 use p2p_runtime::{
     error::{Fault, Reason},
@@ -195,7 +198,9 @@ impl Caller {
         Self { address, ..self }
     }
 
-    pub(super) fn workload(&self) -> Option<&NodeId> {
+    /// Its workload: that of a local user, or the one that a forwarding node claims.
+    #[doc(hidden)]
+    pub fn workload(&self) -> Option<&NodeId> {
         self.workload.as_ref()
     }
 
@@ -204,11 +209,36 @@ impl Caller {
         self.workload = Some(workload.clone());
     }
 
-    /// Makes it anonymous. Claims of a workload stay, because they are always checked.
-    pub(super) fn forget_claim(&mut self) {
-        if self.workload.is_none() {
-            (self.principal, self.header) = (Principal::Anonymous, None);
+    /// Sets who services and other nodes are told that it is.
+    pub(super) fn present_as(&mut self, identity: Identity) {
+        match identity {
+            Identity::Own => {}
+            Identity::WithoutWorkload => self.header = self.connection.header.clone(),
+            Identity::Anonymous => (self.principal, self.header) = (Principal::Anonymous, None),
         }
+    }
+
+    /// What rules see of it in a call of `path`.
+    #[doc(hidden)]
+    pub fn requester(&self, path: &str) -> Requester<'_> {
+        let requester = Requester {
+            workload: self.workload.as_ref().map(NodeId::as_str),
+            uid: self.user().map(|user| user.uid),
+            user_name: self.connection.user_name(),
+            in_scope: self.token().is_some_and(|token| token.scope.matches(path)),
+            subject_vouched: self.token().is_some_and(|token| token.is_vouched_for()),
+            ..Requester::of(&self.principal)
+        };
+        match (&self.connection.principal, &self.forwarded_by) {
+            (Principal::Certificate(entry), Some(_)) => requester.forwarded(entry),
+            _ => requester,
+        }
+    }
+
+    /// Whether it has neither credentials nor a user of this host.
+    #[doc(hidden)]
+    pub fn is_anonymous(&self) -> bool {
+        self.principal == Principal::Anonymous && self.workload.is_none() && self.user().is_none()
     }
 
     pub(super) fn header(&self) -> Option<&[u8]> {
@@ -221,6 +251,10 @@ impl Caller {
         match (&self.workload, &self.principal, self.user()) {
             (Some(workload), _, _) => format!("workload:{workload}"),
             (None, Principal::Anonymous, Some(user)) => format!("uid:{}", user.uid),
+            // Releases before 0.2 issued such tokens.
+            (None, Principal::Token(holder), _) if holder.subject.is_reserved() => {
+                format!("token:{}", holder.subject)
+            }
             (None, principal, _) => principal.to_string(),
         }
     }

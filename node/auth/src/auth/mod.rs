@@ -23,6 +23,8 @@ pub mod coordinators;
 mod enforce;
 pub mod evidence;
 mod metrics;
+#[cfg(test)]
+mod model;
 pub mod policy;
 mod proxies;
 #[cfg(test)]
@@ -48,7 +50,10 @@ use evidence::Failure;
 use http::{HeaderMap, header::AUTHORIZATION};
 use metrics::AuthMetrics;
 use p2p_config::{AccessRules, Allow, Network};
-use p2p_core::{ClusterId, Principal};
+use p2p_core::{
+    ClusterId, Principal,
+    policy::{Rule, Rules},
+};
 use p2p_identity::schedule;
 use p2p_runtime::{
     error::{Fault, Reason},
@@ -87,6 +92,8 @@ pub struct Auth {
 #[derive(Debug, Default)]
 struct Policy {
     rules: AccessRules,
+    /// The same rules, indexed for calls of user services.
+    user_rules: Rules<Rule>,
     proxies: Vec<Network>,
 }
 
@@ -126,7 +133,11 @@ impl Auth {
                 );
             }
         }
-        self.policy.store(Arc::new(Policy { rules, proxies }));
+        let mut user_rules = Rules::default();
+        for (line, rule) in (1..).zip(rules.iter()) {
+            user_rules.push(&rule.methods, Rule { line, allow: rule.allow.clone(), via: None });
+        }
+        self.policy.store(Arc::new(Policy { rules, user_rules, proxies }));
     }
 
     /// The verifier of tokens.
@@ -156,9 +167,19 @@ impl Auth {
         connection: &Arc<Connection>,
         headers: &mut HeaderMap,
     ) -> Result<Caller, Fault> {
+        self.authenticate_at(UnixTime::now(), method, connection, headers)
+    }
+
+    fn authenticate_at(
+        &self,
+        now: UnixTime,
+        method: Option<&str>,
+        connection: &Arc<Connection>,
+        headers: &mut HeaderMap,
+    ) -> Result<Caller, Fault> {
         let (address, reading) =
             (self.origin(connection, headers), self.reading(method, connection, headers));
-        let caller = evidence::authenticate(connection, headers, reading, &self.verifier, UnixTime::now());
+        let caller = evidence::authenticate(connection, headers, reading, &self.verifier, now);
         let identified = |mut caller: Caller| {
             self.cluster_policy.load().identify(&mut caller, method);
             caller.coming_from(address)

@@ -10,6 +10,8 @@
 //! | [`Access::Node`]: gossip | | yes | | |
 //! | [`Access::Admin`]: acts that change who may do what | | | yes | |
 //!
+//! A workload on this host has [`Access::Proven`], and may make generic calls.
+//!
 //! The user who operates this node (root, or the one it runs as) may also do what affects only this node. No user of this
 //! host can act as a node towards others, even one who counts as this node. An admin or node that a forwarding node merely
 //! asserts counts for user services only. HTTP endpoints have the access class of the equivalent method: `/cluster/nodes`
@@ -17,7 +19,7 @@
 
 use super::evidence::{Caller, LocalUser};
 use p2p_config::{AccessRules, Allow, access::LOCAL_ACTS};
-use p2p_core::{Principal, method::is_reserved, scope::MethodGlob};
+use p2p_core::{Principal, method::is_reserved, policy::Requester, scope::MethodGlob};
 use p2p_runtime::error::{Fault, Reason};
 use std::sync::LazyLock;
 
@@ -111,8 +113,12 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.PeerService/Calls", Access::Node),
     ("p2p.v1.PeerService/ClientCalls", Access::Proven),
     ("p2p.v1.PolicyService/ApplyPolicy", Access::Admin),
+    ("p2p.v1.PolicyService/CheckPolicy", Access::Admin),
     ("p2p.v1.PolicyService/Explain", Access::Member),
+    ("p2p.v1.PolicyService/ExplainForwarded", Access::Node),
+    ("p2p.v1.PolicyService/FindUsers", Access::Node),
     ("p2p.v1.PolicyService/GetPolicy", Access::Member),
+    ("p2p.v1.PolicyService/GetPolicyHistory", Access::Member),
     ("p2p.v1.RegistryService/DeregisterService", Access::Admin),
     ("p2p.v1.RegistryService/EndStreams", Access::Admin),
     // The handler checks the service: a token may read the schema of what it may call.
@@ -159,16 +165,21 @@ pub(super) fn authorize(
     let principal = if reserved { caller.proven() } else { &caller.principal };
     let in_scope = caller.token().is_some_and(|token| token.scope.matches(path));
     let user = caller.user();
+    // One that another node claims counts for user services only.
+    let workload = caller.workload().filter(|_| caller.forwarded_by.is_none());
     let (allowed, takes) = match rules.find(path) {
         Some(rule) => {
-            let allowed = rule.allow.iter().any(|who| admits(who, principal, in_scope, user));
+            let allowed = rule.allow.iter().any(|who| admits(who, principal, in_scope, user))
+                || workload
+                    .is_some_and(|name| rule.allow.iter().any(|who| who.workload() == Some(name.as_str())));
             (allowed, "a caller that this node's `access` rules list for it")
         }
         None => {
             let here = user.is_some_and(|user| user.operator) && LOCAL_ACTS.contains(&path);
             let speaks_for_node = access == Access::Node && user.is_some();
             // Each call that it makes is checked.
-            let generic = user.is_some() && caller.workload().is_some() && path == "p2p.v1.RpcService/Call";
+            let generic =
+                workload.is_some() && (access == Access::Proven || path == "p2p.v1.RpcService/Call");
             (here || generic || (grants(access, principal, in_scope) && !speaks_for_node), access.takes())
         }
     };
@@ -183,23 +194,24 @@ pub(super) fn authorize(
                 user.uid
             ),
         ),
-        Principal::Anonymous => Fault::new(
-            Reason::Unauthenticated,
-            format!(
-                "{what} needs a client certificate of this cluster or an access token; none was presented"
-            ),
-        ),
+        Principal::Anonymous => needs_credentials(what),
         Principal::Token(_) if !in_scope && !matches!(access, Access::Node | Access::Admin) => {
             Fault::new(Reason::Denied, format!("this token's scope does not include {path}"))
         }
         Principal::Token(_) | Principal::Certificate(_) => {
-            let message = format!("{principal} may not use {what}; it requires {takes}");
+            let message = format!("{} may not use {what}; it requires {takes}", Requester::of(principal));
             let mut fault = Fault::new(Reason::Denied, message);
             // Tells this refusal, which another principal might not get, from those that concern the request itself.
             fault.metadata = Some(Box::new(("principal", principal.to_string())));
             fault
         }
     })
+}
+
+pub(super) fn needs_credentials(what: &str) -> Fault {
+    let text =
+        format!("{what} needs a client certificate of this cluster or an access token; none was presented");
+    Fault::new(Reason::Unauthenticated, text)
 }
 
 fn grants(access: Access, principal: &Principal, in_scope: bool) -> bool {

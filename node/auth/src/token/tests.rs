@@ -25,7 +25,7 @@ pub(crate) struct Coordinator {
     ca: Ca,
     pub(crate) trust: Arc<Trust>,
     key: rcgen::KeyPair,
-    chain: Chain,
+    pub(crate) chain: Chain,
     kid: String,
     issuer: String,
     cluster: String,
@@ -76,6 +76,13 @@ impl Coordinator {
     /// A genuine token.
     pub(crate) fn token(&self, subject: &str, scope: &str) -> String {
         self.sign(&self.header().to_string(), &self.claims(subject, scope).to_string())
+    }
+
+    /// The same with the issuer first, by which nodes tell it from a service's own token.
+    pub(crate) fn marked_token(&self, subject: &str, scope: &str) -> String {
+        let mut claims = self.claims(subject, scope);
+        let issuer = claims.as_object_mut().and_then(|claims| claims.remove("iss")).expect("an issuer");
+        self.sign(&self.header().to_string(), &format!(r#"{{"iss":{issuer},{}"#, &claims.to_string()[1..]))
     }
 
     /// The given header and claims, signed with the signer's key.

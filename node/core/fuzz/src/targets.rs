@@ -70,9 +70,11 @@ fn meet(hello: &Hello) {
 
 /// Reads the YAML of a policy, and the same bytes as the content of a signed one.
 fn policy(bytes: &[u8]) {
-    if let Err(mistakes) = p2p_config::policy::check(&String::from_utf8_lossy(bytes)) {
-        assert!(mistakes.0.iter().all(|mistake| !mistake.contains(char::is_control)), "{mistakes:?}");
-    }
+    let remarks = match p2p_config::policy::review(&String::from_utf8_lossy(bytes)) {
+        Ok(document) => document.warnings(Some(&Default::default())),
+        Err(mistakes) => mistakes.0,
+    };
+    assert!(remarks.iter().all(|remark| !remark.contains(char::is_control)), "{remarks:?}");
     let policy = Some(SignedPolicy { content: bytes.to_vec().into(), ..SignedPolicy::default() });
     feed(Kind::Policy(PolicyOffer {
         stamp: Some(PolicyStamp { version: 1, ..PolicyStamp::default() }),

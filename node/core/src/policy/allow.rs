@@ -117,7 +117,9 @@ impl Allow {
             (Self::Node, Principal::Certificate(id)) => id.role.is_node(),
             (Self::Certificate(glob), Principal::Certificate(id)) => glob.matches(id),
             (Self::Authenticated | Self::Token, Principal::Token(_)) => in_scope,
-            (Self::Subject(subject), Principal::Token(holder)) => in_scope && *subject == holder.subject,
+            (Self::Subject(subject), Principal::Token(holder)) => {
+                in_scope && *subject == holder.subject && self.workload().is_none()
+            }
             (Self::Token | Self::Subject(_), Principal::Certificate(_))
             | (Self::Admin | Self::Node | Self::Certificate(_), Principal::Token(_)) => false,
         }

@@ -7,18 +7,25 @@ use std::collections::HashMap;
 #[derive(Clone, Debug)]
 pub struct Rules<T> {
     entries: Vec<T>,
-    /// The first entry that names each method, service and package. Their order is never seen.
-    methods: HashMap<Box<str>, usize>,
-    services: HashMap<Box<str>, usize>,
-    packages: HashMap<Box<str>, usize>,
-    all: Option<usize>,
+    /// By the start of the paths that a glob matches (`a.b.`, `a.b.C/`, `a.b.C/D`), in lower case: each spelling of it, with
+    /// its first entry. The order of the map is never seen.
+    index: HashMap<Box<str>, Vec<(Box<str>, usize)>>,
 }
 
 impl<T> Default for Rules<T> {
     fn default() -> Self {
-        let empty = HashMap::new;
-        Self { entries: Vec::new(), methods: empty(), services: empty(), packages: empty(), all: None }
+        Self { entries: Vec::new(), index: HashMap::new() }
     }
+}
+
+/// The entries for one method.
+#[derive(Debug)]
+pub struct Matches<'a, T> {
+    /// The first one that matches it.
+    pub exact: Option<&'a T>,
+    /// Those before it that spell the method in another letter case, in order. Servers such as ASP.NET Core ignore case, so
+    /// the call may run the method that they mean.
+    pub other_case: Vec<&'a T>,
 }
 
 impl<T> Rules<T> {
@@ -27,31 +34,58 @@ impl<T> Rules<T> {
         let at = self.entries.len();
         self.entries.push(entry);
         for glob in methods.globs().iter().map(ToString::to_string) {
-            match (glob.strip_suffix("/*"), glob.strip_suffix(".*")) {
-                (Some(service), _) => self.services.entry(service.into()).or_insert(at),
-                (_, Some(package)) => self.packages.entry(package.into()).or_insert(at),
-                _ if glob == "*" => self.all.get_or_insert(at),
-                _ => self.methods.entry(glob.as_str().into()).or_insert(at),
-            };
+            let start = glob.trim_end_matches('*');
+            let spellings = self.index.entry(start.to_ascii_lowercase().into()).or_default();
+            if spellings.iter().all(|(known, _)| **known != *start) {
+                spellings.push((start.into(), at));
+            }
         }
     }
 
-    /// The first entry for `path`, a method of a user service such as `shop.Orders/Get`.
-    pub fn find(&self, path: &str) -> Option<&T> {
+    /// The entries for `path`, a method of a user service such as `shop.Orders/Get`.
+    pub fn matches(&self, path: &str) -> Matches<'_, T> {
         if self.entries.is_empty() {
-            return None;
+            return Matches { exact: None, other_case: Vec::new() };
         }
-        let (service, _) = path.split_once('/')?;
-        let packages = service.match_indices('.').filter_map(|(dot, _)| self.packages.get(&service[..dot]));
-        let found = [self.methods.get(path), self.services.get(service), self.all.as_ref()];
-        found.into_iter().flatten().chain(packages).min().map(|at| &self.entries[*at])
+        let lower = path.to_ascii_lowercase();
+        let ends = path.bytes().enumerate().filter(|(_, byte)| b"./".contains(byte)).map(|(at, _)| at + 1);
+        let (mut exact, mut other_case) = (usize::MAX, Vec::new());
+        for end in ends.chain([0, path.len()]) {
+            let spellings = self.index.get(&lower[..end]).map_or(&[][..], Vec::as_slice);
+            // Whoever names both spellings tells them apart.
+            match spellings.iter().find(|(start, _)| **start == path[..end]) {
+                Some((_, at)) => exact = exact.min(*at),
+                None => other_case.extend(spellings.iter().map(|(_, at)| *at)),
+            }
+        }
+        other_case.retain(|at| *at < exact);
+        other_case.sort_unstable();
+        let other_case = other_case.into_iter().map(|at| &self.entries[at]).collect();
+        Matches { exact: self.entries.get(exact), other_case }
+    }
+
+    /// The first entry that matches `path`.
+    pub fn find(&self, path: &str) -> Option<&T> {
+        self.matches(path).exact
+    }
+
+    /// The first entry that matches `path` in any letter case.
+    pub fn find_in_any_case(&self, path: &str) -> Option<&T> {
+        let Matches { exact, other_case } = self.matches(path);
+        other_case.first().copied().or(exact)
     }
 
     /// The first entry that matches all that `glob` does.
     pub fn covering(&self, glob: &MethodGlob) -> Option<&T> {
-        // No service or method is named `*`, so only entries that are at least as wide match it.
-        let glob = glob.to_string();
-        self.find(&if glob.contains('/') { glob } else { glob + "/*" })
+        self.find(&glob.to_string())
+    }
+
+    /// The services and the patterns, such as `shop.*`, that entries name as a whole.
+    pub fn services(&self) -> impl Iterator<Item = String> {
+        self.index.values().flatten().filter_map(|(start, _)| match start.strip_suffix('/') {
+            Some(service) => Some(service.to_owned()),
+            None => start.ends_with('.').then(|| format!("{start}*")),
+        })
     }
 
     /// All entries, in order.

@@ -1,5 +1,5 @@
 use super::*;
-use crate::{Scope, testing::cluster};
+use crate::{Principal, Scope, SpiffeId, TokenHolder, testing::cluster};
 use proptest::prelude::*;
 use rand::{SeedableRng as _, rngs::StdRng};
 
@@ -17,15 +17,15 @@ fn a_certificate_is_believed_only_from_coordinators_listed_nodes_and_its_holder(
         let forwarder: SpiffeId = format!("spiffe://{}/{forwarder}", cluster()).parse().unwrap();
         as_caller(&who.parse().unwrap(), &cluster(), |caller| {
             policy(&["admin", "node"], via)
-                .decide(&Requester { forwarded_by: Some(&forwarder), ..*caller }, "shop.A/B")
+                .verdict(&Requester { forwarded_by: Some(&forwarder), ..*caller }, "shop.A/B")
         })
     };
     assert_eq!(decide(None, "admin", "coordinator/c1"), Verdict::Allowed(7));
-    assert_eq!(decide(None, "admin", "worker/gateway-1"), Verdict::Doubted(7));
+    assert_eq!(decide(None, "admin", "worker/gateway-1"), Verdict::UntrustedForwarder(7));
     assert_eq!(decide(Some("gateway-*"), "admin", "worker/gateway-1"), Verdict::Allowed(7));
-    assert_eq!(decide(Some("gateway-*"), "admin", "coordinator/c1"), Verdict::Doubted(7));
+    assert_eq!(decide(Some("gateway-*"), "admin", "coordinator/c1"), Verdict::UntrustedForwarder(7));
     assert_eq!(decide(None, "node", "worker/worker"), Verdict::Allowed(7));
-    assert_eq!(decide(None, "node", "worker/other"), Verdict::Doubted(7));
+    assert_eq!(decide(None, "node", "worker/other"), Verdict::UntrustedForwarder(7));
 }
 
 #[test]
@@ -33,17 +33,7 @@ fn a_token_passes_neither_for_a_workload_nor_for_a_subject_that_nobody_vouches_f
     let policy = policy(&["workload:orders", "billing"], None);
     let decide = |subject: &str, subject_vouched, path| {
         let principal = &Principal::Token(TokenHolder { subject: subject.parse().unwrap(), jti: "1".into() });
-        policy.decide(
-            &Requester {
-                principal,
-                workload: None,
-                uid: None,
-                forwarded_by: None,
-                in_scope: true,
-                subject_vouched,
-            },
-            path,
-        )
+        policy.verdict(&Requester { subject_vouched, ..Requester::of(principal) }, path)
     };
     assert_eq!(decide("billing", true, "shop.A/B"), Verdict::Allowed(7));
     assert_eq!(decide("billing", false, "shop.A/B"), Verdict::Denied(7));
@@ -56,11 +46,17 @@ proptest! {
     fn the_index_finds_the_first_rule_that_matches(
         globs in prop::collection::vec(r"\*|[ab](\.[ab])?\.\*|[ab](\.[ab]){0,2}/[AB*]", 0..8),
         path in r"[ab](\.[ab]){0,2}/[AB]",
+        flips: [bool; 7],
     ) {
         let scopes: Vec<Scope> = globs.iter().map(|glob| glob.parse().unwrap()).collect();
         let mut rules = Rules::default();
         scopes.iter().enumerate().for_each(|(at, scope)| rules.push(scope, at));
-        prop_assert_eq!(rules.find(&path).copied(), scopes.iter().position(|scope| scope.matches(&path)));
+        let first = scopes.iter().position(|scope| scope.matches(&path));
+        prop_assert_eq!(rules.find(&path).copied(), first);
+        let other = path.chars().zip(flips).map(|(it, flip)| if flip { it.to_ascii_uppercase() } else { it.to_ascii_lowercase() });
+        let other: String = other.collect();
+        prop_assert_eq!(rules.find_in_any_case(&other).copied(), first);
+        prop_assert_eq!(scopes.iter().position(|scope| scope.matches_in_any_case(&other)), first);
     }
 
     #[test]

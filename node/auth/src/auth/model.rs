@@ -1,0 +1,346 @@
+//! Generated policies, callers and ways in, through the real checks of two nodes, against a simple model of docs/policy.md.
+
+use super::*;
+use crate::token::{
+    Signers,
+    tests::{Coordinator, NOW},
+};
+use http::HeaderValue;
+use p2p_config::Config;
+use p2p_core::policy::Requester;
+use proptest::{
+    collection::vec,
+    option,
+    prelude::*,
+    sample::{select, subsequence},
+    test_runner::{RngSeed, TestRunner},
+};
+
+const GLOBS: [&str; 6] =
+    ["*", "shop.*", "shop.Stock/*", "shop.Stock/Get", "shop.Stock/Delete", "bank.Accounts/*"];
+const PATHS: [&str; 5] =
+    ["shop.Stock/Get", "shop.Stock/Delete", "shop.Stock/delete", "shop.stock/Delete", "bank.Accounts/Get"];
+const ALLOWED: [&str; 8] = [
+    "anonymous",
+    "authenticated",
+    "admin",
+    "node",
+    "token",
+    "ci",
+    "workload:orders",
+    "spiffe://c/admin/alice",
+];
+const COORDINATOR: &str = "spiffe://c/coordinator/c1";
+const WORKER: &str = "spiffe://c/worker/w1";
+const ALICE: &str = "spiffe://c/admin/alice";
+const ORDERS: &str = "spiffe://c/workload/orders";
+
+#[derive(Clone, Debug)]
+struct ModelRule {
+    glob: &'static str,
+    allow: Vec<&'static str>,
+    via: Option<&'static str>,
+}
+
+#[derive(Clone, Debug)]
+struct ModelPolicy {
+    audit: bool,
+    deny: bool,
+    /// The node and the uid of the workload `orders`.
+    orders: (&'static str, u32),
+    rules: Vec<ModelRule>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Client {
+    Anonymous,
+    Certificate(&'static str),
+    Token {
+        subject: &'static str,
+        scope: &'static str,
+    },
+    /// Over the local socket.
+    User(u32),
+    /// The entry node is stolen, and claims this caller.
+    Claim(&'static str),
+}
+
+#[derive(Clone, Debug)]
+struct Scenario {
+    policy: Option<ModelPolicy>,
+    entry: &'static str,
+    entry_access: Vec<ModelRule>,
+    /// The `access` of the provider, unless that is the entry node.
+    provider_access: Option<Vec<ModelRule>>,
+    client: Client,
+    /// Whether the entry node makes the call on the client's behalf, as for JSON-RPC.
+    generic: bool,
+    path: &'static str,
+}
+
+fn rules(callers: Vec<&'static str>, via: bool) -> impl Strategy<Value = Vec<ModelRule>> {
+    let via = option::weighted(if via { 0.4 } else { f64::MIN_POSITIVE }, select(&["w1", "c1"][..]));
+    let rule = (select(&GLOBS[..]), subsequence(callers, 1..4), via);
+    vec(rule.prop_map(|(glob, allow, via)| ModelRule { glob, allow, via }), 0..4)
+}
+
+fn scenario() -> impl Strategy<Value = Scenario> {
+    let orders = (select(&["c1", "w1"][..]), select(&[0, 1000][..]));
+    let policy = (any::<bool>(), any::<bool>(), orders, rules(ALLOWED.into(), true));
+    let policy = policy.prop_map(|(audit, deny, orders, rules)| ModelPolicy { audit, deny, orders, rules });
+    let access = || prop_oneof![Just(Vec::new()), rules([&ALLOWED[..], &["uid:1000"]].concat(), false)];
+    let token = (select(&["ci", "other", "workload:orders", "admin"][..]), select(&GLOBS[..]));
+    let client = prop_oneof![
+        1 => Just(Client::Anonymous),
+        2 => select(&[ALICE, "spiffe://c/admin/bob", "spiffe://c/worker/w9"][..]).prop_map(Client::Certificate),
+        2 => token.prop_map(|(subject, scope)| Client::Token { subject, scope }),
+        3 => select(&[0, 1000, 1001][..]).prop_map(Client::User),
+        1 => select(&[ALICE, ORDERS][..]).prop_map(Client::Claim),
+    ];
+    let entry = select(&[COORDINATOR, WORKER][..]);
+    (
+        option::weighted(0.9, policy),
+        entry,
+        access(),
+        option::of(access()),
+        client,
+        any::<bool>(),
+        select(&PATHS[..]),
+    )
+        .prop_map(|(policy, entry, entry_access, provider_access, client, generic, path)| Scenario {
+            provider_access: provider_access.or(matches!(client, Client::Claim(_)).then(Vec::new)),
+            policy,
+            entry,
+            entry_access,
+            client,
+            generic,
+            path,
+        })
+}
+
+fn matches(glob: &str, path: &str) -> bool {
+    glob.strip_suffix('*').map_or(glob == path, |start| path.starts_with(start))
+}
+
+/// A caller in the model: its name for services, the words that include it, and the node that claims its certificate.
+#[derive(Clone, Debug, Default)]
+struct Person {
+    name: &'static str,
+    words: Vec<&'static str>,
+    claimed_by: Option<&'static str>,
+}
+
+impl Person {
+    fn named(name: &'static str) -> Self {
+        let kind = match name.split('/').nth(3) {
+            Some("admin") => "admin",
+            Some("workload") => "workload:orders",
+            _ => "node",
+        };
+        Self { name, words: vec!["authenticated", kind, name], claimed_by: None }
+    }
+
+    fn is_in(&self, rule: &ModelRule) -> bool {
+        rule.allow.iter().any(|word| *word == "anonymous" || self.words.contains(word))
+    }
+
+    fn is_trusted_by(&self, rule: &ModelRule) -> bool {
+        self.claimed_by.is_none_or(|node| node == self.name || node.ends_with(rule.via.unwrap_or("c1")))
+    }
+}
+
+impl Scenario {
+    /// The first rule that matches, and those before it that match in another letter case.
+    fn deciding<'a>(&self, rules: &'a [ModelRule]) -> (Option<&'a ModelRule>, Vec<&'a ModelRule>) {
+        let exact = rules.iter().position(|rule| matches(rule.glob, self.path));
+        let before = rules[..exact.unwrap_or(rules.len())].iter();
+        let similar = before.filter(|rule| matches(&rule.glob.to_lowercase(), &self.path.to_lowercase()));
+        (exact.map(|at| &rules[at]), similar.collect())
+    }
+
+    /// Whether the policy allows the call; `None` if it leaves that to the node.
+    fn ruling(&self, policy: &ModelPolicy, person: &Person) -> Option<bool> {
+        let passes = |rule: &ModelRule| {
+            person.is_in(rule) && (person.is_trusted_by(rule) || rule.allow.contains(&"anonymous"))
+        };
+        let (exact, similar) = self.deciding(&policy.rules);
+        if similar.into_iter().all(passes) {
+            exact.map(passes).or(policy.deny.then_some(false))
+        } else {
+            Some(false)
+        }
+    }
+
+    /// The caller after one node, if that admits it. Without a policy it would be `plain`.
+    fn at_node(&self, access: &[ModelRule], mut person: Person, plain: Person) -> Option<Person> {
+        let mut ruling = None;
+        if let Some(policy) = &self.policy {
+            let open = self.deciding(&policy.rules).0.filter(|rule| rule.allow.contains(&"anonymous"));
+            if !policy.audit && open.is_some_and(|rule| !person.is_trusted_by(rule)) {
+                person = Person::default();
+            }
+            ruling = self.ruling(policy, &person);
+            if policy.audit && ruling == Some(false) {
+                (person, ruling) = (plain, None);
+            }
+        }
+        let (own, similar) = self.deciding(access);
+        let admitted =
+            own.map_or(ruling.is_some() || person.words.contains(&"authenticated"), |it| person.is_in(it));
+        (ruling != Some(false) && admitted && similar.iter().all(|rule| person.is_in(rule))).then_some(person)
+    }
+
+    /// The caller that the service sees, if the call reaches it.
+    fn expected(&self) -> Option<&'static str> {
+        let is_home = |uid| {
+            self.policy
+                .as_ref()
+                .is_some_and(|it| self.entry.ends_with(it.orders.0) && uid == Some(it.orders.1))
+        };
+        let mut plain = match self.client {
+            Client::Anonymous | Client::User(1000..) => Person::default(),
+            Client::User(_) if self.entry == COORDINATOR => Person::named("spiffe://c/admin/uid-0"),
+            Client::User(_) => Person::named(self.entry),
+            Client::Certificate(name) | Client::Claim(name) => Person::named(name),
+            Client::Token { subject, scope } => {
+                let words = ["authenticated", "token", if subject == "ci" { "ci" } else { "token" }];
+                Person {
+                    name: subject,
+                    words: words.into_iter().filter(|_| matches(scope, self.path)).collect(),
+                    claimed_by: None,
+                }
+            }
+        };
+        let mut person = match self.client {
+            Client::User(uid) if is_home(Some(uid)) => Person::named(ORDERS),
+            Client::Claim(ORDERS) if !is_home(self.policy.as_ref().map(|it| it.orders.1)) => return None,
+            Client::Anonymous
+            | Client::Certificate(_)
+            | Client::Token { .. }
+            | Client::User(_)
+            | Client::Claim(_) => plain.clone(),
+        };
+        if matches!(self.client, Client::User(1000)) {
+            person.words.push("uid:1000");
+            plain.words.push("uid:1000");
+        }
+        if !matches!(self.client, Client::Claim(_)) {
+            person = self.at_node(&self.entry_access, person, plain)?;
+        }
+        let Some(access) = &self.provider_access else { return Some(person.name) };
+        person.words.retain(|word| *word != "uid:1000");
+        person.claimed_by =
+            (person.name.starts_with("spiffe:") && person.name != ORDERS).then_some(self.entry);
+        let plain =
+            if person.name == ORDERS { Person { name: ORDERS, ..Person::default() } } else { person.clone() };
+        self.at_node(access, person, plain).map(|person| person.name)
+    }
+
+    fn node(&self, id: &str, access: &[ModelRule], verifier: &Arc<Verifier>) -> Auth {
+        let list = |rules: &[ModelRule]| {
+            let rule = |it: &ModelRule| {
+                let via = it.via.map(|via| format!(", via: [{via}]")).unwrap_or_default();
+                format!("{{methods: [{:?}], allow: {:?}{via}}}", it.glob, it.allow)
+            };
+            format!("access: [{}]", rules.iter().map(rule).collect::<Vec<_>>().join(", "))
+        };
+        let metrics = Metrics::default();
+        let auth = Auth::new(verifier.clone(), Revocations::new(&metrics), &metrics);
+        auth.reconfigure(
+            Config::from_yaml(&format!("node_id: a\n{}", list(access)), "test").expect("valid").access,
+            vec![],
+        );
+        if let Some(ModelPolicy { audit, deny, orders: (node, uid), rules }) = &self.policy {
+            let (mode, default) =
+                (if *audit { "audit" } else { "enforce" }, if *deny { "deny" } else { "allow" });
+            let text = format!(
+                "mode: {mode}\ndefault: {default}\nworkloads: {{orders: {{nodes: [{node}], user: {uid}}}}}\n"
+            );
+            let policy = Arc::new(p2p_config::policy::parse(&(text + &list(rules))).expect("valid").policy);
+            auth.set_cluster_policy(PolicyState::Active { policy, node: id.parse().expect("an id") });
+        }
+        auth
+    }
+
+    /// The caller that the service sees, and whether the decisions that `rpc explain` asks for allow the call.
+    fn actual(&self, coordinator: &Coordinator, verifier: &Arc<Verifier>) -> (Option<String>, bool) {
+        let connect = |id: Option<&str>| {
+            let principal =
+                id.map_or(Principal::Anonymous, |id| Principal::Certificate(id.parse().expect("an id")));
+            Connection::new([127, 0, 0, 1].into(), principal)
+        };
+        let enter = |auth: &Auth, connection: Connection, headers: &mut HeaderMap, generic: bool| {
+            let method = Some(self.path).filter(|_| !generic);
+            let caller =
+                Arc::new(auth.authenticate_at(NOW, method, &Arc::new(connection), headers).expect("known"));
+            if generic { auth.on_behalf_of(&caller, Access::Authenticated, self.path) } else { caller }
+        };
+        let admits = |auth: &Auth, caller: &Caller| {
+            auth.authorize(caller, Access::Authenticated, self.path, "").is_ok()
+        };
+        let (mut headers, here) = (HeaderMap::new(), HeaderValue::from_static("entry"));
+        let connection = match self.client {
+            Client::Anonymous | Client::Claim(_) => connect(None),
+            Client::Certificate(id) => connect(Some(id)),
+            Client::Token { subject, scope } => {
+                headers.insert(
+                    AUTHORIZATION,
+                    format!("Bearer {}", coordinator.marked_token(subject, scope)).parse().expect("a value"),
+                );
+                connect(None)
+            }
+            Client::User(uid) => {
+                let operator = if self.entry == COORDINATOR { "spiffe://c/admin/uid-0" } else { self.entry };
+                connect((uid == 0).then_some(operator)).of_user(LocalUser { uid, operator: uid == 0 })
+            }
+        };
+        let entry = self.node(self.entry, &self.entry_access, verifier);
+        let provider =
+            self.provider_access.as_ref().map(|access| self.node("spiffe://c/worker/p", access, verifier));
+        let mut caller = enter(&entry, connection, &mut headers, self.generic);
+        let entry_id = self.entry.parse().expect("an id");
+        let explained = {
+            let requester = caller.requester(self.path);
+            let decision = entry.decide(&requester, self.path).expect("open");
+            let forwarded: Requester<'_> = requester.presented(decision.identity).forwarded(&entry_id);
+            decision.allowed
+                && provider.as_ref().is_none_or(|it| it.decide(&forwarded, self.path).expect("open").allowed)
+        };
+        let mut admitted = admits(&entry, &caller);
+        if let Some(provider) = &provider {
+            caller.pass_on(&mut headers, &here);
+            if let Client::Claim(name) = self.client {
+                headers.insert(PRINCIPAL, HeaderValue::from_static(name));
+                admitted = true;
+            }
+            caller = enter(provider, connect(Some(self.entry)), &mut headers, false);
+            admitted &= admits(provider, &caller);
+        }
+        let seen = String::from_utf8_lossy(caller.header().unwrap_or_default()).into_owned();
+        (admitted.then_some(seen), explained)
+    }
+}
+
+#[test]
+fn calls_are_decided_as_the_manual_says_and_as_explain_says() {
+    let coordinator = Coordinator::new("c", "c1");
+    let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(|_| None), &Metrics::default()));
+    assert!(verifier.signers().restore(std::slice::from_ref(&coordinator.chain), &coordinator.trust, NOW));
+    let config = ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() };
+    let config = ProptestConfig { cases: config.cases.max(2000), failure_persistence: None, ..config };
+    let result = TestRunner::new(config).run(&scenario(), |scenario| {
+        let (seen, explained) = scenario.actual(&coordinator, &verifier);
+        prop_assert_eq!(seen.as_deref(), scenario.expected());
+        if !matches!(scenario.client, Client::Claim(_)) {
+            prop_assert_eq!(explained, seen.is_some());
+        }
+        if let Some(policy) = scenario.policy.clone().filter(|it| it.audit && seen.is_some()) {
+            let admits =
+                |policy| Scenario { policy, ..scenario.clone() }.actual(&coordinator, &verifier).0.is_some();
+            let enforced = Some(ModelPolicy { audit: false, ..policy });
+            prop_assert!(admits(None) || admits(enforced), "auditing has opened something");
+        }
+        Ok(())
+    });
+    result.unwrap();
+}

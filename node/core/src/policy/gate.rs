@@ -1,0 +1,320 @@
+//! The decision about a call of a user service. Real calls, `rpc explain` and the tests of a policy all ask [`Gate::decide`].
+
+use super::{Allow, Policy, Rule, Rules};
+use crate::{ClusterId, NodeId, Principal, Role, SpiffeId, TokenHolder};
+use std::fmt;
+
+/// A caller, as far as rules are concerned.
+#[derive(Clone, Copy, Debug)]
+pub struct Requester<'a> {
+    /// Who it is apart from its workload.
+    pub principal: &'a Principal,
+    /// Its workload, which replaces the principal. The gate checks the claim.
+    pub workload: Option<&'a str>,
+    /// The local user.
+    pub uid: Option<u32>,
+    /// That user's name.
+    pub user_name: Option<&'a str>,
+    /// The node that forwarded the call.
+    pub forwarded_by: Option<&'a SpiffeId>,
+    /// Whether the scope of its token includes the method.
+    pub in_scope: bool,
+    /// Whether an admin chose the subject of its token, or allowed the token that issued it to choose it.
+    pub subject_vouched: bool,
+}
+
+impl<'a> Requester<'a> {
+    /// `principal` over its own connection, with the method in scope.
+    pub fn of(principal: &'a Principal) -> Self {
+        Self {
+            principal,
+            workload: None,
+            uid: None,
+            user_name: None,
+            forwarded_by: None,
+            in_scope: true,
+            subject_vouched: true,
+        }
+    }
+
+    /// Whether `who` includes it, by the rules of a node's own `access`.
+    pub fn is(&self, who: &Allow) -> bool {
+        match self.workload {
+            Some(name) if *who == Allow::Authenticated || who.workload() == Some(name) => true,
+            Some(_) => who.admits(&Principal::Anonymous, false, self.uid),
+            None => who.admits(self.principal, self.in_scope, self.uid),
+        }
+    }
+
+    /// The same in a policy, which ignores a subject that nobody vouches for.
+    fn is_strictly(&self, who: &Allow) -> bool {
+        let is_subject = matches!(who, Allow::Subject(_)) && who.workload().is_none();
+        (self.subject_vouched || !is_subject) && self.is(who)
+    }
+
+    /// Whether it has neither credentials nor a local user.
+    pub fn is_anonymous(&self) -> bool {
+        *self.principal == Principal::Anonymous && self.workload.is_none() && self.uid.is_none()
+    }
+
+    /// The caller that services and other nodes are shown.
+    pub fn presented(self, identity: Identity) -> Self {
+        match identity {
+            Identity::Own => self,
+            Identity::WithoutWorkload => Self { workload: None, ..self },
+            Identity::Anonymous => Self { principal: &Principal::Anonymous, ..self },
+        }
+    }
+
+    /// What a provider learns of it from the entry node.
+    pub fn forwarded(self, entry: &'a SpiffeId) -> Self {
+        let principal = if self.workload.is_some() { &Principal::Anonymous } else { self.principal };
+        Self { principal, uid: None, user_name: None, forwarded_by: Some(entry), ..self }
+    }
+}
+
+/// With its kind, so that none passes for another.
+impl fmt::Display for Requester<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.workload, self.principal, self.uid) {
+            (Some(name), ..) => write!(f, "workload:{name}"),
+            (None, Principal::Token(holder), _) => write!(f, "the token of {:?}", holder.subject.as_str()),
+            (None, Principal::Certificate(id), None) => write!(f, "the certificate {id}"),
+            (None, Principal::Certificate(id), Some(uid)) => write!(f, "Unix user {uid} ({id})"),
+            (None, Principal::Anonymous, Some(uid)) => write!(f, "Unix user {uid}"),
+            (None, Principal::Anonymous, None) => f.write_str("an anonymous caller"),
+        }
+    }
+}
+
+/// Runs `ask` with a typical caller among `who`, who presents credentials at the provider and has the method in scope.
+pub fn as_caller<T>(who: &Allow, cluster: &ClusterId, ask: impl FnOnce(&Requester<'_>) -> T) -> T {
+    let principal = who.example(cluster);
+    let uid = if let Allow::User(uid) = who { Some(*uid) } else { None };
+    ask(&Requester { workload: who.workload(), uid, ..Requester::of(&principal) })
+}
+
+impl Allow {
+    /// The principal of a typical caller among these.
+    #[doc(hidden)]
+    pub fn example(&self, cluster: &ClusterId) -> Principal {
+        let certificate = |cluster: &ClusterId, role: Role, name: Option<&NodeId>| {
+            let name = name.cloned().unwrap_or_else(|| role.as_str().parse().expect("a valid name"));
+            Principal::Certificate(SpiffeId::new(cluster.clone(), role, name))
+        };
+        let token = |subject| Principal::Token(TokenHolder { subject, jti: "".into() });
+        match self {
+            Self::Anonymous | Self::User(_) => Principal::Anonymous,
+            Self::Subject(_) if self.workload().is_some() => Principal::Anonymous,
+            Self::Admin => certificate(cluster, Role::Admin, None),
+            Self::Node => certificate(cluster, Role::Worker, None),
+            Self::Certificate(glob) => certificate(&glob.cluster, glob.role, glob.name.as_ref()),
+            Self::Authenticated | Self::Token => token("token".parse().expect("a valid subject")),
+            Self::Subject(subject) => token(subject.clone()),
+        }
+    }
+}
+
+/// What a policy says about a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// No rule matches, and the default is to allow.
+    Unruled,
+    /// The rule in this line lists the caller.
+    Allowed(u64),
+    /// The rule in this line does not.
+    Denied(u64),
+    /// It does, but does not trust the node that forwarded the call.
+    UntrustedForwarder(u64),
+    /// No rule matches, and the default is to deny.
+    DeniedByDefault,
+    /// The caller's workload does not run where the call entered.
+    NotPlaced,
+}
+
+impl Verdict {
+    fn denies(self) -> bool {
+        !matches!(self, Self::Unruled | Self::Allowed(_))
+    }
+}
+
+/// The identity with which a call goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Identity {
+    /// The caller's.
+    Own,
+    /// That which its user has without a policy: this one only audits, and would deny the workload.
+    WithoutWorkload,
+    /// None: anybody is admitted, but the service must not see a certificate that an untrusted node claims.
+    Anonymous,
+}
+
+impl Rule {
+    /// Every node is trusted about itself.
+    fn trusts_forwarder(&self, requester: &Requester<'_>) -> bool {
+        let (Principal::Certificate(claimed), Some(node)) = (requester.principal, requester.forwarded_by)
+        else {
+            return true;
+        };
+        let listed = |via: &Vec<_>| super::any_matches(via, &node.name);
+        claimed == node || self.via.as_ref().map_or(node.role == Role::Coordinator, listed)
+    }
+
+    fn verdict(&self, requester: &Requester<'_>) -> Verdict {
+        if !self.allow.iter().any(|who| requester.is_strictly(who)) {
+            Verdict::Denied(self.line)
+        } else if self.trusts_forwarder(requester) || self.allow.contains(&Allow::Anonymous) {
+            Verdict::Allowed(self.line)
+        } else {
+            Verdict::UntrustedForwarder(self.line)
+        }
+    }
+}
+
+impl Policy {
+    /// What the rules say, whatever the mode.
+    pub fn verdict(&self, requester: &Requester<'_>, path: &str) -> Verdict {
+        let matches = self.access.matches(path);
+        let denial = matches.other_case.iter().map(|rule| rule.verdict(requester)).find(|it| it.denies());
+        let default = if self.default_deny { Verdict::DeniedByDefault } else { Verdict::Unruled };
+        denial.unwrap_or_else(|| matches.exact.map_or(default, |rule| rule.verdict(requester)))
+    }
+
+    /// The identity with which a call of `path` goes on.
+    pub fn identity(&self, requester: &Requester<'_>, path: &str) -> Identity {
+        let is_local_workload = requester.workload.is_some() && requester.forwarded_by.is_none();
+        let is_claim =
+            requester.forwarded_by.is_some() && matches!(requester.principal, Principal::Certificate(_));
+        let is_open =
+            |rule: &Rule| rule.allow.contains(&Allow::Anonymous) && !rule.trusts_forwarder(requester);
+        match self.audit {
+            true if is_local_workload && self.verdict(requester, path).denies() => Identity::WithoutWorkload,
+            false if is_claim && self.access.find(path).is_some_and(is_open) => Identity::Anonymous,
+            true | false => Identity::Own,
+        }
+    }
+
+    fn places(&self, name: &str, requester: &Requester<'_>, node: &NodeId) -> bool {
+        let entry = requester.forwarded_by.map_or(node, |entry| &entry.name);
+        self.workloads.get(name).is_some_and(|workload| {
+            workload.runs_on(entry)
+                && requester.uid.is_none_or(|uid| workload.runs_as(uid, requester.user_name))
+        })
+    }
+}
+
+/// The rules in force at one node.
+#[derive(Clone, Copy, Debug)]
+pub struct Gate<'a> {
+    /// The cluster's policy, and the node.
+    pub policy: Option<(&'a Policy, &'a NodeId)>,
+    /// The node's own `access`, with each rule's number as its line. It can only narrow what a policy allows.
+    pub access: &'a Rules<Rule>,
+}
+
+/// What a node's own `access` says about a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OwnRule {
+    None,
+    Lists(u64),
+    Refuses(u64),
+}
+
+/// Whether a call may go on.
+#[derive(Clone, Copy, Debug)]
+pub struct Decision {
+    /// The result.
+    pub allowed: bool,
+    /// Whether the policy would deny the call, but only audits.
+    pub audited: bool,
+    /// The identity with which it goes on.
+    pub identity: Identity,
+    verdict: Verdict,
+    own: OwnRule,
+}
+
+impl Gate<'_> {
+    /// Decides about a call of `path`, a method of a user service.
+    pub fn decide(&self, requester: &Requester<'_>, path: &str) -> Decision {
+        let is_placed = |name| self.policy.is_some_and(|(policy, node)| policy.places(name, requester, node));
+        let (verdict, identity) = match self.policy {
+            _ if !requester.workload.is_none_or(is_placed) => (Verdict::NotPlaced, Identity::Own),
+            None => (Verdict::Unruled, Identity::Own),
+            Some((policy, _)) => match policy.identity(requester, path) {
+                Identity::Anonymous => {
+                    (policy.verdict(&requester.presented(Identity::Anonymous), path), Identity::Anonymous)
+                }
+                identity @ (Identity::Own | Identity::WithoutWorkload) => {
+                    (policy.verdict(requester, path), identity)
+                }
+            },
+        };
+        // A false claim of a workload is refused in any mode, or the service would see it.
+        let audited =
+            verdict.denies() && verdict != Verdict::NotPlaced && self.policy.is_some_and(|(it, _)| it.audit);
+        // An audited call is treated as without a policy, where there are no workloads.
+        let requester = requester.presented(if audited { Identity::WithoutWorkload } else { identity });
+        let own = self.own_rule(&requester, path);
+        let allowed = match (own, verdict) {
+            _ if verdict.denies() && !audited => false,
+            (OwnRule::Refuses(_), _) => false,
+            (OwnRule::Lists(_), _) | (OwnRule::None, Verdict::Allowed(_)) => true,
+            (OwnRule::None, _) => requester.is(&Allow::Authenticated),
+        };
+        Decision { allowed, audited, identity, verdict, own }
+    }
+
+    fn own_rule(&self, requester: &Requester<'_>, path: &str) -> OwnRule {
+        let matches = self.access.matches(path);
+        let mut rules = matches.other_case.iter().chain(&matches.exact);
+        match rules.find(|rule| !rule.allow.iter().any(|who| requester.is(who))) {
+            Some(rule) => OwnRule::Refuses(rule.line),
+            None => matches.exact.map_or(OwnRule::None, |rule| OwnRule::Lists(rule.line)),
+        }
+    }
+}
+
+impl Decision {
+    /// The deciding rule, in words.
+    pub fn reason(&self, requester: &Requester<'_>) -> String {
+        let is_token = matches!(requester.principal, Principal::Token(_));
+        if is_token && !requester.in_scope && !self.allowed {
+            return "this token's scope does not include the method".to_owned();
+        }
+        let policy = match self.verdict {
+            Verdict::Unruled => "no policy rule matches".to_owned(),
+            Verdict::Allowed(line) => format!("the rule in line {line} of the policy lists the caller"),
+            Verdict::Denied(line) if is_token && !requester.subject_vouched => format!(
+                "the rule in line {line} of the policy does not list the caller, and ignores the subject of a token issued by \
+                 one without --may-issue"
+            ),
+            Verdict::Denied(line) => {
+                format!("the rule in line {line} of the policy does not list the caller")
+            }
+            Verdict::UntrustedForwarder(line) => format!(
+                "the rule in line {line} of the policy does not trust {} to forward a caller's certificate; call through a \
+                 node in its `via`, by default a coordinator",
+                requester.forwarded_by.map_or("", |node| node.name.as_str())
+            ),
+            Verdict::DeniedByDefault => "no rule of the policy matches, and its default is deny".to_owned(),
+            Verdict::NotPlaced => {
+                "the policy does not place this workload on the node where the call entered".to_owned()
+            }
+        };
+        let audit = if self.audited { ", but the policy only audits" } else { "" };
+        let own = match (self.own, self.verdict) {
+            _ if self.verdict.denies() && !self.audited => String::new(),
+            (OwnRule::Lists(number), _) => format!("; rule {number} of the node's `access` lists the caller"),
+            (OwnRule::Refuses(number), _) => {
+                format!("; rule {number} of the node's `access` does not list the caller")
+            }
+            (OwnRule::None, Verdict::Allowed(_)) => String::new(),
+            (OwnRule::None, _) if self.allowed => ", so any caller with credentials is admitted".to_owned(),
+            (OwnRule::None, _) if self.audited && requester.workload.is_some() => {
+                ", and without a policy its user has no credentials".to_owned()
+            }
+            (OwnRule::None, _) => ", so the caller needs credentials".to_owned(),
+        };
+        format!("{policy}{audit}{own}")
+    }
+}
