@@ -6,9 +6,9 @@ use super::{
     budget::{Budget, Ledger},
 };
 use governor::clock::Clock;
-use p2p_auth::auth::{Caller, policy};
+use p2p_auth::auth::Caller;
 use p2p_config::{Allow, Config, LimitRule};
-use p2p_core::Principal;
+use p2p_core::{Principal, policy::Requester};
 use prometheus_client::{
     metrics::{family::Family, gauge::Gauge},
     registry::Registry,
@@ -24,7 +24,7 @@ pub(super) struct Rule<C: Clock> {
 impl<C: Clock> Rule<C> {
     /// Whether the rule applies to a call of the method `path` by `caller`.
     pub(super) fn means(&self, path: &str, caller: &Caller) -> bool {
-        let method = self.rule.methods.as_ref().is_none_or(|methods| methods.matches(path));
+        let method = self.rule.methods.as_ref().is_none_or(|methods| methods.matches_in_any_case(path));
         let clients = &self.rule.clients;
         method && (clients.is_empty() || clients.iter().any(|who| includes(who, caller)))
     }
@@ -34,10 +34,10 @@ impl<C: Clock> Rule<C> {
 /// apply to others.
 fn includes(who: &Allow, caller: &Caller) -> bool {
     if *who == Allow::Anonymous {
-        return caller.principal == Principal::Anonymous;
+        return caller.principal == Principal::Anonymous && caller.workload().is_none();
     }
     // What a token permits is up to the access policy; here it only identifies the caller.
-    policy::admits(who, &caller.principal, true, caller.user())
+    Requester { in_scope: true, ..caller.requester("") }.is(who)
 }
 
 /// The budgets in force.

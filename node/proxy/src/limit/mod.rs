@@ -85,7 +85,7 @@ impl RateClass {
     /// of the default class.
     fn of_caller(self, caller: &Caller) -> Self {
         match (self, &caller.principal) {
-            (Self::Grpc, Principal::Anonymous) => Self::Default,
+            (Self::Grpc, Principal::Anonymous) if caller.workload().is_none() => Self::Default,
             (Self::Rpc | Self::Health | Self::Metrics | Self::Grpc | Self::Default, _) => self,
         }
     }
@@ -108,7 +108,7 @@ impl RateClass {
 pub enum Client {
     /// The holder of a certificate.
     Principal(SpiffeId),
-    /// The holder of access tokens.
+    /// The holder of access tokens, or a workload.
     Subject(Subject),
     /// A user of this host.
     User(u32),
@@ -121,7 +121,18 @@ impl Client {
     pub fn of(caller: &Caller) -> Self {
         match &caller.principal {
             Principal::Certificate(id) => Self::Principal(id.clone()),
-            Principal::Token(holder) => Self::Subject(holder.subject.clone()),
+            Principal::Token(holder) if !holder.subject.is_reserved() => {
+                Self::Subject(holder.subject.clone())
+            }
+            Principal::Token(holder) => {
+                Self::Subject(caller.name().parse().unwrap_or_else(|_| holder.subject.clone()))
+            }
+            Principal::Anonymous
+                if caller.workload().is_some()
+                    && let Ok(name) = caller.name().parse() =>
+            {
+                Self::Subject(name)
+            }
             Principal::Anonymous => match caller.user() {
                 Some(user) => Self::User(user.uid),
                 None => Self::at(caller.address),

@@ -4,7 +4,7 @@
 //! exclude all others from routing. Nor may a node that takes over while another restarts keep that one out.
 
 use super::Table;
-use p2p_core::{gossip::MemberView, method::StreamingKind};
+use p2p_core::method::StreamingKind;
 use p2p_proto::v1::{ServiceRecord, ServiceState};
 use std::{cmp::Reverse, collections::HashMap};
 
@@ -28,16 +28,16 @@ pub(super) struct Agreed {
     lasting: StreamingKind,
 }
 
-/// The kinds in force, by wire path, for methods on which `providers` disagree.
+/// The kinds in force, by wire path, for methods on which `records` disagree.
 pub(super) fn agreed<'a>(
-    providers: impl Iterator<Item = &'a MemberView>,
+    records: impl Iterator<Item = &'a ServiceRecord>,
     before: &Table,
 ) -> HashMap<Box<str>, Agreed> {
     let mut votes = HashMap::<(&str, &str), (Votes, Votes)>::new();
-    for (name, service) in providers.flat_map(|member| &member.records.services) {
+    for service in records {
         let serves = usize::from(is_serving(service));
         for method in &service.methods {
-            let (serving, all) = votes.entry((name.as_str(), &method.name)).or_default();
+            let (serving, all) = votes.entry((&service.name, &method.name)).or_default();
             let kind = kind(method.streaming) as usize;
             serving[kind] += serves;
             all[kind] += 1;

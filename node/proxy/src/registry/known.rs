@@ -3,7 +3,7 @@
 //! Clients retry UNAVAILABLE, and take UNIMPLEMENTED as final. So a restart must not make a service unknown, and each node keeps
 //! the names on disk until the provider has withdrawn them.
 
-use super::{Registry, precedence::packages};
+use super::{Cause, Registry, precedence::packages};
 use p2p_core::{
     MethodPath, NodeId,
     gossip::{MemberView, View},
@@ -142,6 +142,16 @@ impl Registry {
         let path = path.parse::<MethodPath>().ok().filter(|path| !path.is_reserved())?;
         let (view, remembered) = (self.cluster(), self.remembered.load());
         let providers = self.publishers(&view, path.service());
+        if providers.iter().all(|(node, ..)| self.is_ignored(node, &path))
+            && self
+                .policy
+                .load()
+                .as_ref()
+                .is_some_and(|policy| policy.providers_of(path.service()).is_some() && !policy.audit)
+            && !names(path.service()).all(|name| self.publishers(&view, &name).is_empty())
+        {
+            return Some(self.no_provider(&path));
+        }
         let describes = |record: &ServiceRecord| !record.methods.is_empty();
         // The table may have been replaced since the caller's lookup.
         let has_method =
@@ -172,6 +182,7 @@ impl Registry {
         let named = providers.iter().take(NAMED_MAX).map(|(node, member, record)| {
             let gone = member.filter(|member| !member.may_serve()).map(|member| member.state);
             match (gone, record.state()) {
+                _ if self.is_ignored(node, path) => format!("the policy does not let {node} provide it"),
                 (Some(MemberState::Down), _) => format!("{node} is down"),
                 (Some(_), _) => format!("{node} is down for a stop or restart"),
                 (None, ServiceState::Draining) => format!("it is drained at {node}"),
@@ -184,6 +195,13 @@ impl Registry {
         });
         let reasons = named.collect::<Vec<_>>().join(", ");
         unavailable(path, if reasons.is_empty() { "it was withdrawn" } else { &reasons })
+    }
+
+    fn is_ignored(&self, node: &NodeId, path: &MethodPath) -> bool {
+        matches!(
+            Cause::in_policy(self.policy.load().as_deref(), node, path.service()),
+            Some(Cause::Ignored(_))
+        )
     }
 
     /// The nodes that publish `service`, each with its membership unless it is this one.

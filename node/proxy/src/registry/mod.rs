@@ -5,12 +5,13 @@
 //! as a whole. Routing, health, reflection, `/rpc`, metric labels and rate limits all read it.
 //!
 //! A path is looked up among the methods that providers describe, then by its service and its packages (`undescribed`).
-//! `precedence` says which providers count if names and patterns overlap.
+//! `precedence` says which providers count, by the policy and if names and patterns overlap; `overruled` reports the others.
 
 mod ages;
 mod kinds;
 mod known;
 mod metrics;
+mod overruled;
 mod precedence;
 mod process;
 mod releases;
@@ -25,6 +26,8 @@ pub use crate::endpoint::{Endpoint, Endpoint as Provider, Snapshot};
 #[doc(hidden)]
 pub use known::KnownServices;
 pub use metrics::{Begun, MethodMetrics, Part};
+#[doc(hidden)]
+pub use overruled::{Cause, Overruled};
 pub use p2p_runtime::telemetry::code_word;
 #[doc(hidden)]
 pub use process::Timeouts;
@@ -34,10 +37,10 @@ pub use table::{LocalHandler, Method, Table};
 pub use traffic::CallCounts;
 
 use crate::endpoint::Transport;
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use metrics::RequestMetrics;
 use p2p_config::InstanceName;
-use p2p_core::{MethodPath, NodeId, ServiceName, gossip::View, method::MethodInfo, suggest};
+use p2p_core::{MethodPath, NodeId, ServiceName, gossip::View, method::MethodInfo, policy::Policy, suggest};
 use p2p_proto::v1::{Coverage, ServiceRecord};
 use p2p_runtime::{
     error::{Fault, Reason},
@@ -67,6 +70,8 @@ pub struct Registry {
     /// The members that do not respond to this node.
     unreachable: ArcSwap<BTreeSet<NodeId>>,
     detoured: ArcSwap<BTreeSet<NodeId>>,
+    /// The cluster's policy, for its `providers`.
+    policy: ArcSwapOption<Policy>,
     remembered: ArcSwap<known::Remembered>,
     updated: watch::Sender<()>,
     local_changed: watch::Sender<()>,
@@ -85,6 +90,7 @@ impl Registry {
             members: ArcSwap::default(),
             unreachable: ArcSwap::default(),
             detoured: ArcSwap::default(),
+            policy: ArcSwapOption::empty(),
             remembered: ArcSwap::default(),
             updated: watch::Sender::new(()),
             local_changed: watch::Sender::new(()),
@@ -253,13 +259,26 @@ impl Registry {
         self.detoured.store(Arc::new(nodes));
     }
 
+    /// Ignores the providers that `policy` does not permit.
+    #[doc(hidden)]
+    pub fn set_policy(&self, policy: Option<Arc<Policy>>) {
+        let view = self.view();
+        let has_providers = |policy: &Arc<Policy>| !policy.providers.entries().is_empty();
+        let policy = policy.filter(has_providers);
+        if policy.is_some() | self.policy.swap(policy).is_some() {
+            self.rebuild(&view);
+        }
+    }
+
     fn view(&self) -> MutexGuard<'_, Arc<View>> {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn rebuild(&self, view: &View) {
         let swap = || {
-            let table = Table::build(&self.node, &self.local(), view, &self.table.load(), &self.metrics);
+            let policy = self.policy.load_full();
+            let cluster = (view, policy.as_deref());
+            let table = Table::build(&self.node, &self.local(), cluster, &self.table.load(), &self.metrics);
             table.set_conditions(view, &self.unreachable.load(), &self.detoured.load());
             table.introduce_siblings(view, &self.local());
             self.table.store(Arc::new(table));

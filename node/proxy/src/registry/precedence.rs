@@ -1,9 +1,10 @@
-//! Which providers count for a service: those that name it exactly, or else those with the longest pattern.
+//! Which providers count for a service: of those that the policy permits, the ones that name it exactly, or else those with the
+//! longest pattern.
 //!
 //! Health plays no part. A provider with a pattern may not implement the service at all, so falling back to it would turn a
 //! restart of the real provider into UNIMPLEMENTED.
 
-use p2p_core::NodeId;
+use p2p_core::{NodeId, policy::Policy};
 use p2p_proto::v1::{Coverage, ServiceRecord};
 use std::collections::HashMap;
 
@@ -20,58 +21,85 @@ pub(super) fn packages(service: &str) -> impl Iterator<Item = &str> {
 /// A record with its owner.
 pub(super) type Published<'a> = (&'a NodeId, &'a ServiceRecord);
 
-fn rank(record: &ServiceRecord) -> usize {
-    specificity(if record.pattern.is_empty() { &record.name } else { &record.pattern })
+/// The name or pattern under which the provider has registered it.
+pub(super) fn registered_as(record: &ServiceRecord) -> &str {
+    if record.pattern.is_empty() { &record.name } else { &record.pattern }
 }
 
-/// The records that count, by name or pattern.
+fn rank(record: &ServiceRecord) -> usize {
+    specificity(registered_as(record))
+}
+
+/// All records, and those that count.
 #[derive(Debug)]
 pub(super) struct Precedence<'a> {
-    records: HashMap<&'a str, Vec<Published<'a>>>,
-    /// The same for patterns alone, by package.
+    /// Those of services, by name.
+    named: HashMap<&'a str, Vec<Published<'a>>>,
+    /// Those of patterns, by package.
     patterns: HashMap<&'a str, Vec<Published<'a>>>,
+    /// The records that count for each name or pattern at which providers change.
+    winners: HashMap<Box<str>, Vec<Published<'a>>>,
 }
 
 impl<'a> Precedence<'a> {
-    pub(super) fn among(published: impl Iterator<Item = Published<'a>>) -> Self {
-        let mut records = HashMap::<_, Vec<Published<'a>>>::new();
+    pub(super) fn among(published: impl Iterator<Item = Published<'a>>, policy: Option<&Policy>) -> Self {
+        let mut all = Self { named: HashMap::new(), patterns: HashMap::new(), winners: HashMap::new() };
         for (node, record) in published {
-            records.entry(record.name.as_str()).or_default().push((node, record));
-        }
-        let patterns = records.iter().filter_map(|(name, all)| Some((name.strip_suffix(".*")?, all.clone())));
-        let patterns: HashMap<_, _> = patterns.collect();
-        records.retain(|name, all| {
-            if !name.ends_with(".*") {
-                let longest = packages(name).find_map(|package| patterns.get(package)?.first());
-                let best = all.iter().chain(longest).map(|(_, record)| rank(record)).max();
-                all.retain(|(_, record)| Some(rank(record)) == best);
+            match record.name.strip_suffix(".*") {
+                Some(package) => all.patterns.entry(package).or_default().push((node, record)),
+                None => all.named.entry(&record.name).or_default().push((node, record)),
             }
-            !all.is_empty()
-        });
-        Self { records, patterns }
+        }
+        let policy = policy.filter(|policy| !policy.audit);
+        let mut winners = HashMap::new();
+        for name in all.named.keys() {
+            let found = all.best(name, policy);
+            if found.iter().any(|(_, record)| record.name == *name) {
+                winners.insert((*name).into(), found);
+            }
+        }
+        // Within a pattern, the policy may permit other providers for a part.
+        let ruled = policy.into_iter().flat_map(|policy| policy.providers.services());
+        let ruled = ruled.filter(|name| packages(name).any(|package| all.patterns.contains_key(package)));
+        for name in all.patterns.keys().map(|package| format!("{package}.*")).chain(ruled) {
+            winners.entry(name.as_str().into()).or_insert_with(|| all.best(&name, policy));
+        }
+        Self { winners, ..all }
     }
 
-    /// Whether a record is not outranked by another.
-    pub(super) fn counts(&self, record: &ServiceRecord) -> bool {
-        let winner = self.records.get(record.name.as_str()).and_then(|all| all.first());
-        record.name.ends_with(".*") || winner.is_some_and(|(_, winner)| rank(winner) == rank(record))
+    /// The records that could serve `name`, a service or pattern.
+    pub(super) fn candidates(&self, name: &str) -> impl Iterator<Item = Published<'a>> {
+        let patterns = packages(name).filter_map(|package| self.patterns.get(package));
+        self.named.get(name).into_iter().chain(patterns).flatten().copied()
     }
 
-    /// Each name with its providers. A service that one provider of a pattern describes is also served by those that have the
-    /// same pattern and no schema.
-    pub(super) fn providers(&self) -> impl Iterator<Item = (&'a str, Vec<Published<'a>>)> {
-        self.records.iter().map(|(name, own)| {
-            let package = own.first().and_then(|(_, record)| record.pattern.strip_suffix(".*"));
-            let package =
-                package.filter(|package| !name.ends_with(".*") && packages(name).any(|it| it == *package));
-            let peers = package.and_then(|package| self.patterns.get(package)).into_iter().flatten();
-            (
-                *name,
-                own.iter()
-                    .chain(peers.filter(|(_, record)| record.coverage() == Coverage::All))
-                    .copied()
-                    .collect(),
-            )
-        })
+    /// A service that one provider of a pattern describes is also served by those that have the same pattern and no schema.
+    fn best(&self, name: &str, policy: Option<&Policy>) -> Vec<Published<'a>> {
+        let is_permitted = |node| policy.is_none_or(|policy| policy.excludes(node, name).is_none());
+        let mut found: Vec<_> = self.candidates(name).filter(|(node, _)| is_permitted(node)).collect();
+        let best = found.iter().map(|(_, record)| rank(record)).max();
+        found.retain(|(_, record)| Some(rank(record)) == best);
+        if found.iter().any(|(_, record)| record.name == name) {
+            found.retain(|(_, record)| record.name == name || record.coverage() == Coverage::All);
+        }
+        found
+    }
+
+    /// The records that count for `name`, a service or pattern.
+    pub(super) fn winners(&self, name: &str) -> &[Published<'a>] {
+        let of_package = |package| self.winners.get(format!("{package}.*").as_str());
+        self.winners.get(name).or_else(|| packages(name).find_map(of_package)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether a record of `node` counts. That of a pattern has no methods, and may count for a part of it.
+    pub(super) fn counts(&self, node: &NodeId, record: &ServiceRecord) -> bool {
+        let is_it = |(owner, winner): &Published<'_>| *owner == node && winner.name == record.name;
+        record.name.ends_with(".*")
+            || self.winners.get(record.name.as_str()).is_some_and(|all| all.iter().any(is_it))
+    }
+
+    /// Each name with its providers.
+    pub(super) fn providers(&self) -> impl Iterator<Item = (&str, &[Published<'a>])> {
+        self.winners.iter().map(|(name, winners)| (&**name, winners.as_slice()))
     }
 }

@@ -4,7 +4,7 @@ use super::{
     Endpoint, Handler, LocalService, MethodMetrics,
     kinds::{Agreed, agreed, is_serving, kind},
     metrics::RequestMetrics,
-    precedence::Precedence,
+    precedence::{Precedence, Published},
     process::{Process, Timeouts},
     undescribed::Undescribed,
 };
@@ -12,9 +12,10 @@ use crate::limit::RateClass;
 use p2p_auth::auth::{Access, access_of};
 use p2p_core::{
     MethodPath, NodeId, ServiceName,
-    balancer::Condition,
+    balancer::{Condition, Workload},
     gossip::{MemberView, View},
     method::{Idempotency, MethodInfo, StreamingKind},
+    policy::Policy,
 };
 use p2p_proto::v1::{MethodInfo as MethodRow, ServiceRecord, ServiceState};
 use std::{
@@ -105,6 +106,14 @@ impl Method {
     #[doc(hidden)]
     pub fn is_described(&self) -> bool {
         self.info.streaming != StreamingKind::Unspecified
+    }
+
+    pub(crate) fn workload(&self) -> Workload {
+        match self.info.streaming {
+            StreamingKind::Unary => Workload::Unary,
+            StreamingKind::Unspecified => Workload::Unknown,
+            StreamingKind::Server | StreamingKind::Client | StreamingKind::Bidi => Workload::Stream,
+        }
     }
 
     /// Whether any provider takes its calls now.
@@ -233,7 +242,7 @@ impl Table {
     pub(super) fn build(
         node: &NodeId,
         local: &BTreeMap<ServiceName, LocalService>,
-        view: &View,
+        (view, policy): (&View, Option<&Policy>),
         before: &Table,
         metrics: &RequestMetrics,
     ) -> Self {
@@ -249,20 +258,18 @@ impl Table {
                 }
             }
         }
-        // The records of evicted nodes are kept for a day, but no longer count.
         let remote = || view.members.iter().filter(|(id, member)| *id != node && !member.evicted);
         let own: Vec<_> =
             local.values().filter(|it| !it.name.is_reserved()).map(LocalService::record).collect();
-        let others =
-            remote().flat_map(|(id, member)| member.records.services.values().map(move |it| (id, &**it)));
-        let precedence = Precedence::among(own.iter().map(|record| (node, record)).chain(others));
+        let precedence = Precedence::among(published(node, &own, view), policy);
         let outranked: HashSet<&str> =
-            own.iter().filter(|it| !precedence.counts(it)).map(|it| &*it.name).collect();
+            own.iter().filter(|it| !precedence.counts(node, it)).map(|it| &*it.name).collect();
         let counting: Vec<_> =
             local.values().filter(|service| !outranked.contains(service.name.as_str())).collect();
         table.add_local(&counting, before, metrics);
-        let present = remote().filter(|(id, _)| table.nodes.contains_key(*id));
-        let kinds = agreed(present.map(|(_, member)| &**member), before);
+        let present = published(node, &[], view)
+            .filter(|(id, it)| table.nodes.contains_key(*id) && precedence.counts(id, it));
+        let kinds = agreed(present.map(|(_, record)| record), before);
         let basis = Basis { before, kinds, metrics };
         for (id, member) in remote() {
             if let Some(address) = table.nodes.get(id).map(|provider| provider.address) {
@@ -270,7 +277,7 @@ impl Table {
                     id,
                     Some(address),
                     member,
-                    |it| precedence.counts(it) && is_serving(it),
+                    |it| precedence.counts(id, it) && is_serving(it),
                     &basis,
                 );
             }
@@ -284,7 +291,7 @@ impl Table {
                 id,
                 None,
                 member,
-                |it| precedence.counts(it) && (gone || !is_serving(it)),
+                |it| precedence.counts(id, it) && (gone || !is_serving(it)),
                 &basis,
             );
         }
@@ -466,6 +473,17 @@ impl Table {
             );
         }
     }
+}
+
+/// The `own` records of `node`, and those of the others. The records of evicted nodes are kept for a day, but no longer count.
+pub(super) fn published<'a>(
+    node: &'a NodeId,
+    own: &'a [ServiceRecord],
+    view: &'a View,
+) -> impl Iterator<Item = Published<'a>> {
+    let others = view.members.iter().filter(move |(id, member)| *id != node && !member.evicted);
+    let others = others.flat_map(|(id, member)| member.records.services.values().map(move |it| (id, &**it)));
+    own.iter().map(move |record| (node, record)).chain(others)
 }
 
 /// A method of a service of this node, which `providers` also have.

@@ -514,3 +514,54 @@ fn the_longest_timeout_of_all_providers_counts_and_none_is_longest() {
     registry.update(Arc::new(members.into_iter().collect()));
     assert_eq!(registry.find("/shop.A/B").expect("routed").timeouts, Timeouts::from_millis(Some(9), Some(0)));
 }
+
+/// What a node registers, and the services that it describes under a pattern.
+type Registration = (&'static str, bool);
+
+const NAMES: [&str; 5] = ["a.*", "a.b.*", "a.b.C", "a.D", "e.F"];
+
+fn registrant(node: &str, (name, has_schema): Registration) -> (NodeId, MemberView) {
+    let (id, mut view) = member(node, 1);
+    let described = view.records.services.values().next().expect("a service").as_ref().clone();
+    let is_pattern = name.ends_with(".*");
+    let record = |service: &str, with_methods: bool| ServiceRecord {
+        name: service.to_owned(),
+        pattern: if is_pattern { name.to_owned() } else { String::new() },
+        methods: if with_methods { described.methods.clone() } else { Vec::new() },
+        coverage: if has_schema { Coverage::Unlisted } else { Coverage::All }.into(),
+        ..described.clone()
+    };
+    let mut records = vec![record(name, has_schema && !is_pattern)];
+    records.extend((is_pattern && has_schema).then(|| record("a.b.C", true)));
+    let named =
+        records.into_iter().map(|it| (ServiceName::or_pattern(&it.name).expect("a name"), Arc::new(it)));
+    Arc::make_mut(&mut view.records).services = named.collect();
+    (id, view)
+}
+
+proptest::proptest! {
+    /// The model: a service is routed as in a cluster without the nodes that may not provide it.
+    #[test]
+    fn a_provider_that_the_policy_excludes_is_as_good_as_absent(
+        registrations in proptest::collection::vec((proptest::sample::select(&NAMES[..]), proptest::bool::ANY), 1..5),
+        entries in proptest::collection::vec((proptest::sample::select([&NAMES[..], &["*"]].concat()), 0..16_usize), 0..4),
+    ) {
+        let permits = |mask: usize| (0..4).filter(move |at| mask >> at & 1 == 1).map(|at| format!("w{at}"));
+        let entry = |(name, mask): &(&str, usize)| format!("{{services: ['{name}'], nodes: {:?}}}", Vec::from_iter(permits(*mask)));
+        let document = format!("providers: [{}]", Vec::from_iter(entries.iter().map(entry)).join(", "));
+        let providers = |mask: usize, document: &str, service: &str| {
+            let members = registrations.iter().enumerate().filter(|(at, _)| mask >> at & 1 == 1);
+            let registry = Registry::new("c1".parse().unwrap(), &Metrics::default());
+            registry.update(Arc::new(members.map(|(at, it)| registrant(&format!("w{at}"), *it)).collect()));
+            registry.set_policy(Some(Arc::new(p2p_config::policy::parse(document).unwrap().policy)));
+            let method = registry.find(&format!("/{service}/Get"));
+            Vec::from_iter(method.iter().flat_map(|it| it.providers.iter().map(|it| it.node.to_string())))
+        };
+        for service in ["a.b.C", "a.b.Other", "a.D", "a.Other", "e.F"] {
+            let matches = |name: &str| name.strip_suffix('*').map_or(name == service, |start| service.starts_with(start));
+            let mask = entries.iter().find(|(name, _)| matches(name)).map_or(15, |(_, mask)| *mask);
+            assert_eq!(providers(15, &document, service), providers(mask, "", service), "{service}");
+            assert_eq!(providers(15, &format!("mode: audit\n{document}"), service), providers(15, "", service));
+        }
+    }
+}

@@ -25,17 +25,17 @@ const UNLISTED: &str = "unlisted";
 /// The templates of methods that no provider describes.
 #[derive(Debug, Default)]
 pub(super) struct Undescribed {
-    /// `None` if the providers accept only the methods that they list.
+    /// `None` if the providers accept only the methods that they list, or the policy permits none.
     services: HashMap<Box<str>, Option<Method>>,
-    packages: HashMap<Box<str>, Method>,
+    packages: HashMap<Box<str>, Option<Method>>,
 }
 
 impl Undescribed {
     pub(super) fn of(&self, service: &str) -> Option<&Method> {
-        match self.services.get(service) {
-            Some(template) => template.as_ref(),
-            None => packages(service).find_map(|package| self.packages.get(package)),
-        }
+        self.services
+            .get(service)
+            .or_else(|| packages(service).find_map(|it| self.packages.get(it)))?
+            .as_ref()
     }
 
     pub(super) fn method(&self, path: &str) -> Option<Arc<Method>> {
@@ -89,7 +89,7 @@ impl Table {
         metrics: &RequestMetrics,
     ) {
         let by_name: HashMap<_, _> =
-            precedence.providers().map(|(name, all)| (name, self.providers(&all, here))).collect();
+            precedence.providers().map(|(name, all)| (name, self.providers(all, here))).collect();
         for method in self.methods.values_mut().filter_map(Arc::get_mut) {
             if let Some(providers) = by_name.get(method.info.path.service()) {
                 providers.add_to(method, &self.near);
@@ -110,7 +110,7 @@ impl Table {
                 template
             });
             match package {
-                Some(package) => self.undescribed.packages.extend(template.map(|it| (package.into(), it))),
+                Some(package) => drop(self.undescribed.packages.insert(package.into(), template)),
                 None => drop(self.undescribed.services.insert((*name).into(), template)),
             }
         }

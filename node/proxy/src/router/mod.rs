@@ -7,7 +7,7 @@
 //! | file | what it holds |
 //! |---|---|
 //! | `mod` `endpoints` | the endpoints that may serve a call; their order for the balancer |
-//! | `steer` | those among them that a route of the policy selects |
+//! | `steer` `explain` | those among them that a route of the policy selects; why |
 //! | `retry` | the retry loop, which asks the balancer for each attempt's endpoint |
 //! | `resend` | the request, kept for further attempts |
 //! | `transport` `outcome` | one attempt at one endpoint; how it ended |
@@ -39,6 +39,7 @@ mod buffer;
 mod deadline;
 mod descriptors;
 mod endpoints;
+mod explain;
 mod forwarded;
 mod generic;
 #[doc(hidden)]

@@ -52,24 +52,16 @@ pub(super) struct Call<'a> {
 }
 
 impl Call<'_> {
-    pub(super) fn workload(&self) -> Workload {
-        match self.method.info.streaming {
-            StreamingKind::Unary => Workload::Unary,
-            StreamingKind::Unspecified => Workload::Unknown,
-            StreamingKind::Server | StreamingKind::Client | StreamingKind::Bidi => Workload::Stream,
-        }
-    }
-
     fn first(&self, attempts: &mut Attempts) -> Option<usize> {
         let too_high = |cost| {
-            self.deadline.filter(|_| self.workload() != Workload::Stream).is_some_and(|deadline| {
+            self.deadline.filter(|_| self.method.workload() != Workload::Stream).is_some_and(|deadline| {
                 self.method
                     .metrics
                     .baseline()
                     .is_too_high(cost, || deadline.saturating_duration_since(Instant::now()))
             })
         };
-        let look = self.endpoints.first_candidates(self.workload());
+        let look = self.endpoints.first_candidates(self.method.workload());
         attempts.first_weighted(look, |index| self.endpoints.weight(index), too_high, &mut rand::rng())
     }
 
@@ -170,7 +162,7 @@ impl Call<'_> {
         if late || (reason.is_possibly_processed() && !self.is_entry()) {
             return None;
         }
-        let look = self.endpoints.next_candidates(self.workload(), attempts.tried());
+        let look = self.endpoints.next_candidates(self.method.workload(), attempts.tried());
         let next = attempts.retry(failed, reason, look, &mut rand::rng())?;
         if reason.is_possibly_processed() && !router.budget().take(router.now()) {
             router.metrics.denied.inc();
@@ -215,7 +207,7 @@ impl Call<'_> {
             may_be_busy |= is_process && progress == Progress::Stalled;
             pending.push((endpoint, progress));
         }
-        let look = self.endpoints.next_candidates(self.workload(), attempts.tried());
+        let look = self.endpoints.next_candidates(self.method.workload(), attempts.tried());
         let mut hedged = attempts.clone();
         let next = hedged.hedge(&pending, reason, look, &mut rand::rng())?;
         if may_be_busy && !self.router.budget().take(self.router.now()) {

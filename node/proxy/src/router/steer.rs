@@ -1,4 +1,4 @@
-//! Applies a route of the cluster's policy to the endpoints of a call, and explains the result.
+//! Applies a route of the cluster's policy to the endpoints of a call.
 //!
 //! The entry node chooses among the instances of all nodes, and the provider among its own by the same function.
 
@@ -10,11 +10,10 @@ use crate::registry::{Endpoint, LocalServices, Method};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use p2p_core::{
     NodeId,
-    balancer::Condition,
     gossip::View,
-    policy::{Instance, Labels, Route},
+    policy::{Instance, Labels, Route, Selection},
 };
-use p2p_proto::v1::{ExplainedEndpoint, ServiceState};
+use p2p_proto::v1::ServiceState;
 use p2p_runtime::error::{Fault, Reason};
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
@@ -43,20 +42,54 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// The `endpoints` of the instances in `selection`; if `confined`, only those of its subset.
+    pub(super) fn of(
+        route: &Route,
+        selection: &Selection,
+        instances: &Instances<'_>,
+        endpoints: Endpoints<'_>,
+        confined: bool,
+    ) -> Self {
+        let mut plan = Self::default();
+        // The best rank among each endpoint's instances, and how many have it.
+        let mut ranks = vec![None::<(Rank, u32)>; endpoints.local.len() + endpoints.remote.len()];
+        for &instance in &selection.eligible {
+            let rank = match route.split.get(selection.subset) {
+                _ if selection.preferred.binary_search(&instance).is_ok() => Rank::Preferred,
+                Some(subset) if !subset.contains(&instances.all[instance]) => Rank::Eligible,
+                Some(_) | None => Rank::InSubset,
+            };
+            match instances.endpoint[instance].map(|at| &mut ranks[at]) {
+                None => plan.in_process = rank == Rank::Preferred,
+                Some(_) if rank == Rank::Eligible && confined => {}
+                Some(Some((best, count))) if *best <= rank => *count += u32::from(*best == rank),
+                Some(best) => *best = Some((rank, 1)),
+            }
+        }
+        let most = ranks.iter().flatten().map(|(_, count)| *count).max().unwrap_or(1);
+        for (at, (rank, count)) in ranks.into_iter().enumerate().filter_map(|(at, it)| Some((at, it?))) {
+            let tier = endpoints.tier(at);
+            if tier == 0 { &mut plan.local } else { &mut plan.remote }.push(endpoints.get(at).clone());
+            plan.near += usize::from(tier == 1);
+            plan.steered.push((rank, f64::from(count) / f64::from(most)));
+        }
+        plan
+    }
+
     pub(super) fn endpoints(&self) -> Endpoints<'_> {
         Endpoints { local: &self.local, remote: &self.remote, near: self.near, steered: &self.steered }
     }
 }
 
 /// All instances that take calls of a method.
-struct Instances<'a> {
-    all: Vec<Instance<'a>>,
+pub(super) struct Instances<'a> {
+    pub(super) all: Vec<Instance<'a>>,
     /// The index of each one's endpoint; `None` for the service inside this node.
-    endpoint: Vec<Option<usize>>,
+    pub(super) endpoint: Vec<Option<usize>>,
 }
 
 impl<'a> Instances<'a> {
-    fn of(
+    pub(super) fn of(
         here: &'a NodeId,
         method: &Method,
         endpoints: Endpoints<'a>,
@@ -138,107 +171,10 @@ impl Router {
             return Err(self.not_provided(method.info.path.as_str()));
         }
         let key = key.map(|key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key));
-        let mut plan = Plan { key, ..Plan::default() };
-        // The best rank among each endpoint's instances, and how many have it.
-        let mut ranks = vec![None::<(Rank, u32)>; endpoints.local.len() + endpoints.remote.len()];
-        for &instance in &selection.eligible {
-            let rank = match route.split.get(selection.subset) {
-                _ if selection.preferred.binary_search(&instance).is_ok() => Rank::Preferred,
-                Some(subset) if !subset.contains(&instances.all[instance]) => Rank::Eligible,
-                Some(_) | None => Rank::InSubset,
-            };
-            match instances.endpoint[instance].map(|at| &mut ranks[at]) {
-                None => plan.in_process = rank == Rank::Preferred,
-                Some(_) if rank == Rank::Eligible && confined.is_some() => {}
-                Some(Some((best, count))) if *best <= rank => *count += u32::from(*best == rank),
-                Some(best) => *best = Some((rank, 1)),
-            }
-        }
-        let most = ranks.iter().flatten().map(|(_, count)| *count).max().unwrap_or(1);
-        for (at, (rank, count)) in ranks.into_iter().enumerate().filter_map(|(at, it)| Some((at, it?))) {
-            let tier = endpoints.tier(at);
-            if tier == 0 { &mut plan.local } else { &mut plan.remote }.push(endpoints.get(at).clone());
-            plan.near += usize::from(tier == 1);
-            plan.steered.push((rank, f64::from(count) / f64::from(most)));
-        }
+        let plan = Plan { key, ..Plan::of(route, &selection, &instances, endpoints, confined.is_some()) };
         if !plan.in_process && !plan.remote.is_empty() {
             headers.insert(SUBSET, selection.subset.into());
         }
         Ok(plan)
-    }
-
-    /// Each instance of the method's service, with why calls that enter here go there or not.
-    #[doc(hidden)]
-    pub fn explain(&self, method: &Method, route: Option<&Route>) -> Vec<ExplainedEndpoint> {
-        let (view, local) = (self.registry.members(), self.registry.local());
-        let processes = method.local.as_ref().map_or(&[][..], |_| &method.instances);
-        let endpoints =
-            Endpoints { local: processes, remote: &method.providers, near: method.near, steered: &[] };
-        let Instances { all, endpoint } =
-            Instances::of(self.registry.node(), method, endpoints, &view, &local);
-        let unrouted = Route::default();
-        let route = route.unwrap_or(&unrouted);
-        let usable: Vec<_> = route.usable(&all).into_iter().map(|at| &route.split[at]).collect();
-        let total: f64 = usable.iter().map(|subset| f64::from(subset.weight)).sum();
-        let tier = |at: usize| {
-            endpoint[at].map_or(0, |at| if endpoints.get(at).is_relayed() { 3 } else { endpoints.tier(at) })
-        };
-        let rank = |at: usize| (!all[at].healthy, if route.hash_on.is_some() { 0 } else { tier(at) });
-        let explain = |at: usize| {
-            let subset = usable.iter().find(|subset| subset.contains(&all[at]));
-            let rivals =
-                (0..all.len()).filter(|other| subset.is_none_or(|subset| subset.contains(&all[*other])));
-            let is_best = rivals.map(rank).min() == Some(rank(at));
-            let place = ["at this node", "in this zone", "at another node", "behind a relay"][tier(at)];
-            match (endpoint[at].filter(|_| !all[at].healthy).map(|at| endpoints.get(at).condition()), subset)
-            {
-                (Some(Condition::Responsive), _) => {
-                    (false, "ejected because its calls fail; a last resort".to_owned())
-                }
-                (Some(condition), _) => (false, format!("{}; a last resort", condition.word())),
-                (None, None) if !route.split.is_empty() => {
-                    (false, "in no subset that has a weight".to_owned())
-                }
-                (None, _) if !is_best => (
-                    false,
-                    format!("{place}; a nearer one is healthy, and preferred until calls queue there"),
-                ),
-                (None, None) => (true, format!("healthy, {place}")),
-                (None, Some(subset)) => {
-                    let share = f64::from(subset.weight) * 100.0 / total;
-                    (
-                        true,
-                        format!(
-                            "healthy, {place}; {subset} gets {} % of the calls",
-                            (share * 10.0).round() / 10.0
-                        ),
-                    )
-                }
-            }
-        };
-        let row = |node: &str, instance: &str, (chosen, reason)| ExplainedEndpoint {
-            node_id: node.to_owned(),
-            instance: instance.to_owned(),
-            chosen,
-            reason,
-        };
-        let mut rows: Vec<_> =
-            (0..all.len()).map(|at| row(all[at].node, all[at].name, explain(at))).collect();
-        for (node, member) in &view.members {
-            let Some(record) = member.records.services.get(method.info.path.service()) else { continue };
-            let named = record.instances.iter().map(|instance| (instance.name.as_str(), instance.state()));
-            for (name, state) in named.chain(record.instances.is_empty().then(|| ("", record.state()))) {
-                let reason = match state {
-                    _ if all.iter().any(|it| it.node == node.as_str() && it.name == name) => continue,
-                    _ if !member.may_serve() => "its node is down or has left",
-                    ServiceState::Serving => "it does not provide this method",
-                    ServiceState::Draining => "it is draining",
-                    ServiceState::Disabled => "it is disabled",
-                    ServiceState::NotServing | ServiceState::Unspecified => "it is not serving",
-                };
-                rows.push(row(node.as_str(), name, (false, reason.to_owned())));
-            }
-        }
-        rows
     }
 }

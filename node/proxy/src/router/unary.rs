@@ -226,6 +226,7 @@ impl Router {
     /// Makes a call that has passed [`Self::check_generic`].
     pub async fn send(&self, call: UnaryCall<'_>, message: &[u8]) -> Result<Answer, Fault> {
         let UnaryCall { method, caller, target, deadline, limit, inherited, note } = call;
+        let caller = &self.auth.on_behalf_of(caller, method.access, method.info.path.as_str());
         let mut request = Box::new(Request::new(Body::new(Full::new(framed(message)?))));
         if let Some(note) = note {
             request.extensions_mut().insert(note.clone());

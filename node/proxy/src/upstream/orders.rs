@@ -11,6 +11,7 @@ use super::{
     relay::Upstream,
     state::{Stored, StoredRegistration, state_of},
 };
+use crate::registry::Cause;
 use p2p_config::{HealthCheck, InstanceName, service::MAX_SERVICES};
 use p2p_core::{ServiceName, suggest};
 use p2p_proto::v1::{ServiceState, UpstreamInfo};
@@ -66,6 +67,9 @@ impl Upstreams {
         let mut registered = Registered::default();
         let mut candidates = Vec::new();
         for id in self.ids_of(&definition, &mut registered.warnings).await? {
+            registered
+                .warnings
+                .extend(self.registry.objection(id.name.as_str()).map(|why| format!("this node is {why}")));
             let examined = self.examine(&id, &definition.settings).await;
             let candidate =
                 examined.map_err(|problem| self.refusal(Some(&id), &definition.settings, &problem))?;
@@ -167,6 +171,13 @@ impl Upstreams {
     fn may_register(&self, id: &UpstreamId, settings: &Settings) -> Result<(), Fault> {
         self.granted(id, settings, true)
             .map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
+        if let Some(Cause::Ignored(line)) = self.registry.objection(id.name.as_str()) {
+            let (node, name) = (self.registry.node(), &id.name);
+            let why = format!(
+                "{node} may not provide {name}: `providers` in line {line} of the policy does not list it"
+            );
+            return Err(Fault::new(Reason::Denied, why));
+        }
         if self.services().get(id).is_some_and(|known| known.registered.is_none()) {
             let why = format!("{id} is in the configuration of this node (services:); change it there");
             return Err(Fault::new(Reason::Precondition, why));

@@ -1,0 +1,111 @@
+//! Providers that publish a service, but get none of its calls.
+
+use super::{
+    Registry,
+    precedence::{Precedence, registered_as},
+    table::published,
+};
+use p2p_core::{NodeId, policy::Policy};
+use std::{collections::BTreeSet, fmt};
+
+/// A provider that gets no calls of a service.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Overruled {
+    /// The service, or a pattern.
+    pub service: String,
+    /// The provider.
+    pub node: NodeId,
+    /// Why.
+    pub cause: Cause,
+}
+
+/// Why a provider gets no calls.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// The entry of `providers` in this line of the policy does not list it.
+    Ignored(u64),
+    /// The same, but the policy only audits, so it does get calls.
+    Audited(u64),
+    /// Another has registered a narrower name.
+    Outranked {
+        /// The first of those.
+        by: NodeId,
+        /// Its name or pattern.
+        name: String,
+        /// Whether an entry of `providers` lists both.
+        permitted: bool,
+    },
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ignored(line) => {
+                write!(f, "ignored, because `providers` in line {line} of the policy does not list it")
+            }
+            Self::Audited(line) => {
+                write!(
+                    f,
+                    "not listed by `providers` in line {line} of the policy, and ignored once that is enforced"
+                )
+            }
+            Self::Outranked { by, name, .. } => {
+                write!(f, "outranked by {by}, which has registered the narrower name {name}")
+            }
+        }
+    }
+}
+
+impl Cause {
+    /// Why `policy` objects to `node` as a provider of `service`, if it does.
+    pub(crate) fn in_policy(policy: Option<&Policy>, node: &NodeId, service: &str) -> Option<Self> {
+        let (policy, line) = (policy?, policy?.excludes(node, service)?);
+        Some(if policy.audit { Self::Audited(line) } else { Self::Ignored(line) })
+    }
+}
+
+impl Registry {
+    /// The overruled providers of `service`, or of all services.
+    #[doc(hidden)]
+    #[cold]
+    pub fn overruled(&self, service: Option<&str>) -> Vec<Overruled> {
+        let (view, own, policy) = (self.cluster(), self.records(), self.policy.load_full());
+        let policy = policy.as_deref();
+        let records = || published(&self.node, &own, &view);
+        let precedence = Precedence::among(records(), policy);
+        let mut names: BTreeSet<String> = service.map(str::to_owned).into_iter().collect();
+        if service.is_none() {
+            names.extend(records().map(|(_, record)| record.name.clone()));
+            names.extend(policy.into_iter().flat_map(|policy| policy.providers.services()));
+        }
+        let mut found = BTreeSet::new();
+        for name in names {
+            let winners = precedence.winners(&name);
+            for (node, record) in precedence.candidates(&name) {
+                let outranked = || {
+                    let (by, winner) =
+                        winners.first().filter(|_| winners.iter().all(|(it, _)| *it != node))?;
+                    let permitted = policy.is_some_and(|policy| policy.providers_of(&name).is_some());
+                    let name = registered_as(winner).to_owned();
+                    (name != registered_as(record)).then(|| Cause::Outranked {
+                        by: (*by).clone(),
+                        name,
+                        permitted,
+                    })
+                };
+                let cause = Cause::in_policy(policy, node, &name).or_else(outranked);
+                found.extend(cause.map(|cause| Overruled {
+                    service: name.clone(),
+                    node: node.clone(),
+                    cause,
+                }));
+            }
+        }
+        found.into_iter().collect()
+    }
+
+    /// Why the policy objects to this node as a provider of `service`, if it does.
+    pub(crate) fn objection(&self, service: &str) -> Option<Cause> {
+        Cause::in_policy(self.policy.load().as_deref(), &self.node, service)
+    }
+}
