@@ -3,11 +3,11 @@
 use super::PolicyKeeper;
 use crate::gossip::unix_ms;
 use bytes::Bytes;
-use p2p_config::policy::{NO_RULES, check};
+use p2p_config::policy::{NO_RULES, review};
 use p2p_core::{
     NodeId, Role,
     gossip::View,
-    policy::{FEATURE, PolicyRefusal, Revision},
+    policy::{PolicyRefusal, Revision},
 };
 use p2p_identity::Identity;
 use p2p_proto::v1::{MemberState, PolicyContent, PolicyStamp};
@@ -33,7 +33,8 @@ pub(super) struct Verified {
 }
 
 impl PolicyKeeper {
-    /// Makes a version that follows `base`. It is on disk, and on its way to the others, when this returns.
+    /// Makes a version that follows `base`. It is on disk, and on its way to the others, when this returns. The
+    /// document in force makes none, whatever its base: the request may be a retry.
     ///
     /// # Errors
     ///
@@ -50,16 +51,15 @@ impl PolicyKeeper {
             (self.gossip.view().borrow().clone(), self.gossip.policy().borrow().0.current.clone());
         let own = held.as_ref().map_or(0, |held| held.content.version);
         let newest = own.max(announced(&view, |role| role == Role::Coordinator));
+        if let (Change::Document(document), Some(held)) = (&change, &held)
+            && *document == held.content.document
+            && own == newest
+        {
+            return Ok(held.clone());
+        }
         if base != own || own != newest {
             return Err(refused(format!(
                 "the policy is at version {newest}, but this change is based on version {base}; review it with `p2pctl policy diff`"
-            )));
-        }
-        let old: Vec<_> = Self::too_old(&view).take(10).collect();
-        if !old.is_empty() {
-            return Err(refused(format!(
-                "these members are too old to enforce a policy; upgrade or evict them: {}",
-                old.join(", ")
             )));
         }
         let document = match (change, &held) {
@@ -72,15 +72,24 @@ impl PolicyKeeper {
                 return Err(refused("the cluster has no policy to roll back".to_owned()));
             }
         };
-        let parse = move || check(&document).map(|_| document);
+        let parse = move || review(&document).map(|parsed| (parsed.policy.feature(), document));
         let parsed = tokio::task::spawn_blocking(parse).await.map_err(Fault::internal)?;
+        let (feature, document) =
+            parsed.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
+        let old: Vec<_> = Self::too_old(&view, feature).take(10).collect();
+        if !old.is_empty() {
+            return Err(refused(format!(
+                "these members are too old to enforce this policy; upgrade or evict them: {}",
+                old.join(", ")
+            )));
+        }
         let content = PolicyContent {
             cluster_id: self.gossip.cluster().to_string(),
             // Above any version that only workers hold, such as one of a coordinator that has been lost.
-            version: own.max(announced(&view, |_| true)) + 1,
+            version: own.max(announced(&view, |_| true)).max(self.held_before.unwrap_or(0)) + 1,
             applied_at_ms: unix_ms(),
             applied_by: by,
-            document: parsed.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?,
+            document,
             ..PolicyContent::default()
         };
         let content = match &held {
@@ -93,15 +102,16 @@ impl PolicyKeeper {
         let saved = self.store(&mut stored, &revision, None).await;
         saved.map_err(|error| refused(format!("the policy could not be stored: {error}")))?;
         self.gossip.adopt_policy(revision.clone()).await;
+        self.remember(&revision).await;
         Ok(revision)
     }
 
-    /// The members whose release knows no policy. Those that are down count, since they may return.
-    pub fn too_old(view: &View) -> impl Iterator<Item = &str> {
+    /// The members whose release lacks `feature`. Those that are down count, since they may return.
+    pub fn too_old<'a>(view: &'a View, feature: &str) -> impl Iterator<Item = &'a str> {
         let members =
             view.members.iter().filter(|(_, member)| !member.evicted && member.state != MemberState::Left);
-        let old = members
-            .filter(|(_, member)| !member.records.node.features.iter().any(|feature| feature == FEATURE));
+        let old =
+            members.filter(move |(_, member)| !member.records.node.features.iter().any(|it| it == feature));
         old.map(|(node, _)| node.as_str())
     }
 
@@ -159,6 +169,7 @@ mod tests {
     use p2p_core::{
         Epoch,
         gossip::MemberView,
+        policy::FEATURE,
         record::{RecordView, Signer},
     };
     use p2p_proto::v1::NodeRecord;
@@ -194,6 +205,6 @@ mod tests {
             member("left", MemberState::Left, false, &[]),
             member("evicted", MemberState::Down, true, &[]),
         ]);
-        assert_eq!(Vec::from_iter(PolicyKeeper::too_old(&view)), ["down", "old"]);
+        assert_eq!(Vec::from_iter(PolicyKeeper::too_old(&view, FEATURE)), ["down", "old"]);
     }
 }

@@ -1,12 +1,16 @@
 //! The policy on disk.
 
+use super::history::History;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use p2p_core::{gossip::HeldPolicy, policy::Revision, record::Keyring};
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::SignedPolicy;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex},
+};
 
 const NAME: &str = "policy.json";
 
@@ -26,6 +30,8 @@ pub struct PolicyFile {
     stored: Option<Stored>,
     /// Whether there was a policy, even if it cannot be read.
     pub(super) existed: bool,
+    pub(super) directory: PathBuf,
+    pub(super) history: Mutex<History>,
 }
 
 impl PolicyFile {
@@ -39,7 +45,14 @@ impl PolicyFile {
         // A file that an earlier start has moved aside counts, or a second restart would open the node.
         let entries = std::fs::read_dir(directory.path()).into_iter().flatten().flatten();
         let existed = entries.into_iter().any(|entry| entry.file_name().to_string_lossy().starts_with(NAME));
-        Ok(Self { file, existed, stored: Loaded::ok(loaded) })
+        let history = Mutex::new(History::load(directory)?);
+        Ok(Self {
+            file,
+            existed,
+            stored: Loaded::ok(loaded),
+            directory: directory.path().to_owned(),
+            history,
+        })
     }
 
     /// Takes what was stored, if it is intact.

@@ -1,4 +1,4 @@
-//! Keeps the cluster's policy in force at this node: gossip delivers versions, [`Auth`] enforces them.
+//! Keeps the cluster's policy in force at this node: gossip delivers versions, an [`Enforcer`] enforces them.
 //!
 //! ```text
 //! apply ─ check ─ sign ─ disk ─► gossip ─► every node: parse ─ enforce ─ disk ─ publish the stamp
@@ -8,15 +8,16 @@
 
 mod apply;
 mod file;
+mod history;
+mod marker;
 
 pub use apply::Change;
 pub use file::PolicyFile;
+pub use history::Version;
 
 use crate::gossip::{Gossip, NodeKeyring};
-use p2p_auth::{
-    auth::{Auth, PolicyState},
-    revocation::Revocations,
-};
+use marker::{Marker, MarkerFiles};
+use p2p_auth::{auth::PolicyState, revocation::Revocations};
 use p2p_core::{
     Role,
     gossip::{HeldPolicy, View},
@@ -26,7 +27,11 @@ use p2p_identity::IdentityStore;
 use p2p_proto::v1::PolicyStamp;
 use p2p_runtime::telemetry::Metrics;
 use prometheus_client::metrics::gauge::Gauge;
-use std::{sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
 use tokio::{
     sync::{Mutex, watch},
     time::{Instant, sleep},
@@ -59,13 +64,22 @@ pub struct Standing {
     pub closed: Option<String>,
 }
 
+/// Puts a policy in force for calls.
+pub trait Enforcer: fmt::Debug + Send + Sync {
+    /// Calls that begin after this returns follow `state`.
+    fn enforce(&self, state: PolicyState);
+}
+
 /// The policy of one node.
 #[derive(Debug)]
 pub struct PolicyKeeper {
     keyring: NodeKeyring,
     gossip: Gossip,
-    auth: Arc<Auth>,
+    enforcer: Box<dyn Enforcer>,
     revocations: Arc<Revocations>,
+    markers: MarkerFiles,
+    /// The version that this node held before its start, if it held one.
+    held_before: Option<u64>,
     file: PolicyFile,
     /// The version on disk. Locked while the file is written, and for a whole apply.
     stored: Mutex<Option<PolicyStamp>>,
@@ -82,10 +96,13 @@ impl PolicyKeeper {
         mut file: PolicyFile,
         identity: Arc<IdentityStore>,
         gossip: Gossip,
-        auth: Arc<Auth>,
+        enforcer: Box<dyn Enforcer>,
         revocations: Arc<Revocations>,
         metrics: &Metrics,
     ) -> Arc<Self> {
+        let markers = MarkerFiles::of(&file.directory, &identity.files().cert);
+        let (files, roots) = (markers.clone(), identity.current().trust().pins());
+        let held_before = tokio::task::spawn_blocking(move || files.read(&roots)).await.unwrap_or(Some(0));
         let keyring = NodeKeyring(identity);
         let HeldPolicy { current, discarded, .. } = file.take(&keyring);
         let stored = Mutex::new(current.as_ref().map(|revision| revision.stamp.clone()));
@@ -106,9 +123,21 @@ impl PolicyKeeper {
                 closed.clone(),
             );
         });
-        auth.set_cluster_policy(PolicyState::Awaited(STARTING.to_owned()));
+        enforcer.enforce(PolicyState::Awaited(STARTING.to_owned()));
         let standing = watch::Sender::new(Standing { enforced: None, closed: Some(STARTING.to_owned()) });
-        Arc::new(Self { keyring, gossip, auth, revocations, file, stored, standing, version, closed })
+        Arc::new(Self {
+            keyring,
+            gossip,
+            enforcer,
+            revocations,
+            markers,
+            held_before,
+            file,
+            stored,
+            standing,
+            version,
+            closed,
+        })
     }
 
     /// What is in force, updated as it changes.
@@ -159,6 +188,9 @@ impl PolicyKeeper {
                         p2p_runtime::error!(%error, "the policy is in force, but could not be stored; trying again");
                     }
                     failing = stored.is_err();
+                    if seen.current.as_ref().is_none_or(|seen| seen.stamp != current.stamp) {
+                        self.remember(current).await;
+                    }
                     self.sign_again(current, &mut verified).await;
                 }
             }
@@ -191,6 +223,8 @@ impl PolicyKeeper {
             coordinators.filter(|it| it.records.signer.id != own).any(|it| it.records.node.policy.is_some());
         let why = if self.file.existed {
             "policy.json was damaged, and no member has sent the policy yet"
+        } else if self.held_before.is_some() {
+            "it has held one, but policy.json is missing, and no member has sent the policy yet"
         } else if held.orphaned {
             "its signer is evicted, and no other coordinator has signed it yet"
         } else if announced {
@@ -211,9 +245,12 @@ impl PolicyKeeper {
             .map_err(|error| error.to_string())
             .and_then(|parsed| parsed.map_err(|error| error.to_string()))
         {
-            Ok(policy) => {
+            Ok(document) => {
                 p2p_runtime::info!(version = stamp.version, "policy in force");
-                self.put_in_force(Some(stamp), PolicyState::Active { policy: Box::new(policy), node });
+                self.put_in_force(
+                    Some(stamp),
+                    PolicyState::Active { policy: Arc::new(document.policy), node },
+                );
             }
             Err(error) => {
                 let why = format!("this release cannot read version {}: {error}", stamp.version);
@@ -233,8 +270,28 @@ impl PolicyKeeper {
             p2p_runtime::error!(reason, "user services are closed until this node has the cluster's policy");
         }
         self.version.set(standing.enforced.as_ref().map_or(0, |stamp| stamp.version.cast_signed()));
-        self.auth.set_cluster_policy(state);
+        self.enforcer.enforce(state);
         self.standing.send_replace(standing);
+    }
+
+    /// Notes that this node has held `revision`.
+    async fn remember(self: &Arc<Self>, revision: &Arc<Revision>) {
+        let (keeper, revision) = (self.clone(), revision.clone());
+        let note = move || {
+            let roots = keeper.keyring.0.current().trust().pins();
+            keeper.markers.write(&Marker { held: revision.content.version, roots });
+            if keeper.is_coordinator() {
+                keeper.file.history.lock().unwrap_or_else(PoisonError::into_inner).add(&revision.content);
+            }
+        };
+        tokio::task::spawn_blocking(note).await.ok();
+    }
+
+    /// The last versions that this coordinator has held, the newest first.
+    pub async fn history(self: &Arc<Self>) -> Vec<Version> {
+        let keeper = self.clone();
+        let read = move || keeper.file.history.lock().unwrap_or_else(PoisonError::into_inner).versions();
+        tokio::task::spawn_blocking(read).await.unwrap_or_default()
     }
 
     /// Writes `revision` unless the version on disk, `stored`, is at least as new.

@@ -1,0 +1,78 @@
+//! The proof that a node has held a policy, so that it stays closed if `policy.json` is lost.
+//!
+//! One copy lies in the state directory, and one beside the node's certificate, which outlives that directory.
+
+use p2p_identity::RootPin;
+use serde::{Deserialize, Serialize};
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Marker {
+    /// The version of the policy.
+    pub(super) held: u64,
+    /// The roots of its cluster. A marker of an earlier cluster on this host does not count.
+    pub(super) roots: Vec<RootPin>,
+}
+
+/// The places of the two copies.
+#[derive(Clone, Debug)]
+pub(super) struct MarkerFiles(pub(super) [PathBuf; 2]);
+
+impl MarkerFiles {
+    pub(super) fn of(state_directory: &Path, certificate: &Path) -> Self {
+        Self([state_directory.join("policy_held"), certificate.with_added_extension("policy_held")])
+    }
+
+    /// The highest version that this node has held in the cluster of `roots`; 0 if a marker is damaged. Blocks.
+    pub(super) fn read(&self, roots: &[RootPin]) -> Option<u64> {
+        let read = |path: &PathBuf| match fs::read(path).map(|bytes| serde_json::from_slice::<Marker>(&bytes))
+        {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Ok(Ok(marker)) => marker.roots.iter().any(|root| roots.contains(root)).then_some(marker.held),
+            Ok(Err(_)) | Err(_) => Some(0),
+        };
+        self.0.iter().filter_map(read).max()
+    }
+
+    /// Writes both copies in place: a torn one counts, too. Blocks.
+    pub(super) fn write(&self, marker: &Marker) {
+        for path in &self.0 {
+            let write = || -> io::Result<()> {
+                let bytes = serde_json::to_vec(marker)?;
+                if fs::read(path).is_ok_and(|known| known == bytes) {
+                    return Ok(());
+                }
+                let mut file = File::create(path)?;
+                file.write_all(&bytes)?;
+                file.sync_all()
+            };
+            if let Err(error) = write() {
+                let path = path.display();
+                p2p_runtime::warn!(%error, %path, "cannot note that this node has held a policy; keep its state directory safe");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn either_copy_counts_even_if_damaged_but_only_in_its_cluster() {
+        let home = tempfile::tempdir().unwrap();
+        let files = MarkerFiles::of(home.path(), &home.path().join("cert.pem"));
+        assert_eq!(files.read(&[[1; 32]]), None);
+        for lost in &files.0 {
+            files.write(&Marker { held: 7, roots: vec![[1; 32]] });
+            fs::remove_file(lost).unwrap();
+            assert_eq!((files.read(&[[2; 32], [1; 32]]), files.read(&[[2; 32]])), (Some(7), None));
+        }
+        fs::write(&files.0[0], "").unwrap();
+        assert_eq!(files.read(&[[2; 32]]), Some(0));
+    }
+}
