@@ -2,6 +2,7 @@
 
 use prost::Message as _;
 use std::{env, fs, path::PathBuf};
+use tonic_prost_build::Builder;
 
 const FILES: [&str; 11] = [
     "gossip",
@@ -15,6 +16,15 @@ const FILES: [&str; 11] = [
     "peer",
     "policy",
     "relay",
+];
+/// Requests that may gain fields, because callers cannot build them in full.
+const EXTENSIBLE: &[&str] = &[
+    "CheckPolicyRequest",
+    "EndStreamsRequest",
+    "ExplainForwardedRequest",
+    "FindUsersRequest",
+    "GetPolicyHistoryRequest",
+    "RegisterUpstreamRequest",
 ];
 /// Standard services that no crate provides completely.
 const STANDARD: [&str; 1] = ["grpc/health/v1/health.proto"];
@@ -32,14 +42,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let transport = env::var_os("CARGO_FEATURE_TRANSPORT").is_some();
     let json = "#[derive(serde::Serialize)]";
-    tonic_prost_build::configure()
+    let extensible =
+        |builder: Builder, name| builder.type_attribute(format!("p2p.v1.{name}"), "#[non_exhaustive]");
+    (EXTENSIBLE.iter().fold(tonic_prost_build::configure(), extensible))
         .build_client(transport)
         .build_server(transport)
         .build_transport(false)
         .bytes(".")
         .btree_map(".")
-        .type_attribute("p2p.v1.RegisterUpstreamRequest", "#[non_exhaustive]")
-        .type_attribute("p2p.v1.EndStreamsRequest", "#[non_exhaustive]")
         .type_attribute("p2p.v1.NodeInfo", json)
         .field_attribute("p2p.v1.NodeInfo.state", "#[serde(with = \"crate::json::member_state\")]")
         .field_attribute("p2p.v1.NodeInfo.last_change", "#[serde(with = \"crate::json::timestamp\")]")
@@ -109,6 +119,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.WhyResponse.via", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
         .type_attribute("p2p.v1.PolicyInfo", json)
         .field_attribute("p2p.v1.PolicyInfo.applied_at", "#[serde(with = \"crate::json::timestamp\")]")
+        .field_attribute("p2p.v1.PolicyInfo.closed", "#[serde(skip_serializing_if = \"String::is_empty\")]")
         .type_attribute("p2p.v1.ExplainResponse", json)
         .type_attribute("p2p.v1.ExplainedEndpoint", json)
         .compile_fds(descriptors)?;

@@ -130,7 +130,7 @@ mod tests {
         let json = serde_json::to_string(&node).expect("serializes");
         assert_eq!(
             json,
-            r#"{"node_id":"worker-1","role":"worker","state":"alive","addresses":["127.0.0.1:8002"],"zone":"","labels":{"rack":"b"},"epoch":7,"version":"0.1.0","services":[],"rtt_ms":null,"last_change":"2026-01-01T00:00:00Z","cert_expires_at":null}"#
+            r#"{"node_id":"worker-1","role":"worker","state":"alive","addresses":["127.0.0.1:8002"],"zone":"","labels":{"rack":"b"},"epoch":7,"version":"0.1.0","services":[],"rtt_ms":null,"last_change":"2026-01-01T00:00:00Z","cert_expires_at":null,"grant":[]}"#
         );
     }
 }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     audit::Audit,
-    auth::Auth,
+    auth::{Auth, PolicyState},
     config::{Config, ReloadSource, Running, advertise},
     enrol::{
         CaKeeper, CaMetrics, Enrolment, IssuePolicy, Issuing, JoinSource, RenewalMetrics, Renewer, Rotation,
@@ -38,7 +38,7 @@ use crate::{
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Body as HttpBody;
-use p2p_cluster::policy::{PolicyKeeper, Wait};
+use p2p_cluster::policy::{Enforcer, PolicyKeeper, Wait};
 use p2p_core::{NodeId, Subject, gossip::IntervalSettings, membership::Life};
 use std::{
     collections::BTreeSet,
@@ -270,8 +270,9 @@ impl NodeBuilder {
         };
         let (gossip, gossip_task) = gossip::spawn(setup, &metrics);
         let (file, revoked) = (prepared.policy, revocations.clone());
+        let enforcer = Box::new(DataPlane(router.clone()));
         let policy =
-            PolicyKeeper::new(file, identity.clone(), gossip.clone(), auth.clone(), revoked, &metrics).await;
+            PolicyKeeper::new(file, identity.clone(), gossip.clone(), enforcer, revoked, &metrics).await;
 
         // 6. Services, the gateway, the stack, the server.
         let (teller, runtime) = (gossip.clone(), tokio::runtime::Handle::current());
@@ -438,6 +439,17 @@ impl NodeBuilder {
             "listening"
         );
         Ok(node)
+    }
+}
+
+#[derive(Debug)]
+struct DataPlane(Arc<Router>);
+
+impl Enforcer for DataPlane {
+    fn enforce(&self, state: PolicyState) {
+        // Providers first: a node that opens must not send a call to one that the policy excludes.
+        self.0.registry().set_policy(state.policy().cloned());
+        self.0.auth().set_cluster_policy(state);
     }
 }
 

@@ -137,7 +137,11 @@ impl Publisher {
             leaving: false,
             token_signers: signers.collect(),
             bundle_serial: self.anchors.serial(),
-            features: [policy::FEATURE, relay::TUNNEL].into_iter().chain(relays).map(str::to_owned).collect(),
+            features: [policy::FEATURE, policy::PROVIDERS_FEATURE, relay::TUNNEL]
+                .into_iter()
+                .chain(relays)
+                .map(str::to_owned)
+                .collect(),
             outbound_only,
             relays: self.gossip.pool().relays().homes().borrow().iter().map(ToString::to_string).collect(),
             policy: self.policy.borrow().enforced.clone(),

@@ -1,22 +1,51 @@
-//! Findings about the cluster's policy.
+//! Findings about the cluster's policy, and about providers that get no calls.
 
 use super::finding;
-use crate::{auth::PolicyState, rpc::Parts};
+use crate::{
+    registry::{Cause, Overruled},
+    rpc::Parts,
+};
 use p2p_cluster::policy::PolicyKeeper;
-use p2p_core::Role;
+use p2p_core::{Role, policy::FEATURE};
 use p2p_proto::v1::Finding;
+
+/// The maximum number of providers that are reported.
+const PROVIDERS_MAX: usize = 20;
+
+/// A worker reports only itself.
+fn overruled(parts: &Parts) -> Vec<Finding> {
+    let mut all = parts.router.registry().overruled(None);
+    all.retain(|it| parts.facts.role == Role::Coordinator || it.node == parts.facts.node);
+    let report = |Overruled { service, node, cause }| {
+        let (why, fix) = match cause {
+            Cause::Outranked { permitted: true, .. } => return None,
+            Cause::Outranked { .. } => (
+                "any node can take a service's calls in this way, with the callers' metadata",
+                format!("say in `providers` of the policy which nodes may provide {service}"),
+            ),
+            Cause::Ignored(_) | Cause::Audited(_) => (
+                "either the policy is out of date, or this node claims a service of others",
+                format!("list {node} there, or remove the service at {node} (`p2pctl services deregister`)"),
+            ),
+        };
+        let what = format!("as a provider of {service} it is {cause}");
+        Some(Finding { subject: node.to_string(), ..finding("provider", what, why, fix) })
+    };
+    all.into_iter().filter_map(report).take(PROVIDERS_MAX).collect()
+}
 
 /// What is wrong with the policy at this node. What concerns the whole cluster, only coordinators report.
 pub(crate) fn findings(parts: &Parts) -> Vec<Finding> {
     let (held, view) = (parts.gossip.policy().borrow().0.clone(), parts.gossip.view().borrow().clone());
-    let mut findings = Vec::new();
+    let mut findings = overruled(parts);
     let mut report = |what, why, fix: &str| {
         findings.push(Finding {
             subject: parts.facts.node.to_string(),
             ..finding("policy", what, why, fix.to_owned())
         });
     };
-    if let PolicyState::Awaited(why) = &**parts.router.auth().cluster_policy() {
+    let state = parts.router.auth().cluster_policy();
+    if let Some(why) = state.awaited() {
         report(
             format!("it lacks the cluster's policy: {why}"),
             "it refuses all calls of user services, because any of them may be denied",
@@ -37,11 +66,12 @@ pub(crate) fn findings(parts: &Parts) -> Vec<Finding> {
             "`p2pctl policy get --discarded` at this node shows it; merge it, and `p2pctl policy apply FILE`",
         );
     }
-    let old: Vec<_> = PolicyKeeper::too_old(&view).take(10).collect();
+    let old: Vec<_> =
+        PolicyKeeper::too_old(&view, state.policy().map_or(FEATURE, |it| it.feature())).take(10).collect();
     if !old.is_empty() {
         report(
             format!("these members are too old to enforce the policy: {}", old.join(", ")),
-            "callers that connect to them reach their services by the nodes' own rules",
+            "they serve by their own rules if they know no policy at all, and otherwise refuse all calls",
             "upgrade them, or `p2pctl cluster evict NODE`",
         );
     }

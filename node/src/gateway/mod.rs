@@ -188,13 +188,16 @@ impl Gateway {
 
     fn ready(&self, query: Option<&str>) -> Response<Body> {
         let (code, word) = match self.is_ready() {
+            true if self.parts.router.auth().cluster_policy().awaited().is_some() => {
+                (StatusCode::SERVICE_UNAVAILABLE, "waiting for the policy")
+            }
             true => (StatusCode::OK, "ready"),
             false => (StatusCode::SERVICE_UNAVAILABLE, "shutting down"),
         };
         let mut answer = json!({"status": word});
         if has_flag(query, "verbose") {
             // Only `serving` decides: a node whose cluster is degraded is still better than none.
-            let serving = if self.is_ready() { "ok" } else { word };
+            let serving = if code == StatusCode::OK { "ok" } else { word };
             let healthy = cluster::status(&self.parts).problems.is_empty();
             answer["checks"] =
                 json!({"serving": serving, "cluster": if healthy { "ok" } else { "degraded" }});

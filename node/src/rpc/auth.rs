@@ -75,6 +75,12 @@ impl AccessTokens {
             ttl: Duration::from_secs(message.ttl_seconds),
             minters: Vec::new(),
         };
+        if new.subject.is_reserved() {
+            return Err(invalid(
+                "subject",
+                format!("rules use {} for another kind of caller; choose another name", new.subject),
+            ));
+        }
         if let Some(own) = caller.token() {
             within_minter(own, &mut new, now)?;
         }

@@ -4,6 +4,7 @@ use super::{Parts, caller, events, evict, note};
 use p2p_core::{
     NodeId, Role,
     gossip::{MemberView, View},
+    grant::Grant,
 };
 use p2p_proto::{
     Timestamp,
@@ -108,6 +109,7 @@ fn node_info(node: &NodeId, member: &MemberView) -> NodeInfo {
         evicted: member.evicted,
         outbound_only: record.outbound_only,
         via: relays(member),
+        grant: member.records.signer.grant.as_ref().map_or_else(|| vec!["*".to_owned()], Grant::globs),
         service_states: idle
             .map(|(name, service)| (name.to_string(), service.state().word().to_owned()))
             .collect(),
@@ -153,6 +155,11 @@ fn problems(parts: &Parts, view: &View) -> Vec<String> {
             "revocations were lost, and no other node has restored them yet: no access token is accepted here"
                 .to_owned(),
         );
+    }
+    if let Some(why) = parts.router.auth().cluster_policy().awaited() {
+        problems.push(format!(
+            "this node refuses calls of user services until it has the cluster's policy: {why}"
+        ));
     }
     let own = view.members.get(&parts.facts.node).map(|own| &own.records.node);
     if own.is_some_and(|own| own.outbound_only && own.relays.is_empty()) {

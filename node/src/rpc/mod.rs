@@ -11,9 +11,9 @@
 //! | `p2p.v1.SystemService` | nodes, admins; admins: Examine, GetConfig, Reload | `system` `settings` |
 //! | `p2p.v1.EnrollmentService` | admins; nodes: Renew; anybody with a join token or an old key: Enroll, Recover | `enrollment` |
 //! | `p2p.v1.AuthService` | admins, and tokens that name IssueToken; anybody: VerifyToken | `auth` |
-//! | `p2p.v1.PolicyService` | nodes, admins; admins: ApplyPolicy | `policy` |
+//! | `p2p.v1.PolicyService` | nodes, admins; admins: ApplyPolicy, CheckPolicy; nodes: ExplainForwarded, FindUsers | `policy` |
 //! | `grpc.health.v1.Health` | anybody; nodes, admins: List | `health` |
-//! | `grpc.reflection.v1`, `v1alpha` | nodes, admins; tokens: the services in their scope | `reflection` |
+//! | `grpc.reflection.v1`, `v1alpha` | nodes, admins; tokens and workloads: what they may call | `reflection` |
 
 /// Callers may compress whatever they send. tonic applies the size limits to the result, too.
 macro_rules! decompressing {
@@ -34,6 +34,7 @@ mod enrollment;
 mod evict;
 mod gossip;
 mod health;
+mod members;
 mod peer;
 pub(crate) mod policy;
 mod reflection;
@@ -242,7 +243,9 @@ mod tests {
     #[test]
     fn every_method_of_the_system_has_its_row_in_the_table_of_access() {
         let ours = Schema::built_in(p2p_proto::DESCRIPTORS);
-        for service in ["Auth", "Cluster", "Enrollment", "Gossip", "Peer", "Registry", "Rpc", "System"] {
+        for service in
+            ["Auth", "Cluster", "Enrollment", "Gossip", "Peer", "Policy", "Registry", "Rpc", "System"]
+        {
             let name = format!("p2p.v1.{service}Service").parse().expect("a name");
             for method in ours.methods(&name).expect("its methods") {
                 let path = method.path.as_str();

@@ -44,7 +44,7 @@ pub(super) struct Reflection(pub(super) Arc<Router>);
 #[derive(Clone, Debug)]
 struct Session {
     router: Arc<Router>,
-    /// The caller, if it sees only what its token's scope reaches.
+    /// The caller, if it sees only what it may call.
     restricted: Option<Arc<Caller>>,
 }
 
@@ -112,9 +112,7 @@ impl Session {
         let mut services = BTreeMap::<_, &Arc<Method>>::new();
         for method in table.methods.values().filter(|method| method.is_provided()) {
             let path = &method.info.path;
-            let reaches =
-                |caller: &Arc<Caller>| caller.token().is_some_and(|it| it.scope.reaches(path.service()));
-            if self.restricted.as_ref().is_none_or(reaches) {
+            if self.restricted.as_ref().is_none_or(|caller| may_see(&self.router, caller, method)) {
                 let known = services.entry((!path.is_reserved(), path.service())).or_insert(method);
                 if method.rank() < known.rank() {
                     *known = method;
@@ -196,6 +194,15 @@ impl Session {
             let numbers = extended.extensions().map(|extension| extension.number());
             Some(numbers.filter_map(|number| i32::try_from(number).ok()).collect())
         })
+    }
+}
+
+/// Whether `method` shows its service to a caller that is no member: by a token's scope, or because a workload may call it.
+pub(super) fn may_see(router: &Router, caller: &Caller, method: &Method) -> bool {
+    let path = &method.info.path;
+    match caller.token() {
+        Some(token) => token.scope.reaches(path.service()),
+        None => caller.workload().is_some() && router.auth().allows(caller, method.access, path.as_str()),
     }
 }
 

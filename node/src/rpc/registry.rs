@@ -1,6 +1,6 @@
 //! `p2p.v1.RegistryService`: methods and schemas. What it does with services is in `services`.
 
-use super::{Parts, caller, note, services};
+use super::{Parts, caller, note, reflection::may_see, services};
 use crate::{
     auth::{Access, Caller},
     error::{Fault, Reason},
@@ -121,10 +121,15 @@ impl RegistryService for Methods {
 
 impl Methods {
     /// Members may read every schema. A token may read that of a service if its scope includes one of the service's methods:
-    /// without it, callers that have no .proto file could not use the token.
+    /// without it, callers that have no .proto file could not use the token. Likewise for a workload.
     fn may_read(&self, caller: &Caller, service: &str) -> Result<(), Fault> {
         let router = &self.0.router;
-        if caller.token().is_some_and(|token| token.scope.reaches(service)) {
+        let is_callable = || {
+            let table = router.registry().table();
+            let mut methods = table.methods.values().filter(|method| method.info.path.service() == service);
+            methods.any(|method| may_see(router, caller, method))
+        };
+        if caller.token().map_or_else(is_callable, |token| token.scope.reaches(service)) {
             return Ok(());
         }
         router.auth().authorize(caller, Access::Member, GET_DESCRIPTORS, GET_DESCRIPTORS).map_err(|fault| {
@@ -135,6 +140,10 @@ impl Methods {
                     format!(
                         "this token's scope includes neither a method of {service} nor {GET_DESCRIPTORS}"
                     ),
+                ),
+                None if caller.workload().is_some() => Fault::new(
+                    Reason::Denied,
+                    format!("{} may call no method of {service} that has a schema", caller.name()),
                 ),
                 None => fault,
             }

@@ -12,6 +12,7 @@ use crate::{
     auth::{Connection, LocalUser},
     identity::IdentityStore,
 };
+use nix::unistd::User;
 use p2p_core::{NodeId, Principal, Role, SpiffeId};
 use std::{
     fs, io,
@@ -89,13 +90,28 @@ pub(super) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Identifies the user at the other end of the connection.
 pub(super) async fn connection_of(stream: &UnixStream, identity: &IdentityStore) -> io::Result<Connection> {
-    let uid = stream.peer_cred()?.uid();
+    Ok(connection_of_user(stream.peer_cred()?.uid(), identity).await)
+}
+
+/// A connection of the user `uid` over the socket.
+pub(crate) async fn connection_of_user(uid: u32, identity: &IdentityStore) -> Connection {
     let own = identity.current().spiffe().clone();
     let (principal, operator) = principal_of(uid, rustix::process::geteuid().as_raw(), &own);
-    // The system may ask a directory service.
-    let user = tokio::task::spawn_blocking(move || nix::unistd::User::from_uid(uid.into())).await?;
-    let name = user.ok().flatten().map(|user| user.name);
-    Ok(Connection::new(ADDRESS, principal).of_user(LocalUser { uid, operator }).with_user_name(name))
+    let name = look_up(move || User::from_uid(uid.into())).await.map(|user| user.name);
+    Connection::new(ADDRESS, principal).of_user(LocalUser { uid, operator }).with_user_name(name)
+}
+
+/// The id of a user of this host, given as its name or id.
+pub(crate) async fn uid_of(user: String) -> Option<u32> {
+    match user.parse() {
+        Ok(uid) => Some(uid),
+        Err(_) => look_up(move || User::from_name(&user)).await.map(|user| user.uid.as_raw()),
+    }
+}
+
+/// The system may ask a directory service.
+async fn look_up(find: impl FnOnce() -> nix::Result<Option<User>> + Send + 'static) -> Option<User> {
+    tokio::task::spawn_blocking(find).await.ok()?.ok()?
 }
 
 /// The principal of the user `uid` at the node `own`, which runs as `own_uid`, and whether that user operates the node.

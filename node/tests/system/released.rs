@@ -104,7 +104,8 @@ async fn state_files_and_journals_open_whole() {
 #[tokio::test]
 async fn the_stored_policy_is_enforced_and_the_one_before_it_can_be_restored() {
     let (_node, http, _home) = start(LATEST, "c1").await;
-    for (principal, allowed) in [("workload:orders", true), ("alice", true), ("bob", false)] {
+    // The workload runs on other nodes.
+    for (principal, allowed) in [("workload:orders", false), ("alice", true), ("bob", false)] {
         let params = json!({"method": "shop.Orders/Get", "principal": principal});
         let explained = call(&http, "p2p.v1.PolicyService/Explain", &params).await;
         assert_eq!(explained["result"]["allowed"], allowed, "{explained:#}");

@@ -119,7 +119,8 @@ async fn a_token_with_a_scope_can_call_exactly_that_through_any_node() {
             ),
         ] {
             assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-            assert_eq!(status.message(), format!("this token's scope does not include {path}"));
+            let names = |text| status.message().contains(text);
+            assert!(names("this token's scope does not include") && names(path), "{status}");
         }
         let answer = http(&client, Method::GET, "/cluster/nodes", &token).send().await.expect("an answer");
         assert_eq!(answer.status(), 403);
@@ -277,7 +278,7 @@ async fn rules_of_access_open_and_narrow() {
     let admin = cluster.admin(&cluster.c1).await;
     let status = admin.hello("world").await.expect_err("narrowed");
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-    assert!(status.message().contains("`access` rules"), "{status}");
+    assert!(status.message().contains("rule 2 of the node's `access`"), "{status}");
     let token = issue(&admin, &["demo.*"], 600).await.expect("issued");
     assert_eq!(admin.greeter().say_hello(hello(&token)).await.expect("listed").into_inner().caller, "ci");
     assert!(cluster.w1.log().contains("lets in callers without credentials"));

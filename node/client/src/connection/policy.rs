@@ -3,8 +3,8 @@
 use super::Connection;
 use crate::CallError;
 use p2p_proto::v1::{
-    ApplyPolicyRequest, ExplainRequest, ExplainResponse, GetPolicyRequest, PolicyInfo,
-    policy_service_client::PolicyServiceClient,
+    ApplyPolicyRequest, CheckPolicyRequest, ExplainRequest, ExplainResponse, GetPolicyHistoryRequest,
+    GetPolicyRequest, PolicyInfo, policy_service_client::PolicyServiceClient,
 };
 
 impl Connection {
@@ -12,6 +12,21 @@ impl Connection {
     pub async fn policy(&self, request: GetPolicyRequest) -> Result<PolicyInfo, CallError> {
         let answer = PolicyServiceClient::new(self.channel()).get_policy(self.request(request)).await;
         self.answer(answer).await
+    }
+
+    /// The last versions of the policy, newest first, from the connected coordinator.
+    pub async fn policy_history(&self) -> Result<Vec<PolicyInfo>, CallError> {
+        let request = self.request(GetPolicyHistoryRequest::default());
+        let answer = PolicyServiceClient::new(self.channel()).get_policy_history(request).await;
+        Ok(self.answer(answer).await?.versions)
+    }
+
+    /// The warnings about a document, as the connected coordinator sees the cluster.
+    pub async fn check_policy(&self, document: &str) -> Result<Vec<String>, CallError> {
+        let mut request = CheckPolicyRequest::default();
+        document.clone_into(&mut request.document);
+        let answer = PolicyServiceClient::new(self.channel()).check_policy(self.request(request)).await;
+        Ok(self.answer(answer).await?.warnings)
     }
 
     /// Replaces the policy, at the connected coordinator.

@@ -1,21 +1,29 @@
 //! `p2p.v1.PolicyService`: reading, applying and explaining the cluster's policy.
 
-use super::{Parts, caller, coordinator_only, note};
+mod explain;
+mod inventory;
+
+use super::{Parts, caller, calling_node, coordinator_only, note};
 use crate::{
-    auth::{Access, Caller},
+    config::policy::review,
     error::{Fault, Reason},
     registry::{LocalService, ServiceError},
     schema::Schema,
 };
-use p2p_cluster::policy::{Change, PolicyKeeper};
+use p2p_cluster::policy::{Change, PolicyKeeper, Version};
 use p2p_core::{
-    MethodPath,
-    gossip::View,
-    policy::{Allow, Revision, as_caller},
+    Principal, Role, SpiffeId,
+    gossip::{MemberView, View},
+    policy::Revision,
 };
-use p2p_proto::v1::{
-    ApplyPolicyRequest, ExplainRequest, ExplainResponse, GetPolicyRequest, PolicyInfo,
-    policy_service_server::{PolicyService, PolicyServiceServer},
+use p2p_proto::{
+    Timestamp,
+    v1::{
+        ApplyPolicyRequest, CheckPolicyRequest, CheckPolicyResponse, ExplainForwardedRequest, ExplainRequest,
+        ExplainResponse, FindUsersRequest, FindUsersResponse, GetPolicyHistoryRequest, GetPolicyRequest,
+        PolicyHistory, PolicyInfo,
+        policy_service_server::{PolicyService, PolicyServiceServer},
+    },
 };
 use std::{
     sync::Arc,
@@ -46,7 +54,48 @@ impl PolicyService for Policies {
         let held = self.parts.gossip.policy().borrow().0.clone();
         let revision = if request.get_ref().discarded { held.discarded } else { held.current };
         let view = self.parts.gossip.view().borrow().clone();
-        Ok(Response::new(revision.map(|revision| info(&revision, &view)).unwrap_or_default()))
+        let closed = self.keeper.standing().borrow().closed.clone().unwrap_or_default();
+        Ok(Response::new(PolicyInfo {
+            closed,
+            ..revision.map(|revision| info(&revision, &view)).unwrap_or_default()
+        }))
+    }
+
+    async fn get_policy_history(
+        &self,
+        _: Request<GetPolicyHistoryRequest>,
+    ) -> Result<Response<PolicyHistory>, Status> {
+        coordinator_only(&self.parts).map_err(|fault| fault.to_status())?;
+        let info = |Version { version, applied_by, applied_at_ms, document }| PolicyInfo {
+            version,
+            document,
+            applied_by,
+            applied_at: timestamp(applied_at_ms),
+            ..PolicyInfo::default()
+        };
+        Ok(Response::new(PolicyHistory {
+            versions: self.keeper.history().await.into_iter().map(info).collect(),
+        }))
+    }
+
+    async fn check_policy(
+        &self,
+        request: Request<CheckPolicyRequest>,
+    ) -> Result<Response<CheckPolicyResponse>, Status> {
+        let text = request.into_inner().document;
+        let checked = async {
+            coordinator_only(&self.parts)?;
+            let document =
+                tokio::task::spawn_blocking(move || review(&text)).await.map_err(Fault::internal)?;
+            let document =
+                document.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
+            let inventory = inventory::of(&self.parts, &document.policy).await;
+            tokio::task::spawn_blocking(move || document.warnings(Some(&inventory)))
+                .await
+                .map_err(Fault::internal)
+        };
+        let warnings = checked.await.map_err(|fault| fault.to_status())?;
+        Ok(Response::new(CheckPolicyResponse { warnings }))
     }
 
     async fn apply_policy(
@@ -74,63 +123,77 @@ impl PolicyService for Policies {
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
-        let explained = self.explain_for(&*caller(request.extensions())?, request.get_ref());
+        let caller = caller(request.extensions())?;
+        let explained = explain::at_entry(&self.parts, &caller, request.get_ref()).await;
         explained.map(Response::new).map_err(|fault| fault.to_status())
+    }
+
+    async fn explain_forwarded(
+        &self,
+        request: Request<ExplainForwardedRequest>,
+    ) -> Result<Response<ExplainResponse>, Status> {
+        let explained = explain::at_provider(&self.parts, &peer(&request)?, request.get_ref());
+        explained.map(Response::new).map_err(|fault| fault.to_status())
+    }
+
+    async fn find_users(
+        &self,
+        request: Request<FindUsersRequest>,
+    ) -> Result<Response<FindUsersResponse>, Status> {
+        if peer(&request)?.role != Role::Coordinator {
+            return Err(Fault::new(Reason::Denied, "only coordinators may look up users").to_status());
+        }
+        Ok(Response::new(FindUsersResponse {
+            unknown: inventory::unknown_users(request.into_inner().names).await,
+        }))
     }
 }
 
-impl Policies {
-    fn explain_for(&self, caller: &Caller, request: &ExplainRequest) -> Result<ExplainResponse, Fault> {
-        let invalid = |why: String| Fault::new(Reason::InvalidArgument, why);
-        let path: MethodPath = request.method.parse().map_err(|error| invalid(format!("method: {error}")))?;
-        if path.is_reserved() {
-            return Err(invalid(format!("{path} belongs to the nodes; a policy covers user services only")));
+/// The node that calls over its own connection.
+fn peer<T>(request: &Request<T>) -> Result<SpiffeId, Status> {
+    match &calling_node(request.extensions())?.1.connection.principal {
+        Principal::Certificate(id) => Ok(id.clone()),
+        Principal::Anonymous | Principal::Token(_) => {
+            Err(Fault::internal("a node without a certificate").to_status())
         }
-        let (router, auth) = (&self.parts.router, self.parts.router.auth());
-        let (principal, (allowed, reason)) = if request.principal.is_empty() {
-            (caller.name(), auth.explain(caller, None, path.as_str()))
-        } else {
-            let who: Allow =
-                request.principal.parse().map_err(|error| invalid(format!("principal: {error}")))?;
-            let cluster = self.parts.gossip.cluster();
-            (
-                who.to_string(),
-                as_caller(&who, cluster, |other| auth.explain(caller, Some(other), path.as_str())),
-            )
-        };
-        let state = auth.cluster_policy();
-        let route = state.route(Access::Authenticated, path.as_str());
-        let method = router.registry().find(path.as_wire());
-        Ok(ExplainResponse {
-            node_id: self.parts.facts.node.to_string(),
-            principal,
-            allowed,
-            reason,
-            route: route.map(ToString::to_string).unwrap_or_default(),
-            endpoints: method.map(|method| router.explain(&method, route)).unwrap_or_default(),
-        })
     }
+}
+
+/// Those of the members `among` which do not enforce `revision`.
+fn lacking<'a>(
+    revision: &'a Revision,
+    view: &'a View,
+    among: fn(&MemberView) -> bool,
+) -> impl Iterator<Item = &'a str> {
+    let lacking = view.members.iter().filter(move |(_, member)| {
+        among(member)
+            && member.records.node.policy.as_ref().is_none_or(|stamp| stamp.digest != revision.stamp.digest)
+    });
+    lacking.map(|(node, _)| node.as_str())
 }
 
 /// The live members that do not enforce `revision`.
 fn missing<'a>(revision: &'a Revision, view: &'a View) -> impl Iterator<Item = &'a str> {
-    let live = view.members.iter().filter(|(_, member)| member.may_serve());
-    let lacking = live.filter(|(_, member)| {
-        member.records.node.policy.as_ref().is_none_or(|stamp| stamp.digest != revision.stamp.digest)
-    });
-    lacking.map(|(node, _)| node.as_str())
+    lacking(revision, view, MemberView::may_serve)
+}
+
+fn timestamp(unix_ms: u64) -> Option<Timestamp> {
+    (unix_ms > 0).then(|| (UNIX_EPOCH + Duration::from_millis(unix_ms)).into())
 }
 
 fn info(revision: &Revision, view: &View) -> PolicyInfo {
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let nodes = count(view.members.values().filter(|member| member.may_serve()).count());
+    let absent = lacking(revision, view, |member| !member.may_serve() && !member.evicted);
     PolicyInfo {
         version: revision.content.version,
         document: revision.content.document.clone(),
         applied_by: revision.content.applied_by.clone(),
-        applied_at: Some((UNIX_EPOCH + Duration::from_millis(revision.content.applied_at_ms)).into()),
+        applied_at: timestamp(revision.content.applied_at_ms),
         nodes,
         enforced: nodes - count(missing(revision, view).count()),
         missing: missing(revision, view).take(MISSING_MAX).map(str::to_owned).collect(),
+        absent: absent.take(MISSING_MAX).map(str::to_owned).collect(),
+        closed: String::new(),
     }
 }

@@ -56,6 +56,7 @@ pub(super) struct Exchange<'a> {
     pub(super) request: Request<Body>,
     pub(super) target: Target,
     call_id: HeaderValue,
+    pub(super) is_anonymous: bool,
     /// Records the metrics of a gRPC call.
     pub(super) call: Option<Call>,
     /// Counts the request as in flight, once it is admitted.
@@ -97,6 +98,7 @@ impl<'a> Exchange<'a> {
             request,
             target: Target::Http(None),
             call_id,
+            is_anonymous: false,
             call: None,
             slot: None,
         })
@@ -120,7 +122,10 @@ impl<'a> Exchange<'a> {
     }
 
     /// The response for `fault`, which is delayed for a client that is refused again and again.
-    async fn refuse(&mut self, fault: Fault) -> Response<AnswerBody> {
+    async fn refuse(&mut self, mut fault: Fault) -> Response<AnswerBody> {
+        if self.is_anonymous && self.target.user_method().is_some() {
+            hide_nodes(&mut fault);
+        }
         // Acts that a limit refuses are only counted: anybody could fill the disk with their entries.
         if self.slot.is_none()
             && !matches!(fault.reason, Reason::RateLimited | Reason::TooManyCalls | Reason::Overloaded)
@@ -164,6 +169,20 @@ impl<'a> Exchange<'a> {
         }
         response.body_mut().account(self.call, self.slot);
         response
+    }
+}
+
+/// Callers without credentials are not told which nodes there are.
+fn hide_nodes(fault: &mut Fault) {
+    let texts = [
+        (Reason::NoProvider, "no live node provides this method now"),
+        (Reason::NotProvided, "no live node provides this method now"),
+        (Reason::NotFound, "this method is not provided in this way, or by this node"),
+        (Reason::ProviderUnreachable, "the provider cannot be reached now; nothing was sent"),
+        (Reason::ProviderLost, "the call was cut off, and may have been processed"),
+    ];
+    if let Some((_, text)) = texts.into_iter().find(|(reason, _)| *reason == fault.reason) {
+        text.clone_into(&mut fault.message);
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
     },
     shutdown::Phase,
 };
-use http::Request;
+use http::{Request, Uri};
 use p2p_core::{MethodPath, Principal};
 use p2p_transport::head::{self, HEAD_MAX};
 use std::sync::Arc;
@@ -40,9 +40,15 @@ pub(super) struct Authorized<'a, 's> {
 }
 
 pub(super) fn resolve<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchange<'s> {
-    let request = &exchange.request;
+    let request = &mut exchange.request;
     exchange.target = match is_grpc(request) {
-        true => method_of(exchange.stack.registry(), request.uri().path()),
+        true => {
+            // No rule looks at a query, but a server might.
+            if request.uri().query().is_some() {
+                *request.uri_mut() = Uri::try_from(request.uri().path()).unwrap_or_default();
+            }
+            method_of(exchange.stack.registry(), request.uri().path())
+        }
         false => Target::Http(endpoint_of(request).ok()),
     };
     exchange
@@ -98,6 +104,7 @@ pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Aut
     })?;
     let caller = Arc::new(caller);
     request.extensions_mut().insert(caller.clone());
+    exchange.is_anonymous = caller.is_anonymous();
     Ok(Authenticated { exchange, caller })
 }
 

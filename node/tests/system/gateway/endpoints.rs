@@ -104,6 +104,7 @@ async fn the_list_of_nodes_has_the_keys_of_the_contract() {
             "rtt_ms",
             "last_change",
             "cert_expires_at",
+            "grant",
         ];
         expected.sort_unstable();
         assert_eq!(keys.into_iter().collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>(), expected);

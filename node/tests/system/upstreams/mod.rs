@@ -33,6 +33,7 @@ mod instances;
 mod liars;
 mod policy;
 mod process;
+mod providers;
 mod registrations;
 mod relays;
 mod restarts;

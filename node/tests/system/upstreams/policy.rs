@@ -12,10 +12,10 @@ use crate::{
 };
 use greeter_proto::{HelloReply, HelloRequest, RepeatRequest, greeter_client::GreeterClient};
 use p2p_proto::v1::{
-    ApplyPolicyRequest, EvictRequest, ExamineRequest, ExplainRequest, GetPolicyRequest, IssueTokenRequest,
-    MemberState, PolicyInfo, RegisterServiceRequest, auth_service_client::AuthServiceClient,
-    cluster_service_client::ClusterServiceClient, policy_service_client::PolicyServiceClient,
-    system_service_client::SystemServiceClient,
+    ApplyPolicyRequest, EvictRequest, ExamineRequest, ExplainRequest, ExplainResponse, GetPolicyRequest,
+    IssueTokenRequest, MemberState, PolicyInfo, RegisterServiceRequest,
+    auth_service_client::AuthServiceClient, cluster_service_client::ClusterServiceClient,
+    policy_service_client::PolicyServiceClient, system_service_client::SystemServiceClient,
 };
 use rustix::process::Signal;
 use std::time::Duration;
@@ -63,6 +63,11 @@ async fn seen(channel: &Channel, metadata: &[(&'static str, &str)]) -> Result<St
     hello(channel, metadata).await.map(|reply| reply.caller).map_err(|status| status.code())
 }
 
+pub(super) async fn explain(client: &Client, principal: &str) -> ExplainResponse {
+    let request = ExplainRequest { method: HELLO.to_owned(), principal: principal.to_owned() };
+    policies(client).explain(request).await.expect("a response").into_inner()
+}
+
 async fn awaits_refusal(client: &Client, text: &str) {
     eventually(text, async || match client.hello("you").await {
         Ok(reply) => panic!("the node has failed open: {reply:?}"),
@@ -93,14 +98,29 @@ async fn a_workload_needs_no_credentials_and_a_stolen_worker_gains_only_its_own(
     let (orders, denied) = (local::connect(&socket).await, Err(Code::PermissionDenied));
     assert_eq!(seen(&orders, &[]).await.unwrap(), "spiffe://test/workload/orders");
     assert_eq!(seen(&admin.channel, &[]).await.unwrap(), "spiffe://test/admin/admin");
-    assert!(at_web.hello("you").await.unwrap_err().message().contains("does not believe web-1"));
+    assert!(at_web.hello("you").await.unwrap_err().message().contains("does not trust web-1"));
     let thief = certificates.client(&w1, "thief").await.channel;
     let claim = async |id| seen(&thief, &[("p2p-hop", "1"), ("p2p-principal", id)]).await;
     for id in ["spiffe://test/admin/admin", "spiffe://test/workload/orders", "spiffe://test/workload/other"] {
         assert_eq!(claim(id).await, denied, "{id}");
     }
-    let token = format!("Bearer {}", admin.issue("workload:orders", &["demo.*"]).await.unwrap());
-    assert_eq!(seen(&admin.channel, &[("authorization", &token)]).await, denied);
+    for subject in ["workload:orders", "uid:0", "Admin", "anonymous"] {
+        assert_eq!(
+            admin.issue(subject, &["demo.*"]).await.unwrap_err().code(),
+            Code::InvalidArgument,
+            "{subject}"
+        );
+    }
+    let uid = format!("uid:{}", nix::unistd::geteuid());
+    for (at, who, expected) in [
+        (&at_web, "workload:orders", true),
+        (&at_web, &uid, true),
+        (&at_web, "admin", false),
+        (&admin, "admin", true),
+        (&admin, "workload:orders", false),
+    ] {
+        assert_eq!(explain(at, who).await.allowed, expected, "{who}");
+    }
     assert_eq!(seen(&certificates.stranger(&w1).await.channel, &[]).await, Err(Code::Unauthenticated));
 
     let at_w1 = certificates.client(&w1, "admin").await;
@@ -122,7 +142,7 @@ async fn a_workload_needs_no_credentials_and_a_stolen_worker_gains_only_its_own(
     assert!(!claim("spiffe://test/admin/admin").await.unwrap().contains("admin"));
     apply(&admin, &(workloads + "mode: audit\ndefault: deny")).await;
     assert_eq!(claim("spiffe://test/workload/orders").await, denied);
-    assert!(seen(&orders, &[]).await.is_ok());
+    assert_eq!(seen(&orders, &[]).await.unwrap(), "spiffe://test/worker/web-1", "as without a policy");
     assert_eq!(seen(&certificates.stranger(&w1).await.channel, &[]).await, Err(Code::Unauthenticated));
     at_w1.awaits_sample("p2p_access_decisions_total{result=\"audited\"}", 1.0).await;
 }
@@ -174,6 +194,8 @@ async fn a_new_deny_ends_streams_and_bad_changes_change_nothing() {
         Code::PermissionDenied,
         "a node narrows the policy"
     );
+    let explained = explain(&admin, "").await;
+    assert!(!explained.allowed && explained.reason.contains("w1 refuses it"), "{explained:?}");
     assert_eq!(
         seen(&certificates.client(&w1, "c1").await.channel, &[]).await,
         Err(Code::PermissionDenied),
@@ -247,8 +269,7 @@ async fn routes_steer_by_labels_and_keys_from_every_entry_node() {
     };
     apply(&admin, &route(0, 1, "")).await;
     let explain = async || {
-        let request = ExplainRequest { method: HELLO.to_owned(), principal: String::new() };
-        let endpoints = policies(&admin).explain(request).await.unwrap().into_inner().endpoints;
+        let endpoints = explain(&admin, "").await.endpoints;
         endpoints
             .into_iter()
             .map(|it| format!("{} {}", it.instance, it.chosen))
@@ -325,6 +346,51 @@ async fn a_restart_a_damaged_file_and_a_new_node_never_fail_open_without_coordin
     c1.rewrite(|config| config.seeds(&[&w1.address.to_string()]));
     let _c1 = c1.start_again(Binary::Node).await;
     awaits_refusal(&at_w1, "its default is deny").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_has_lost_its_policy_stays_closed_until_an_admin_applies_one() {
+    let process = Process::start("stock", Kind::default()).await;
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let mut c1 =
+        TestNode::start(Binary::Node, certificates.config("c1").set("services", &service(&process, "")))
+            .await;
+    for (version, lost) in [(1, "policy.json"), (2, "")] {
+        apply(&certificates.client(&c1, "admin").await, "default: deny").await;
+        assert_eq!(held(&certificates.client(&c1, "admin").await).await.version, version);
+        c1.signal(Signal::KILL);
+        c1.ends().await;
+        let lost = c1.state_directory().join(lost);
+        std::fs::remove_file(&lost).or_else(|_| std::fs::remove_dir_all(&lost)).unwrap();
+        c1 = c1.start_again(Binary::Node).await;
+        let admin = certificates.client(&c1, "admin").await;
+        awaits_refusal(&admin, "policy.json is missing").await;
+        assert!(held(&admin).await.closed.contains("policy.json is missing"));
+        assert_eq!(admin.http(true).get(admin.url("/readyz")).send().await.unwrap().status(), 503);
+    }
+    let admin = certificates.client(&c1, "admin").await;
+    apply(&admin, "default: allow").await;
+    admin.hello("you").await.unwrap();
+    assert_eq!(admin.http(true).get(admin.url("/readyz")).send().await.unwrap().status(), 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_workload_is_a_client_with_credentials() {
+    let process = Process::start("stock", Kind::default()).await;
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let socket = certificates.path("node.sock");
+    let config = certificates.config("c1").set("services", &service(&process, ""));
+    let limits = "[{clients: [anonymous], requests: 1, burst: 1}, {clients: ['workload:orders'], methods: [demo.v1.Greeter/sayhello], requests: 1, burst: 3}]";
+    let config = config.set("rate_limit_enabled", "true").set("rate_limit_overrides", limits);
+    let c1 = TestNode::start(Binary::Node, config.set("listen_socket", &socket.display().to_string())).await;
+    let admin = certificates.client(&c1, "admin").await;
+    admin.awaits_provider(HELLO, "c1").await;
+    apply(&admin, &format!("workloads: {{orders: {{nodes: [c1], user: {}}}}}", nix::unistd::geteuid())).await;
+    let orders = local::connect(&socket).await;
+    for _ in 0..3 {
+        assert_eq!(seen(&orders, &[]).await.unwrap(), "spiffe://test/workload/orders");
+    }
+    assert_eq!(seen(&orders, &[]).await, Err(Code::ResourceExhausted), "its own limit, in any letter case");
 }
 
 #[tokio::test(flavor = "multi_thread")]

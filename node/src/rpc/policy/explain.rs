@@ -1,0 +1,154 @@
+//! What would happen to a call: the decision of this node, then that of each provider.
+
+use crate::{
+    auth::{Access, Caller},
+    error::{Fault, Reason},
+    rpc::{Parts, members},
+    server::local,
+};
+use p2p_core::{
+    MethodPath, NodeId, Principal, SpiffeId, TokenHolder,
+    policy::{Allow, Decision, Requester, Rules},
+};
+use p2p_proto::v1::{
+    ExplainForwardedRequest, ExplainRequest, ExplainResponse, policy_service_client::PolicyServiceClient,
+};
+use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
+
+/// How long providers have to say what their own `access` does.
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn invalid(field: &str, error: impl Display) -> Fault {
+    Fault::new(Reason::InvalidArgument, format!("{field}: {error}"))
+}
+
+fn user_method(text: &str) -> Result<MethodPath, Fault> {
+    let path: MethodPath = text.parse().map_err(|error| invalid("method", error))?;
+    if path.is_reserved() {
+        let why = format!("{path} belongs to the nodes; a policy covers user services only");
+        return Err(Fault::new(Reason::InvalidArgument, why));
+    }
+    Ok(path)
+}
+
+fn response(decision: &Result<Decision, Fault>, requester: &Requester<'_>) -> ExplainResponse {
+    ExplainResponse {
+        allowed: decision.as_ref().is_ok_and(|decision| decision.allowed),
+        reason: decision.as_ref().map_or_else(ToString::to_string, |decision| decision.reason(requester)),
+        ..ExplainResponse::default()
+    }
+}
+
+/// For a call that enters at this node.
+pub(super) async fn at_entry(
+    parts: &Parts,
+    caller: &Caller,
+    request: &ExplainRequest,
+) -> Result<ExplainResponse, Fault> {
+    let path = user_method(&request.method)?;
+    if request.principal.is_empty() {
+        let requester = Requester { forwarded_by: None, ..caller.requester(path.as_str()) };
+        return Ok(ExplainResponse { principal: caller.name(), ..explain(parts, requester, &path).await });
+    }
+    let who: Allow = request.principal.parse().map_err(|error| invalid("principal", error))?;
+    let response = match local_user(parts, &who).await? {
+        Some(user) => explain(parts, user.requester(path.as_str()), &path).await,
+        None => {
+            let principal = who.example(parts.gossip.cluster());
+            explain(parts, Requester { workload: who.workload(), ..Requester::of(&principal) }, &path).await
+        }
+    };
+    Ok(ExplainResponse { principal: who.to_string(), ..response })
+}
+
+/// The caller that `who` is on the socket, if it names a user of this host, or the workload of one.
+async fn local_user(parts: &Parts, who: &Allow) -> Result<Option<Caller>, Fault> {
+    let auth = parts.router.auth();
+    let workload =
+        who.workload().and_then(|name| auth.cluster_policy().policy()?.workloads.get(name).cloned());
+    let uid = match (who, workload.filter(|workload| workload.runs_on(&parts.facts.node))) {
+        (Allow::User(uid), _) => Some(*uid),
+        (_, Some(workload)) => local::uid_of(workload.user).await,
+        (_, None) => None,
+    };
+    let Some(uid) = uid else { return Ok(None) };
+    let connection = local::connection_of_user(uid, parts.gossip.pool().identity()).await;
+    auth.authenticate(&Arc::new(connection), &mut http::HeaderMap::new()).map(Some)
+}
+
+async fn explain(parts: &Parts, requester: Requester<'_>, path: &MethodPath) -> ExplainResponse {
+    let (here, state) = (&parts.facts.node, Arc::clone(&parts.router.auth().cluster_policy()));
+    let route = state.route(Access::Authenticated, path.as_str());
+    let decision = parts.router.auth().decide(&requester, path.as_str());
+    let mut explained = ExplainResponse {
+        node_id: here.to_string(),
+        route: route.map(ToString::to_string).unwrap_or_default(),
+        endpoints: parts.router.explain(path, route),
+        ..response(&decision, &requester)
+    };
+    let Some(decision) = decision.ok().filter(|decision| decision.allowed) else { return explained };
+    let entry = SpiffeId::new(parts.gossip.cluster().clone(), parts.facts.role, here.clone());
+    let forwarded = requester.presented(decision.identity).forwarded(&entry);
+    let chosen = explained.endpoints.iter().filter(|it| it.chosen).filter_map(|it| it.node_id.parse().ok());
+    let chosen: BTreeSet<NodeId> = chosen.collect();
+    let request = request_for(&forwarded, path);
+    let ask = |_: &NodeId, connection| {
+        let request = request.clone();
+        async move { PolicyServiceClient::new(connection).explain_forwarded(request).await }
+    };
+    let others = chosen.iter().filter(|node| *node != here).cloned().collect();
+    let mut refusals = Vec::new();
+    for (node, asked) in members::ask(parts, others, PROVIDER_TIMEOUT, ask).await {
+        // Of a provider that is older or silent, only the policy is known.
+        let by_policy = |_| response(&state.decide(&Rules::default(), &forwarded, path.as_str()), &forwarded);
+        let ExplainResponse { allowed: false, reason, .. } = asked.unwrap_or_else(by_policy) else {
+            continue;
+        };
+        let rows = explained.endpoints.iter_mut().filter(|it| it.node_id == node.as_str() && it.chosen);
+        rows.for_each(|row| row.reason = format!("{}; it refuses the call", row.reason));
+        refusals.push(format!("{node} refuses it: {reason}"));
+    }
+    if let Some(first) = refusals.first() {
+        explained.allowed = refusals.len() < chosen.len();
+        explained.reason = format!("{}; but {first}", explained.reason);
+    }
+    explained
+}
+
+fn request_for(requester: &Requester<'_>, path: &MethodPath) -> ExplainForwardedRequest {
+    let mut request = ExplainForwardedRequest::default();
+    request.method = path.to_string();
+    request.workload = requester.workload.unwrap_or_default().to_owned();
+    (request.in_scope, request.subject_vouched) = (requester.in_scope, requester.subject_vouched);
+    match requester.principal {
+        Principal::Anonymous => {}
+        Principal::Certificate(id) => request.certificate = id.to_string(),
+        Principal::Token(holder) => request.subject = holder.subject.to_string(),
+    }
+    request
+}
+
+/// For a call that `entry` would forward.
+pub(super) fn at_provider(
+    parts: &Parts,
+    entry: &SpiffeId,
+    request: &ExplainForwardedRequest,
+) -> Result<ExplainResponse, Fault> {
+    let path = user_method(&request.method)?;
+    let principal = match (request.certificate.as_str(), request.subject.as_str()) {
+        ("", "") => Principal::Anonymous,
+        (id, "") => Principal::Certificate(id.parse().map_err(|error| invalid("certificate", error))?),
+        (_, subject) => {
+            let subject = subject.parse().map_err(|error| invalid("subject", error))?;
+            Principal::Token(TokenHolder { subject, jti: "".into() })
+        }
+    };
+    let requester = Requester {
+        workload: Some(request.workload.as_str()).filter(|name| !name.is_empty()),
+        in_scope: request.in_scope,
+        subject_vouched: request.subject_vouched,
+        ..Requester::of(&principal)
+    };
+    let requester = requester.forwarded(entry);
+    Ok(response(&parts.router.auth().decide(&requester, path.as_str()), &requester))
+}
