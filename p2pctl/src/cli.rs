@@ -259,8 +259,8 @@ impl Command {
             | Self::Leave(_)
             | Self::Man(_) => false,
             Self::Config(command) => command.connects(),
-            Self::Policy(command) => !matches!(command, policy::PolicyCommand::Check(_)),
             Self::Ca(_)
+            | Self::Policy(_)
             | Self::Cluster(_)
             | Self::Rpc(_)
             | Self::Services(_)

@@ -25,5 +25,41 @@ fn what_get_prints_can_be_applied_even_after_rolling_back_the_first_version() {
     let document = host.works(&host.as_admin("policy get"));
     assert_eq!(document, "default: allow\n");
     save(&document);
-    assert!(host.works(&host.as_admin("policy apply p.yaml")).contains("version 3"));
+    assert!(host.works(&host.as_admin("policy apply p.yaml")).contains("version 2"));
+}
+
+#[test]
+fn a_repeated_apply_makes_no_version_and_any_kept_one_can_be_restored() {
+    let host = Host::coordinator();
+    for name in ["first", "good", "bad", "bad"] {
+        fs::write(host.path().join("p.yaml"), format!("default: deny # {name}\n")).expect("written");
+        host.works(&host.as_admin("policy apply p.yaml"));
+    }
+    assert!(
+        host.works(&host.as_admin("policy apply p.yaml --base-version 2")).contains("version 3"),
+        "a retry"
+    );
+    assert!(host.works(&host.as_admin("policy rollback")).contains("+default: deny # good"));
+    let history = host.works(&host.as_admin("policy history"));
+    assert_eq!(Vec::from_iter(history.lines().skip(1).map(|line| &line[..1])), ["4", "3", "2", "1"]);
+    assert_eq!(host.works(&host.as_admin("policy get --at 3")), "default: deny # bad\n");
+    assert!(host.works(&host.as_admin("policy rollback --to 1")).contains("+default: deny # first"));
+    assert!(host.fails(&host.as_admin("policy rollback --to 9"), 3).contains("version 9 is not kept"));
+}
+
+#[test]
+fn names_that_the_cluster_lacks_are_warned_of() {
+    let host = Host::coordinator();
+    let document = "workloads: {orders: {nodes: ['*'], user: no-such-user}}\naccess: [{methods: [a.B/*], allow: [orders]}]\n";
+    fs::write(host.path().join("p.yaml"), document).expect("written");
+    for verb in ["check", "diff", "apply"] {
+        let said = text(&host.run(&host.as_admin(&format!("policy {verb} p.yaml"))).stderr);
+        for warning in [
+            "line 1: there is no Unix user no-such-user",
+            "no node provides a.B",
+            "did you mean workload:orders?",
+        ] {
+            assert!(said.contains(warning), "{verb}: {said}");
+        }
+    }
 }

@@ -131,7 +131,12 @@ async fn of_cluster(
     }
     findings.extend(clocks::apart(&survey.clocks()));
     findings.extend(legs::broken(&survey.seen()));
-    findings.extend(survey.findings);
+    // Several nodes may report the same about a third.
+    for finding in survey.findings {
+        if !findings.contains(&finding) {
+            findings.push(finding);
+        }
+    }
     if survey.answers.is_empty() {
         findings.push(nobody_examined());
     }

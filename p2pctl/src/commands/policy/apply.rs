@@ -1,5 +1,6 @@
 //! `p2pctl policy apply` and `p2pctl policy rollback`
 
+use super::check::{Reviewed, review};
 use crate::{
     error::{Exit, Outcome},
     output::{Output, printable},
@@ -15,7 +16,7 @@ use std::path::PathBuf;
 ///
 /// Use it to change who may call which service, or to move calls between releases. It prints the diff, and how many nodes
 /// enforce the new version. Mistakes, a failing test, a stale base version, or members that are too old refuse the change.
-/// Only coordinators apply policies; if necessary, p2pctl finds one.
+/// A file that is already in force makes no new version. Only coordinators apply policies; if necessary, p2pctl finds one.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -28,7 +29,7 @@ pub(crate) struct ApplyArgs {
     base: Base,
 }
 
-/// Applies the policy that was in force before the present one
+/// Applies an earlier version of the policy again
 ///
 /// Use it to undo the last change. The earlier document becomes a new version, so a second rollback undoes the first. Rolling
 /// back the first version leaves the cluster without rules.
@@ -38,6 +39,9 @@ Examples:
   p2pctl policy rollback
   p2pctl policy rollback -o json")]
 pub(crate) struct RollbackArgs {
+    /// A version that `policy history` lists; by default the one before the present
+    #[arg(long, value_name = "VERSION")]
+    to: Option<u64>,
     #[command(flatten)]
     base: Base,
 }
@@ -57,19 +61,32 @@ struct Applied<'a> {
     nodes: u32,
     enforced: u32,
     missing: &'a [String],
+    absent: &'a [String],
+    warnings: &'a [String],
 }
 
 /// Runs `apply`.
 pub(super) async fn run(args: &ApplyArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    change(Some(super::check::read(&args.file, output)?), &args.base, session, output).await
+    let Reviewed { document, warnings } = review(&args.file, session, output).await?;
+    change(Some(document), &warnings, &args.base, session, output).await
 }
 
 /// Runs `rollback`.
 pub(super) async fn roll_back(args: &RollbackArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    change(None, &args.base, session, output).await
+    let document = match args.to {
+        Some(version) => Some(super::history::version(version, session, output).await?.document),
+        None => None,
+    };
+    change(document, &[], &args.base, session, output).await
 }
 
-async fn change(document: Option<String>, base: &Base, session: &Session<'_>, output: &Output) -> Outcome {
+async fn change(
+    document: Option<String>,
+    warnings: &[String],
+    base: &Base,
+    session: &Session<'_>,
+    output: &Output,
+) -> Outcome {
     let apply = async |connection: &Connection| {
         let before = connection.policy(GetPolicyRequest::default()).await?;
         let request = ApplyPolicyRequest {
@@ -82,10 +99,27 @@ async fn change(document: Option<String>, base: &Base, session: &Session<'_>, ou
     let (after, before) = session.at_coordinator(output, apply).await?;
     let (version, nodes, enforced) = (after.version, after.nodes, after.enforced);
     let diff = super::diff::unified(&before, &after.document, &format!("version {version}"));
-    let body = Applied { version, diff: &diff, nodes, enforced, missing: &after.missing };
+    let body = Applied {
+        version,
+        diff: &diff,
+        nodes,
+        enforced,
+        missing: &after.missing,
+        absent: &after.absent,
+        warnings,
+    };
+    if version == before.version {
+        output.note(&format!("Nothing was changed: this is version {version}."));
+    }
     output.object("PolicyChange", &body, |_| {
         format!("{}version {version} is enforced on {enforced} of {nodes} nodes\n", printable(&diff))
     })?;
+    if !after.absent.is_empty() {
+        output.note(&format!(
+            "These nodes are down or stopped, and get it when they return: {}",
+            after.absent.join(", ")
+        ));
+    }
     if after.missing.is_empty() {
         return Ok(Exit::Success);
     }

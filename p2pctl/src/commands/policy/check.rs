@@ -3,8 +3,10 @@
 use crate::{
     error::{Exit, Failure, Outcome},
     output::Output,
+    session::Session,
 };
 use clap::Args;
+use p2p_client::Connection;
 use p2p_core::policy::MAX_DOCUMENT_BYTES;
 use p2p_node::config::{policy, text};
 use serde::Serialize;
@@ -12,11 +14,16 @@ use std::{
     fs::File,
     io::{self, Read as _},
     path::{Path, PathBuf},
+    time::Duration,
 };
+
+/// How long a check waits for the cluster, which it can do without.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks a policy file and runs its tests; needs no running node
 ///
-/// Use it before a review, or in CI. It finds the same mistakes as `policy apply`, and names their lines.
+/// Use it before a review, or in CI. It finds the same mistakes as `policy apply`, and names their lines. It warns of likely
+/// slips, and if it reaches a cluster as an admin, also of services, nodes, users and labels that do not exist there.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -32,18 +39,41 @@ pub(crate) struct CheckArgs {
 struct Checked<'a> {
     file: &'a Path,
     valid: bool,
+    warnings: &'a [String],
 }
 
 /// Runs the verb.
-pub(super) fn run(args: &CheckArgs, output: &Output) -> Outcome {
-    read(&args.file, output)?;
+pub(super) async fn run(args: &CheckArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let Reviewed { warnings, .. } = review(&args.file, session, output).await?;
     let text = |_: &Output| format!("{}: the policy is valid, and its tests pass\n", args.file.display());
-    output.object("PolicyCheck", &Checked { file: &args.file, valid: true }, text)?;
+    output.object("PolicyCheck", &Checked { file: &args.file, valid: true, warnings: &warnings }, text)?;
     Ok(Exit::Success)
 }
 
-/// The text of a valid policy. Prints its warnings.
-pub(super) fn read(path: &Path, output: &Output) -> Result<String, Failure> {
+/// A valid policy.
+pub(super) struct Reviewed {
+    pub(super) document: String,
+    pub(super) warnings: Vec<String>,
+}
+
+/// Reads a policy, and prints its warnings: those of a coordinator, if one responds.
+pub(super) async fn review(path: &Path, session: &Session<'_>, output: &Output) -> Result<Reviewed, Failure> {
+    let mut reviewed = read(path)?;
+    let check = async |connection: &Connection| connection.check_policy(&reviewed.document).await;
+    let checked = tokio::time::timeout(CLUSTER_TIMEOUT, session.at_any_coordinator(output, check)).await;
+    match checked {
+        Ok(Ok(warnings)) => reviewed.warnings = warnings,
+        Ok(Err(_)) | Err(_) => {
+            output.note("Its names were not compared with a cluster; that takes an admin and a coordinator.")
+        }
+    }
+    for warning in &reviewed.warnings {
+        output.note(&format!("warning: {}: {warning}", path.display()));
+    }
+    Ok(reviewed)
+}
+
+fn read(path: &Path) -> Result<Reviewed, Failure> {
     let invalid = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
     let source: Box<dyn io::Read> = match path == Path::new("-") {
         true => Box::new(io::stdin()),
@@ -59,9 +89,6 @@ pub(super) fn read(path: &Path, output: &Output) -> Result<String, Failure> {
     if let Err(error) = str::from_utf8(&bytes) {
         return Err(Failure::usage(invalid(&format!("byte {} is not UTF-8 text", error.valid_up_to() + 1))));
     }
-    for warning in warnings {
-        output.note(&format!("warning: {}", invalid(&warning)));
-    }
     // So that a diff shows only what was edited.
-    Ok(document.replace("\r\n", "\n"))
+    Ok(Reviewed { document: document.replace("\r\n", "\n"), warnings })
 }

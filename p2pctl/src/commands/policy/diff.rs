@@ -1,5 +1,6 @@
 //! `p2pctl policy diff`
 
+use super::check::{Reviewed, review};
 use crate::{
     error::{Exit, Outcome},
     output::{Output, printable},
@@ -32,19 +33,23 @@ pub(crate) struct DiffArgs {
 struct Compared<'a> {
     base_version: u64,
     diff: &'a str,
+    warnings: &'a [String],
 }
 
 /// Runs the verb.
 pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let document = super::check::read(&args.file, output)?;
+    let Reviewed { document, warnings } = review(&args.file, session, output).await?;
     let connection = session.connect().await?;
     let base = session.answer(connection.policy(GetPolicyRequest::default())).await?;
     let diff = unified(&base, &document, &args.file.display().to_string());
     if diff.is_empty() {
         output.note(&format!("The file is the same as version {}.", base.version));
     }
-    output
-        .object("PolicyDiff", &Compared { base_version: base.version, diff: &diff }, |_| printable(&diff))?;
+    output.object(
+        "PolicyDiff",
+        &Compared { base_version: base.version, diff: &diff, warnings: &warnings },
+        |_| printable(&diff),
+    )?;
     Ok(Exit::Success)
 }
 

@@ -9,7 +9,7 @@ use crate::{
     session::Session,
 };
 use clap::Args;
-use p2p_proto::v1::GetPolicyRequest;
+use p2p_proto::v1::{GetPolicyRequest, PolicyInfo};
 
 /// Prints the policy that a node holds
 ///
@@ -24,12 +24,29 @@ pub(crate) struct GetArgs {
     /// Print the version that lost to one applied on the other side of a partition
     #[arg(long)]
     discarded: bool,
+    /// Print an earlier version that `policy history` lists
+    #[arg(long, value_name = "VERSION", conflicts_with = "discarded")]
+    at: Option<u64>,
 }
 
 /// Runs the verb.
 pub(super) async fn run(args: &GetArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    if let Some(version) = args.at {
+        return print(&super::history::version(version, session, output).await?, output);
+    }
     let connection = session.connect().await?;
     let info = session.answer(connection.policy(GetPolicyRequest { discarded: args.discarded })).await?;
+    if !info.closed.is_empty() {
+        let closed = format!(
+            "this node lacks the cluster's policy, and refuses calls of user services: {}",
+            info.closed
+        );
+        if info.version == 0 {
+            return Err(Failure::not_found(closed)
+                .hint("Ask another node; if none has it, `p2pctl policy apply FILE`"));
+        }
+        output.note(&format!("warning: {closed}"));
+    }
     if info.version == 0 {
         let none =
             if args.discarded { "this node has discarded no policy" } else { "the cluster has no policy" };
@@ -41,7 +58,11 @@ pub(super) async fn run(args: &GetArgs, session: &Session<'_>, output: &Output) 
         "Version {version}, applied by {by} {when}; enforced on {} of {} nodes.",
         info.enforced, info.nodes
     ));
-    output.object("Policy", &info, |_| {
+    print(&info, output)
+}
+
+fn print(info: &PolicyInfo, output: &Output) -> Outcome {
+    output.object("Policy", info, |_| {
         info.document.split('\t').map(printable).collect::<Vec<_>>().join("\t")
     })?;
     Ok(Exit::Success)

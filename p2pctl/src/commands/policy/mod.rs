@@ -4,6 +4,7 @@ mod apply;
 mod check;
 mod diff;
 mod get;
+mod history;
 
 use crate::{error::Outcome, output::Output, session::Session};
 use clap::Subcommand;
@@ -14,6 +15,7 @@ pub(crate) enum PolicyCommand {
     Get(get::GetArgs),
     Diff(diff::DiffArgs),
     Check(check::CheckArgs),
+    History(history::HistoryArgs),
     Rollback(apply::RollbackArgs),
 }
 
@@ -23,7 +25,8 @@ pub(crate) async fn run(command: &PolicyCommand, session: &Session<'_>, output: 
         PolicyCommand::Apply(args) => apply::run(args, session, output).await,
         PolicyCommand::Get(args) => get::run(args, session, output).await,
         PolicyCommand::Diff(args) => diff::run(args, session, output).await,
-        PolicyCommand::Check(args) => check::run(args, output),
+        PolicyCommand::Check(args) => check::run(args, session, output).await,
+        PolicyCommand::History(_) => history::run(session, output).await,
         PolicyCommand::Rollback(args) => apply::roll_back(args, session, output).await,
     }
 }

@@ -12,7 +12,7 @@ use p2p_proto::v1::ExplainRequest;
 /// Says whether a call would be allowed, and where it would go
 ///
 /// Use it when a call is denied, or reaches the wrong instance. It shows the deciding rule, the route, and each endpoint with
-/// why it would or would not be chosen, all as the node that you ask sees it. The provider's own `access` can still refuse.
+/// why it would or would not be chosen, for a call that enters at the node that you ask. Providers are asked, too.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -21,7 +21,7 @@ Examples:
 pub(crate) struct ExplainArgs {
     /// The method, as in shop.Stock/Get
     method: MethodPath,
-    /// Another caller than you: workload:NAME, admin, node, anonymous, a SPIFFE id, or the subject of a token
+    /// Another caller than you: workload:NAME, admin, node, anonymous, a SPIFFE id, uid:N, or the subject of a token
     #[arg(long = "as", value_name = "PRINCIPAL")]
     principal: Option<Allow>,
 }

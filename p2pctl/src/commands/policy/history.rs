@@ -1,0 +1,62 @@
+//! `p2pctl policy history`
+
+use crate::{
+    error::{Exit, Failure, Outcome},
+    output::{
+        Output,
+        table::Table,
+        time::{relative, unix_now},
+    },
+    session::Session,
+};
+use clap::Args;
+use p2p_client::Connection;
+use p2p_proto::v1::PolicyInfo;
+
+/// Lists the last ten versions of the policy
+///
+/// Use it to find the version for `policy rollback --to` or `policy get --at`. Each coordinator keeps the versions that it has
+/// held; if necessary, p2pctl finds one.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl policy history
+  p2pctl policy history -o json")]
+pub(crate) struct HistoryArgs {}
+
+async fn fetch(session: &Session<'_>, output: &Output) -> Result<Vec<PolicyInfo>, Failure> {
+    session.at_coordinator(output, async |connection: &Connection| connection.policy_history().await).await
+}
+
+/// One version from the history.
+pub(super) async fn version(
+    wanted: u64,
+    session: &Session<'_>,
+    output: &Output,
+) -> Result<PolicyInfo, Failure> {
+    let found = fetch(session, output).await?.into_iter().find(|info| info.version == wanted);
+    found.ok_or_else(|| {
+        Failure::not_found(format!("version {wanted} is not kept"))
+            .hint("`p2pctl policy history` lists those that are")
+    })
+}
+
+/// Runs the verb.
+pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
+    let versions = fetch(session, output).await?;
+    output.list("PolicyHistory", &versions, |_| {
+        let mut table = Table::new(&["VERSION", "APPLIED", "BY", "LINES"]);
+        for info in &versions {
+            let when = relative(info.applied_at.as_ref(), unix_now());
+            let cells = [
+                info.version.to_string(),
+                when,
+                info.applied_by.clone(),
+                info.document.lines().count().to_string(),
+            ];
+            table.row(cells.map(Into::into).into());
+        }
+        table
+    })?;
+    Ok(Exit::Success)
+}
