@@ -13,6 +13,9 @@ access:
   - methods: ["shop.Stock/*"]
     allow: ["workload:orders", admin]
 
+providers:
+  - {services: ["shop.*"], nodes: ["shop-*"]}
+
 routes:
   - methods: ["shop.Stock/*"]
     split: [{labels: {release: blue}, weight: 95}, {labels: {release: green}, weight: 5}]
@@ -20,3 +23,4 @@ routes:
 tests:
   - {from: "workload:orders", method: shop.Stock/Get, expect: allow}
   - {from: node, method: shop.Stock/Get, expect: deny}
+  - {node: web-1, provides: shop.Stock, expect: deny}
