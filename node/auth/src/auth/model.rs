@@ -153,7 +153,10 @@ impl Scenario {
     /// The first rule that matches, and those before it that match in another letter case.
     fn deciding<'a>(&self, rules: &'a [ModelRule]) -> (Option<&'a ModelRule>, Vec<&'a ModelRule>) {
         let exact = rules.iter().position(|rule| matches(rule.glob, self.path));
-        let before = rules[..exact.unwrap_or(rules.len())].iter();
+        let before = rules[..exact.unwrap_or(rules.len())].iter().enumerate();
+        let before = before
+            .filter(|(at, rule)| rules[..*at].iter().all(|it| it.glob != rule.glob))
+            .map(|(_, rule)| rule);
         let similar = before.filter(|rule| matches(&rule.glob.to_lowercase(), &self.path.to_lowercase()));
         (exact.map(|at| &rules[at]), similar.collect())
     }
