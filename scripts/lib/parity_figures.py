@@ -45,7 +45,9 @@ def print_times(binaries: Path) -> None:
         cells.append(f"{routed / plain:.2f}, {routed / tls:.2f}")
         print(f"| {case} | {setup.round_trip_ms} ms, {leg} | {' | '.join(cells)} |", flush=True)
 
-    print("| case | round trip, leg | direct | direct with TLS | through nodes | time ÷ both |\n|---|---|---|---|---|---|")
+    print(
+        "| case | round trip, leg | direct | direct with TLS | through nodes | time ÷ both |\n|---|---|---|---|---|---|"
+    )
     with Testbed(binaries, lasting=Setup("peer", 50)) as testbed:
         for name, size in ("100 KB", 100_000), ("3 MiB", 3 * MIB):
             row(testbed, f"response of {name}", Setup("peer", 50), replace(TINY, responses=(1, size)))
