@@ -75,6 +75,10 @@ coordinator_addresses: []
 # node's own user count as an admin on coordinators, elsewhere as the node itself. List other users in access as uid:N.
 # listen_socket: "/run/p2p/node.sock"
 
+# Ports without TLS, through which programs on this host call services as the workload of their Unix user. With service, a
+# port carries raw TCP to that service.
+# listeners: [{listen: "127.0.0.1:8000"}, {listen: "127.0.0.1:15432", service: db.orders}]
+
 # The maximum number of open connections on the port, up to 40 KiB each. Beyond it, those without a certificate are
 # closed, the longest idle first. Keep the limit of open files (ulimit -n) above twice this number. [reload]
 # connections_max: 10000

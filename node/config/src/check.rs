@@ -60,6 +60,14 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
     {
         check.refuse(&["services"], "an upstream is this node's own listen_socket".to_owned());
     }
+    if let (Some(listeners), Some(services)) = (&parsed.listeners, &parsed.services)
+        && services
+            .entries()
+            .iter()
+            .any(|entry| listeners.iter().any(|listener| listener.is(&entry.upstream)))
+    {
+        check.refuse(&["services"], "an upstream is this node's own listener".to_owned());
+    }
     if parsed.outbound_only == Some(true) {
         if parsed.coordinator_mode == Some(true) {
             check.refuse(

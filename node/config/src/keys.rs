@@ -48,6 +48,12 @@ settings! {
     /// group may open it (mode 0660). Empty for none.
     listen_socket: Option<PathBuf> = "", at start;
 
+    /// Ports without TLS, through which programs on this host call services: a list such as [{listen: "127.0.0.1:8000"},
+    /// {listen: "127.0.0.1:15432", service: db.orders}]. Without `service` a port speaks gRPC, Connect and gRPC-Web, in its
+    /// `namespace` if it has one; with it, any protocol over TCP. The caller is the workload of the connecting Unix user.
+    /// With `workload`, all callers are that one, and the address may be another than loopback, as for containers.
+    listeners: Vec<super::Listener> = "[]", at reload;
+
     /// Whether this node is a coordinator, which also enrols nodes, issues access tokens and signs
     /// revocations. Run one or two per cluster, on hosts that few people can log in to. While they are down
     /// the cluster keeps serving, and only those three tasks wait.
@@ -289,6 +295,7 @@ settings! {
     /// closed to make room: the one that has been idle longest, otherwise one on which no token was shown
     /// either. If there is none, the new connection is refused. An idle connection takes up to 40 KiB. Keep
     /// the process's hard limit of open files above twice this number; near it, the node makes room as well.
+    /// As many connections of TCP services may be open besides.
     connections_max: NonZeroU32 = "10000", at reload;
 
     /// The maximum number of open connections from one address; an IPv6 address counts by its first 64 bits.
@@ -340,9 +347,10 @@ settings! {
     /// shop.Orders, upstream: "http://127.0.0.1:50051"}. `name` may be a pattern such as shop.*; without it,
     /// all services of the process are provided. `instance` tells apart several processes of a service.
     /// `upstream` may also be unix:PATH, or https:// with `tls_ca`, and with `tls_cert` and `tls_key` if it demands a
-    /// client certificate. A schema is optional: it comes from gRPC
+    /// client certificate; tcp://HOST:PORT is for any protocol but gRPC. `namespace` keeps it apart from services of the same
+    /// name. A schema is optional: it comes from gRPC
     /// `reflection`, from `descriptors`, or from `proto` files with `import_paths`. `health` is auto, grpc,
-    /// tcp or none, checked every `health_interval` (5s). Further fields: `max_concurrent`, `timeout`,
+    /// tcp or none, checked every `health_interval` (5s); or give a `health_url`. Further fields: `max_concurrent`, `timeout`,
     /// `stream_idle_timeout`, `labels`. At most 128; `p2pctl services register` adds others while the node
     /// runs.
     services: Services = "[]", at reload;

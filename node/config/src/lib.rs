@@ -12,7 +12,7 @@
 //! | [`running`] | the configuration of a running node: access to it, and reloads |
 //! | [`advertise`] | the address to advertise if none is configured |
 //! | `resolve` | name resolution of seeds |
-//! | [`access`] [`address`] [`audit`] [`duration`] [`limit`] [`name`] [`service`] | the types of settings |
+//! | [`access`] [`address`] [`audit`] [`duration`] [`limit`] `listener` [`name`] [`service`] | the types of settings |
 //! | [`error`] | errors, each with its location and a remedy |
 //! | `policy` | the YAML of the cluster's policy |
 //!
@@ -35,6 +35,7 @@ pub mod error;
 pub mod file;
 mod keys;
 pub mod limit;
+mod listener;
 pub mod name;
 #[doc(hidden)]
 pub mod origin;
@@ -62,6 +63,7 @@ pub use self::{
     file::ConfigFile,
     keys::Config,
     limit::{LimitRule, LimitRules, Network},
+    listener::Listener,
     name::{FileName, Labels, LogFormat},
     resolve::resolve,
     running::{NotReloaded, ReloadAnswer, ReloadRequest, ReloadSource, Report, Running},

@@ -12,8 +12,8 @@ use super::{
     name::Labels,
     setting::{Setting, Wrong, list, show_fields, show_list, text},
 };
-use p2p_core::{ServiceName, suggest::nearest};
-use serde_yaml::Value;
+use p2p_core::{ServiceName, namespace::Namespace, suggest::nearest};
+use serde_yaml::{Mapping, Value};
 use std::{
     collections::BTreeSet,
     fmt,
@@ -35,7 +35,9 @@ pub const HEALTH_INTERVALS: std::ops::RangeInclusive<Duration> =
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidUpstream {
     /// Neither http nor https.
-    #[error("write http://HOST:PORT for plain HTTP/2, https://HOST:PORT for TLS, or unix:/PATH")]
+    #[error(
+        "write http://HOST:PORT for plain HTTP/2, https://HOST:PORT for TLS, unix:/PATH, or tcp://HOST:PORT if it is not gRPC"
+    )]
     Scheme,
     /// With a path, a query or a user.
     #[error("an upstream is a scheme, a host and a port, without a path")]
@@ -131,6 +133,71 @@ impl fmt::Display for UpstreamAddress {
             Self::Unix(path) if path.is_absolute() => write!(f, "unix://{}", path.display()),
             Self::Unix(path) => write!(f, "unix:{}", path.display()),
         }
+    }
+}
+
+/// Where an upstream listens, and what it speaks.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UpstreamTarget {
+    /// Where it listens.
+    pub address: UpstreamAddress,
+    /// Whether its bytes are passed on as they are, in place of gRPC calls.
+    pub tcp: bool,
+}
+
+impl FromStr for UpstreamTarget {
+    type Err = InvalidUpstream;
+    fn from_str(text: &str) -> Result<Self, InvalidUpstream> {
+        Ok(match text.strip_prefix("tcp://") {
+            Some(rest) => Self { address: format!("http://{rest}").parse()?, tcp: true },
+            None => Self { address: text.parse()?, tcp: false },
+        })
+    }
+}
+
+impl fmt::Display for UpstreamTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.address {
+            UpstreamAddress::Tcp(url) if self.tcp => write!(f, "tcp://{}", url.address),
+            address @ (UpstreamAddress::Tcp(_) | UpstreamAddress::Unix(_)) => address.fmt(f),
+        }
+    }
+}
+
+/// An HTTP endpoint that says whether an upstream may get calls.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HealthUrl {
+    /// Its server.
+    pub server: UpstreamUrl,
+    /// The path, with the query.
+    pub path: String,
+}
+
+/// A text that is no [`HealthUrl`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("health_url is http://HOST:PORT/PATH, in ASCII without spaces")]
+pub struct InvalidHealthUrl;
+
+impl FromStr for HealthUrl {
+    type Err = InvalidHealthUrl;
+    fn from_str(text: &str) -> Result<Self, InvalidHealthUrl> {
+        let rest = text.strip_prefix("http://").ok_or(InvalidHealthUrl)?;
+        let (server, path) = rest.find('/').map_or((rest, "/"), |slash| rest.split_at(slash));
+        let server = format!("http://{server}").parse().or_else(|_| format!("http://{server}:80").parse());
+        let is_plain = path.bytes().all(|byte| byte.is_ascii_graphic() && !b"#<>`\"".contains(&byte));
+        server
+            .ok()
+            .filter(|_| is_plain)
+            .map(|server| Self { server, path: path.to_owned() })
+            .ok_or(InvalidHealthUrl)
+    }
+}
+
+impl fmt::Display for HealthUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.server, self.path)
     }
 }
 
@@ -238,8 +305,14 @@ pub struct UpstreamConfig {
     pub name: Option<ServiceName>,
     /// Which of the service's processes on this host it is.
     pub instance: InstanceName,
+    /// The namespace that keeps it apart from services of the same name.
+    pub namespace: Option<Namespace>,
     /// Where the process listens.
     pub upstream: UpstreamAddress,
+    /// Whether that was given as `tcp://`: it speaks any protocol but gRPC.
+    pub tcp: bool,
+    /// Replaces the check that `health` names. If it fails, the process gets no call at all, and its streams end.
+    pub health_url: Option<HealthUrl>,
     /// A file with its `FileDescriptorSet`.
     pub descriptors: Option<PathBuf>,
     /// Its .proto files, in place of `descriptors`.
@@ -273,7 +346,8 @@ impl UpstreamConfig {
         let Self {
             name, upstream, descriptors, health, health_interval, max_concurrent, tls_ca, labels, ..
         } = self.clone();
-        let name = name.filter(|name| name.package_pattern().is_none())?;
+        let name =
+            name.filter(|name| name.package_pattern().is_none() && !self.tcp && self.namespace.is_none())?;
         let UpstreamAddress::Tcp(upstream) = upstream else { return None };
         Some(ServiceConfig {
             name,
@@ -299,6 +373,18 @@ impl UpstreamConfig {
             (!self.upstream.is_tls() && self.tls_ca.is_some(), "tls_ca is for https upstreams"),
             (self.tls_cert.is_some() != self.tls_key.is_some(), "give both tls_cert and tls_key, or neither"),
             (!self.upstream.is_tls() && self.tls_cert.is_some(), "tls_cert is for https upstreams"),
+            (
+                self.tcp && self.name.as_ref().is_none_or(|it| it.package_pattern().is_some()),
+                "a tcp:// upstream needs one name, such as db.orders",
+            ),
+            (
+                self.tcp && (has_proto || has_descriptors || self.health == HealthCheck::Grpc),
+                "a tcp:// upstream has neither a schema nor gRPC health checks",
+            ),
+            (
+                self.health_url.is_some() && self.health != HealthCheck::Auto,
+                "give either health or health_url",
+            ),
             (has_proto && has_descriptors, "give either descriptors or proto"),
             (!has_proto && !self.import_paths.is_empty(), "import_paths is for proto"),
             (
@@ -315,7 +401,10 @@ impl From<ServiceConfig> for UpstreamConfig {
         Self {
             name: Some(service.name),
             instance: InstanceName::default(),
+            namespace: None,
             upstream: UpstreamAddress::Tcp(service.upstream),
+            tcp: false,
+            health_url: None,
             descriptors: service.descriptors,
             proto: Vec::new(),
             import_paths: Vec::new(),
@@ -360,15 +449,17 @@ impl fmt::Display for Services {
     }
 }
 
-const FIELDS: [&str; 16] = [
+const FIELDS: [&str; 18] = [
     "name",
     "instance",
+    "namespace",
     "upstream",
     "descriptors",
     "proto",
     "import_paths",
     "reflection",
     "health",
+    "health_url",
     "health_interval",
     "max_concurrent",
     "tls_ca",
@@ -385,20 +476,17 @@ impl Setting for UpstreamConfig {
     const EXPECTED: &'static str =
         "a mapping such as {name: shop.Orders, upstream: \"http://127.0.0.1:50051\"}";
     fn read(value: &Value) -> Result<Self, Wrong> {
-        let mapping = value.as_mapping().ok_or_else(|| Wrong::kind(value))?;
-        for (field, _) in mapping {
-            let field_name = text(field)?;
-            if !FIELDS.contains(&field_name) {
-                let hint = nearest(field_name, FIELDS).map(|near| format!("; did you mean {near}?"));
-                let why = format!("a service has no field {field_name}{}", hint.unwrap_or_default());
-                return Err(Wrong::because(value, why));
-            }
-        }
+        let mapping = known_fields(value, "a service", &FIELDS)?;
         let upstream = parsed(mapping.get("upstream"))?;
+        let UpstreamTarget { address, tcp } =
+            upstream.ok_or_else(|| Wrong::because(value, "upstream is missing"))?;
         let entry = Self {
             name: mapping.get("name").map(service_name).transpose()?,
             instance: parsed(mapping.get("instance"))?.unwrap_or_default(),
-            upstream: upstream.ok_or_else(|| Wrong::because(value, "upstream is missing"))?,
+            namespace: parsed(mapping.get("namespace"))?,
+            upstream: address,
+            tcp,
+            health_url: parsed(mapping.get("health_url"))?,
             descriptors: field(mapping.get("descriptors"))?,
             proto: paths(mapping.get("proto"))?,
             import_paths: paths(mapping.get("import_paths"))?,
@@ -420,12 +508,14 @@ impl Setting for UpstreamConfig {
         show_fields([
             ("name", self.name.as_ref().map(ToString::to_string).show()),
             ("instance", Some(self.instance.0.clone()).filter(|name| !name.is_empty()).show()),
-            ("upstream", Value::from(self.upstream.to_string())),
+            ("namespace", self.namespace.as_ref().map(ToString::to_string).show()),
+            ("upstream", UpstreamTarget { address: self.upstream.clone(), tcp: self.tcp }.to_string().into()),
             ("descriptors", self.descriptors.show()),
             ("proto", paths(&self.proto)),
             ("import_paths", paths(&self.import_paths)),
             ("reflection", (!self.reflection).then_some(false).show()),
             ("health", Value::from(self.health.word())),
+            ("health_url", self.health_url.as_ref().map(ToString::to_string).show()),
             ("health_interval", self.health_interval.show()),
             ("max_concurrent", self.max_concurrent.show()),
             ("tls_ca", self.tls_ca.show()),
@@ -436,6 +526,22 @@ impl Setting for UpstreamConfig {
             ("stream_idle_timeout", self.stream_idle_timeout.show()),
         ])
     }
+}
+
+/// `value` as a mapping that has no other `fields`.
+pub(super) fn known_fields<'a>(value: &'a Value, what: &str, fields: &[&str]) -> Result<&'a Mapping, Wrong> {
+    let mapping = value.as_mapping().ok_or_else(|| Wrong::kind(value))?;
+    for field in mapping.keys() {
+        let name = text(field)?;
+        if !fields.contains(&name) {
+            let hint = nearest(name, fields.iter().copied()).map(|near| format!("; did you mean {near}?"));
+            return Err(Wrong::because(
+                value,
+                format!("{what} has no field {name}{}", hint.unwrap_or_default()),
+            ));
+        }
+    }
+    Ok(mapping)
 }
 
 fn service_name(value: &Value) -> Result<ServiceName, Wrong> {
@@ -452,7 +558,7 @@ fn field<T: Setting>(value: Option<&Value>) -> Result<Option<T>, Wrong> {
     value.map(T::read).transpose()
 }
 
-fn parsed<T: FromStr<Err: fmt::Display>>(value: Option<&Value>) -> Result<Option<T>, Wrong> {
+pub(super) fn parsed<T: FromStr<Err: fmt::Display>>(value: Option<&Value>) -> Result<Option<T>, Wrong> {
     value.map(|value| text(value)?.parse().map_err(|why| Wrong::because(value, why))).transpose()
 }
 
@@ -472,10 +578,10 @@ impl Setting for Services {
         let mut seen = BTreeSet::new();
         for entry in &entries {
             let what = entry.name.as_ref().map_or_else(|| entry.upstream.to_string(), ToString::to_string);
-            if !seen.insert((what.clone(), &entry.instance)) {
+            if !seen.insert((what.clone(), &entry.instance, &entry.namespace)) {
                 return Err(Wrong::because(
                     value,
-                    format!("{what} is listed twice; give each its own instance"),
+                    format!("{what} is listed twice; give each its own instance or namespace"),
                 ));
             }
         }

@@ -34,6 +34,8 @@ pub mod id;
 pub mod membership;
 pub mod method;
 #[doc(hidden)]
+pub mod namespace;
+#[doc(hidden)]
 pub mod policy;
 pub mod principal;
 mod queue;

@@ -140,8 +140,14 @@ impl Schema {
 
     /// The descriptor of a method.
     pub fn method(&self, path: &MethodPath) -> Option<MethodDescriptor> {
-        let service = self.pool().get_service_by_name(path.service())?;
-        service.methods().find(|method| method.name() == path.method())
+        self.service(path.service())?.methods().find(|method| method.name() == path.method())
+    }
+
+    /// The descriptor of a service, whose full name may begin with a namespace.
+    #[doc(hidden)]
+    pub fn service(&self, name: &str) -> Option<prost_reflect::ServiceDescriptor> {
+        let bare = || self.pool().get_service_by_name(name.split_once('.')?.1);
+        self.pool().get_service_by_name(name).or_else(bare)
     }
 }
 

@@ -26,7 +26,7 @@ use crate::{
     router::Router,
     rpc::{self, NodeFacts, Parts},
     schema::Schema,
-    server::{CallThreads, Server, ServerLimits, Stack},
+    server::{CallThreads, Server, ServerLimits, Stack, listener::Listeners},
     shutdown::Shutdown,
     telemetry::{
         Metrics,
@@ -147,6 +147,9 @@ impl NodeBuilder {
         })?;
 
         let local = config.listen_socket.as_deref().map(listen_locally).transpose()?;
+        let listeners = Listeners::default()
+            .bind(&config.listeners)
+            .map_err(|(address, error)| StartError::Listen { address, error })?;
 
         // Compiled-in services may block, or rely on work stealing; an embedding program has chosen its runtime.
         let is_daemon = reload_source.is_some() && services.is_empty();
@@ -397,7 +400,7 @@ impl NodeBuilder {
                 auth,
                 upstreams: upstreams.clone(),
                 stack,
-                server,
+                server: server.clone(),
                 publisher: publisher.clone(),
             },
             &metrics,
@@ -430,6 +433,7 @@ impl NodeBuilder {
             node.stay_reachable(config);
         }
         node.follow_policy(policy, wait).await;
+        server.open_listeners(listeners);
         tracing::info!(
             node = %own_id.name,
             cluster = %cluster,

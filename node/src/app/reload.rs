@@ -12,7 +12,7 @@
 use super::publish::Publisher;
 use crate::{
     auth::Auth,
-    config::{Config, ConfigErrors, Key, Report, TakesEffect},
+    config::{Config, ConfigError, ConfigErrors, Key, Origin, Problem, Report, TakesEffect},
     identity::{IdentityError, IdentityFiles, Reloaded, UnixTime, configured},
     limit::Limits,
     server::{Server, Stack},
@@ -178,6 +178,14 @@ impl Live {
     ) -> Result<Report, ReloadError> {
         // 1. All steps that can fail.
         let (config, specs) = self.read(load).await?;
+        let listeners =
+            self.parts.server.listeners().bind(&config.listeners).map_err(|(address, error)| {
+                let origin = Origin::File { name: "the configuration".into(), line: 0 };
+                let problem = Problem::Rule(format!("cannot listen on {address}: {error}"));
+                ConfigErrors {
+                    errors: vec![ConfigError { origin, key: Some("listeners".to_owned()), problem }],
+                }
+            })?;
         // If the disk answers after the timeout, the certificates may still take effect. That is harmless: they were checked.
         let certificates = tokio::time::timeout(READ_TIMEOUT, self.parts.publisher.reload()).await;
         let certificates = certificates.map_err(|_elapsed| ReloadError::Slow)???;
@@ -188,6 +196,7 @@ impl Live {
         in_force.take_over(config);
         self.config.send_replace(in_force.clone());
         let other_services = self.apply(in_force, specs, &changed).await;
+        self.parts.server.open_listeners(listeners);
 
         let mut report = report(&changed, certificates);
         // The services may differ even if their key does not: a file that they name may have changed.

@@ -207,9 +207,10 @@ impl Batch<'_> {
     /// The method's response as JSON.
     async fn perform(&self, call: &Call<'_>) -> Result<String, Failure> {
         let router = &self.parts.router;
-        let path: MethodPath = call.method.parse().map_err(|error| {
-            (METHOD_NOT_FOUND, format!("{:?}: {error}", call.method), json!({"reason": "UNKNOWN_METHOD"}))
-        })?;
+        let path: MethodPath =
+            crate::server::namespace::method(self.headers, &call.method).map_err(|error| {
+                (METHOD_NOT_FOUND, format!("{:?}: {error}", call.method), json!({"reason": "UNKNOWN_METHOD"}))
+            })?;
         let method = router.registry().resolve(path.as_wire()).map_err(|fault| from_fault(&fault))?;
         let charged = self.parts.limits.charge_target(path.as_str(), CALL, self.caller);
         charged.map_err(|fault| from_fault(&fault))?;

@@ -42,7 +42,7 @@ impl CallService {
         let headers = request.metadata().clone().into_headers();
         let CallRequest { method, node, payload } = request.into_inner();
         let invalid = |what: String| Fault::new(Reason::InvalidArgument, what);
-        let path = method_path(&method)?;
+        let path = method_path(&headers, &method)?;
         let node: Option<NodeId> = match node.as_str() {
             "" => None,
             id => Some(id.parse().map_err(|error| invalid(format!("node {id:?}: {error}")))?),
@@ -87,8 +87,9 @@ impl CallService {
 }
 
 /// Parses the method that a request names.
-pub(super) fn method_path(text: &str) -> Result<MethodPath, Fault> {
-    text.parse().map_err(|error| Fault::new(Reason::InvalidArgument, format!("{text:?}: {error}")))
+pub(super) fn method_path(headers: &http::HeaderMap, text: &str) -> Result<MethodPath, Fault> {
+    crate::server::namespace::method(headers, text)
+        .map_err(|error| Fault::new(Reason::InvalidArgument, format!("{text:?}: {error}")))
 }
 
 pub(super) fn error(status: &Status) -> CallError {

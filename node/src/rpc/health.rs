@@ -3,6 +3,7 @@
 use super::Parts;
 use crate::{
     error::{Fault, Reason},
+    server::namespace,
     shutdown::Phase,
 };
 use p2p_proto::health::{
@@ -62,7 +63,7 @@ impl health_server::Health for Health {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        let service = request.into_inner().service;
+        let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
         match serving(&self.0, &service) {
             Some(status) => Ok(Response::new(answer(status))),
             None => Err(Status::not_found(format!("no node of this cluster provides {service:?}"))),
@@ -81,7 +82,7 @@ impl health_server::Health for Health {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let service = request.into_inner().service;
+        let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
         let parts = self.0.clone();
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {

@@ -14,9 +14,11 @@ use crate::{
     registry::Method,
     router::{Router, within},
     schema::{Schema, rename::rename},
+    server::namespace,
 };
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
+use p2p_core::namespace::Namespace;
 use prost::Message as _;
 use prost_reflect::FileDescriptor;
 use prost_types::FileDescriptorProto;
@@ -46,6 +48,7 @@ struct Session {
     router: Arc<Router>,
     /// The caller, if it sees only what it may call.
     restricted: Option<Arc<Caller>>,
+    namespace: Option<Namespace>,
 }
 
 /// Schemas with the name of their service, in the order in which their files are searched.
@@ -103,16 +106,18 @@ impl Session {
     fn of<T>(router: &Arc<Router>, request: &Request<T>, method: &str) -> Result<Self, Status> {
         let restricted = Some(caller(request.extensions())?)
             .filter(|it| !router.auth().allows(it, Access::Member, method));
-        Ok(Self { router: router.clone(), restricted })
+        Ok(Self { router: router.clone(), restricted, namespace: namespace::of(request.metadata().as_ref()) })
     }
 
-    /// Every service that can be called now and has a schema, by one of its methods: those of the system, then by name.
+    /// Every service of the namespace that can be called now and has a schema, by one of its methods: those of the system, then by name.
     fn services(&self) -> Vec<Arc<Method>> {
         let table = self.router.registry().table();
         let mut services = BTreeMap::<_, &Arc<Method>>::new();
-        for method in table.methods.values().filter(|method| method.is_provided()) {
+        for method in table.methods.values().filter(|method| method.is_provided() && !method.is_tcp()) {
             let path = &method.info.path;
-            if self.restricted.as_ref().is_none_or(|caller| may_see(&self.router, caller, method)) {
+            if table.name_in(self.namespace.as_ref(), path.service()).is_some()
+                && self.restricted.as_ref().is_none_or(|caller| may_see(&self.router, caller, method))
+            {
                 let known = services.entry((!path.is_reserved(), path.service())).or_insert(method);
                 if method.rank() < known.rank() {
                     *known = method;
@@ -123,7 +128,13 @@ impl Session {
     }
 
     fn names(&self) -> Vec<String> {
-        self.services().iter().map(|method| method.info.path.service().to_owned()).collect()
+        self.services().iter().map(|method| self.name_of(method).to_owned()).collect()
+    }
+
+    /// The name of a method's service in its descriptors.
+    fn name_of<'a>(&self, method: &'a Method) -> &'a str {
+        let full = method.info.path.service();
+        self.namespace.as_ref().and_then(|namespace| namespace.strip(full)).unwrap_or(full)
     }
 
     /// The schemas of `services` that arrive within `timeout`.
@@ -166,9 +177,7 @@ impl Session {
         let mut services = self.services();
         // For a service or one of its methods, the descriptors of that service suffice.
         let parent = symbol.rsplit_once('.').map_or(symbol, |(parent, _)| parent);
-        if let Some(position) =
-            services.iter().position(|it| [symbol, parent].contains(&it.info.path.service()))
-        {
+        if let Some(position) = services.iter().position(|it| [symbol, parent].contains(&self.name_of(it))) {
             let method = services[position].clone();
             let schema = self.router.schema(&method).await?;
             if let Some(file) = file_of_symbol(&schema, symbol) {

@@ -5,7 +5,7 @@ use crate::{
     auth::{Access, Caller},
     error::{Fault, Reason},
     registry::{Method, Registry},
-    upstream::ClientCertificateFiles,
+    server::namespace,
 };
 use p2p_core::suggest;
 use p2p_proto::v1::{
@@ -42,7 +42,8 @@ impl RegistryService for Methods {
     ) -> Result<Response<GetDescriptorsResponse>, Status> {
         let caller = caller(request.extensions())?;
         let forwarded = caller.forwarded_by.is_some();
-        let GetDescriptorsRequest { service, method } = request.into_inner();
+        let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
+        let method = request.into_inner().method;
         self.may_read(&caller, &service).map_err(|fault| fault.to_status())?;
         let method = method_of(self.0.router.registry(), &service, &method);
         let method = method.map_err(|fault| fault.to_status())?;
@@ -67,7 +68,9 @@ impl RegistryService for Methods {
     ) -> Result<Response<RegisterServiceResponse>, Status> {
         let by = caller(request.extensions())?.principal.to_string();
         note(request.extensions(), || format!("service {}", request.get_ref().name));
-        let registered = services::register(&self.0, request.into_inner(), None, by).await;
+        let mut upstream = RegisterUpstreamRequest::default();
+        upstream.service = Some(request.into_inner());
+        let registered = services::register(&self.0, upstream, by).await;
         registered.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -77,11 +80,11 @@ impl RegistryService for Methods {
     ) -> Result<Response<RegisterServiceResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let by = caller(&extensions)?.principal.to_string();
-        let service = request.service.unwrap_or_default();
-        note(&extensions, || format!("service {}", service.name));
-        let files =
-            ClientCertificateFiles { cert: request.tls_cert_file.into(), key: request.tls_key_file.into() };
-        let registered = services::register(&self.0, service, Some(files), by).await;
+        let name = request.service.as_ref().map_or("", |service| &service.name);
+        let prefix =
+            if request.namespace.is_empty() { String::new() } else { format!("{}.", request.namespace) };
+        note(&extensions, || format!("service {prefix}{name}"));
+        let registered = services::register(&self.0, request, by).await;
         registered.map(Response::new).map_err(|fault| fault.to_status())
     }
 

@@ -3,8 +3,9 @@
 use super::Parts;
 use crate::{
     config::{
-        HealthCheck, InstanceName, Labels, UpstreamAddress, service::HEALTH_INTERVAL,
-        service::HEALTH_INTERVALS,
+        HealthCheck, InstanceName, Labels, UpstreamAddress,
+        service::HEALTH_INTERVAL,
+        service::{HEALTH_INTERVALS, UpstreamTarget},
     },
     error::{Fault, Reason},
     registry::{Provider, Snapshot, Timeouts},
@@ -12,8 +13,8 @@ use crate::{
 };
 use p2p_core::{NodeId, ServiceName, balancer};
 use p2p_proto::v1::{
-    CircuitState, RegisterServiceRequest, RegisterServiceResponse, ServiceInfo, ServiceInstance,
-    ServiceProvider, ServiceRecord, ServiceState, SetServiceStateRequest,
+    CircuitState, RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo,
+    ServiceInstance, ServiceProvider, ServiceRecord, ServiceState, SetServiceStateRequest,
 };
 use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
@@ -133,13 +134,22 @@ fn selector(text: &str) -> Result<Selector, Fault> {
 /// Registers an upstream.
 pub(super) async fn register(
     parts: &Parts,
-    request: RegisterServiceRequest,
-    client_certificate: Option<ClientCertificateFiles>,
+    request: RegisterUpstreamRequest,
     by: String,
 ) -> Result<RegisterServiceResponse, Fault> {
-    let lease = Duration::from_secs(request.lease_seconds);
-    let mut definition = definition(request)?;
-    if let Some(files) = client_certificate {
+    let RegisterUpstreamRequest { service, tls_cert_file, tls_key_file, namespace, health_url, .. } = request;
+    let service = service.unwrap_or_default();
+    let lease = Duration::from_secs(service.lease_seconds);
+    let mut definition = definition(service)?;
+    let settings = &mut definition.settings;
+    settings.namespace = (!namespace.is_empty()).then(|| namespace.parse()).transpose().map_err(invalid)?;
+    settings.health_url =
+        (!health_url.is_empty()).then(|| health_url.parse()).transpose().map_err(invalid)?;
+    if settings.health_url.is_some() && settings.health != HealthCheck::Auto {
+        return Err(invalid("give either a health check or a health URL"));
+    }
+    if !tls_cert_file.is_empty() || !tls_key_file.is_empty() {
+        let files = ClientCertificateFiles { cert: tls_cert_file.into(), key: tls_key_file.into() };
         definition.settings.client_certificate = Some(usable(files, &definition.settings.address).await?);
     }
     if lease > MAX_LEASE {
@@ -147,6 +157,9 @@ pub(super) async fn register(
     }
     if parts.running.in_force().listen_socket.is_some_and(|own| definition.settings.address.is_socket(&own)) {
         return Err(invalid("that is this node's own listen_socket; name the socket of the service"));
+    }
+    if parts.running.in_force().listeners.iter().any(|own| own.is(&definition.settings.address)) {
+        return Err(invalid("that is one of this node's own listeners; name the port of the service"));
     }
     let registered =
         parts.upstreams.add(definition, by, Some(lease).filter(|lease| !lease.is_zero())).await?;
@@ -182,7 +195,7 @@ async fn usable(
 fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
     let (text, instance) = with_instance(&request.name)?;
     let name = (!text.is_empty()).then(|| name(text)).transpose()?;
-    let address: UpstreamAddress = request.upstream.parse().map_err(invalid)?;
+    let UpstreamTarget { address, tcp } = request.upstream.parse().map_err(invalid)?;
     let health = match request.health.as_str() {
         "" => HealthCheck::default(),
         word => word.parse().map_err(invalid)?,
@@ -194,6 +207,12 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
     if !HEALTH_INTERVALS.contains(&health_interval) {
         return Err(invalid("the health interval is 100ms to 1h"));
     }
+    if tcp && name.as_ref().is_none_or(|name| name.package_pattern().is_some()) {
+        return Err(invalid("a tcp:// upstream needs one name, such as db.orders"));
+    }
+    if tcp && (health == HealthCheck::Grpc || !request.file_descriptor_set.is_empty()) {
+        return Err(invalid("a tcp:// upstream has neither a schema nor gRPC health checks"));
+    }
     let some = |bytes: bytes::Bytes| Some(bytes).filter(|bytes| !bytes.is_empty());
     let ca_pem = some(request.ca_pem);
     if address.is_tls() != ca_pem.is_some() {
@@ -201,6 +220,9 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
     }
     let settings = Settings {
         address,
+        tcp,
+        namespace: None,
+        health_url: None,
         descriptors: some(request.file_descriptor_set),
         reflection: !request.no_reflection,
         health,

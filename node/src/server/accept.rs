@@ -125,17 +125,7 @@ pub(super) async fn serve(
     tcp.set_nodelay(true)?;
     match &server.security {
         Security::Plain(principal) => {
-            let connection = Connection::new(peer.ip(), principal.clone());
-            // Without TLS there is no ALPN; the first bytes tell HTTP/2 from HTTP/1.1.
-            let mut first = [0; 3];
-            let wait = tokio::time::timeout(server.admission.limits().preface, tcp.peek(&mut first));
-            let read = tokio::select! {
-                read = wait => read.map_err(|_elapsed| Refusal::Timeout)??,
-                () = shutdown.reached(Phase::Draining) => return Ok(()),
-            };
-            let http2 = first[..read] == *b"PRI";
-            let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
-            speak_http(server, Proven::new(tcp, http2, connection, live), ticket, shutdown).await
+            serve_plain(server, tcp, Connection::new(peer.ip(), principal.clone()), ticket, shutdown).await
         }
         Security::Tls(identity) => {
             let failures = server.stack.limits().failures();
@@ -161,6 +151,27 @@ pub(super) async fn serve(
             }
         }
     }
+}
+
+/// Serves a connection without TLS.
+pub(super) async fn serve_plain(
+    server: &Arc<Server>,
+    tcp: TcpStream,
+    connection: Connection,
+    ticket: Arc<Ticket>,
+    mut shutdown: ShutdownWatch,
+) -> Result<(), Refusal> {
+    tcp.set_nodelay(true)?;
+    // There is no ALPN; the first bytes tell HTTP/2 from HTTP/1.1.
+    let mut first = [0; 3];
+    let wait = tokio::time::timeout(server.admission.limits().preface, tcp.peek(&mut first));
+    let read = tokio::select! {
+        read = wait => read.map_err(|_elapsed| Refusal::Timeout)??,
+        () = shutdown.reached(Phase::Draining) => return Ok(()),
+    };
+    let http2 = first[..read] == *b"PRI";
+    let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
+    speak_http(server, Proven::new(tcp, http2, connection, live), ticket, shutdown).await
 }
 
 /// Serves a connection whose handshake another runtime has made.
@@ -261,7 +272,6 @@ fn register<S>(
 /// Serves a connection over the local socket.
 pub(super) async fn serve_local(
     server: &Arc<Server>,
-    _thread: Arc<Handle>,
     stream: std::os::unix::net::UnixStream,
     ticket: Arc<Ticket>,
     mut shutdown: ShutdownWatch,
@@ -358,7 +368,7 @@ where
     let stream = Tap::through(stream, Paced::new(live.pace().clone(), server.metrics.rests.clone()));
     let stream = Waiting::on(stream, timeout, of_http1, move || speaker.speaks());
     let heads = stream.reading().heads();
-    if connection.user.is_none() {
+    if connection.user.is_none() && connection.listener().is_none_or(|it| it.workload.is_none()) {
         ticket.rests_on(&live);
     }
     let expiry = Expiry::of(&connection, server.view.clone());

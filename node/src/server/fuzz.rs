@@ -19,6 +19,7 @@ const MESSAGE_MAX: usize = 2000;
 
 /// The start of an HTTP/2 connection. Only `%` may change, and in the same way however the bytes arrive.
 pub fn connection(bytes: &[u8]) {
+    p2p_transport::tcp::fuzz_decoder(bytes);
     p2p_transport::flow::fuzz_meter(bytes.get(24..).unwrap_or_default());
     let mended = |size: usize| {
         let (mut bytes, mut authority) = (bytes.to_vec(), Authority::new(true));

@@ -43,9 +43,7 @@ pub(super) fn check<T>(connection: &Connection, request: &Request<T>) -> Result<
     if !connection.is_believed_for_its_place() {
         return Ok(());
     }
-    let named = request.headers().get(header::HOST).and_then(authority);
-    let named = request.uri().authority().cloned().or(named);
-    match named.as_ref().map(Authority::host).filter(|host| may_be_of_a_site(host)) {
+    match site(request) {
         None => Ok(()),
         Some(host) => Err(Fault::new(
             Reason::Denied,
@@ -56,10 +54,24 @@ pub(super) fn check<T>(connection: &Connection, request: &Request<T>) -> Result<
     }
 }
 
+/// The host that `request` names, if a web site could have that name.
+pub(super) fn site<T>(request: &Request<T>) -> Option<String> {
+    let named = request
+        .uri()
+        .authority()
+        .cloned()
+        .or_else(|| request.headers().get(header::HOST).and_then(authority));
+    named.as_ref().map(Authority::host).filter(|host| may_be_of_a_site(host)).map(str::to_owned)
+}
+
 fn may_be_of_a_site(host: &str) -> bool {
     let host = host.trim_end_matches('.');
     let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    address.is_err() && host.contains('.') && !host.to_ascii_lowercase().ends_with(".localhost")
+    // Containers know their host by such names.
+    let is_local = [".localhost", ".docker.internal", ".containers.internal"]
+        .iter()
+        .any(|it| host.to_ascii_lowercase().ends_with(it));
+    address.is_err() && host.contains('.') && !is_local
 }
 
 #[cfg(test)]

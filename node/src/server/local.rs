@@ -97,8 +97,14 @@ pub(super) async fn connection_of(stream: &UnixStream, identity: &IdentityStore)
 pub(crate) async fn connection_of_user(uid: u32, identity: &IdentityStore) -> Connection {
     let own = identity.current().spiffe().clone();
     let (principal, operator) = principal_of(uid, rustix::process::geteuid().as_raw(), &own);
-    let name = look_up(move || User::from_uid(uid.into())).await.map(|user| user.name);
-    Connection::new(ADDRESS, principal).of_user(LocalUser { uid, operator }).with_user_name(name)
+    Connection::new(ADDRESS, principal)
+        .of_user(LocalUser { uid, operator })
+        .with_user_name(name_of(uid).await)
+}
+
+/// The name of a user of this host.
+pub(super) async fn name_of(uid: u32) -> Option<String> {
+    look_up(move || User::from_uid(uid.into())).await.map(|user| user.name)
 }
 
 /// The id of a user of this host, given as its name or id.

@@ -9,6 +9,7 @@
 //! | `ends` | what closes an open connection |
 //! | `expiry` | closing connections whose certificate has expired |
 //! | [`local`] `authority` | the Unix socket for users of this host; how gRPC's C core names it |
+//! | `listener` `namespace` | ports without TLS for programs on this host; the namespace of a request |
 //! | `host` | checks of the host that a request names, against DNS rebinding among others |
 //! | `preface` `unparsed` | the deadline for the head of a request; the answer to one that cannot be parsed |
 //! | [`stack`] `traced` | the layers that each request passes; the same within a span |
@@ -36,8 +37,10 @@ mod host;
 mod http2;
 mod idle;
 mod kind;
+pub(crate) mod listener;
 pub mod local;
 mod metrics;
+pub(crate) mod namespace;
 mod preface;
 pub mod stack;
 mod threads;
@@ -52,6 +55,8 @@ pub use answer::AnswerBody;
 pub use local::LocalSocket;
 pub use stack::Stack;
 pub(crate) use threads::CallThreads;
+#[doc(hidden)]
+pub use web::may_come_from_a_page;
 pub use whole::WholeBody;
 
 use crate::{
@@ -60,7 +65,7 @@ use crate::{
     revocation::Revocations,
     shutdown::{Phase, ShutdownWatch},
 };
-use admission::Admission;
+use admission::{Admission, Ticket};
 use metrics::ConnectionMetrics;
 use p2p_core::{Principal, gossip::View};
 use std::{
@@ -129,6 +134,8 @@ pub struct Server {
     admission: Arc<Admission>,
     metrics: ConnectionMetrics,
     threads: CallThreads,
+    connections: TaskTracker,
+    listeners: listener::Listeners,
 }
 
 impl Server {
@@ -156,7 +163,17 @@ impl Server {
     ) -> Arc<Self> {
         let metrics = metrics.register(ConnectionMetrics::register);
         let admission = Admission::new(limits, metrics.clone());
-        Arc::new(Self { stack, security, revocations, admission, view, metrics, threads })
+        Arc::new(Self {
+            stack,
+            security,
+            revocations,
+            admission,
+            view,
+            metrics,
+            threads,
+            connections: TaskTracker::new(),
+            listeners: listener::Listeners::default(),
+        })
     }
 
     /// Whether a member of the cluster listens at `address`.
@@ -181,7 +198,6 @@ impl Server {
         local: Option<LocalSocket>,
         mut shutdown: ShutdownWatch,
     ) {
-        let connections = TaskTracker::new();
         let (watch, mut tunnels) = (shutdown.clone(), self.stack.gateway().pool().tunnels());
         loop {
             let accept_local = async {
@@ -194,115 +210,87 @@ impl Server {
                 () = shutdown.reached(Phase::Draining) => break,
                 accepted = listener.accept() => {
                     accepted.and_then(|(stream, peer)| {
-                        stream.into_std().map(|stream| self.admit(stream, peer, &connections, &watch))
+                        stream.into_std().map(|stream| self.admit(stream, peer, watch.clone()))
                     })
                 }
                 Some(tunnel) = tunnels.recv() => {
-                    self.admit_tunnel(tunnel, &connections, &watch);
+                    self.admit_tunnel(tunnel, watch.clone());
                     Ok(())
                 }
                 accepted = accept_local => {
                     let stream = accepted.and_then(|(stream, _)| stream.into_std());
-                    stream.map(|stream| self.admit_local(stream, &connections, &watch))
+                    stream.map(|stream| self.admit_local(stream, watch.clone()))
                 }
             };
-            match accepted {
-                Ok(()) => {}
-                Err(error) => {
-                    self.metrics.refused("accept");
-                    tracing::warn!(%error, "connection not accepted; is the limit of open files too low?");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
+            if let Err(error) = accepted {
+                self.not_accepted(&error);
+                tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
         drop((listener, local, tunnels));
-        connections.close();
-        connections.wait().await;
+        self.listeners.stop_accepting();
+        self.connections.close();
+        self.connections.wait().await;
     }
 
-    fn admit(
-        self: &Arc<Self>,
-        stream: std::net::TcpStream,
-        peer: SocketAddr,
-        connections: &TaskTracker,
-        shutdown: &ShutdownWatch,
-    ) {
+    fn not_accepted(&self, error: &std::io::Error) {
+        self.metrics.refused("accept");
+        tracing::warn!(%error, "connection not accepted; is the limit of open files too low?");
+    }
+
+    fn admit(self: &Arc<Self>, stream: std::net::TcpStream, peer: SocketAddr, shutdown: ShutdownWatch) {
         // A dual-stack socket reports IPv4 peers as `::ffff:…`.
         let address = peer.ip().to_canonical();
         let peer = SocketAddr::new(address, peer.port());
-        let limits = self.admission.limits();
-        let proxied = limits.proxies.iter().any(|network| network.contains(address));
+        let proxied = self.admission.limits().proxies.iter().any(|network| network.contains(address));
         // Many clients share these addresses; none is kept out for what another does.
         let exempt = address.is_loopback() || proxied;
+        let server = self.clone();
+        self.spawn(address, exempt, peer, move |thread, ticket| async move {
+            accept::serve(&server, thread, stream, peer, exempt, ticket, shutdown).await
+        });
+    }
+
+    fn admit_local(self: &Arc<Self>, stream: std::os::unix::net::UnixStream, shutdown: ShutdownWatch) {
+        let server = self.clone();
+        self.spawn(local::ADDRESS, true, "the local socket", move |thread, ticket| async move {
+            let _thread = thread;
+            accept::serve_local(&server, stream, ticket, shutdown).await
+        });
+    }
+
+    fn admit_tunnel(self: &Arc<Self>, tunnel: crate::peer::relay::Tunnel, shutdown: ShutdownWatch) {
+        let server = self.clone();
+        self.spawn(p2p_core::relay::OUTBOUND_ONLY.ip(), true, "a tunnel", move |thread, ticket| async move {
+            let _thread = thread;
+            accept::serve_tunnel(&server, tunnel, ticket, shutdown).await
+        });
+    }
+
+    /// Admits a connection from `address`, and lets a call thread `serve` it. That thread counts it while its handle is held.
+    fn spawn<F: Future<Output = Result<(), accept::Refusal>> + Send + 'static>(
+        self: &Arc<Self>,
+        address: IpAddr,
+        exempt: bool,
+        peer: impl std::fmt::Display + Send + 'static,
+        serve: impl FnOnce(Arc<Handle>, Arc<Ticket>) -> F + Send + 'static,
+    ) {
         let ticket = match self.admission.admit(address, exempt) {
             Ok(ticket) => Arc::new(ticket),
             Err(limit) => return self.metrics.refused(limit),
         };
-        let (server, shutdown, thread) = (self.clone(), shutdown.clone(), self.threads.assign());
-        let runtime = Handle::clone(&thread);
-        let task = async move {
-            let serving = accept::serve(&server, thread, stream, peer, exempt, ticket.clone(), shutdown);
-            let served = tokio::select! {
-                served = serving => served,
-                () = ticket.ended() => Ok(()),
-            };
-            server.note(served, &peer);
-        };
-        connections.spawn_on(task, &runtime);
-    }
-
-    /// [`Self::admit`] for the local socket.
-    fn admit_local(
-        self: &Arc<Self>,
-        stream: std::os::unix::net::UnixStream,
-        connections: &TaskTracker,
-        shutdown: &ShutdownWatch,
-    ) {
-        let ticket = match self.admission.admit(local::ADDRESS, true) {
-            Ok(ticket) => Arc::new(ticket),
-            Err(limit) => return self.metrics.refused(limit),
-        };
-        let (server, shutdown, thread) = (self.clone(), shutdown.clone(), self.threads.assign());
-        let runtime = Handle::clone(&thread);
-        let task = async move {
-            let serving = accept::serve_local(&server, thread, stream, ticket.clone(), shutdown);
-            let served = tokio::select! {
-                served = serving => served,
-                () = ticket.ended() => Ok(()),
-            };
-            server.note(served, &"the local socket");
-        };
-        connections.spawn_on(task, &runtime);
-    }
-
-    /// [`Self::admit`] for a tunnel.
-    fn admit_tunnel(
-        self: &Arc<Self>,
-        tunnel: crate::peer::relay::Tunnel,
-        connections: &TaskTracker,
-        shutdown: &ShutdownWatch,
-    ) {
-        let ticket = match self.admission.admit(p2p_core::relay::OUTBOUND_ONLY.ip(), true) {
-            Ok(ticket) => Arc::new(ticket),
-            Err(limit) => return self.metrics.refused(limit),
-        };
-        let (server, shutdown, thread) = (self.clone(), shutdown.clone(), self.threads.assign());
+        let (server, thread) = (self.clone(), self.threads.assign());
         let runtime = Handle::clone(&thread);
         let task = async move {
             let served = tokio::select! {
-                served = accept::serve_tunnel(&server, tunnel, ticket.clone(), shutdown) => served,
+                served = serve(thread, ticket.clone()) => served,
                 () = ticket.ended() => Ok(()),
             };
-            server.note(served, &"a tunnel");
-            drop(thread);
+            if let Err(refusal) = served {
+                server.metrics.refused(refusal.word());
+                tracing::debug!(peer.address = %peer, error = %refusal, "connection refused");
+            }
         };
-        connections.spawn_on(task, &runtime);
-    }
-
-    fn note(&self, served: Result<(), accept::Refusal>, peer: &dyn std::fmt::Display) {
-        if let Err(refusal) = served {
-            self.metrics.refused(refusal.word());
-            tracing::debug!(peer.address = %peer, error = %refusal, "connection refused");
-        }
+        self.connections.spawn_on(task, &runtime);
     }
 }

@@ -47,7 +47,7 @@ fn run_layers(
     exchange: &mut Exchange<'_>,
 ) -> impl Future<Output = Result<Response<AnswerBody>, Fault>> + Send {
     ServiceBuilder::new()
-        // The method or HTTP endpoint. An unknown one is refused only after its rate limit was charged.
+        // The method, in its namespace, or the HTTP endpoint. An unknown one is refused only after its rate limit was charged.
         .map_request(steps::resolve)
         // Metrics, until the response ends.
         .map_request(steps::observe)
@@ -225,6 +225,10 @@ impl Stack {
     /// The gateway, which handles HTTP requests.
     pub fn gateway(&self) -> &Gateway {
         &self.gateway
+    }
+
+    pub(super) fn shutdown(&self) -> ShutdownWatch {
+        self.shutdown.clone()
     }
 
     fn auth(&self) -> &Auth {

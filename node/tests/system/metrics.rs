@@ -64,7 +64,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
         "Authentication and revocation",
         &["authentication_", "authorization_", "access_", "policy_", "token", "revo", "evicted_", "audit_"],
     ),
-    ("Connections", &["connection", "peer_", "relay", "undialable"]),
+    ("Connections", &["connection", "tcp_", "peer_", "relay", "undialable"]),
     ("Process and runtime", &["process_", "runtime_", "config_", "panics_", "state_"]),
 ];
 

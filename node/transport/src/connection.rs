@@ -48,6 +48,14 @@ pub enum OutboundRequest {
 }
 
 impl OutboundRequest {
+    /// Its URI.
+    pub fn uri_mut(&mut self) -> &mut Uri {
+        match self {
+            Self::Complete(request) => request.uri_mut(),
+            Self::Streaming(request) => request.uri_mut(),
+        }
+    }
+
     /// Its headers.
     pub fn headers_mut(&mut self) -> &mut HeaderMap {
         match self {

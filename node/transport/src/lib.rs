@@ -12,6 +12,7 @@
 //! | [`flow`] | windows that follow the link, under one memory budget; bodies in both directions |
 //! | [`connect`] | TCP with last known addresses, and HTTP proxies |
 //! | [`stream`] | the caller's half of the peer stream |
+//! | [`tcp`] | a TCP connection as a call |
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
 //! | [`head`] [`status`] | limits of headers; statuses of servers that do not follow the specification |
 //! | [`cork`] [`tap`] [`lane`] | byte streams that batch writes or inspect reads; the runtime of a connection |
@@ -34,6 +35,7 @@ pub mod settings;
 pub mod status;
 pub mod stream;
 pub mod tap;
+pub mod tcp;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -8,6 +8,7 @@ mod certs;
 mod cluster;
 mod config;
 mod confirm;
+mod connect;
 mod context;
 mod dev;
 mod doctor;

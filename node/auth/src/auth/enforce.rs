@@ -1,13 +1,13 @@
 //! Enforces the cluster's policy and the node's own `access` on calls of user services. [`Gate`] decides.
 
-use super::{Access, Auth, Caller, Withdrawn, callers::Outcome, policy};
+use super::{Access, Auth, Caller, Withdrawn, callers::Outcome, listener::lines_to_allow, policy};
 use arc_swap::Guard;
 use p2p_core::{
-    Principal, SpiffeId,
+    MethodPath, Principal, SpiffeId,
     policy::{Allow, Decision, Gate, Identity, Policy, Requester, Route, Rule, Rules},
 };
 use p2p_runtime::error::{Fault, Reason};
-use std::{pin::pin, sync::Arc};
+use std::sync::Arc;
 
 /// The cluster's policy at this node.
 #[derive(Debug, Default)]
@@ -126,6 +126,12 @@ impl Auth {
     pub(super) fn check_user_call(&self, caller: &Caller, path: &str) -> Result<Option<String>, Fault> {
         let requester = caller.requester(path);
         let decision = self.decide(&requester, path)?;
+        // Any web page can send bytes to a local port, in the name of the browser's user.
+        let is_raw = caller.connection.listener().is_some_and(|listener| listener.service.is_some());
+        if decision.allowed && is_raw && !decision.is_by_rule() {
+            let why = "a listener with `service` admits only callers that a rule names";
+            return Err(Fault::new(Reason::Denied, format!("{requester} may not call {path}: {why}")));
+        }
         if decision.allowed {
             return Ok(decision.audited.then(|| decision.reason(&requester)));
         }
@@ -156,6 +162,11 @@ impl Auth {
         };
         let count = self.callers.count(caller, path, outcome);
         // The 1st, 2nd, 4th … call of each caller and service, so that the log stays readable.
+        if let (Err(fault), Some(via), true) = (&checked, &caller.connection.via, count.is_power_of_two()) {
+            let allow = lines_to_allow(caller, &via.node, path);
+            let listener = via.listener.listen;
+            p2p_runtime::warn!(%listener, count, reason = %fault, allow, "refused a caller; `allow` has the lines for the policy");
+        }
         if let Some(reason) = checked?.filter(|_| count.is_power_of_two()) {
             p2p_runtime::warn!(
                 caller = caller.name(),
@@ -168,21 +179,24 @@ impl Auth {
         Ok(())
     }
 
-    /// Resolves when a new policy denies the call of `path`, a method of a user service.
+    /// Resolves when a new policy denies the call of `path`, a method of a user service. A `tcp` connection also ends when a
+    /// reload of `access` denies it.
     #[doc(hidden)]
-    pub fn denied_later(self: &Arc<Self>, caller: &Arc<Caller>, path: &p2p_core::MethodPath) -> Withdrawn {
+    pub fn denied_later(self: &Arc<Self>, caller: &Arc<Caller>, path: &MethodPath, tcp: bool) -> Withdrawn {
         let (auth, caller, path) = (self.clone(), caller.clone(), path.clone());
         Box::pin(async move {
             loop {
-                let mut changed = pin!(auth.policy_changed.notified());
-                changed.as_mut().enable();
-                // A reload of `access` alone spares open streams.
-                if auth.cluster_policy.load().policy().is_some()
+                // These count from their creation.
+                let changes = (auth.policy_changed.notified(), auth.access_changed.notified());
+                if (tcp || auth.cluster_policy.load().policy().is_some())
                     && let Err(fault) = auth.check_user_call(&caller, path.as_str())
                 {
                     return fault;
                 }
-                changed.await;
+                tokio::select! {
+                    () = changes.0 => {}
+                    () = changes.1, if tcp => {}
+                }
             }
         })
     }

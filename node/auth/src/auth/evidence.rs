@@ -2,6 +2,7 @@
 
 use super::{
     bearer::{self, Reading},
+    listener::{Via, workload_header},
     metrics::ASSERTION,
 };
 use crate::{
@@ -9,6 +10,7 @@ use crate::{
     token::{AccessToken, TokenRefusal, Verifier},
 };
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
+use p2p_config::Listener;
 use p2p_core::{
     ClusterId, NodeId, Principal, SpiffeId,
     policy::{Identity, Requester},
@@ -48,9 +50,10 @@ pub struct Connection {
     header: Option<HeaderValue>,
     /// Closes the connection, for example when its credentials are revoked.
     live: Option<LiveConnection>,
-    /// The user who opened it over the local socket, as reported by the system.
+    /// The user who opened it over the local socket or a listener, as reported by the system.
     pub user: Option<LocalUser>,
     user_name: Option<Arc<str>>,
+    pub(super) via: Option<Box<Via>>,
 }
 
 /// A user of this host.
@@ -71,7 +74,16 @@ impl Connection {
                 HeaderValue::from_str(&principal.to_string()).ok()
             }
         };
-        Self { address, principal, certificate: None, header, live: None, user: None, user_name: None }
+        Self {
+            address,
+            principal,
+            certificate: None,
+            header,
+            live: None,
+            user: None,
+            user_name: None,
+            via: None,
+        }
     }
 
     /// A connection from `address` that was opened with a verified `certificate`.
@@ -89,6 +101,24 @@ impl Connection {
     #[doc(hidden)]
     pub fn with_user_name(self, name: Option<String>) -> Self {
         Self { user_name: name.map(Into::into), ..self }
+    }
+
+    /// Marks it as accepted by a `listener` of `node`.
+    #[doc(hidden)]
+    pub fn through(self, listener: Arc<Listener>, node: &SpiffeId) -> Self {
+        let workload = listener.workload.as_ref().and_then(|name| workload_header(&node.cluster, name));
+        Self { via: Some(Box::new(Via { listener, node: node.name.clone(), workload })), ..self }
+    }
+
+    /// The listener that has accepted it.
+    #[doc(hidden)]
+    pub fn listener(&self) -> Option<&Listener> {
+        self.via.as_ref().map(|via| &*via.listener)
+    }
+
+    /// The workload of its listener, with its name for services.
+    fn workload(&self) -> Option<(&NodeId, &HeaderValue)> {
+        self.via.as_ref().and_then(|via| via.listener.workload.as_ref().zip(via.workload.as_ref()))
     }
 
     pub(super) fn user_name(&self) -> Option<&str> {
@@ -113,12 +143,15 @@ impl Connection {
     /// The same connection, without the rights that it has proved.
     #[doc(hidden)]
     pub fn anonymous(&self) -> Self {
-        Self { live: self.live.clone(), ..Self::new(self.address, Principal::Anonymous) }
+        let via = self.via.clone().map(|via| Box::new(Via { workload: None, ..*via }));
+        Self { live: self.live.clone(), via, ..Self::new(self.address, Principal::Anonymous) }
     }
 
     /// Whether its opener is trusted for being on this host, not for credentials.
     pub fn is_believed_for_its_place(&self) -> bool {
-        self.user.is_some() || (self.certificate.is_none() && self.principal != Principal::Anonymous)
+        self.user.is_some()
+            || self.workload().is_some()
+            || (self.certificate.is_none() && self.principal != Principal::Anonymous)
     }
 
     /// Sets what closes it when a token that was presented over it is revoked.
@@ -205,7 +238,7 @@ impl Caller {
     }
 
     pub(super) fn act_as(&mut self, cluster: &ClusterId, workload: &NodeId) {
-        self.header = HeaderValue::try_from(format!("spiffe://{cluster}/workload/{workload}")).ok();
+        self.header = workload_header(cluster, workload);
         self.workload = Some(workload.clone());
     }
 
@@ -354,10 +387,14 @@ pub(super) fn authenticate(
             Some(Shown { token, header })
         }
     };
-    let workload =
+    let mut workload =
         asserted.as_ref().filter(|_| shown.is_none()).and_then(|value| asserted_workload(value, own));
     let (principal, header) = match (&shown, &forwarded_by, asserted) {
         (Some(shown), _, _) => (shown.token.principal(), Some(shown.token.header.clone())),
+        (None, None, _) if let Some((name, header)) = connection.workload() => {
+            workload = Some(name.clone());
+            (own.clone(), Some(header.clone()))
+        }
         (None, None, _) => (own.clone(), connection.header.clone()),
         (None, Some(_), None) => (Principal::Anonymous, None),
         // For limits, workloads count as their node.

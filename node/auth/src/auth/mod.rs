@@ -6,6 +6,7 @@
 //! | [`policy`] | the table of who may call what, and the rules of `access:` that precede it |
 //! | `enforce` `callers` | the cluster's policy; who calls which service |
 //! | `bearer` | which header has the cluster's token, and which belongs to the service |
+//! | `listener` | callers that come through a listener |
 //! | `act` | how the audit log names callers and their acts |
 //! | [`mod@coordinators`] | the response of a node that is asked for what only coordinators do |
 //! | `proxies` | the address of a caller behind a proxy |
@@ -22,6 +23,7 @@ mod callers;
 pub mod coordinators;
 mod enforce;
 pub mod evidence;
+mod listener;
 mod metrics;
 #[cfg(test)]
 mod model;
@@ -37,7 +39,7 @@ pub use evidence::{
 };
 pub use policy::{Access, access_of};
 #[doc(hidden)]
-pub use {callers::CallerCounts, enforce::PolicyState};
+pub use {callers::CallerCounts, enforce::PolicyState, listener::NAMESPACE};
 
 use crate::{
     revocation::Revocations,
@@ -83,6 +85,7 @@ pub struct Auth {
     policy: ArcSwap<Policy>,
     cluster_policy: ArcSwap<PolicyState>,
     policy_changed: Notify,
+    access_changed: Notify,
     callers: Callers,
     mark: TokenMark,
     metrics: AuthMetrics,
@@ -108,6 +111,7 @@ impl Auth {
             policy,
             cluster_policy: ArcSwap::default(),
             policy_changed: Notify::new(),
+            access_changed: Notify::new(),
             callers: metrics.register(Callers::register),
             mark,
             metrics: metrics.register(AuthMetrics::register),
@@ -138,6 +142,7 @@ impl Auth {
             user_rules.push(&rule.methods, Rule { line, allow: rule.allow.clone(), via: None });
         }
         self.policy.store(Arc::new(Policy { rules, user_rules, proxies }));
+        self.access_changed.notify_waiters();
     }
 
     /// The verifier of tokens.
@@ -221,7 +226,7 @@ impl Auth {
             self.policy.load().rules.find(path).is_some_and(|rule| rule.allow.contains(&Allow::Anonymous))
                 || self.cluster_policy.load().opens(path)
         };
-        let is_known = connection.principal != Principal::Anonymous || connection.user.is_some();
+        let is_known = connection.principal != Principal::Anonymous || connection.is_believed_for_its_place();
         let token_optional =
             method.is_some_and(|path| headers.contains_key(AUTHORIZATION) && (is_known || is_open(path)));
         Reading { mark: &self.mark, token_optional }

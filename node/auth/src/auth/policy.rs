@@ -164,7 +164,8 @@ pub(super) fn authorize(
     // Assertions count for user services only; everything else needs credentials that this node has verified.
     let principal = if reserved { caller.proven() } else { &caller.principal };
     let in_scope = caller.token().is_some_and(|token| token.scope.matches(path));
-    let user = caller.user();
+    // Port forwarders run as a user, too, so on a listener nobody gets rights over the node for being one.
+    let user = caller.user().filter(|_| caller.connection.listener().is_none());
     // One that another node claims counts for user services only.
     let workload = caller.workload().filter(|_| caller.forwarded_by.is_none());
     let (allowed, takes) = match rules.find(path) {

@@ -104,6 +104,9 @@ fn names(bytes: &[u8]) {
         read::<p2p_core::Scope>(text);
         read::<p2p_core::SpiffeId>(text);
         read::<p2p_core::Subject>(text);
+        read::<p2p_core::namespace::Namespace>(text);
+        read::<p2p_config::service::HealthUrl>(text);
+        read::<p2p_config::service::UpstreamTarget>(text);
         read::<p2p_core::policy::Allow>(text);
         read::<p2p_core::policy::NameGlob>(text);
         read::<p2p_config::AdvertiseAddress>(text);

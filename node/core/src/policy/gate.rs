@@ -275,6 +275,11 @@ impl Gate<'_> {
 }
 
 impl Decision {
+    /// Whether a rule lists the caller, so that it is not admitted by a default.
+    pub fn is_by_rule(&self) -> bool {
+        matches!(self.verdict, Verdict::Allowed(_)) || matches!(self.own, OwnRule::Lists(_))
+    }
+
     /// The deciding rule, in words.
     pub fn reason(&self, requester: &Requester<'_>) -> String {
         let is_token = matches!(requester.principal, Principal::Token(_));

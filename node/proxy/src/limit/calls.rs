@@ -10,6 +10,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
+use rustix::process::{Resource, getrlimit};
 use std::{
     hash::Hash,
     num::NonZeroU32,
@@ -67,6 +68,9 @@ pub(super) struct Calls {
     calls: Count,
     watches: Count,
     vital: Count,
+    tcp: Count,
+    tcp_max: AtomicUsize,
+    tcp_open: Gauge,
     watching: Gauge,
     refused: Family<Labels, Counter>,
     under_way: Gauge,
@@ -76,7 +80,7 @@ impl Calls {
     /// Admits no calls until [`Self::limit_to`] sets the limits.
     pub(super) fn register(registry: &mut Registry) -> Arc<Self> {
         let refused = Family::<Labels, Counter>::default();
-        for limit in ["node", "client", "connection", "peer", "strangers", "watches", "vital"] {
+        for limit in ["node", "client", "connection", "peer", "strangers", "watches", "vital", "tcp"] {
             drop(refused.get_or_create(&Labels { limit }));
         }
         let under_way = Gauge::default();
@@ -97,6 +101,12 @@ impl Calls {
             registry.register(name, help, limit.clone());
             limit
         });
+        let tcp_open = Gauge::default();
+        registry.register(
+            "tcp_connections",
+            "Connections of TCP services that enter or end at this node",
+            tcp_open.clone(),
+        );
         let watching = Gauge::default();
         registry.register("health_watches", "Streams that watch health", watching.clone());
         for (name, help, limit) in [
@@ -128,6 +138,9 @@ impl Calls {
             calls: Count::default(),
             watches: Count::default(),
             vital: Count::default(),
+            tcp: Count::default(),
+            tcp_max: AtomicUsize::new(0),
+            tcp_open,
             watching,
             refused,
             under_way,
@@ -194,6 +207,22 @@ impl Calls {
         }
     }
 
+    /// They may take only half of the open files, so that the node stays reachable.
+    pub(super) fn limit_tcp_to(&self, most: NonZeroU32) {
+        let files = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit / 2).ok());
+        self.tcp_max.store(files.unwrap_or(usize::MAX).min(most.get() as usize), Ordering::Relaxed);
+    }
+
+    pub(super) fn enter_tcp(self: &Arc<Self>) -> Result<Slot, Fault> {
+        let most = self.tcp_max.load(Ordering::Relaxed);
+        let key = self.tcp.enter((), most, usize::MAX).map_err(|_| {
+            let why = format!("this node has {most} TCP connections, its maximum (connections_max, or half its limit of open files)");
+            self.refuse("tcp", Reason::Overloaded, why)
+        })?;
+        self.tcp_open.inc();
+        Ok(Slot { calls: self.clone(), kind: Kind::Tcp, key })
+    }
+
     fn watch(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
         let refused = |reason, message| Err(self.refuse("watches", reason, message));
         match self.watches.enter(client, WATCHES_MAX, WATCHES_PER_CLIENT) {
@@ -245,6 +274,7 @@ enum Kind {
     Call,
     Watch,
     Vital,
+    Tcp,
 }
 
 /// A call in progress, until this is dropped.
@@ -269,6 +299,10 @@ impl Drop for Slot {
                 calls.watches.leave(key);
             }
             Kind::Vital => calls.vital.leave(key),
+            Kind::Tcp => {
+                calls.tcp_open.dec();
+                calls.tcp.leave(key);
+            }
         }
     }
 }

@@ -81,11 +81,11 @@ impl RateClass {
     /// All classes.
     pub const ALL: [Self; 5] = [Self::Rpc, Self::Health, Self::Metrics, Self::Grpc, Self::Default];
 
-    /// The class that applies to `caller` if this one has no limit. Anonymous callers of services then have that
+    /// The class that applies to `caller` if this one has no limit. Callers of services of whom nothing is known then have that
     /// of the default class.
     fn of_caller(self, caller: &Caller) -> Self {
         match (self, &caller.principal) {
-            (Self::Grpc, Principal::Anonymous) if caller.workload().is_none() => Self::Default,
+            (Self::Grpc, Principal::Anonymous) if caller.is_anonymous() => Self::Default,
             (Self::Rpc | Self::Health | Self::Metrics | Self::Grpc | Self::Default, _) => self,
         }
     }
@@ -237,6 +237,7 @@ impl<C: Clock + Clone> Limits<C> {
         self.budgets.store(Arc::new(budgets));
         self.shown.show(config);
         self.calls.limit_to(config.calls_max, config.calls_per_client_max);
+        self.calls.limit_tcp_to(config.connections_max);
         self.failures.limit_to(config.authentication_failures_max);
     }
 
@@ -260,6 +261,12 @@ impl<C: Clock + Clone> Limits<C> {
             Some(node) => self.calls.enter(weight, node),
             None => self.calls.enter(weight, client),
         }
+    }
+
+    /// Counts a connection of a TCP service. Pools keep many open, so they have a limit of their own.
+    #[doc(hidden)]
+    pub fn enter_tcp(&self) -> Result<Slot, Fault> {
+        self.calls.enter_tcp()
     }
 
     /// Records that a client had too many calls on one connection.

@@ -135,6 +135,7 @@ impl Registry {
             instance: InstanceName::default(),
             labels: service.labels.clone(),
             timeouts: Timeouts::default(),
+            namespaced: false,
             described: Arc::new([Described { name: name.clone(), schema, methods }]),
         };
         let endpoint = self.endpoint(&name, Transport::Handler(service.handler.clone()));

@@ -63,6 +63,8 @@ pub(crate) struct Offer {
     pub(crate) instance: InstanceName,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) timeouts: Timeouts,
+    /// Whether `name` begins with a namespace.
+    pub(crate) namespaced: bool,
     /// The services below `name` that its schema has; none without a schema.
     pub(crate) described: Arc<[Described]>,
 }

@@ -193,6 +193,7 @@ impl LocalService {
             timeout_ms,
             stream_idle_timeout_ms,
             instances: instances.collect(),
+            namespaced: offers().any(|offer| offer.namespaced),
         }
     }
 }

@@ -14,10 +14,12 @@ use p2p_core::{
     MethodPath, NodeId, ServiceName,
     balancer::{Condition, Workload},
     gossip::{MemberView, View},
-    method::{Idempotency, MethodInfo, StreamingKind},
+    method::{Idempotency, MethodInfo, StreamingKind, is_reserved},
+    namespace::Namespace,
     policy::Policy,
 };
 use p2p_proto::v1::{MethodInfo as MethodRow, ServiceRecord, ServiceState};
+use p2p_transport::tcp;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -108,6 +110,14 @@ impl Method {
         self.info.streaming != StreamingKind::Unspecified
     }
 
+    /// Whether its calls are connections of a TCP service, the only method that is listed without a schema.
+    #[doc(hidden)]
+    pub fn is_tcp(&self) -> bool {
+        self.info.streaming == StreamingKind::Bidi
+            && self.descriptor_digest.is_none()
+            && self.info.path.method() == tcp::METHOD
+    }
+
     pub(crate) fn workload(&self) -> Workload {
         match self.info.streaming {
             StreamingKind::Unary => Workload::Unary,
@@ -192,6 +202,8 @@ pub struct Table {
     /// The processes behind this node that are serving.
     instances: Vec<Arc<Endpoint>>,
     pub(super) undescribed: Undescribed,
+    /// The services whose name begins with a namespace.
+    namespaced: HashSet<Box<str>>,
     /// Nodes in this node's zone, if it has one.
     pub(super) near: HashSet<NodeId>,
     /// Services whose providers publish different descriptors.
@@ -231,6 +243,16 @@ impl Table {
     #[doc(hidden)]
     pub fn undescribed_services(&self) -> impl Iterator<Item = (&str, bool)> {
         self.undescribed.services()
+    }
+
+    /// The name that callers in `namespace` use for the described `service`, if it is in it.
+    #[doc(hidden)]
+    pub fn name_in<'a>(&self, namespace: Option<&Namespace>, service: &'a str) -> Option<&'a str> {
+        match (namespace, self.namespaced.contains(service)) {
+            (Some(namespace), true) => namespace.strip(service),
+            (Some(_), false) => is_reserved(service).then_some(service),
+            (None, namespaced) => (!namespaced).then_some(service),
+        }
     }
 
     /// The method that determines the descriptors of `service`.
@@ -296,6 +318,9 @@ impl Table {
             );
         }
         table.add_undescribed(&precedence, (node, local), metrics);
+        let namespaced =
+            precedence.providers().filter(|(_, all)| all.iter().any(|(_, record)| record.namespaced));
+        table.namespaced = namespaced.map(|(name, _)| name.into()).collect();
         table.kinds = basis.kinds;
         table.tell_releases_apart(view);
         table.tell_of_conflicts(before);
@@ -499,7 +524,7 @@ fn own_method(
     Arc::new(Method {
         local: in_node.then(|| LocalHandler { handler: service.handler.clone(), process: None }),
         providers: providers.clone(),
-        descriptor_digest: (!service.name.is_reserved()).then(|| service.schema.digest()),
+        descriptor_digest: service.digest().filter(|_| !service.name.is_reserved()),
         ..Method::new(info.clone(), access(before, &info.path), metrics.of(info).provided(true))
     })
 }

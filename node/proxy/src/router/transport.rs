@@ -62,6 +62,14 @@ impl Call<'_> {
         }
         let outcome = match &endpoint.transport {
             Transport::Peer => self.send_to_peer(endpoint, request, attempt, sent).await,
+            Transport::Upstream(upstream) if upstream.is_tcp() => {
+                let response =
+                    Box::pin(upstream.connect_tcp(self.method.info.path.method())).await.map(|serve| {
+                        self.commit(request.headers_mut(), &Arc::default(), sent);
+                        serve(request.into_streaming().into_body())
+                    });
+                attempt.track(response).map(|response| self.router.served_here(response))
+            }
             Transport::Upstream(upstream) => {
                 self.caller.identify(request.headers_mut(), &self.router.entry_node);
                 let response = async {

@@ -5,7 +5,7 @@ use super::{
     dial::{DialError, Dialler},
     problem::Problem,
 };
-use p2p_config::UpstreamAddress;
+use p2p_config::service::UpstreamTarget;
 use p2p_transport::{
     connection::Connection,
     liveness::{Liveness, beside},
@@ -16,7 +16,7 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::{sync::watch, time::sleep};
+use tokio::{net::TcpStream, sync::watch, time::sleep};
 
 /// How long a second connection may take to respond before the process is blamed for the silence of the first.
 const SECOND_OPINION: Duration = Duration::from_millis(200);
@@ -44,13 +44,18 @@ pub(super) struct UpstreamConnector {
 
 impl UpstreamConnector {
     /// The URL of the process.
-    pub(super) fn url(&self) -> &UpstreamAddress {
+    pub(super) fn url(&self) -> &UpstreamTarget {
         &self.dialler.url
     }
 
     /// Above zero while the process does not respond.
     pub(super) fn silence(&self) -> watch::Receiver<usize> {
         self.silent.subscribe()
+    }
+
+    /// Opens a connection for a TCP service.
+    pub(super) async fn dial_tcp(&self) -> Result<TcpStream, DialError> {
+        self.dialler.dial_tcp().await
     }
 
     /// Tests whether the process accepts connections, by opening and closing one.

@@ -36,7 +36,7 @@ impl Upstreams {
     /// By how many services the limit would be exceeded with these in the configuration.
     #[doc(hidden)]
     pub fn excess_with(&self, configured: &[Definition]) -> usize {
-        let named: BTreeSet<_> = configured.iter().filter_map(|it| Some(it.id(it.name.clone()?))).collect();
+        let named: BTreeSet<_> = configured.iter().filter_map(|it| it.id(it.name.as_ref()?)).collect();
         let services = self.services();
         let beside =
             services.iter().filter(|(id, hosted)| hosted.registered.is_some() && !named.contains(id));
@@ -129,10 +129,10 @@ impl Upstreams {
 fn wanted(configured: &[Definition], stored: &Stored) -> BTreeMap<UpstreamId, Wanted> {
     let named = configured
         .iter()
-        .filter_map(|entry| Some((entry.id(entry.name.clone()?), entry.settings.clone(), None)));
+        .filter_map(|entry| Some((entry.id(entry.name.as_ref()?)?, entry.settings.clone(), None)));
     let listed = configured.iter().filter(|entry| entry.name.is_none()).flat_map(|entry| {
         let names = stored.listed.get(&entry.settings.address.to_string()).into_iter().flatten();
-        names.filter_map(|name| Some((entry.id(name.parse().ok()?), entry.settings.clone(), None)))
+        names.filter_map(|name| Some((entry.id(&name.parse().ok()?)?, entry.settings.clone(), None)))
     });
     let registered = stored.services.iter().filter_map(|(key, service)| {
         let registration = service.registration.as_ref()?;

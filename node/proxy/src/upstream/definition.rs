@@ -3,8 +3,11 @@
 use super::{ClientCertificateFiles, descriptors::MAX_BYTES, dial::DialError, problem::Problem};
 use crate::registry::Timeouts;
 use bytes::Bytes;
-use p2p_config::{HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig};
-use p2p_core::ServiceName;
+use p2p_config::{
+    HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig,
+    service::{HealthUrl, UpstreamTarget},
+};
+use p2p_core::{ServiceName, namespace::Namespace};
 use p2p_identity::tls::provider;
 use p2p_schema::compile::compile;
 use rustls::{ClientConfig, RootCertStore, version::TLS12, version::TLS13};
@@ -86,6 +89,12 @@ pub struct Definition {
 pub struct Settings {
     /// Where it listens.
     pub address: UpstreamAddress,
+    /// Whether it is a TCP service, and speaks no gRPC.
+    pub tcp: bool,
+    /// The prefix of its services' names in the cluster.
+    pub namespace: Option<Namespace>,
+    /// Replaces the check that `health` names.
+    pub health_url: Option<HealthUrl>,
     /// Its `FileDescriptorSet`.
     pub descriptors: Option<Bytes>,
     /// Whether its reflection is used if there are no descriptors.
@@ -131,6 +140,9 @@ impl Definition {
         };
         let settings = Settings {
             address: config.upstream.clone(),
+            tcp: config.tcp,
+            namespace: config.namespace.clone(),
+            health_url: config.health_url.clone(),
             descriptors,
             reflection: config.reflection,
             health: config.health,
@@ -149,17 +161,40 @@ impl Definition {
         };
         settings.tls().map_err(unusable)?;
         if let Some(Err(why)) = settings.client_certificate.as_ref().map(ClientCertificateFiles::read) {
-            return Err(unusable(Arc::new(DialError::Tls { url: settings.address, why }).into()));
+            return Err(unusable(Arc::new(DialError::Tls { url: settings.target(), why }).into()));
+        }
+        if let Some(name) = &config.name {
+            settings.full_name(name).map_err(unusable)?;
         }
         Ok(Self { name: config.name.clone(), instance: config.instance.clone(), settings })
     }
 
-    pub(super) fn id(&self, name: ServiceName) -> UpstreamId {
-        UpstreamId { name, instance: self.instance.clone() }
+    /// `None` if the full name is too long.
+    pub(super) fn id(&self, name: &ServiceName) -> Option<UpstreamId> {
+        Some(UpstreamId { name: self.settings.full_name(name).ok()?, instance: self.instance.clone() })
     }
 }
 
 impl Settings {
+    /// Its address as users write it.
+    pub(super) fn target(&self) -> UpstreamTarget {
+        UpstreamTarget { address: self.address.clone(), tcp: self.tcp }
+    }
+
+    /// The name in the cluster of a service that the process knows as `name`.
+    pub(super) fn full_name(&self, name: &ServiceName) -> Result<ServiceName, Problem> {
+        let full =
+            self.namespace.as_ref().map_or_else(|| Ok(name.clone()), |namespace| namespace.service(name));
+        full.map_err(|error| Problem::Bounds(error.to_string()))
+    }
+
+    /// The reverse.
+    pub(super) fn own_name(&self, full: &ServiceName) -> ServiceName {
+        let own =
+            self.namespace.as_ref().and_then(|it| ServiceName::or_pattern(it.strip(full.as_str())?).ok());
+        own.unwrap_or_else(|| full.clone())
+    }
+
     /// The TLS configuration for dialling the upstream; `None` for plain HTTP/2.
     pub(super) fn tls(&self) -> Result<Option<Arc<ClientConfig>>, Problem> {
         if !self.address.is_tls() {

@@ -2,7 +2,7 @@
 
 use super::{Settings, client_certificate::ClientCertificate, preface::Looking, problem::Problem};
 use http::uri::Scheme;
-use p2p_config::{SeedHost, UpstreamAddress};
+use p2p_config::{SeedHost, UpstreamAddress, service::UpstreamTarget};
 use p2p_transport::{
     connect::{Host, HostError},
     connection::Connection,
@@ -21,23 +21,26 @@ use tokio_rustls::TlsConnector;
 /// Timeout of a dial: DNS, TCP, TLS and the start of HTTP/2.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The same for a connection of a TCP service. It outlasts three repetitions of a SYN that a full backlog has dropped.
+const TCP_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Why a dial failed. Nothing was sent.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// Nothing listens there.
     #[error("{0} refuses connections; is the process running?")]
-    Refused(UpstreamAddress),
+    Refused(UpstreamTarget),
     /// No answer in time.
-    #[error("{0} did not answer in time ({seconds}s)", seconds = DIAL_TIMEOUT.as_secs())]
-    Timeout(UpstreamAddress),
+    #[error("{0} did not answer in time")]
+    Timeout(UpstreamTarget),
     /// The name has no address.
     #[error("the host name of {0} does not resolve")]
-    Name(UpstreamAddress),
+    Name(UpstreamTarget),
     /// The network failed.
     #[error("{url} cannot be reached: {error}")]
     Network {
         /// The URL of the process.
-        url: UpstreamAddress,
+        url: UpstreamTarget,
         /// The system's error.
         error: io::Error,
     },
@@ -45,7 +48,7 @@ pub enum DialError {
     #[error("{url}: no TLS connection: {why}")]
     Tls {
         /// The URL of the process.
-        url: UpstreamAddress,
+        url: UpstreamTarget,
         /// The reason.
         why: String,
     },
@@ -75,7 +78,7 @@ impl DialError {
 #[derive(Debug)]
 pub(super) struct Dialler {
     /// The URL at which it listens.
-    pub(super) url: UpstreamAddress,
+    pub(super) url: UpstreamTarget,
     host: Host,
     tls: Option<Arc<ClientConfig>>,
     certificate: ClientCertificate,
@@ -84,11 +87,11 @@ pub(super) struct Dialler {
 impl Dialler {
     pub(super) fn new(settings: &Settings) -> Result<Self, Problem> {
         let certificate = ClientCertificate::new(settings.client_certificate.clone());
-        Ok(Self { certificate, ..Self::at(settings.address.clone(), settings.tls()?) })
+        Ok(Self { certificate, ..Self::at(settings.target(), settings.tls()?) })
     }
 
-    fn at(url: UpstreamAddress, tls: Option<Arc<ClientConfig>>) -> Self {
-        Self { host: Host::new(authority(&url)), url, tls, certificate: ClientCertificate::default() }
+    pub(super) fn at(url: UpstreamTarget, tls: Option<Arc<ClientConfig>>) -> Self {
+        Self { host: Host::new(authority(&url.address)), url, tls, certificate: ClientCertificate::default() }
     }
 
     /// Opens a connection.
@@ -98,10 +101,16 @@ impl Dialler {
 
     /// Tests whether the process accepts connections, by opening and closing one.
     pub(super) async fn knock(&self) -> Result<(), DialError> {
-        match &self.url {
+        match &self.url.address {
             UpstreamAddress::Tcp(_) => self.in_time(self.connect()).await.map(drop),
             UpstreamAddress::Unix(path) => self.in_time(self.connect_unix(path)).await.map(drop),
         }
+    }
+
+    /// Opens a connection for a TCP service.
+    pub(super) async fn dial_tcp(&self) -> Result<TcpStream, DialError> {
+        let timeout = |_elapsed| Err(DialError::Timeout(self.url.clone()));
+        tokio::time::timeout(TCP_TIMEOUT, self.connect()).await.unwrap_or_else(timeout)
     }
 
     async fn in_time<T>(&self, dialling: impl Future<Output = Result<T, DialError>>) -> Result<T, DialError> {
@@ -133,7 +142,7 @@ impl Dialler {
     }
 
     async fn open(&self) -> Result<Connection, DialError> {
-        let address = match &self.url {
+        let address = match &self.url.address {
             UpstreamAddress::Tcp(url) => &url.address,
             UpstreamAddress::Unix(path) => {
                 return self.handshake(self.connect_unix(path).await?).await;
@@ -175,10 +184,14 @@ impl Dialler {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let invalid = |why: &str| self.failed(io::Error::new(io::ErrorKind::InvalidData, why));
-        let scheme = if self.url.is_tls() { Scheme::HTTPS } else { Scheme::HTTP };
-        let authority =
-            authority(&self.url).parse().map_err(|_| invalid("the address is not a valid authority"))?;
+        let invalid = |why: &str| {
+            let why = format!("{why}; if it is no gRPC server, write tcp://HOST:PORT");
+            self.failed(io::Error::new(io::ErrorKind::InvalidData, why))
+        };
+        let scheme = if self.url.address.is_tls() { Scheme::HTTPS } else { Scheme::HTTP };
+        let authority = authority(&self.url.address)
+            .parse()
+            .map_err(|_| invalid("the address is not a valid authority"))?;
         let (stream, protocol) = Looking::at(stream);
         let opened = Connection::open(stream, Outbound::Upstream, (scheme, authority), Arc::default()).await;
         let connection = opened.map_err(|error| invalid(&error_chain(&error)))?;

@@ -1,12 +1,20 @@
 //! Health checks of upstreams.
 
-use super::{Settings, channel::Channel, problem::Problem};
-use p2p_config::HealthCheck;
+use super::{Settings, channel::Channel, dial::Dialler, problem::Problem};
+use http::{Request, header};
+use http_body_util::{BodyExt as _, Limited};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use p2p_config::{
+    HealthCheck, UpstreamAddress,
+    service::{HealthUrl, UpstreamTarget},
+};
 use p2p_core::ServiceName;
 use p2p_proto::health::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
-use std::time::Duration;
+use p2p_transport::liveness::beside;
+use std::{future::pending, time::Duration};
 use tonic::{Code, codec::CompressionEncoding};
 
 /// Timeout of a health check.
@@ -16,12 +24,19 @@ const ANSWER_MAX: usize = 4096;
 
 /// Performs a single health check of the configured kind.
 pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Problem> {
-    if matches!(settings.health, HealthCheck::Grpc | HealthCheck::Auto) {
+    if let Some(url) = &settings.health_url {
+        let timeout = |_elapsed| Err(Problem::Timeout("its health_url"));
+        return tokio::time::timeout(CHECK_TIMEOUT, get(url)).await.unwrap_or_else(timeout);
+    }
+    let name = &settings.own_name(name);
+    let health =
+        if settings.tcp && settings.health == HealthCheck::Auto { HealthCheck::Tcp } else { settings.health };
+    if matches!(health, HealthCheck::Grpc | HealthCheck::Auto) {
         // Dials first: a dial has its own timeout, and a more precise error than a missing answer.
         channel.get(()).await?;
     }
     let asked = async {
-        match settings.health {
+        match health {
             HealthCheck::None => Ok(()),
             HealthCheck::Tcp => Ok(channel.connector().knock().await?),
             HealthCheck::Grpc => ask(name, channel).await.unwrap_or_else(|status| Err(refused(&status))),
@@ -35,6 +50,36 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
     };
     let timeout = |_elapsed| Err(Problem::Timeout("the health check"));
     tokio::time::timeout(CHECK_TIMEOUT, asked).await.unwrap_or_else(timeout)
+}
+
+/// Any 2xx passes.
+async fn get(url: &HealthUrl) -> Result<(), Problem> {
+    let failed = |error: &dyn std::error::Error| {
+        Problem::Unhealthy(format!("nothing at {url}: {}", short(&error.to_string())))
+    };
+    let server = UpstreamTarget { address: UpstreamAddress::Tcp(url.server.clone()), tcp: false };
+    let stream = Dialler::at(server, None).dial_tcp().await.map_err(|error| failed(&error))?;
+    let (mut sender, connection) =
+        http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
+    let request = Request::get(&url.path).header(header::HOST, url.server.address.to_string());
+    let request =
+        request.header(header::CONNECTION, "close").body(String::new()).map_err(|error| failed(&error))?;
+    let exchange = async {
+        let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
+        let status = response.status();
+        // Unread bytes would reset the connection, which servers log.
+        Limited::new(response.into_body(), ANSWER_MAX).collect().await.ok();
+        if status.is_success() {
+            Ok(())
+        } else {
+            Err(Problem::Unhealthy(format!("HTTP {} at {url}", status.as_u16())))
+        }
+    };
+    let drive = async {
+        connection.await.ok();
+        pending().await
+    };
+    beside(drive, exchange).await
 }
 
 /// Calls `Check` for the service, or for the whole process if the service has no separate state.

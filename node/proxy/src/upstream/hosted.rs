@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     endpoint::Transport,
-    registry::{Offer, Process, Registry},
+    registry::{Offer, Process, Registry, Timeouts},
 };
 use p2p_core::{ServiceName, balancer::Condition, grant::Grant};
 use p2p_identity::IdentityStore;
@@ -55,7 +55,12 @@ pub(super) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
         name: id.name.clone(),
         instance: id.instance.clone(),
         labels: settings.labels.as_map().clone(),
-        timeouts: settings.timeouts,
+        // Connection pools keep connections idle for hours.
+        timeouts: Timeouts {
+            stream_idle: settings.timeouts.stream_idle.or(settings.tcp.then_some(Duration::ZERO)),
+            ..settings.timeouts
+        },
+        namespaced: settings.namespace.is_some(),
         described: learned.map(|learned| learned.services.clone()).unwrap_or_default(),
     }
 }
@@ -86,13 +91,18 @@ impl Hosted {
         }
     }
 
+    /// Whether its `health_url` fails, which is final.
+    fn is_barred(&self) -> bool {
+        self.problem.is_some() && self.upstream.settings.health_url.is_some()
+    }
+
     /// Whether only timeouts speak against the process. They may mean that it is busy, so it remains a last resort.
     fn is_unresponsive(&self) -> bool {
         let timed_out = match &self.problem {
             None => *self.upstream.channel.connector().silence().borrow() > 0,
             Some(problem) => matches!(problem, Problem::Timeout(_)),
         };
-        timed_out && self.asked == ServiceState::Serving && self.learned.is_some()
+        timed_out && !self.is_barred() && self.asked == ServiceState::Serving && self.learned.is_some()
     }
 
     pub(super) fn info(&self) -> UpstreamInfo {
@@ -102,13 +112,16 @@ impl Hosted {
         UpstreamInfo {
             name: id.name.to_string(),
             instance: id.instance.as_str().to_owned(),
-            url: spec.address.to_string(),
+            url: spec.target().to_string(),
             configured: self.registered.is_none(),
             registered_by: self.registered.as_ref().map(|(by, _)| by.clone()).unwrap_or_default(),
             state: self.asked.into(),
             healthy: self.problem.is_none(),
             problem: self.problem.as_ref().map(ToString::to_string).unwrap_or_default(),
-            health: spec.health.word().to_owned(),
+            health: spec
+                .health_url
+                .as_ref()
+                .map_or_else(|| spec.health.word().to_owned(), ToString::to_string),
             in_flight: self.upstream.in_flight(),
             max_concurrent: spec.max_concurrent.map_or(0, std::num::NonZeroU32::get),
             lease_expires_at: expires.map(timestamp),
@@ -225,6 +238,7 @@ impl Upstreams {
     fn update(&self, services: &mut Hosting, id: &UpstreamId) -> bool {
         let Some(hosted) = services.get(id) else { return false };
         let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_unresponsive());
+        upstream.set_barred(hosted.is_barred());
         let is_current = |shown: &Arc<Process>| {
             let same_schema =
                 hosted.learned.as_ref().is_none_or(|it| Arc::ptr_eq(&it.services, &shown.offer.described));
@@ -295,12 +309,14 @@ impl Upstreams {
 
     /// Whether a registration may name this address.
     pub(super) fn may_dial(&self, settings: &Settings) -> Result<(), Problem> {
-        if settings.address.is_local() || self.allow_remote.load(Ordering::Relaxed) {
+        let health_url =
+            settings.health_url.as_ref().filter(|url| !url.server.is_loopback()).map(ToString::to_string);
+        let remote = (!settings.address.is_local()).then(|| settings.target().to_string()).or(health_url);
+        let Some(remote) = remote.filter(|_| !self.allow_remote.load(Ordering::Relaxed)) else {
             return Ok(());
-        }
+        };
         Err(Problem::NotGranted(format!(
-            "{} is not on this host; set register_remote_upstreams: true in the configuration of this node to allow that",
-            settings.address
+            "{remote} is not on this host; set register_remote_upstreams: true in the configuration of this node to allow that"
         )))
     }
 

@@ -10,8 +10,13 @@ use super::{
 };
 use crate::registry::Described;
 use p2p_config::service::MAX_SERVICES;
-use p2p_core::{ServiceName, suggest};
+use p2p_core::{
+    MethodPath, ServiceName,
+    method::{Idempotency, MethodInfo, StreamingKind},
+    suggest,
+};
 use p2p_schema::Schema;
+use p2p_transport::tcp;
 use std::{
     collections::BTreeSet,
     sync::Arc,
@@ -41,7 +46,15 @@ pub(super) async fn learn(
     settings: &Settings,
     channel: &Channel,
 ) -> Result<Learned, Problem> {
-    let services = match &settings.descriptors {
+    let name = &settings.own_name(name);
+    let services: Vec<Described> = match &settings.descriptors {
+        _ if settings.tcp => {
+            let path =
+                MethodPath::new(name, tcp::METHOD).map_err(|error| Problem::Bounds(error.to_string()))?;
+            let methods =
+                vec![MethodInfo { path, streaming: StreamingKind::Bidi, idempotency: Idempotency::Unknown }];
+            vec![Described { name: name.clone(), schema: Arc::new(Schema::built_in(&[])), methods }]
+        }
         Some(encoded) => {
             let schema = build(Files::of_set(encoded)?).await?;
             let names = included(name, services_in(&schema))?;
@@ -53,7 +66,18 @@ pub(super) async fn learn(
         },
         None => Vec::new(),
     };
-    Ok(Learned { services: services.into(), asked: channel.oldest() })
+    let services =
+        services.into_iter().map(|service| in_namespace(service, settings)).collect::<Result<_, _>>()?;
+    Ok(Learned { services, asked: channel.oldest() })
+}
+
+fn in_namespace(mut service: Described, settings: &Settings) -> Result<Described, Problem> {
+    let Some(namespace) = &settings.namespace else { return Ok(service) };
+    service.name = settings.full_name(&service.name)?;
+    for method in &mut service.methods {
+        method.path = namespace.method(&method.path).map_err(|error| Problem::Bounds(error.to_string()))?;
+    }
+    Ok(service)
 }
 
 /// The user services that the descriptors or the reflection of an upstream list; at least one.

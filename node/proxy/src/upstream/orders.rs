@@ -22,6 +22,9 @@ use std::{
     time::Duration,
 };
 
+/// The maximum number of nodes that a warning names.
+const NAMED_MAX: usize = 5;
+
 /// The upstreams that a command is for.
 #[derive(Clone, Debug)]
 pub struct Selector {
@@ -82,6 +85,7 @@ impl Upstreams {
             }
             candidates.push(candidate);
         }
+        registered.warnings.extend(self.shared_with(&candidates));
 
         let (this, settings) = (self.clone(), definition.settings);
         let commit = tokio::spawn(async move {
@@ -103,7 +107,7 @@ impl Upstreams {
             .await?;
             let states = this.stored().services;
             for Candidate { id, channel, learned, problem } in candidates {
-                p2p_runtime::info!(service = %id, upstream = %settings.address, "service registered");
+                p2p_runtime::info!(service = %id, upstream = %settings.target(), "service registered");
                 let asked =
                     states.get(&id.to_string()).map_or(ServiceState::Serving, |it| state_of(&it.state));
                 registered.names.push(id.name.clone());
@@ -133,7 +137,10 @@ impl Upstreams {
             }
         };
         let (mut ids, mut refusal) = (Vec::new(), None);
-        for id in names.into_iter().map(|name| definition.id(name)) {
+        for id in names.iter().map(|name| definition.id(name)) {
+            let id = id.ok_or_else(|| {
+                Fault::new(Reason::InvalidArgument, "the name is too long for its namespace")
+            })?;
             match self.may_register(&id, settings) {
                 Ok(()) => ids.push(id),
                 Err(fault) => {
@@ -146,13 +153,32 @@ impl Upstreams {
         refusal.filter(|_| ids.is_empty()).map_or(Ok(ids), Err)
     }
 
+    /// Says which other nodes provide one of the names already: it may be another deployment of the same software.
+    fn shared_with(&self, candidates: &[Candidate]) -> Option<String> {
+        let view = self.registry.cluster();
+        let described =
+            candidates.iter().flat_map(|it| it.learned.services.iter().map(|service| &service.name));
+        candidates.iter().map(|it| &it.id.name).chain(described).find_map(|name| {
+            let others = view.members.iter().filter(|(node, member)| {
+                *node != self.registry.node() && !member.evicted && member.records.services.contains_key(name)
+            });
+            let nodes: Vec<&str> = others.map(|(node, _)| node.as_str()).take(NAMED_MAX).collect();
+            let text =
+                "so its calls will be shared; if this is another deployment, register it with --namespace";
+            (!nodes.is_empty()).then(|| format!("{name} is also provided by {}, {text}", nodes.join(", ")))
+        })
+    }
+
     async fn examine(&self, id: &UpstreamId, settings: &Settings) -> Result<Candidate, Problem> {
         let channel = channel::open(settings)?;
         let works_elsewhere =
             |known: &Hosted| known.problem.is_none() && known.upstream.settings.address != settings.address;
         // A mistyped address must not replace one that works.
         if settings.health != HealthCheck::None && self.services().get(id).is_some_and(works_elsewhere) {
-            channel.get(()).await?;
+            match settings.tcp {
+                true => channel.connector().knock().await?,
+                false => drop(channel.get(()).await?),
+            }
         }
         let learned = learn(&id.name, settings, &channel).await?;
         let problem = health::check(&id.name, settings, &channel).await.err();
@@ -164,7 +190,7 @@ impl Upstreams {
         let what = id.map_or_else(|| "the process".to_owned(), ToString::to_string);
         Fault::new(
             Reason::Precondition,
-            format!("{what} at {} is not registered: {problem}", settings.address),
+            format!("{what} at {} is not registered: {problem}", settings.target()),
         )
     }
 
@@ -378,6 +404,9 @@ pub(super) mod tests {
     /// A service without a running process and without a health check.
     pub(in crate::upstream) fn stock() -> Settings {
         Settings {
+            tcp: false,
+            namespace: None,
+            health_url: None,
             reflection: true,
             timeouts: Timeouts::default(),
             // Nobody listens on the discard port.

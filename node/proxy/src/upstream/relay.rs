@@ -30,13 +30,14 @@ use p2p_transport::{
     liveness::Liveness,
     pool::StreamPermit,
     replay::is_refusal,
+    tcp,
 };
 use std::{
     convert::Infallible,
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     task::{Context, Poll, ready},
 };
@@ -58,6 +59,8 @@ pub(crate) struct Upstream {
     pub(super) gone: Notify,
     /// Ends the streams that are open.
     end_streams: watch::Sender<()>,
+    /// Whether it may get no call at all, whatever other nodes still believe.
+    barred: AtomicBool,
 }
 
 impl Upstream {
@@ -74,6 +77,7 @@ impl Upstream {
             metrics: metrics.of(&id),
             gone: Notify::new(),
             end_streams: watch::Sender::new(()),
+            barred: AtomicBool::new(false),
             id,
             settings,
         })
@@ -98,6 +102,66 @@ impl Upstream {
         let open = self.end_streams.receiver_count();
         self.end_streams.send_replace(());
         open
+    }
+
+    /// Barring it ends its streams.
+    pub(super) fn set_barred(&self, barred: bool) {
+        if !self.barred.swap(barred, Ordering::SeqCst) && barred {
+            self.end_streams();
+        }
+    }
+
+    /// Resolves when the streams that are open now must end.
+    fn stream_end(self: &Arc<Self>) -> StreamEnd {
+        let (upstream, mut signal) = (self.clone(), self.end_streams.subscribe());
+        let ended = async move {
+            if !upstream.barred.load(Ordering::SeqCst) {
+                // Its sender lives as long as `upstream`.
+                signal.changed().await.ok();
+            }
+            let why =
+                if upstream.barred.load(Ordering::SeqCst) { "fails its health check" } else { "is drained" };
+            upstream.fault(Reason::NoProvider, &format!("{why}; open the stream again"))
+        };
+        StreamEnd(ended.boxed().shared())
+    }
+
+    fn take_slot(self: &Arc<Self>) -> Result<Slot, Box<AttemptError>> {
+        if self.barred.load(Ordering::SeqCst) {
+            let fault = self.fault(Reason::NotProvided, "fails its health check");
+            return Err(AttemptError::new(RetryReason::Refused, fault));
+        }
+        Slot::take(self).map_err(|fault| self.refuse("busy", RetryReason::Refused, fault))
+    }
+
+    pub(crate) fn is_tcp(&self) -> bool {
+        self.settings.tcp
+    }
+
+    /// Dials a TCP service for a call of `method`. The result turns the request into the response.
+    pub(crate) async fn connect_tcp(
+        self: &Arc<Self>,
+        method: &str,
+    ) -> Result<impl FnOnce(Body) -> Response<Body> + use<>, Box<AttemptError>> {
+        if method != tcp::METHOD {
+            let fault =
+                self.fault(Reason::Unknown, "is a TCP service; reach it through a listener with `service`");
+            return Err(AttemptError::new(RetryReason::Refused, fault));
+        }
+        let failed = |label, why: String| self.refuse(label, RetryReason::NotSent, self.unreachable(&why));
+        let (slot, end) = (self.take_slot()?, self.stream_end());
+        let stream = self
+            .channel
+            .connector()
+            .dial_tcp()
+            .await
+            .map_err(|error| failed(error.word(), error.to_string()))?;
+        let socket = tcp::Socket::new(stream).map_err(|error| failed("network", error.to_string()))?;
+        Ok(move |request| {
+            let mut response = tcp::serve(socket, request, slot);
+            response.extensions_mut().insert(end);
+            response
+        })
     }
 
     /// A single attempt as a function, for [`LocalHandler`](crate::registry::LocalHandler). The router does not use it.
@@ -134,7 +198,7 @@ impl Upstream {
     /// Reserves room for a call, which is an `upload` unless its request is small and complete. Sends nothing.
     pub(crate) async fn connect(self: &Arc<Self>, upload: bool) -> Result<CallPermit, Box<AttemptError>> {
         let busy = |fault| self.refuse("busy", RetryReason::Refused, fault);
-        let slot = Slot::take(self).map_err(busy)?;
+        let slot = self.take_slot()?;
         match self.channel.reserve(upload).await {
             Ok(Some(stream)) => Ok(CallPermit { slot, stream }),
             Ok(None) => {
@@ -224,14 +288,7 @@ impl CallPermit {
         self,
         request: OutboundRequest,
     ) -> Result<Response<Relayed>, Box<AttemptError>> {
-        let upstream = self.slot.0.clone();
-        let mut signal = upstream.end_streams.subscribe();
-        let ended = async move {
-            // Its sender lives as long as `upstream`.
-            signal.changed().await.ok();
-            upstream.fault(Reason::NoProvider, "is drained; open the stream again")
-        };
-        let mut ended = ended.boxed().shared();
+        let StreamEnd(mut ended) = self.slot.0.stream_end();
         tokio::select! {
             biased;
             fault = &mut ended => Ok(fault.to_status().into_http()),
@@ -243,8 +300,16 @@ impl CallPermit {
     }
 
     /// Makes the call. Once the process may have seen it, failures are responses: the entry node decides about a retry.
-    pub(crate) async fn send(self, request: OutboundRequest) -> Result<Response<Relayed>, Box<AttemptError>> {
+    pub(crate) async fn send(
+        self,
+        mut request: OutboundRequest,
+    ) -> Result<Response<Relayed>, Box<AttemptError>> {
         let (upstream, connection) = (&self.slot.0, self.stream.connection());
+        if let Some(namespace) = &upstream.settings.namespace {
+            let uri = request.uri_mut();
+            let own = namespace.strip(uri.path().trim_start_matches('/')).map(|path| format!("/{path}"));
+            *uri = own.and_then(|path| path.parse().ok()).unwrap_or_default();
+        }
         let unprocessed = |error: h2::Error| {
             upstream.channel.remove(connection);
             upstream.refuse("closed", RetryReason::Closed, upstream.unreachable(&error.to_string()))

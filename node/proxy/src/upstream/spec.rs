@@ -50,6 +50,9 @@ impl From<Spec> for Definition {
         let Spec { name, url, descriptors, health, health_interval, max_concurrent, ca_pem, labels } = spec;
         let settings = Settings {
             address: UpstreamAddress::Tcp(url),
+            tcp: false,
+            namespace: None,
+            health_url: None,
             descriptors,
             reflection: true,
             health,

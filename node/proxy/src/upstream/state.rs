@@ -8,7 +8,10 @@ use super::{
 use crate::registry::Timeouts;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use p2p_config::{FileName, HealthCheck, Labels, service::HEALTH_INTERVAL, service::HEALTH_INTERVALS};
+use p2p_config::{
+    FileName, HealthCheck, Labels,
+    service::{HEALTH_INTERVAL, HEALTH_INTERVALS, UpstreamTarget},
+};
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::ServiceState;
 use serde::{Deserialize, Serialize};
@@ -84,6 +87,10 @@ pub(super) struct StoredRegistration {
     timeout_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     stream_idle_timeout_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    namespace: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    health_url: Option<String>,
     #[serde(flatten)]
     unknown: Map<String, Value>,
 }
@@ -93,7 +100,9 @@ impl StoredRegistration {
         let base64 = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| STANDARD.encode(bytes));
         let (timeout_ms, stream_idle_timeout_ms) = spec.timeouts.to_millis();
         Self {
-            upstream: spec.address.to_string(),
+            upstream: spec.target().to_string(),
+            namespace: spec.namespace.as_ref().map(ToString::to_string),
+            health_url: spec.health_url.as_ref().map(ToString::to_string),
             registered_by,
             lease_seconds: lease.map_or(0, |lease| lease.as_secs()),
             health: spec.health.word().to_owned(),
@@ -121,8 +130,12 @@ impl StoredRegistration {
                 .map(|bytes| Some(Bytes::from(bytes))),
         };
         let interval = Duration::from_millis(self.health_interval_ms);
+        let UpstreamTarget { address, tcp } = self.upstream.parse().ok()?;
         Some(Settings {
-            address: self.upstream.parse().ok()?,
+            address,
+            tcp,
+            namespace: self.namespace.as_deref().map(str::parse).transpose().ok()?,
+            health_url: self.health_url.as_deref().map(str::parse).transpose().ok()?,
             reflection: !self.no_reflection,
             timeouts: Timeouts::from_millis(self.timeout_ms, self.stream_idle_timeout_ms),
             descriptors: bytes(&self.descriptors, MAX_BYTES)?,
@@ -190,6 +203,9 @@ mod tests {
 
     fn spec() -> Settings {
         Settings {
+            tcp: false,
+            namespace: None,
+            health_url: None,
             reflection: false,
             timeouts: Timeouts::from_millis(Some(0), Some(9)),
             address: "https://localhost:8443".parse().expect("a URL"),

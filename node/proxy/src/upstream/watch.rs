@@ -93,7 +93,7 @@ impl Upstreams {
         channel.close_spare();
         health::check(&id.name, settings, channel).await?;
         // Another release of the process may answer over a new connection.
-        let reflected = settings.reflection && settings.descriptors.is_none();
+        let reflected = !settings.tcp && settings.reflection && settings.descriptors.is_none();
         let same = |known: &Learned| !reflected || known.asked == channel.oldest();
         if let Some(known) = known.filter(same) {
             return self.agrees(&offer(id, settings, Some(&known))).map(|()| None);
@@ -139,7 +139,7 @@ impl Upstreams {
         upstream.metrics.set_healthy(healthy);
         match (&hosted.problem, was_healthy) {
             (None, false) => {
-                p2p_runtime::info!(service = %upstream.name(), upstream = %upstream.settings.address, "upstream is serving")
+                p2p_runtime::info!(service = %upstream.name(), upstream = %upstream.settings.target(), "upstream is serving")
             }
             // A mistake in the configuration shows at the first check.
             (Some(problem), _) if was_healthy || first => {

@@ -121,7 +121,8 @@ impl Ends {
                 Fault::new(Reason::ShuttingDown, "this node is shutting down")
             })
         });
-        let denied = (stream && !path.is_reserved()).then(|| stack.router.auth().denied_later(caller, path));
+        let denied = (stream && !path.is_reserved())
+            .then(|| stack.router.auth().denied_later(caller, path, method.is_tcp()));
         Self {
             cancellation: first(first(stack.auth().withdrawn(caller), denied), idle.or(draining)),
             activity,

@@ -57,6 +57,8 @@ pub(super) struct Exchange<'a> {
     pub(super) target: Target,
     call_id: HeaderValue,
     pub(super) is_anonymous: bool,
+    /// Why it has no target. It is refused once its rate limit was charged.
+    pub(super) mistake: Option<Box<Fault>>,
     /// Records the metrics of a gRPC call.
     pub(super) call: Option<Call>,
     /// Counts the request as in flight, once it is admitted.
@@ -99,6 +101,7 @@ impl<'a> Exchange<'a> {
             target: Target::Http(None),
             call_id,
             is_anonymous: false,
+            mistake: None,
             call: None,
             slot: None,
         })

@@ -12,6 +12,7 @@ use crate::{
         answer::Call,
         host,
         kind::{grpc_media_type, is_grpc},
+        namespace,
     },
     shutdown::Phase,
 };
@@ -41,7 +42,10 @@ pub(super) struct Authorized<'a, 's> {
 
 pub(super) fn resolve<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchange<'s> {
     let request = &mut exchange.request;
-    exchange.target = match is_grpc(request) {
+    let is_grpc = is_grpc(request);
+    exchange.mistake = namespace::enter(&exchange.connection, request, is_grpc).err().map(Box::new);
+    exchange.target = match is_grpc {
+        true if exchange.mistake.is_some() => Target::Grpc(None),
         true => {
             // No rule looks at a query, but a server might.
             if request.uri().query().is_some() {
@@ -123,9 +127,13 @@ pub(super) fn admit<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authentica
     if exchange.connection.peer().is_some() && asked.path == "p2p.v1.RelayService/Tunnel" {
         return Ok(Authenticated { exchange, caller });
     }
-    let slot =
-        limits.enter(asked.weight, asked.class, &caller).map_err(|fault| limits.refuse(&caller, fault))?;
-    exchange.slot = Some(slot);
+    let slot = match &exchange.target {
+        Target::Grpc(Some(method)) if method.is_tcp() => limits.enter_tcp(),
+        Target::Grpc(_) | Target::Unlisted(_) | Target::Http(_) => {
+            limits.enter(asked.weight, asked.class, &caller)
+        }
+    };
+    exchange.slot = Some(slot.map_err(|fault| limits.refuse(&caller, fault))?);
     Ok(Authenticated { exchange, caller })
 }
 
@@ -149,6 +157,9 @@ pub(super) fn begin_audit(exchange: &mut Exchange<'_>, caller: Option<&Caller>) 
 
 pub(super) fn authorize<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authorized<'a, 's>, Fault> {
     let Authenticated { exchange, caller } = request;
+    if let Some(mistake) = exchange.mistake.take() {
+        return Err(*mistake);
+    }
     let route = match &exchange.target {
         Target::Grpc(None) | Target::Unlisted(_) => return Err(unknown(exchange, &caller)),
         Target::Grpc(Some(method)) => {

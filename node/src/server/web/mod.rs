@@ -134,6 +134,11 @@ impl Stack {
     }
 }
 
+/// Whether a web page may have caused `request`, which arrived without TLS.
+pub fn may_come_from_a_page(request: &Request<Body>) -> bool {
+    origin::is_of_another_site(request) || (!is_grpc(request) && host::site(request).is_some())
+}
+
 /// Whether a header or trailer of a response reaches the client.
 fn is_shown(name: &header::HeaderName, value: &HeaderValue) -> bool {
     let is_named =

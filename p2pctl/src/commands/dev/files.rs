@@ -60,7 +60,9 @@ fn configure(node: &PlannedNode, plan: &Plan, output: &Output) -> Result<(), Fai
         return Ok(written.with_context(|| format!("cannot write {}", path.display()))?);
     }
     let planned = raw::entries(&yaml, "").expect("it was written as a mapping");
-    let changed = config::update(&path, &planned)?;
+    let mut changed = config::update(&path, &planned)?;
+    // Its port is chosen anew each time, and shown.
+    changed.retain(|key| *key != "listeners");
     if !changed.is_empty() {
         output.note(&format!("Updated {} in {}.", changed.join(", "), path.display()));
     }
@@ -119,6 +121,8 @@ struct Config {
     state_directory: PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
     listen_socket: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    listeners: Option<serde_json::Value>,
 }
 
 impl Config {
@@ -139,6 +143,7 @@ impl Config {
             ssl_ca_cert_file: plan.certificate("ca"),
             ssl_ca_key_file: is_coordinator.then(|| plan.key("ca")),
             state_directory: plan.state(&node.id),
+            listeners: is_coordinator.then(|| serde_json::json!([{"listen": plan.listener}])),
             listen_socket: Some(plan.config(&node.id).with_file_name("node.sock"))
                 .filter(|path| path.as_os_str().len() <= SOCKET_PATH_MAX),
         }

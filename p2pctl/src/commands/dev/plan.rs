@@ -3,12 +3,14 @@
 use crate::error::Failure;
 use p2p_core::{NodeId, Role};
 use std::{
-    net::{Ipv4Addr, SocketAddr},
+    net::{Ipv4Addr, SocketAddr, TcpListener},
     path::{Path, PathBuf},
 };
 
 /// The cluster id in the certificates.
 pub(super) const CLUSTER_ID: &str = "p2p-dev";
+/// The port of the listener, beside the default ports of the nodes.
+const LISTENER_PORT: u16 = 8000;
 
 /// A node to run.
 #[derive(Clone, Debug)]
@@ -24,6 +26,8 @@ pub(super) struct Plan {
     /// An absolute path.
     pub(super) dir: PathBuf,
     pub(super) nodes: Vec<PlannedNode>,
+    /// The coordinator's port without TLS.
+    pub(super) listener: SocketAddr,
 }
 
 impl Plan {
@@ -44,7 +48,13 @@ impl Plan {
         };
         let coordinator = node("coordinator-1".to_owned(), Role::Coordinator, 0);
         let workers = (1..=workers).map(|index| node(format!("worker-{index}"), Role::Worker, index));
-        Ok(Self { dir, nodes: std::iter::once(coordinator).chain(workers).collect() })
+        // Many other programs like that port.
+        let usual = (base_port == LISTENER_PORT + 1).then_some(LISTENER_PORT);
+        let free =
+            usual.into_iter().chain([0]).find_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
+        let listener = free.and_then(|socket| socket.local_addr().ok());
+        let listener = listener.ok_or_else(|| Failure::other("there is no free port on 127.0.0.1"))?;
+        Ok(Self { dir, nodes: std::iter::once(coordinator).chain(workers).collect(), listener })
     }
 
     pub(super) fn coordinator(&self) -> &PlannedNode {

@@ -39,6 +39,8 @@ pub(super) struct Screen {
     directory: PathBuf,
     ready_after_ms: u64,
     nodes: Vec<RunningNode>,
+    /// The coordinator's port for gRPC, Connect and gRPC-Web without TLS.
+    listener: SocketAddr,
     call: Call,
     next: Vec<String>,
     /// The address of the web page.
@@ -70,6 +72,7 @@ impl Screen {
             directory: plan.dir.clone(),
             ready_after_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
             nodes: nodes.collect(),
+            listener: plan.listener,
             call: Call {
                 method: call.method,
                 entry_node: call.entry,
@@ -97,12 +100,14 @@ impl Screen {
         let call = &self.call;
         let seconds = Duration::from_millis(self.ready_after_ms).as_secs_f64();
         let mut text = format!(
-            "Cluster {} of {} nodes is ready after {seconds:.1} s\n\n{}\nConfig   {}\nLogs     {}\nCall     {} at {}\nServed   by {}\nAnswer   {}\n",
+            "Cluster {} of {} nodes is ready after {seconds:.1} s\n\n{}\nConfig   {}\nLogs     {}\nListener {} at {}: no TLS, for tokens and workloads\nCall     {} at {}\nServed   by {}\nAnswer   {}\n",
             self.cluster_id,
             self.nodes.len(),
             output.render(&table),
             shortened(&self.directory.join("NODE/config.yaml"), &self.from),
             shortened(&self.directory.join("NODE/node.log"), &self.from),
+            self.listener,
+            call.entry_node,
             call.method,
             call.entry_node,
             call.served_by,

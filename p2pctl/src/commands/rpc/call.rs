@@ -95,7 +95,7 @@ fn method(descriptors: Vec<u8>, path: &MethodPath) -> Result<MethodDescriptor, F
     let schema = Schema::decode(descriptors).context("the node sent an invalid schema")?;
     schema.method(path).ok_or_else(|| {
         let failure = Failure::not_found(format!("{} has no method {}", path.service(), path.method()));
-        let service = schema.pool().get_service_by_name(path.service());
+        let service = schema.service(path.service());
         let names: Vec<String> = service
             .iter()
             .flat_map(|service| service.methods())

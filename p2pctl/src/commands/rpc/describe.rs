@@ -96,8 +96,7 @@ fn describe(descriptors: &[u8], target: &Target) -> Result<Description, Failure>
         .context("the node sent an invalid schema")?;
     let name = target.service();
     let service = schema
-        .pool()
-        .get_service_by_name(name)
+        .service(name)
         .ok_or_else(|| Failure::not_found(format!("the node's schema has no service {name}")))?;
     let chosen = chosen(&service, target)?;
     let methods = chosen.iter().map(method).collect();

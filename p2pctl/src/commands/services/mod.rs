@@ -1,5 +1,6 @@
 //! `p2pctl services`: the services of the cluster, and the upstream processes of one node.
 
+mod connect;
 pub(crate) mod deregister;
 pub(crate) mod list;
 pub(crate) mod register;
@@ -20,6 +21,7 @@ pub(crate) enum ServicesCommand {
     Enable(state::EnableArgs),
     Disable(state::DisableArgs),
     Drain(state::DrainArgs),
+    Connect(connect::ConnectArgs),
 }
 
 /// Runs the verb.
@@ -31,6 +33,7 @@ pub(crate) async fn run(command: &ServicesCommand, session: &Session<'_>, output
         ServicesCommand::Enable(args) => state::enable(args, session, output).await,
         ServicesCommand::Disable(args) => state::disable(args, session, output).await,
         ServicesCommand::Drain(args) => state::drain(args, session, output).await,
+        ServicesCommand::Connect(args) => connect::run(args, session, output).await,
     }
 }
 

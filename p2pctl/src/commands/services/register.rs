@@ -9,9 +9,13 @@ use crate::{
 };
 use anyhow::Context as _;
 use clap::Args;
-use p2p_core::ServiceName;
+use p2p_core::{ServiceName, namespace::Namespace};
 use p2p_node::{
-    config::{HealthCheck, InstanceName, UpstreamAddress, text},
+    config::{
+        HealthCheck, InstanceName, UpstreamAddress,
+        service::{HealthUrl, UpstreamTarget},
+        text,
+    },
     schema::compile::compile,
 };
 use p2p_proto::v1::{
@@ -32,7 +36,7 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 /// Registers a process with the connected node, as a provider of a service
 ///
 /// The node connects to the process and publishes the service; from then on, every node of the cluster routes calls to
-/// it. Use it for any gRPC server that runs next to a node; list permanent services under `services:` in the node's
+/// it. Use it for any gRPC or TCP server that runs next to a node; list permanent services under `services:` in the node's
 /// configuration instead. A schema is needed only for JSON calls and reflection, and is read from the process if that
 /// has reflection. The registration survives restarts of the node. Registering a name and instance again replaces the
 /// earlier registration; a drained or disabled one stays so until `enable`.
@@ -46,15 +50,19 @@ Examples:
   p2pctl services register shop.Orders --upstream http://127.0.0.1:50051 \\
       --descriptors shop.bin --health tcp
   p2pctl services register shop.Search --upstream https://localhost:8443 \\
-      --tls-ca search_ca.pem --max-concurrent 64 --label release=blue")]
+      --tls-ca search_ca.pem --max-concurrent 64 --label release=blue
+  p2pctl services register db.orders --upstream tcp://127.0.0.1:5432")]
 pub(crate) struct RegisterArgs {
     /// Full name of the service, package.Service, or a pattern, 'package.*'; by default each service that reflection or the
     /// schema lists
     #[arg(value_parser = super::name)]
     name: Option<ServiceName>,
-    /// Where the node reaches the process: http://HOST:PORT, https:// for TLS, or unix:PATH
+    /// Where the node reaches the process: http://HOST:PORT, https:// for TLS, or unix:PATH; tcp://HOST:PORT if it is not gRPC
     #[arg(long, value_name = "URL")]
-    upstream: UpstreamAddress,
+    upstream: UpstreamTarget,
+    /// Keeps it apart from services of the same name; its full name is then NAMESPACE.NAME
+    #[arg(long, value_name = "NAME")]
+    namespace: Option<Namespace>,
     /// Name of this process, if the host runs several for the service
     #[arg(long, value_name = "NAME", default_value = "default")]
     instance: InstanceName,
@@ -79,6 +87,9 @@ pub(crate) struct RegisterArgs {
     /// Health check: auto (grpc.health.v1 if the process supports it), grpc, tcp or none
     #[arg(long, value_name = "HOW", default_value = "auto")]
     health: HealthCheck,
+    /// An http:// URL that must answer with 2xx; otherwise the process gets no call, and its streams and connections end
+    #[arg(long, value_name = "URL", conflicts_with = "health")]
+    health_url: Option<HealthUrl>,
     /// Time between health checks
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = p2p_node::config::parse_duration)]
     health_interval: Duration,
@@ -106,15 +117,17 @@ pub(crate) struct RegisterArgs {
 pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let request = request(args)?;
     let connection = session.connect().await?;
-    let response = match args.tls_cert.as_deref().zip(args.tls_key.as_deref()) {
-        None => session.answer(connection.register_services(request)).await?,
-        Some((cert, key)) => {
-            let mut with_certificate = RegisterUpstreamRequest::default();
-            with_certificate.service = Some(request);
-            with_certificate.tls_cert_file = absolute(cert)?;
-            with_certificate.tls_key_file = absolute(key)?;
-            session.answer(connection.register_upstream(with_certificate)).await?
-        }
+    let mut extended = RegisterUpstreamRequest::default();
+    extended.tls_cert_file = args.tls_cert.as_deref().map(absolute).transpose()?.unwrap_or_default();
+    extended.tls_key_file = args.tls_key.as_deref().map(absolute).transpose()?.unwrap_or_default();
+    extended.namespace = args.namespace.as_ref().map(ToString::to_string).unwrap_or_default();
+    extended.health_url = args.health_url.as_ref().map(ToString::to_string).unwrap_or_default();
+    // Older nodes know only the first method.
+    let response = if extended == RegisterUpstreamRequest::default() {
+        session.answer(connection.register_services(request)).await?
+    } else {
+        extended.service = Some(request);
+        session.answer(connection.register_upstream(extended)).await?
     };
     let service = response.service.unwrap_or_default();
     let is_older = response.services.is_empty();
@@ -151,7 +164,7 @@ fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {
         [] => args.descriptors.as_deref().map(read).transpose()?.unwrap_or_default(),
         files => compile(files, &args.import_paths).map_err(|error| Failure::usage(error.to_string()))?,
     };
-    let upstream = match &args.upstream {
+    let upstream = match &args.upstream.address {
         // The node has another working directory.
         UpstreamAddress::Unix(path) => {
             UpstreamAddress::Unix(std::path::absolute(path).context("no working directory")?)
@@ -161,7 +174,7 @@ fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Ok(RegisterServiceRequest {
         name: with_instance(args.name.as_ref().map_or("", ServiceName::as_str), args.instance.as_str()),
-        upstream: upstream.to_string(),
+        upstream: UpstreamTarget { address: upstream, tcp: args.upstream.tcp }.to_string(),
         file_descriptor_set: descriptors.into(),
         no_reflection: args.no_reflection,
         timeout_ms: args.call_timeout.map(millis),
@@ -208,6 +221,12 @@ fn hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String
         if !here.problem.is_empty() {
             return format!("Registered, but not serving until its health check passes: {}", here.problem);
         }
+    }
+    if upstreams(service).iter().any(|upstream| upstream.url.starts_with("tcp:")) {
+        let name = &service.name;
+        return format!(
+            "Reach it through a listener with `service: {name}`, or: p2pctl services connect {name} --listen ADDRESS"
+        );
     }
     // Streaming methods take more than one command line to try out.
     let mut own = methods

@@ -149,6 +149,7 @@ fn examples_for_files_run_at_a_terminal() {
 fn examples_for_a_cluster_run_at_a_terminal() {
     on_hosts(|| {
         process::start("127.0.0.1:50051", None);
+        process::start("127.0.0.1:5432", None);
         process::start("127.0.0.1:8443", Some(search().server_config().into()));
         play(CLUSTER);
     });

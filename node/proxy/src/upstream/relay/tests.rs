@@ -56,6 +56,9 @@ async fn process() -> Settings {
         builder.serve_connection(TokioIo::new(tcp), service).await.ok();
     });
     Settings {
+        tcp: false,
+        namespace: None,
+        health_url: None,
         reflection: true,
         timeouts: crate::registry::Timeouts::default(),
         address: format!("http://{address}").parse().expect("a URL"),

@@ -1,0 +1,44 @@
+//! What is special about callers that come through a listener.
+
+use super::Caller;
+use http::{HeaderName, HeaderValue};
+use p2p_config::Listener;
+use p2p_core::{ClusterId, NodeId, Principal};
+use std::sync::Arc;
+
+/// Set by callers: the namespace of the method. For user services, nodes turn it into a prefix of the path.
+pub const NAMESPACE: HeaderName = HeaderName::from_static("p2p-namespace");
+
+pub(super) fn workload_header(cluster: &ClusterId, workload: &NodeId) -> Option<HeaderValue> {
+    HeaderValue::try_from(format!("spiffe://{cluster}/workload/{workload}")).ok()
+}
+
+/// The listener that has accepted a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Via {
+    pub(super) listener: Arc<Listener>,
+    pub(super) node: NodeId,
+    /// Its workload as services see it, unless the connection has lost its rights.
+    pub(super) workload: Option<HeaderValue>,
+}
+
+/// The lines of a policy that would let `caller`, who came through a listener of `node`, call `path`.
+pub(super) fn lines_to_allow(caller: &Caller, node: &NodeId, path: &str) -> Option<String> {
+    let service = path.split_once('/').map_or(path, |(service, _)| service);
+    let rule = |who: &str| format!("access: [{{methods: [\"{service}/*\"], allow: [\"{who}\"]}}]");
+    let declared = |name: &str, user: &str| {
+        format!(
+            "workloads: {{{name}: {{nodes: [{node}], user: {user}}}}}; {}",
+            rule(&format!("workload:{name}"))
+        )
+    };
+    match (caller.workload(), caller.user(), &caller.principal) {
+        (Some(_), Some(_), _) | (_, _, Principal::Token(_)) => Some(rule(&caller.name())),
+        (Some(name), None, _) => Some(declared(name.as_str(), "nobody")),
+        (None, Some(user), _) => {
+            let name = caller.connection.user_name().filter(|name| name.parse::<NodeId>().is_ok());
+            Some(name.map_or_else(|| declared("app", &user.uid.to_string()), |name| declared(name, name)))
+        }
+        (None, None, _) => None,
+    }
+}

@@ -1,0 +1,194 @@
+//! Listeners: ports without TLS in front of the stack, for programs on this host.
+//!
+//! The kernel names the caller's user. Port forwarders run as root, so no user is an operator here, as root is on the socket.
+
+use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, local};
+use crate::{
+    auth::{Connection, LocalUser},
+    config::Listener,
+    shutdown::{Phase, ShutdownWatch},
+};
+use futures_util::FutureExt as _;
+use p2p_core::{MethodPath, Principal, ServiceName};
+use p2p_transport::{
+    lock,
+    tcp::{self, Broken, Socket},
+};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    runtime::Handle,
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::Code;
+
+/// An open listener.
+#[derive(Debug)]
+struct Port {
+    config: Arc<Listener>,
+    /// Ends it, with its connections: their rights came from its settings.
+    closed: CancellationToken,
+    failures: AtomicU64,
+}
+
+/// The listeners of a node, by address.
+#[derive(Debug, Default)]
+pub(crate) struct Listeners(Mutex<BTreeMap<SocketAddr, Open>>);
+
+type Open = (Arc<TcpListener>, Arc<Port>, DropGuard);
+
+/// Listeners with their sockets, which accept nothing yet.
+#[derive(Debug)]
+pub(crate) struct Bound(Vec<(Listener, Arc<TcpListener>)>);
+
+impl Listeners {
+    /// Binds those of `wanted` that are not open yet, or returns the address that cannot be used.
+    pub(crate) fn bind(&self, wanted: &[Listener]) -> Result<Bound, (SocketAddr, io::Error)> {
+        let open = lock(&self.0);
+        let bind = |config: &Listener| match open.get(&config.listen) {
+            Some((socket, ..)) => Ok((config.clone(), socket.clone())),
+            None => tcp::listen(config.listen)
+                .map(|socket| (config.clone(), Arc::new(socket)))
+                .map_err(|error| (config.listen, error)),
+        };
+        wanted.iter().map(bind).collect::<Result<_, _>>().map(Bound)
+    }
+
+    /// Frees the ports, and lets their connections go on.
+    pub(super) fn stop_accepting(&self) {
+        std::mem::take(&mut *lock(&self.0)).into_values().for_each(|(.., guard)| drop(guard.disarm()));
+    }
+}
+
+impl Server {
+    /// The listeners that are open.
+    pub(crate) fn listeners(&self) -> &Listeners {
+        &self.listeners
+    }
+
+    /// Replaces the listeners. Those that have not changed keep their connections.
+    pub(crate) fn open_listeners(self: &Arc<Self>, bound: Bound) {
+        let mut open = lock(&self.listeners.0);
+        let mut before = std::mem::take(&mut *open);
+        for (config, socket) in bound.0 {
+            let address = config.listen;
+            let entry = before.remove(&address).filter(|(_, port, _)| *port.config == config).unwrap_or_else(|| {
+                tracing::info!(%address, service = config.service.as_ref().map(ServiceName::as_str), "a listener is open");
+                let closed = CancellationToken::new();
+                let port = Arc::new(Port { config: Arc::new(config), closed: closed.clone(), failures: AtomicU64::new(0) });
+                tokio::spawn(self.clone().accept_at(socket.clone(), port.clone()));
+                (socket, port, closed.drop_guard())
+            });
+            open.insert(address, entry);
+        }
+    }
+
+    async fn accept_at(self: Arc<Self>, socket: Arc<TcpListener>, port: Arc<Port>) {
+        let mut shutdown = self.stack.shutdown();
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                () = port.closed.cancelled() => return,
+                () = shutdown.reached(Phase::Draining) => return,
+                accepted = socket.accept() => accepted,
+            };
+            match accepted.and_then(|(stream, peer)| Ok((stream.into_std()?, peer))) {
+                Ok((stream, peer)) => self.admit_at(&port, stream, peer, shutdown.clone()),
+                Err(error) => {
+                    self.not_accepted(&error);
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    fn admit_at(
+        self: &Arc<Self>,
+        port: &Arc<Port>,
+        stream: std::net::TcpStream,
+        peer: SocketAddr,
+        mut shutdown: ShutdownWatch,
+    ) {
+        // At once, because a client that has closed its socket has no user any more.
+        let uid =
+            port.config.workload.is_none().then(|| tcp::owner(peer, port.config.listen)).and_then(|owner| {
+                owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?
+            });
+        let (server, port) = (self.clone(), port.clone());
+        if port.config.service.is_none() {
+            return self.spawn(peer.ip(), true, peer, move |thread, ticket| async move {
+                let _thread = thread;
+                let connection = server.connection_at(&port, peer, uid).await;
+                let serving =
+                    accept::serve_plain(&server, TcpStream::from_std(stream)?, connection, ticket, shutdown);
+                port.closed.run_until_cancelled(serving).await.unwrap_or(Ok(()))
+            });
+        }
+        let thread = self.threads.assign();
+        let runtime = Handle::clone(&thread);
+        let task = async move {
+            let _thread = thread;
+            tokio::select! {
+                served = server.serve_tcp(&port, stream, peer, uid) => match served {
+                    // Denials are logged with their remedy, and resets are the business of both ends.
+                    Err(Broken::Call(status))
+                        if ![Code::PermissionDenied, Code::Unauthenticated, Code::Aborted, Code::Cancelled].contains(&status.code()) =>
+                    {
+                        port.report(status.message());
+                    }
+                    Ok(()) | Err(Broken::Call(_) | Broken::Write(_)) => {}
+                },
+                () = port.closed.cancelled() => {}
+                () = shutdown.reached(Phase::Stopped) => {}
+            }
+        };
+        self.connections.spawn_on(task, &runtime);
+    }
+
+    async fn connection_at(&self, port: &Port, peer: SocketAddr, uid: Option<u32>) -> Connection {
+        let node = self.stack.gateway().pool().identity().current().spiffe().clone();
+        let connection = Connection::new(peer.ip().to_canonical(), Principal::Anonymous)
+            .through(port.config.clone(), &node);
+        match uid {
+            Some(uid) => connection
+                .of_user(LocalUser { uid, operator: false })
+                .with_user_name(local::name_of(uid).await),
+            None => connection,
+        }
+    }
+
+    async fn serve_tcp(
+        &self,
+        port: &Port,
+        stream: std::net::TcpStream,
+        peer: SocketAddr,
+        uid: Option<u32>,
+    ) -> Result<(), Broken> {
+        let socket = Socket::new(TcpStream::from_std(stream)?)?;
+        let service = port.config.service.as_ref().map_or("", ServiceName::as_str);
+        let path: MethodPath = format!("{service}/{}", tcp::METHOD).parse().map_err(io::Error::other)?;
+        let connection = Arc::new(self.connection_at(port, peer, uid).await);
+        let send = |request| self.stack.answer_native(connection, Box::new(request)).map(Ok);
+        tcp::call(&path, (socket.clone(), socket.clone()), send, AnswerBody::poll_overdue).await?;
+        socket.end_cleanly();
+        Ok(())
+    }
+}
+
+impl Port {
+    /// A client of a TCP service sees only a reset. The 1st, 2nd, 4th … failure is logged.
+    fn report(&self, why: &str) {
+        let count = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
+        if count.is_power_of_two() {
+            tracing::warn!(listener = %self.config.listen, count, why, "a connection has failed");
+        }
+    }
+}

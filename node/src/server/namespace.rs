@@ -1,0 +1,64 @@
+//! The namespace of a request: that of its listener, or of its `p2p-namespace`.
+
+use crate::{
+    auth::{Connection, NAMESPACE},
+    error::{Fault, Reason},
+};
+use http::{HeaderMap, HeaderValue, Request};
+use p2p_core::{MethodPath, ServiceName, namespace::Namespace};
+use std::fmt::Display;
+
+fn invalid(why: impl Display) -> Fault {
+    Fault::new(Reason::InvalidArgument, format!("{NAMESPACE}: {why}"))
+}
+
+/// Gives the path of a call of a user service its full name. Other requests keep the namespace as a header, for the names in
+/// their messages.
+pub(super) fn enter<B>(
+    connection: &Connection,
+    request: &mut Request<B>,
+    is_grpc: bool,
+) -> Result<(), Fault> {
+    let mut namespace = connection.listener().and_then(|listener| listener.namespace.clone());
+    for value in request.headers().get_all(NAMESPACE) {
+        let named: Namespace = value.to_str().unwrap_or_default().parse().map_err(invalid)?;
+        if let Some(other) = namespace.replace(named.clone()).filter(|other| *other != named) {
+            return Err(invalid(format!(
+                "{named} contradicts {other}, the namespace of this port or request"
+            )));
+        }
+    }
+    let Some(namespace) = namespace else { return Ok(()) };
+    match request.uri().path().parse::<MethodPath>().ok().filter(|path| is_grpc && !path.is_reserved()) {
+        Some(path) => {
+            *request.uri_mut() =
+                namespace.method(&path).map_err(invalid)?.as_wire().parse().map_err(invalid)?;
+            request.headers_mut().remove(NAMESPACE);
+        }
+        None => drop(
+            request
+                .headers_mut()
+                .insert(NAMESPACE, HeaderValue::from_str(namespace.as_str()).map_err(invalid)?),
+        ),
+    }
+    Ok(())
+}
+
+/// The namespace of a request to the node itself.
+pub(crate) fn of(headers: &HeaderMap) -> Option<Namespace> {
+    headers.get(NAMESPACE)?.to_str().ok()?.parse().ok()
+}
+
+/// The full path of a method that such a request names.
+pub(crate) fn method(headers: &HeaderMap, text: &str) -> Result<MethodPath, p2p_core::method::InvalidName> {
+    let path = text.parse()?;
+    of(headers).map_or(Ok(MethodPath::clone(&path)), |namespace| namespace.method(&path))
+}
+
+/// The full name of a service that such a request names. Any other text names none, and stays.
+pub(crate) fn service(headers: &HeaderMap, text: &str) -> String {
+    let full = of(headers)
+        .zip(text.parse::<ServiceName>().ok())
+        .and_then(|(namespace, name)| namespace.service(&name).ok());
+    full.map_or_else(|| text.to_owned(), |name| name.to_string())
+}

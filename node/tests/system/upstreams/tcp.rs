@@ -1,0 +1,224 @@
+//! TCP services, through a listener of another node. `scripts/check_listeners.py` tries stock clients and servers.
+
+use super::{calls::two_nodes_with, policy::apply};
+use crate::support::{Certificates, Client, NodeConfig, PATIENCE, TestNode, eventually};
+use p2p_testkit::reserve_address;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use std::{
+    io::ErrorKind,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    time::timeout,
+};
+
+/// A listener at the entry node, and servers behind the provider.
+struct Path {
+    entry: TestNode,
+    provider: TestNode,
+    admin: Client,
+    listener: SocketAddr,
+    _certificates: Certificates,
+}
+
+fn policy(allow: &str) -> String {
+    let user = nix::unistd::geteuid();
+    format!(
+        "workloads: {{app: {{nodes: [c1], user: {user}}}}}\naccess: [{{methods: [db.*], allow: [{allow}]}}]"
+    )
+}
+
+impl Path {
+    async fn start(services: &str) -> Self {
+        let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+        // Neither of these limits is for TCP services.
+        let limits =
+            |it: NodeConfig| it.set("calls_per_client_max", "8").set("rpc_stream_idle_timeout", "1s");
+        let (mut entry, provider) = two_nodes_with(&certificates, services, limits).await;
+        let listener = reserve_address();
+        let listeners = format!("[{{listen: '{listener}', service: db.orders}}]");
+        entry.reloads(|config| config.set("listeners", &listeners), "a listener is open").await;
+        let admin = certificates.client(&entry, "admin").await;
+        admin.awaits_provider("db.orders/Connect", "w1").await;
+        apply(&admin, &policy("'workload:app'")).await;
+        Self { entry, provider, admin, listener, _certificates: certificates }
+    }
+
+    async fn to_one_server() -> (Self, TcpListener) {
+        let (server, address) = server().await;
+        (
+            Self::start(&format!("[{{name: db.orders, upstream: 'tcp://{address}', health: none}}]")).await,
+            server,
+        )
+    }
+}
+
+async fn server() -> (TcpListener, SocketAddr) {
+    let address = reserve_address();
+    (TcpListener::bind(address).await.expect("a port"), address)
+}
+
+/// Both ends of a new connection to `address`, which leads to `server`.
+async fn connect(address: SocketAddr, server: &TcpListener) -> (TcpStream, TcpStream) {
+    let client = TcpStream::connect(address).await.expect("connected");
+    (client, timeout(PATIENCE, server.accept()).await.expect("dialled").expect("accepted").0)
+}
+
+/// All bytes until the end, and the error if it is none that is clean.
+async fn rest(stream: &mut (impl tokio::io::AsyncRead + Unpin)) -> (Vec<u8>, Option<ErrorKind>) {
+    let mut bytes = Vec::new();
+    let ended = timeout(PATIENCE, stream.read_to_end(&mut bytes)).await.expect("an end");
+    (bytes, ended.err().map(|error| error.kind()))
+}
+
+async fn is_reset(stream: &mut TcpStream) -> bool {
+    rest(stream).await.1 == Some(ErrorKind::ConnectionReset)
+}
+
+/// What both ends observe of the conversation that `seed` stands for.
+async fn converse(seed: u64, (client, server): (TcpStream, TcpStream)) -> Vec<(Vec<u8>, Option<ErrorKind>)> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let (mut first, mut second) = if rng.random() { (client, server) } else { (server, client) };
+    let [greeting, request, response] = [0; 3].map(|_| {
+        let length = [0, 1, 5, 16_384, 65_531, 65_536, 3_000_000][rng.random_range(0..7)];
+        Vec::from_iter((0..=250).cycle().skip(rng.random_range(0..250)).take(length))
+    });
+    // Both send at once, more than any window holds.
+    let exchange = async |stream: &mut TcpStream, sent: &[u8], expected: usize| {
+        let ((mut reader, mut writer), mut received) = (stream.split(), vec![0; expected]);
+        let (written, read) = tokio::join!(writer.write_all(sent), reader.read_exact(&mut received));
+        (received, written.and(read).err().map(|error| error.kind()))
+    };
+    let both = async {
+        tokio::join!(
+            exchange(&mut first, &greeting, request.len()),
+            exchange(&mut second, &request, greeting.len())
+        )
+    };
+    let mut seen: Vec<_> = <[_; 2]>::from(timeout(PATIENCE, both).await.expect("no deadlock")).into();
+    let (half_closes, resets) = (rng.random(), rng.random());
+    if half_closes {
+        first.shutdown().await.expect("open");
+        seen.push(rest(&mut second).await);
+    }
+    if resets {
+        rustix::net::sockopt::set_socket_linger(&second, Some(Duration::ZERO)).expect("open");
+        drop(second);
+        seen.push(rest(&mut first).await);
+    } else {
+        let respond = async move { second.write_all(&response).await.expect("written") };
+        seen.push(tokio::join!(respond, rest(&mut first)).1);
+    }
+    seen
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_ends_see_what_they_see_on_a_direct_connection() {
+    let (path, server) = Path::to_one_server().await;
+    for seed in 0..60 {
+        let direct = converse(seed, connect(server.local_addr().unwrap(), &server).await).await;
+        let routed = converse(seed, connect(path.listener, &server).await).await;
+        let ends =
+            |seen: &[(Vec<u8>, _)]| Vec::from_iter(seen.iter().map(|(bytes, end)| (bytes.len(), *end)));
+        assert!(routed == direct, "seed {seed}: {:?} in place of {:?}", ends(&routed), ends(&direct));
+    }
+    path.admin.awaits_sample("p2p_tcp_connections", 0.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_connections_stay_until_a_rule_or_a_lost_node_resets_them() {
+    let (mut path, server) = Path::to_one_server().await;
+    let mut pool = Vec::new();
+    for _ in 0..20 {
+        pool.push(connect(path.listener, &server).await);
+    }
+    // Staying open is no event.
+    tokio::time::sleep(Duration::from_millis(1500)).await;
+    for (client, accepted) in &mut pool {
+        client.write_u8(7).await.unwrap();
+        assert_eq!(accepted.read_u8().await.unwrap(), 7);
+    }
+    apply(&path.admin, &policy("admin")).await;
+    for (client, accepted) in &mut pool {
+        assert!(is_reset(client).await && is_reset(accepted).await);
+    }
+
+    // The default admits every workload, but not here.
+    apply(&path.admin, policy("admin").lines().next().unwrap()).await;
+    assert!(is_reset(&mut TcpStream::connect(path.listener).await.unwrap()).await);
+    path.entry.logs("admits only callers that a rule names").await;
+    assert!(path.entry.log().contains(r#"allow: [\"workload:app\"]"#), "{}", path.entry.log());
+
+    apply(&path.admin, &policy("authenticated")).await;
+    let (mut client, mut accepted) = connect(path.listener, &server).await;
+    let closed = "[{methods: [db.*], allow: [admin]}]";
+    path.provider.reloads(|config| config.set("access", closed), "reload: done").await;
+    assert!(is_reset(&mut client).await && is_reset(&mut accepted).await);
+    path.provider.reloads(|config| config.set("access", "[]"), "reload: done").await;
+
+    let (mut client, mut accepted) = connect(path.listener, &server).await;
+    accepted.write_u8(7).await.unwrap();
+    assert_eq!(client.read_u8().await.unwrap(), 7);
+    path.provider.signal(rustix::process::Signal::KILL);
+    assert!(is_reset(&mut client).await && is_reset(&mut accepted).await);
+    path.entry.reloads(|config| config.set("listeners", "[]"), "reload: done").await;
+    eventually("a closed port", async || {
+        TcpStream::connect(path.listener).await.err().map(drop).ok_or("open".to_owned())
+    })
+    .await;
+}
+
+/// A database, which greets with its `name`, and its health URL, which passes while it is `primary`.
+async fn database(name: u8, primary: &Arc<AtomicBool>) -> String {
+    let ((database, address), (health, health_address)) = (server().await, server().await);
+    let primary = primary.clone();
+    tokio::spawn(async move {
+        let mut open = Vec::new();
+        while let Ok((mut stream, _)) = database.accept().await {
+            stream.write_u8(name).await.ok();
+            open.push(stream);
+        }
+    });
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = health.accept().await {
+            let mut request = [0; 1024];
+            assert!(stream.read(&mut request).await.is_ok() && request.starts_with(b"GET /primary HTTP/1.1"));
+            let status = if primary.load(Ordering::Relaxed) { "200 OK" } else { "503 No" };
+            stream.write_all(format!("HTTP/1.0 {status}\r\n\r\n").as_bytes()).await.ok();
+        }
+    });
+    let health = format!("health_url: 'http://{health_address}/primary', health_interval: 100ms");
+    format!("{{name: db.orders, instance: i{name}, upstream: 'tcp://{address}', {health}}}")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_follow_the_primary_and_never_reach_a_replica() {
+    let primary = [true, false].map(|it| Arc::new(AtomicBool::new(it)));
+    let path =
+        Path::start(&format!("[{}, {}]", database(0, &primary[0]).await, database(1, &primary[1]).await))
+            .await;
+    let greeted = async || {
+        let mut client = TcpStream::connect(path.listener).await.unwrap();
+        client.read_u8().await.map(|name| (name, client)).map_err(|error| error.to_string())
+    };
+    let mut open = Vec::new();
+    for _ in 0..10 {
+        let (name, client) = greeted().await.unwrap();
+        assert_eq!(name, 0);
+        open.push(client);
+    }
+    primary[0].store(false, Ordering::Relaxed);
+    for client in &mut open {
+        assert!(is_reset(client).await);
+    }
+    assert!(greeted().await.is_err(), "no last resort");
+    primary[1].store(true, Ordering::Relaxed);
+    eventually("the new primary", async || greeted().await.map(|(name, _)| assert_eq!(name, 1))).await;
+}

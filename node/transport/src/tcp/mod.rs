@@ -1,0 +1,177 @@
+//! A TCP connection as one bidirectional call, `NAME/Connect`.
+//!
+//! The provider dials first, and then sends the response's headers. After them, each message in either direction is some bytes of
+//! the connection, and an empty one is the end of that direction. The status is OK once both have ended. Whatever else ends the
+//! call resets both sockets, so that nobody takes a part for the whole.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `mod` | both ends of the call |
+//! | `messages` | bytes to messages, and back |
+//! | `socket` | a socket that is reset unless it ends cleanly |
+//! | `owner` | the Unix user at the other end of a loopback connection |
+
+mod messages;
+mod owner;
+mod socket;
+
+pub use messages::fuzz_decoder;
+pub use owner::owner;
+pub use socket::{Socket, listen};
+
+use crate::status;
+use bytes::Bytes;
+use futures_util::stream;
+use http::{HeaderValue, Method, Request, Response, Version, header};
+use http_body::{Body as HttpBody, Frame};
+use http_body_util::{BodyExt as _, StreamBody};
+use messages::{Decoder, Encoder};
+use p2p_core::MethodPath;
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    io,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    sync::oneshot,
+};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Code, Status, body::Body, metadata::GRPC_CONTENT_TYPE};
+
+/// The only method of a TCP service.
+pub const METHOD: &str = "Connect";
+
+/// Why a connection did not end cleanly.
+#[derive(Debug, thiserror::Error)]
+pub enum Broken {
+    /// The call was refused, or has failed.
+    #[error("{}", .0.message())]
+    Call(Status),
+    /// This side takes no more bytes.
+    #[error(transparent)]
+    Write(#[from] io::Error),
+}
+
+fn reset() -> Status {
+    Status::aborted("the connection was reset")
+}
+
+/// The error with which `trailers` end a call too early.
+fn early_end(trailers: Option<&http::HeaderMap>) -> Broken {
+    Broken::Call(trailers.and_then(status::read).filter(|it| it.code() != Code::Ok).unwrap_or_else(reset))
+}
+
+/// Writes the messages of `body` to `writer` until the empty one. While that waits, `overdue` may end the call with trailers.
+async fn copy<B: HttpBody<Data = Bytes, Error = Status> + Unpin>(
+    body: &mut B,
+    mut writer: impl AsyncWrite + Unpin,
+    mut overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<http::HeaderMap>,
+) -> Result<(), Broken> {
+    let mut decoder = Decoder::default();
+    while !decoder.has_ended() {
+        let frame = body.frame().await.ok_or_else(|| early_end(None))?.map_err(Broken::Call)?;
+        let mut data = frame.into_data().map_err(|frame| early_end(frame.trailers_ref()))?;
+        while let Some(bytes) = decoder.next(&mut data).map_err(Broken::Call)? {
+            tokio::select! {
+                biased;
+                written = async { writer.write_all(&bytes).await.and(writer.flush().await) } => written?,
+                trailers = poll_fn(|context| overdue(body, context)) => return Err(early_end(Some(&trailers))),
+            }
+        }
+    }
+    Ok(writer.shutdown().await?)
+}
+
+/// The caller's end: `send`s the request for `path`, and carries the bytes of `reader` and `writer` until both directions have
+/// ended. Nothing is read before a provider has accepted the call, so that it can go to another.
+///
+/// # Errors
+///
+/// For any other end.
+pub async fn call<B, F>(
+    path: &MethodPath,
+    (reader, writer): (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Unpin),
+    send: impl FnOnce(Request<Body>) -> F,
+    overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<http::HeaderMap>,
+) -> Result<(), Broken>
+where
+    B: HttpBody<Data = Bytes, Error = Status> + Unpin,
+    F: Future<Output = Result<Response<B>, Status>>,
+{
+    let (accept, accepted) = oneshot::channel::<()>();
+    let (mut accepted, mut encoder) = (Some(accepted), Encoder::new(reader));
+    let messages = stream::poll_fn(move |context| {
+        if let Some(waiting) = &mut accepted {
+            let result = ready!(Pin::new(waiting).poll(context));
+            accepted = None;
+            result.map_err(|_| reset())?;
+        }
+        encoder.poll_message(context).map(|next| next.map(|it| it.map(Frame::data).map_err(|_| reset())))
+    });
+    let mut request = Request::new(Body::new(StreamBody::new(messages)));
+    *request.uri_mut() = path.as_wire().parse().expect("a method is a path");
+    (*request.method_mut(), *request.version_mut()) = (Method::POST, Version::HTTP_2);
+    request.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
+    let mut body = {
+        // Boxed, so that an open connection does not keep the memory that only its start needs.
+        let (head, body) = Box::pin(send(request)).await.map_err(Broken::Call)?.into_parts();
+        if head.headers.contains_key(Status::GRPC_STATUS) {
+            return Err(early_end(Some(&head.headers)));
+        }
+        body
+    };
+    accept.send(()).ok();
+    copy(&mut body, writer, overdue).await?;
+    let last = body.frame().await.transpose().map_err(Broken::Call)?;
+    let trailers = last.as_ref().and_then(Frame::trailers_ref);
+    match trailers.and_then(status::read) {
+        Some(status) if status.code() == Code::Ok => Ok(()),
+        Some(_) | None => Err(early_end(trailers)),
+    }
+}
+
+/// The provider's end: the response to `request`, once it has dialled `socket`. `held` is dropped with the response.
+pub fn serve(socket: Socket, mut request: Body, held: impl Send + 'static) -> Response<Body> {
+    let writer = socket.clone();
+    // In a task of its own: a response that waits for window is not polled.
+    let upload = tokio::spawn(async move { copy(&mut request, writer, |_, _| Poll::Pending).await });
+    let (mut upload, mut uploaded) = (AbortOnDropHandle::new(upload), None);
+    let (mut encoder, mut ended) = (Encoder::new(socket.clone()), false);
+    let frames = stream::poll_fn(move |context| {
+        let _held = &held;
+        if ended {
+            return Poll::Ready(None);
+        }
+        if uploaded.is_none()
+            && let Poll::Ready(result) = Pin::new(&mut upload).poll(context)
+        {
+            uploaded = Some(result.unwrap_or_else(|_| Err(Broken::Call(reset()))));
+        }
+        // A server that takes no more may still have sent why.
+        let next = if matches!(uploaded, Some(Err(Broken::Call(_)))) {
+            None
+        } else {
+            ready!(encoder.poll_message(context))
+        };
+        let status = match (next, &uploaded) {
+            (Some(Ok(message)), _) => return Poll::Ready(Some(Ok::<_, Infallible>(Frame::data(message)))),
+            (None, None) => return Poll::Pending,
+            (None, Some(Ok(()))) => {
+                socket.end_cleanly();
+                Status::ok("")
+            }
+            (Some(Err(_)), _) | (None, Some(Err(_))) => reset(),
+        };
+        ended = true;
+        let mut trailers = http::HeaderMap::new();
+        status.add_header(&mut trailers).ok();
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+    });
+    let mut response = Response::new(Body::new(StreamBody::new(frames)));
+    response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response
+}

@@ -1,0 +1,219 @@
+//! `p2pctl services connect`
+
+use crate::{
+    commands::until_interrupted,
+    error::{Exit, Failure, Outcome},
+    output::{Output, printable},
+    session::Session,
+};
+use anyhow::Context as _;
+use bytes::Bytes;
+use clap::Args;
+use futures_util::{StreamExt as _, stream};
+use http::{HeaderValue, Request, Response, StatusCode, Version};
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo},
+    server::conn::auto,
+};
+use p2p_client::{CallError, Channel, ConnectOptions};
+use p2p_core::{MethodPath, ServiceName, namespace::Namespace};
+use p2p_node::{auth::NAMESPACE, server::may_come_from_a_page};
+use p2p_transport::tcp::{self, Broken, Socket};
+use std::{
+    convert::Infallible,
+    fs::File,
+    io::{self, Read as _},
+    net::SocketAddr,
+    os::fd::AsFd as _,
+    sync::Arc,
+    task::Poll,
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpListener, TcpStream},
+    sync::mpsc,
+    task::JoinSet,
+};
+use tokio_util::io::StreamReader;
+use tonic::body::Body;
+use tower::ServiceExt as _;
+
+/// Pause after a failed accept: the system has run out of a resource.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Reaches a service from this machine, with your credentials
+///
+/// Use it where no node runs, such as on a laptop. With a NAME, each connection to the port goes to that TCP service; without
+/// --listen, standard input and output do, as in ssh -o ProxyCommand='p2pctl services connect ssh.web1' web1. Without a NAME, the port takes gRPC, Connect and gRPC-Web
+/// calls for all services. Only your own Unix user may connect to it.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl services connect db.orders --listen 127.0.0.1:15432
+  p2pctl services connect --listen 127.0.0.1:12379 --namespace staging")]
+pub(crate) struct ConnectArgs {
+    /// A TCP service
+    #[arg(required_unless_present = "listen")]
+    name: Option<ServiceName>,
+    /// A loopback address and port
+    #[arg(long, value_name = "ADDRESS", value_parser = loopback)]
+    listen: Option<SocketAddr>,
+    /// The namespace of the services
+    #[arg(long, value_name = "NAME")]
+    namespace: Option<Namespace>,
+}
+
+fn loopback(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text.parse::<SocketAddr>().ok().filter(|address| address.ip().is_loopback());
+    address.ok_or("expected a loopback address such as 127.0.0.1:15432, because the port has your rights")
+}
+
+/// Runs the verb.
+pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let path = args.name.as_ref().map(|name| {
+        let path = MethodPath::new(name, tcp::METHOD)?;
+        args.namespace.as_ref().map_or(Ok(path.clone()), |namespace| namespace.method(&path))
+    });
+    let path = path.transpose().map_err(|error| Failure::usage(error.to_string()))?;
+    let channel = session.connect().await?.channel();
+    let address = match (args.listen, &path) {
+        (Some(address), _) => address,
+        (None, Some(path)) => return over_stdio(path, channel, session).await,
+        (None, None) => return Err(Failure::usage("name a service, or pass --listen")),
+    };
+    let listener = tcp::listen(address).with_context(|| format!("cannot listen on {address}"))?;
+    let address = listener.local_addr().context("the port has no address")?;
+    let what = path.as_ref().map_or("all gRPC services", MethodPath::service);
+    output.note(&format!("Listening on {address} for {what}. Ctrl-C stops it."));
+    let port = Port {
+        path,
+        namespace: args.namespace.clone(),
+        channel,
+        options: Arc::new(session.connect_options()?),
+    };
+    until_interrupted(port.serve(listener, address, output)).await
+}
+
+async fn carry(
+    path: &MethodPath,
+    channel: Channel,
+    ends: (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Unpin),
+) -> Result<(), Broken> {
+    tcp::call(path, ends, |request| channel.oneshot(request), |_, _| Poll::Pending).await
+}
+
+async fn over_stdio(path: &MethodPath, channel: Channel, session: &Session<'_>) -> Outcome {
+    let (sender, mut input) = mpsc::channel(1);
+    // A detached thread, because stdin may never end.
+    std::thread::spawn(move || {
+        let mut buffer = vec![0; 64 * 1024];
+        loop {
+            let read = io::stdin().read(&mut buffer).map(|length| Bytes::copy_from_slice(&buffer[..length]));
+            if read.as_ref().is_ok_and(Bytes::is_empty) || sender.blocking_send(read).is_err() {
+                return;
+            }
+        }
+    });
+    // Only this copy of stdout stays open, so that its reader sees the end of the server's bytes.
+    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().context("cannot use standard output")?);
+    let null = File::options().write(true).open("/dev/null").context("cannot open /dev/null")?;
+    rustix::stdio::dup2_stdout(null).context("cannot use standard output")?;
+    let reader = StreamReader::new(stream::poll_fn(move |context| input.poll_recv(context)).boxed());
+    match carry(path, channel, (reader, tokio::fs::File::from_std(stdout))).await {
+        Ok(()) => Ok(Exit::Success),
+        Err(Broken::Call(status)) => Err(session.call_failure(&CallError::from(status))),
+        Err(Broken::Write(error)) => Err(Failure::other(format!("cannot write to standard output: {error}"))),
+    }
+}
+
+/// What the connections to the port share.
+#[derive(Clone)]
+struct Port {
+    path: Option<MethodPath>,
+    namespace: Option<Namespace>,
+    channel: Channel,
+    options: Arc<ConnectOptions>,
+}
+
+impl Port {
+    async fn serve(
+        self,
+        listener: TcpListener,
+        address: SocketAddr,
+        output: &Output,
+    ) -> Result<Infallible, Failure> {
+        let mut connections = JoinSet::new();
+        loop {
+            let (stream, peer) = tokio::select! {
+                Some(ended) = connections.join_next() => {
+                    if let Ok(Err(why)) = ended {
+                        output.note(&printable(&format!("A connection has failed: {why}")));
+                    }
+                    continue;
+                }
+                accepted = listener.accept() => match accepted {
+                    Ok(accepted) => accepted,
+                    Err(error) => {
+                        output.note(&format!("A connection was not accepted: {error}"));
+                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        continue;
+                    }
+                },
+            };
+            let is_own = match tcp::owner(peer, address) {
+                // Only Linux tells; elsewhere the port is as open as that of `ssh -L`.
+                Err(_) if cfg!(not(target_os = "linux")) => true,
+                owner => owner.is_ok_and(|uid| uid == Some(rustix::process::geteuid().as_raw())),
+            };
+            match is_own {
+                true => drop(connections.spawn(self.clone().serve_one(stream))),
+                false => output.note("A connection was refused: it is not one of your user."),
+            }
+        }
+    }
+
+    async fn serve_one(self, stream: TcpStream) -> anyhow::Result<()> {
+        let Some(path) = &self.path else {
+            stream.set_nodelay(true)?;
+            let service = service_fn(|request| self.clone().forward(request));
+            // Clients report broken connections themselves.
+            auto::Builder::new(TokioExecutor::new())
+                .serve_connection(TokioIo::new(stream), service)
+                .await
+                .ok();
+            return Ok(());
+        };
+        let socket = Socket::new(stream)?;
+        // A connection of its own, since a node limits the streams of each.
+        carry(path, Channel::new(self.options.clone())?, (socket.clone(), socket.clone())).await?;
+        socket.end_cleanly();
+        Ok(())
+    }
+
+    async fn forward(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+        let mut request = request.map(Body::new);
+        let refusal = |status, text: String| {
+            let mut response = Response::new(Body::new(text));
+            *response.status_mut() = status;
+            response
+        };
+        if may_come_from_a_page(&request) {
+            return Ok(refusal(StatusCode::FORBIDDEN, "web pages may not use this port\n".to_owned()));
+        }
+        if let Some(value) =
+            self.namespace.and_then(|namespace| HeaderValue::from_str(namespace.as_str()).ok())
+        {
+            request.headers_mut().append(NAMESPACE, value);
+        }
+        let version = std::mem::replace(request.version_mut(), Version::HTTP_2);
+        let mut response = match self.channel.oneshot(request).await {
+            Ok(response) => response,
+            // Clients of gRPC and Connect both take this as UNAVAILABLE.
+            Err(status) => refusal(StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", status.message())),
+        };
+        *response.version_mut() = version;
+        Ok(response)
+    }
+}

@@ -1,0 +1,96 @@
+//! `p2pctl services connect` against a local cluster.
+
+use crate::support::{Dev, text};
+use std::{
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::{Shutdown, TcpListener, TcpStream},
+    process::{Child, Stdio},
+};
+
+/// A cluster whose TCP service `db.orders` greets, reads all input, and only then returns it.
+fn cluster() -> Dev {
+    let (dev, server) = (Dev::start(), TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let upstream = format!("tcp://{}", server.local_addr().expect("an address"));
+    std::thread::spawn(move || {
+        for mut stream in server.incoming().map_while(Result::ok) {
+            let mut input = Vec::new();
+            stream.write_all(b"hello ").and_then(|()| stream.read_to_end(&mut input)).expect("the input");
+            stream.write_all(&input).expect("sent");
+        }
+    });
+    let register = ["services", "register", "db.orders", "--upstream", &upstream, "--health", "none"];
+    let registered = dev.at_worker(true, &register);
+    assert!(registered.status.success(), "{}", text(&registered.stderr));
+    dev
+}
+
+/// A running `connect --listen`.
+struct Port(Child, String);
+
+impl Port {
+    fn open(dev: &Dev, name: &[&str]) -> Self {
+        let arguments = [&["services", "connect", "--listen", "127.0.0.1:0"], name].concat();
+        let mut child = dev.worker_command(true, &arguments).stderr(Stdio::piped()).spawn().expect("started");
+        let mut line = String::new();
+        BufReader::new(child.stderr.as_mut().expect("piped")).read_line(&mut line).expect("a line");
+        Self(child, line.split(' ').nth(2).expect("an address").to_owned())
+    }
+
+    fn send(&self, request: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(&self.1).expect("connected");
+        stream.write_all(request.as_bytes()).expect("sent");
+        stream
+    }
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).expect("a process of ours");
+    }
+}
+
+fn rest(stream: TcpStream) -> String {
+    std::io::read_to_string(stream).expect("a clean end")
+}
+
+#[test]
+fn a_tcp_service_is_reached_over_stdio_and_a_port_with_the_users_rights() {
+    let dev = cluster();
+    let over_stdio = |as_admin, name| {
+        let mut command = dev.worker_command(as_admin, &["services", "connect", name]);
+        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().expect("started");
+        // A refused one may have exited already.
+        child.stdin.take().expect("piped").write_all(b"world").ok();
+        let output = child.wait_with_output().expect("ran");
+        (output.status.success(), text(&output.stdout))
+    };
+    assert_eq!(over_stdio(true, "db.orders"), (true, "hello world".to_owned()));
+    assert_eq!(over_stdio(false, "db.orders"), (false, String::new()));
+    assert_eq!(over_stdio(true, "db.unknown"), (false, String::new()));
+
+    let port = Port::open(&dev, &["db.orders"]);
+    let streams = ["one", "two"].map(|word| port.send(word));
+    streams.iter().for_each(|stream| stream.shutdown(Shutdown::Write).expect("closed"));
+    assert_eq!(streams.map(rest), ["hello one", "hello two"]);
+
+    let refused = dev.at_worker(true, &["services", "connect", "--listen", "0.0.0.0:0"]);
+    assert!(text(&refused.stderr).contains("loopback"), "{}", text(&refused.stderr));
+}
+
+#[test]
+fn a_port_for_all_services_serves_programs_but_no_web_page() {
+    let dev = Dev::start();
+    let port = Port::open(&dev, &[]);
+    let post = |headers: &str| {
+        rest(port.send(&format!(
+            "POST /p2p.v1.SystemService/Echo HTTP/1.1\r\n{headers}\r\nconnection: close\r\n\
+             content-type: application/json\r\ncontent-length: 17\r\n\r\n{{\"message\":\"tea\"}}"
+        )))
+    };
+    let served = post("host: localhost");
+    assert!(served.starts_with("HTTP/1.1 200") && served.contains("\"tea\""), "{served}");
+    for page in ["host: localhost\r\norigin: https://example.com", "host: example.com"] {
+        assert!(post(page).starts_with("HTTP/1.1 403"), "{page}");
+    }
+}
