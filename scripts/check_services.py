@@ -12,7 +12,6 @@ import argparse
 import itertools
 import json
 import os
-import shutil
 import signal
 import sys
 from functools import partial
@@ -22,54 +21,12 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import released
 from expectations import expect, has_printed
-from nodes import ROOT, Cluster, Node, Process, binaries, free_ports, main_with, wait_for
+from node_pair import Pair
+from nodes import ROOT, Cluster, Process, binaries, free_ports, main_with, wait_for
+from servers import TOOLS, install_etcd
 
 LIB = Path(ROOT, "scripts/lib")
-TOOLS = released.TARGET / "interop"
 NPM = ["@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1", "@grpc/reflection@1.0.4", "grpc-health-check@2.1.0"]
-
-
-class Pair:
-    """An entry node, and the provider's node."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
-        self.entry, self.provider = self.start("entry"), self.start("provider")
-
-    def start(self, name: str, port: int | None = None) -> Node:
-        node: Node = self.cluster.start(name, port=port, joins=port is None or name != "entry")
-        wait_for(node.ready, f"{name} is ready")
-        return node
-
-    def restart(self, node: Node, how: signal.Signals) -> Node:
-        node.stop(how)
-        return self.start(node.name, node.port)
-
-    def services(self, *arguments: str) -> None:
-        self.cluster.p2pctl("services", *arguments, at=self.provider.address)
-
-    def awaits(self, service: str, state: str | None) -> None:
-        """Waits until the entry node lists the service in `state`, or not at all."""
-
-        def listed() -> bool:
-            items = json.loads(self.cluster.p2pctl("services", "list", "-o", "json"))["items"]
-            return bool({item["name"]: item["state"] for item in items}.get(service) == state)
-
-        wait_for(listed, f"{service} is {state}", pause=0.2)
-
-
-def install_etcd() -> None:
-    """Unpacks Debian's packages: installing them would start a service."""
-    folder = TOOLS / "etcd"
-    os.environ["PATH"] += f":{folder}/usr/bin"
-    if shutil.which("etcd") and shutil.which("etcdctl"):
-        return
-    folder.mkdir(parents=True, exist_ok=True)
-    download = "apt-get download -q etcd-server etcd-client"
-    # A new machine has no list of packages yet.
-    released.run("sh", "-c", f"{download} || {{ apt-get update -q && {download}; }}", cwd=folder)
-    for package in folder.glob("*.deb"):
-        released.run("dpkg-deb", "-x", package, folder)
 
 
 def check_etcd(pair: Pair) -> None:

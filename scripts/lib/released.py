@@ -12,7 +12,7 @@ COMMIT = "14e6974"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
 GRPC = [f"grpcio{part}==1.86.0" for part in ("", "-tools", "-health-checking", "-reflection")]
-OTHERS = ["h2==4.3.0", "PyYAML==6.0.3"]
+OTHERS = ["h2==4.3.0", "PyYAML==6.0.3", "websockets==17.4"]
 
 
 def run(*command: str | Path, cwd: str | Path | None = None) -> str:

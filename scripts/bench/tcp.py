@@ -1,0 +1,155 @@
+#!/usr/bin/env python3
+"""Measures a TCP service through a listener and two nodes, beside two haproxy instances with TLS between them.
+
+Prints a table: the throughput of one connection in each direction, the round trip of a Redis PING, and what idle
+connections cost. The systems take turns; each figure is the median of the rounds. Loopback only. Needs haproxy, and
+Redis or micromamba.
+"""
+
+import argparse
+import csv
+import os
+import resource
+import socket
+import statistics
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "lib"))
+import proxy_pairs
+import released
+import servers
+from nodes import Cluster, Process, binaries, free_ports, main_with, wait_for
+
+HAPROXY = """global
+  maxconn {connections}
+defaults
+  mode tcp
+  timeout connect 5s
+  timeout client 1h
+  timeout server 1h
+"""
+POLICY = f"""workloads: {{app: {{nodes: [entry], user: {os.geteuid()}}}}}
+access: [{{methods: ["bench.*"], allow: ["workload:app"]}}]
+"""
+BLOCK = bytes(1 << 20)
+MEBIBYTES = 1024
+Ports = dict[str, int]
+
+
+def start_nodes(cluster: Cluster, targets: Ports) -> tuple[Ports, list[Process]]:
+    ports = dict(zip(targets, free_ports(len(targets)), strict=True))
+    listeners = [{"listen": f"127.0.0.1:{port}", "service": f"bench.{name}"} for name, port in ports.items()]
+    services = [
+        {"name": f"bench.{name}", "upstream": f"tcp://127.0.0.1:{port}", "health": "none"}
+        for name, port in targets.items()
+    ]
+    started = []
+    for name, settings in ("entry", {"listeners": listeners}), ("provider", {"services": services}):
+        started.append(cluster.start(name, settings=settings))
+        wait_for(started[-1].ready, f"{name} is ready")
+    policy = Path(cluster.directory, "policy.yaml")
+    policy.write_text(POLICY)
+    cluster.p2pctl("policy", "apply", str(policy))
+    wait_for(lambda: cluster.p2pctl("services", "list").count("serving") == len(targets), "the services", pause=0.5)
+    return ports, started
+
+
+def start_haproxies(cluster: Cluster, targets: Ports, connections: int) -> tuple[Ports, list[Process]]:
+    pem = Path(cluster.directory, "both.pem")
+    pem.write_text(Path(cluster.certificate("entry")).read_text() + Path(cluster.key("entry")).read_text())
+    tls = f"ssl crt {pem} ca-file {cluster.certificate('ca')} verify required"
+    started: list[Process] = []
+    for bind, onward in (tls, ""), ("", tls):
+        ports = dict(zip(targets, free_ports(len(targets)), strict=True))
+        config = Path(cluster.directory, f"haproxy-{len(started)}")
+        sections = (
+            f"listen {name}\n  bind 127.0.0.1:{port} {bind}\n  server next 127.0.0.1:{targets[name]} {onward}\n"
+            for name, port in ports.items()
+        )
+        config.write_text(HAPROXY.format(connections=connections + 100) + "".join(sections))
+        started.append(cluster.run(config.name, [proxy_pairs.find("haproxy"), "-db", "-f", config]))
+        wait_for(partial(proxy_pairs.listens, started[-1], ports["redis"]), "haproxy listens")
+        targets = ports
+    return targets, started
+
+
+def connect(port: int, server: socket.socket) -> tuple[socket.socket, socket.socket]:
+    client = socket.create_connection(("127.0.0.1", port))
+    client.sendall(b"?")
+    accepted = server.accept()[0]
+    accepted.recv(1)
+    return client, accepted
+
+
+def throughput(server: socket.socket, upload: bool, ports: Ports) -> float:
+    client, accepted = connect(ports["bytes"], server)
+    sender, receiver = (client, accepted) if upload else (accepted, client)
+
+    def send() -> None:
+        for _ in range(MEBIBYTES):
+            sender.sendall(BLOCK)
+        sender.shutdown(socket.SHUT_WR)
+
+    with client, accepted:
+        began, received, buffer = time.monotonic(), 0, bytearray(len(BLOCK))
+        threading.Thread(target=send).start()
+        while length := receiver.recv_into(buffer):
+            received += length
+        return received / len(BLOCK) / (time.monotonic() - began)
+
+
+def round_trip(ports: Ports) -> float:
+    options = ["-p", str(ports["redis"]), "-c", "1", "-n", "20000", "-t", "ping_mbulk", "--csv"]
+    return 1e6 / float(next(csv.DictReader(released.run("redis-benchmark", *options).splitlines()))["rps"])
+
+
+def idle_kilobytes(server: socket.socket, ports: Ports, processes: list[Process], count: int) -> float:
+    before = sum(process.rss_bytes() for process in processes)
+    with ExitStack() as held:
+        for _ in range(count):
+            for end in connect(ports["bytes"], server):
+                held.enter_context(end)
+        return float(sum(process.rss_bytes() for process in processes) - before) / count / 1e3
+
+
+def print_row(what: str, ours: float, theirs: float) -> None:
+    print(f"| {what} | {ours:.0f} | {theirs:.0f} | {ours / theirs:.2f} |", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--idle", type=int, default=10_000, metavar="CONNECTIONS")
+    arguments = parser.parse_args()
+    servers.install_redis()
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    folder = arguments.binaries or binaries(True)
+    with Cluster(folder, ["entry", "provider"]) as cluster, socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(10)
+        targets = {"bytes": server.getsockname()[1], "redis": free_ports(1)[0]}
+        options = ["--port", str(targets["redis"]), "--bind", "127.0.0.1", "--save", "", "--dir", cluster.directory]
+        redis = cluster.run("redis", ["redis-server", *options])
+        wait_for(partial(proxy_pairs.listens, redis, targets["redis"]), "Redis listens")
+        systems = [start_nodes(cluster, targets), start_haproxies(cluster, targets, arguments.idle)]
+        print(f"| | two nodes | two of {proxy_pairs.version('haproxy')} | ratio |\n|---|---|---|---|")
+        measures: dict[str, Callable[[Ports], float]] = {
+            "upload, MiB/s": partial(throughput, server, True),
+            "download, MiB/s": partial(throughput, server, False),
+            "Redis round trip, µs": round_trip,
+        }
+        for what, measure in measures.items():
+            rounds = [[measure(ports) for ports, _ in systems] for _ in range(arguments.rounds)]
+            print_row(what, *map(statistics.median, zip(*rounds, strict=True)))
+        costs = [idle_kilobytes(server, *system, arguments.idle) for system in systems]
+        print_row(f"memory of both for each of {arguments.idle:,} idle connections, KB", *costs)
+
+
+if __name__ == "__main__":
+    main_with(main)
