@@ -75,7 +75,7 @@ coordinator_addresses: ["127.0.0.1:8001"]
 # listen_socket: "/run/p2p/node.sock"
 
 # Ports without TLS, through which programs on this host call services as the workload of their Unix user. With service, a
-# port carries raw TCP to that service.
+# port carries raw TCP to that service. [reload]
 # listeners: [{listen: "127.0.0.1:8000"}, {listen: "127.0.0.1:15432", service: db.orders}]
 
 # The maximum number of open connections on the port, up to 40 KiB each. Beyond it, those without a certificate are
@@ -266,6 +266,10 @@ service_state_file: "service_state.json"
 # Where to log each action that changes who may do what: a file, to which JSON lines are appended, or stderr. It never
 # contains tokens.
 # audit_log: "/var/log/p2p/audit.jsonl"
+
+# Where to log each call that enters the cluster here, in the same way; or only those that fail. [reload]
+# access_log: "/var/log/p2p/access.jsonl"
+# access_log_errors_only: false
 
 # The log level: error, warn, info, debug or trace, or a filter such as info,p2p_node::gossip=debug. [reload]
 log_level: "info"

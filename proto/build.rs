@@ -4,7 +4,7 @@ use prost::Message as _;
 use std::{env, fs, path::PathBuf};
 use tonic_prost_build::Builder;
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     "gossip",
     "cluster",
     "registry",
@@ -16,15 +16,20 @@ const FILES: [&str; 11] = [
     "peer",
     "policy",
     "relay",
+    "insight",
 ];
 /// Requests that may gain fields, because callers cannot build them in full.
 const EXTENSIBLE: &[&str] = &[
     "CheckPolicyRequest",
+    "ControlServiceRequest",
     "EndStreamsRequest",
     "ExplainForwardedRequest",
     "FindUsersRequest",
+    "GetNodeStatsRequest",
     "GetPolicyHistoryRequest",
+    "GetStatsRequest",
     "RegisterUpstreamRequest",
+    "TapRequest",
 ];
 /// Standard services that no crate provides completely.
 const STANDARD: [&str; 1] = ["grpc/health/v1/health.proto"];
@@ -122,6 +127,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.PolicyInfo.closed", "#[serde(skip_serializing_if = \"String::is_empty\")]")
         .type_attribute("p2p.v1.ExplainResponse", json)
         .type_attribute("p2p.v1.ExplainedEndpoint", json)
+        .type_attribute("p2p.v1.Stats", json)
+        .type_attribute("p2p.v1.StatsRow", json)
+        .field_attribute("p2p.v1.StatsRow.durations", "#[serde(skip)]")
+        .type_attribute("p2p.v1.CallRecord", json)
+        .field_attribute("p2p.v1.CallRecord.time", "#[serde(with = \"crate::json::timestamp\")]")
         .compile_fds(descriptors)?;
     Ok(())
 }

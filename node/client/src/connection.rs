@@ -1,9 +1,12 @@
 //! A client for the requests that admins and tools send to a node.
 
+mod insight;
 mod joining;
 mod node;
 mod policy;
 mod services;
+
+pub use insight::Tap;
 
 use crate::{
     channel::Channel,

@@ -53,7 +53,7 @@ pub mod replay;
 mod tls;
 
 pub use channel::Channel;
-pub use connection::{Broadcast, ConnectOptions, Connection, Events, Identity, InvalidToken, Token};
+pub use connection::{Broadcast, ConnectOptions, Connection, Events, Identity, InvalidToken, Tap, Token};
 pub use endpoint::Endpoint;
 pub use error::{CallError, ConnectError, ErrorKind};
 pub use p2p_transport::{head, outgoing, resumed, stream};

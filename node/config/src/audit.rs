@@ -12,6 +12,14 @@ pub enum AuditTarget {
 }
 
 impl AuditTarget {
+    /// The file, unless it is stderr.
+    pub fn file(&self) -> Option<&std::path::Path> {
+        match self {
+            Self::File(path) => Some(path),
+            Self::Stderr => None,
+        }
+    }
+
     /// The path, as error messages show it.
     pub fn path(&self) -> PathBuf {
         match self {

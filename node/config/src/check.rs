@@ -180,10 +180,7 @@ impl Check<'_> {
         let state = |(key, name): (&'static str, &Option<FileName>)| {
             Some((key, directory.as_ref()?.join(name.as_ref()?.to_string())))
         };
-        let audit = match &parsed.audit_log {
-            Some(Some(AuditTarget::File(path))) => Some(path.clone()),
-            _ => None,
-        };
+        let log = |target: &Option<Option<AuditTarget>>| Some(target.as_ref()?.as_ref()?.file()?.to_owned());
         let resolved = |(key, path): (&'static str, Option<PathBuf>)| {
             Some((
                 key,
@@ -204,7 +201,8 @@ impl Check<'_> {
             state(("jwt_blacklist_file", &parsed.jwt_blacklist_file)),
             state(("gossip_state_file", &parsed.gossip_state_file)),
             state(("service_state_file", &parsed.service_state_file)),
-            resolved(("audit_log", audit)),
+            resolved(("audit_log", log(&parsed.audit_log))),
+            resolved(("access_log", log(&parsed.access_log))),
         ];
         let mut taken: Vec<_> = read.into_iter().filter_map(resolved).collect();
         for (key, path) in written.into_iter().flatten() {

@@ -365,8 +365,16 @@ settings! {
     /// log never contains tokens. If the file is moved away, a new one is created. Empty for no audit log.
     audit_log: Option<AuditTarget> = "", at start;
 
+    /// Where to log each call of a user service that enters the cluster here, as `p2pctl rpc tap` shows it: a
+    /// file, to which JSON lines are appended, or stderr. The file is opened again at each reload, and when it
+    /// is moved away. Empty for no access log.
+    access_log: Option<AuditTarget> = "", at reload;
+
+    /// Whether the access log has only the calls whose status is not OK.
+    access_log_errors_only: bool = "false", at reload;
+
     /// The log level: error, warn, info, debug or trace, or a filter such as info,p2p_node::gossip=debug
-    /// (tracing's env-filter syntax).
+    /// (tracing's env-filter syntax). Libraries log below info only if they are named, as in h2=debug.
     log_level: String = "info", at reload;
 
     /// The format of log lines: pretty for people, json for collectors.

@@ -46,6 +46,8 @@ pub mod retry;
 pub mod revocation;
 pub mod scope;
 pub mod spiffe;
+#[doc(hidden)]
+pub mod stats;
 pub mod suggest;
 mod tag;
 #[cfg(test)]

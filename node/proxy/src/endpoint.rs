@@ -104,6 +104,14 @@ impl Endpoint {
         self.service.as_ref().map_or("", ServiceName::as_str)
     }
 
+    /// Its process, if that is behind this node.
+    pub(crate) fn upstream(&self) -> Option<&Upstream> {
+        match &self.transport {
+            Transport::Upstream(upstream) => Some(upstream),
+            Transport::Handler(_) | Transport::Peer => None,
+        }
+    }
+
     pub(crate) fn is_relayed(&self) -> bool {
         self.relayed.load(Ordering::Relaxed)
     }
@@ -174,10 +182,10 @@ impl Endpoint {
             Some(Change::Ejected { again: true, .. }) => drop(self.ejections.inc()),
             Some(Change::Ejected { why, pause, again: false }) => {
                 self.ejections.inc();
-                p2p_runtime::warn!(peer.id = %self.node, %service, upstream = self.upstream(), seconds = pause.as_secs(), %why, "provider ejected: its calls fail");
+                p2p_runtime::warn!(peer.id = %self.node, %service, upstream = self.upstream_name(), seconds = pause.as_secs(), %why, "provider ejected: its calls fail");
             }
             Some(Change::Restored) => {
-                p2p_runtime::info!(peer.id = %self.node, %service, upstream = self.upstream(), "provider restored: its calls succeed again");
+                p2p_runtime::info!(peer.id = %self.node, %service, upstream = self.upstream_name(), "provider restored: its calls succeed again");
             }
         }
         if let Transport::Upstream(upstream) = &self.transport {
@@ -185,7 +193,7 @@ impl Endpoint {
         }
     }
 
-    fn upstream(&self) -> Option<String> {
+    fn upstream_name(&self) -> Option<String> {
         if let Transport::Upstream(upstream) = &self.transport {
             Some(upstream.name().to_string())
         } else {

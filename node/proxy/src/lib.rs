@@ -2,6 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `insight` | statistics and records of the calls that enter here |
 //! | [`limit`] | rate limits, and limits on calls in flight |
 //! | [`registry`] | the methods of the cluster and their providers |
 //! | [`router`] | the choice of a provider, and retries |
@@ -9,6 +10,8 @@
 //! | [`upstream`] | the processes behind this node |
 
 mod endpoint;
+#[doc(hidden)]
+pub mod insight;
 pub mod limit;
 pub mod registry;
 pub mod router;

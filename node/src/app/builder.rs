@@ -217,6 +217,8 @@ impl NodeBuilder {
             &metrics,
         ));
 
+        router.insight().log_to(router.insight().open_log(&config)?);
+
         // 5. Gossip. It has no peers yet; a stand-alone node never will.
         let gossip_file = Arc::new(prepared.gossip_file);
         let epoch = gossip_file.epoch();
@@ -393,6 +395,7 @@ impl NodeBuilder {
             &metrics,
         );
         let publisher = Arc::new(publisher);
+        let insight = stack.insight().clone();
         let live = Live::new(
             in_force,
             LiveParts {
@@ -406,6 +409,7 @@ impl NodeBuilder {
             &metrics,
         );
         let mut node = Node::start(NodeParts {
+            insight,
             live,
             publisher,
             renewer: Some((renewer, renewals)).filter(|_| !alone),

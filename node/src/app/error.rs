@@ -62,7 +62,7 @@ pub enum StartError {
         /// The cause.
         error: io::Error,
     },
-    /// The audit log.
+    /// The audit log, or the access log.
     #[error(transparent)]
     Audit(#[from] AuditError),
     /// A service.

@@ -53,6 +53,7 @@ pub(super) struct NodeParts {
     pub(super) pool: Arc<PeerPool>,
     pub(super) limits: Arc<Limits>,
     pub(super) audit: Arc<Audit>,
+    pub(super) insight: Arc<p2p_proxy::insight::Insight>,
     pub(super) tracer: Tracer,
     pub(super) metrics: Arc<Metrics>,
     pub(super) shutdown: Shutdown,
@@ -267,7 +268,7 @@ impl Node {
         }
         self.parts.upstreams.close();
         self.parts.pool.close();
-        self.parts.audit.flush().await;
+        tokio::join!(self.parts.audit.flush(), self.parts.insight.flush());
         tracing::info!("stopped");
     }
 }

@@ -66,6 +66,14 @@ impl ReloadError {
     }
 }
 
+/// The error for a `key` whose value is valid, but does not work on this host.
+fn unusable(key: &str, why: String) -> ConfigErrors {
+    let origin = Origin::File { name: "the configuration".into(), line: 0 };
+    ConfigErrors {
+        errors: vec![ConfigError { origin, key: Some(key.to_owned()), problem: Problem::Rule(why) }],
+    }
+}
+
 /// Logs the result of a successful reload.
 pub(super) fn tell(report: &Report) {
     let list = |keys: &[&str]| Some(keys.join(", ")).filter(|keys| !keys.is_empty());
@@ -180,12 +188,16 @@ impl Live {
         let (config, specs) = self.read(load).await?;
         let listeners =
             self.parts.server.listeners().bind(&config.listeners).map_err(|(address, error)| {
-                let origin = Origin::File { name: "the configuration".into(), line: 0 };
-                let problem = Problem::Rule(format!("cannot listen on {address}: {error}"));
-                ConfigErrors {
-                    errors: vec![ConfigError { origin, key: Some("listeners".to_owned()), problem }],
-                }
+                unusable("listeners", format!("cannot listen on {address}: {error}"))
             })?;
+        let insight = self.parts.stack.insight();
+        let (opener, wanted) = (insight.clone(), config.clone());
+        let log =
+            tokio::time::timeout(READ_TIMEOUT, tokio::task::spawn_blocking(move || opener.open_log(&wanted)))
+                .await;
+        let log = log
+            .map_err(|_elapsed| ReloadError::Slow)??
+            .map_err(|why| unusable("access_log", why.to_string()))?;
         // If the disk answers after the timeout, the certificates may still take effect. That is harmless: they were checked.
         let certificates = tokio::time::timeout(READ_TIMEOUT, self.parts.publisher.reload()).await;
         let certificates = certificates.map_err(|_elapsed| ReloadError::Slow)???;
@@ -197,6 +209,7 @@ impl Live {
         self.config.send_replace(in_force.clone());
         let other_services = self.apply(in_force, specs, &changed).await;
         self.parts.server.open_listeners(listeners);
+        insight.log_to(log);
 
         let mut report = report(&changed, certificates);
         // The services may differ even if their key does not: a file that they name may have changed.

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | `GET /livez` | anybody | 200 while the process lives |
 //! | `GET /readyz` | anybody | 200 while it accepts calls, otherwise 503; `?verbose` lists each check |
-//! | `GET /health` | anybody; details for members | `healthy`, `degraded`, or 503; `?callers` lists who calls which service |
+//! | `GET /health` | anybody; details for members | `healthy`, `degraded`, or 503; `?callers` lists who calls which service, `?stats` has the statistics of the cluster's calls |
 //! | `GET /metrics` | anybody, or members (`metrics_require_auth`) | Prometheus text or OpenMetrics, gzip if asked for; `?node=` for members: those of another |
 //! | `GET /.well-known/jwks.json` | anybody | the keys that verify access tokens (RFC 7517) |
 //! | `GET /cluster/nodes` | members | the members, as in `p2pctl cluster nodes -o json`; filtered by role and state, in pages |
@@ -145,7 +145,7 @@ impl Gateway {
         match endpoint {
             Endpoint::Livez => Ok(json_answer(StatusCode::OK, &json!({"status": "alive"}))),
             Endpoint::Readyz => Ok(self.ready(request.uri().query())),
-            Endpoint::Health => Ok(self.health(caller, request.uri().query())),
+            Endpoint::Health => Ok(self.health(caller, request.uri().query()).await),
             Endpoint::Metrics => {
                 let mut query = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
                 match query.find(|(name, node)| name == "node" && node != self.parts.facts.node.as_str()) {
@@ -206,7 +206,7 @@ impl Gateway {
     }
 
     /// The status for everybody; reasons, cluster and version for members only.
-    fn health(&self, caller: &Caller, query: Option<&str>) -> Response<Body> {
+    async fn health(&self, caller: &Caller, query: Option<&str>) -> Response<Body> {
         let status = cluster::status(&self.parts);
         let (code, word) = match (self.is_ready(), status.problems.is_empty()) {
             (false, _) => (StatusCode::SERVICE_UNAVAILABLE, "shutting down"),
@@ -223,6 +223,10 @@ impl Gateway {
                 answer["callers"] =
                     self.parts.router.auth().callers().iter().map(|pair| json!(**pair)).collect();
             }
+        }
+        let stats = "p2p.v1.InsightService/GetStats";
+        if has_flag(query, "stats") && self.parts.router.auth().allows(caller, access_of(stats), stats) {
+            answer["stats"] = json!(rpc::insight::of_cluster(&self.parts).await);
         }
         json_answer(code, &answer)
     }

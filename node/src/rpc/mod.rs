@@ -6,7 +6,8 @@
 //! | `p2p.v1.PeerService` | nodes | `peer` |
 //! | `p2p.v1.RelayService` | nodes | `relay` |
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
-//! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, DeregisterService, SetServiceState, EndStreams | `registry` `services` |
+//! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, DeregisterService, SetServiceState, EndStreams, ControlService; coordinators: ControlNodeService | `registry` `services` |
+//! | `p2p.v1.InsightService` | nodes, admins; admins: Tap; coordinators: TapNode | `insight` |
 //! | `p2p.v1.RpcService` | nodes, admins | `call` `broadcast` |
 //! | `p2p.v1.SystemService` | nodes, admins; admins: Examine, GetConfig, Reload | `system` `settings` |
 //! | `p2p.v1.EnrollmentService` | admins; nodes: Renew; anybody with a join token or an old key: Enroll, Recover | `enrollment` |
@@ -34,6 +35,7 @@ mod enrollment;
 mod evict;
 mod gossip;
 mod health;
+pub(crate) mod insight;
 mod members;
 mod peer;
 pub(crate) mod policy;
@@ -64,7 +66,7 @@ use crate::{
     token::Issuer,
     upstream::Upstreams,
 };
-use p2p_core::{NodeId, Role, SpiffeId, wire::MAX_FRAME};
+use p2p_core::{NodeId, Principal, Role, SpiffeId, wire::MAX_FRAME};
 use p2p_proto::{
     health::health_server::HealthServer,
     v1::{
@@ -157,6 +159,8 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
             .max_decoding_message_size(MAX_ENROLMENT_BYTES);
     let auth =
         AuthServiceServer::new(auth::AccessTokens(parts.clone())).max_decoding_message_size(MAX_AUTH_BYTES);
+    let insight =
+        p2p_proto::v1::insight_service_server::InsightServiceServer::new(insight::Insights(parts.clone()));
     let reflection = reflection::Reflection(parts.router.clone());
     let reflection_v1 = v1::server_reflection_server::ServerReflectionServer::new(reflection.clone());
     let reflection_alpha = v1alpha::server_reflection_server::ServerReflectionServer::new(reflection);
@@ -168,6 +172,7 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         LocalService::new(decompressing!(cluster), ours.clone())?,
         LocalService::new(decompressing!(registry), ours.clone())?,
         LocalService::new(decompressing!(call), ours.clone())?,
+        LocalService::new(decompressing!(insight), ours.clone())?,
         LocalService::new(decompressing!(auth), ours.clone())?,
         LocalService::new(decompressing!(enrollment), ours.clone())?,
         LocalService::new(decompressing!(system), ours.clone())?,
@@ -228,6 +233,17 @@ fn calling_node(extensions: &Extensions) -> Result<(NodeId, Arc<Caller>), Status
     Ok((node, caller))
 }
 
+/// Refuses all but a coordinator, over its own connection. It acts for an admin, which a stolen worker must not.
+fn from_coordinator(extensions: &Extensions) -> Result<(), Status> {
+    let (_, caller) = calling_node(extensions)?;
+    match &caller.connection.principal {
+        Principal::Certificate(id) if id.role == Role::Coordinator => Ok(()),
+        Principal::Certificate(_) | Principal::Token(_) | Principal::Anonymous => {
+            Err(Fault::new(Reason::Denied, "only a coordinator may call this").to_status())
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -243,9 +259,18 @@ mod tests {
     #[test]
     fn every_method_of_the_system_has_its_row_in_the_table_of_access() {
         let ours = Schema::built_in(p2p_proto::DESCRIPTORS);
-        for service in
-            ["Auth", "Cluster", "Enrollment", "Gossip", "Peer", "Policy", "Registry", "Rpc", "System"]
-        {
+        for service in [
+            "Auth",
+            "Cluster",
+            "Enrollment",
+            "Gossip",
+            "Insight",
+            "Peer",
+            "Policy",
+            "Registry",
+            "Rpc",
+            "System",
+        ] {
             let name = format!("p2p.v1.{service}Service").parse().expect("a name");
             for method in ours.methods(&name).expect("its methods") {
                 let path = method.path.as_str();

@@ -1,6 +1,6 @@
 //! `p2p.v1.RegistryService`: methods and schemas. What it does with services is in `services`.
 
-use super::{Parts, caller, note, reflection::may_see, services};
+use super::{Parts, caller, coordinator_only, from_coordinator, note, reflection::may_see, services};
 use crate::{
     auth::{Access, Caller},
     error::{Fault, Reason},
@@ -9,11 +9,11 @@ use crate::{
 };
 use p2p_core::suggest;
 use p2p_proto::v1::{
-    DeregisterServiceRequest, DeregisterServiceResponse, EndStreamsRequest, EndStreamsResponse,
-    GetDescriptorsRequest, GetDescriptorsResponse, ListMethodsRequest, ListMethodsResponse,
-    ListServicesRequest, ListServicesResponse, RegisterServiceRequest, RegisterServiceResponse,
-    RegisterUpstreamRequest, SetServiceStateRequest, SetServiceStateResponse,
-    registry_service_server::RegistryService,
+    ControlServiceRequest, ControlServiceResponse, DeregisterServiceRequest, DeregisterServiceResponse,
+    EndStreamsRequest, EndStreamsResponse, GetDescriptorsRequest, GetDescriptorsResponse, ListMethodsRequest,
+    ListMethodsResponse, ListServicesRequest, ListServicesResponse, RegisterServiceRequest,
+    RegisterServiceResponse, RegisterUpstreamRequest, SetServiceStateRequest, SetServiceStateResponse,
+    registry_service_client::RegistryServiceClient, registry_service_server::RegistryService,
 };
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -108,6 +108,40 @@ impl RegistryService for Methods {
         ended.map(|ended| Response::new(EndStreamsResponse { ended })).map_err(|fault| fault.to_status())
     }
 
+    async fn control_service(
+        &self,
+        request: Request<ControlServiceRequest>,
+    ) -> Result<Response<ControlServiceResponse>, Status> {
+        note(request.extensions(), || controlled(request.get_ref()));
+        coordinator_only(&self.0).map_err(|fault| fault.to_status())?;
+        let request = request.into_inner();
+        let is_member = |node: &p2p_core::NodeId| self.0.gossip.view().borrow().members.contains_key(node);
+        let Some(node) = request.node_id.parse().ok().filter(is_member) else {
+            let text = "no member has that id; `p2pctl cluster nodes` lists them";
+            return Err(Fault::new(Reason::NotFound, text).to_status());
+        };
+        if node == self.0.facts.node {
+            return services::control(&self.0, request)
+                .await
+                .map(Response::new)
+                .map_err(|fault| fault.to_status());
+        }
+        let mut member = RegistryServiceClient::new(super::members::connect(&self.0, &node).await?);
+        member.control_node_service(request).await.map(|response| Response::new(response.into_inner()))
+    }
+
+    async fn control_node_service(
+        &self,
+        request: Request<ControlServiceRequest>,
+    ) -> Result<Response<ControlServiceResponse>, Status> {
+        note(request.extensions(), || controlled(request.get_ref()));
+        from_coordinator(request.extensions())?;
+        services::control(&self.0, request.into_inner())
+            .await
+            .map(Response::new)
+            .map_err(|fault| fault.to_status())
+    }
+
     async fn set_service_state(
         &self,
         request: Request<SetServiceStateRequest>,
@@ -120,6 +154,10 @@ impl RegistryService for Methods {
         set.map(|service| Response::new(SetServiceStateResponse { service: Some(service) }))
             .map_err(|fault| fault.to_status())
     }
+}
+
+fn controlled(request: &ControlServiceRequest) -> String {
+    format!("service {} at {}: {}", request.name, request.node_id, request.state().as_str_name())
 }
 
 impl Methods {

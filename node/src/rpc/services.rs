@@ -13,8 +13,9 @@ use crate::{
 };
 use p2p_core::{NodeId, ServiceName, balancer};
 use p2p_proto::v1::{
-    CircuitState, RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo,
-    ServiceInstance, ServiceProvider, ServiceRecord, ServiceState, SetServiceStateRequest,
+    CircuitState, ControlServiceRequest, ControlServiceResponse, RegisterServiceRequest,
+    RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo, ServiceInstance, ServiceProvider,
+    ServiceRecord, ServiceState, SetServiceStateRequest,
 };
 use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
@@ -244,6 +245,20 @@ pub(super) async fn deregister(parts: &Parts, service: &str) -> Result<u32, Faul
 /// Ends the open streams of a service.
 pub(super) fn end_streams(parts: &Parts, service: &str) -> Result<u32, Fault> {
     parts.upstreams.end_streams(&selector(service)?).map(|ended| u32::try_from(ended).unwrap_or(u32::MAX))
+}
+
+/// What a coordinator asks for on an admin's behalf.
+pub(super) async fn control(
+    parts: &Parts,
+    request: ControlServiceRequest,
+) -> Result<ControlServiceResponse, Fault> {
+    let (name, state) = (request.name, request.state);
+    let ended = if request.end_streams { end_streams(parts, &name)? } else { 0 };
+    let service = match state == i32::from(ServiceState::Unspecified) {
+        true => one(parts, &selector(&name)?.name)?,
+        false => set_state(parts, &SetServiceStateRequest { name, state }).await?,
+    };
+    Ok(ControlServiceResponse { service: Some(service), ended })
 }
 
 /// Enables, drains or disables a service.

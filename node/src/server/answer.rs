@@ -15,6 +15,7 @@ use futures_util::stream;
 use http::{HeaderMap, Response, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::{BodyExt as _, StreamBody};
+use p2p_proxy::insight::Tracked;
 use std::{
     fmt,
     future::poll_fn,
@@ -42,13 +43,14 @@ pub(super) struct Call {
     act: Option<Box<Act>>,
     /// The call's span, if it is traced.
     span: Option<Box<Span>>,
+    tracked: Option<Tracked>,
 }
 
 impl Call {
     pub(super) fn start(method: Arc<Method>, part: Part) -> Self {
         let started = Instant::now();
         let counted = method.metrics.begin(part, started.into_std());
-        Self { method, counted, started, code: None, act: None, span: None }
+        Self { method, counted, started, code: None, act: None, span: None, tracked: None }
     }
 
     /// Attaches an audited act, which is logged when the call ends, however it does.
@@ -56,10 +58,18 @@ impl Call {
         self.act = Some(Box::new(act));
     }
 
+    /// Keeps `tracked` until the call ends.
+    pub(super) fn keep(&mut self, tracked: Option<Tracked>) {
+        self.tracked = tracked;
+    }
+
     /// Records the gRPC status, if these headers or trailers contain one.
     pub(super) fn note(&mut self, headers: &HeaderMap) {
         if let Some(status) = headers.get(Status::GRPC_STATUS) {
             self.code = Some(Code::from_bytes(status.as_bytes()));
+            if let Some(tracked) = &self.tracked {
+                tracked.note(headers);
+            }
         }
     }
 }
@@ -325,7 +335,13 @@ impl HttpBody for AnswerBody {
                         // The body may not be polled again before the client has taken this, so check for its end.
                         (Some(_), None) | (None, _) => this.inner.is_end_stream(),
                     },
-                    Some(Err(_)) | None => true,
+                    Some(Err(status)) => {
+                        if let Some(call) = &mut this.call {
+                            call.note(&crate::error::trailers_of(status.clone()));
+                        }
+                        true
+                    }
+                    None => true,
                 };
                 if ended {
                     (this.call, this.slot, this.begun) = (None, None, None);

@@ -49,7 +49,7 @@ fn run_layers(
     ServiceBuilder::new()
         // The method, in its namespace, or the HTTP endpoint. An unknown one is refused only after its rate limit was charged.
         .map_request(steps::resolve)
-        // Metrics, until the response ends.
+        // Metrics and statistics, until the response ends.
         .map_request(steps::observe)
         // The caller, by token, certificate or Unix user.
         .layer(step(steps::authenticate))
@@ -73,6 +73,12 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     let (stack, request) = (exchange.stack, &mut exchange.request);
     match &route {
         Route::Method(method) => {
+            if let Some(tracked) = &exchange.tracked {
+                tracked.follow(request, deadline);
+                if method.is_tcp() {
+                    *request.body_mut() = tracked.count_bytes(std::mem::take(request.body_mut()), true);
+                }
+            }
             if let Some(dialect) = request.extensions().get::<Arc<Dialect>>().cloned() {
                 return Box::pin(web::call(&stack.router, (method, &caller), deadline, dialect, request))
                     .await;
@@ -225,6 +231,10 @@ impl Stack {
     /// The gateway, which handles HTTP requests.
     pub fn gateway(&self) -> &Gateway {
         &self.gateway
+    }
+
+    pub(crate) fn insight(&self) -> &Arc<p2p_proxy::insight::Insight> {
+        self.router.insight()
     }
 
     pub(super) fn shutdown(&self) -> ShutdownWatch {

@@ -54,6 +54,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "methods",
             "trace_",
             "stream_idle",
+            "access_log_",
         ],
     ),
     ("Limits", &["calls_", "buffered_", "stream_window_", "rate_limit", "health_watches"]),
@@ -65,7 +66,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
         &["authentication_", "authorization_", "access_", "policy_", "token", "revo", "evicted_", "audit_"],
     ),
     ("Connections", &["connection", "tcp_", "peer_", "relay", "undialable"]),
-    ("Process and runtime", &["process_", "runtime_", "config_", "panics_", "state_"]),
+    ("Process and runtime", &["process_", "runtime_", "call_threads", "config_", "panics_", "state_"]),
 ];
 
 /// Labels whose values the page does not list.

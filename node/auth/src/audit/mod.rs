@@ -5,44 +5,46 @@
 //! it acted on. A separate thread writes the lines, so that a slow disk delays no call. Lines that it cannot take or write
 //! are counted as missing, and an error is logged.
 
-mod writer;
-
 use p2p_config::AuditTarget;
-use p2p_runtime::telemetry::Metrics;
-use prometheus_client::{
-    encoding::EncodeLabelSet,
-    metrics::{counter::Counter, family::Family},
+use p2p_runtime::telemetry::{
+    Metrics,
+    lines::{LineCounts, LineWriter},
 };
 use serde::Serialize;
 use std::{
     io,
     path::PathBuf,
-    sync::{
-        Arc, Mutex, OnceLock, PoisonError,
-        mpsc::{SyncSender, sync_channel},
-    },
-    time::{Duration, Instant, SystemTime},
+    sync::{Arc, OnceLock},
+    time::SystemTime,
 };
-use writer::{Message, Writer};
 
-/// Maximum number of lines that wait for the disk; more are counted as missing.
-const QUEUE: usize = 1024;
-/// Pause between errors about lines that did not fit in the queue.
-const ERROR_PAUSE: Duration = Duration::from_secs(60);
 /// Maximum length of a note, in bytes.
 const NOTE_MAX: usize = 1024;
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Labels {
-    result: &'static str,
-}
-
 /// The file cannot be opened.
 #[derive(Debug, thiserror::Error)]
-#[error("the audit log {} cannot be opened: {error}; set audit_log to a file in a directory that this user may write to", path.display())]
+#[error("{what} {} cannot be opened: {error}; set {key} to a file in a directory that this user may write to", path.display())]
 pub struct AuditError {
+    what: &'static str,
+    key: &'static str,
     path: PathBuf,
     error: io::Error,
+}
+
+/// Opens the log `what`, whose `target` is the value of `key`.
+#[doc(hidden)]
+pub fn open(
+    what: &'static str,
+    key: &'static str,
+    target: &AuditTarget,
+    counts: LineCounts,
+) -> Result<LineWriter, AuditError> {
+    LineWriter::open(what, target.file(), counts).map_err(|error| AuditError {
+        what,
+        key,
+        path: target.path(),
+        error,
+    })
 }
 
 /// The contents of a line.
@@ -97,11 +99,7 @@ struct Line<'a> {
 /// The audit log of a node; without a target, it records nothing.
 #[derive(Debug)]
 pub struct Audit {
-    sender: Option<SyncSender<Message>>,
-    written: Counter,
-    missing: Counter,
-    /// When an error about a full queue was last logged.
-    complained: Mutex<Option<Instant>>,
+    writer: Option<Arc<LineWriter>>,
 }
 
 impl Audit {
@@ -111,71 +109,31 @@ impl Audit {
     ///
     /// If the file cannot be opened for appending.
     pub fn open(target: Option<&AuditTarget>, metrics: &Metrics) -> Result<Arc<Self>, AuditError> {
-        let lines = Family::<Labels, Counter>::default();
-        let of = |result| lines.get_or_create_owned(&Labels { result });
-        let (written, missing) = (of("written"), of("missing"));
-        metrics.register(|registry| {
-            registry.register(
-                "audit_lines",
-                "Lines of the audit log, by whether they were written or are missing",
-                lines,
-            );
-        });
-        let sender = match target {
-            None => None,
-            Some(target) => {
-                let writer = Writer::open(target, written.clone(), missing.clone())?;
-                let (sender, receiver) = sync_channel(QUEUE);
-                std::thread::Builder::new()
-                    .name("audit".to_owned())
-                    .spawn(move || writer.run(&receiver))
-                    .map_err(|error| AuditError { path: target.path(), error })?;
-                Some(sender)
-            }
-        };
-        Ok(Arc::new(Self { sender, written, missing, complained: Mutex::default() }))
+        let counts = LineCounts::default();
+        metrics.register(|registry| counts.register(registry, "audit_lines", "the audit log"));
+        let open = |target| open("the audit log", "audit_log", target, counts);
+        Ok(Arc::new(Self { writer: target.map(open).transpose()?.map(Arc::new) }))
     }
 
     /// Whether acts are recorded.
     pub fn is_on(&self) -> bool {
-        self.sender.is_some()
+        self.writer.is_some()
     }
 
     /// Records that `entry` ended with `result`, the name of a gRPC status.
     fn record(&self, entry: &Entry, result: &str, note: &Note) {
-        let Some(sender) = &self.sender else { return };
+        let Some(writer) = &self.writer else { return };
         let now = time::OffsetDateTime::from(SystemTime::now());
         let time = now.format(&time::format_description::well_known::Rfc3339).unwrap_or_default();
         let line = Line { time, entry, result, note: note.get() };
-        let taken = match serde_json::to_string(&line) {
-            Ok(mut text) => {
-                text.push('\n');
-                sender.try_send(Message::Line(text)).is_ok()
-            }
-            Err(_) => false,
-        };
-        if !taken {
-            self.missing.inc();
-            self.complain();
-        }
-    }
-
-    fn complain(&self) {
-        let mut complained = self.complained.lock().unwrap_or_else(PoisonError::into_inner);
-        if complained.is_none_or(|at| at.elapsed() >= ERROR_PAUSE) {
-            *complained = Some(Instant::now());
-            p2p_runtime::error!(missing = self.missing.get(), "the audit log cannot keep up; lines are lost");
-        }
+        writer.write(&(serde_json::to_string(&line).expect("texts and numbers are JSON") + "\n"));
     }
 
     /// Waits until everything is written, for at most a second.
     pub async fn flush(&self) {
-        let Some(sender) = &self.sender else { return };
-        let (done, written) = tokio::sync::oneshot::channel();
-        if sender.try_send(Message::Flush(done)).is_err()
-            || tokio::time::timeout(Duration::from_secs(1), written).await.is_err()
-        {
-            p2p_runtime::warn!(written = self.written.get(), "the audit log was not written completely");
+        let Some(writer) = self.writer.clone() else { return };
+        if !tokio::task::spawn_blocking(move || writer.flush()).await.unwrap_or_default() {
+            p2p_runtime::warn!("the audit log was not written completely");
         }
     }
 }
@@ -269,7 +227,11 @@ mod tests {
         audit.flush().await;
         assert_eq!((lines(&old).len(), lines(&path).len()), (1, 1));
         assert_eq!(lines(&path)[0]["by"], "b");
-        assert_eq!((audit.written.get(), audit.missing.get()), (2, 0));
+        let text = metrics.encode(p2p_runtime::telemetry::Format::Prometheus).expect("text");
+        assert!(
+            text.contains("{result=\"written\"} 2\n") && text.contains("{result=\"missing\"} 0\n"),
+            "{text}"
+        );
     }
 
     #[tokio::test]
@@ -284,25 +246,6 @@ mod tests {
         let written: Vec<_> =
             lines(&path).iter().map(|line| (line["by"].clone(), line["result"].clone())).collect();
         assert_eq!(written, [("a".into(), "CANCELLED".into()), ("b".into(), "OK".into())]);
-    }
-
-    #[test]
-    fn lines_that_are_lost_while_the_disk_hangs_are_in_the_log_once() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let log = directory.path().join("log");
-        let (sender, _hanging) = sync_channel(1);
-        let [written, missing] = [Counter::default(), Counter::default()];
-        let audit = Audit { sender: Some(sender), written, missing, complained: Mutex::default() };
-        let file = fs::File::create(&log).expect("made");
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(file).finish();
-        tracing::subscriber::with_default(subscriber, || {
-            for by in ["a", "b", "c"] {
-                audit.record(&entry(by), "OK", &Note::default());
-            }
-        });
-        let logged = fs::read_to_string(&log).expect("text");
-        assert_eq!(audit.missing.get(), 2);
-        assert!(logged.lines().count() == 1 && logged.contains("lines are lost missing=1"), "{logged}");
     }
 
     #[test]

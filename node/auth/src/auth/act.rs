@@ -14,6 +14,7 @@ pub fn is_audited(path: &str) -> bool {
         Access::Admin | Access::Minter => true,
         Access::Public | Access::Proven | Access::Authenticated | Access::Member | Access::Node => {
             path.starts_with("p2p.v1.EnrollmentService/")
+                || path == "p2p.v1.RegistryService/ControlNodeService"
         }
     }
 }

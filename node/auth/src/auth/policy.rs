@@ -110,6 +110,11 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.EnrollmentService/RevokeJoinToken", Access::Admin),
     ("p2p.v1.EnrollmentService/RotateCa", Access::Admin),
     ("p2p.v1.GossipService/*", Access::Node),
+    ("p2p.v1.InsightService/GetNodeStats", Access::Member),
+    ("p2p.v1.InsightService/GetStats", Access::Member),
+    ("p2p.v1.InsightService/Tap", Access::Admin),
+    // The handler takes coordinators only.
+    ("p2p.v1.InsightService/TapNode", Access::Node),
     ("p2p.v1.PeerService/Calls", Access::Node),
     ("p2p.v1.PeerService/ClientCalls", Access::Proven),
     ("p2p.v1.PolicyService/ApplyPolicy", Access::Admin),
@@ -119,6 +124,9 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.PolicyService/FindUsers", Access::Node),
     ("p2p.v1.PolicyService/GetPolicy", Access::Member),
     ("p2p.v1.PolicyService/GetPolicyHistory", Access::Member),
+    // The handler takes coordinators only.
+    ("p2p.v1.RegistryService/ControlNodeService", Access::Node),
+    ("p2p.v1.RegistryService/ControlService", Access::Admin),
     ("p2p.v1.RegistryService/DeregisterService", Access::Admin),
     ("p2p.v1.RegistryService/EndStreams", Access::Admin),
     // The handler checks the service: a token may read the schema of what it may call.
@@ -139,6 +147,10 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.SystemService/Reload", Access::Admin),
     ("*", Access::Authenticated),
 ];
+
+/// What the operator of a node may do there besides [`LOCAL_ACTS`]. No `access` rule can give these to others.
+const OPERATOR_ACTS: [&str; 2] =
+    ["p2p.v1.RegistryService/RegisterUpstream", "p2p.v1.RegistryService/EndStreams"];
 
 /// The access class of the method `path`, such as `shop.Orders/Get`, by the table.
 pub fn access_of(path: &str) -> Access {
@@ -176,7 +188,8 @@ pub(super) fn authorize(
             (allowed, "a caller that this node's `access` rules list for it")
         }
         None => {
-            let here = user.is_some_and(|user| user.operator) && LOCAL_ACTS.contains(&path);
+            let here = user.is_some_and(|user| user.operator)
+                && LOCAL_ACTS.iter().chain(&OPERATOR_ACTS).any(|act| *act == path);
             let speaks_for_node = access == Access::Node && user.is_some();
             // Each call that it makes is checked.
             let generic =

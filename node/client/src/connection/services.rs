@@ -3,9 +3,9 @@
 use super::{Connection, MAX_ANSWER_BYTES};
 use crate::CallError;
 use p2p_proto::v1::{
-    DeregisterServiceRequest, EndStreamsRequest, ListServicesRequest, RegisterServiceRequest,
-    RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
-    registry_service_client::RegistryServiceClient,
+    ControlServiceRequest, ControlServiceResponse, DeregisterServiceRequest, EndStreamsRequest,
+    ListServicesRequest, RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest,
+    ServiceInfo, ServiceState, SetServiceStateRequest, registry_service_client::RegistryServiceClient,
 };
 
 impl Connection {
@@ -15,6 +15,15 @@ impl Connection {
             RegistryServiceClient::new(self.channel()).max_decoding_message_size(MAX_ANSWER_BYTES);
         let answer = client.list_services(self.request(ListServicesRequest {})).await;
         self.answer(answer).await.map(|list| list.services)
+    }
+
+    /// Changes a service at another member, through the connected coordinator.
+    pub async fn control_service(
+        &self,
+        request: ControlServiceRequest,
+    ) -> Result<ControlServiceResponse, CallError> {
+        let answer = RegistryServiceClient::new(self.channel()).control_service(self.request(request)).await;
+        self.answer(answer).await
     }
 
     /// Registers a process as a provider behind the connected node.

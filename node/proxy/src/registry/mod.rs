@@ -19,7 +19,7 @@ mod service;
 mod table;
 #[cfg(test)]
 mod tests;
-mod traffic;
+pub(crate) mod traffic;
 mod undescribed;
 
 pub use crate::endpoint::{Endpoint, Endpoint as Provider, Snapshot};

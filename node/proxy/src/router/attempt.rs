@@ -38,6 +38,8 @@ pub(super) struct Attempt {
     /// When the headers of the response arrived. The rest also depends on how fast the caller reads.
     answered: Option<Moment>,
     settled: bool,
+    /// Its status so far.
+    code: Code,
     connection: Option<Box<PeerConnection>>,
 }
 
@@ -59,6 +61,7 @@ impl Attempt {
             ticket: provider.standing.begin(now(), workload, key),
             answered: None,
             settled: false,
+            code: Code::Cancelled,
             connection: None,
         }
     }
@@ -77,6 +80,9 @@ impl Attempt {
     where
         B: http_body::Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
     {
+        if let Err(AttemptError { result: Err(fault), .. }) = sent.as_ref().map_err(Box::as_ref) {
+            self.code = fault.reason.row().code;
+        }
         let response = sent.inspect_err(|error| match error.reason {
             RetryReason::NotSent | RetryReason::Lost | RetryReason::Pushback(_) => self.settle(Ending::Broke),
             RetryReason::Closed | RetryReason::Refused | RetryReason::Stalled => self.settle(Ending::Void),
@@ -88,6 +94,7 @@ impl Attempt {
     /// Records the arrival of the response's headers.
     fn head<B>(&mut self, response: &Response<B>) {
         self.answered = Some(now());
+        self.note(response.headers());
         if response.headers().contains_key(UNPROCESSED) {
             self.settle(Ending::Refused);
         } else if response.status() != http::StatusCode::OK {
@@ -107,11 +114,19 @@ impl Attempt {
 
     /// Records the end of the response.
     pub(super) fn trailers(&mut self, trailers: &HeaderMap) {
+        self.note(trailers);
         self.settle(ending(trailers).unwrap_or(Ending::Void));
+    }
+
+    fn note(&mut self, headers: &HeaderMap) {
+        if let Some(status) = self.provider.upstream().and_then(|_| headers.get(Status::GRPC_STATUS)) {
+            self.code = Code::from_bytes(status.as_bytes());
+        }
     }
 
     /// Records that the connection or stream broke, which counts as a failure unless this side reset it.
     pub(super) fn broke(&mut self, error: &(dyn std::error::Error + 'static)) {
+        self.code = Code::Unavailable;
         self.settle(if is_reset_here(error) { Ending::Void } else { Ending::Broke });
     }
 
@@ -137,6 +152,9 @@ impl Drop for Attempt {
     fn drop(&mut self) {
         self.settle(if self.answered.is_some() { Ending::Void } else { Ending::Abandoned });
         self.provider.standing.release(&self.ticket);
+        if let Some(upstream) = self.provider.upstream() {
+            upstream.count(self.code);
+        }
     }
 }
 

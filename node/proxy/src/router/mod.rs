@@ -17,7 +17,10 @@
 //! | `deadline` `timeout` | `grpc-timeout`; the limits of calls without one |
 //! | `metrics` `overhead` | metrics; the time that a hop adds |
 
-use crate::registry::{Endpoint, LocalHandler, Method, Registry};
+use crate::{
+    insight::{Insight, Trail},
+    registry::{Endpoint, LocalHandler, Method, Registry},
+};
 use futures_util::{FutureExt as _, future::Either};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use p2p_auth::auth::{Auth, Caller, SERVED_BY, TARGET_NODE};
@@ -83,6 +86,7 @@ pub struct Router {
     retries: Mutex<RetryBudget>,
     started: Instant,
     generic: Generic,
+    insight: Arc<Insight>,
 }
 
 impl Router {
@@ -101,6 +105,7 @@ impl Router {
             HeaderValue::from_str(registry.node().as_str()).unwrap_or(HeaderValue::from_static("node"));
         let router = Self {
             metrics: RouterMetrics::new(&registry, max_message_bytes, metrics),
+            insight: Arc::new(Insight::new(registry.node().clone(), metrics)),
             registry,
             pool,
             auth,
@@ -124,6 +129,12 @@ impl Router {
     /// Authentication and access policy.
     pub fn auth(&self) -> &Arc<Auth> {
         &self.auth
+    }
+
+    /// The statistics and records of calls.
+    #[doc(hidden)]
+    pub fn insight(&self) -> &Arc<Insight> {
+        &self.insight
     }
 
     /// The tracer.
@@ -178,6 +189,9 @@ impl Router {
             && plan.as_ref().is_none_or(|plan| plan.in_process)
         {
             self.introduce(caller, &mut request);
+            if let Some(trail) = request.extensions_mut().remove::<Arc<Trail>>() {
+                trail.attempt(here, None);
+            }
             return Ok(Either::Left(handler(request).map(move |response| {
                 let response = response.map_err(|refused| refused.fault)?;
                 if timed_out(response.headers(), deadline) {

@@ -14,7 +14,7 @@ use super::{
     Router, endpoints::Endpoints, late, outcome::AttemptError, overhead::Overhead, resend::Resendable,
     timed_out, transport::SentOver,
 };
-use crate::registry::Method;
+use crate::{insight::Trail, registry::Method, upstream::Upstream};
 use futures_util::FutureExt as _;
 use http::{Request, Response};
 use p2p_auth::auth::Caller;
@@ -74,6 +74,7 @@ impl Call<'_> {
         if endpoints.local.is_empty() && endpoints.remote.is_empty() {
             return Err(router.registry.no_provider(&method.info.path));
         }
+        let trail = request.extensions_mut().remove::<Arc<Trail>>();
         // Not measured for calls that this node makes on a caller's behalf: they also wait for descriptors and for their turn.
         let direct = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();
         let mut overhead = Overhead::since(self.caller.arrived);
@@ -100,6 +101,10 @@ impl Call<'_> {
         let (response, endpoint) = loop {
             let latest = attempts.tried().len().saturating_sub(1);
             if let Some(endpoint) = next.take() {
+                if let Some(trail) = &trail {
+                    let endpoint = endpoints.get(endpoint);
+                    trail.attempt(&endpoint.node, endpoint.upstream().and_then(Upstream::instance));
+                }
                 let copy = request.take(attempts.processed());
                 running[latest] = Some(Box::pin(self.attempt(endpoint, copy, &sent[latest])));
             } else if running.iter().all(Option::is_none) {
@@ -138,6 +143,9 @@ impl Call<'_> {
                 None => {}
             }
         };
+        if let Some(trail) = trail {
+            trail.served(&endpoints.get(endpoint).node, response.headers());
+        }
         if timed_out(response.headers(), self.deadline) {
             return Err(late());
         }

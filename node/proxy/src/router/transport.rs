@@ -10,7 +10,11 @@ use super::{
     steer::{ANY_SUBSET, SUBSET},
     timeout_header,
 };
-use crate::endpoint::{Endpoint, Transport};
+use crate::{
+    endpoint::{Endpoint, Transport},
+    insight::INSTANCE,
+    upstream::Upstream,
+};
 use http::{HeaderMap, HeaderValue, Response, header};
 use p2p_auth::auth::SERVED_BY;
 use p2p_core::{NodeId, balancer::RetryReason, method::StreamingKind};
@@ -96,7 +100,10 @@ impl Call<'_> {
                 attempt.track(response).map(|response| self.router.served_here(response))
             }
         };
-        let response = traced(outcome, span)?;
+        let mut response = traced(outcome, span)?;
+        if let Some(instance) = endpoint.upstream().and_then(Upstream::instance) {
+            response.headers_mut().insert(INSTANCE, instance.clone());
+        }
         let buffered = unary && self.idempotent && self.is_entry();
         classify(if buffered { Box::pin(hold(response)).await } else { response })
     }

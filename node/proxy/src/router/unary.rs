@@ -7,7 +7,10 @@ use super::{
     retry::Call,
     within,
 };
-use crate::registry::{Endpoint, Method};
+use crate::{
+    insight::Tracked,
+    registry::{Endpoint, Method},
+};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -225,9 +228,28 @@ impl Router {
 
     /// Makes a call that has passed [`Self::check_generic`].
     pub async fn send(&self, call: UnaryCall<'_>, message: &[u8]) -> Result<Answer, Fault> {
+        let call_id = call.inherited.call_id.as_ref();
+        let tracked = self.insight.track(&call.method.info.path, StreamingKind::Unary, call_id);
+        let answer = self.send_tracked(call, message, tracked.as_ref()).await;
+        if let Some((tracked, fault)) = tracked.as_ref().zip(answer.as_ref().err()) {
+            tracked.fail(fault);
+        }
+        answer
+    }
+
+    async fn send_tracked(
+        &self,
+        call: UnaryCall<'_>,
+        message: &[u8],
+        tracked: Option<&Tracked>,
+    ) -> Result<Answer, Fault> {
         let UnaryCall { method, caller, target, deadline, limit, inherited, note } = call;
         let caller = &self.auth.on_behalf_of(caller, method.access, method.info.path.as_str());
         let mut request = Box::new(Request::new(Body::new(Full::new(framed(message)?))));
+        if let Some(tracked) = tracked {
+            tracked.by(call.caller);
+            tracked.follow(&mut request, deadline);
+        }
         if let Some(note) = note {
             request.extensions_mut().insert(note.clone());
         }
@@ -256,7 +278,7 @@ impl Router {
             Target::Provider(here) => self.route_to(&here.node, method, caller, deadline, request).await?,
             Target::Node(node) => self.route_to(node, method, caller, deadline, request).await?,
         };
-        let result = within(deadline, read_answer(response, limit)).await??;
+        let result = within(deadline, read_answer(response, limit, tracked)).await??;
         Ok(Answer { node, result })
     }
 }
@@ -264,6 +286,7 @@ impl Router {
 async fn read_answer(
     response: http::Response<Body>,
     limit: AnswerLimit,
+    tracked: Option<&Tracked>,
 ) -> Result<Result<Bytes, Status>, Fault> {
     let head = response.headers().clone();
     if response.status() != http::StatusCode::OK {
@@ -278,6 +301,10 @@ async fn read_answer(
         }
     })?;
     let trailers = body.trailers().cloned().unwrap_or_default();
+    if let Some(tracked) = tracked {
+        tracked.note(&head);
+        tracked.note(&trailers);
+    }
     let status = status::read(&trailers).or_else(|| status::read(&head));
     match status {
         Some(status) if status.code() != Code::Ok => Ok(Err(status)),

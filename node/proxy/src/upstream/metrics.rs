@@ -2,6 +2,7 @@
 
 use super::{UpstreamId, dial::DialError, problem::Problem};
 use p2p_config::service::MAX_SERVICES;
+use p2p_runtime::telemetry::code_word;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{
@@ -12,6 +13,7 @@ use prometheus_client::{
     registry::Registry,
 };
 use std::collections::BTreeMap;
+use tonic::Code;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(super) struct ServiceLabels {
@@ -29,12 +31,38 @@ pub(super) struct ReasonLabels {
     reason: &'static str,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CodeLabels {
+    service: String,
+    code: &'static str,
+}
+
+/// The statuses that have a series of their own. The others are the caller's business, and share one.
+const CODES: [Code; 7] = [
+    Code::Ok,
+    Code::Unknown,
+    Code::DeadlineExceeded,
+    Code::ResourceExhausted,
+    Code::Internal,
+    Code::Unavailable,
+    Code::DataLoss,
+];
+
+fn code_labels(service: &UpstreamId) -> impl Iterator<Item = CodeLabels> {
+    CODES
+        .into_iter()
+        .map(code_word)
+        .chain(["other"])
+        .map(|code| CodeLabels { service: service.to_string(), code })
+}
+
 /// The reasons for failed calls, in addition to the words of [`DialError`].
 const CALL_FAILURES: [&str; 5] = ["busy", "closed", "lost", "not_grpc", "no_status"];
 
 /// Metrics of all upstreams of a node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UpstreamMetrics {
+    requests: Family<CodeLabels, Counter>,
     calls: Family<FailureLabels, Counter>,
     checks: Family<FailureLabels, Counter>,
     refused: Family<ReasonLabels, Counter>,
@@ -48,6 +76,11 @@ impl UpstreamMetrics {
         for reason in problems() {
             drop(metrics.refused.get_or_create(&ReasonLabels { reason }));
         }
+        registry.register(
+            "upstream_requests",
+            "Requests to each instance of a service behind this node, by gRPC code; codes that blame the caller are \"other\"",
+            metrics.requests.clone(),
+        );
         registry.register(
             "upstream_call_failures",
             "Calls without a valid gRPC answer from an upstream, by service and reason",
@@ -85,6 +118,7 @@ impl UpstreamMetrics {
     pub(super) fn of(&self, service: &UpstreamId) -> ServiceMetrics {
         let labels = service_labels(service);
         ServiceMetrics {
+            requests: code_labels(service).map(|labels| self.requests.get_or_create_owned(&labels)).collect(),
             calls: counters(&self.calls, service, call_failures()),
             checks: counters(&self.checks, service, problems()),
             in_flight: self.in_flight.get_or_create_owned(&labels),
@@ -106,6 +140,9 @@ impl UpstreamMetrics {
         for reason in problems() {
             self.checks.remove(&labels(reason));
         }
+        for labels in code_labels(service) {
+            self.requests.remove(&labels);
+        }
         self.healthy.remove(&service_labels(service));
         self.in_flight.remove(&service_labels(service));
     }
@@ -115,6 +152,7 @@ impl UpstreamMetrics {
 /// [`UpstreamMetrics::forget`] does not recreate them.
 #[derive(Clone, Debug)]
 pub(super) struct ServiceMetrics {
+    requests: Vec<Counter>,
     calls: BTreeMap<&'static str, Counter>,
     checks: BTreeMap<&'static str, Counter>,
     /// Calls that it has not answered completely.
@@ -123,6 +161,11 @@ pub(super) struct ServiceMetrics {
 }
 
 impl ServiceMetrics {
+    /// Counts a request that has ended.
+    pub(super) fn ended(&self, code: Code) {
+        self.requests[CODES.iter().position(|own| *own == code).unwrap_or(CODES.len())].inc();
+    }
+
     /// Counts a failed call.
     pub(super) fn call_failed(&self, reason: &'static str) {
         count(&self.calls, reason);
@@ -187,7 +230,7 @@ mod tests {
         };
         let service = UpstreamId::parse("ci.Run1").expect("a name");
         let of_service = metrics.of(&service);
-        let reasons = of_service.calls.len() + of_service.checks.len();
+        let reasons = of_service.calls.len() + of_service.checks.len() + of_service.requests.len();
         assert_eq!(shown(), reasons + 2, "each from the start, and two gauges");
         metrics.forget(&service);
         assert_eq!(shown(), 0);

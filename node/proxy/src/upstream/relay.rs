@@ -61,6 +61,7 @@ pub(crate) struct Upstream {
     end_streams: watch::Sender<()>,
     /// Whether it may get no call at all, whatever other nodes still believe.
     barred: AtomicBool,
+    instance: Option<HeaderValue>,
 }
 
 impl Upstream {
@@ -78,6 +79,7 @@ impl Upstream {
             gone: Notify::new(),
             end_streams: watch::Sender::new(()),
             barred: AtomicBool::new(false),
+            instance: HeaderValue::from_str(id.instance.as_str()).ok().filter(|name| !name.is_empty()),
             id,
             settings,
         })
@@ -85,6 +87,16 @@ impl Upstream {
 
     pub(crate) fn name(&self) -> &UpstreamId {
         &self.id
+    }
+
+    /// The name of its instance, unless that is the default one.
+    pub(crate) fn instance(&self) -> Option<&HeaderValue> {
+        self.instance.as_ref()
+    }
+
+    /// Counts an attempt that has ended.
+    pub(crate) fn count(&self, code: Code) {
+        self.metrics.ended(code);
     }
 
     /// Calls that it has not answered completely.

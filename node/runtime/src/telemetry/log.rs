@@ -43,6 +43,9 @@ const OTHER_NAMES: [(&str, &[&str]); 5] = [
 /// The crates that log in a node.
 const CRATES: [&str; 9] = ["p2p", "h2", "hyper", "rustls", "tonic", "tower", "tokio", "foca", "reqwest"];
 
+/// A verbose level is meant for the node's events, not for every frame. A later directive for one of these overrides this.
+const QUIET_LIBRARIES: &str = "h2=info,hyper=info,rustls=info,tonic=info,tower=info,reqwest=info,";
+
 /// `filter`, with tracing's names for its levels.
 #[doc(hidden)]
 pub fn standard_levels(filter: &str) -> String {
@@ -66,7 +69,12 @@ fn unknown_word(filter: &str) -> Option<String> {
 fn parse(filter: &str) -> Result<EnvFilter, String> {
     // An unknown word must not silence warnings, least of all the one about itself. A later level overrides this one.
     let least = if unknown_word(filter).is_some() { "warn," } else { "" };
-    EnvFilter::try_new(format!("{least}{}", standard_levels(filter)))
+    let standard = standard_levels(filter);
+    let is_verbose = standard
+        .split(',')
+        .any(|word| word.parse().is_ok_and(|level: LevelFilter| level > LevelFilter::INFO));
+    let quiet = if is_verbose { QUIET_LIBRARIES } else { "" };
+    EnvFilter::try_new(format!("{least}{quiet}{standard}"))
         .map_err(|error| format!("log_level {filter:?}: {error}"))
 }
 
@@ -158,6 +166,21 @@ mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn a_verbose_level_leaves_out_libraries_unless_they_are_named() {
+        let debugs = |filter| {
+            let subscriber = tracing_subscriber::registry().with(parse(filter).unwrap());
+            tracing::subscriber::with_default(subscriber, || {
+                let ours = tracing::enabled!(target: "p2p_node::gossip", tracing::Level::DEBUG);
+                (ours, tracing::enabled!(target: "h2::codec", tracing::Level::DEBUG))
+            })
+        };
+        assert_eq!(
+            ["debug", "trace", "debug,h2=debug"].map(debugs),
+            [(true, false), (true, false), (true, true)]
+        );
     }
 
     #[test]

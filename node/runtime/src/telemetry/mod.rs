@@ -6,6 +6,8 @@
 
 mod code;
 mod durations;
+#[doc(hidden)]
+pub mod lines;
 mod log;
 mod panics;
 mod process;

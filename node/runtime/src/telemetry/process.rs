@@ -139,7 +139,18 @@ fn encode_runtimes(runtimes: &[RuntimeMetrics], encoder: &mut DescriptorEncoder<
     let busy =
         workers().map(|(runtime, worker)| runtime.worker_total_busy_duration(worker).as_secs_f64()).sum();
     let help = "Total time that the worker threads were busy.";
-    put(encoder, "p2p_runtime_busy_seconds", help, &ConstCounter::<f64>::new(busy))
+    put(encoder, "p2p_runtime_busy_seconds", help, &ConstCounter::<f64>::new(busy))?;
+    // Each call thread has a runtime; the main one comes last.
+    let call_threads = runtimes.split_last().map_or(&[][..], |(_, others)| others);
+    let help = "Those of the worker threads that serve only calls.";
+    put(encoder, "p2p_call_threads", help, &gauge(call_threads.len() as u64))?;
+    let busy = call_threads.iter().map(|runtime| runtime.worker_total_busy_duration(0).as_secs_f64()).sum();
+    put(
+        encoder,
+        "p2p_call_threads_busy_seconds",
+        "Total time that the call threads were busy.",
+        &ConstCounter::<f64>::new(busy),
+    )
 }
 
 fn gauge(value: u64) -> ConstGauge<i64> {

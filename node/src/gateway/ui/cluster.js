@@ -1,4 +1,4 @@
-// The members: totals, map, table, services, and details of one.
+// The members: totals, map, table, and details of one.
 
 // Members shown before more are requested.
 const ROWS = 25;
@@ -8,8 +8,6 @@ const MORE = 100;
 const PLACES = 2000;
 // Maximum number of members for which the map shows names.
 const NAMED = 48;
-// Maximum number of providers named for a service.
-const PROVIDERS = 6;
 const STATES = ["down", "suspect", "alive", "left"];
 
 let nodes = [];
@@ -120,33 +118,6 @@ function drawMap() {
   });
   $("map").className = nodes.length <= NAMED ? "named" : "";
   put($("map"), ...blocks);
-}
-
-function drawServices() {
-  const found = new Map();
-  for (const node of nodes.filter((node) => node.state !== "left")) {
-    for (const service of node.services) {
-      if (!found.has(service)) found.set(service, { service, providers: [], serving: 0 });
-      const [row, how] = [found.get(service), serves(node, service)];
-      row.providers.push([node, how]);
-      if (how === "serving") row.serving++;
-    }
-  }
-  const services = [...found.values()].sort((a, b) => byName(a.service, b.service));
-  const provider = ([node, how]) => el("span.provider", {}, name(node), how === "serving" ? undefined : state(how, how.replace("_", " ")));
-  if (!services.length) {
-    const how = "p2pctl services register NAME --upstream URL";
-    return put($("services"), el("caption", {}, "None yet. ", el("code", {}, how), " adds one."));
-  }
-  table($("services"), [
-    ["Service", ".id", ({ service }) => el("button.link", { "data-filter": `service=${service}` }, service)],
-    ["Serving", "", ({ providers, serving }) => state(serving === providers.length ? "alive" : serving ? "suspect" : "down", `${serving} of ${providers.length}`)],
-    ["Providers", ".providers", ({ providers }) => [
-      // Those that do not serve come first: they are what people look for.
-      ...providers.toSorted(([, a], [, b]) => (a === "serving") - (b === "serving")).slice(0, PROVIDERS).map(provider),
-      providers.length > PROVIDERS ? `and ${count(providers.length - PROVIDERS)} more` : undefined,
-    ]],
-  ], services);
 }
 
 // The details of a member. `told` are the events that the answering node has of it.

@@ -59,8 +59,7 @@ function span(seconds) {
   return `${Math.max(0, Math.floor(seconds / size))}${unit}`;
 }
 
-const duration = (seconds) =>
-  seconds === undefined ? "–" : seconds === Infinity ? "> 30 s" : seconds < 1 ? `≤ ${seconds * 1000} ms` : `≤ ${seconds} s`;
+const duration = (seconds) => (seconds == null ? "–" : seconds < 1 ? `${short(seconds * 1000)} ms` : `${short(seconds)} s`);
 
 // How long ago, with the moment itself to hover.
 function ago(time) {

@@ -48,37 +48,3 @@ function learn(text) {
   samples = [...samples, sample].slice(-SAMPLES);
   if (before) curve = [...curve, rate("p2p_requests_total", ofUsers, before, sample)].slice(-CURVE);
 }
-
-// The upper bound, in seconds, of the histogram bucket that contains the 99th percentile.
-function p99(means) {
-  const below = new Map();
-  const add = (sample, sign) => {
-    for (const [labels, value] of sample?.series.get("p2p_request_duration_seconds_bucket") ?? []) {
-      const bound = labels.le === "+Inf" ? Infinity : Number(labels.le);
-      if (means(labels)) below.set(bound, (below.get(bound) ?? 0) + sign * value);
-    }
-  };
-  add(samples.at(-1), 1);
-  if (samples.length > 1) add(samples[0], -1);
-  const most = 0.99 * below.get(Infinity);
-  return most > 0 ? Math.min(...[...below.keys()].filter((bound) => below.get(bound) >= most)) : undefined;
-}
-
-// The methods that were called, the busiest first.
-function methods() {
-  const rows = new Map();
-  const add = (sample, calls, failed) => {
-    for (const [{ method, code }, value] of sample?.series.get("p2p_requests_total") ?? []) {
-      if (!rows.has(method)) rows.set(method, { method, calls: 0, failed: 0, callsBefore: 0, failedBefore: 0 });
-      rows.get(method)[calls] += value;
-      if (code !== "OK") rows.get(method)[failed] += value;
-    }
-  };
-  add(samples[0], "callsBefore", "failedBefore");
-  add(samples.at(-1), "calls", "failed");
-  // Streams between nodes last as long as their connection.
-  const isCall = ({ method, calls }) => calls && !/^p2p\.v1\.(Gossip|Peer)/.test(method);
-  const lately = (row) => row.calls - row.callsBefore;
-  return [...rows.values()].filter(isCall).sort((a, b) => lately(b) - lately(a) || b.calls - a.calls);
-}
-

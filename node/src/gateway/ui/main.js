@@ -29,8 +29,8 @@ async function refresh() {
   try {
     // First, and alone: viewers who may not see the members see nothing.
     const found = await members();
-    const asked = [json("/health?callers"), ask("/metrics").then((answer) => answer.text()), json(`/cluster/events?limit=${EVENTS}`)];
-    if (detail) asked.push(json(`/cluster/events?limit=${EVENTS}&node=${encodeURIComponent(detail.node)}`));
+    const asked = [json("/health?callers&stats"), ask("/metrics").then((answer) => answer.text()), json(`/cluster/events?limit=${EVENTS}`)];
+    if (detail?.node) asked.push(json(`/cluster/events?limit=${EVENTS}&node=${encodeURIComponent(detail.node)}`));
     const answers = await Promise.allSettled(asked);
     if (!looking.signal.aborted) show(found, ...answers);
     // A slow node, or one with much data, is asked less often.
@@ -62,7 +62,7 @@ function lock(error) {
   // Without a token, the page itself says what to do; otherwise the viewer needs to know what was wrong with it.
   $("refusal").textContent = token || error.status === 403 ? `The node says: ${error.message}.` : "";
   token = "";
-  [nodes, events, samples, curve] = [[], [], [], []];
+  [nodes, events, samples, curve, stats] = [[], [], [], [], undefined];
   $("detail").close();
   $("alarm").hidden = $("shown").hidden = true;
   $("door").hidden = false;
@@ -80,6 +80,7 @@ function show(found, health, metrics, newest, told) {
   if (newest.value) events = newest.value.items.reverse();
   if (told?.value && detail) detail.told = told.value.items.reverse();
   about = health.value ?? about;
+  stats = about.stats;
   by = about.cluster?.node_id ?? by;
   document.body.classList.remove("stale");
   $("door").hidden = true;
@@ -88,7 +89,6 @@ function show(found, health, metrics, newest, told) {
   draw();
   const or = (answer, name, drawn) => (answer.status === "rejected" ? put($(name), el("p", {}, `Not shown: ${answer.reason.message}.`)) : drawn());
   or(metrics, "node", drawNode);
-  or(metrics, "calls", drawCalls);
   or(health, "callers", () => drawCallers(about.callers));
   or(newest, "events", () => {
     const changes = events.filter(({ from, to }) => from !== to).slice(0, CHANGES);
@@ -97,6 +97,8 @@ function show(found, health, metrics, newest, told) {
 }
 
 function drawHead({ status, cluster, reasons = [] }) {
+  reasons = [...serviceProblems(), ...reasons];
+  if (status === "healthy" && reasons.length) status = "degraded";
   const unwell = nodes.filter((node) => ["suspect", "down"].includes(node.state) && !node.evicted).length;
   const title = cluster?.cluster_id ?? "P2P Core";
   document.title = `${unwell ? `(${unwell}) ` : ""}${title}`;
@@ -116,6 +118,8 @@ function draw() {
   drawMap();
   drawMembers();
   drawServices();
+  drawGraph();
+  if (detail?.service) drawService(detail.service);
   const node = detail && nodes.find((node) => node.node_id === detail.node);
   if (node) drawDetail(node, detail.told, by);
 }
@@ -136,8 +140,13 @@ function open(node) {
 }
 
 document.addEventListener("click", ({ target }) => {
-  const { node, filter, sort: key, act } = target.closest("[data-node], [data-filter], [data-sort], [data-act]")?.dataset ?? {};
+  const { node, service, filter, sort: key, act } = target.closest("[data-node], [data-service], [data-filter], [data-sort], [data-act]")?.dataset ?? {};
   if (node) return open(node);
+  if (service) {
+    detail = { service };
+    draw();
+    return $("detail").showModal();
+  }
   if (act === "retry") return refresh();
   if (key) [sort.down, sort.key] = [sort.key === key && !sort.down, key];
   if (filter !== undefined) {

@@ -1,7 +1,5 @@
 // What the answering node reports about itself: calls, limits, refusals, and events of members.
 
-// Maximum number of methods listed.
-const METHODS = 12;
 // Maximum number of pairs of caller and service listed.
 const CALLERS = 50;
 
@@ -48,28 +46,13 @@ function drawNode() {
     el("div.figures", {},
       figure(short(rate("p2p_requests_total", ofUsers)), "calls/s"),
       figure(short(rate("p2p_requests_total", errors)), "errors/s"),
-      figure(duration(p99(ofUsers)), "p99"),
+      figure(short(latest("p2p_calls_under_way")), "in flight"),
     ),
     curve.length > 1 ? curveOf(curve) : undefined,
     all,
     each,
     el("p.dim", {}, `${short(memory)}B of memory, ${cpu === undefined ? "" : `${short(cpu * 100)} % of a core, `}up ${span(now() / 1000 - latest("process_start_time_seconds"))}`),
   );
-}
-
-function drawCalls() {
-  const all = methods();
-  if (!all.length) return put($("calls"), el("caption", {}, "Nobody has called this node since it started."));
-  const lately = (now, before) => (samples.length > 1 ? ((now - before) * 1000) / (samples.at(-1).at - samples[0].at) : undefined);
-  const errors = (row) => lately(row.failed, row.failedBefore);
-  table($("calls"), [
-    ["Method", ".id", ({ method }) => method],
-    ["Calls/s", ".n", (row) => short(lately(row.calls, row.callsBefore))],
-    ["Errors/s", ".n", (row) => (errors(row) ? el("b.bad", {}, short(errors(row))) : short(errors(row)))],
-    ["p99", ".n.w1", ({ method }) => duration(p99((labels) => labels.method === method))],
-    ["Calls", ".n.w1", ({ calls }) => short(calls)],
-    ["Errors", ".n.w2", ({ failed }) => short(failed)],
-  ], all.slice(0, METHODS));
 }
 
 // Pairs with denials come first: they are what people look for.

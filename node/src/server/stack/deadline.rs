@@ -113,7 +113,7 @@ impl Ends {
         // Watches have no work to finish, and would use up the grace period.
         let watch = stream
             && path.is_reserved()
-            && matches!(path.method(), "Watch" | "Events" | "ServerReflectionInfo");
+            && matches!(path.method(), "Watch" | "Events" | "Tap" | "TapNode" | "ServerReflectionInfo");
         let draining = watch.then(|| -> Cancellation {
             let mut shutdown = stack.shutdown.clone();
             Box::pin(async move {

@@ -15,7 +15,9 @@ use crate::{
     },
 };
 use http::{HeaderMap, HeaderValue, Request, Response};
+use http_body::Body as _;
 use p2p_core::MethodPath;
+use p2p_proxy::insight::Tracked;
 use std::sync::Arc;
 use tonic::body::Body;
 
@@ -55,12 +57,14 @@ pub(super) struct Exchange<'a> {
     pub(super) connection: Arc<Connection>,
     pub(super) request: Request<Body>,
     pub(super) target: Target,
-    call_id: HeaderValue,
+    pub(super) call_id: HeaderValue,
     pub(super) is_anonymous: bool,
     /// Why it has no target. It is refused once its rate limit was charged.
     pub(super) mistake: Option<Box<Fault>>,
     /// Records the metrics of a gRPC call.
     pub(super) call: Option<Call>,
+    /// Set for a call of a user service that enters the cluster here.
+    pub(super) tracked: Option<Tracked>,
     /// Counts the request as in flight, once it is admitted.
     pub(super) slot: Option<Slot>,
 }
@@ -82,7 +86,11 @@ impl Metered for Authenticated<'_, '_> {
 
     fn charged_as(&self) -> (RateClass, &str) {
         let asked = self.exchange.target.asked();
-        (asked.class, asked.path)
+        // A relay may be scraped for any number of members. Only members may do that, and other callers keep their limit.
+        let is_relayed_scrape = matches!(self.exchange.target, Target::Http(Some(Endpoint::Metrics)))
+            && self.exchange.request.uri().query().is_some_and(|query| query.starts_with("node="))
+            && !self.exchange.is_anonymous;
+        (if is_relayed_scrape { RateClass::Grpc } else { asked.class }, asked.path)
     }
 }
 
@@ -103,6 +111,7 @@ impl<'a> Exchange<'a> {
             is_anonymous: false,
             mistake: None,
             call: None,
+            tracked: None,
             slot: None,
         })
     }
@@ -167,8 +176,19 @@ impl<'a> Exchange<'a> {
     /// Hands the accounting over to the body of `response`.
     pub(super) fn finish(mut self, mut response: Response<AnswerBody>) -> Response<AnswerBody> {
         response.headers_mut().insert(CALL_ID, self.call_id);
-        if let Some(call) = &mut self.call {
-            call.note(response.headers());
+        if let (Some(tracked), Target::Grpc(Some(method))) = (&self.tracked, &self.target)
+            && method.is_tcp()
+            && !response.body().is_end_stream()
+        {
+            response = response.map(|body| body.map(|inner| tracked.count_bytes(inner, false)));
+        }
+        match (&mut self.call, self.tracked) {
+            (Some(call), tracked) => {
+                call.keep(tracked);
+                call.note(response.headers());
+            }
+            (None, Some(tracked)) => tracked.note(response.headers()),
+            (None, None) => {}
         }
         response.body_mut().account(self.call, self.slot);
         response

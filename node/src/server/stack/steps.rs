@@ -3,7 +3,7 @@
 use super::exchange::{Authenticated, Exchange, Target};
 use crate::{
     audit::Act,
-    auth::{Caller, access_of, audit_entry, is_audited},
+    auth::{Caller, HOP, access_of, audit_entry, is_audited},
     error::{Fault, Reason},
     gateway::Endpoint,
     limit::Client,
@@ -17,7 +17,7 @@ use crate::{
     shutdown::Phase,
 };
 use http::{Request, Uri};
-use p2p_core::{MethodPath, Principal};
+use p2p_core::{MethodPath, Principal, method::StreamingKind};
 use p2p_transport::head::{self, HEAD_MAX};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -83,6 +83,15 @@ pub(super) fn observe<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchang
         let part = if exchange.connection.peer().is_some() { Part::Provider } else { Part::Entry };
         exchange.call = Some(Call::start(method.clone(), part));
     }
+    let called = match &exchange.target {
+        Target::Grpc(Some(method)) => Some((&method.info.path, method.info.streaming)),
+        Target::Unlisted(path) => Some((path, StreamingKind::Unspecified)),
+        Target::Grpc(None) | Target::Http(_) => None,
+    };
+    let is_forwarded = exchange.connection.peer().is_some() && exchange.request.headers().contains_key(HOP);
+    if let Some((path, streaming)) = called.filter(|_| !is_forwarded) {
+        exchange.tracked = exchange.stack.router.insight().track(path, streaming, Some(&exchange.call_id));
+    }
     exchange
 }
 
@@ -109,6 +118,9 @@ pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Aut
     let caller = Arc::new(caller);
     request.extensions_mut().insert(caller.clone());
     exchange.is_anonymous = caller.is_anonymous();
+    if let Some(tracked) = &exchange.tracked {
+        tracked.by(&caller);
+    }
     Ok(Authenticated { exchange, caller })
 }
 
@@ -180,6 +192,12 @@ fn authorize_http(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Calle
     }
     let endpoint = endpoint_of(request)?;
     host::check(&caller.connection, request)?;
+    if caller.connection.listener().is_some() && crate::server::may_come_from_a_page(request) {
+        return Err(Fault::new(
+            Reason::Denied,
+            "web pages of other sites may not use the endpoints of a listener",
+        ));
+    }
     // What an endpoint accepts is no secret.
     if !options {
         stack.auth().authorize(caller, stack.gateway.access(endpoint), endpoint.method(), endpoint.path())?;

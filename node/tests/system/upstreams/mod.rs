@@ -12,6 +12,8 @@
 //! | `schemas` | services without a schema, patterns, .proto files, reflection |
 //! | `instances` | several processes of a service on one host; Unix sockets |
 //! | `credentials` `client_certificates` `timeouts` | a service's own authentication; its own timeouts |
+//! | `insight` | statistics, taps and the access log; `scripts/check_insight.py` adds the commands and the page |
+//! | `listeners` `tcp` | ports without TLS, namespaces; TCP services |
 //! | `policy` | the cluster's policy: workloads, rules, routes, and nodes that lack it |
 //! | `relays` | outbound-only nodes and their relays; `scripts/check_nat.py` adds NAT and broken links |
 //! | `web` | Connect and gRPC-Web, CORS, the public certificate; `scripts/check_web.py` adds the clients of others |
@@ -29,6 +31,7 @@ mod connections;
 mod costs;
 mod credentials;
 mod hostile;
+mod insight;
 mod instances;
 mod liars;
 mod listeners;

@@ -78,6 +78,12 @@ async fn rest(stream: &mut (impl tokio::io::AsyncRead + Unpin)) -> (Vec<u8>, Opt
     (bytes, ended.err().map(|error| error.kind()))
 }
 
+/// A new connection and its first byte. A reset may come before `connect` has returned.
+async fn greeting(address: SocketAddr) -> std::io::Result<(u8, TcpStream)> {
+    let mut client = TcpStream::connect(address).await?;
+    Ok((client.read_u8().await?, client))
+}
+
 async fn is_reset(stream: &mut TcpStream) -> bool {
     rest(stream).await.1 == Some(ErrorKind::ConnectionReset)
 }
@@ -120,6 +126,18 @@ async fn converse(seed: u64, (client, server): (TcpStream, TcpStream)) -> Vec<(V
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn statistics_have_the_bytes_of_open_connections() {
+    let (path, server) = Path::to_one_server().await;
+    let (mut client, mut accepted) = connect(path.listener, &server).await;
+    client.write_all(&[1; 70_000]).await.unwrap();
+    accepted.read_exact(&mut vec![0; 70_000]).await.unwrap();
+    accepted.write_u8(2).await.unwrap();
+    client.read_u8().await.unwrap();
+    let row = super::insight::rows(&path.admin, "caller").await.remove("workload:app").unwrap();
+    assert_eq!((row.tcp, row.in_flight, row.request_bytes, row.response_bytes), (true, 1, 70_000, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn both_ends_see_what_they_see_on_a_direct_connection() {
     let (path, server) = Path::to_one_server().await;
     for seed in 0..60 {
@@ -152,7 +170,7 @@ async fn idle_connections_stay_until_a_rule_or_a_lost_node_resets_them() {
 
     // The default admits every workload, but not here.
     apply(&path.admin, policy("admin").lines().next().unwrap()).await;
-    assert!(is_reset(&mut TcpStream::connect(path.listener).await.unwrap()).await);
+    assert_eq!(greeting(path.listener).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
     path.entry.logs("admits only callers that a rule names").await;
     assert!(path.entry.log().contains(r#"allow: [\"workload:app\"]"#), "{}", path.entry.log());
 
@@ -204,10 +222,7 @@ async fn connections_follow_the_primary_and_never_reach_a_replica() {
     let path =
         Path::start(&format!("[{}, {}]", database(0, &primary[0]).await, database(1, &primary[1]).await))
             .await;
-    let greeted = async || {
-        let mut client = TcpStream::connect(path.listener).await.unwrap();
-        client.read_u8().await.map(|name| (name, client)).map_err(|error| error.to_string())
-    };
+    let greeted = async || greeting(path.listener).await.map_err(|error| error.to_string());
     let mut open = Vec::new();
     for _ in 0..10 {
         let (name, client) = greeted().await.unwrap();

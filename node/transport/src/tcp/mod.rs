@@ -134,6 +134,16 @@ where
     }
 }
 
+/// `body`, of either direction, which tells `count` how many bytes of the connection pass.
+pub fn counted(body: Body, count: impl Fn(usize) + Send + 'static) -> Body {
+    let mut decoder = Decoder::default();
+    Body::new(body.map_frame(move |frame| {
+        let mut data = frame.data_ref().cloned().unwrap_or_default();
+        count(std::iter::from_fn(|| decoder.next(&mut data).ok()?).map(|bytes| bytes.len()).sum());
+        frame
+    }))
+}
+
 /// The provider's end: the response to `request`, once it has dialled `socket`. `held` is dropped with the response.
 pub fn serve(socket: Socket, mut request: Body, held: impl Send + 'static) -> Response<Body> {
     let writer = socket.clone();

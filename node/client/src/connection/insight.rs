@@ -1,0 +1,42 @@
+//! Requests about the calls of the whole cluster.
+
+use super::{Connection, MAX_ANSWER_BYTES};
+use crate::CallError;
+use p2p_proto::v1::{
+    GetStatsRequest, Stats, TapRequest, TapResponse, insight_service_client::InsightServiceClient,
+};
+use tonic::{Status, Streaming};
+
+/// The calls of the cluster, as they end.
+#[derive(Debug)]
+pub struct Tap {
+    responses: Streaming<TapResponse>,
+    connection: Connection,
+}
+
+impl Tap {
+    /// The next call or notice; `None` if the node has ended the stream.
+    pub async fn next(&mut self) -> Result<Option<TapResponse>, CallError> {
+        self.connection.next(&mut self.responses, None).await
+    }
+}
+
+impl Connection {
+    /// The statistics of the last minute, for a service or pattern; for all if `service` is empty.
+    pub async fn stats(&self, service: &str) -> Result<Stats, CallError> {
+        let mut request = GetStatsRequest::default();
+        request.service = service.to_owned();
+        let mut client =
+            InsightServiceClient::new(self.channel()).max_decoding_message_size(MAX_ANSWER_BYTES);
+        self.answer(client.get_stats(self.request(request)).await).await
+    }
+
+    /// Taps the calls that `request` selects, at the connected coordinator.
+    pub async fn tap(&self, request: TapRequest) -> Result<Tap, CallError> {
+        let mut client = InsightServiceClient::new(self.channel());
+        let response = tokio::time::timeout(self.options.timeout, client.tap(request)).await;
+        let response =
+            response.unwrap_or_else(|_elapsed| Err(Status::deadline_exceeded("no response in time")));
+        Ok(Tap { responses: self.answer(response).await?, connection: self.clone() })
+    }
+}

@@ -1,0 +1,59 @@
+//! A histogram of durations. Nodes exchange the indexes of its buckets, so they must not change.
+
+use std::{collections::BTreeMap, time::Duration};
+
+/// Buckets per octave of microseconds. A bucket's bound exceeds the durations in it by at most a quarter.
+const PARTS: usize = 4;
+/// Log2 of the shortest distinguished duration, in microseconds.
+const FIRST_OCTAVE: u32 = 4;
+/// Log2 of the start of the last octave, in microseconds. Unary calls longer than 71 minutes count as that long.
+const LAST_OCTAVE: u32 = 31;
+/// The number of buckets.
+pub const BUCKETS: usize = 1 + (LAST_OCTAVE - FIRST_OCTAVE + 1) as usize * PARTS;
+
+/// The index of the bucket of `duration`.
+pub fn bucket(duration: Duration) -> usize {
+    let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+    let octave = micros.max(1).ilog2();
+    if octave < FIRST_OCTAVE {
+        return 0;
+    }
+    // The two bits below the highest one select the quarter.
+    let part = usize::try_from((micros >> (octave - 2)) & 3).expect("two bits");
+    (1 + (octave - FIRST_OCTAVE) as usize * PARTS + part).min(BUCKETS - 1)
+}
+
+/// The exclusive upper bound of the bucket, in microseconds.
+pub fn bound(bucket: usize) -> u64 {
+    let (octave, part) = (bucket / PARTS, bucket % PARTS);
+    ((PARTS + part) as u64) << (octave + FIRST_OCTAVE as usize - 2)
+}
+
+/// The duration in seconds that `share` of the calls did not exceed: the middle of its bucket.
+pub(super) fn quantile(buckets: &BTreeMap<u32, u64>, share: f64) -> Option<f64> {
+    let mut left = buckets.values().map(|count| *count as f64).sum::<f64>() * share;
+    let (bucket, _) = buckets.iter().find(|(_, count)| {
+        left -= **count as f64;
+        left <= 0.0
+    })?;
+    let bucket = *bucket as usize;
+    Some((bucket.checked_sub(1).map_or(0, bound) + bound(bucket)) as f64 / 2e6)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_is_told_a_quarter_too_long_at_most() {
+        assert_eq!((bound(0), bound(1), bound(4), bound(5)), (16, 20, 32, 40));
+        for micros in [0, 1, 15, 16, 19, 20, 31, 32, 63, 64, 999, 1_000, 123_456_789, (1 << 32) - 1] {
+            let bound = bound(bucket(Duration::from_micros(micros)));
+            assert!(micros < bound, "{micros} in {bound}");
+            assert!(micros < 16 || bound <= micros + micros / 4 + 1, "{micros} in {bound}");
+        }
+        for micros in [1 << 32, u64::MAX] {
+            assert_eq!(bound(bucket(Duration::from_micros(micros))), 1 << 32);
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Statistics of calls: by service, and within it by method, instance and caller.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `mod` | a bounded table of rows, and the tables of the last minute |
+//! | [`durations`] | their histogram |
+//! | `verdict` | which rows show a problem, and their order |
+
+pub mod durations;
+#[cfg(test)]
+mod tests;
+mod verdict;
+
+pub use verdict::{EJECTED, FAILING, OVERLOADED, SLOW};
+
+use crate::Moment;
+use p2p_proto::v1::StatsRow;
+use std::{collections::BTreeMap, time::Duration};
+
+/// The values of [`StatsRow::by`].
+pub const DIMENSIONS: [&str; 4] = ["service", "method", "instance", "caller"];
+/// The name of the row that has all beyond the limit.
+pub const OTHERS: &str = "(others)";
+/// The instance of calls that have reached none.
+pub const NOWHERE: &str = "(none)";
+
+/// The maximum length of a text in a row, in bytes.
+const TEXT_MAX: usize = 300;
+/// gRPC has that many statuses besides OK.
+const ERRORS_MAX: usize = 16;
+const SLOT: Duration = Duration::from_secs(10);
+const SLOTS: usize = 6;
+/// The limit of rows in each slot of a window.
+const SLOT_ROWS_MAX: usize = 512;
+
+/// The rows in which a call counts.
+#[derive(Clone, Copy, Debug)]
+pub struct Key<'a> {
+    /// Its service.
+    pub service: &'a str,
+    /// Its method, instance and caller.
+    pub names: [&'a str; 3],
+}
+
+type Rows = [BTreeMap<String, StatsRow>; DIMENSIONS.len()];
+
+/// Rows. Beyond its limit in a dimension, new names share one row, so that no call is lost.
+#[derive(Clone, Debug)]
+pub struct Table {
+    services: BTreeMap<String, Rows>,
+    named: [usize; DIMENSIONS.len()],
+    limit: usize,
+}
+
+/// The entry of `name`, or of [`OTHERS`] if that would be one more than `limit`.
+fn entry<'a, T: Default>(
+    map: &'a mut BTreeMap<String, T>,
+    name: &str,
+    count: &mut usize,
+    limit: usize,
+) -> &'a mut T {
+    if map.contains_key(name) {
+        return map.get_mut(name).expect("it is there");
+    }
+    let has_room = *count < limit && name.len() <= TEXT_MAX;
+    *count += usize::from(has_room);
+    map.entry(if has_room { name } else { OTHERS }.to_owned()).or_default()
+}
+
+impl Table {
+    /// A table with at most `limit` names in each dimension.
+    pub fn new(limit: usize) -> Self {
+        Self { services: BTreeMap::new(), named: [0; DIMENSIONS.len()], limit }
+    }
+
+    /// Applies `change` to the rows of `key`.
+    pub fn update(&mut self, key: Key<'_>, change: impl Fn(&mut StatsRow)) {
+        let [services, named @ ..] = &mut self.named;
+        let [total, parts @ ..] = entry(&mut self.services, key.service, services, self.limit);
+        change(total.entry(String::new()).or_default());
+        for ((rows, name), count) in parts.iter_mut().zip(key.names).zip(named) {
+            change(entry(rows, name, count, self.limit));
+        }
+    }
+
+    /// Adds a row of another table, which may come from another node.
+    pub fn add(&mut self, from: &StatsRow) {
+        let Some(by) = DIMENSIONS.iter().position(|by| *by == from.by) else { return };
+        let rows = &mut entry(&mut self.services, &from.service, &mut self.named[0], self.limit)[by];
+        let row = match by {
+            0 => rows.entry(String::new()).or_default(),
+            _ => entry(rows, &from.name, &mut self.named[by], self.limit),
+        };
+        add(row, from);
+    }
+
+    /// Its rows, to be added to another table.
+    pub fn into_rows(self) -> impl Iterator<Item = StatsRow> {
+        self.services.into_iter().flat_map(|(service, rows)| rows_of(service, rows))
+    }
+
+    /// Its rows for people: with quantiles and problems, worst first.
+    pub fn into_report(self) -> Vec<StatsRow> {
+        let judged = |(service, mut rows): (String, Rows)| {
+            rows[0].entry(String::new()).or_default();
+            verdict::judge(rows_of(service, rows).collect())
+        };
+        let mut rows: Vec<StatsRow> = self.services.into_iter().flat_map(judged).collect();
+        rows.sort_by(verdict::worst_first);
+        rows
+    }
+}
+
+fn rows_of(service: String, rows: Rows) -> impl Iterator<Item = StatsRow> {
+    let named =
+        DIMENSIONS.into_iter().zip(rows).flat_map(|(by, rows)| rows.into_iter().map(move |row| (by, row)));
+    named.map(move |(by, (name, row))| StatsRow { service: service.clone(), by: by.to_owned(), name, ..row })
+}
+
+fn add(to: &mut StatsRow, from: &StatsRow) {
+    let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
+    add(&mut to.calls, from.calls);
+    add(&mut to.failed, from.failed);
+    add(&mut to.in_flight, from.in_flight);
+    add(&mut to.request_bytes, from.request_bytes);
+    add(&mut to.response_bytes, from.response_bytes);
+    if (0.0..1e12).contains(&from.calls_per_second) {
+        to.calls_per_second += from.calls_per_second;
+    }
+    to.tcp |= from.tcp;
+    for (status, count) in from.errors.iter().filter(|(status, _)| status.len() <= TEXT_MAX) {
+        if to.errors.len() < ERRORS_MAX || to.errors.contains_key(status) {
+            add(to.errors.entry(status.clone()).or_default(), *count);
+        }
+    }
+    for (bucket, count) in from.durations.range(..durations::BUCKETS as u32) {
+        add(to.durations.entry(*bucket).or_default(), *count);
+    }
+    for (to, from) in
+        [(&mut to.state, &from.state), (&mut to.problem, &from.problem), (&mut to.why, &from.why)]
+    {
+        if to.is_empty() {
+            *to = from[..from.floor_char_boundary(TEXT_MAX)].to_owned();
+        }
+    }
+}
+
+/// The tables of the last 50 to 60 seconds.
+#[derive(Debug, Default)]
+pub struct Window {
+    /// Each with its number since the clock's origin.
+    slots: [Option<(u64, Table)>; SLOTS],
+}
+
+fn slot_at(now: Moment) -> u64 {
+    now.since(Moment::at(Duration::ZERO)).as_secs() / SLOT.as_secs()
+}
+
+impl Window {
+    /// The table for what happens `now`.
+    pub fn at(&mut self, now: Moment) -> &mut Table {
+        let number = slot_at(now);
+        let slot = &mut self.slots[(number % SLOTS as u64) as usize];
+        slot.take_if(|(of, _)| *of < number);
+        &mut slot.get_or_insert_with(|| (number, Table::new(SLOT_ROWS_MAX))).1
+    }
+
+    /// A copy of its rows, with their rates. The clock's origin is when counting began.
+    pub fn rows(&self, now: Moment) -> impl Iterator<Item = StatsRow> + use<> {
+        let first = slot_at(now).saturating_sub(SLOTS as u64 - 1);
+        let began = Moment::at(Duration::from_secs(first * SLOT.as_secs()));
+        let seconds = now.since(began).as_secs_f64().max(1.0);
+        let slots = self.slots.iter().flatten().filter(|(number, _)| *number >= first);
+        let tables: Vec<Table> = slots.map(|(_, table)| table.clone()).collect();
+        let rows = tables.into_iter().flat_map(Table::into_rows);
+        rows.map(move |row| StatsRow { calls_per_second: row.calls as f64 / seconds, ..row })
+    }
+}

@@ -1,0 +1,99 @@
+use super::*;
+use proptest::prelude::*;
+
+fn at(seconds: u64) -> Moment {
+    Moment::at(Duration::from_secs(seconds))
+}
+
+fn count(table: &mut Table, service: &str, names: [&str; 3], millis: u64, status: Option<&str>) {
+    table.update(Key { service, names }, |row| {
+        row.calls += 1;
+        *row.durations.entry(durations::bucket(Duration::from_millis(millis)) as u32).or_default() += 1;
+        if let Some(status) = status {
+            *row.errors.entry(status.to_owned()).or_default() += 1;
+            row.failed += 1;
+        }
+    });
+}
+
+proptest! {
+    #[test]
+    fn each_call_of_the_last_minute_counts_once_in_each_dimension_of_a_bounded_table(
+        calls in prop::collection::vec((0..4_u64, 0..3_usize, any::<[u8; 4]>()), 1..200),
+        limit in 1..40_usize,
+    ) {
+        let (mut nodes, mut now, mut times) = (<[Window; 3]>::default(), 0, Vec::new());
+        for (pause, node, names) in calls {
+            now += pause;
+            let [service, names @ ..] = names.map(|name| (name % 50).to_string());
+            count(nodes[node].at(at(now)), &service, names.each_ref().map(String::as_str), 1, None);
+            times.push(now);
+        }
+        let mut all = Table::new(limit);
+        nodes.iter().flat_map(|node| node.rows(at(now))).for_each(|row| all.add(&row));
+        let rows = all.into_report();
+        let recent = times.iter().filter(|time| **time / 10 + 5 >= now / 10).count() as u64;
+        for by in DIMENSIONS {
+            let rows = || rows.iter().filter(|row| row.by == by);
+            prop_assert_eq!(rows().map(|row| row.calls).sum::<u64>(), recent);
+            prop_assert!(rows().count() <= 2 * limit + 1);
+        }
+    }
+
+    #[test]
+    fn quantiles_are_within_an_eighth_of_those_of_the_sorted_durations(
+        mut millis in prop::collection::vec(1..100_000_u64, 1..300),
+    ) {
+        let mut table = Table::new(9);
+        millis.iter().for_each(|millis| count(&mut table, "s", ["m", "i", "c"], *millis, None));
+        millis.sort_unstable();
+        let row = &table.into_report()[0];
+        for (found, share) in [(row.p50_seconds, 0.5), (row.p99_seconds, 0.99)] {
+            let exact = millis[(millis.len() as f64 * share).ceil() as usize - 1] as f64 / 1e3;
+            prop_assert!((found.unwrap() / exact - 1.0).abs() <= 0.1251, "{found:?} for {exact}");
+        }
+    }
+}
+
+/// The problems after 100 quick calls of `get`, and 4 more.
+fn problems(names: [&str; 3], millis: u64, status: Option<&str>) -> Vec<String> {
+    let mut table = Table::new(9);
+    (0..100).for_each(|_| count(&mut table, "s", ["get", "w1", "web"], 2, None));
+    (0..4).for_each(|_| count(&mut table, "s", names, millis, status));
+    let rows = table.into_report();
+    let bad = rows.iter().take_while(|row| !row.problem.is_empty());
+    bad.map(|row| format!("{}{} {}", row.by, row.name, row.problem)).collect()
+}
+
+#[test]
+fn a_bad_instance_and_a_slow_caller_stand_out_but_a_long_poll_does_not() {
+    assert_eq!(
+        problems(["get", "w2", "web"], 0, Some("INTERNAL")),
+        ["instancew2 failing", "service failing"]
+    );
+    assert_eq!(problems(["get", "w2", "web"], 900, Some("DEADLINE_EXCEEDED"))[0], "instancew2 overloaded");
+    assert_eq!(problems(["get", "w2", "web"], 900, None), ["service slow", "instancew2 slow"]);
+    assert_eq!(problems(["get", "w1", "batch"], 900, None), ["callerbatch slow"]);
+    assert_eq!(problems(["get", "w2", "batch"], 900, None), ["callerbatch slow"]);
+    assert_eq!(problems(["get", "far", "web"], 200, None), [""; 0]);
+    assert_eq!(problems(["poll", "w1", "worker"], 60_000, None), [""; 0]);
+}
+
+#[test]
+fn nonsense_of_another_node_stays_bounded() {
+    let nonsense = StatsRow {
+        by: "caller".to_owned(),
+        name: "é".repeat(999),
+        why: "€é".repeat(999),
+        calls: u64::MAX,
+        calls_per_second: f64::NAN,
+        errors: (0..99).map(|status| (status.to_string(), u64::MAX)).collect(),
+        durations: [(u32::MAX, 1), (3, u64::MAX)].into(),
+        ..StatsRow::default()
+    };
+    let mut table = Table::new(9);
+    (0..2).for_each(|_| table.add(&nonsense));
+    let row = &table.into_report()[0];
+    assert_eq!((&*row.name, row.calls_per_second, row.errors.len()), (OTHERS, 0.0, ERRORS_MAX));
+    assert!(row.why.len() <= TEXT_MAX);
+}

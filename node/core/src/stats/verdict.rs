@@ -1,0 +1,103 @@
+//! Which rows show a problem. `doctor`, `top`, `/ui` and `services stats` all show this one verdict.
+
+use super::{NOWHERE, OTHERS, durations::quantile};
+use p2p_proto::v1::StatsRow;
+use std::cmp::Ordering;
+
+/// Many of its calls fail.
+pub const FAILING: &str = "failing";
+/// It refuses calls for lack of room, or lets them time out.
+pub const OVERLOADED: &str = "overloaded";
+/// Nodes avoid it.
+pub const EJECTED: &str = "ejected";
+/// Its calls take far longer than those beside it.
+pub const SLOW: &str = "slow";
+
+/// Fewer calls prove nothing.
+const CALLS_MIN: u64 = 3;
+const FAILING_SHARE: f64 = 0.05;
+const SLOW_FACTOR: f64 = 10.0;
+/// Distance alone can explain less, in seconds.
+const SLOW_MIN: f64 = 0.4;
+
+fn share(part: u64, row: &StatsRow) -> f64 {
+    part as f64 / row.calls.max(1) as f64
+}
+
+fn failure(row: &StatsRow) -> Option<(&'static str, String)> {
+    let failed = share(row.failed, row);
+    if row.failed < CALLS_MIN || failed < FAILING_SHARE {
+        return None;
+    }
+    let faults =
+        ["UNKNOWN", "DATA_LOSS", "UNAVAILABLE", "INTERNAL", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"];
+    let status = faults.into_iter().max_by_key(|status| row.errors.get(*status))?;
+    let is_load = matches!(status, "DEADLINE_EXCEEDED" | "RESOURCE_EXHAUSTED") && row.by == "instance";
+    let why = format!("{:.0}% of {} calls failed, most with {status}", failed * 100.0, row.calls);
+    Some((if is_load { OVERLOADED } else { FAILING }, why))
+}
+
+/// The median of `row`, if it has enough calls.
+fn median(row: &StatsRow) -> Option<f64> {
+    row.p50_seconds.filter(|_| row.calls >= CALLS_MIN && ![OTHERS, NOWHERE].contains(&row.name.as_str()))
+}
+
+/// The fastest row of a dimension that works: failures can be quick.
+fn fastest(rows: &[StatsRow], by: &str) -> Option<(f64, String)> {
+    let working = rows.iter().filter(|row| row.by == by && share(errors(row), row) < 0.5);
+    let (median, row) =
+        working.filter_map(|row| Some((median(row)?, row))).min_by(|a, b| a.0.total_cmp(&b.0))?;
+    Some((median, row.name.clone()))
+}
+
+fn errors(row: &StatsRow) -> u64 {
+    row.errors.values().fold(0, |sum, count| sum.saturating_add(*count))
+}
+
+/// Completes the `rows` of one service, the first of which is its total.
+pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
+    for row in &mut rows {
+        let durations = std::mem::take(&mut row.durations);
+        (row.p50_seconds, row.p99_seconds) = (quantile(&durations, 0.5), quantile(&durations, 0.99));
+    }
+    let methods = rows.iter().filter(|row| row.by == "method");
+    let slowest_method = methods.filter_map(|row| row.p50_seconds).fold(0.0, f64::max);
+    let (instance, caller) = (fastest(&rows, "instance"), fastest(&rows, "caller"));
+    let slowness = |row: &StatsRow, fastest: &Option<(f64, String)>| {
+        let (own, (best, name)) = median(row).filter(|own| *own >= SLOW_MIN).zip(fastest.as_ref())?;
+        // Whoever mostly has calls of a slow method, such as a long poll, is not slow.
+        (own >= SLOW_FACTOR * best && own > 2.0 * slowest_method).then(|| {
+            (SLOW, format!("its calls take {:.0} ms, those of {name} {:.1} ms", own * 1e3, best * 1e3))
+        })
+    };
+    let slow_callers = rows.iter().filter(|row| row.by == "caller" && slowness(row, &caller).is_some());
+    let of_slow_callers = slow_callers.fold(0, |sum: u64, row| sum.saturating_add(row.calls));
+    for row in &mut rows {
+        let slowness = || match row.by.as_str() {
+            "caller" => slowness(row, &caller),
+            // Otherwise their calls may be all that makes it seem slow.
+            "instance" if of_slow_callers < row.calls / 2 => slowness(row, &instance),
+            _ => None,
+        };
+        // Its node may have reported one already.
+        if let Some((problem, why)) = failure(row).or_else(|| slowness().filter(|_| row.problem.is_empty())) {
+            let ejected = if row.problem == EJECTED { "; it is ejected" } else { "" };
+            (row.problem, row.why) = (problem.to_owned(), why + ejected);
+        }
+    }
+    // Once an instance is avoided, the total hardly shows it.
+    let instances =
+        rows.iter().filter(|row| row.by == "instance" && !row.problem.is_empty() && row.name != NOWHERE);
+    if let Some(worst) = instances.min_by(|a, b| worst_first(a, b)).filter(|_| rows[0].problem.is_empty()) {
+        (rows[0].problem, rows[0].why) = (worst.problem.clone(), format!("at {}, {}", worst.name, worst.why));
+    }
+    rows
+}
+
+pub(super) fn worst_first(a: &StatsRow, b: &StatsRow) -> Ordering {
+    let badness = |row: &StatsRow| {
+        let has_problem = f64::from(u8::from(!row.problem.is_empty()));
+        [has_problem, share(row.failed, row), share(errors(row), row), row.p99_seconds.unwrap_or_default()]
+    };
+    badness(b).partial_cmp(&badness(a)).unwrap_or(Ordering::Equal)
+}

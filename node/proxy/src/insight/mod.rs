@@ -1,0 +1,99 @@
+//! What the calls that enter the cluster here do. No other node counts them.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `mod` | the calls in flight, and the statistics of those that have ended |
+//! | `trail` | what is learned about one call on its way |
+//! | `records` | the records of single calls, for taps and the access log |
+
+mod records;
+mod trail;
+
+pub use records::{AccessLog, Tap};
+pub(crate) use trail::Trail;
+pub use trail::{INSTANCE, Tracked};
+
+use crate::registry::traffic::Traffic;
+use http::HeaderValue;
+use p2p_core::{
+    MethodPath, Moment, NodeId,
+    method::StreamingKind,
+    stats::{Table, Window},
+};
+use p2p_runtime::telemetry::Metrics;
+use p2p_transport::lock;
+use records::Records;
+use slab::Slab;
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Instant,
+};
+
+/// Threads count apart, so that they seldom wait for each other.
+const SHARDS: usize = 4;
+/// The limit of rows in a node's statistics.
+const ROWS_MAX: usize = 1024;
+
+#[derive(Debug, Default)]
+struct Shard {
+    in_flight: Slab<Arc<Trail>>,
+    ended: Window,
+}
+
+/// The statistics and records of one node.
+#[derive(Debug)]
+pub struct Insight {
+    node: NodeId,
+    started: Instant,
+    shards: [Mutex<Shard>; SHARDS],
+    records: Records,
+}
+
+fn own_shard() -> usize {
+    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    thread_local!(static SHARD: usize = NEXT.fetch_add(1, Ordering::Relaxed) % SHARDS);
+    SHARD.with(|shard| *shard)
+}
+
+impl Insight {
+    pub(crate) fn new(node: NodeId, metrics: &Metrics) -> Self {
+        Self { node, started: Instant::now(), shards: Default::default(), records: Records::new(metrics) }
+    }
+
+    /// Follows a call of `path` until the result is dropped, unless the method is the node's own.
+    pub fn track(
+        self: &Arc<Self>,
+        path: &MethodPath,
+        streaming: StreamingKind,
+        call_id: Option<&HeaderValue>,
+    ) -> Option<Tracked> {
+        if !Traffic::counts(path) {
+            return None;
+        }
+        let trail = Arc::new(Trail::new(path.clone(), streaming, call_id.cloned()));
+        let shard = own_shard();
+        let place = lock(&self.shards[shard]).in_flight.insert(trail.clone());
+        Some(Tracked { insight: self.clone(), trail, shard, place })
+    }
+
+    fn moment(&self, now: Instant) -> Moment {
+        Moment::at(now.saturating_duration_since(self.started))
+    }
+
+    /// The calls of the last minute, and those in flight.
+    pub fn stats(&self) -> Table {
+        let (mut table, now) = (Table::new(ROWS_MAX), self.moment(Instant::now()));
+        for shard in &self.shards {
+            let shard = lock(shard);
+            let in_flight: Vec<Arc<Trail>> = shard.in_flight.iter().map(|(_, trail)| trail.clone()).collect();
+            let rows = shard.ended.rows(now);
+            drop(shard);
+            rows.for_each(|row| table.add(&row));
+            in_flight.iter().for_each(|trail| trail.count(&mut table, |row| row.in_flight += 1));
+        }
+        table
+    }
+}

@@ -1,0 +1,178 @@
+//! The records of single calls, for taps and the access log. Neither ever makes a call wait.
+
+use super::Insight;
+use arc_swap::ArcSwap;
+use p2p_auth::audit::{self, AuditError};
+use p2p_config::Config;
+use p2p_core::scope::MethodGlob;
+use p2p_proto::v1::{CallRecord, TapRequest, tap_response::Event};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    telemetry::{
+        Metrics,
+        lines::{LineCounts, LineWriter},
+    },
+};
+use std::{
+    cell::LazyCell,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+const TAPS_MAX: usize = 32;
+/// The maximum number of records that wait for a tap's reader.
+const QUEUE: usize = 1024;
+
+#[derive(Debug)]
+struct Watcher {
+    request: TapRequest,
+    methods: Option<MethodGlob>,
+    records: mpsc::Sender<CallRecord>,
+    missed: AtomicU64,
+}
+
+impl Watcher {
+    fn wants(&self, record: &CallRecord) -> bool {
+        let TapRequest { caller, slower_than_seconds, .. } = &self.request;
+        let short_name = record.caller.rsplit([':', '/']).next();
+        self.methods.as_ref().is_none_or(|glob| glob.matches(&record.method))
+            && record.duration_seconds >= *slower_than_seconds
+            && (caller.is_empty() || *caller == record.caller || short_name == Some(caller))
+    }
+}
+
+/// An open access log.
+#[derive(Debug)]
+pub struct AccessLog {
+    writer: LineWriter,
+    errors_only: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Readers {
+    log: Option<Arc<AccessLog>>,
+    taps: Vec<Arc<Watcher>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Records {
+    readers: ArcSwap<Readers>,
+    room: Arc<Semaphore>,
+    lines: LineCounts,
+}
+
+impl Records {
+    pub(super) fn new(metrics: &Metrics) -> Self {
+        let lines = LineCounts::default();
+        metrics.register(|registry| lines.register(registry, "access_log_lines", "the access log"));
+        Self { readers: ArcSwap::default(), room: Arc::new(Semaphore::new(TAPS_MAX)), lines }
+    }
+
+    fn change(&self, change: impl Fn(&mut Readers)) {
+        self.readers.rcu(|readers| {
+            let mut readers = Readers::clone(readers);
+            change(&mut readers);
+            readers
+        });
+    }
+
+    /// Hands out the record of a call, which is made only if somebody may want it.
+    pub(super) fn offer(&self, is_ok: bool, record: impl FnOnce() -> CallRecord) {
+        let (readers, record) = (self.readers.load(), LazyCell::new(record));
+        if let Some(log) = readers.log.as_ref().filter(|log| !(is_ok && log.errors_only)) {
+            log.writer.write(&(serde_json::to_string(&*record).expect("texts and numbers are JSON") + "\n"));
+        }
+        for tap in readers.taps.iter().filter(|tap| !(is_ok && tap.request.errors) && tap.wants(&record)) {
+            match tap.records.try_reserve() {
+                Ok(place) => place.send(record.clone()),
+                Err(_) => drop(tap.missed.fetch_add(1, Ordering::Relaxed)),
+            }
+        }
+    }
+}
+
+/// The calls of this node that end from now on.
+#[derive(Debug)]
+pub struct Tap {
+    insight: Arc<Insight>,
+    watcher: Arc<Watcher>,
+    records: mpsc::Receiver<CallRecord>,
+    _place: OwnedSemaphorePermit,
+}
+
+impl Tap {
+    /// The next call, or how many were left out.
+    pub async fn next(&mut self) -> Option<Event> {
+        match self.watcher.missed.swap(0, Ordering::Relaxed) {
+            0 => self.records.recv().await.map(Event::Call),
+            missed => Some(Event::Missed(missed)),
+        }
+    }
+}
+
+impl Drop for Tap {
+    fn drop(&mut self) {
+        self.insight.records.change(|readers| readers.taps.retain(|tap| !Arc::ptr_eq(tap, &self.watcher)));
+    }
+}
+
+impl Insight {
+    /// Begins to tap the calls that `request` selects.
+    pub fn tap(self: &Arc<Self>, request: TapRequest) -> Result<Tap, Fault> {
+        let methods =
+            Some(&request.methods).filter(|glob| !glob.is_empty()).map(|glob| glob.parse::<MethodGlob>());
+        let methods =
+            methods.transpose().map_err(|error| Fault::new(Reason::InvalidArgument, error.to_string()))?;
+        let full = |_| Fault::new(Reason::TooManyCalls, format!("{TAPS_MAX} taps are open at {}", self.node));
+        let place = self.records.room.clone().try_acquire_owned().map_err(full)?;
+        let (sender, records) = mpsc::channel(QUEUE);
+        let watcher = Arc::new(Watcher { request, methods, records: sender, missed: AtomicU64::new(0) });
+        self.records.change(|readers| readers.taps.push(watcher.clone()));
+        Ok(Tap { insight: self.clone(), watcher, records, _place: place })
+    }
+
+    /// Opens the access log of `config`. It blocks.
+    pub fn open_log(&self, config: &Config) -> Result<Option<AccessLog>, AuditError> {
+        let Some(target) = &config.access_log else { return Ok(None) };
+        let writer = audit::open("the access log", "access_log", target, self.records.lines.clone())?;
+        Ok(Some(AccessLog { writer, errors_only: config.access_log_errors_only }))
+    }
+
+    /// Replaces the access log.
+    pub fn log_to(&self, log: Option<AccessLog>) {
+        let log = log.map(Arc::new);
+        self.records.change(|readers| readers.log.clone_from(&log));
+    }
+
+    /// Waits until the access log is written, for at most a second.
+    pub async fn flush(&self) {
+        let Some(log) = self.records.readers.load().log.clone() else { return };
+        if !tokio::task::spawn_blocking(move || log.writer.flush()).await.unwrap_or_default() {
+            p2p_runtime::warn!("the access log was not written completely");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_core::method::StreamingKind;
+
+    #[tokio::test]
+    async fn a_tap_that_is_not_read_is_told_how_many_of_its_calls_it_has_missed() {
+        let insight = Arc::new(Insight::new("w1".parse().unwrap(), &Metrics::default()));
+        let mut request = TapRequest::default();
+        request.methods = "shop.Stock/*".to_owned();
+        let mut tap = insight.tap(request).unwrap();
+        for path in ["shop.Stock/Get", "shop.Orders/Get"].repeat(QUEUE + 7) {
+            drop(insight.track(&path.parse().unwrap(), StreamingKind::Unary, None));
+        }
+        assert_eq!(tap.next().await, Some(Event::Missed(7)));
+        assert_eq!(tap.records.len(), QUEUE);
+        drop(tap);
+        assert!(insight.records.readers.load().taps.is_empty());
+    }
+}

@@ -1,0 +1,226 @@
+//! What is learned about one call on its way.
+
+use super::Insight;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use p2p_auth::auth::{Caller, SERVED_BY};
+use p2p_config::InstanceName;
+use p2p_core::{
+    MethodPath, NodeId,
+    method::StreamingKind,
+    stats::{Key, NOWHERE, Table, durations},
+};
+use p2p_proto::v1::{CallRecord, StatsRow};
+use p2p_runtime::{
+    error::{ERROR_DOMAIN, Fault, IDLE, Reason},
+    telemetry::code_word,
+};
+use p2p_transport::{lock, status, tcp};
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, Instant, SystemTime},
+};
+use tonic::{Code, Status, body::Body};
+use tonic_types::StatusExt as _;
+
+/// Response header: the instance that has served the call, unless it is its node's default one.
+pub const INSTANCE: HeaderName = HeaderName::from_static("p2p-instance");
+
+/// The caller of a call whose credentials were refused.
+const UNKNOWN_CALLER: &str = "(unauthenticated)";
+/// A client's own timer may cancel a call this much before the node's, plus a fiftieth for rounding.
+const EARLY: Duration = Duration::from_millis(10);
+
+#[derive(Debug)]
+pub(crate) struct Trail {
+    path: MethodPath,
+    streaming: StreamingKind,
+    call_id: Option<HeaderValue>,
+    began: Instant,
+    known: Mutex<Known>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    caller: Option<String>,
+    deadline: Option<Instant>,
+    tcp: bool,
+    attempts: u32,
+    node: Option<NodeId>,
+    /// `NODE/INSTANCE`, if that has a name.
+    instance: Option<String>,
+    code: Option<Code>,
+    /// Why a node has ended the call, if one has.
+    reason: Option<&'static str>,
+    is_idle: bool,
+}
+
+impl Known {
+    fn name_instance(&mut self, name: Option<&HeaderValue>) {
+        let name = name.and_then(|name| name.to_str().ok()?.parse::<InstanceName>().ok());
+        self.instance =
+            self.node.as_ref().zip(name).map(|(node, name)| [node.as_str(), name.as_str()].join("/"));
+    }
+}
+
+impl Trail {
+    pub(super) fn new(path: MethodPath, streaming: StreamingKind, call_id: Option<HeaderValue>) -> Self {
+        Self { path, streaming, call_id, began: Instant::now(), known: Mutex::default() }
+    }
+
+    /// Notes an attempt at `node`. Only its own node knows the `instance` yet.
+    pub(crate) fn attempt(&self, node: &NodeId, instance: Option<&HeaderValue>) {
+        let mut known = lock(&self.known);
+        (known.attempts, known.node) = (known.attempts + 1, Some(node.clone()));
+        known.name_instance(instance);
+    }
+
+    /// Notes the response that the caller gets, which need not be that of the last attempt.
+    pub(crate) fn served(&self, node: &NodeId, headers: &HeaderMap) {
+        let mut known = lock(&self.known);
+        known.node = Some(node.clone());
+        known.name_instance(headers.get(INSTANCE));
+    }
+
+    pub(super) fn count(&self, table: &mut Table, change: impl Fn(&mut StatsRow)) {
+        let known = lock(&self.known);
+        let instance = known.instance.as_deref().or(known.node.as_ref().map(NodeId::as_str));
+        let caller = known.caller.as_deref().unwrap_or(UNKNOWN_CALLER);
+        let names = [self.path.method(), instance.unwrap_or(NOWHERE), caller];
+        table.update(Key { service: self.path.service(), names }, |row| {
+            row.tcp = known.tcp;
+            change(row);
+        });
+    }
+
+    fn is_stream(&self) -> bool {
+        !matches!(self.streaming, StreamingKind::Unary | StreamingKind::Unspecified)
+    }
+
+    /// Its status at `now`, and whether that is no fault of the caller.
+    fn outcome(&self, now: Instant) -> (Code, bool) {
+        let known = lock(&self.known);
+        let is_due = |deadline| now + EARLY + (now - self.began) / 50 >= deadline;
+        let cancelled =
+            || if known.deadline.is_some_and(is_due) { Code::DeadlineExceeded } else { Code::Cancelled };
+        let code = known.code.unwrap_or_else(cancelled);
+        let failed = matches!(code, Code::Unknown | Code::Internal | Code::DataLoss)
+            || (code == Code::Unavailable && !known.is_idle)
+            // That is how many watches end.
+            || (code == Code::DeadlineExceeded && !self.is_stream())
+            // Otherwise it is the caller's own limit.
+            || (code == Code::ResourceExhausted && known.attempts > 0);
+        (code, failed)
+    }
+
+    fn record(&self, entry: &NodeId, code: Code, duration: Duration) -> CallRecord {
+        let known = lock(&self.known);
+        let source = match (known.code, &known.reason) {
+            (None, _) => "caller",
+            (Some(_), Some(_)) => "node",
+            (Some(_), None) => "service",
+        };
+        CallRecord {
+            time: Some(SystemTime::now().into()),
+            caller: known.caller.as_deref().unwrap_or(UNKNOWN_CALLER).to_owned(),
+            entry_node: entry.to_string(),
+            method: self.path.to_string(),
+            node: known.node.as_ref().map(NodeId::to_string).unwrap_or_default(),
+            instance: known
+                .instance
+                .as_ref()
+                .and_then(|it| it.split('/').nth(1))
+                .unwrap_or_default()
+                .to_owned(),
+            status: code_word(code).to_owned(),
+            source: source.to_owned(),
+            reason: known.reason.unwrap_or_default().to_owned(),
+            duration_seconds: duration.as_micros() as f64 / 1e6,
+            attempts: known.attempts,
+            call_id: self.call_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned(),
+        }
+    }
+}
+
+/// The reason of a node in the status of `headers`. It is one of ours, since a service could put any text there.
+fn reason_in(headers: &HeaderMap) -> Option<Reason> {
+    let info = status::read(headers)?.get_details_error_info().filter(|info| info.domain == ERROR_DOMAIN)?;
+    let reason = Reason::ALL.into_iter().find(|reason| reason.row().word == info.reason)?;
+    // With this header a service has responded, and may have passed on the status of a call of its own.
+    let replaces_a_response =
+        [Reason::UpstreamInvalid, Reason::HeadersTooLarge, Reason::ProviderLost].contains(&reason);
+    (replaces_a_response || !headers.contains_key(SERVED_BY)).then_some(reason)
+}
+
+/// A call in flight. It is counted when this is dropped.
+#[derive(Debug)]
+pub struct Tracked {
+    pub(super) insight: Arc<Insight>,
+    pub(super) trail: Arc<Trail>,
+    pub(super) shard: usize,
+    pub(super) place: usize,
+}
+
+impl Tracked {
+    /// Notes who calls.
+    pub fn by(&self, caller: &Caller) {
+        lock(&self.trail.known).caller = Some(caller.name());
+    }
+
+    /// Lets the router note its attempts for `request`.
+    pub fn follow(&self, request: &mut http::Request<Body>, deadline: Option<tokio::time::Instant>) {
+        lock(&self.trail.known).deadline = deadline.map(tokio::time::Instant::into_std);
+        request.extensions_mut().insert(self.trail.clone());
+    }
+
+    /// Counts the bytes in the `body` of a TCP connection's request, or else of its response.
+    pub fn count_bytes(&self, body: Body, is_request: bool) -> Body {
+        lock(&self.trail.known).tcp = true;
+        let (insight, trail, shard) = (self.insight.clone(), self.trail.clone(), self.shard);
+        tcp::counted(body, move |bytes| {
+            let now = insight.moment(Instant::now());
+            trail.count(lock(&insight.shards[shard]).ended.at(now), |row| {
+                *if is_request { &mut row.request_bytes } else { &mut row.response_bytes } += bytes as u64;
+            });
+        })
+    }
+
+    /// Notes the status, if these headers or trailers have one.
+    pub fn note(&self, headers: &HeaderMap) {
+        let Some(status) = headers.get(Status::GRPC_STATUS) else { return };
+        let code = Code::from_bytes(status.as_bytes());
+        let mut known = lock(&self.trail.known);
+        known.code = Some(code);
+        if code != Code::Ok {
+            known.is_idle = headers.contains_key(IDLE);
+            known.reason = reason_in(headers).map(|reason| reason.row().word);
+        }
+    }
+
+    /// Notes that this node has ended the call.
+    pub(crate) fn fail(&self, fault: &Fault) {
+        self.note(&fault.to_trailers());
+    }
+}
+
+impl Drop for Tracked {
+    fn drop(&mut self) {
+        let Self { insight, trail, shard, place } = &*self;
+        let now = Instant::now();
+        let ((code, failed), duration) = (trail.outcome(now), now - trail.began);
+        let bucket = (!trail.is_stream()).then(|| durations::bucket(duration) as u32);
+        let mut shard = lock(&insight.shards[*shard]);
+        shard.in_flight.remove(*place);
+        trail.count(shard.ended.at(insight.moment(now)), |row| {
+            row.calls += 1;
+            row.failed += u64::from(failed);
+            if code != Code::Ok {
+                *row.errors.entry(code_word(code).to_owned()).or_default() += 1;
+            }
+            if let Some(bucket) = bucket {
+                *row.durations.entry(bucket).or_default() += 1;
+            }
+        });
+        drop(shard);
+        insight.records.offer(code == Code::Ok, || trail.record(&insight.node, code, duration));
+    }
+}

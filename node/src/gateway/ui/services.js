@@ -1,0 +1,106 @@
+// The services of the whole cluster over the last minute: table, graph of callers, and details of one.
+
+// Maximum number of instances named in a service's row.
+const INSTANCES = 4;
+// Maximum number of edges in the graph, and of rows in a table of details. The worst come first.
+const EDGES = 40;
+// The height of a row of the graph, and the length at which its names are cut.
+const LINE = 24;
+const LABEL = 34;
+
+// The rows of `p2pctl services stats`; undefined if the viewer may not see them.
+let stats;
+
+const rowsBy = (by, service) => (stats?.rows ?? []).filter((row) => row.by === by && (!service || row.service === service));
+const errorShare = (row) => Object.values(row.errors).reduce((all, many) => all + many, 0) / (row.calls || 1);
+const percent = (share) => (share > 0 && share < 0.01 ? "< 1 %" : `${Math.round(share * 100)} %`);
+const problem = (row, text = row.problem) => state(row.problem === "slow" ? "suspect" : "down", text);
+const serviceProblems = () => rowsBy("service").filter((row) => row.problem).map((row) => `${row.service} is ${row.problem}: ${row.why}`);
+
+// Columns for whatever has a row; `of` finds it.
+function figures(of) {
+  const column = (title, kind, show) => [title, kind, (item) => (of(item) ? show(of(item)) : "–")];
+  const statuses = (row) => Object.entries(row.errors).map(([status, many]) => `${status} ${count(many)}`).join(", ");
+  return [
+    column("Calls/s", ".n.w1", (row) => short(row.calls_per_second)),
+    column("Errors", ".n", (row) => el(row.failed ? "b.bad" : "span", { title: statuses(row) }, percent(errorShare(row)))),
+    column("p50", ".n.w2", (row) => duration(row.p50_seconds)),
+    column("p99", ".n", (row) => (row.tcp ? `${short(row.request_bytes + row.response_bytes)}B` : duration(row.p99_seconds))),
+    column("In flight", ".n.w2", (row) => count(row.in_flight)),
+  ];
+}
+
+// Each service with its instances. Members that are not alive publish none, but are what people look for.
+function allServices() {
+  const found = new Map(rowsBy("service").map((row) => [row.service, { service: row.service, row, instances: [] }]));
+  const published = Map.groupBy(rowsBy("instance").filter((row) => row.state), (row) => `${row.service} ${row.name.split("/")[0]}`);
+  for (const node of nodes.filter((node) => node.state !== "left")) {
+    for (const service of node.services) {
+      if (!found.has(service)) found.set(service, { service, instances: [] });
+      const own = node.state === "alive" && published.get(`${service} ${node.node_id}`);
+      found.get(service).instances.push(...(own || [{ name: node.node_id, state: serves(node, service) }]));
+    }
+  }
+  const rank = ({ row }) => (row?.problem ? 0 : 1);
+  return [...found.values()].sort((a, b) => rank(a) - rank(b) || (rank(a) && byName(a.service, b.service)));
+}
+
+function drawServices() {
+  const services = allServices();
+  const missing = Object.keys(stats?.missing ?? {});
+  $("scope").textContent = !stats ? "their calls are not shown to you"
+    : `whole cluster, last minute${missing.length ? `, without the calls that entered at ${missing.slice(0, 5).join(", ")}${missing.length > 5 ? " and more" : ""}` : ""}`;
+  if (!services.length) {
+    const how = "p2pctl services register NAME --upstream URL";
+    return put($("services"), el("caption", {}, "None yet. ", el("code", {}, how), " adds one."));
+  }
+  const isWell = (row) => row.state === "serving" && !row.problem;
+  const instance = (row) => el("span.provider", {}, row.name, isWell(row) ? undefined : row.problem ? problem(row) : state(row.state, row.state.replace("_", " ")));
+  const serving = ({ instances }) => {
+    const well = instances.filter(isWell).length;
+    return instances.length ? state(well === instances.length ? "alive" : well ? "suspect" : "down", `${well} of ${instances.length}`) : "–";
+  };
+  table($("services"), [
+    ["Service", ".id", ({ service }) => el("button.link", { "data-service": service }, service)],
+    ["Healthy", "", serving],
+    ...figures(({ row }) => row),
+    ["Instances", ".w2", ({ instances }) => [
+      ...instances.toSorted((a, b) => isWell(a) - isWell(b) || byName(a.name, b.name)).slice(0, INSTANCES).map(instance),
+      instances.length > INSTANCES ? `and ${count(instances.length - INSTANCES)} more` : undefined,
+    ]],
+  ], services);
+}
+
+// Callers on the left, services on the right.
+function drawGraph() {
+  const edges = rowsBy("caller").slice(0, EDGES);
+  $("graph-section").hidden = !edges.length;
+  const [callers, services] = ["name", "service"].map((key) => [...new Set(edges.map((edge) => edge[key]))].sort(byName));
+  const height = LINE * Math.max(callers.length, services.length);
+  const y = (names, name) => ((names.indexOf(name) + 0.5) * height) / names.length;
+  const label = (names, x, anchor) => (name) =>
+    svg("text", { x, y: y(names, name), "text-anchor": anchor }, name.length > LABEL ? `…${name.slice(1 - LABEL)}` : name);
+  const line = (edge) => {
+    const [from, to] = [y(callers, edge.name), y(services, edge.service)];
+    const title = `${edge.name} → ${edge.service}: ${short(edge.calls_per_second)} calls/s${edge.problem ? `, ${edge.why}` : ""}`;
+    const kind = !edge.problem ? "" : edge.problem === "slow" ? "suspect" : "down";
+    const width = 1.5 + Math.log10(1 + edge.calls_per_second);
+    return svg("path", { d: `M240,${from} C380,${from} 380,${to} 520,${to}`, class: kind, "stroke-width": width }, svg("title", {}, title));
+  };
+  put($("graph"), svg("svg", { viewBox: `0 0 760 ${height}`, role: "img", "aria-label": "Who calls whom; each service's details list its callers" },
+    ...edges.toReversed().map(line), ...callers.map(label(callers, 232, "end")), ...services.map(label(services, 528, "start"))));
+}
+
+function drawService(service) {
+  const part = (by, title) => {
+    const made = el("table");
+    const named = (row) => [row.name, row.problem ? el("p", {}, problem(row), el("span.dim", {}, ` ${row.why}`)) : undefined];
+    table(made, [[title, ".id", named], ...figures((row) => row)], rowsBy(by, service).slice(0, EDGES));
+    return made;
+  };
+  put($("detail"),
+    el("form", { method: "dialog" }, el("h2", { id: "detail-title" }, service), el("button", { "aria-label": "Close" }, "✕")),
+    part("instance", "Instance"), part("caller", "Caller"), part("method", "Method"),
+    /^[\w.*]+$/.test(service) ? el("pre", {}, `p2pctl rpc tap '${service}' --errors`) : undefined,
+  );
+}

@@ -1,0 +1,60 @@
+//! `p2p.v1.InsightService`: the statistics and the calls of the whole cluster.
+
+mod stats;
+mod tap;
+
+pub(crate) use stats::of_cluster;
+
+use super::{Parts, coordinator_only, from_coordinator};
+use futures_util::stream::BoxStream;
+use p2p_proto::v1::{
+    GetNodeStatsRequest, GetStatsRequest, Stats, TapRequest, TapResponse,
+    insight_service_server::InsightService,
+};
+use tonic::{Code, Request, Response, Status};
+
+#[derive(Debug)]
+pub(super) struct Insights(pub(super) Parts);
+
+type Responses = BoxStream<'static, Result<TapResponse, Status>>;
+
+#[tonic::async_trait]
+impl InsightService for Insights {
+    async fn get_stats(&self, request: Request<GetStatsRequest>) -> Result<Response<Stats>, Status> {
+        let (mut stats, wanted) = (of_cluster(&self.0).await, request.into_inner().service);
+        stats.rows.retain(|row| match wanted.strip_suffix('*') {
+            Some(package) => row.service.starts_with(package),
+            None => wanted.is_empty() || row.service == wanted,
+        });
+        Ok(Response::new(stats))
+    }
+
+    async fn get_node_stats(
+        &self,
+        _request: Request<GetNodeStatsRequest>,
+    ) -> Result<Response<Stats>, Status> {
+        Ok(Response::new(Stats { rows: stats::of_node(&self.0), ..Stats::default() }))
+    }
+
+    type TapStream = Responses;
+
+    async fn tap(&self, request: Request<TapRequest>) -> Result<Response<Responses>, Status> {
+        coordinator_only(&self.0).map_err(|fault| fault.to_status())?;
+        tap::of_cluster(&self.0, request.into_inner()).await.map(Response::new)
+    }
+
+    type TapNodeStream = Responses;
+
+    async fn tap_node(&self, request: Request<TapRequest>) -> Result<Response<Responses>, Status> {
+        from_coordinator(request.extensions())?;
+        tap::of_node(&self.0, request.into_inner()).map(Response::new)
+    }
+}
+
+/// Why a member's calls are missing.
+fn why(status: &Status) -> String {
+    match status.code() == Code::Unimplemented {
+        true => "its release is too old".to_owned(),
+        false => status.message().chars().take(200).collect(),
+    }
+}

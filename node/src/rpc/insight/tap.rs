@@ -1,0 +1,114 @@
+//! Joins the taps of all members into one stream. A slow reader backs them up, and each member then counts what it drops.
+
+use super::{Responses, why};
+use crate::rpc::{Parts, members};
+use futures_util::{StreamExt as _, stream};
+use p2p_core::NodeId;
+use p2p_proto::v1::{
+    TapRequest, TapResponse, insight_service_client::InsightServiceClient, tap_response::Event,
+};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::{
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Code, Status};
+
+/// How long a member has to accept a tap.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+/// Pause before a member is asked again, and between looks at who is one.
+const PAUSE: Duration = Duration::from_secs(1);
+/// The maximum size of a member's response, in bytes.
+const RESPONSE_MAX: usize = 4096;
+
+type Sender = mpsc::Sender<Result<TapResponse, Status>>;
+
+pub(super) fn of_node(parts: &Parts, request: TapRequest) -> Result<Responses, Status> {
+    let tap = parts.router.insight().tap(request).map_err(|fault| fault.to_status())?;
+    Ok(stream::unfold(tap, async |mut tap| Some((Ok(TapResponse { event: Some(tap.next().await?) }), tap)))
+        .boxed())
+}
+
+/// Returns once the present members are tapped, so that the caller misses no later call.
+pub(super) async fn of_cluster(parts: &Parts, request: TapRequest) -> Result<Responses, Status> {
+    let own = of_node(parts, request.clone())?;
+    let (sender, others) = mpsc::channel(64);
+    let (opening, mut opened) = mpsc::channel(1);
+    tokio::spawn(follow_members(parts.clone(), request, sender, opening));
+    opened.recv().await;
+    Ok(stream::select(own, ReceiverStream::new(others)).boxed())
+}
+
+/// Keeps a task for each live member. Each of the first holds `opening` until its first attempt has ended.
+async fn follow_members(parts: Parts, request: TapRequest, sender: Sender, opening: mpsc::Sender<()>) {
+    let (mut tasks, mut opening) = (BTreeMap::new(), Some(opening));
+    loop {
+        let view = parts.gossip.view().borrow().clone();
+        tasks.retain(|node, _| view.members.contains_key(node));
+        for (node, _) in
+            view.members.iter().filter(|(node, member)| **node != parts.facts.node && member.may_serve())
+        {
+            tasks.entry(node.clone()).or_insert_with(|| {
+                let task =
+                    follow(parts.clone(), node.clone(), request.clone(), sender.clone(), opening.clone());
+                AbortOnDropHandle::new(tokio::spawn(task))
+            });
+        }
+        opening = None;
+        if timeout(PAUSE, sender.closed()).await.is_ok() {
+            return;
+        }
+    }
+}
+
+async fn follow(
+    parts: Parts,
+    node: NodeId,
+    request: TapRequest,
+    sender: Sender,
+    mut opening: Option<mpsc::Sender<()>>,
+) {
+    // If the reader is gone, this task is about to be aborted.
+    let send = async |event| sender.send(Ok(TapResponse { event: Some(event) })).await.unwrap_or_default();
+    let mut is_missing = false;
+    loop {
+        let open = async {
+            let is_live =
+                parts.gossip.view().borrow().members.get(&node).is_some_and(|member| member.may_serve());
+            if !is_live {
+                return Err(Status::unavailable("it is not alive"));
+            }
+            let client = InsightServiceClient::new(members::connect(&parts, &node).await?);
+            client.max_decoding_message_size(RESPONSE_MAX).tap_node(request.clone()).await
+        };
+        let opened =
+            timeout(TIMEOUT, open).await.unwrap_or_else(|_| Err(Status::unavailable("no response in time")));
+        drop(opening.take());
+        let forward = async {
+            let mut responses = opened?.into_inner();
+            if std::mem::take(&mut is_missing) {
+                send(Event::Notice(format!("The calls that enter at {node} are shown again."))).await;
+            }
+            while let Some(response) = responses.message().await? {
+                match response.event {
+                    Some(Event::Call(mut call)) => {
+                        // A member speaks for itself only.
+                        call.entry_node = node.to_string();
+                        send(Event::Call(call)).await;
+                    }
+                    Some(missed @ Event::Missed(_)) => send(missed).await,
+                    Some(Event::Notice(_)) | None => {}
+                }
+            }
+            Ok(Status::unavailable("it has ended the stream"))
+        };
+        let status = forward.await.unwrap_or_else(|status: Status| status);
+        if !std::mem::replace(&mut is_missing, true) {
+            send(Event::Notice(format!("The calls that enter at {node} are missing: {}.", why(&status))))
+                .await;
+        }
+        sleep(if status.code() == Code::Unimplemented { 30 * PAUSE } else { PAUSE }).await;
+    }
+}

@@ -1,0 +1,150 @@
+//! Statistics, taps and the access log, and what only coordinators may ask of a member.
+
+use super::{
+    calls::{HELLO, two_nodes},
+    process::{GREETER, Kind, Process},
+};
+use crate::support::{Certificates, Client, PATIENCE, TestNode, eventually};
+use p2p_proto::v1::{
+    CallRecord, CallRequest, ControlServiceRequest, GetStatsRequest, ServiceState, StatsRow, TapRequest,
+    TapResponse, call_request::Payload, insight_service_client::InsightServiceClient,
+    registry_service_client::RegistryServiceClient, rpc_service_client::RpcServiceClient,
+    tap_response::Event,
+};
+use serde_json::Value;
+use std::{collections::BTreeMap, time::Duration};
+use tonic::{Code, Streaming};
+
+pub(super) async fn rows(client: &Client, by: &str) -> BTreeMap<String, StatsRow> {
+    let stats = InsightServiceClient::new(client.channel.clone()).get_stats(GetStatsRequest::default()).await;
+    let rows = stats.expect("statistics").into_inner().rows.into_iter();
+    rows.filter(|row| row.by == by).map(|row| (row.name.clone(), row)).collect()
+}
+
+async fn next(tap: &mut Streaming<TapResponse>) -> Event {
+    let response = tokio::time::timeout(PATIENCE, tap.message()).await.expect("in time").expect("no error");
+    response.and_then(|response| response.event).expect("an event")
+}
+
+async fn next_call(tap: &mut Streaming<TapResponse>) -> CallRecord {
+    match next(tap).await {
+        Event::Call(call) => call,
+        other @ (Event::Missed(_) | Event::Notice(_)) => panic!("{other:?}"),
+    }
+}
+
+/// The instance `blue` at w1, with an admin at c1 and one at w1.
+async fn blue(certificates: &Certificates) -> (Process, [TestNode; 2], [Client; 2]) {
+    let process = Process::start("blue", Kind::default()).await;
+    let services = format!("[{{name: {GREETER}, instance: blue, upstream: '{}'}}]", process.url());
+    let (c1, w1) = two_nodes(certificates, &services).await;
+    let admins = [certificates.client(&c1, "admin").await, certificates.client(&w1, "admin").await];
+    admins[0].awaits_provider(HELLO, "w1").await;
+    (process, [c1, w1], admins)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_call_counts_once_and_is_tapped_with_its_instance_and_who_gave_its_status() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let (process, [_c1, w1], admins) = blue(&certificates).await;
+    let mut insight = InsightServiceClient::new(admins[0].channel.clone());
+    let mut tap = insight.tap(TapRequest::default()).await.unwrap().into_inner();
+    for (admin, entry) in admins.iter().zip(["c1", "w1"]) {
+        for (code, status) in [(None, "OK"), (Some(Code::NotFound), "NOT_FOUND"), (None, "OK")] {
+            process.fail_with(code);
+            assert_eq!(admin.hello("x").await.err().map(|status| status.code()), code);
+            let call = next_call(&mut tap).await;
+            let found =
+                [&call.entry_node, &call.method, &call.node, &call.instance, &call.status, &call.source];
+            assert_eq!(found, [entry, HELLO, "w1", "blue", status, "service"]);
+            assert_eq!(process.last().get("p2p-call-id").unwrap(), &call.call_id);
+        }
+        let payload = Some(Payload::Json(r#"{"name": "x"}"#.to_owned()));
+        let generic = CallRequest { method: HELLO.to_owned(), payload, ..CallRequest::default() };
+        RpcServiceClient::new(admin.channel.clone()).call(generic).await.unwrap();
+        let call = next_call(&mut tap).await;
+        assert_eq!((&*call.method, &*call.instance, call.attempts), (HELLO, "blue", 1));
+    }
+    for (by, name) in [
+        ("service", ""),
+        ("method", "SayHello"),
+        ("instance", "w1/blue"),
+        ("caller", "spiffe://test/admin/admin"),
+    ] {
+        let row = &rows(&admins[1], by).await[name];
+        assert_eq!((row.calls, row.errors["NOT_FOUND"], row.failed, row.in_flight), (8, 2, 0, 0), "{by}");
+    }
+    let sample = format!("p2p_upstream_requests_total{{service=\"{GREETER}@blue\",code=\"OK\"}}");
+    admins[1].awaits_sample(&sample, 6.0).await;
+
+    process.stall(Duration::from_secs(600));
+    let in_flight =
+        eventually("a call in flight", async || match rows(&admins[1], "service").await[""].in_flight {
+            1 => Ok(()),
+            other => Err(other.to_string()),
+        });
+    tokio::select! {
+        ended = admins[0].hello("x") => panic!("{ended:?}"),
+        _ = in_flight => {}
+    }
+    let call = next_call(&mut tap).await;
+    assert_eq!([call.status, call.source], ["CANCELLED", "caller"]);
+
+    w1.signal(rustix::process::Signal::KILL);
+    assert!(matches!(next(&mut tap).await, Event::Notice(text) if text.contains("w1")));
+    admins[0].hello("x").await.unwrap_err();
+    let call = next_call(&mut tap).await;
+    assert_eq!([call.status, call.source], ["UNAVAILABLE", "node"]);
+    let stats = insight.get_stats(GetStatsRequest::default()).await.unwrap().into_inner();
+    assert_eq!(Vec::from_iter(stats.missing.keys()), ["w1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_admin_or_a_coordinator_taps_a_member_and_drains_its_service() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker", "w2:worker"]);
+    let (_process, nodes, admins) = blue(&certificates).await;
+    let mut drain = ControlServiceRequest::default();
+    (drain.node_id, drain.name, drain.state) =
+        ("w1".to_owned(), GREETER.to_owned(), ServiceState::Draining.into());
+    for node in &nodes {
+        let stolen = certificates.client(node, "w2").await.channel;
+        let (mut insight, mut registry) =
+            (InsightServiceClient::new(stolen.clone()), RegistryServiceClient::new(stolen));
+        let refusals = [
+            insight.tap(TapRequest::default()).await.map(drop),
+            insight.tap_node(TapRequest::default()).await.map(drop),
+            registry.control_service(drain.clone()).await.map(drop),
+            registry.control_node_service(drain.clone()).await.map(drop),
+        ];
+        assert_eq!(refusals.map(|result| result.unwrap_err().code()), [Code::PermissionDenied; 4]);
+    }
+    let drained = RegistryServiceClient::new(admins[0].channel.clone()).control_service(drain).await.unwrap();
+    assert_eq!(drained.into_inner().service.unwrap().upstreams[0].state(), ServiceState::Draining);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_access_log_follows_reloads_and_rotation() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let (process, [mut c1, _w1], [admin, _]) = blue(&certificates).await;
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("access.jsonl");
+    let has_statuses = async |wanted: &[&str]| {
+        process.fail_with(None);
+        admin.hello("secret").await.unwrap();
+        process.fail_with(Some(Code::NotFound));
+        admin.hello("secret").await.unwrap_err();
+        eventually("the lines", async || {
+            let text = std::fs::read_to_string(&path).unwrap();
+            assert!(!text.contains("secret"));
+            let status = |line| serde_json::from_str::<Value>(line).unwrap_or_default()["status"].clone();
+            if Vec::from_iter(text.lines().map(status)) == wanted { Ok(()) } else { Err(text) }
+        })
+        .await;
+    };
+    c1.reloads(|config| config.set("access_log", "/no/such/directory/access.jsonl"), "the access log").await;
+    c1.reloads(|config| config.set("access_log", path.to_str().unwrap()), "reload: done").await;
+    has_statuses(&["OK", "NOT_FOUND"]).await;
+    std::fs::rename(&path, directory.path().join("old")).unwrap();
+    c1.reloads(|config| config.set("access_log_errors_only", "true"), "access_log_errors_only").await;
+    has_statuses(&["NOT_FOUND"]).await;
+}
