@@ -81,6 +81,7 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
         }
         Command::Rpc(rpc::RpcCommand::Call(args)) => block_on(rpc::call::run(&args, &session, output)),
         Command::Rpc(rpc::RpcCommand::Explain(args)) => block_on(rpc::explain::run(&args, &session, output)),
+        Command::Rpc(rpc::RpcCommand::Tap(args)) => block_on(rpc::tap::run(&args, &session, output)),
         Command::Policy(command) => block_on(policy::run(&command, &session, output)),
         Command::Services(command) => block_on(services::run(&command, &session, output)),
         Command::Rpc(rpc::RpcCommand::Broadcast(args)) => {

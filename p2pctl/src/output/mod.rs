@@ -11,6 +11,7 @@ pub(crate) mod json;
 pub(crate) mod progress;
 pub(crate) mod table;
 pub(crate) mod time;
+pub(crate) mod units;
 pub(crate) mod yaml;
 
 use crate::error::{Exit, Failure};

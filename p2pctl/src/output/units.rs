@@ -4,17 +4,17 @@ use crate::output::{NOTHING, time};
 use std::time::Duration;
 
 /// A rate per second: `0`, `0.4`, `12`, `3.4k`.
-pub(super) fn rate(rate: Option<f64>) -> String {
+pub(crate) fn rate(rate: Option<f64>) -> String {
     rate.map_or_else(|| NOTHING.to_owned(), |rate| scaled(rate, ""))
 }
 
 /// Bytes, or bytes per second: `0B`, `312B`, `1.2kB`.
-pub(super) fn bytes(bytes: Option<f64>) -> String {
+pub(crate) fn bytes(bytes: Option<f64>) -> String {
     bytes.map_or_else(|| NOTHING.to_owned(), |bytes| scaled(bytes, "B"))
 }
 
 /// A duration: `0.02ms`, `0.4ms`, `12ms`, `1.3s`, `45s`, `2m`.
-pub(super) fn duration(duration: Option<Duration>) -> String {
+pub(crate) fn duration(duration: Option<Duration>) -> String {
     let Some(duration) = duration else { return NOTHING.to_owned() };
     let (seconds, millis) = (duration.as_secs_f64(), duration.as_secs_f64() * 1e3);
     match seconds {
@@ -26,8 +26,13 @@ pub(super) fn duration(duration: Option<Duration>) -> String {
     }
 }
 
+/// The same for a number of seconds from another host.
+pub(crate) fn seconds(seconds: Option<f64>) -> String {
+    duration(seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()))
+}
+
 /// A share, as a percentage: `3%`.
-pub(super) fn percent(share: Option<f64>) -> String {
+pub(crate) fn percent(share: Option<f64>) -> String {
     share.map_or_else(|| NOTHING.to_owned(), |share| format!("{:.0}%", share * 100.0))
 }
 

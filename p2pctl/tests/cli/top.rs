@@ -26,7 +26,7 @@ fn stable(picture: &str) -> String {
     for line in lines {
         match (line.split_whitespace().next().unwrap_or_default(), figures_from) {
             ("NODES", _) => figures_from = line.find("CALLS/S"),
-            ("SERVICES", _) => figures_from = None,
+            ("EVENTS", _) => figures_from = None,
             (_, Some(from)) if line.len() > from => {
                 let (facts, figures) = line.split_at(from);
                 let ends = |(at, c): (usize, char)| c != ' ' && figures[at + 1..].starts_with([' ', '\n']);
@@ -106,7 +106,7 @@ fn the_screen_follows_keys_sizes_and_signals_and_gives_the_terminal_back(dev: &D
     screen.seen.clear();
     screen.resize(120, 40);
     screen.wait_for("ROLE");
-    screen.press("\r");
+    screen.press("\t\r");
     screen.wait_for("certificate");
     screen.press("q");
     assert!(screen.ends(0).contains(LEAVE));

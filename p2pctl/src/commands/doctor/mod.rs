@@ -3,6 +3,7 @@
 //! | file | purpose |
 //! |---|---|
 //! | `expiry` | certificates that expire soon: those of the nodes, and the given local files |
+//! | `calls` | failing, overloaded, ejected and slow instances, and slow callers |
 //! | `local` | files of the caller |
 //! | `versions` | nodes that run different releases |
 //! | `survey` | asks each node for its clock, its own findings, and the members that it reaches |
@@ -11,6 +12,7 @@
 //! Each check is a function from answers to findings, which [`run`] lists. A node's own findings come from its
 //! `SystemService/Examine`.
 
+mod calls;
 mod clocks;
 mod expiry;
 mod legs;
@@ -36,7 +38,7 @@ use std::{borrow::Cow, time::Duration};
 /// Finds present and upcoming problems in the cluster, and says how to fix them
 ///
 /// Use it in cron jobs: exit code 0 means no findings, 6 that some are listed, each with the reason and the command that
-/// fixes it. It checks whether the certificates of --ca and --cert expire soon, whether nodes are late in renewing theirs, and
+/// fixes it. It names instances that fail or are overloaded, and slow callers. It checks whether the certificates of --ca and --cert expire soon, whether nodes are late in renewing theirs, and
 /// whether nodes run different releases. It also asks each node, at its own address and as an admin, for its clock, the members
 /// that it reaches, and what it finds wrong with itself: configuration changes that are not in force, its state directory, file
 /// permissions, the limit of open files, another holder of its id, a CA without a backup. If connected over the socket of this
@@ -119,7 +121,10 @@ async fn of_cluster(
 ) -> Result<(Vec<Finding>, Vec<String>), Failure> {
     let entry = session.connect().await?;
     let nodes: Vec<NodeInfo> = session.answer(entry.list_nodes()).await?;
-    let mut findings = expiry::of_nodes(&nodes, args.expires_within.unwrap_or(NODES_WITHIN), now);
+    let stats = waiting("asking for the statistics of calls", entry.stats("")).await;
+    let stats = stats.inspect_err(|error| output.note(&format!("Calls were not examined: {error}")));
+    let mut findings = calls::troubled(&stats.unwrap_or_default().rows);
+    findings.extend(expiry::of_nodes(&nodes, args.expires_within.unwrap_or(NODES_WITHIN), now));
     findings.extend(versions::mixed(&nodes));
     let survey = survey::survey(session, &entry, &nodes);
     let survey = waiting("asking every node", survey).await?;

@@ -2,7 +2,7 @@
 //!
 //! | module | what it holds |
 //! |---|---|
-//! | [`list`] [`describe`] [`call`] [`broadcast`] [`explain`] | the verbs |
+//! | [`list`] [`describe`] [`call`] [`broadcast`] [`explain`] [`tap`] | the verbs |
 //! | [`payload`] | requests from the command line, a file or stdin |
 //! | [`proto_text`] | a schema as `.proto` text, with its comments |
 //! | [`example`] | example requests in JSON |
@@ -15,6 +15,7 @@ pub(crate) mod explain;
 pub(crate) mod list;
 mod payload;
 pub(crate) mod proto_text;
+pub(crate) mod tap;
 
 use clap::Subcommand;
 
@@ -25,4 +26,5 @@ pub(crate) enum RpcCommand {
     Call(call::CallArgs),
     Broadcast(broadcast::BroadcastArgs),
     Explain(explain::ExplainArgs),
+    Tap(tap::TapArgs),
 }

@@ -17,6 +17,8 @@ use p2p_proto::v1::{CircuitState, ServiceInfo, ServiceProvider, ServiceState, Up
 /// The `kind` of the list in structured output.
 pub(super) const KIND: &str = "ServiceList";
 
+const METHODS_SHOWN: usize = 3;
+
 /// Lists the services of the cluster, with their states, providers and processes
 ///
 /// Use it to see which nodes provide a service and whether it takes calls. UPSTREAM, IN-FLIGHT and CIRCUIT are as seen by
@@ -133,7 +135,7 @@ pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
             row.push(text(upstream.map(|upstream| upstream.health.clone())));
             row.push(shared(circuits(service)));
             row.push(shared(labels(service)));
-            row.push(shared(service.methods.join(",")));
+            row.push(shared(methods(service)));
             let own = upstream.map(|upstream| upstream.problem.clone()).filter(|problem| !problem.is_empty());
             let problems = own.into_iter().chain(ejections(service).filter(|_| nth == 0));
             row.push(problems.collect::<Vec<_>>().join("; ").into());
@@ -148,8 +150,16 @@ fn state_of(upstream: &UpstreamInfo) -> ServiceState {
     if failing { ServiceState::NotServing } else { upstream.state() }
 }
 
+/// Its first methods: some services have a hundred. `rpc list` and `-o json` have all.
+fn methods(service: &ServiceInfo) -> String {
+    match service.methods.split_at_checked(METHODS_SHOWN) {
+        Some((first, more @ [_, _, ..])) => format!("{} and {} more", first.join(","), more.len()),
+        Some(_) | None => service.methods.join(","),
+    }
+}
+
 /// `NODE`, or `NODE/INSTANCE`.
-fn place(provider: &ServiceProvider) -> String {
+pub(crate) fn place(provider: &ServiceProvider) -> String {
     match provider.instance.as_str() {
         "" => provider.node_id.clone(),
         instance => format!("{}/{instance}", provider.node_id),
@@ -202,6 +212,16 @@ fn labels(service: &ServiceInfo) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn many_methods_do_not_widen_the_table() {
+        let service =
+            |count| ServiceInfo { methods: vec!["Get".to_owned(); count], ..ServiceInfo::default() };
+        assert_eq!(
+            [4, 120].map(|count| methods(&service(count))),
+            ["Get,Get,Get,Get", "Get,Get,Get and 117 more"]
+        );
+    }
 
     #[test]
     fn a_narrow_terminal_goes_without_what_only_the_answering_node_knows() {

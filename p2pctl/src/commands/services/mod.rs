@@ -5,6 +5,7 @@ pub(crate) mod deregister;
 pub(crate) mod list;
 pub(crate) mod register;
 pub(crate) mod state;
+pub(crate) mod stats;
 
 use crate::{error::Outcome, output::Output, session::Session};
 use clap::{Args, Subcommand};
@@ -16,6 +17,7 @@ use std::fmt;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServicesCommand {
     List(list::ListArgs),
+    Stats(stats::StatsArgs),
     Register(Box<register::RegisterArgs>),
     Deregister(deregister::DeregisterArgs),
     Enable(state::EnableArgs),
@@ -28,6 +30,7 @@ pub(crate) enum ServicesCommand {
 pub(crate) async fn run(command: &ServicesCommand, session: &Session<'_>, output: &Output) -> Outcome {
     match command {
         ServicesCommand::List(args) => list::run(args, session, output).await,
+        ServicesCommand::Stats(args) => stats::run(args, session, output).await,
         ServicesCommand::Register(args) => register::run(args, session, output).await,
         ServicesCommand::Deregister(args) => deregister::run(args, session, output).await,
         ServicesCommand::Enable(args) => state::enable(args, session, output).await,

@@ -19,8 +19,8 @@ use p2p_node::{
     schema::compile::compile,
 };
 use p2p_proto::v1::{
-    MethodInfo, RegisterServiceRequest, RegisterUpstreamRequest, ServiceInfo, ServiceState, StreamingKind,
-    UpstreamInfo,
+    Idempotency, MethodInfo, RegisterServiceRequest, RegisterUpstreamRequest, ServiceInfo, ServiceState,
+    StreamingKind, UpstreamInfo,
 };
 use std::{
     fs::File,
@@ -236,7 +236,10 @@ fn hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String
     if own.peek().is_none() {
         return "Point its clients at any node.".to_owned();
     }
-    match own.find(|method| method.streaming() == StreamingKind::Unary) {
+    // People run what is suggested, so it must change nothing.
+    match own.find(|method| {
+        method.streaming() == StreamingKind::Unary && method.idempotency() == Idempotency::NoSideEffects
+    }) {
         Some(method) => format!("Call it from any node: p2pctl rpc call {}", method.path),
         None => format!("See how to call it from any node: p2pctl rpc describe {}", service.name),
     }
@@ -275,7 +278,10 @@ mod tests {
             hint(&service, "", &streams),
             "See how to call it from any node: p2pctl rpc describe a.Chat"
         );
-        let all = [streams.as_slice(), &[method("a.Chat/Who", StreamingKind::Unary)]].concat();
+        let (clear, mut who) =
+            (method("a.Chat/Clear", StreamingKind::Unary), method("a.Chat/Who", StreamingKind::Unary));
+        who.set_idempotency(Idempotency::NoSideEffects);
+        let all = [streams.as_slice(), &[clear, who]].concat();
         assert_eq!(hint(&service, "", &all), "Call it from any node: p2pctl rpc call a.Chat/Who");
     }
 }

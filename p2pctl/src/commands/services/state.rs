@@ -7,9 +7,10 @@ use crate::{
     session::Session,
 };
 use clap::Args;
-use p2p_client::Connection;
+use p2p_client::{CallError, Connection};
+use p2p_core::NodeId;
 use p2p_node::config::format_duration;
-use p2p_proto::v1::{ServiceInfo, ServiceState, UpstreamInfo};
+use p2p_proto::v1::{ControlServiceRequest, ControlServiceResponse, ServiceInfo, ServiceState, UpstreamInfo};
 use std::time::{Duration, Instant};
 
 /// The polling interval while a service drains.
@@ -17,6 +18,78 @@ const LOOK: Duration = Duration::from_millis(500);
 /// A service counts as drained after this time without calls in flight: nodes that have not heard of it yet may still call.
 const QUIET: Duration = Duration::from_secs(1);
 const WAITING: &str = "waiting for calls in flight";
+
+/// The node whose service is changed.
+#[derive(Debug, Args)]
+struct At {
+    /// Act on this member, such as one behind NAT, through a coordinator; for admins
+    #[arg(long, value_name = "NODE")]
+    node: Option<NodeId>,
+}
+
+impl At {
+    fn name(&self) -> &str {
+        self.node.as_ref().map_or("this node", NodeId::as_str)
+    }
+}
+
+/// A service at one node, which is the connected one unless `node` names another.
+struct Controlled<'a> {
+    target: &'a Target,
+    node: Option<&'a NodeId>,
+    connection: Connection,
+}
+
+impl<'a> Controlled<'a> {
+    /// Sets its state. Further requests go to the same node.
+    async fn set(
+        (target, at): (&'a Target, &'a At),
+        to: ServiceState,
+        session: &Session<'_>,
+        output: &Output,
+    ) -> Result<(Self, ServiceInfo), Failure> {
+        let node = at.node.as_ref();
+        let Some(member) = node else {
+            let connection = session.connect().await?;
+            let service = session.answer(connection.set_service_state(&target.to_string(), to)).await?;
+            return Ok((Self { target, node, connection }, service));
+        };
+        let set = async |connection: &Connection| {
+            let this = Self { target, node, connection: connection.clone() };
+            let response = this.control(member, to, false).await?;
+            Ok((this, response.service.unwrap_or_default()))
+        };
+        session.at_coordinator(output, set).await
+    }
+
+    async fn control(
+        &self,
+        node: &NodeId,
+        state: ServiceState,
+        end_streams: bool,
+    ) -> Result<ControlServiceResponse, CallError> {
+        let mut request = ControlServiceRequest::default();
+        (request.node_id, request.name) = (node.to_string(), self.target.to_string());
+        (request.state, request.end_streams) = (state.into(), end_streams);
+        self.connection.control_service(request).await
+    }
+
+    async fn end_streams(&self) -> Result<u32, CallError> {
+        match self.node {
+            Some(node) => Ok(self.control(node, ServiceState::Unspecified, true).await?.ended),
+            None => self.connection.end_streams(&self.target.to_string()).await,
+        }
+    }
+
+    /// `None` if it is no longer there.
+    async fn look(&self) -> Result<Option<ServiceInfo>, CallError> {
+        let Some(node) = self.node else {
+            let services = self.connection.list_services().await?;
+            return Ok(services.into_iter().find(|service| service.name == self.target.name.as_str()));
+        };
+        Ok(self.control(node, ServiceState::Unspecified, false).await?.service)
+    }
+}
 
 /// Enables a disabled or drained service on the connected node
 ///
@@ -28,6 +101,8 @@ Examples:
 pub(crate) struct EnableArgs {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    at: At,
 }
 
 /// Disables a service on the connected node immediately
@@ -42,6 +117,8 @@ Examples:
 pub(crate) struct DisableArgs {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    at: At,
     /// Skip the confirmation prompt; required without a terminal
     #[arg(long, short)]
     yes: bool,
@@ -56,10 +133,13 @@ pub(crate) struct DisableArgs {
 Examples:
   p2pctl services drain shop.Orders
   p2pctl services drain shop.Orders --wait 2m --end-streams
+  p2pctl services drain shop.Orders --node coordinator-1
   p2pctl services enable shop.Orders")]
 pub(crate) struct DrainArgs {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    at: At,
     /// How long to wait for calls in flight; 0 does not wait
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = p2p_node::config::parse_duration)]
     wait: Duration,
@@ -70,37 +150,36 @@ pub(crate) struct DrainArgs {
 
 /// Runs `enable`.
 pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    set(&args.target, ServiceState::Serving, session, output).await
+    set((&args.target, &args.at), ServiceState::Serving, session, output).await
 }
 
 /// Runs `disable`.
 pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let question = format!("Disable {} on this node? New calls will go to other nodes or fail.", args.target);
+    let question =
+        format!("Disable {} on {}? New calls will go to other nodes or fail.", args.target, args.at.name());
     confirm(&question, args.yes)?;
-    set(&args.target, ServiceState::Disabled, session, output).await
+    set((&args.target, &args.at), ServiceState::Disabled, session, output).await
 }
 
-async fn set(target: &Target, to: ServiceState, session: &Session<'_>, output: &Output) -> Outcome {
-    let connection = session.connect().await?;
-    let service = session.answer(connection.set_service_state(&target.to_string(), to)).await?;
-    show(&service, target, output)?;
+async fn set(service: (&Target, &At), to: ServiceState, session: &Session<'_>, output: &Output) -> Outcome {
+    let (_, listed) = Controlled::set(service, to, session, output).await?;
+    show(&listed, service, output)?;
     Ok(Exit::Success)
 }
 
 /// Runs `drain`.
 pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let connection = session.connect().await?;
     let (target, name) = (&args.target, args.target.to_string());
-    let mut service = session.answer(connection.set_service_state(&name, ServiceState::Draining)).await?;
-    let mut settled =
-        waiting(WAITING, settles(args.wait, target, &connection, session, &mut service)).await?;
+    let (drained, mut service) =
+        Controlled::set((target, &args.at), ServiceState::Draining, session, output).await?;
+    let mut settled = waiting(WAITING, settles(args.wait, &drained, session, &mut service)).await?;
     if args.end_streams && (!settled || args.wait.is_zero()) {
-        let ended = session.answer(connection.end_streams(&name)).await?;
+        let ended = session.answer(drained.end_streams()).await?;
         output.note(&format!("Ended {ended} stream{}.", if ended == 1 { "" } else { "s" }));
         let wait = args.wait.min(2 * QUIET);
-        settled = waiting(WAITING, settles(wait, target, &connection, session, &mut service)).await?;
+        settled = waiting(WAITING, settles(wait, &drained, session, &mut service)).await?;
     }
-    show(&service, target, output)?;
+    show(&service, (target, &args.at), output)?;
     if settled {
         return Ok(Exit::Success);
     }
@@ -115,29 +194,24 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
 /// finished, and leaves the latest state in `service`.
 async fn settles(
     wait: Duration,
-    target: &Target,
-    connection: &Connection,
+    drained: &Controlled<'_>,
     session: &Session<'_>,
     service: &mut ServiceInfo,
 ) -> Result<bool, Failure> {
-    let (began, mut quiet) = (Instant::now(), Instant::now());
+    let (target, began, mut quiet) = (drained.target, Instant::now(), Instant::now());
     while !wait.is_zero() && quiet.elapsed() < QUIET {
         if began.elapsed() >= wait {
             return Ok(in_flight(service, target) == 0);
         }
         tokio::time::sleep(LOOK).await;
-        *service = look(connection, target.name.as_str(), session).await?;
+        let found = drained.look().await.map_err(|error| session.call_failure(&error))?;
+        *service = found
+            .ok_or_else(|| Failure::not_found(format!("{} was deregistered in the meantime", target.name)))?;
         if in_flight(service, target) > 0 {
             quiet = Instant::now();
         }
     }
     Ok(true)
-}
-
-async fn look(connection: &Connection, name: &str, session: &Session<'_>) -> Result<ServiceInfo, Failure> {
-    let services = connection.list_services().await.map_err(|error| session.call_failure(&error))?;
-    let found = services.into_iter().find(|service| service.name == name);
-    found.ok_or_else(|| Failure::not_found(format!("{name} was deregistered in the meantime")))
 }
 
 fn in_flight(service: &ServiceInfo, target: &Target) -> u32 {
@@ -148,12 +222,14 @@ fn in_flight(service: &ServiceInfo, target: &Target) -> u32 {
         .sum()
 }
 
-fn show(service: &ServiceInfo, target: &Target, output: &Output) -> Result<(), Failure> {
+fn show(service: &ServiceInfo, (target, at): (&Target, &At), output: &Output) -> Result<(), Failure> {
     let chosen = || upstreams(service).iter().filter(|upstream| target.includes(upstream));
-    output.object("Service", service, |_| chosen().map(|upstream| told(&service.name, upstream)).collect())
+    output.object("Service", service, |_| {
+        chosen().map(|upstream| told(&service.name, upstream, at.name())).collect()
+    })
 }
 
-fn told(name: &str, upstream: &UpstreamInfo) -> String {
+fn told(name: &str, upstream: &UpstreamInfo, node: &str) -> String {
     let (state, problem) = match (upstream.state(), upstream.problem.as_str()) {
         (ServiceState::Serving, problem) if !problem.is_empty() => {
             ("not serving yet", format!("; the process is not ready: {problem}"))
@@ -161,7 +237,7 @@ fn told(name: &str, upstream: &UpstreamInfo) -> String {
         (state, _) => (state.word(), String::new()),
     };
     let (name, calls) = (with_instance(name, &upstream.instance), upstream.in_flight);
-    printable(&format!("{name} is {state} on this node, {calls} calls in flight{problem}\n"))
+    printable(&format!("{name} is {state} on {node}, {calls} calls in flight{problem}\n"))
 }
 
 #[cfg(test)]
@@ -177,15 +253,15 @@ mod tests {
             ..UpstreamInfo::default()
         };
         assert_eq!(
-            told("shop.Orders", &service(ServiceState::Draining, "it is gone")),
+            told("shop.Orders", &service(ServiceState::Draining, "it is gone"), "this node"),
             "shop.Orders is draining on this node, 2 calls in flight\n"
         );
         assert_eq!(
-            told("shop.Orders", &service(ServiceState::Serving, "")),
+            told("shop.Orders", &service(ServiceState::Serving, ""), "this node"),
             "shop.Orders is serving on this node, 2 calls in flight\n"
         );
         assert_eq!(
-            told("shop.Orders", &service(ServiceState::Serving, "it is gone")),
+            told("shop.Orders", &service(ServiceState::Serving, "it is gone"), "this node"),
             "shop.Orders is not serving yet on this node, 2 calls in flight; the process is not ready: it is gone\n"
         );
     }

@@ -8,7 +8,6 @@
 //! | [`rows`] | filters and sorts the rows |
 //! | [`view`] | the user's choices, from keys |
 //! | [`draw`] | draws model and view into a buffer |
-//! | [`units`] | formats numbers |
 //! | [`terminal`] | takes over and restores the terminal |
 //! | [`live`] `once` | the main loop of the live screen, and the single snapshot |
 //!
@@ -22,12 +21,11 @@ mod once;
 mod rows;
 mod source;
 mod terminal;
-mod units;
 mod view;
 
 use crate::{
     error::{Failure, Outcome},
-    output::{Output, time::unix_now},
+    output::{Output, time::unix_now, units},
     session::Session,
 };
 use clap::Args;
@@ -47,12 +45,12 @@ const WIDTH: u16 = 120;
 const INTERVAL_LEAST: Duration = Duration::from_secs(1);
 const INTERVAL_MOST: Duration = Duration::from_secs(60);
 
-/// Shows a live view of the cluster: nodes with their metrics, services with their providers, and events
+/// Shows a live view of the cluster: services with their errors and latency, nodes with their metrics, and events
 ///
 /// Use it to watch a cluster during an update or an incident. p2pctl connects to one node, which queries the others, and
-/// switches to another one if that node goes away. CALLS/S counts calls to your services and to Echo; a routed call counts
-/// both at the node where it enters and at the one that serves it. Rates and P99 (of unary calls) cover the last five
-/// intervals. INTERVAL is the time between two comparisons of records with a peer, GOSSIP/S the gossip traffic in both
+/// switches to another one if that node goes away. The totals and the services count each call of the last minute once; Enter
+/// opens a service into its instances and callers. A node's CALLS/S has the calls that it took in or served, and with its P99
+/// (of unary calls) covers the last five intervals. INTERVAL is the time between two comparisons of records with a peer, GOSSIP/S the gossip traffic in both
 /// directions, and CERT the remaining validity of the certificate. A dash means that the node did not report the value:
 /// it is down, had no calls, or runs a release without it.
 #[derive(Debug, Args)]
@@ -65,7 +63,7 @@ Examples:
 
 Keys:
   q, Ctrl-C          quit
-  Tab                go to the next list: nodes, services, events
+  Tab                go to the next list: services, nodes, events
   Up, Down, PgUp, PgDn, Home, End
                      select a row; j, k, g and G work as well
   Enter              show details of the row; Esc goes back

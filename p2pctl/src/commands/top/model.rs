@@ -1,9 +1,10 @@
 //! The known state of the cluster, built from updates. Does no I/O.
 
 use super::history::{History, Rates};
+use crate::commands::services::stats;
 use p2p_proto::v1::{
     ClusterStatus, Evidence, GetMetricsResponse, MemberState, NodeInfo, ServiceInfo, ServiceProvider,
-    ServiceState,
+    ServiceState, Stats, StatsRow,
 };
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -22,6 +23,8 @@ pub(super) enum Update {
     Members(Vec<NodeInfo>),
     /// Its services.
     Services(Vec<ServiceInfo>),
+    /// The statistics of its calls.
+    Stats(Stats),
     /// The metrics of a node, or why it did not return them.
     Node { node: String, at: Instant, answer: Result<Box<GetMetricsResponse>, String> },
     /// The stream of events starts over, with those that the node has kept.
@@ -39,6 +42,8 @@ pub(super) enum Update {
 pub(super) enum Question {
     /// The status, members and services of the cluster.
     Cluster,
+    /// The statistics of calls.
+    Stats,
     /// The metrics of all nodes.
     Nodes,
     /// The stream of events about members.
@@ -72,6 +77,7 @@ pub(super) struct Model {
     pub(super) status: ClusterStatus,
     pub(super) nodes: Vec<NodeInfo>,
     pub(super) services: Vec<ServiceInfo>,
+    pub(super) stats: Stats,
     told: HashMap<String, Told>,
     /// Newest first.
     events: VecDeque<Happened>,
@@ -100,6 +106,12 @@ impl Model {
             Update::Services(services) => {
                 self.services = services;
                 self.add_absent_providers();
+                self.add_called_services();
+            }
+            Update::Stats(stats) => {
+                self.stats = stats;
+                self.troubles.retain(|(of, _)| *of != Question::Stats);
+                self.add_called_services();
             }
             Update::Node { node, at, answer } => {
                 let told = self.told.entry(node).or_default();
@@ -145,6 +157,33 @@ impl Model {
         }
     }
 
+    /// Adds the services that are listed only as a pattern.
+    fn add_called_services(&mut self) {
+        for name in self.stats.rows.iter().filter(|row| row.by == "service").map(|row| &row.service) {
+            let covers = |service: &&ServiceInfo| {
+                service.name.strip_suffix('*').is_some_and(|it| name.starts_with(it))
+            };
+            let pattern = self.services.iter().filter(covers).max_by_key(|service| service.name.len());
+            if let Some(pattern) =
+                pattern.filter(|_| self.services.iter().all(|service| service.name != *name))
+            {
+                self.services.push(ServiceInfo { name: name.clone(), ..pattern.clone() });
+            }
+        }
+    }
+
+    /// The rows of all services in one dimension, worst first.
+    pub(super) fn calls_by<'a>(&'a self, by: &'a str) -> impl Iterator<Item = &'a StatsRow> {
+        self.stats.rows.iter().filter(move |row| row.by == by)
+    }
+
+    /// What is wrong with services, then with the cluster.
+    pub(super) fn problems(&self) -> Vec<String> {
+        let services = self.calls_by("service").filter(|row| !row.problem.is_empty());
+        let services = services.map(|row| format!("{} is {}: {}", row.service, row.problem, row.why));
+        services.chain(self.status.problems.iter().cloned()).collect()
+    }
+
     fn happen(&mut self, what: Occurrence) {
         self.happened += 1;
         self.events.push_front(Happened { number: self.happened, what });
@@ -169,11 +208,11 @@ impl Model {
         self.troubles.first().map(|(_, trouble)| trouble.as_str())
     }
 
-    /// Sums over all nodes, per second: calls, errors, and bytes of gossip sent. A routed call counts twice.
+    /// Sums over all nodes, per second: calls, errors, and bytes of gossip sent.
     pub(super) fn sums(&self) -> [Option<f64>; 3] {
-        let rates: Vec<Rates> = self.told.values().map(|told| told.history.rates()).collect();
-        let sum = |of: fn(&Rates) -> Option<f64>| rates.iter().filter_map(of).reduce(|a, b| a + b);
-        [sum(|rates| rates.calls), sum(|rates| rates.errors), sum(|rates| rates.sent)]
+        let sum = |of: fn(&StatsRow) -> f64| Some(self.calls_by("service").map(of).fold(0.0, |a, b| a + b));
+        let sent = self.told.values().filter_map(|told| told.history.rates().sent).reduce(|a, b| a + b);
+        [sum(|row| row.calls_per_second), sum(|row| row.calls_per_second * stats::error_share(row)), sent]
     }
 }
 
@@ -207,14 +246,14 @@ mod tests {
                 model.update(Update::Node { node: node.to_owned(), at, answer: answer(calls) });
             }
         }
-        assert_eq!(model.sums(), [Some(14.0), Some(0.0), Some(14.0)]);
+        assert_eq!(model.sums(), [Some(0.0), Some(0.0), Some(14.0)], "calls are not summed by node");
         let refused = Err("it refuses connections".to_owned());
         model.update(Update::Node { node: "a".to_owned(), at: start, answer: refused });
         assert_eq!((model.rates("a").calls, model.rates("b").calls), (None, Some(7.0)));
         assert_eq!(model.told("a").and_then(|told| told.silent.as_deref()), Some("it refuses connections"));
         model.update(cluster(&["a"]));
         assert!(model.told("b").is_none());
-        assert_eq!(model.sums(), [None; 3]);
+        assert_eq!(model.sums()[2], None);
     }
 
     #[test]

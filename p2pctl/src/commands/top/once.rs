@@ -12,7 +12,7 @@ use crate::{
     output::{Output, progress::waiting},
     session::Session,
 };
-use p2p_proto::v1::{Evidence, NodeInfo, ServiceInfo};
+use p2p_proto::v1::{Evidence, NodeInfo, ServiceInfo, Stats};
 use ratatui::{buffer::Buffer, layout::Rect};
 use serde::Serialize;
 use std::time::Duration;
@@ -28,11 +28,12 @@ const EVENTS: usize = 10;
 struct Picture<'a> {
     cluster_id: &'a str,
     seen_by: &'a str,
-    problems: &'a [String],
+    problems: Vec<String>,
     /// Why some data is missing.
     trouble: Option<&'a str>,
     nodes: Vec<NodeFigures<'a>>,
     services: Vec<&'a ServiceInfo>,
+    stats: &'a Stats,
     events: Vec<&'a Evidence>,
 }
 
@@ -118,10 +119,11 @@ fn picture<'a>(model: &'a Model, view: &View) -> Picture<'a> {
     Picture {
         cluster_id: &model.status.cluster_id,
         seen_by: &model.status.node_id,
-        problems: &model.status.problems,
+        problems: model.problems(),
         trouble: model.trouble(),
         nodes: nodes.into_iter().map(|node| figures(model, node)).collect(),
         services: rows::services(model, &view.filter),
+        stats: &model.stats,
         events: events.collect(),
     }
 }

@@ -108,7 +108,7 @@ fn node_fits(node: &NodeInfo, filter: &str) -> bool {
         || node.labels.iter().any(|(name, value)| contains(&format!("{name}={value}"), filter))
 }
 
-/// The services that match the filter by name, state or provider; those that are not serving come first.
+/// The services that match the filter by name, state or provider; those that are not serving come first, then those with a problem.
 pub(super) fn services<'a>(model: &'a Model, filter: &str) -> Vec<&'a ServiceInfo> {
     let filter = filter.to_lowercase();
     let fits = |service: &&ServiceInfo| {
@@ -122,7 +122,11 @@ pub(super) fn services<'a>(model: &'a Model, filter: &str) -> Vec<&'a ServiceInf
         ServiceState::Unspecified | ServiceState::Draining | ServiceState::Serving => 1,
         ServiceState::Disabled => 2,
     };
-    services.sort_by(|a, b| urgency(a).cmp(&urgency(b)).then_with(|| a.name.cmp(&b.name)));
+    let troubled: Vec<&String> =
+        model.calls_by("service").filter(|row| !row.problem.is_empty()).map(|row| &row.service).collect();
+    let rank =
+        |service: &ServiceInfo| troubled.iter().position(|name| **name == service.name).unwrap_or(usize::MAX);
+    services.sort_by_key(|service| (urgency(service), rank(service), &service.name));
     services
 }
 

@@ -28,16 +28,32 @@ impl Source {
         let (connection, nodes) = session.connect_to_any().await?;
         let asked = async { tokio::try_join!(connection.cluster_status(), connection.list_services()) };
         let (status, services) = session.answer(asked).await?;
-        Ok((
-            Self { connection },
-            vec![Update::Status(status), Update::Members(nodes), Update::Services(services)],
-        ))
+        let source = Self { connection };
+        let stats = source.stats().await;
+        Ok((source, vec![Update::Status(status), Update::Members(nodes), Update::Services(services), stats]))
+    }
+
+    /// A node of an older release has none.
+    async fn stats(&self) -> Update {
+        let failed = |error: CallError| {
+            Update::Trouble(Question::Stats, Some(format!("no statistics of calls: {error}")))
+        };
+        self.connection.stats("").await.map_or_else(failed, Update::Stats)
+    }
+
+    async fn follow_stats(&self, every: Duration, updates: &mpsc::Sender<Update>) -> Option<Infallible> {
+        loop {
+            // They cover a minute, and all requests of a client share a rate limit.
+            sleep(2 * every).await;
+            updates.send(self.stats().await).await.ok()?;
+        }
     }
 
     /// Polls until the receiver of `updates` is dropped.
     pub(super) async fn follow(&self, every: Duration, updates: &mpsc::Sender<Update>) {
         tokio::select! {
             _closed = self.follow_cluster(every, updates) => {}
+            _closed = self.follow_stats(every, updates) => {}
             _closed = self.follow_nodes(every, updates) => {}
             _closed = self.follow_events(every, updates) => {}
         }

@@ -13,20 +13,16 @@ const FILTER_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Pane {
     #[default]
-    Nodes,
     Services,
+    Nodes,
     Events,
 }
 
 impl Pane {
-    pub(super) const ALL: [Self; 3] = [Self::Nodes, Self::Services, Self::Events];
+    pub(super) const ALL: [Self; 3] = [Self::Services, Self::Nodes, Self::Events];
 
     fn step(self, forward: bool) -> Self {
-        match (self, forward) {
-            (Self::Nodes, true) | (Self::Events, false) => Self::Services,
-            (Self::Services, true) | (Self::Nodes, false) => Self::Events,
-            (Self::Events, true) | (Self::Services, false) => Self::Nodes,
-        }
+        Self::ALL[(self as usize + if forward { 1 } else { 2 }) % Self::ALL.len()]
     }
 }
 
@@ -94,7 +90,7 @@ pub(super) enum Flow {
 impl View {
     pub(super) fn new(sort: SortBy, filter: &str) -> Self {
         Self {
-            pane: Pane::Nodes,
+            pane: Pane::Services,
             cursors: Default::default(),
             sort,
             reversed: false,

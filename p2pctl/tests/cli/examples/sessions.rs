@@ -84,6 +84,9 @@ pub(crate) const CLUSTER: &[Step] = &[
     Example("p2pctl cluster status --watch", &[("healthy", CTRL_C)]),
     Example("p2pctl cluster events --follow", &[("worker-3", CTRL_C)]),
     Example("p2pctl services list --watch", &[("shop.Cache", CTRL_C)]),
+    Example("p2pctl rpc tap", &[("Waiting", CTRL_C)]),
+    Example("p2pctl rpc tap 'shop.Orders/*' --errors", &[("Waiting", CTRL_C)]),
+    Example("p2pctl rpc tap --slower-than 1s --caller workload:web -o json", &[("Waiting", CTRL_C)]),
     Example("p2pctl top", &[("worker-3", "q")]),
     Example("p2pctl top --sort calls --filter zone-a", &[("worker-1", "q")]),
     Example(

@@ -8,13 +8,13 @@ use super::{
     },
     Setting, Tone, events,
     grid::{Cell, Column, grid},
-    nodes, put,
+    nodes, put, services,
 };
 use crate::{
     commands::{cluster::nodes::tone, services::list},
     output::{NOTHING, time},
 };
-use p2p_proto::v1::{CircuitState, GetMetricsResponse, NodeInfo, ServiceInfo};
+use p2p_proto::v1::{GetMetricsResponse, NodeInfo, ServiceInfo};
 use ratatui::{
     buffer::Buffer,
     layout::Rect,
@@ -33,7 +33,7 @@ pub(super) fn draw(buffer: &mut Buffer, area: Rect, of: &Detail, model: &Model, 
             None => page.title(&format!("{id} is no longer a member")),
         },
         Detail::Service(name) => match model.services.iter().find(|service| service.name == *name) {
-            Some(service) => page.service(service),
+            Some(service) => page.service(service, model),
             None => page.title(&format!("{name} is no longer provided")),
         },
     }
@@ -125,7 +125,7 @@ impl Page<'_> {
         grid(self.buffer, self.area, &columns, rows, None, false, self.setting.paint);
     }
 
-    fn service(&mut self, service: &ServiceInfo) {
+    fn service(&mut self, service: &ServiceInfo, model: &Model) {
         self.title(&service.name);
         self.fact("state", service.state().word(), list::tone(service.state()));
         self.fact("methods", &service.methods.join(", "), Tone::Plain);
@@ -137,31 +137,34 @@ impl Page<'_> {
                 self.fact("problem", &upstream.problem, Tone::Bad);
             }
         }
-        self.next_line();
-        let columns = [
-            Column::text("PROVIDER", 20),
-            Column::text("STATE", 11),
-            Column::text("CIRCUIT", 9),
-            Column::figures("IN-FLIGHT", 9),
-            Column::figures("LATENCY", 8),
-        ];
-        let rows = service.providers.iter().map(|provider| {
-            let circuit = match provider.circuit() {
-                CircuitState::Unspecified => Cell::plain(NOTHING),
-                CircuitState::Closed => Cell("closed".to_owned(), Tone::Good),
-                CircuitState::Open => Cell(format!("open {}s", provider.circuit_open_seconds), Tone::Bad),
-                CircuitState::HalfOpen => Cell("half-open".to_owned(), Tone::Warn),
-            };
-            let latency = provider.latency_ms.map(|latency| format!("{latency:.1}ms"));
-            vec![
-                Cell::plain(provider.node_id.as_str()),
-                Cell(provider.state().word().to_owned(), list::tone(provider.state())),
-                circuit,
-                Cell::plain(provider.in_flight.to_string()),
-                Cell::plain(latency.unwrap_or_else(|| NOTHING.to_owned())),
-            ]
-        });
-        grid(self.buffer, self.area, &columns, rows, None, false, self.setting.paint);
+        for by in ["instance", "caller", "method"] {
+            let rows: Vec<_> = model.calls_by(by).filter(|row| row.service == service.name).collect();
+            let widest = rows.iter().map(|row| row.name.len()).max().unwrap_or(0).clamp(12, 32);
+            let mut columns =
+                vec![Column::text(by.to_uppercase(), u16::try_from(widest).unwrap_or(u16::MAX))];
+            columns.extend(services::figure_columns());
+            columns.push(Column::text("PROBLEM", self.area.width));
+            let cells = rows.iter().map(|row| {
+                let mut cells = vec![Cell::plain(row.name.as_str())];
+                cells.extend(services::figures(row));
+                cells.push(match row.problem.as_str() {
+                    "" => Cell(
+                        if row.state == "serving" { String::new() } else { row.state.clone() },
+                        Tone::Warn,
+                    ),
+                    problem => Cell(format!("{problem}: {}", row.why), Tone::Bad),
+                });
+                cells
+            });
+            self.next_line();
+            // The worst come first, so the rest may be cut off to leave room for the next list.
+            let height = u16::try_from(rows.len() + 1).unwrap_or(u16::MAX).min((self.area.height / 2).max(2));
+            let area = Rect { height, ..self.area }.intersection(self.area);
+            grid(self.buffer, area, &columns, cells, None, false, self.setting.paint);
+            for _ in 0..height {
+                self.next_line();
+            }
+        }
     }
 }
 

@@ -31,7 +31,7 @@ fn members(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
     let (status, paint, clock) = (&model.status, setting.paint, clock(setting.now));
     put(buffer, row, &clock, true, paint.style(Tone::Dim));
     let (health, tone) =
-        if status.problems.is_empty() { ("healthy", Tone::Good) } else { ("degraded", Tone::Warn) };
+        if model.problems().is_empty() { ("healthy", Tone::Good) } else { ("degraded", Tone::Warn) };
     let mut words = vec![
         (status.cluster_id.clone(), Style::new().add_modifier(Modifier::BOLD)),
         (health.to_owned(), paint.style(tone)),
@@ -73,7 +73,8 @@ fn wrong(model: &Model) -> Option<(String, Tone)> {
     if let Some(trouble) = model.trouble() {
         return Some((format!("Not up to date: {trouble}"), Tone::Bad));
     }
-    let (first, others) = model.status.problems.split_first()?;
+    let problems = model.problems();
+    let (first, others) = problems.split_first()?;
     let text = if others.is_empty() { first.clone() } else { format!("(1 of {}) {first}", others.len() + 1) };
     Some((text, Tone::Warn))
 }

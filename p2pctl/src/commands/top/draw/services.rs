@@ -6,40 +6,59 @@ use super::{
     grid::{Cell, Column, GAP, grid},
     title,
 };
-use crate::{commands::services::list::tone, output::NOTHING};
-use p2p_proto::v1::{CircuitState, ServiceInfo, ServiceProvider, ServiceState};
+use crate::{
+    commands::services::{
+        list::{place, tone},
+        stats,
+    },
+    output::{NOTHING, units},
+};
+use p2p_proto::v1::{CircuitState, ServiceInfo, ServiceProvider, ServiceState, StatsRow};
 use ratatui::buffer::Buffer;
 
-const STATE_WIDTH: u16 = 11;
-const SERVING_WIDTH: u16 = 7;
-const IN_FLIGHT_WIDTH: u16 = 9;
 /// Bounds of the width of the column of names; the providers get the rest.
 const NAME_LEAST: u16 = 12;
 const NAME_MOST: u16 = 40;
+
+/// The columns of [`figures`].
+pub(super) fn figure_columns() -> [Column; 4] {
+    [("CALLS/S", 7), ("ERRORS", 6), ("P99", 6), ("IN-FLIGHT", 9)]
+        .map(|(title, width)| Column::figures(title, width))
+}
+
+pub(super) fn figures(row: &StatsRow) -> [Cell; 4] {
+    [
+        Cell::plain(units::rate(Some(row.calls_per_second))),
+        Cell(stats::percent(stats::error_share(row)), if row.failed > 0 { Tone::Bad } else { Tone::Plain }),
+        Cell::plain(units::seconds(row.p99_seconds)),
+        Cell::plain(row.in_flight.to_string()),
+    ]
+}
 
 pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View, setting: &Setting) {
     let services = rows::services(model, &view.filter);
     let title = title("SERVICES", services.len(), model.services.len());
     let widest = services.iter().map(|service| service.name.len()).max().unwrap_or(0).max(title.len());
-    let fixed = STATE_WIDTH + SERVING_WIDTH + IN_FLIGHT_WIDTH + 4 * GAP;
-    let room = list.area.width.saturating_sub(fixed);
+    let mut columns = vec![Column::text("STATE", 11)];
+    columns.extend(figure_columns());
+    columns.push(Column::figures("SERVING", 7));
+    let room =
+        list.area.width.saturating_sub(columns.iter().map(|column| column.width + GAP).sum::<u16>() + GAP);
     let name_width =
         u16::try_from(widest).unwrap_or(NAME_MOST).clamp(NAME_LEAST, NAME_MOST.min(room.max(NAME_LEAST)));
-    let columns = [
-        Column::text(title, name_width),
-        Column::text("STATE", STATE_WIDTH),
-        Column::figures("SERVING", SERVING_WIDTH),
-        Column::figures("IN-FLIGHT", IN_FLIGHT_WIDTH),
-        Column::text("PROVIDERS", room.saturating_sub(name_width)),
-    ];
+    columns.insert(0, Column::text(title, name_width));
+    columns.push(Column::text("PROVIDERS", room.saturating_sub(name_width)));
+    let idle = StatsRow::default();
     let rows = services.iter().skip(list.top).map(|service| {
-        vec![
-            Cell::plain(service.name.as_str()),
-            Cell(service.state().word().to_owned(), tone(service.state())),
-            serving(service),
-            Cell::plain(in_flight(service).to_string()),
-            Cell::plain(providers(service)),
-        ]
+        let calls = model.calls_by("service").find(|row| row.service == service.name).unwrap_or(&idle);
+        let state = match service.state() == ServiceState::Serving && !calls.problem.is_empty() {
+            true => Cell(calls.problem.clone(), Tone::Bad),
+            false => Cell(service.state().word().to_owned(), tone(service.state())),
+        };
+        let mut cells = vec![Cell::plain(service.name.as_str()), state];
+        cells.extend(figures(calls));
+        cells.extend([serving(service), Cell::plain(providers(service, model))]);
+        cells
     });
     grid(buffer, list.area, &columns, rows, list.chosen, list.focused, setting.paint);
     if services.is_empty() {
@@ -59,20 +78,22 @@ fn serving(service: &ServiceInfo) -> Cell {
     Cell(format!("{serving}/{all}"), if serving < all { Tone::Warn } else { Tone::Plain })
 }
 
-/// The calls in flight that entered at the answering node, at other providers and at its own process.
-fn in_flight(service: &ServiceInfo) -> u32 {
-    let here = service.upstream.as_ref().map_or(0, |upstream| upstream.in_flight);
-    here + service.providers.iter().map(|provider| provider.in_flight).sum::<u32>()
-}
-
-/// The node ids of the providers, with the reason why one gets no calls.
-fn providers(service: &ServiceInfo) -> String {
+/// The instances, with the reason why one gets no calls.
+fn providers(service: &ServiceInfo, model: &Model) -> String {
     if service.providers.is_empty() {
         return NOTHING.to_owned();
     }
-    let shown = service.providers.iter().map(|provider| match trouble(provider) {
-        None => provider.node_id.clone(),
-        Some(why) => format!("{}({why})", provider.node_id),
+    let problem = |provider| {
+        let mut rows = model.calls_by("instance").take_while(|row| !row.problem.is_empty());
+        rows.find(|row| row.service == service.name && row.name == place(provider))
+            .map(|row| row.problem.as_str())
+    };
+    let mut troubled: Vec<_> = service.providers.iter().map(|it| (it, problem(it).or(trouble(it)))).collect();
+    // The column is often cut off.
+    troubled.sort_by_key(|(_, why)| why.is_none());
+    let shown = troubled.into_iter().map(|(provider, why)| match why {
+        None => place(provider),
+        Some(why) => format!("{}({why})", place(provider)),
     });
     shown.collect::<Vec<_>>().join(",")
 }

@@ -10,7 +10,7 @@ use p2p_proto::{
     Timestamp,
     v1::{
         CircuitState, ClusterStatus, DurationCount, Evidence, GetMetricsResponse, MemberState, NodeInfo,
-        NodeTraffic, ServiceInfo, ServiceProvider, ServiceState, UpstreamInfo,
+        NodeTraffic, ServiceInfo, ServiceProvider, ServiceState, Stats, StatsRow, UpstreamInfo,
     },
 };
 use ratatui::{Terminal, backend::TestBackend};
@@ -102,6 +102,7 @@ fn model() -> Model {
     let refused = "10.0.0.4:8001 refuses connections; is the node running there?".to_owned();
     model.update(Update::Node { node: "worker-3".to_owned(), at: start, answer: Err(refused) });
     model.update(Update::Services(services()));
+    model.update(Update::Stats(stats()));
     for (age, from, to, reason) in [
         (-95, MemberState::Unspecified, MemberState::Alive, "first reported by coordinator-1"),
         (
@@ -159,6 +160,31 @@ fn services() -> Vec<ServiceInfo> {
             }),
         },
     ]
+}
+
+fn stats() -> Stats {
+    let row = |by: &str, name: &str, calls: u64, failed: u64| StatsRow {
+        service: "shop.Stock".to_owned(),
+        by: by.to_owned(),
+        name: name.to_owned(),
+        calls,
+        calls_per_second: calls as f64 / 60.0,
+        errors: (failed > 0).then(|| ("INTERNAL".to_owned(), failed)).into_iter().collect(),
+        failed,
+        in_flight: 2,
+        p50_seconds: Some(0.0012),
+        p99_seconds: Some(1.6),
+        problem: if failed > 0 { "failing".to_owned() } else { String::new() },
+        why: if failed > 0 { "calls failed, most with INTERNAL".to_owned() } else { String::new() },
+        ..StatsRow::default()
+    };
+    let rows = vec![
+        row("instance", "worker-2", 600, 600),
+        row("service", "", 6000, 600),
+        row("caller", "workload:web", 6000, 600),
+        row("instance", "worker-1", 5400, 0),
+    ];
+    Stats { rows, ..Stats::default() }
 }
 
 fn setting() -> Setting {
@@ -256,7 +282,7 @@ fn trouble_of_our_own_comes_before_that_of_the_cluster() {
         let shown = text(&drawn(&mut terminal(80, 24), model, &mut view(), &setting()));
         shown.lines().nth(2).expect("a third line").to_owned()
     };
-    assert_eq!(line(&model), "(1 of 2) worker-3 is suspect");
+    assert_eq!(line(&model), "(1 of 3) shop.Stock is failing: calls failed, most with INTERNAL");
     model.update(Update::Trouble(Question::Cluster, Some("10.0.0.1:8001 refuses connections".to_owned())));
     assert_eq!(line(&model), "Not up to date: 10.0.0.1:8001 refuses connections");
 }
@@ -302,11 +328,11 @@ fn text_of_others_cannot_drive_the_terminal() {
 
 #[test]
 fn the_list_with_the_keys_gets_what_room_there_is() {
-    assert_eq!(heights(21, [4, 2, 30], Pane::Nodes), [4, 2, 13]);
-    assert_eq!(heights(21, [100, 100, 100], Pane::Nodes), [13, 3, 3]);
+    assert_eq!(heights(21, [4, 2, 30], Pane::Services), [4, 2, 13]);
+    assert_eq!(heights(21, [100, 100, 100], Pane::Services), [13, 3, 3]);
     assert_eq!(heights(21, [100, 100, 100], Pane::Events), [3, 3, 13]);
-    assert_eq!(heights(60, [4, 2, 3], Pane::Services), [4, 2, 3]);
-    assert_eq!(heights(8, [4, 2, 3], Pane::Services), [0, 8, 0]);
-    assert_eq!(heights(9, [3, 2, 2], Pane::Nodes), [3, 2, 2]);
-    assert_eq!(heights(11, [9, 9, 9], Pane::Nodes), [3, 3, 3]);
+    assert_eq!(heights(60, [4, 2, 3], Pane::Nodes), [4, 2, 3]);
+    assert_eq!(heights(8, [4, 2, 3], Pane::Nodes), [0, 8, 0]);
+    assert_eq!(heights(9, [3, 2, 2], Pane::Services), [3, 2, 2]);
+    assert_eq!(heights(11, [9, 9, 9], Pane::Services), [3, 3, 3]);
 }

@@ -18,7 +18,7 @@ fn model(nodes: &[&str]) -> Model {
 }
 
 fn view() -> View {
-    View { page: 10, ..View::new(SortBy::Node, "") }
+    View { page: 10, pane: Pane::Nodes, ..View::new(SortBy::Node, "") }
 }
 
 fn press(view: &mut View, model: &Model, codes: &[KeyCode]) -> Flow {
@@ -100,10 +100,10 @@ fn enter_shows_a_row_in_full_and_escape_leads_back() {
     assert_eq!(view.detail, Some(Detail::Node("a".to_owned())));
     press(&mut view, &model, &[KeyCode::Down]);
     assert_eq!(view.detail, Some(Detail::Node("b".to_owned())));
-    press(&mut view, &model, &[KeyCode::Esc, KeyCode::Tab, KeyCode::Enter]);
+    press(&mut view, &model, &[KeyCode::Esc, KeyCode::BackTab, KeyCode::Enter]);
     assert_eq!(view.detail, Some(Detail::Service("shop.Stock".to_owned())));
     // An event leads to its node.
-    press(&mut view, &model, &[KeyCode::Tab, KeyCode::Enter]);
+    press(&mut view, &model, &[KeyCode::Tab, KeyCode::Tab, KeyCode::Enter]);
     assert_eq!((view.pane, view.detail), (Pane::Events, Some(Detail::Node("b".to_owned()))));
 }
 

@@ -1,0 +1,104 @@
+//! `p2pctl rpc tap`
+
+use crate::{
+    commands::until_interrupted,
+    error::{Failure, Outcome},
+    output::{
+        NOTHING, Output, printable,
+        table::{Cell, Table, Tone},
+        units,
+    },
+    session::Session,
+};
+use clap::Args;
+use p2p_client::Tap;
+use p2p_core::scope::MethodGlob;
+use p2p_proto::v1::{CallRecord, TapRequest, tap_response::Event};
+use std::{convert::Infallible, time::Duration};
+
+/// Shows the calls of the whole cluster as they end, one line each
+///
+/// Use it to see single calls behind the figures of `services stats`. A line has the time, the status and who gave it, the
+/// duration, the method, the caller, the entry node and the instance, the attempts and the call's id; never a message, metadata
+/// or a token. If you read too slowly, lines are left out and counted, and no call waits. It takes an admin, and a coordinator.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl rpc tap
+  p2pctl rpc tap 'shop.Orders/*' --errors
+  p2pctl rpc tap --slower-than 1s --caller workload:web -o json")]
+pub(crate) struct TapArgs {
+    /// Only these methods: shop.Orders/Get, 'shop.Orders/*' or 'shop.*'
+    #[arg(value_name = "GLOB", value_parser = glob)]
+    methods: Option<MethodGlob>,
+    /// Only calls whose status is not OK
+    #[arg(long)]
+    errors: bool,
+    /// Only calls that took at least this long
+    #[arg(long, value_name = "TIME", value_parser = p2p_node::config::parse_duration)]
+    slower_than: Option<Duration>,
+    /// Only calls of this caller, named as in `services stats --by caller`
+    #[arg(long, value_name = "NAME")]
+    caller: Option<String>,
+}
+
+/// The name of a service stands for its methods.
+fn glob(text: &str) -> Result<MethodGlob, String> {
+    text.parse().or_else(|error| format!("{text}/*").parse().map_err(|_| format!("{error}")))
+}
+
+/// Runs the verb.
+pub(crate) async fn run(args: &TapArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let mut request = TapRequest::default();
+    request.methods = args.methods.as_ref().map(ToString::to_string).unwrap_or_default();
+    request.slower_than_seconds = args.slower_than.unwrap_or_default().as_secs_f64();
+    (request.errors, request.caller) = (args.errors, args.caller.clone().unwrap_or_default());
+    let tap = session
+        .at_any_coordinator(output, async |coordinator| coordinator.tap(request.clone()).await)
+        .await?;
+    until_interrupted(follow(tap, session, output)).await
+}
+
+async fn follow(mut tap: Tap, session: &Session<'_>, output: &Output) -> Result<Infallible, Failure> {
+    output.note("Waiting for calls. Ctrl-C stops.");
+    while let Some(response) = tap.next().await.map_err(|error| session.call_failure(&error))? {
+        match response.event {
+            Some(Event::Call(call)) => output.next("Call", &call, |output| output.render(&line(&call)))?,
+            Some(Event::Missed(missed)) => {
+                let text = format!("{missed} calls were missed: this reader was too slow\n");
+                output.next("Missed", &serde_json::json!({"missed": missed}), |_| text)?;
+            }
+            Some(Event::Notice(notice)) => output.note(&printable(&notice)),
+            None => {}
+        }
+    }
+    Err(Failure::other("the node has ended the stream"))
+}
+
+fn line(call: &CallRecord) -> Table {
+    let (seconds, nanos) = call.time.map_or((0, 0), |time| (time.seconds.rem_euclid(86_400), time.nanos));
+    let instance = match (call.node.as_str(), call.instance.as_str()) {
+        ("", _) => NOTHING.to_owned(),
+        (node, "") => node.to_owned(),
+        (node, instance) => format!("{node}/{instance}"),
+    };
+    let reason = if call.reason.is_empty() { String::new() } else { format!(" ({})", call.reason) };
+    let status = format!("{} by {}{reason}", call.status, call.source);
+    let mut table = Table::lines("");
+    table.row(vec![
+        format!(
+            "{:02}:{:02}:{:02}.{:03}Z",
+            seconds / 3600,
+            seconds / 60 % 60,
+            seconds % 60,
+            nanos / 1_000_000
+        )
+        .into(),
+        Cell::new(format!("{status:<19}"), if call.status == "OK" { Tone::Good } else { Tone::Bad }),
+        format!("{:>6}", units::seconds(Some(call.duration_seconds))).into(),
+        call.method.as_str().into(),
+        format!("{} > {} > {instance}", call.caller, call.entry_node).into(),
+        format!("attempts={} id={}", call.attempts, call.call_id).into(),
+    ]);
+    table
+}

@@ -1,0 +1,118 @@
+//! `p2pctl services stats`
+
+use crate::{
+    error::{Exit, Outcome},
+    output::{
+        Output, printable,
+        table::{Cell, Table, Tone},
+        units,
+    },
+    session::Session,
+};
+use clap::{Args, ValueEnum};
+use p2p_core::ServiceName;
+use p2p_proto::v1::StatsRow;
+use serde::Serialize;
+use std::{cmp::Reverse, collections::BTreeMap};
+
+/// Shows the calls of the whole cluster over the last minute, worst first
+///
+/// Use it to find what fails, where, and for whom. Each call counts once, with the status that its caller got. P50 and P99
+/// leave out streams. A TCP service's calls are its connections, and BYTES those from and to its clients. Nodes that did not
+/// respond are named; the calls that entered there are missing.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl services stats
+  p2pctl services stats shop.Stock --by instance
+  p2pctl services stats --by caller -o json | jq '.items[0]'")]
+pub(crate) struct StatsArgs {
+    /// Only this service, or those of a pattern such as 'shop.*'
+    #[arg(value_parser = super::name)]
+    name: Option<ServiceName>,
+    /// Show a row for each of these within a service
+    #[arg(long, value_name = "WHAT")]
+    by: Option<By>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum By {
+    Method,
+    Instance,
+    Caller,
+}
+
+#[derive(Serialize)]
+struct Report {
+    items: Vec<StatsRow>,
+    missing: BTreeMap<String, String>,
+}
+
+/// Runs the verb.
+pub(crate) async fn run(args: &StatsArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let connection = session.connect().await?;
+    let stats = session.answer(connection.stats(args.name.as_ref().map_or("", ServiceName::as_str))).await?;
+    let (by, title) = match args.by {
+        None => ("service", None),
+        Some(By::Method) => ("method", Some("METHOD")),
+        Some(By::Instance) => ("instance", Some("INSTANCE")),
+        Some(By::Caller) => ("caller", Some("CALLER")),
+    };
+    let items = stats.rows.into_iter().filter(|row| row.by == by).collect();
+    let report = Report { items, missing: stats.missing };
+    output.object("ServiceStats", &report, |output| output.render(&table(&report.items, title)))?;
+    if report.items.is_empty() {
+        output.note("No such calls within the last minute; `p2pctl services list` shows the services.");
+    }
+    for (node, why) in &report.missing {
+        output.note(&printable(&format!("The calls that entered at {node} are missing: {why}")));
+    }
+    Ok(Exit::Success)
+}
+
+/// The share of the calls whose status is not OK.
+pub(crate) fn error_share(row: &StatsRow) -> f64 {
+    row.errors.values().fold(0.0, |sum, count| sum + *count as f64) / row.calls.max(1) as f64
+}
+
+/// A share, in which rare errors do not vanish.
+pub(crate) fn percent(share: f64) -> String {
+    if share > 0.0 && share < 0.01 { "<1%".to_owned() } else { units::percent(Some(share)) }
+}
+
+/// The most frequent statuses with their shares.
+fn statuses(row: &StatsRow) -> String {
+    let mut errors = Vec::from_iter(&row.errors);
+    errors.sort_by_key(|(_, count)| Reverse(**count));
+    let shown = errors
+        .iter()
+        .map(|(status, count)| format!("{status} {}", percent(**count as f64 / row.calls.max(1) as f64)));
+    shown.take(3).collect::<Vec<_>>().join(", ")
+}
+
+fn table(rows: &[StatsRow], part: Option<&'static str>) -> Table {
+    let has_tcp = rows.iter().any(|row| row.tcp);
+    let mut titles = vec!["SERVICE"];
+    titles.extend(part.into_iter().chain(["CALLS/S", "ERRORS", "P50", "P99", "IN-FLIGHT"]));
+    titles.extend(has_tcp.then_some("BYTES").into_iter().chain(["PROBLEM", "STATUSES"]));
+    let mut table = Table::new(&titles).yielding(&["P50"]);
+    for row in rows {
+        let mut cells: Vec<Cell> = vec![row.service.as_str().into()];
+        cells.extend(part.map(|_| row.name.as_str().into()));
+        cells.extend([
+            units::rate(Some(row.calls_per_second)).into(),
+            Cell::new(percent(error_share(row)), if row.failed > 0 { Tone::Bad } else { Tone::Plain }),
+            units::seconds(row.p50_seconds).into(),
+            units::seconds(row.p99_seconds).into(),
+            row.in_flight.to_string().into(),
+        ]);
+        let [from, to] =
+            [row.request_bytes, row.response_bytes].map(|bytes| units::bytes(Some(bytes as f64)));
+        cells.extend(
+            has_tcp.then(|| if row.tcp { format!("{from} in, {to} out") } else { String::new() }.into()),
+        );
+        cells.extend([Cell::new(row.problem.as_str(), Tone::Bad), statuses(row).into()]);
+        table.row(cells);
+    }
+    table
+}
