@@ -107,7 +107,7 @@ def enter(page, cluster, node):
 def looks(page, nodes):
     browser = page.browser
     page.becomes("services have their providers and states", "#services", "shop.Orders", "3 of 3", "api-2", "draining", "1 of 2")
-    page.becomes("calls of the answering node are counted", "#calls", "shop.Orders/Get", "shop.Stock/List")
+    page.becomes("the graph shows who calls whom", "#graph", "shop.Orders", "shop.Stock")
     page.becomes("limits are shown with the calls that they refused", "#node", "600/min, burst 30", "Connections")
     nodes["stock-2"].child.kill()
     page.becomes("a killed node is shown as down", "#members", "down")

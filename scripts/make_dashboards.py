@@ -88,7 +88,7 @@ DASHBOARDS = {
         graph("CPU", (rate("process_cpu_seconds_total", "node_id"), "{{node_id}}"), unit="percentunit", what="As a share of one core."),
         graph("Resident memory", (f"process_resident_memory_bytes{{{N}}}", "{{node_id}}"), unit="bytes"),
         graph("File descriptors, share of the limit", (f"process_open_fds{{{N}}} / process_max_fds{{{N}}}", "{{node_id}}"), unit="percentunit"),
-        graph("Busy runtime threads", (f"{rate('p2p_runtime_busy_seconds_total', 'node_id')} / sum by (node_id) (p2p_runtime_workers{{{N}}})", "{{node_id}}"), unit="percentunit"),
+        graph("Busy threads", (f"{rate('p2p_call_threads_busy_seconds_total', 'node_id')} / sum by (node_id) (p2p_call_threads{{{N}}} > 0)", "{{node_id}} calls"), (f"({rate('p2p_runtime_busy_seconds_total', 'node_id')} - {rate('p2p_call_threads_busy_seconds_total', 'node_id')}) / sum by (node_id) (p2p_runtime_workers{{{N}}} - p2p_call_threads{{{N}}})", "{{node_id}} main"), unit="percentunit"),
         graph("Tasks", (f"p2p_runtime_tasks{{{N}}}", "{{node_id}}"), what="One or more for each connection and call."),
         graph("Connections", (f"p2p_connections{{{N}}}", "{{node_id}}")),
         graph("Writes to the state directory", (rate("p2p_state_writes_total", "result"), "{{result}}"), unit="cps", what="If writes fail, check the disk."),

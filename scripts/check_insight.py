@@ -1,0 +1,150 @@
+#!/usr/bin/env python3
+"""Breaks one of three instances and slows one caller. Asked at a node that carries none of those calls, `doctor`,
+`services stats`, `rpc tap`, `top` and the page /ui in Chromium must name them.
+
+Listens on loopback only. Needs chromium and chromedriver.
+"""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import released
+from browser import Browser
+from expectations import expect, has_printed
+from nodes import Cluster, Node, binaries, main_with, program, wait_for
+
+SERVICE, BROKEN, SLOW = "shop.Stock", "provider/b", "batch"
+SECRET = "a-secret-of-the-caller"
+
+
+@contextmanager
+def instance(is_broken: bool) -> Iterator[int]:
+    import grpc
+
+    def get(request: bytes, context: Any) -> bytes:
+        if is_broken:
+            context.abort(grpc.StatusCode.INTERNAL, SECRET)
+        time.sleep(0.8 if SLOW.encode() in request else 0)
+        return b""
+
+    handler = grpc.method_handlers_generic_handler(SERVICE, {"Get": grpc.unary_unary_rpc_method_handler(get)})
+    server = grpc.server(ThreadPoolExecutor(8), [handler])
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    yield port
+    server.stop(0)
+
+
+@contextmanager
+def caller(cluster: Cluster, entry: Node, name: str) -> Iterator[None]:
+    import grpc
+
+    token = cluster.p2pctl("token", "issue", "--subject", name, "--scope", "shop.*")
+    metadata, stopped = [("authorization", f"Bearer {token}"), ("x-key", SECRET)], threading.Event()
+
+    def call() -> None:
+        tls = grpc.ssl_channel_credentials(Path(cluster.certificate("ca")).read_bytes())
+        with grpc.secure_channel(entry.address, tls, [("grpc.enable_http_proxy", 0)]) as channel:
+            while not stopped.wait(0.03):
+                with suppress(grpc.RpcError):
+                    channel.unary_unary(f"/{SERVICE}/Get")(f"{name} {SECRET}".encode(), 10, metadata)
+
+    threading.Thread(target=call, daemon=True).start()
+    yield
+    stopped.set()
+
+
+def check_commands(cluster: Cluster, p2pctl: list[str]) -> None:
+    def worst(by: str) -> dict[str, str]:
+        rows = json.loads(released.run(*p2pctl, "services", "stats", "--by", by, "-o", "json"))["items"]
+        return {row["name"]: row["problem"] for row in rows if row["problem"]}
+
+    wait_for(lambda: worst("instance") == {BROKEN: "failing"}, "stats names the instance", pause=0.5)
+    wait_for(lambda: SLOW in worst("caller"), "stats names the caller", pause=0.5)
+    for arguments in ["services", "stats", SERVICE, "--by", "instance"], ["top", "--once"]:
+        text = released.run(*p2pctl, *arguments)
+        print(text, end="\n\n")
+        expect(BROKEN in text and "failing" in text, True, arguments[0])
+
+    def doctor() -> str:
+        text = subprocess.run([*p2pctl, "doctor"], stdout=subprocess.PIPE, text=True).stdout
+        return text if f"the instance {BROKEN} is failing" in text and f"the caller {SLOW} is slow" in text else ""
+
+    print(wait_for(doctor, "doctor names both", 60, 1))
+    errors = cluster.run("errors", [*p2pctl, "rpc", "tap", SERVICE, "--errors"])
+    slow = cluster.run("slow", [*p2pctl, "rpc", "tap", "--slower-than", "700ms", "--caller", SLOW])
+    # An ejected instance gets a trial call every 20 s at the latest.
+    for tap, text in (errors, f"entry > {BROKEN}"), (slow, f"{SLOW} > entry"):
+        wait_for(partial(has_printed, tap, text), f"tap shows {text}", 60, 0.2)
+        print(Path(tap.log).read_text().splitlines()[-1])
+        expect(SECRET in Path(tap.log).read_text(), False, "a message or metadata in the tap")
+    expect("INTERNAL by service" in Path(errors.log).read_text(), True, "who gave the status")
+
+
+def check_page(cluster: Cluster, node: Node, pictures: Path | None) -> None:
+    scopes = ["--scope=p2p.v1.ClusterService/*", "--scope=p2p.v1.InsightService/GetStats"]
+    with Browser() as browser:
+
+        def shows(selector: str, *texts: str) -> None:
+            wait_for(lambda: all(it in (browser.text(selector) or "") for it in texts), f"{selector} shows {texts}")
+            for dark in (False, True) if pictures else ():
+                browser.look(1280, 860, dark)
+                browser.picture(f"{pictures}/{selector[1:]}{'-dark' * dark}.png")
+
+        browser.look(1280, 860)
+        browser.open(f"https://localhost:{node.port}/ui")
+        wait_for(lambda: browser.text("#door"), "the page")
+        browser.type("#token", cluster.p2pctl("token", "issue", "--subject=viewer", *scopes) + "\n")
+        shows("#services", SERVICE, "2 of 3", BROKEN)
+        expect(browser.text("#health"), "degraded", "the page's verdict")
+        edges = browser.run(
+            "return [...document.querySelectorAll('#graph :is(.suspect, .down)')].map(it => it.textContent)"
+        )
+        expect(any(edge.startswith(f"{SLOW} → {SERVICE}") for edge in edges), True, f"the slow edge among {edges}")
+        browser.click(f'[data-service="{SERVICE}"]')
+        shows("#detail", BROKEN, "INTERNAL", SLOW)
+        expect([line for line in browser.complaints() if "401" not in line], [], "the console")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
+    parser.add_argument("--pictures", type=Path, metavar="DIR", help="where to save screenshots, light and dark")
+    arguments = parser.parse_args()
+    released.enter_grpc_environment()
+    os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0", GRPC_VERBOSITY="ERROR", no_proxy="127.0.0.1")
+    folder, names = arguments.binaries or binaries(True), ["coordinator", "entry", "provider", "bystander"]
+    # The checks make more administrative requests than an operator would.
+    with Cluster(folder, names, {"rate_limit_default_requests": 0}) as cluster, ExitStack() as running:
+        os.environ.update(XDG_CONFIG_HOME=cluster.directory)
+        upstreams = {name: f"http://127.0.0.1:{running.enter_context(instance(name == 'b'))}" for name in "abc"}
+        services = [{"name": SERVICE, "instance": name, "upstream": url} for name, url in upstreams.items()]
+        nodes = {
+            name: cluster.start(name, settings={"services": services if name == "provider" else []}) for name in names
+        }
+        for node in nodes.values():
+            wait_for(node.ready, f"{node.name} is ready")
+        wait_for(lambda: "provider/c" in cluster.p2pctl("services", "list", at=nodes["entry"].address), "the service")
+        for name in "web", SLOW:
+            running.enter_context(caller(cluster, nodes["entry"], name))
+        bystander = nodes["bystander"]
+        check_commands(
+            cluster, [program(folder, "p2pctl"), "--endpoint", bystander.address, *cluster.tls_arguments("admin")]
+        )
+        check_page(cluster, bystander, arguments.pictures)
+
+
+if __name__ == "__main__":
+    main_with(main)
