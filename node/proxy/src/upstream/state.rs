@@ -95,12 +95,16 @@ pub(super) struct StoredRegistration {
     unknown: Map<String, Value>,
 }
 
+/// Begins a stored address that 0.1.0 must not read: it would serve the process outside its namespace, or without its health URL.
+const RESTRICTED: &str = "restricted:";
+
 impl StoredRegistration {
     pub(super) fn new(spec: &Settings, registered_by: String, lease: Option<Duration>) -> Self {
         let base64 = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| STANDARD.encode(bytes));
         let (timeout_ms, stream_idle_timeout_ms) = spec.timeouts.to_millis();
+        let is_restricted = spec.namespace.is_some() || spec.health_url.is_some();
         Self {
-            upstream: spec.target().to_string(),
+            upstream: format!("{}{}", if is_restricted { RESTRICTED } else { "" }, spec.target()),
             namespace: spec.namespace.as_ref().map(ToString::to_string),
             health_url: spec.health_url.as_ref().map(ToString::to_string),
             registered_by,
@@ -130,7 +134,8 @@ impl StoredRegistration {
                 .map(|bytes| Some(Bytes::from(bytes))),
         };
         let interval = Duration::from_millis(self.health_interval_ms);
-        let UpstreamTarget { address, tcp } = self.upstream.parse().ok()?;
+        let UpstreamTarget { address, tcp } =
+            self.upstream.strip_prefix(RESTRICTED).unwrap_or(&self.upstream).parse().ok()?;
         Some(Settings {
             address,
             tcp,
@@ -251,6 +256,14 @@ mod tests {
         assert_eq!((registration.lease_seconds, registration.registered_by.as_str()), (9, "admin"));
         again.change(|_| {}).expect("kept");
         assert!(fs::read_to_string(&path).expect("there").contains("\"weight\": 3"));
+    }
+
+    #[test]
+    fn a_namespace_reads_back_but_is_unreadable_for_releases_that_would_ignore_it() {
+        let spec = Settings { namespace: "staging".parse().ok(), ..spec() };
+        let registration = StoredRegistration::new(&spec, String::new(), None);
+        assert!(registration.upstream.parse::<p2p_config::UpstreamAddress>().is_err());
+        assert_eq!(format!("{:?}", registration.settings()), format!("{:?}", Some(spec)));
     }
 
     #[test]
