@@ -12,7 +12,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -66,13 +66,17 @@ def caller(cluster: Cluster, entry: Node, name: str) -> Iterator[None]:
     stopped.set()
 
 
-def check_commands(cluster: Cluster, p2pctl: list[str]) -> None:
+def check_commands(cluster: Cluster, p2pctl: list[str], start_caller: Callable[[str], None]) -> None:
     def worst(by: str) -> dict[str, str]:
         rows = json.loads(released.run(*p2pctl, "services", "stats", "--by", by, "-o", "json"))["items"]
-        return {row["name"]: row["problem"] for row in rows if row["problem"]}
+        return {row["name"]: f"{row['problem']}: {row['why']}" for row in rows if row["problem"]}
 
-    wait_for(lambda: worst("instance") == {BROKEN: "failing"}, "stats names the instance", pause=0.5)
-    wait_for(lambda: SLOW in worst("caller"), "stats names the caller", pause=0.5)
+    start_caller("web")
+    wait_for(lambda: "it is ejected" in worst("instance").get(BROKEN, ""), "stats names the instance", pause=0.5)
+    # Only now, or its failures could outweigh its slowness.
+    start_caller(SLOW)
+    wait_for(lambda: worst("caller").get(SLOW, "").startswith("slow"), "stats names the caller", pause=0.5)
+    expect(list(worst("instance")), [BROKEN], "the instances with a problem")
     for arguments in ["services", "stats", SERVICE, "--by", "instance"], ["top", "--once"]:
         text = released.run(*p2pctl, *arguments)
         print(text, end="\n\n")
@@ -137,12 +141,9 @@ def main() -> None:
         for node in nodes.values():
             wait_for(node.ready, f"{node.name} is ready")
         wait_for(lambda: "provider/c" in cluster.p2pctl("services", "list", at=nodes["entry"].address), "the service")
-        for name in "web", SLOW:
-            running.enter_context(caller(cluster, nodes["entry"], name))
         bystander = nodes["bystander"]
-        check_commands(
-            cluster, [program(folder, "p2pctl"), "--endpoint", bystander.address, *cluster.tls_arguments("admin")]
-        )
+        p2pctl = [program(folder, "p2pctl"), "--endpoint", bystander.address, *cluster.tls_arguments("admin")]
+        check_commands(cluster, p2pctl, lambda name: running.enter_context(caller(cluster, nodes["entry"], name)))
         check_page(cluster, bystander, arguments.pictures)
 
 

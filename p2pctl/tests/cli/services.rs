@@ -56,7 +56,7 @@ fn a_service_is_registered_listed_drained_disabled_enabled_and_deregistered() {
     let table = succeeds(&registered);
     assert!(table.contains("shop.Stock  serving  worker-1") && table.contains(&url), "{table}");
     let hint = text(&registered.stderr);
-    assert!(hint.contains("p2pctl rpc call shop.Stock/Get"), "{hint}");
+    assert!(hint.contains("p2pctl rpc describe shop.Stock"), "{hint}");
 
     assert!(seen.by_ref().any(|registered| registered), "the list is printed again when it has changed");
     watch.kill().and_then(|()| watch.wait()).expect("ended");
@@ -162,7 +162,7 @@ fn instances_are_registered_from_a_proto_file_and_changed_one_by_one() {
     std::fs::write(&file, format!("{stock}message Item {{}}")).expect("written");
     succeeds(&register("blue"));
     let second = text(&register("green").stderr);
-    assert!(second.contains("p2pctl rpc call shop.Stock/Get") && !second.contains("Replaced"), "{second}");
+    assert!(second.contains("p2pctl rpc describe shop.Stock") && !second.contains("Replaced"), "{second}");
     let again = text(&register("blue").stderr);
     assert!(again.contains(&format!("Replaced shop.Stock@blue at {url}.")), "{again}");
 

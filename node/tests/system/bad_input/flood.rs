@@ -121,9 +121,15 @@ async fn forged_records_without_end_are_looked_at_for_a_while_only() {
         sender.send(framed(forged)).await.expect("sent");
     }
     cluster.observer.awaits_sample(&refused("flood"), 1.0).await;
-    let looked_at = sample(&cluster.observer.metrics().await, &refused("owner")).expect("a count");
-    assert!((500.0..900.0).contains(&looked_at), "{looked_at} of 960");
+    // Those that were admitted may still wait for their check.
+    let looked_at = async || sample(&cluster.observer.metrics().await, &refused("owner")).expect("a count");
+    crate::support::eventually("the checks", async || match looked_at().await {
+        500.0.. => Ok(()),
+        fewer => Err(format!("{fewer} of 960")),
+    })
+    .await;
     cluster.is_undisturbed().await;
+    assert!(looked_at().await < 900.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
