@@ -12,7 +12,7 @@ start with the wrong clock and another with the correct clock. Each time,
   including those made while a clock was ahead;
 - a start with a clock before the node's certificate is valid must fail with a message that says so.
 
-Exit code 1, with the jump and what was wrong, if a check fails. Standard library only. Takes about five minutes.
+Exit code 1, with the jump and what was wrong, if a check fails. Standard library only. Takes about twelve minutes.
 """
 
 import argparse
@@ -31,9 +31,9 @@ HOUR, DAY = 3600, 86_400
 # Longer than a certificate of `certs generate` is valid, and longer than a day, beyond which nodes refuse epochs
 # from the future.
 BEYOND = 400 * DAY
-# Seconds that a clock stays wrong: longer than the intervals for saving, cleaning up, checking certificates, and
+# Seconds that a clock stays wrong: longer than the intervals for saving, cleaning up, renewing certificates, and
 # suspecting members.
-WRONG = 12
+WRONG = 22
 PATIENCE = 60
 
 
@@ -119,10 +119,19 @@ class Campaign:
     def lacking(self, names):
         """Describes a forgotten revocation, or a node that cannot be reached through another; None if there is neither."""
         for name in names:
-            listed = self.cluster.p2pctl("rpc", "call", "p2p.v1.AuthService/ListRevocations", at=self.nodes[name].address)
+            try:
+                listed = self.cluster.p2pctl("rpc", "call", "p2p.v1.AuthService/ListRevocations", at=self.nodes[name].address)
+            except Trouble as trouble:
+                return f"{name}: {trouble}"
             lost = [jti for jti in self.revoked if f'"{jti}"' not in listed]
             if lost:
                 return f"{name} has forgotten {lost}"
+            if name.startswith("c"):
+                try:
+                    token = self.cluster.p2pctl("token", "issue", "--subject", "anybody", "--scope", "p2p.v1.ClusterService/*", at=self.nodes[name].address)
+                    self.cluster.p2pctl("--token", token, "cluster", "nodes", at=self.nodes["w1"].address)
+                except Trouble as trouble:
+                    return f"a token of {name}: {trouble}"
             for through in names:
                 at = self.nodes[through].address
                 try:
@@ -190,7 +199,7 @@ def run():
         for name in ["c1", "w1"]:
             for seconds in [HOUR, -HOUR, DAY, -DAY, 40 * DAY, BEYOND, -BEYOND]:
                 campaign.jump(name, seconds, restart=False)
-            for seconds in [HOUR, -HOUR, -DAY]:
+            for seconds in [HOUR, -HOUR, DAY, -DAY]:
                 campaign.jump(name, seconds, restart=True)
     return 0
 

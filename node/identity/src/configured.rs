@@ -97,8 +97,8 @@ pub fn usable(config: &Config, files: &IdentityFiles, now: UnixTime) -> Result<V
     };
     match loaded {
         Ok(identity) => Ok(identity.warnings().iter().map(ToString::to_string).collect()),
-        // A node with an expired certificate requests a new one.
-        Err(expired @ IdentityError::Expired { .. }) => Ok(vec![expired.to_string()]),
+        // A node replaces a certificate that has expired, or is of the future.
+        Err(untimely) if untimely.valid_at().is_some() => Ok(vec![untimely.to_string()]),
         Err(IdentityError::Half { .. } | IdentityError::KeyMismatch { .. })
             if enrolled::is_unfinished(files) =>
         {

@@ -232,3 +232,15 @@ pub enum IdentityError {
     #[error("the node's certificate could not be created: {0}")]
     Generate(#[from] GenerateError),
 }
+
+impl IdentityError {
+    /// A time at which the certificate is valid, if only its period is wrong. Loaded as of then, it can still sign.
+    pub fn valid_at(&self) -> Option<rustls_pki_types::UnixTime> {
+        if let Self::Untrusted { reason, .. } = self
+            && let crate::TrustError::NotYetValid(certificate) = &**reason
+        {
+            return Some(certificate.not_after);
+        }
+        if let Self::Expired { not_after, .. } = self { Some(*not_after) } else { None }
+    }
+}

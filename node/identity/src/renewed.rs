@@ -98,6 +98,8 @@ impl RenewalKey {
             present.trust().verify(&answer.chain, usage, now)?;
         }
         let gain = match root {
+            // Any that is valid now improves on one of the future.
+            None if now < present.certificate().not_before => true,
             None => is_gain(&answer.chain, &certificate, present.not_after(), now),
             Some(bundle) => leads_to(&answer.chain, bundle.cluster_id(), &bundle.roots()[0], now),
         };

@@ -52,7 +52,7 @@ pub struct GossipFile {
 impl GossipFile {
     /// Determines the epoch of a new start of `node_id`: higher than every earlier one, and durable when this returns.
     ///
-    /// If the file is missing or damaged, the epoch is taken from the clock (`unix_ms`). That is higher than the
+    /// If the file is missing or damaged, or its epoch so far ahead that peers refuse it, the epoch is taken from the clock (`unix_ms`). That is higher than the
     /// previous one unless the clock was set back; in that case, peers report the higher epoch that they remember, and
     /// [`Self::raise`] adopts it.
     ///
@@ -80,7 +80,7 @@ impl GossipFile {
             Loaded::Ok(state) => (Some(state), None),
         };
         let last = stored.as_ref().map(|state| state.epoch);
-        let epoch = Epoch::next(last, unix_ms);
+        let mut epoch = Epoch::next(last, unix_ms);
         if last == Some(epoch) {
             return Err(PersistError::EpochExhausted { path: file.path() });
         }
@@ -89,9 +89,9 @@ impl GossipFile {
                 epoch = epoch.0,
                 unix_ms,
                 file = %file.path().display(),
-                "the stored epoch is more than a day ahead of this host's clock, and peers refuse this node. If the clock is \
-                 right, it was wrong at an earlier start: stop the node, remove the file and start it again",
+                "the stored epoch is more than a day ahead of this host's clock, which is wrong or was; taking a new one",
             );
+            epoch = Epoch::next(None, unix_ms);
         }
         let members = stored.map(|state| state.members).unwrap_or_default();
         let state = GossipState { node_id: node_id.clone(), epoch, members };

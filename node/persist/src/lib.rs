@@ -22,7 +22,7 @@
 //!   start until [`Journal::clear`], even if appends or clears in between failed or were torn. Records that were not
 //!   acknowledged may or may not be read.
 //! - *Epochs are unique*: [`GossipFile::start`] only returns epochs that are on disk, and higher than any that it
-//!   returned before.
+//!   returned before, unless that lies more than a day ahead of the clock.
 //! - *Damage is reported*: a file that is invalid (length, checksum, format or version; a directory or a link) is moved
 //!   aside, never overwritten or followed, and its owner is informed. Handling the loss is up to the owner.
 //! - *A full or read-only disk changes nothing*: a state that cannot be stored is refused with the reason, and the

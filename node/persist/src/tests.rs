@@ -326,6 +326,8 @@ fn the_epoch_rises_at_each_start_even_when_the_clock_was_set_back() {
     assert_eq!(fixture.start("n", 5).unwrap().epoch(), Epoch(1_002));
     let fixture = fixture.restart();
     assert_eq!(fixture.start("n", 9_000).unwrap().epoch(), Epoch(9_000));
+    fixture.start("n", 25 * Epoch::MAX_AHEAD_MS).unwrap();
+    assert_eq!(fixture.start("n", 9_500).unwrap().epoch(), Epoch(9_500), "peers would refuse a higher one");
 }
 
 #[test]

@@ -34,7 +34,7 @@ pub(super) async fn obtain(
     }
     let (load_config, load_files) = (config.clone(), files.clone());
     match blocking(move || load(&load_config, load_files)).await? {
-        Err(expired @ IdentityError::Expired { .. }) if config.https_enabled => {
+        Err(expired) if expired.valid_at().is_some() && config.https_enabled => {
             revive(config, files.clone(), expired, tokens, renewals).await?;
         }
         loaded => return Ok(loaded?),
@@ -43,7 +43,7 @@ pub(super) async fn obtain(
     Ok(blocking(move || load(&load_config, files)).await??)
 }
 
-/// Replaces the node's expired certificate with one from its own CA, or from a coordinator that accepts the old key as
+/// Replaces a certificate that has expired, or is of the future, with one from its own CA, or from a coordinator that accepts the old key as
 /// proof.
 async fn revive(
     config: &Config,
@@ -52,8 +52,8 @@ async fn revive(
     tokens: &TokenStore,
     renewals: &RenewalMetrics,
 ) -> Result<(), StartError> {
-    let IdentityError::Expired { not_after, .. } = &expired else { return Err(expired.into()) };
-    let (last_second, expectation, load_files) = (*not_after, Expected::of(config), files.clone());
+    let Some(last_second) = expired.valid_at() else { return Err(expired.into()) };
+    let (expectation, load_files) = (Expected::of(config), files.clone());
     // Loaded as of its last valid second, so that it can still sign.
     let identity = blocking(move || Identity::load(&load_files, &expectation, last_second)).await??;
     if identity.stands_alone() {

@@ -13,8 +13,8 @@ use std::{sync::Arc, time::Duration};
 
 /// Interval at which the certificate files are checked for changes.
 const LOOK: Duration = Duration::from_secs(2);
-/// Interval at which a waiting renewal checks whether the certificate was replaced in the meantime.
-const GLANCE: Duration = Duration::from_secs(30);
+/// Interval at which a waiting renewal looks at the certificate and the clock, which may both have been changed.
+const GLANCE: Duration = Duration::from_secs(10);
 
 /// Maximum pause between attempts during a rotation of the root, which waits for every node.
 const REISSUE_PAUSE: Duration = Duration::from_secs(10);
@@ -110,11 +110,14 @@ pub(super) async fn renew(publisher: Arc<Publisher>, renewer: Renewer, metrics: 
         let present = publisher.identity.current();
         let bundle = publisher.anchors.bundle();
         let bundle = bundle.filter(|bundle| needs_reissue(&present, bundle, UnixTime::now()));
-        if bundle.is_none() && UnixTime::now() < present.renewal_time() {
-            wait_for(&publisher, &present, present.renewal_time()).await;
+        let now = UnixTime::now();
+        // It was issued while a clock was ahead, or ours is behind. Nobody accepts it in the first case.
+        let is_of_future = now < present.certificate().not_before;
+        if bundle.is_none() && !is_of_future && now < present.renewal_time() {
+            wait_for(&publisher, &present, schedule::left(present.renewal_time(), now).min(GLANCE)).await;
             continue;
         }
-        let pause_max = if bundle.is_some() { REISSUE_PAUSE } else { Duration::MAX };
+        let pause_max = if bundle.is_some() || is_of_future { REISSUE_PAUSE } else { Duration::MAX };
         match renew_once(&publisher, &renewer, bundle).await {
             Ok(word) => metrics.count(word),
             Err(failed) => {
@@ -125,22 +128,25 @@ pub(super) async fn renew(publisher: Arc<Publisher>, renewer: Renewer, metrics: 
                     error = %failed, seconds_left = left.as_secs(), pause_seconds = pause.as_secs(),
                     "certificate not renewed; trying again"
                 );
-                let until = UnixTime::now().as_secs().saturating_add(pause.as_secs().max(1));
-                let until = UnixTime::since_unix_epoch(Duration::from_secs(until));
-                wait_for(&publisher, &present, until).await;
+                wait_for(&publisher, &present, pause).await;
             }
         }
     }
 }
 
-/// Waits until `at`, or until `present` or the trust bundle is replaced.
-async fn wait_for(publisher: &Publisher, present: &Arc<Identity>, at: UnixTime) {
-    let mut trust = publisher.anchors.subscribe();
-    while Arc::ptr_eq(&publisher.identity.current(), present) {
+/// Waits for `pause`, or until `present` is replaced or no longer in time, or the trust bundle is replaced.
+async fn wait_for(publisher: &Publisher, present: &Arc<Identity>, pause: Duration) {
+    let (mut trust, until) = (publisher.anchors.subscribe(), tokio::time::Instant::now() + pause);
+    loop {
         tokio::select! {
-            () = schedule::reached(at) => return,
+            () = tokio::time::sleep_until(until) => return,
             _changed = trust.changed() => return,
             () = tokio::time::sleep(GLANCE) => {}
+        }
+        if !Arc::ptr_eq(&publisher.identity.current(), present)
+            || !present.certificate().is_in_time(UnixTime::now())
+        {
+            return;
         }
     }
 }

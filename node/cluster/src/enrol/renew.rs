@@ -4,7 +4,7 @@
 //! ```text
 //! coordinator with the CA's key ─▶ signs its own
 //! worker, certificate valid     ─▶ Renew over mTLS, from a live coordinator, else from a seed
-//! worker, certificate expired   ─▶ Recover over anonymous TLS (`recover`)
+//! worker, not valid now         ─▶ Recover over anonymous TLS (`recover`)
 //! ```
 
 use super::recover;
@@ -183,7 +183,7 @@ impl Renewer {
         }
         let key = tokio::task::spawn_blocking(move || RenewalKey::prepare(&files, &node)).await??;
         let addresses = self.addresses().await;
-        if UnixTime::now() > identity.not_after() {
+        if !identity.certificate().is_in_time(UnixTime::now()) {
             let addresses: Vec<SocketAddr> = addresses.into_iter().map(|(_, address)| address).collect();
             let answer = recover::ask(&identity, key.csr(), &addresses).await?;
             return Ok(Renewal { key, answer, how: How::Recovered });

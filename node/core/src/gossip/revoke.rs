@@ -27,6 +27,8 @@ pub(super) struct Spread {
     extra_at: Option<Moment>,
     /// The monotonic time and the wall clock (Unix seconds) when they were first read.
     clock: Option<(Moment, u64)>,
+    /// Whether another host has confirmed the wall clock; `None` while that is not in question.
+    is_confirmed: Option<bool>,
     /// The time that had verifiably passed when the engine was last settled, in Unix seconds.
     unix_s: u64,
     /// The wall-clock time when the engine was last settled, in Unix seconds.
@@ -174,6 +176,23 @@ impl Engine {
     pub fn lived_until(&mut self, now: Moment, unix_s: u64) -> u64 {
         let (since, then) = *self.spread.clock.get_or_insert((now, unix_s));
         unix_s.min(then.saturating_add(now.since(since).as_secs()))
+    }
+
+    /// Counts time from the newest signature that is held, until [`Self::confirm_clock`]: the wall clock may have been ahead from
+    /// the start. Call it once the stored revocations are restored; only the first call counts.
+    pub fn doubt_clock(&mut self, now: Moment, unix_s: u64) {
+        if self.spread.is_confirmed.is_none() {
+            let then =
+                self.lived_until(now, unix_s).min(self.revocations.newest_signature().unwrap_or(unix_s));
+            (self.spread.is_confirmed, self.spread.clock) = (Some(false), Some((now, then)));
+        }
+    }
+
+    /// Another host's clock agrees with `unix_s`.
+    pub fn confirm_clock(&mut self, now: Moment, unix_s: u64) {
+        if self.spread.is_confirmed.replace(true) == Some(false) {
+            self.spread.clock = Some((now, unix_s));
+        }
     }
 
     /// Records how much time has passed.

@@ -211,6 +211,11 @@ impl Segments {
             .collect()
     }
 
+    /// When the newest of the segments was signed, in Unix seconds.
+    pub(crate) fn newest_signature(&self) -> Option<u64> {
+        self.logs.values().flat_map(|log| log.held.values()).map(|held| held.issued_at).max()
+    }
+
     /// Drops segments whose entries have all expired; nothing else drops any. Returns whether there were any.
     pub fn expire(&mut self, unix_s: u64) -> bool {
         let before = self.len();

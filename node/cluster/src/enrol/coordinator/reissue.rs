@@ -133,7 +133,7 @@ impl Enrolment {
         let presented = match trust.verify_signed(&request.chain, &message, &request.signature, now) {
             // Still valid by this node's clock, and no weaker a proof for that.
             Ok(certificate) => certificate,
-            Err(TrustError::Expired(certificate)) => *certificate,
+            Err(TrustError::Expired(certificate) | TrustError::NotYetValid(certificate)) => *certificate,
             Err(
                 error @ (TrustError::NoCertificate
                 | TrustError::LongChain(_)
@@ -143,7 +143,6 @@ impl Enrolment {
                 | TrustError::OtherCa { .. }
                 | TrustError::OtherCoordinator { .. }
                 | TrustError::Banned(_)
-                | TrustError::NotYetValid(_)
                 | TrustError::Chain { .. }
                 | TrustError::Signature(_)),
             ) => return Err(error.into()),

@@ -52,6 +52,9 @@ impl Task {
         self.estranged.remove(&node);
         self.make_room(&node);
         let peer = link.peer.clone();
+        if link.ahead.is_some_and(|ahead| ahead.abs() <= p2p_core::revocation::MAX_SKEW.as_secs_f64()) {
+            self.engine.confirm_clock(self.now(), p2p_identity::UnixTime::now().as_secs());
+        }
         let entry = self.links.entry(node.clone()).or_default();
         entry.last_used = Instant::now();
         // Streams to another process of that node are dead, or lead to a duplicate.

@@ -241,6 +241,7 @@ impl Task {
         }
         self.batches.tidy_at = Some(now + self.setup.revoking.autosave);
         let (unix_ms, identity) = (unix_ms(), self.setup.identity.current());
+        self.engine.doubt_clock(now, unix_ms / 1000);
         // If the clock lies outside the validity of the node's own certificate, it is likely wrong and expires nothing.
         let in_time = identity.certificate().is_in_time(UnixTime::now());
         let chain = (identity.spiffe().role == Role::Coordinator).then(|| self.chain());
