@@ -66,7 +66,10 @@ const SECTIONS: &[(&str, &[&str])] = &[
         &["authentication_", "authorization_", "access_", "policy_", "token", "revo", "evicted_", "audit_"],
     ),
     ("Connections", &["connection", "tcp_", "peer_", "relay", "undialable"]),
-    ("Process and runtime", &["process_", "runtime_", "call_threads", "config_", "panics_", "state_"]),
+    (
+        "Process and runtime",
+        &["process_", "runtime_", "call_threads", "config_", "panics_", "log_", "state_"],
+    ),
 ];
 
 /// Labels whose values the page does not list.

@@ -20,6 +20,7 @@ use std::{
 const PENDING_MAX: usize = 4 * 1024 * 1024;
 /// How long a flush waits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+const PROMPT_TIMEOUT: Duration = Duration::from_millis(2);
 /// Pause between errors about lost lines.
 const ERROR_PAUSE: Duration = Duration::from_secs(60);
 
@@ -54,6 +55,12 @@ struct Queue {
     writing: bool,
     closed: bool,
     complained: Option<Instant>,
+}
+
+impl Queue {
+    fn is_busy(&self) -> bool {
+        self.writing || self.lines > 0
+    }
 }
 
 #[derive(Debug)]
@@ -107,10 +114,22 @@ impl LineWriter {
         }
     }
 
+    /// Like [`Self::write`], but gives a log that keeps up a moment, so that a crash right afterwards does not take the line.
+    pub(super) fn write_promptly(&self, line: &str) {
+        let keeps_up = !self.0.lock().is_busy();
+        self.write(line);
+        if keeps_up {
+            self.wait(PROMPT_TIMEOUT);
+        }
+    }
+
     /// Blocks until all lines are written, for at most a second. Returns whether they are.
     pub fn flush(&self) -> bool {
-        let is_busy = |queue: &mut Queue| queue.writing || queue.lines > 0;
-        let waited = self.0.written.wait_timeout_while(self.0.lock(), FLUSH_TIMEOUT, is_busy);
+        self.wait(FLUSH_TIMEOUT)
+    }
+
+    fn wait(&self, timeout: Duration) -> bool {
+        let waited = self.0.written.wait_timeout_while(self.0.lock(), timeout, |queue| queue.is_busy());
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 }

@@ -1,6 +1,11 @@
 //! The log: lines of text or JSON on standard error, with the same fields. Each line names its module, by which `log_level`
 //! can filter.
 
+use super::lines::{LineCounts, LineWriter};
+use std::{
+    io,
+    sync::{Arc, LazyLock},
+};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::{
     EnvFilter,
@@ -15,9 +20,33 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-/// The filter of the log, which can be changed while the process runs.
+/// Global, like the log.
+pub(super) static LINES: LazyLock<LineCounts> = LazyLock::new(LineCounts::default);
+
+/// The filter of the log, which can be changed while the process runs. Dropping it flushes the log.
 #[derive(Debug)]
-pub struct LogFilter(reload::Handle<EnvFilter, tracing_subscriber::Registry>);
+pub struct LogFilter(reload::Handle<EnvFilter, tracing_subscriber::Registry>, Arc<Stderr>);
+
+impl Drop for LogFilter {
+    fn drop(&mut self) {
+        self.1.0.flush();
+    }
+}
+
+#[derive(Debug)]
+struct Stderr(LineWriter);
+
+/// Each write is one line.
+impl io::Write for &Stderr {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.write_promptly(&String::from_utf8_lossy(line));
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 impl LogFilter {
     /// Replaces the filter.
@@ -95,7 +124,10 @@ fn warn_of_unknown_word(filter: &str) {
 pub fn start_logging(filter: &str, json: bool) -> Result<LogFilter, String> {
     let (filtering, handle) = reload::Layer::new(parse(filter)?);
     let registry = tracing_subscriber::registry().with(filtering);
-    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let stderr = Arc::new(Stderr(
+        LineWriter::open("the log", None, LINES.clone()).map_err(|error| error.to_string())?,
+    ));
+    let layer = tracing_subscriber::fmt::layer().with_writer(stderr.clone());
     let started = if json {
         registry.with(layer.fmt_fields(JsonFields::new()).event_format(JsonLines::default())).try_init()
     } else {
@@ -105,7 +137,7 @@ pub fn start_logging(filter: &str, json: bool) -> Result<LogFilter, String> {
     };
     started.map_err(|error| error.to_string())?;
     warn_of_unknown_word(filter);
-    Ok(LogFilter(handle))
+    Ok(LogFilter(handle, stderr))
 }
 
 /// One JSON object per line, with the fields of spans beside those of the event, so that `trace_id` is at the top level, as
@@ -150,10 +182,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::{
-        io,
-        sync::{Arc, Mutex},
-    };
+    use std::sync::Mutex;
 
     #[derive(Clone, Default)]
     struct Lines(Arc<Mutex<Vec<u8>>>);

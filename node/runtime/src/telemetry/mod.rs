@@ -40,6 +40,7 @@ impl Default for Metrics {
         let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION")), ("protocol", "1")]);
         registry.register("build", "Version of this node and of its protocol", build);
         panics::register(&mut registry);
+        log::LINES.register(&mut registry, "log_lines", "the log");
         let mut process = Registry::default();
         let runtimes = Arc::<OnceLock<_>>::default();
         process.register_collector(Box::new(process::Process(runtimes.clone())));
