@@ -66,7 +66,7 @@ grep -q '^p2p:.*:/var/lib/p2p-node:/usr/sbin/nologin$' "$tree/etc/passwd"
 # Only root can set owners.
 if [ "$(id -u)" = 0 ]; then
     systemd-tmpfiles --root="$tree" --create "$tree/usr/lib/tmpfiles.d/p2p-node.conf"
-    [ "$(stat -c %a "$tree/etc/p2p/certs")" = 700 ]
+    [ "$(stat -c %a "$tree/etc/p2p/certs")" = 710 ]
 fi
 
 echo "==> unit"

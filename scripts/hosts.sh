@@ -8,6 +8,8 @@
 # that knows only this service, and an ssh that runs commands on worker-1. This takes no root, and the kernel removes all
 # processes, files and links when COMMAND ends, however it ends. Exits with 77 where hosts cannot be simulated, and says why.
 #
+# With HOSTS_KIND=ipv6 the hosts have only IPv6 addresses, with HOSTS_KIND=without-systemd no systemd.
+#
 # Example: scripts/hosts.sh target/debug/p2pctl /bin/sh -c 'p2pctl init && ssh host hostname'
 # Needs unshare and nsenter (util-linux), ip (iproute2), and a kernel that lets this user create namespaces.
 set -eu
@@ -20,6 +22,10 @@ case ${0##*/} in
         shift
         read -r worker <$installed/worker-1.pid
         exec nsenter --target "$worker" --mount --uts --net sh -c "cd && $*"
+        ;;
+    runuser)
+        shift 3
+        exec "$@"
         ;;
     p2p-node)
         while [ $# -gt 0 ]; do
@@ -70,25 +76,32 @@ become() {
     hostname "$1"
     shift
     ip link set lo up
-    for address; do ip address add "$address" dev eth0; done
     ip link set eth0 up
-    ip route add default via 10.0.0.1
+    if [ "${HOSTS_KIND:-}" = ipv6 ]; then
+        ip address add "fd00::${1##*.}" dev eth0 nodad
+        ip route add default via fd00::1
+    else
+        for address; do ip address add "$address" dev eth0; done
+        ip route add default via 10.0.0.1
+    fi
     # The new /etc is filled before it replaces the old one.
     mount -t tmpfs etc /media
     ! [ -e /etc/ld.so.cache ] || cp /etc/ld.so.cache /media/
     printf 'root:x:0:0::/root:/bin/sh\np2p:x:0:0::/var/lib/p2p-node:/bin/false\n' >/media/passwd
     printf '127.0.0.1 localhost\n10.0.0.7 coordinator-1\n10.0.0.8 worker-1 host\n' >/media/hosts
+    echo 'p2p:x:0:' >/media/group
     echo 'hosts: files' >/media/nsswitch.conf
     mount --move /media /etc
     for folder in $own; do mount -t tmpfs own "$folder"; done
-    mkdir -p /run/systemd/system /run/secrets /media/usb
+    mkdir -p /run/secrets /media/usb
+    [ "${HOSTS_KIND:-}" = without-systemd ] || mkdir -p /run/systemd/system
 }
 
 namespaces='--user --map-root-user --net --mount --uts --pid --fork --kill-child=KILL --mount-proc'
 case ${1:-} in
     coordinator-1)
         mount -t tmpfs programs $installed
-        for name in p2p-node ssh systemctl; do install -m 755 "$0" $installed/$name; done
+        for name in p2p-node runuser ssh systemctl; do install -m 755 "$0" $installed/$name; done
         # They may be below a folder that the host replaces.
         touch $installed/p2pctl $installed/command
         mount --bind "$2" $installed/p2pctl

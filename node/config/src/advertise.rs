@@ -2,11 +2,20 @@
 
 use super::{Config, SeedAddress, SeedHost, resolve::resolve};
 use futures_util::future::join_all;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// An address of the documentation range (RFC 5737), which no host has: the route to it reveals the source address of the
 /// default route. Nothing is sent.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+
+/// The same for IPv6 (RFC 3849).
+const NOWHERE_V6: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9);
+
+/// Whether this host reaches others by IPv6 only.
+pub fn is_ipv6_only() -> bool {
+    let by_default = [NOWHERE, NOWHERE_V6].into_iter().find_map(source_towards);
+    by_default.or_else(|| of_interface((Ipv6Addr::UNSPECIFIED, 0).into())).is_some_and(|ip| ip.is_ipv6())
+}
 
 /// The addresses to advertise for a node that listens on `listening`, most preferred first: the configured ones;
 /// otherwise the bound address, unless it is unspecified; otherwise the source address towards a seed or of the default
@@ -39,8 +48,13 @@ pub async fn addresses(config: &Config, listening: SocketAddr) -> Vec<SocketAddr
 #[doc(hidden)]
 pub fn successor(current: IpAddr, listening: SocketAddr, others: &[SocketAddr]) -> Option<IpAddr> {
     let heard = |target: &SocketAddr| listening.is_ipv6() || target.is_ipv4();
-    let sources: Vec<_> =
-        others.iter().copied().chain([NOWHERE]).filter(heard).filter_map(source_towards).collect();
+    let sources: Vec<_> = others
+        .iter()
+        .copied()
+        .chain([NOWHERE, NOWHERE_V6])
+        .filter(heard)
+        .filter_map(source_towards)
+        .collect();
     // In a cluster on one host, loopback is right whatever other routes there are.
     if sources.contains(&current) {
         return None;
@@ -84,7 +98,7 @@ fn towards_others(
     let on_one_host = is_on_one_host(seeds);
     // A socket on [::] accepts IPv4, too.
     let heard = |target: &SocketAddr| listening.is_ipv6() || target.is_ipv4();
-    let mut sources = resolved.into_iter().chain([NOWHERE]).filter(heard).filter_map(source);
+    let mut sources = resolved.into_iter().chain([NOWHERE, NOWHERE_V6]).filter(heard).filter_map(source);
     sources.find(|ip| on_one_host || !ip.is_loopback())
 }
 
@@ -106,7 +120,13 @@ fn source_towards(target: SocketAddr) -> Option<IpAddr> {
     let any: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0_u16; 8], 0).into() };
     let socket = UdpSocket::bind(any).ok()?;
     socket.connect(target).ok()?;
-    socket.local_addr().ok().map(|address| address.ip()).filter(|ip| !ip.is_unspecified())
+    // A router may offer a default route without an address, and nobody could dial the link-local one.
+    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    socket
+        .local_addr()
+        .ok()
+        .map(|address| address.ip())
+        .filter(|ip| !ip.is_unspecified() && !is_link_local(ip))
 }
 
 #[cfg(test)]

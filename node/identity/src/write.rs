@@ -118,6 +118,8 @@ fn write(file: &NewFile) -> io::Result<()> {
 
 fn write_synced(path: &Path, file: &NewFile) -> io::Result<()> {
     let mut opened = OpenOptions::new().write(true).create_new(true).mode(file.mode).open(path)?;
+    // The unit's umask would hide a public certificate from the programs that need it. Some file systems have no modes.
+    opened.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(file.mode)).ok();
     opened.write_all(file.contents.as_bytes())?;
     // A file that root replaces keeps its owner, or the node could no longer read it. Only root can change owners, so
     // errors are ignored.

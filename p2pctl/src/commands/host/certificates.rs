@@ -15,6 +15,8 @@ use std::{
 
 /// The validity of the admin's certificate in days, the default of `certs generate`.
 const ADMIN_DAYS: u32 = 3650;
+/// The node's group may read the CA's certificate by its name. Keys are private by their own mode.
+pub(super) const DIRECTORY_MODE: u32 = 0o710;
 /// The name of the admin, and the prefix of its files.
 const ADMIN: &str = "admin";
 /// The temporary directory for new certificates, which is then renamed as a whole.
@@ -30,8 +32,8 @@ pub(super) fn find(settings: &Settings, files: &IdentityFiles) -> Result<Option<
     }
     let expected = Expected::of(&settings.config);
     match Identity::load(files, &expected, UnixTime::now()) {
-        Err(IdentityError::Expired { not_after, .. }) => {
-            Identity::load(files, &expected, not_after).map(Some).map_err(unusable)
+        Err(error) if let Some(then) = error.valid_at() => {
+            Identity::load(files, &expected, then).map(Some).map_err(unusable)
         }
         loaded => loaded.map(Some).map_err(unusable),
     }
@@ -83,7 +85,7 @@ impl NewCluster<'_> {
         if unfinished.exists() {
             fs::remove_dir_all(&unfinished).map_err(failed)?;
         }
-        owners.owned(Some(0o700)).directory(&unfinished)?;
+        owners.owned(Some(DIRECTORY_MODE)).directory(&unfinished)?;
         let moved = |file: &PathBuf| unfinished.join(file.file_name().unwrap_or_default());
         let [cert, key, ca_cert, ca_key] = all.map(moved);
         let new = IdentityFiles { cert, key, ca_cert, ca_key };

@@ -19,7 +19,7 @@ pub(super) struct NodeOptions {
     /// Address at which other nodes reach this host, if it is behind NAT or has several networks; repeat for more. Detected by
     /// default
     #[arg(long, value_name = "IP[:PORT]")]
-    advertise: Vec<AdvertiseAddress>,
+    pub(super) advertise: Vec<AdvertiseAddress>,
     /// Location of the host: a rack, data centre or cloud zone
     #[arg(long)]
     zone: Option<String>,

@@ -175,7 +175,7 @@ mod tests {
     fn directories_have_the_rights_that_the_package_gives_them() {
         let conf = include_str!("../../../../deploy/systemd/p2p-node.tmpfiles.conf");
         assert!(conf.contains("\nd /etc/p2p 0750 root p2p -\n"), "{conf}");
-        assert!(conf.contains("\nd /etc/p2p/certs 0700 p2p p2p -\n"), "{conf}");
+        assert!(conf.contains("\nd /etc/p2p/certs 0710 p2p p2p -\n"), "{conf}");
         let owners = Owners { node: Some((998, 997)) };
         assert_eq!(owners.readable(0o750), Rights { owner: Some((0, 997)), mode: Some(0o750) });
         assert_eq!(owners.owned(Some(0o700)), Rights { owner: Some((998, 997)), mode: Some(0o700) });

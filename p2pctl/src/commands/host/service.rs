@@ -170,7 +170,9 @@ async fn run(program: &str, arguments: &[&str]) -> Result<Output, Failure> {
 
 /// The command that starts the node like the unit does, for other service managers.
 pub(super) fn command() -> String {
-    format!("runuser -u {USER} -- p2p-node --config {CONFIG} --set state_directory={STATE}")
+    format!(
+        "install -d -o {USER} -g {USER} -m 0750 /run/p2p && runuser -u {USER} -- p2p-node --config {CONFIG} --set state_directory={STATE}"
+    )
 }
 
 /// The running node, found by the lock of its state directory.

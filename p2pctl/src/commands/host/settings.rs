@@ -11,7 +11,10 @@ use crate::{
     files,
 };
 use p2p_core::{NodeId, Role};
-use p2p_node::{config::Config, identity::files::check_name};
+use p2p_node::{
+    config::{Config, advertise},
+    identity::files::check_name,
+};
 use serde_yaml::Value;
 use std::{
     fmt::Display,
@@ -29,7 +32,7 @@ pub(super) struct Draft {
     /// The node's name, unless a flag sets it.
     pub(super) node: Option<NodeId>,
     pub(super) coordinator_addresses: Vec<String>,
-    /// Whether systemd creates the directory of the node's socket.
+    /// Whether something will create the directory of the node's socket.
     pub(super) socket: bool,
 }
 
@@ -77,6 +80,11 @@ impl Settings {
         let mut more = options.entries();
         if draft.socket {
             more.push(("listen_socket", Value::from(SOCKET)));
+        }
+        let names_ipv6 = options.advertise.iter().any(|address| address.ip.is_ipv6())
+            || draft.coordinator_addresses.iter().any(|address| address.starts_with('['));
+        if names_ipv6 || advertise::is_ipv6_only() {
+            more.push(("bind_address", Value::from("::")));
         }
         let text = NewNode {
             role: draft.role,

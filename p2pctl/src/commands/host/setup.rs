@@ -46,13 +46,9 @@ impl<'a> Setup<'a> {
         Ok(Self { place, steps: Steps::new(output, options.dry_run), manager })
     }
 
-    /// Whether the directory of the node's socket is created at each boot.
+    /// Whether the directory of the node's socket is created at each start: by systemd, or by the command that is printed.
     pub(super) fn has_socket(&self) -> bool {
-        match self.manager {
-            Manager::Systemd => true,
-            Manager::SystemdLater => !self.place.is_this_host(),
-            Manager::Nobody => false,
-        }
+        self.place.is_this_host() || self.manager != Manager::Nobody
     }
 
     /// Checks the address that other nodes will dial: a detected one must not be a loopback address.
@@ -63,6 +59,12 @@ impl<'a> Setup<'a> {
             return Err(Failure::usage(message).hint(
                 "Set it with --advertise IP: `ip -brief address` lists the candidates; 127.0.0.1 limits the cluster to this host",
             ));
+        }
+        if address.is_ipv6() && settings.listens().is_ipv4() {
+            let message = format!("others would dial {address}, but the node listens on IPv4 only");
+            let flag = self.place.config_flag();
+            return Err(Failure::usage(message)
+                .hint(&format!("`p2pctl config set bind_address '\"::\"'{flag}` fixes it")));
         }
         self.steps.checked("address", format!("others will dial {address}"))
     }
@@ -109,8 +111,10 @@ impl<'a> Setup<'a> {
                 owners
             }
         };
-        let private = owners.owned(Some(0o700));
-        let wanted = [(CONFIG_DIRECTORY, owners.readable(0o750)), (CERTIFICATES, private), (STATE, private)];
+        let (certificates, private) =
+            (owners.owned(Some(certificates::DIRECTORY_MODE)), owners.owned(Some(0o700)));
+        let wanted =
+            [(CONFIG_DIRECTORY, owners.readable(0o750)), (CERTIFICATES, certificates), (STATE, private)];
         let wanted = wanted.map(|(path, rights)| (self.place.at(path), rights));
         let wrong: Vec<_> = wanted.iter().filter(|(path, rights)| !rights.hold(path)).collect();
         for (path, rights) in wrong.iter().filter(|_| !dry_run) {

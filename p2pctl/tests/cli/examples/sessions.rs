@@ -74,6 +74,8 @@ pub(crate) const CLUSTER: &[Step] = &[
         "p2pctl config set services '[{name: shop.Cache, upstream: \"http://127.0.0.1:50051\"}]' \
          --file .p2p-dev/worker-1/config.yaml",
     ),
+    // The session types faster than a user.
+    Before("p2pctl config set rate_limit_default_burst 200 --file .p2p-dev/coordinator-1/config.yaml"),
     Running("p2pctl dev", "Ctrl-C stops all nodes"),
     Before(
         "p2pctl config init --file worker-3.yaml --role worker --node-id worker-3 --port 8004 \
@@ -172,6 +174,49 @@ pub(crate) fn on_hosts(session: impl FnOnce()) {
     match output.status.code() {
         Some(IMPOSSIBLE) => skip(&format!("hosts cannot be simulated here: {}", text(&output.stderr))),
         _ => assert_passed(&output),
+    }
+}
+
+/// "Set up real hosts" of the README. Without systemd, the node is started with the command that is printed.
+#[test]
+fn the_readme_sets_up_hosts_with_ipv4_with_ipv6_only_and_without_systemd() {
+    let script = r#"set -e
+        start() { command=$(grep 'p2p-node --config' "$2") || return 0; $1 "($command) >/dev/null 2>&1 </dev/null &"; }
+        soon() { for _ in $(seq 300); do "$@" && return; sleep 0.1; done; return 1; }
+        p2pctl init --cluster-id shop 2>said
+        start 'sh -c' said
+        token=$(soon p2pctl cluster join-token create)
+        ssh host p2pctl join "$token" 2>said
+        start 'ssh host' said
+        formed() { [ "$(ssh host p2pctl cluster nodes | tee nodes | grep -c alive)" = 2 ]; }
+        soon formed
+        stat -c '%a %n' /etc/p2p/certs /etc/p2p/certs/*
+        cat nodes"#;
+    for (kind, address) in
+        [("ipv4", "10.0.0.8:8001"), ("ipv6", "[fd00::8]:8001"), ("without-systemd", "10.0.0.8:8001")]
+    {
+        let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/hosts.sh"));
+        command.args([
+            env!("CARGO_BIN_EXE_p2pctl"),
+            "/bin/sh",
+            "-c",
+            &format!("trap 'cat said' EXIT; umask 077; {script}"),
+        ]);
+        command.env_clear().env("PATH", env::var_os("PATH").unwrap_or_default()).env("HOSTS_KIND", kind);
+        let output = command.output().unwrap();
+        if output.status.code() == Some(IMPOSSIBLE) {
+            return skip(&format!("hosts cannot be simulated here: {}", text(&output.stderr)));
+        }
+        let shown = text(&output.stdout);
+        assert!(output.status.success(), "{kind}: {shown}{}", text(&output.stderr));
+        for line in [
+            address,
+            "710 /etc/p2p/certs\n",
+            "644 /etc/p2p/certs/ca_cert.pem",
+            "600 /etc/p2p/certs/ca_key.pem",
+        ] {
+            assert!(shown.contains(line), "{kind}: {line} in {shown}");
+        }
     }
 }
 
