@@ -76,7 +76,8 @@ pub(super) fn read(encoded: &Bytes, comments: Comments) -> Result<Contents, Sche
         editions::lower(proto, original)?;
     }
     settle_imports(&mut protos)?;
-    let pool = DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file: protos })?;
+    let mut pool = DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file: protos })?;
+    crate::any::add_well_known(&mut pool);
     Ok(Contents { pool, files: originals })
 }
 

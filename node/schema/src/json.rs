@@ -1,6 +1,6 @@
 //! Conversion between proto3 JSON and encoded messages.
 
-use crate::non_finite::Spelled;
+use crate::{any, non_finite::Spelled};
 use bytes::Bytes;
 use p2p_runtime::error::{Fault, Reason};
 use prost::Message as _;
@@ -16,6 +16,21 @@ const MAX_DEPTH: usize = 100;
 /// Encodes the proto3 JSON of a request. Unknown fields are refused, since they are usually typos. The error names the field, in
 /// its message and as the metadata `field`.
 pub fn encode_json(message: &MessageDescriptor, json: &str) -> Result<Bytes, Fault> {
+    let parsed = parse(message, json).or_else(|fault| {
+        // Only an `Any` has fields that can be missing.
+        let is_missing =
+            ["expected '@type' field", "expected 'value' field"].iter().any(|it| fault.message.contains(it));
+        let value = is_missing.then(|| serde_json::from_str(json).ok()).flatten();
+        let mut value = value.ok_or(fault)?;
+        any::from_standard(&mut value, message);
+        let mut parsed = parse(message, &value.to_string())?;
+        any::rename(&mut parsed, any::NOTHING, "");
+        Ok::<_, Fault>(parsed)
+    });
+    Ok(parsed?.encode_to_vec().into())
+}
+
+fn parse(message: &MessageDescriptor, json: &str) -> Result<DynamicMessage, Fault> {
     let mut track = serde_path_to_error::Track::new();
     let mut reader = serde_json::Deserializer::from_str(json);
     let options = DeserializeOptions::new().deny_unknown_fields(true);
@@ -23,7 +38,7 @@ pub fn encode_json(message: &MessageDescriptor, json: &str) -> Result<Bytes, Fau
     let decoded = DynamicMessage::deserialize_with_options(message.clone(), tracked, &options);
     let decoded = decoded.map_err(|error| misfit(message, field_of(&track.path(), &error), &error))?;
     reader.end().map_err(|error| misfit(message, None, &error))?;
-    Ok(decoded.encode_to_vec().into())
+    Ok(decoded)
 }
 
 /// The path of the field that caused `error`, such as `lines[2].amount`; `None` for the message as a whole.
@@ -56,7 +71,7 @@ fn misfit(message: &MessageDescriptor, field: Option<String>, error: &serde_json
 /// Converts an answer to proto3 JSON, including default values. Returns `None` if that takes more than `limit` bytes, since a
 /// message of two bytes can have a thousand fields.
 pub fn decode_json(message: &MessageDescriptor, bytes: Bytes, limit: usize) -> Result<Option<String>, Fault> {
-    let decoded = DynamicMessage::decode(message.clone(), bytes).map_err(|error| {
+    let mut decoded = DynamicMessage::decode(message.clone(), bytes).map_err(|error| {
         let name = message.full_name();
         Fault::new(
             Reason::ProviderGarbled,
@@ -68,12 +83,15 @@ pub fn decode_json(message: &MessageDescriptor, bytes: Bytes, limit: usize) -> R
         let text = format!("the {name} message of the answer is nested deeper than {MAX_DEPTH} messages");
         return Err(Fault::new(Reason::ProviderGarbled, text));
     }
+    if message.parent_pool().get_message_by_name(any::ANY).is_some() {
+        any::rename(&mut decoded, "", any::NOTHING);
+    }
     let mut json = Bounded { text: Vec::new(), limit, full: false };
     let options = SerializeOptions::new().skip_default_fields(false).stringify_64_bit_integers(true);
     let written =
         decoded.serialize_with_options(Spelled(&mut serde_json::Serializer::new(&mut json)), &options);
     match written {
-        Ok(()) => String::from_utf8(json.text).map(Some).map_err(Fault::internal),
+        Ok(()) => String::from_utf8(json.text).map(any::to_standard).map(Some).map_err(Fault::internal),
         Err(_) if json.full => Ok(None),
         Err(error) => {
             let name = message.full_name();
@@ -88,7 +106,7 @@ pub fn decode_json(message: &MessageDescriptor, bytes: Bytes, limit: usize) -> R
 /// Whether messages are nested deeper than `levels`, including those packed in an `Any`.
 fn nests_deeper(message: &DynamicMessage, levels: usize) -> bool {
     let Some(levels) = levels.checked_sub(1) else { return true };
-    if message.descriptor().full_name() == "google.protobuf.Any" {
+    if message.descriptor().full_name() == any::ANY {
         // The serializer reports messages that cannot be decoded.
         return packed(message).is_some_and(|inside| nests_deeper(&inside, levels));
     }
@@ -103,11 +121,8 @@ fn holds_deeper(value: &Value, levels: usize) -> bool {
 }
 
 /// Decodes the message in an `Any`.
-fn packed(any: &DynamicMessage) -> Option<DynamicMessage> {
-    let packed: prost_types::Any = any.transcode_to().ok()?;
-    let name = packed.type_url.rsplit_once('/')?.1;
-    let descriptor = any.descriptor().parent_pool().get_message_by_name(name)?;
-    DynamicMessage::decode(descriptor, packed.value.as_slice()).ok()
+fn packed(message: &DynamicMessage) -> Option<DynamicMessage> {
+    any::unpack(&message.transcode_to().ok()?, message.descriptor().parent_pool())
 }
 
 /// A buffer for text that fails beyond a limit.
@@ -220,9 +235,9 @@ mod tests {
         let any = any();
         let fault = decode_json(&any, any_in_any(20_000), 1 << 20).expect_err("too deep");
         assert!(fault.message.contains("deeper than 100 messages"), "{}", fault.message);
-        // The innermost `Any` is empty, which is invalid. At the maximum depth, the answer is read up to there.
-        let fault = decode_json(&any, any_in_any(MAX_DEPTH - 1), 1 << 20).expect_err("an empty Any");
-        assert!(fault.message.contains("no JSON form"), "{}", fault.message);
+        let json =
+            decode_json(&any, any_in_any(MAX_DEPTH - 1), 1 << 20).expect("not too deep").expect("small");
+        assert_eq!(json.matches("@type").count(), MAX_DEPTH - 1);
     }
 
     #[test]

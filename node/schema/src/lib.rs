@@ -7,11 +7,13 @@
 //! | `rename` | new names for an encoded file and its imports |
 //! | `editions` | rewriting .proto files in an edition as proto2 or proto3 |
 //! | [`json`] | conversion between proto3 JSON and encoded messages |
+//! | `any` | the kinds of `google.protobuf.Any` that prost-reflect lacks |
 //! | `outline` | the services in a descriptor set, without reading the rest |
 //! | [`cache`] | schemas of other nodes |
 //!
 //! Schemas are fetched in `router/descriptors.rs`.
 
+mod any;
 pub mod cache;
 #[doc(hidden)]
 pub mod compile;

@@ -1,0 +1,145 @@
+//! The kinds of `google.protobuf.Any` that Protobuf's own libraries convert to JSON, and prost-reflect 0.16 does not.
+//!
+//! | it holds | its JSON | for prost-reflect |
+//! |---|---|---|
+//! | a well-known type that the schema does not import | as usual | the type is added to the pool |
+//! | `Empty` | only `@type` | with `"value": {}` |
+//! | nothing | `{}` | an `Empty` under the URL [`NOTHING`] |
+
+use prost::Message as _;
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, ReflectMessage as _, Value};
+use serde_json::Value as Json;
+
+pub(crate) const ANY: &str = "google.protobuf.Any";
+const EMPTY: &str = "google.protobuf.Empty";
+pub(crate) const NOTHING: &str = "nothing.invalid/google.protobuf.Empty";
+
+pub(crate) fn add_well_known(pool: &mut DescriptorPool) {
+    if pool.get_message_by_name(ANY).is_none() {
+        return;
+    }
+    let global = DescriptorPool::global();
+    for name in ["duration", "empty", "field_mask", "struct", "timestamp", "wrappers"] {
+        let name = format!("google/protobuf/{name}.proto");
+        if let Some(file) = global.get_file_by_name(&name).filter(|_| pool.get_file_by_name(&name).is_none())
+        {
+            // It fails if the schema has these types under another file name.
+            pool.add_file_descriptor_proto(file.file_descriptor_proto().clone()).ok();
+        }
+    }
+}
+
+/// The message in an `Any`.
+pub(crate) fn unpack(any: &prost_types::Any, pool: &DescriptorPool) -> Option<DynamicMessage> {
+    let descriptor = pool.get_message_by_name(any.type_url.rsplit_once('/')?.1)?;
+    DynamicMessage::decode(descriptor, any.value.as_slice()).ok()
+}
+
+/// Gives every `Any` without contents the URL `to` in place of `from`. The caller has bounded the depth.
+pub(crate) fn rename(message: &mut DynamicMessage, from: &str, to: &str) {
+    let descriptor = message.descriptor();
+    if descriptor.full_name() != ANY {
+        return message.fields_mut().for_each(|(_, value)| rename_in(value, from, to));
+    }
+    let Ok(any) = message.transcode_to::<prost_types::Any>() else { return };
+    let changed = match unpack(&any, descriptor.parent_pool()) {
+        _ if any.type_url == from && any.value.is_empty() => ("type_url", Value::String(to.to_owned())),
+        Some(mut inside) => {
+            rename(&mut inside, from, to);
+            ("value", Value::Bytes(inside.encode_to_vec().into()))
+        }
+        None => return,
+    };
+    // A schema may have declared another message under this name.
+    message.try_set_field_by_name(changed.0, changed.1).ok();
+}
+
+fn rename_in(value: &mut Value, from: &str, to: &str) {
+    if let Some(message) = value.as_message_mut() {
+        rename(message, from, to);
+    }
+    value.as_list_mut().into_iter().flatten().for_each(|value| rename_in(value, from, to));
+    value
+        .as_map_mut()
+        .into_iter()
+        .flat_map(|map| map.values_mut())
+        .for_each(|value| rename_in(value, from, to));
+}
+
+/// Turns prost-reflect's JSON into the standard one. Within strings, the quotes would be escaped.
+pub(crate) fn to_standard(json: String) -> String {
+    if !json.contains(EMPTY) {
+        return json;
+    }
+    json.replace(&format!("/{EMPTY}\",\"value\":{{}}}}"), &format!("/{EMPTY}\"}}"))
+        .replace(&format!("{{\"@type\":\"{NOTHING}\"}}"), "{}")
+}
+
+/// The reverse, for the `json` of a `message`.
+pub(crate) fn from_standard(json: &mut Json, message: &MessageDescriptor) {
+    let Some(object) = json.as_object_mut() else { return };
+    let mut message = message.clone();
+    if message.full_name() == ANY {
+        if object.is_empty() {
+            object.insert("@type".to_owned(), NOTHING.into());
+        }
+        let name = object.get("@type").and_then(|url| url.as_str()?.rsplit('/').next());
+        let Some(inside) = name.and_then(|name| message.parent_pool().get_message_by_name(name)) else {
+            return;
+        };
+        if [ANY, EMPTY].contains(&inside.full_name()) {
+            return from_standard(object.entry("value").or_insert_with(|| serde_json::json!({})), &inside);
+        }
+        message = inside;
+    }
+    for (name, value) in object {
+        let Some(field) = message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name))
+        else {
+            continue;
+        };
+        let Some(kind) = field.kind().as_message().cloned() else { continue };
+        match value {
+            Json::Object(map) if field.is_map() => {
+                let Some(kind) = kind.map_entry_value_field().kind().as_message().cloned() else { continue };
+                map.values_mut().for_each(|value| from_standard(value, &kind));
+            }
+            Json::Array(list) => list.iter_mut().for_each(|value| from_standard(value, &kind)),
+            Json::Object(_) => from_standard(value, &kind),
+            Json::Null | Json::Bool(_) | Json::Number(_) | Json::String(_) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Schema, decode_json, encode_json};
+
+    #[test]
+    fn each_kind_reads_and_writes_as_in_json_format_of_python() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = "syntax = 'proto3'; import 'google/protobuf/any.proto';
+            message M { repeated google.protobuf.Any all = 1; map<string, google.protobuf.Any> named = 2; }";
+        std::fs::write(directory.path().join("m.proto"), text).unwrap();
+        let set = protox::compile(["m.proto"], [directory.path()]).unwrap();
+        let schema = Schema::decode(prost::Message::encode_to_vec(&set)).unwrap();
+        let message = schema.pool().get_message_by_name("M").unwrap();
+        for any in [
+            "{}",
+            r#"{"@type":"t/google.protobuf.Duration","value":"1s"}"#,
+            r#"{"@type":"t/google.protobuf.Empty"}"#,
+            r#"{"@type":"t/google.protobuf.Any","value":{}}"#,
+            r#"{"@type":"t/M","all":[{}],"named":{}}"#,
+        ] {
+            let json = format!(r#"{{"all":[{any}],"named":{{"a":{any}}}}}"#);
+            let encoded = encode_json(&message, &json).unwrap();
+            assert!(!String::from_utf8_lossy(&encoded).contains("invalid"), "{any}");
+            assert_eq!(decode_json(&message, encoded, 999).unwrap().unwrap(), json);
+        }
+        assert!(
+            encode_json(&message, r#"{"all":[{"@type":"t/Unknown"}]}"#)
+                .unwrap_err()
+                .message
+                .contains("Unknown")
+        );
+    }
+}
