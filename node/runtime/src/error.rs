@@ -30,6 +30,9 @@ pub const IDLE: HeaderName = HeaderName::from_static("p2p-idle");
 /// The key of the fact that names the setting by which an idle stream was ended.
 const IDLE_TIMEOUT: &str = "idle_timeout";
 
+/// The key of the fact that names a header which a compressed message needs.
+const MISSING_HEADER: &str = "missing_header";
+
 /// A request that failed here, with what its caller needs to know.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -81,6 +84,15 @@ impl Fault {
         }
     }
 
+    /// A compressed message without the name of its compression. gRPC and Connect both prescribe INTERNAL for this mistake.
+    #[doc(hidden)]
+    pub fn unnamed_compression() -> Self {
+        Self {
+            metadata: Some(Box::new((MISSING_HEADER, "encoding".to_owned()))),
+            ..Self::new(Reason::InvalidArgument, "a message is compressed, but no header says how")
+        }
+    }
+
     /// Converts to a gRPC status with `google.rpc` details and, if `retry_after` is known, retry pushback.
     pub fn to_status(&self) -> Status {
         if self.metadata.as_ref().is_some_and(|fact| fact.0 == IDLE_TIMEOUT) {
@@ -88,7 +100,8 @@ impl Fault {
             status.metadata_mut().as_mut().insert(IDLE, HeaderValue::from_static("1"));
             return status;
         }
-        self.to_status_with(self.reason.row().code)
+        let is_unnamed = self.metadata.as_ref().is_some_and(|fact| fact.0 == MISSING_HEADER);
+        self.to_status_with(if is_unnamed { Code::Internal } else { self.reason.row().code })
     }
 
     /// [`Self::to_status`], where gRPC's specification prescribes another `code` than that of the reason.

@@ -417,6 +417,9 @@ fn answer_http1(
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<AnswerBody>, Infallible>> {
     let (stack, connection, begun) = (stack.clone(), connection.clone(), activity.begin());
-    let request = Box::new(request.map(|body| Body::new(WholeBody::new(body, activity.clone()))));
+    let mut request = Box::new(request.map(|body| Body::new(WholeBody::new(body, activity.clone()))));
+    if connection.user.is_some() && connection.listener().is_none() {
+        super::host::replace_path(request.headers_mut());
+    }
     Box::pin(async move { Ok(stack.answer(connection, request).await.map(|body| body.of_connection(begun))) })
 }

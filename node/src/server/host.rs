@@ -27,6 +27,13 @@ pub(super) fn check_named<T>(request: &Request<T>) -> Result<(), Fault> {
     ))
 }
 
+/// Some clients name a Unix socket by its path. No browser does.
+pub(super) fn replace_path(headers: &mut header::HeaderMap) {
+    if let Some(host) = headers.get_mut(header::HOST).filter(|host| authority(host).is_none()) {
+        *host = header::HeaderValue::from_static("localhost");
+    }
+}
+
 fn authority(value: &header::HeaderValue) -> Option<Authority> {
     value.to_str().ok()?.parse().ok()
 }

@@ -3,6 +3,7 @@
 use super::admission::Activity;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use std::{
     pin::Pin,
@@ -15,10 +16,15 @@ const DRAINED_MAX: usize = 64 * 1024;
 /// Timeout for draining it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long the rest of an HTTP/1 request is discarded, and how long it may pause meanwhile.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
+const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(2);
+
 /// The body of an HTTP/1 request. If it breaks off, the client is the cause: it cancelled the call, violated HTTP, or is gone.
 #[derive(Debug)]
 pub struct WholeBody {
-    inner: Incoming,
+    /// `None` once it has ended.
+    inner: Option<Incoming>,
     activity: Activity,
     began: u64,
 }
@@ -26,7 +32,7 @@ pub struct WholeBody {
 impl WholeBody {
     pub(super) fn new(inner: Incoming, activity: Activity) -> Self {
         let began = activity.now();
-        Self { inner, activity, began }
+        Self { inner: Some(inner), activity, began }
     }
 }
 
@@ -39,7 +45,11 @@ impl Body for WholeBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let this = self.get_mut();
-        let frame = Pin::new(&mut this.inner).poll_frame(context);
+        let Some(inner) = &mut this.inner else { return Poll::Ready(None) };
+        let frame = Pin::new(inner).poll_frame(context);
+        if matches!(frame, Poll::Ready(Some(Err(_)) | None)) {
+            this.inner = None;
+        }
         if matches!(frame, Poll::Ready(Some(Err(_)))) {
             this.activity.broke_off(this.began);
         }
@@ -47,11 +57,26 @@ impl Body for WholeBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        self.inner.as_ref().is_none_or(Incoming::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        self.inner.as_ref().map_or_else(|| SizeHint::with_exact(0), Incoming::size_hint)
+    }
+}
+
+/// Discards the rest while the response is sent. Otherwise hyper closes the connection without notice, and a client that reads
+/// only after it has written gets a reset in place of the response.
+impl Drop for WholeBody {
+    fn drop(&mut self) {
+        let rest = self.inner.take().filter(|inner| !inner.is_end_stream());
+        let Some((mut rest, runtime)) = rest.zip(tokio::runtime::Handle::try_current().ok()) else { return };
+        let mut begun = self.activity.begin();
+        begun.answered();
+        runtime.spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
+            let _begun = begun;
+            while let Ok(Some(Ok(_))) = tokio::time::timeout(DISCARD_PAUSE_MAX, rest.frame()).await {}
+        }));
     }
 }
 
@@ -59,7 +84,7 @@ impl Body for WholeBody {
 /// curl among them, then report an error instead of the response.
 pub(super) async fn drain(body: tonic::body::Body) {
     let small = http_body_util::Limited::new(body, DRAINED_MAX);
-    let read = http_body_util::BodyExt::collect(small);
+    let read = small.collect();
     if tokio::time::timeout(DRAIN_TIMEOUT, read).await.is_err() {
         tracing::debug!("the body of a refused request did not end");
     }

@@ -103,12 +103,12 @@ impl Trail {
         let cancelled =
             || if known.deadline.is_some_and(is_due) { Code::DeadlineExceeded } else { Code::Cancelled };
         let code = known.code.unwrap_or_else(cancelled);
-        let failed = matches!(code, Code::Unknown | Code::Internal | Code::DataLoss)
+        let failed = matches!(code, Code::Unknown | Code::DataLoss)
             || (code == Code::Unavailable && !known.is_idle)
             // That is how many watches end.
             || (code == Code::DeadlineExceeded && !self.is_stream())
-            // Otherwise it is the caller's own limit.
-            || (code == Code::ResourceExhausted && known.attempts > 0);
+            // Otherwise it is the caller's own limit, or its malformed request.
+            || (matches!(code, Code::ResourceExhausted | Code::Internal) && known.attempts > 0);
         (code, failed)
     }
 

@@ -90,11 +90,13 @@ pub struct Messages<B = Body> {
     limit: usize,
     /// Known once there are no more messages.
     pub trailers: Option<HeaderMap>,
+    /// Whether the body has ended or broken off.
+    pub has_ended: bool,
 }
 
 impl<B: http_body::Body<Data = Bytes, Error = tonic::Status> + Unpin> Messages<B> {
     pub fn new(body: B, encoding: Encoding, limit: usize) -> Self {
-        Self { body, buffer: BytesMut::new(), encoding, limit, trailers: None }
+        Self { body, buffer: BytesMut::new(), encoding, limit, trailers: None, has_ended: false }
     }
 
     /// The next message, decompressed.
@@ -105,7 +107,7 @@ impl<B: http_body::Body<Data = Bytes, Error = tonic::Status> + Unpin> Messages<B
                 let encoding = match (flags, self.encoding) {
                     (0, _) => Encoding::Identity,
                     (COMPRESSED, Encoding::Identity) => {
-                        return Err(malformed("a message is compressed, but no header says how"));
+                        return Err(Fault::unnamed_compression());
                     }
                     (COMPRESSED, encoding) => encoding,
                     _ => return Err(malformed("the body is not a sequence of enveloped messages")),
@@ -141,6 +143,7 @@ impl<B: http_body::Body<Data = Bytes, Error = tonic::Status> + Unpin> Messages<B
     /// Returns whether there may be more.
     async fn fill(&mut self) -> Result<bool, Fault> {
         let frame = self.body.frame().await.transpose();
+        self.has_ended = !matches!(&frame, Ok(Some(frame)) if frame.is_data());
         let frame =
             frame.map_err(|status| malformed(&format!("the body broke off: {}", status.message())))?;
         match frame.map(http_body::Frame::into_data) {

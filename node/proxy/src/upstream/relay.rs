@@ -343,7 +343,10 @@ impl CallPermit {
             }
             Some(what) => Ok(upstream.invalid(head.status, &what).into_http()),
             None if !body.is_end_stream() => {
-                Ok(Response::from_parts(head, Relayed(Some(Open { body, permit: self, has_status }))))
+                let take = |name: HeaderName| head.headers.remove(&name).map(|value| (name, value));
+                let names = [GRPC_STATUS, Status::GRPC_MESSAGE, Status::GRPC_STATUS_DETAILS];
+                let early = has_status.then(|| Box::new(names.into_iter().filter_map(take).collect()));
+                Ok(Response::from_parts(head, Relayed(Some(Open { body, permit: self, early }))))
             }
             None if has_status => Ok(Response::from_parts(head, Relayed(None))),
             None => Ok(upstream.no_status().to_status().into_http()),
@@ -412,8 +415,8 @@ pub(crate) struct Relayed(Option<Open>);
 struct Open {
     body: ResponseBody,
     permit: CallPermit,
-    /// Whether the headers had a status already.
-    has_status: bool,
+    /// A status in the headers, which counts only if nothing follows.
+    early: Option<Box<HeaderMap>>,
 }
 
 impl HttpBody for Relayed {
@@ -424,16 +427,19 @@ impl HttpBody for Relayed {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Some(Open { body, permit, has_status }) = &mut self.0 else { return Poll::Ready(None) };
+        let Some(Open { body, permit, early }) = &mut self.0 else { return Poll::Ready(None) };
         let upstream = &permit.slot.0;
         let trailers =
             match ready!(Pin::new(body).poll_frame(context)).map(|frame| frame.map(Frame::into_trailers)) {
-                Some(Ok(Err(data))) => return Poll::Ready(Some(Ok(data))),
+                Some(Ok(Err(data))) => {
+                    early.take_if(|_| data.data_ref().is_some_and(|data| !data.is_empty()));
+                    return Poll::Ready(Some(Ok(data)));
+                }
                 Some(Ok(Ok(mut trailers))) if trailers.contains_key(GRPC_STATUS) => {
                     strip(&mut trailers);
                     Some(trailers)
                 }
-                Some(Err(_)) | None if *has_status => None,
+                Some(Err(_)) | None if early.is_some() => early.take().map(|status| *status),
                 Some(Err(error)) => Some(trailers_of(upstream.broken(&error))),
                 Some(Ok(Ok(_))) | None => Some(upstream.no_status().to_trailers()),
             };

@@ -190,6 +190,15 @@ fn authorize_http(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Calle
     if options && (request.uri().path() == "*" || stack.names_a_method(request.uri().path())) {
         return Ok(Route::Options);
     }
+    if ![http::Method::GET, http::Method::POST].contains(request.method())
+        && stack.names_a_method(request.uri().path())
+    {
+        let fault = Fault::new(
+            Reason::MethodNotAllowed,
+            "a method is called with POST, or with GET if it has no side effects",
+        );
+        return Err(Fault { allow: Some("GET, POST, OPTIONS"), ..fault });
+    }
     let endpoint = endpoint_of(request)?;
     host::check(&caller.connection, request)?;
     if caller.connection.listener().is_some() && crate::server::may_come_from_a_page(request) {

@@ -84,7 +84,10 @@ pub(in crate::server) async fn call(
         return Ok(Response::from_parts(head, Body::empty()));
     }
     let encoding = Encoding::named(head.headers.remove("grpc-encoding").as_ref().map(HeaderValue::as_bytes));
-    Ok(Response::from_parts(head, codec.responses(body, encoding.map_err(of_provider)?)))
+    Ok(Response::from_parts(
+        head,
+        codec.responses(body, encoding.map_err(|fault| of_provider(&fault, false))?),
+    ))
 }
 
 /// Why `method` cannot be called in this way.
@@ -110,8 +113,12 @@ fn misfit(dialect: &Dialect, method: &Method) -> Option<Fault> {
     Some(Fault::new(reason, format!("{path} {text}")))
 }
 
-fn of_provider(fault: Fault) -> Fault {
-    let reason = if fault.reason == Reason::TooLarge { Reason::TooLarge } else { Reason::ProviderLost };
+fn of_provider(fault: &Fault, is_cut_off: bool) -> Fault {
+    let reason = match is_cut_off {
+        _ if fault.reason == Reason::TooLarge => Reason::TooLarge,
+        true => Reason::ProviderLost,
+        false => Reason::ProviderGarbled,
+    };
     Fault::new(reason, format!("the provider's response: {fault}"))
 }
 
@@ -162,7 +169,7 @@ impl Codec {
         let messages = Messages::new(body, encoding, self.limit.bytes);
         Body::new(StreamBody::new(unfold(Some((self, messages)), |state| async move {
             let (codec, mut messages) = state?;
-            let next = messages.next().await.map_err(of_provider);
+            let next = messages.next().await.map_err(|fault| of_provider(&fault, messages.has_ended));
             let end = match next.and_then(|next| next.map(|it| codec.response(it)).transpose()) {
                 Ok(Some(message)) => {
                     return Some((Ok::<_, Status>(Frame::data(message)), Some((codec, messages))));

@@ -2,6 +2,7 @@
 
 use super::{dialect::Dialect, is_shown, retain};
 use crate::{
+    auth::SERVED_BY,
     error::Reason,
     router::messages::{COMPRESSED, PREFIX, envelope},
     server::AnswerBody,
@@ -33,6 +34,10 @@ pub(super) async fn unary(dialect: &Dialect, response: Response<AnswerBody>) -> 
         }
     };
     let headers = &mut head.headers;
+    let is_unknown = status.code() == Code::Unimplemented
+        && headers.contains_key(Status::GRPC_STATUS)
+        && !headers.contains_key(SERVED_BY);
+    trailers = take_trailers(headers).unwrap_or(trailers);
     retain(headers, is_shown);
     for (name, value) in trailers.iter().filter(|(name, value)| is_shown(name, value)) {
         if let Ok(name) = HeaderName::try_from(format!("trailer-{name}")) {
@@ -59,6 +64,7 @@ pub(super) async fn unary(dialect: &Dialect, response: Response<AnswerBody>) -> 
             headers.insert(header::ALLOW, HeaderValue::from_static("POST"));
             StatusCode::METHOD_NOT_ALLOWED
         }
+        None if is_unknown => StatusCode::NOT_FOUND,
         _ => {
             StatusCode::from_u16(name_and_http(status.code()).1).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
         }
@@ -70,14 +76,26 @@ pub(super) async fn unary(dialect: &Dialect, response: Response<AnswerBody>) -> 
 pub(super) fn stream(response: Response<AnswerBody>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
     let body =
-        match head.headers.contains_key(Status::GRPC_STATUS) {
-            true => Body::new(Full::new(end(&head.headers))),
-            false => Body::new(body.map_frame(|frame| {
+        match take_trailers(&mut head.headers) {
+            Some(trailers) => Body::new(Full::new(end(&trailers))),
+            None => Body::new(body.map_frame(|frame| {
                 frame.into_trailers().map_or_else(|data| data, |it| Frame::data(end(&it)))
             })),
         };
     retain(&mut head.headers, is_shown);
     Response::from_parts(head, body)
+}
+
+/// The metadata of a trailers-only response is trailers. What nodes have added stays in the `headers`.
+fn take_trailers(headers: &mut HeaderMap) -> Option<HeaderMap> {
+    let mut trailers = headers.contains_key(Status::GRPC_STATUS).then(|| headers.clone())?;
+    let is_served = headers.contains_key(SERVED_BY);
+    let is_of_node = |name: &HeaderName| {
+        name.as_str().starts_with("p2p-") || (name == header::WWW_AUTHENTICATE && !is_served)
+    };
+    retain(headers, |name, _| is_of_node(name));
+    retain(&mut trailers, |name, _| !is_of_node(name));
+    Some(trailers)
 }
 
 fn status_in(trailers: &HeaderMap) -> Status {
@@ -128,5 +146,34 @@ fn name_and_http(code: Code) -> (&'static str, u16) {
         Code::Unavailable => ("unavailable", 503),
         Code::DataLoss => ("data_loss", 500),
         Code::Unauthenticated => ("unauthenticated", 401),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_metadata_of_an_immediate_error_comes_once_as_trailers() {
+        let response = || {
+            let mut response = Status::not_found("no").into_http::<Body>();
+            for (name, value) in [("x-wait", "5"), ("p2p-served-by", "w1")] {
+                response.headers_mut().insert(name, HeaderValue::from_static(value));
+            }
+            response.map(|body| AnswerBody::new(body, None, None))
+        };
+        let names = |headers: &HeaderMap| {
+            std::collections::BTreeSet::from_iter(headers.keys().map(ToString::to_string))
+        };
+        let (head, body) = stream(response()).into_parts();
+        let end: Value = serde_json::from_slice(&body.collect().await.unwrap().to_bytes()[PREFIX..]).unwrap();
+        assert_eq!(
+            (Vec::from_iter(names(&head.headers)), &end["metadata"]),
+            (vec!["p2p-served-by".to_owned()], &json!({"x-wait": ["5"]}))
+        );
+        let request =
+            http::Request::post("/a.B/C").header("content-type", "application/json").body(()).unwrap();
+        let shown = names(unary(&Dialect::of(&request).unwrap(), response()).await.headers());
+        assert_eq!(Vec::from_iter(shown), ["content-type", "p2p-served-by", "trailer-x-wait"]);
     }
 }

@@ -25,32 +25,56 @@ pub(super) use origin::Origins;
 use super::{AnswerBody, Stack, host, kind::is_grpc};
 use crate::{
     auth::Connection,
-    gateway::{Endpoint, is_metadata, secure},
+    gateway::{Endpoint, is_metadata, options_of_all, secure},
 };
+use bytes::Bytes;
 use dialect::Protocol;
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, Version, header};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
 use p2p_core::MethodPath;
 use std::{convert::Infallible, sync::Arc};
-use tonic::body::Body;
+use tonic::{Status, body::Body};
 use tonic_web::GrpcWebLayer;
 use tower::{Layer as _, Service as _, service_fn};
 
 /// Headers by which a provider could instruct browsers in the name of this node's origin.
-const NOT_FROM_SERVICES: [&str; 13] = [
+const NOT_FROM_SERVICES: &[&str] = &[
+    "accept-ch",
     "access-control-",
     "alt-svc",
+    "attribution-reporting-",
     "clear-site-data",
     "connect-",
+    "critical-ch",
     "cross-origin-",
+    "document-policy",
+    "expect-ct",
+    "feature-policy",
+    "integrity-policy",
     "link",
     "nel",
+    "no-vary-search",
+    "origin-agent-cluster",
+    "origin-trial",
+    "permissions-policy",
+    "public-key-pins",
+    "referrer-policy",
     "refresh",
     "report-to",
+    "reporting-endpoints",
+    "service-worker-allowed",
     "set-cookie",
+    "set-cookie2",
+    "set-login",
+    "speculation-rules",
     "strict-transport-security",
+    "timing-allow-origin",
     "trailer-",
+    "use-as-dictionary",
     "x-content-type-options",
+    "x-frame-options",
 ];
 
 impl Stack {
@@ -83,7 +107,11 @@ impl Stack {
         }
         let mut response = match Dialect::of(&request).filter(|_| host::check_named(&request).is_ok()) {
             Some(dialect) => self.translate(Arc::new(dialect), connection, *request).await,
-            // A preflight, or a mistake.
+            // It cannot have the page's token, so it would use up the rate limit of anonymous callers. Refusing costs no less.
+            None if cors.is_allowed_preflight() => {
+                options_of_all().map(|body| AnswerBody::new(body, None, None))
+            }
+            // Another preflight, or a mistake.
             None => self.answer_native(connection, request).await,
         };
         secure(response.headers_mut());
@@ -110,6 +138,9 @@ impl Stack {
                 for name in [header::CONTENT_TYPE, header::ACCEPT] {
                     headers.insert(name, HeaderValue::from_static(media));
                 }
+                if text {
+                    request = request.map(split_at_padding);
+                }
                 let stack = service_fn(|request| {
                     let response = self.answer_native(connection.clone(), Box::new(request));
                     response.map(|response| Ok::<_, Infallible>(response.map(AnswerBody::detach))).boxed()
@@ -134,6 +165,20 @@ impl Stack {
     }
 }
 
+/// Each chunk of gRPC-Web text may be padded, but tonic-web takes padding only at the end of what it has read.
+fn split_at_padding(body: Body) -> Body {
+    let parts = |mut data: Bytes| {
+        stream::iter(std::iter::from_fn(move || {
+            let end = data
+                .windows(2)
+                .position(|pair| pair[0] == b'=' && pair[1] != b'=')
+                .map_or(data.len(), |at| at + 1);
+            (end > 0).then(|| Ok::<_, Status>(Frame::data(data.split_to(end))))
+        }))
+    };
+    Body::new(StreamBody::new(body.into_data_stream().map_ok(parts).try_flatten()))
+}
+
 /// Whether a web page may have caused `request`, which arrived without TLS.
 pub fn may_come_from_a_page(request: &Request<Body>) -> bool {
     origin::is_of_another_site(request) || (!is_grpc(request) && host::site(request).is_some())
@@ -143,12 +188,39 @@ pub fn may_come_from_a_page(request: &Request<Body>) -> bool {
 fn is_shown(name: &header::HeaderName, value: &HeaderValue) -> bool {
     let is_named =
         |banned: &&str| name == *banned || (banned.ends_with('-') && name.as_str().starts_with(banned));
+    // Browsers prompt for a login, or send the user's own, for every scheme but this one.
+    if name == header::WWW_AUTHENTICATE {
+        return value.as_bytes().starts_with(b"Bearer ") && !has_second_challenge(value.as_bytes());
+    }
     name.as_str().starts_with("p2p-") || (is_metadata(name, value) && !NOT_FROM_SERVICES.iter().any(is_named))
+}
+
+fn has_second_challenge(value: &[u8]) -> bool {
+    let is_parameter = |item: &[u8]| {
+        item.trim_ascii().split(u8::is_ascii_whitespace).next().is_some_and(|word| word.contains(&b'='))
+    };
+    // Commas within quotes separate nothing.
+    let unquoted: Vec<u8> = value.split(|byte| *byte == b'"').step_by(2).flatten().copied().collect();
+    value.contains(&b'\\') || !unquoted.split(|byte| *byte == b',').skip(1).all(is_parameter)
 }
 
 fn retain(headers: &mut HeaderMap, keep: impl Fn(&header::HeaderName, &HeaderValue) -> bool) {
     let unwanted = headers.iter().filter(|(name, value)| !keep(name, value));
     for name in unwanted.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
         headers.remove(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_challenge_is_shown_that_makes_a_browser_ask_for_a_login() {
+        let shown = |value| is_shown(&header::WWW_AUTHENTICATE, &HeaderValue::from_static(value));
+        assert!(shown(r#"Bearer realm="p2p", error="invalid_token", error_description="old, or revoked""#));
+        for value in ["Basic realm=a", "Negotiate", "Bearer a=b, Basic realm=a", r#"Bearer a="\"", NTLM"#] {
+            assert!(!shown(value), "{value}");
+        }
     }
 }

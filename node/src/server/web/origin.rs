@@ -42,6 +42,10 @@ impl Origins {
 }
 
 impl Cors {
+    pub(super) fn is_allowed_preflight(&self) -> bool {
+        self.allowed.is_some() && self.preflight.is_some()
+    }
+
     pub(super) fn write(self, headers: &mut HeaderMap) {
         headers.append(header::VARY, HeaderValue::from_static("origin"));
         let Some(origin) = self.allowed else { return };

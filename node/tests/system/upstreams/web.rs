@@ -137,12 +137,33 @@ async fn connect_carries_messages_metadata_timeouts_and_errors() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_refused_upload_gets_its_status_and_keeps_its_connection() {
+    let listener = p2p_testkit::reserve_address();
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let config = certificates.config("c1").set("listeners", &format!("[{{listen: '{listener}'}}]"));
+    let _c1 = TestNode::start(Binary::Node, config).await;
+    let upload = move || {
+        let mut stream = std::net::TcpStream::connect(listener).unwrap();
+        for connection in ["keep-alive", "close"] {
+            let head = format!(
+                "host: localhost\r\nconnection: {connection}\r\ncontent-type: {JSON}\r\ncontent-length: 9000000"
+            );
+            write!(stream, "POST /p2p.v1.SystemService/Echo HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+            stream.write_all(&vec![b' '; 9_000_000]).unwrap();
+        }
+        std::io::read_to_string(stream).unwrap()
+    };
+    let responses = tokio::task::spawn_blocking(upload).await.unwrap();
+    assert_eq!(responses.matches("HTTP/1.1 401").count(), 2, "{responses}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn binary_calls_need_no_schema() {
     let web = Web::start(", reflection: false", |config| config).await;
     for (http2, media) in [(false, "application/grpc-web-text"), (true, "application/grpc-web+proto")] {
         let (text, mut body) = (media.ends_with("text"), envelope(0, &hello("you")));
         if text {
-            body = STANDARD.encode(body).into_bytes();
+            body = body.chunks(4).map(|chunk| STANDARD.encode(chunk)).collect::<String>().into_bytes();
         }
         let response = web.post(http2, "SayHello", media, body).send().await.unwrap();
         assert_eq!(response.headers()["content-type"], media);
@@ -178,19 +199,21 @@ async fn bad_requests_get_the_error_of_their_protocol() {
         (post(b"{}").header("content-encoding", "br"), 501, "unimplemented", "gzip"),
         (post(b"{}").header("connect-timeout-ms", "1s"), 400, "invalid_argument", "connect-timeout-ms"),
         (web.post(false, "Repeat", JSON, "{}"), 415, "invalid_argument", STREAM),
-        (web.post(false, "SayHallo", JSON, "{}"), 501, "unimplemented", "SayHello"),
+        (web.post(false, "SayHallo", JSON, "{}"), 404, "unimplemented", "SayHello"),
     ] {
         let (found, error) = unary(request).await;
         assert_eq!((found, error["code"].as_str().unwrap()), (status, code), "{error}");
         assert!(error["message"].as_str().unwrap().contains(text), "{error}");
     }
     assert_eq!(web.post(true, "SayHello", "text/plain", "{}").send().await.unwrap().status(), 415);
+    let delete = web.admin.http(false).delete(web.admin.url(&format!("/{HELLO}")));
+    assert_eq!(delete.send().await.unwrap().status(), 405);
     let good = envelope(0, br#"{"name": "a"}"#);
     for method in ["Repeat", "Gather", "Chat"] {
         for (bad, code) in [
             (good[..7].to_vec(), "invalid_argument"),
             (b"\0\xff\xff\xff\xff".to_vec(), "resource_exhausted"),
-            (envelope(1, b"{}"), "invalid_argument"),
+            (envelope(1, b"{}"), "internal"),
         ] {
             let replies = stream(web.post(true, method, STREAM, [&good[..], &bad].concat())).await;
             assert_eq!(replies.last().unwrap()["error"]["code"], code, "{method}: {replies:?}");
@@ -247,6 +270,10 @@ async fn other_sites_need_a_token_and_limits_apply() {
     .await;
     let stranger = certificates.stranger(&c1).await;
     let (http, url) = (stranger.http(true), stranger.url(&format!("/{HELLO}")));
+    for _ in 0..100 {
+        let preflight = http.request(Method::OPTIONS, &url).header("origin", APP);
+        assert_eq!(preflight.send().await.unwrap().status(), 204);
+    }
     eventually("a refusal", async || {
         let response =
             http.post(&url).bearer_auth(&token).json(&json!({"name": "you"})).send().await.unwrap();

@@ -2,6 +2,7 @@
 
 use crate::support::upstream::describe;
 use http::{Request, Response};
+use http_body_util::BodyExt as _;
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use std::{convert::Infallible, net::TcpListener};
@@ -53,10 +54,15 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
             if path.starts_with("/grpc.reflection.v1.") {
                 return reflection.call(request).await;
             }
-            let known = path.starts_with("/shop.");
-            let status = if known { Code::Ok } else { Code::Unimplemented };
-            let response: Response<Body> = Status::new(status, "").into_http();
-            Ok::<_, Infallible>(if known { response.map(|_| Body::new(EMPTY.to_owned())) } else { response })
+            if !path.starts_with("/shop.") {
+                return Ok::<_, Infallible>(Status::new(Code::Unimplemented, "").into_http());
+            }
+            let trailers = p2p_node::error::trailers_of(Status::ok(""));
+            let body = EMPTY.to_owned().with_trailers(std::future::ready(Some(Ok(trailers))));
+            Ok(Response::builder()
+                .header("content-type", "application/grpc")
+                .body(Body::new(body))
+                .expect("valid"))
         }
     });
     // The node may hang up at any time.
