@@ -138,6 +138,8 @@ def main() -> None:
         redis = cluster.run("redis", ["redis-server", *options])
         wait_for(partial(proxy_pairs.listens, redis, targets["redis"]), "Redis listens")
         systems = [start_nodes(cluster, targets), start_haproxies(cluster, targets, arguments.idle)]
+        # First, or they would reuse the memory that transfers have left.
+        costs = [idle_kilobytes(server, *system, arguments.idle) for system in systems]
         print(f"| | two nodes | two of {proxy_pairs.version('haproxy')} | ratio |\n|---|---|---|---|")
         measures: dict[str, Callable[[Ports], float]] = {
             "upload, MiB/s": partial(throughput, server, True),
@@ -147,7 +149,6 @@ def main() -> None:
         for what, measure in measures.items():
             rounds = [[measure(ports) for ports, _ in systems] for _ in range(arguments.rounds)]
             print_row(what, *map(statistics.median, zip(*rounds, strict=True)))
-        costs = [idle_kilobytes(server, *system, arguments.idle) for system in systems]
         print_row(f"memory of both for each of {arguments.idle:,} idle connections, KB", *costs)
 
 
