@@ -16,7 +16,7 @@ use crate::{
 };
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Body as _;
-use p2p_core::MethodPath;
+use p2p_core::{MethodPath, NodeId};
 use p2p_proxy::insight::Tracked;
 use std::sync::Arc;
 use tonic::body::Body;
@@ -87,8 +87,12 @@ impl Metered for Authenticated<'_, '_> {
     fn charged_as(&self) -> (RateClass, &str) {
         let asked = self.exchange.target.asked();
         // A relay may be scraped for any number of members. Only members may do that, and other callers keep their limit.
+        let is_of_another = |query: &str| {
+            let node = query.strip_prefix("node=").and_then(|node| node.parse::<NodeId>().ok());
+            node.is_some_and(|node| node != *self.exchange.stack.registry().node())
+        };
         let is_relayed_scrape = matches!(self.exchange.target, Target::Http(Some(Endpoint::Metrics)))
-            && self.exchange.request.uri().query().is_some_and(|query| query.starts_with("node="))
+            && self.exchange.request.uri().query().is_some_and(is_of_another)
             && !self.exchange.is_anonymous;
         (if is_relayed_scrape { RateClass::Grpc } else { asked.class }, asked.path)
     }
