@@ -139,6 +139,35 @@ fn every_second_time() -> Response<Body> {
     grpc(vec![Ok(message()), Ok(Frame::trailers(status.into_iter().collect()))])
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_status_in_the_headers_counts_only_if_nothing_follows_and_bad_compression_is_internal() {
+    fn response(
+        header: (&'static str, &'static str),
+        data: &'static [u8],
+        status: Option<Status>,
+    ) -> Response<Body> {
+        let trailers = status.map(|status| Ok(Frame::trailers(p2p_node::error::trailers_of(status))));
+        let mut response =
+            grpc([Ok(Frame::data(Bytes::from_static(data)))].into_iter().chain(trailers).collect());
+        response.headers_mut().insert(header.0, http::HeaderValue::from_static(header.1));
+        response
+    }
+    let cases: [(fn() -> _, _); 4] = [
+        (|| response(("grpc-status", "5"), b"", None), "not_found"),
+        (|| response(("grpc-status", "0"), &[0; 5], None), "internal"),
+        (|| response(("grpc-status", "5"), &[0; 5], Some(Status::aborted(""))), "aborted"),
+        (|| response(("grpc-encoding", "gzip"), &[1, 0, 0, 0, 1, 7], Some(Status::ok(""))), "internal"),
+    ];
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let (_node, client) = node(&certificates).await;
+    for (number, (answer, code)) in cases.into_iter().enumerate() {
+        register(&client, unasked(http2(answer).await)).await.unwrap();
+        let request = client.http(true).post(client.url(&format!("/{HELLO}"))).json(&serde_json::json!({}));
+        let error: serde_json::Value = request.send().await.unwrap().json().await.unwrap();
+        assert_eq!(error["code"], code, "{number}: {error}");
+    }
+}
+
 /// Starts a node and connects its admin.
 pub(crate) async fn node(certificates: &Certificates) -> (TestNode, Client) {
     let node = TestNode::start(Binary::Node, certificates.config("c1")).await;

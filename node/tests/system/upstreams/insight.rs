@@ -12,7 +12,7 @@ use p2p_proto::v1::{
     tap_response::Event,
 };
 use serde_json::Value;
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 use tonic::{Code, Streaming};
 
 pub(super) async fn rows(client: &Client, by: &str) -> BTreeMap<String, StatsRow> {
@@ -77,7 +77,7 @@ async fn each_call_counts_once_and_is_tapped_with_its_instance_and_who_gave_its_
     let sample = format!("p2p_upstream_requests_total{{service=\"{GREETER}@blue\",code=\"OK\"}}");
     admins[1].awaits_sample(&sample, 6.0).await;
 
-    process.stall(Duration::from_secs(600));
+    let _frozen = process.freeze().await;
     let in_flight =
         eventually("a call in flight", async || match rows(&admins[1], "service").await[""].in_flight {
             1 => Ok(()),
@@ -120,6 +120,27 @@ async fn only_an_admin_or_a_coordinator_taps_a_member_and_drains_its_service() {
     }
     let drained = RegistryServiceClient::new(admins[0].channel.clone()).control_service(drain).await.unwrap();
     assert_eq!(drained.into_inner().service.unwrap().upstreams[0].state(), ServiceState::Draining);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scrapes_of_other_members_use_up_no_rate_limit() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let (_process, [mut c1, _w1], [admin, _]) = blue(&certificates).await;
+    let limits = [
+        ("rate_limit_enabled", "true"),
+        ("rate_limit_metrics_requests", "1"),
+        ("rate_limit_metrics_burst", "2"),
+    ];
+    c1.reloads(
+        |config| limits.iter().fold(config, |config, (key, value)| config.set(key, value)),
+        "reload: done",
+    )
+    .await;
+    let (http, mut statuses) = (admin.http(true), Vec::new());
+    for node in ["w1", "w1", "w1", "w1", "c1", "c1", "c1"] {
+        statuses.push(http.get(admin.url(&format!("/metrics?node={node}"))).send().await.unwrap().status());
+    }
+    assert_eq!(statuses, [200, 200, 200, 200, 200, 200, 429]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
