@@ -43,8 +43,8 @@ pub(super) async fn obtain(
     Ok(blocking(move || load(&load_config, files)).await??)
 }
 
-/// Replaces a certificate that has expired, or is of the future, with one from its own CA, or from a coordinator that accepts the old key as
-/// proof.
+/// Replaces a certificate that has expired, or is of the future, with one from its own CA, or from a coordinator that
+/// accepts the old key as proof.
 async fn revive(
     config: &Config,
     files: IdentityFiles,
