@@ -28,7 +28,7 @@ pub const MAX_PUBLISHED: usize = 8;
 /// The file's name in the state directory.
 pub const FILE: &str = "token_signers.json";
 /// The interval for dropping expired keys and checking for changed trust.
-const TICK: Duration = Duration::from_secs(60);
+const TICK: Duration = Duration::from_secs(20);
 
 /// A certificate chain, DER, leaf first.
 pub type Chain = Vec<Vec<u8>>;
@@ -49,8 +49,9 @@ pub struct Signer {
 struct Learning {
     /// The trust with which all known keys were verified.
     trust: Option<Arc<Trust>>,
-    /// Fingerprints of rejected chains, so that each is verified and logged only once.
-    refused: BTreeSet<[u8; 32]>,
+    /// Fingerprints of rejected chains, with the Unix time of that. Each is logged once, and verified again only after a
+    /// [`TICK`], since the clock may have been wrong.
+    refused: BTreeMap<[u8; 32], u64>,
     /// The evicted nodes at the time of verification.
     bans: Option<Arc<BTreeSet<NodeId>>>,
 }
@@ -128,7 +129,8 @@ impl Signers {
                 continue;
             }
             let id = fingerprint(publisher, &chain);
-            if learning.refused.contains(&id) {
+            let refused_at = learning.refused.get(&id).copied();
+            if refused_at.is_some_and(|at| at.abs_diff(now.as_secs()) < TICK.as_secs()) {
                 continue;
             }
             match prove(&chain, publisher, trust, now) {
@@ -140,11 +142,13 @@ impl Signers {
                 Ok(_) => p2p_runtime::warn!(limit = MAX_SIGNERS, "too many token signers; one is left out"),
                 Err(why) => {
                     let publisher = publisher.map_or("disk", NodeId::as_str);
-                    p2p_runtime::warn!(publisher, why, "a token signer is not trusted");
+                    if refused_at.is_none() {
+                        p2p_runtime::warn!(publisher, why, "a token signer is not trusted");
+                    }
                     if learning.refused.len() >= MAX_SIGNERS {
                         learning.refused.clear();
                     }
-                    learning.refused.insert(id);
+                    learning.refused.insert(id, now.as_secs());
                 }
             }
         }

@@ -328,6 +328,14 @@ fn a_key_ends_with_its_certificate_and_with_its_trust() {
 }
 
 #[test]
+fn a_key_that_had_expired_by_a_wrong_clock_is_learned_again() {
+    let c = Coordinator::new("shop", "c1");
+    let offer = |now| c.verifier.signers().restore(std::slice::from_ref(&c.chain), &c.trust, now);
+    assert!(offer(at(NOW_SECONDS + 400 * 86_400)) && c.verifier.signers().all().is_empty());
+    assert!(offer(NOW) && c.verifier.verify(&c.token("ci", "*"), NOW).is_ok());
+}
+
+#[test]
 fn what_was_verified_is_remembered_until_it_ends_or_is_forgotten() {
     let c = Coordinator::new("shop", "c1");
     let token = c.token("ci", "*");
