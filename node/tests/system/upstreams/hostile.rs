@@ -433,7 +433,15 @@ async fn a_process_that_returns_http_503_is_ejected_and_fails_no_idempotent_call
     for _ in 0..20 {
         assert_eq!(client.hello("x").await.expect("elsewhere").node, "g1");
     }
-    assert_ne!(awaits(&client, ServiceState::Serving).await.providers[0].circuit(), CircuitState::Closed);
+    // The balancer may avoid it before it has failed five times in a row.
+    let is_closed =
+        async || awaits(&client, ServiceState::Serving).await.providers[0].circuit() == CircuitState::Closed;
+    for _ in 0..5 {
+        if is_closed().await {
+            super::policy::hello(&client.channel, &[("p2p-target-node", "c1")]).await.unwrap_err();
+        }
+    }
+    assert!(!is_closed().await);
     cluster.c1.logs("provider ejected").await;
     assert_eq!(cluster.c1.log().matches("provider ejected").count(), 1);
 }
