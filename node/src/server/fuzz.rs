@@ -17,7 +17,7 @@ use http_body_util::StreamBody;
 /// Small enough for mutated messages to exceed it.
 const MESSAGE_MAX: usize = 2000;
 
-/// The start of an HTTP/2 connection. Only `%` may change, and in the same way however the bytes arrive.
+/// The start of an HTTP/2 connection. A byte may only be blanked or lose its Huffman flag, in the same way however they arrive.
 pub fn connection(bytes: &[u8]) {
     p2p_transport::tcp::fuzz_decoder(bytes);
     p2p_transport::flow::fuzz_meter(bytes.get(24..).unwrap_or_default());
@@ -27,7 +27,7 @@ pub fn connection(bytes: &[u8]) {
         bytes
     };
     let whole = mended(usize::MAX);
-    assert!(bytes.iter().zip(&whole).all(|(was, is)| was == is || (*was, *is) == (b'%', b'-')));
+    assert!(bytes.iter().zip(&whole).all(|(was, is)| [*was, b'x', was & 0x7f].contains(is)));
     assert_eq!((&mended(1), &mended(7)), (&whole, &whole));
 }
 
