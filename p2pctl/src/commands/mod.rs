@@ -106,11 +106,13 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
 /// Runs an endless future until Ctrl-C.
 async fn until_interrupted(endless: impl Future<Output = Result<Infallible, Failure>>) -> Outcome {
     tokio::select! {
-        failed = endless => match failed? {},
+        // The first poll installs the handler, which must precede any output that invites Ctrl-C.
+        biased;
         stop = tokio::signal::ctrl_c() => match stop {
             Ok(()) => Ok(Exit::Success),
             Err(error) => Err(Failure::other(format!("cannot listen for Ctrl-C: {error}"))),
         },
+        failed = endless => match failed? {},
     }
 }
 

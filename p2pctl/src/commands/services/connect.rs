@@ -85,8 +85,6 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
     };
     let listener = tcp::listen(address).with_context(|| format!("cannot listen on {address}"))?;
     let address = listener.local_addr().context("the port has no address")?;
-    let what = path.as_ref().map_or("all gRPC services", MethodPath::service);
-    output.note(&format!("Listening on {address} for {what}. Ctrl-C stops it."));
     let port = Port {
         path,
         namespace: args.namespace.clone(),
@@ -144,6 +142,8 @@ impl Port {
         address: SocketAddr,
         output: &Output,
     ) -> Result<Infallible, Failure> {
+        let what = self.path.as_ref().map_or("all gRPC services", MethodPath::service);
+        output.note(&format!("Listening on {address} for {what}. Ctrl-C stops it."));
         let mut connections = JoinSet::new();
         loop {
             let (stream, peer) = tokio::select! {
