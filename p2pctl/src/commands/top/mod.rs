@@ -50,9 +50,9 @@ const INTERVAL_MOST: Duration = Duration::from_secs(60);
 /// Use it to watch a cluster during an update or an incident. p2pctl connects to one node, which queries the others, and
 /// switches to another one if that node goes away. The totals and the services count each call of the last minute once; Enter
 /// opens a service into its instances and callers. A node's CALLS/S has the calls that it took in or served, and with its P99
-/// (of unary calls) covers the last five intervals. INTERVAL is the time between two comparisons of records with a peer, GOSSIP/S the gossip traffic in both
-/// directions, and CERT the remaining validity of the certificate. A dash means that the node did not report the value:
-/// it is down, had no calls, or runs a release without it.
+/// (of unary calls) covers the last five intervals. INTERVAL is the time between two comparisons of records with a peer,
+/// GOSSIP/S the gossip traffic in both directions, and CERT the remaining validity of the certificate. A dash means that the
+/// node did not report the value: it is down, had no calls, or runs a release without it.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -77,7 +77,8 @@ pub(super) struct Model {
     pub(super) status: ClusterStatus,
     pub(super) nodes: Vec<NodeInfo>,
     pub(super) services: Vec<ServiceInfo>,
-    pub(super) stats: Stats,
+    /// `None` until a node has returned them; an older one never does.
+    pub(super) stats: Option<Stats>,
     told: HashMap<String, Told>,
     /// Newest first.
     events: VecDeque<Happened>,
@@ -109,7 +110,7 @@ impl Model {
                 self.add_called_services();
             }
             Update::Stats(stats) => {
-                self.stats = stats;
+                self.stats = Some(stats);
                 self.troubles.retain(|(of, _)| *of != Question::Stats);
                 self.add_called_services();
             }
@@ -159,7 +160,8 @@ impl Model {
 
     /// Adds the services that are listed only as a pattern.
     fn add_called_services(&mut self) {
-        for name in self.stats.rows.iter().filter(|row| row.by == "service").map(|row| &row.service) {
+        let rows = self.stats.iter().flat_map(|stats| &stats.rows);
+        for name in rows.filter(|row| row.by == "service").map(|row| &row.service) {
             let covers = |service: &&ServiceInfo| {
                 service.name.strip_suffix('*').is_some_and(|it| name.starts_with(it))
             };
@@ -174,7 +176,7 @@ impl Model {
 
     /// The rows of all services in one dimension, worst first.
     pub(super) fn calls_by<'a>(&'a self, by: &'a str) -> impl Iterator<Item = &'a StatsRow> {
-        self.stats.rows.iter().filter(move |row| row.by == by)
+        self.stats.iter().flat_map(|stats| &stats.rows).filter(move |row| row.by == by)
     }
 
     /// What is wrong with services, then with the cluster.
@@ -210,7 +212,9 @@ impl Model {
 
     /// Sums over all nodes, per second: calls, errors, and bytes of gossip sent.
     pub(super) fn sums(&self) -> [Option<f64>; 3] {
-        let sum = |of: fn(&StatsRow) -> f64| Some(self.calls_by("service").map(of).fold(0.0, |a, b| a + b));
+        let sum = |of: fn(&StatsRow) -> f64| {
+            self.stats.as_ref().map(|_| self.calls_by("service").map(of).fold(0.0, |a, b| a + b))
+        };
         let sent = self.told.values().filter_map(|told| told.history.rates().sent).reduce(|a, b| a + b);
         [sum(|row| row.calls_per_second), sum(|row| row.calls_per_second * stats::error_share(row)), sent]
     }
@@ -246,14 +250,16 @@ mod tests {
                 model.update(Update::Node { node: node.to_owned(), at, answer: answer(calls) });
             }
         }
-        assert_eq!(model.sums(), [Some(0.0), Some(0.0), Some(14.0)], "calls are not summed by node");
+        assert_eq!(model.sums(), [None, None, Some(14.0)], "without statistics, the calls are unknown");
         let refused = Err("it refuses connections".to_owned());
         model.update(Update::Node { node: "a".to_owned(), at: start, answer: refused });
         assert_eq!((model.rates("a").calls, model.rates("b").calls), (None, Some(7.0)));
         assert_eq!(model.told("a").and_then(|told| told.silent.as_deref()), Some("it refuses connections"));
         model.update(cluster(&["a"]));
         assert!(model.told("b").is_none());
-        assert_eq!(model.sums()[2], None);
+        assert_eq!(model.sums(), [None; 3]);
+        model.update(Update::Stats(Stats::default()));
+        assert_eq!(model.sums(), [Some(0.0), Some(0.0), None]);
     }
 
     #[test]

@@ -33,7 +33,7 @@ struct Picture<'a> {
     trouble: Option<&'a str>,
     nodes: Vec<NodeFigures<'a>>,
     services: Vec<&'a ServiceInfo>,
-    stats: &'a Stats,
+    stats: Option<&'a Stats>,
     events: Vec<&'a Evidence>,
 }
 
@@ -123,7 +123,7 @@ fn picture<'a>(model: &'a Model, view: &View) -> Picture<'a> {
         trouble: model.trouble(),
         nodes: nodes.into_iter().map(|node| figures(model, node)).collect(),
         services: rows::services(model, &view.filter),
-        stats: &model.stats,
+        stats: model.stats.as_ref(),
         events: events.collect(),
     }
 }

@@ -56,7 +56,9 @@ pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View,
             false => Cell(service.state().word().to_owned(), tone(service.state())),
         };
         let mut cells = vec![Cell::plain(service.name.as_str()), state];
-        cells.extend(figures(calls));
+        cells.extend(
+            figures(calls).map(|cell| if model.stats.is_some() { cell } else { Cell::plain(NOTHING) }),
+        );
         cells.extend([serving(service), Cell::plain(providers(service, model))]);
         cells
     });
