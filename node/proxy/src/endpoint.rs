@@ -194,11 +194,7 @@ impl Endpoint {
     }
 
     fn upstream_name(&self) -> Option<String> {
-        if let Transport::Upstream(upstream) = &self.transport {
-            Some(upstream.name().to_string())
-        } else {
-            None
-        }
+        self.upstream().map(|upstream| upstream.name().to_string())
     }
 }
 

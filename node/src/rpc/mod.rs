@@ -233,14 +233,21 @@ fn calling_node(extensions: &Extensions) -> Result<(NodeId, Arc<Caller>), Status
     Ok((node, caller))
 }
 
+/// The certificate of the node that calls over its own connection.
+fn calling_peer(extensions: &Extensions) -> Result<SpiffeId, Status> {
+    match &calling_node(extensions)?.1.connection.principal {
+        Principal::Certificate(id) => Ok(id.clone()),
+        Principal::Anonymous | Principal::Token(_) => {
+            Err(Fault::internal("a node without a certificate").to_status())
+        }
+    }
+}
+
 /// Refuses all but a coordinator, over its own connection. It acts for an admin, which a stolen worker must not.
 fn from_coordinator(extensions: &Extensions) -> Result<(), Status> {
-    let (_, caller) = calling_node(extensions)?;
-    match &caller.connection.principal {
-        Principal::Certificate(id) if id.role == Role::Coordinator => Ok(()),
-        Principal::Certificate(_) | Principal::Token(_) | Principal::Anonymous => {
-            Err(Fault::new(Reason::Denied, "only a coordinator may call this").to_status())
-        }
+    match calling_peer(extensions)?.role == Role::Coordinator {
+        true => Ok(()),
+        false => Err(Fault::new(Reason::Denied, "only a coordinator may call this").to_status()),
     }
 }
 

@@ -3,7 +3,7 @@
 mod explain;
 mod inventory;
 
-use super::{Parts, caller, calling_node, coordinator_only, note};
+use super::{Parts, caller, calling_peer, coordinator_only, from_coordinator, note};
 use crate::{
     config::policy::review,
     error::{Fault, Reason},
@@ -12,7 +12,6 @@ use crate::{
 };
 use p2p_cluster::policy::{Change, PolicyKeeper, Version};
 use p2p_core::{
-    Principal, Role, SpiffeId,
     gossip::{MemberView, View},
     policy::Revision,
 };
@@ -132,7 +131,8 @@ impl PolicyService for Policies {
         &self,
         request: Request<ExplainForwardedRequest>,
     ) -> Result<Response<ExplainResponse>, Status> {
-        let explained = explain::at_provider(&self.parts, &peer(&request)?, request.get_ref());
+        let explained =
+            explain::at_provider(&self.parts, &calling_peer(request.extensions())?, request.get_ref());
         explained.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -140,22 +140,10 @@ impl PolicyService for Policies {
         &self,
         request: Request<FindUsersRequest>,
     ) -> Result<Response<FindUsersResponse>, Status> {
-        if peer(&request)?.role != Role::Coordinator {
-            return Err(Fault::new(Reason::Denied, "only coordinators may look up users").to_status());
-        }
+        from_coordinator(request.extensions())?;
         Ok(Response::new(FindUsersResponse {
             unknown: inventory::unknown_users(request.into_inner().names).await,
         }))
-    }
-}
-
-/// The node that calls over its own connection.
-fn peer<T>(request: &Request<T>) -> Result<SpiffeId, Status> {
-    match &calling_node(request.extensions())?.1.connection.principal {
-        Principal::Certificate(id) => Ok(id.clone()),
-        Principal::Anonymous | Principal::Token(_) => {
-            Err(Fault::internal("a node without a certificate").to_status())
-        }
     }
 }
 

@@ -5,7 +5,7 @@ use super::{
     plan::{CLUSTER_ID, Plan},
     process::Children,
 };
-use crate::output::{Output, table::Table};
+use crate::output::{Output, quoted, table::Table};
 use serde::Serialize;
 use std::{
     net::SocketAddr,
@@ -167,15 +167,6 @@ fn program() -> PathBuf {
 /// The path relative to `from`, if it is below.
 fn shortened(path: &Path, from: &Path) -> String {
     path.strip_prefix(from).unwrap_or(path).display().to_string()
-}
-
-/// Quotes a word for the shell, if necessary.
-fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Instances and callers that the statistics of calls show a problem of.
 
 use super::Finding;
+use crate::output::quoted;
 use p2p_core::stats::{EJECTED, NOWHERE, OVERLOADED, SLOW};
 use p2p_proto::v1::StatsRow;
 
@@ -14,12 +15,6 @@ pub(super) fn troubled(rows: &[StatsRow]) -> Vec<Finding> {
         _ => is_instance(row),
     };
     bad().filter(is_reported).map(finding).collect()
-}
-
-/// `text` as one word for a shell.
-fn quoted(text: &str) -> String {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:/".contains(&byte));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
 fn finding(row: &StatsRow) -> Finding {
