@@ -119,8 +119,13 @@ async fn a_token_with_a_scope_can_call_exactly_that_through_any_node() {
             ),
         ] {
             assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-            let names = |text| status.message().contains(text);
-            assert!(names("this token's scope does not include") && names(path), "{status}");
+            let expected = match path.starts_with("p2p.") {
+                true => format!("this token's scope does not include {path}"),
+                false => format!(
+                    "the token of \"ci\" may not call {path}: this token's scope does not include the method"
+                ),
+            };
+            assert_eq!(status.message(), expected);
         }
         let answer = http(&client, Method::GET, "/cluster/nodes", &token).send().await.expect("an answer");
         assert_eq!(answer.status(), 403);
