@@ -52,9 +52,9 @@ pub struct GossipFile {
 impl GossipFile {
     /// Determines the epoch of a new start of `node_id`: higher than every earlier one, and durable when this returns.
     ///
-    /// If the file is missing or damaged, or its epoch so far ahead that peers refuse it, the epoch is taken from the clock (`unix_ms`). That is higher than the
-    /// previous one unless the clock was set back; in that case, peers report the higher epoch that they remember, and
-    /// [`Self::raise`] adopts it.
+    /// If the file is missing or damaged, or its epoch so far ahead that peers refuse it, the epoch is taken from the clock
+    /// (`unix_ms`). That is higher than the previous one unless the clock was set back; in that case, peers report the higher
+    /// epoch that they remember, and [`Self::raise`] adopts it.
     ///
     /// # Errors
     ///

@@ -38,7 +38,8 @@ use std::{borrow::Cow, time::Duration};
 /// Finds present and upcoming problems in the cluster, and says how to fix them
 ///
 /// Use it in cron jobs: exit code 0 means no findings, 6 that some are listed, each with the reason and the command that
-/// fixes it. It names instances that fail or are overloaded, and slow callers. It checks whether the certificates of --ca and --cert expire soon, whether nodes are late in renewing theirs, and
+/// fixes it. It names instances that fail or are overloaded, and slow callers. It checks whether the certificates of --ca and
+/// --cert expire soon, whether nodes are late in renewing theirs, and
 /// whether nodes run different releases. It also asks each node, at its own address and as an admin, for its clock, the members
 /// that it reaches, and what it finds wrong with itself: configuration changes that are not in force, its state directory, file
 /// permissions, the limit of open files, another holder of its id, a CA without a backup. If connected over the socket of this

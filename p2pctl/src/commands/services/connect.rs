@@ -46,8 +46,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Reaches a service from this machine, with your credentials
 ///
 /// Use it where no node runs, such as on a laptop. With a NAME, each connection to the port goes to that TCP service; without
-/// --listen, standard input and output do, as in ssh -o ProxyCommand='p2pctl services connect ssh.web1' web1. Without a NAME, the port takes gRPC, Connect and gRPC-Web
-/// calls for all services. Only your own Unix user may connect to it.
+/// --listen, standard input and output do, as in ssh -o ProxyCommand='p2pctl services connect ssh.web1' web1. Without a NAME,
+/// the port takes gRPC, Connect and gRPC-Web calls for all services. Only your own Unix user may connect to it.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -169,7 +169,7 @@ impl Port {
             };
             match is_own {
                 true => drop(connections.spawn(self.clone().serve_one(stream))),
-                false => output.note("A connection was refused: it is not one of your user."),
+                false => output.note("A connection was refused: it did not come from your Unix user."),
             }
         }
     }
