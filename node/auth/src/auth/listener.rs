@@ -22,17 +22,19 @@ pub(super) struct Via {
     pub(super) workload: Option<HeaderValue>,
 }
 
-/// The lines of a policy that would let `caller`, who came through a listener of `node`, call `path`.
+/// A policy, on one line, that would let `caller`, who came through a listener of `node`, call `path`.
 pub(super) fn lines_to_allow(caller: &Caller, node: &NodeId, path: &str) -> Option<String> {
     let service = path.split_once('/').map_or(path, |(service, _)| service);
-    let rule = |who: &str| format!("access: [{{methods: [\"{service}/*\"], allow: [\"{who}\"]}}]");
+    // The log would escape double quotes.
+    let rule =
+        |who: &str| format!("access: [{{methods: ['{service}/*'], allow: ['{}']}}]", who.replace('\'', "''"));
     let declared = |name: &str, user: &str| {
         format!(
-            "workloads: {{{name}: {{nodes: [{node}], user: {user}}}}}; {}",
+            "workloads: {{{name}: {{nodes: [{node}], user: {user}}}}}, {}",
             rule(&format!("workload:{name}"))
         )
     };
-    match (caller.workload(), caller.user(), &caller.principal) {
+    let keys = match (caller.workload(), caller.user(), &caller.principal) {
         (Some(_), Some(_), _) | (_, _, Principal::Token(_)) => Some(rule(&caller.name())),
         (Some(name), None, _) => Some(declared(name.as_str(), "nobody")),
         (None, Some(user), _) => {
@@ -40,5 +42,6 @@ pub(super) fn lines_to_allow(caller: &Caller, node: &NodeId, path: &str) -> Opti
             Some(name.map_or_else(|| declared("app", &user.uid.to_string()), |name| declared(name, name)))
         }
         (None, None, _) => None,
-    }
+    };
+    keys.map(|keys| format!("{{{keys}}}"))
 }

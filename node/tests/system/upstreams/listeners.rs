@@ -87,6 +87,14 @@ async fn a_caller_is_the_workload_of_its_user_and_never_an_operator_or_a_web_pag
     let token = format!("Bearer {}", admin.issue("ci", &["demo.*"]).await.unwrap());
     assert_eq!(seen(of_shop, &[("authorization", &token)]).await.unwrap(), "ci");
 
+    let log = c1.log();
+    let advice = log
+        .lines()
+        .filter(|line| line.contains("workloads: {shop:"))
+        .find_map(|line| line.split("allow=\"").nth(1));
+    apply(&admin, advice.and_then(|rest| rest.split('"').next()).expect("a policy")).await;
+    assert_eq!(seen(of_shop, &[]).await.unwrap(), "spiffe://test/workload/shop", "by the policy in the log");
+
     let user = nix::unistd::geteuid();
     apply(
         &admin,

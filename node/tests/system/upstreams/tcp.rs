@@ -172,7 +172,7 @@ async fn idle_connections_stay_until_a_rule_or_a_lost_node_resets_them() {
     apply(&path.admin, policy("admin").lines().next().unwrap()).await;
     assert_eq!(greeting(path.listener).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
     path.entry.logs("admits only callers that a rule names").await;
-    assert!(path.entry.log().contains(r#"allow: [\"workload:app\"]"#), "{}", path.entry.log());
+    assert!(path.entry.log().contains("allow: ['workload:app']"), "{}", path.entry.log());
 
     apply(&path.admin, &policy("authenticated")).await;
     let (mut client, mut accepted) = connect(path.listener, &server).await;
