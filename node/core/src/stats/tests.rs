@@ -80,6 +80,14 @@ fn a_bad_instance_and_a_slow_caller_stand_out_but_a_long_poll_does_not() {
 }
 
 #[test]
+fn an_ejected_instance_degrades_its_service() {
+    let mut table = Table::new(9);
+    let [service, by, name, problem] = ["s", "instance", "w1", EJECTED].map(str::to_owned);
+    table.add(&StatsRow { service, by, name, problem, ..StatsRow::default() });
+    assert_eq!(Vec::from_iter(table.into_report().iter().map(|row| &*row.problem)), ["degraded", EJECTED]);
+}
+
+#[test]
 fn nonsense_of_another_node_stays_bounded() {
     let nonsense = StatsRow {
         by: "caller".to_owned(),

@@ -10,6 +10,8 @@ pub const FAILING: &str = "failing";
 pub const OVERLOADED: &str = "overloaded";
 /// Nodes avoid it.
 pub const EJECTED: &str = "ejected";
+/// A service of which an instance is ejected.
+const DEGRADED: &str = "degraded";
 /// Its calls take far longer than those beside it.
 pub const SLOW: &str = "slow";
 
@@ -89,7 +91,8 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
     let instances =
         rows.iter().filter(|row| row.by == "instance" && !row.problem.is_empty() && row.name != NOWHERE);
     if let Some(worst) = instances.min_by(|a, b| worst_first(a, b)).filter(|_| rows[0].problem.is_empty()) {
-        (rows[0].problem, rows[0].why) = (worst.problem.clone(), format!("at {}, {}", worst.name, worst.why));
+        let problem = if worst.problem == EJECTED { DEGRADED } else { &worst.problem };
+        (rows[0].problem, rows[0].why) = (problem.to_owned(), format!("at {}, {}", worst.name, worst.why));
     }
     rows
 }
