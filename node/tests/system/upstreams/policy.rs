@@ -369,6 +369,8 @@ async fn a_node_that_has_lost_its_policy_stays_closed_until_an_admin_applies_one
         assert_eq!(admin.http(true).get(admin.url("/readyz")).send().await.unwrap().status(), 503);
     }
     let admin = certificates.client(&c1, "admin").await;
+    // Its first health check may still be under way.
+    admin.awaits_provider(HELLO, "c1").await;
     apply(&admin, "default: allow").await;
     admin.hello("you").await.unwrap();
     assert_eq!(admin.http(true).get(admin.url("/readyz")).send().await.unwrap().status(), 200);
