@@ -303,7 +303,7 @@ def isolated(arguments: argparse.Namespace) -> None:
     for caller, provider in ("a", "b"), ("hub", "b"), ("a", "shop"):
         check_streams(stub(caller), provider)
     print(ctl("a", "cluster", "nodes"), "", sep="\n", flush=True)
-    throughput = measure_throughput(arguments.binaries / "examples/echo") if arguments.throughput else None
+    throughput = measure_throughput(arguments.binaries / "p2p-echo") if arguments.throughput else None
     table = {row: f"{seconds:.1f} s" for row, seconds in measure_faults(nodes).items()}
     check_streams(stub("a"), "b")
     check_proxy()
@@ -329,7 +329,7 @@ def main() -> int:
         isolated(arguments)
         return 0
     released.enter_grpc_environment()
-    built = arguments.binaries or binaries(True, "--bins", "--example", "echo")
+    built = arguments.binaries or binaries(True, "--bins")
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         del os.environ[name]
     os.environ["PATH"] = f"{built}:{os.environ['PATH']}:/usr/sbin"

@@ -28,7 +28,7 @@ CALLS = 30_000
 
 def start(cluster: Cluster, counted: bool) -> Pair:
     port = free_ports(1)[0]
-    cluster.run("echo", [program(cluster.folder, "examples", "echo"), f"127.0.0.1:{port}"])
+    cluster.run("echo", [program(cluster.folder, "p2p-echo"), f"127.0.0.1:{port}"])
     return proxy_pairs.nodes(cluster, port, None, counted=counted)
 
 
@@ -122,7 +122,7 @@ def main() -> None:
     parser.add_argument("--only", choices=parts)
     parser.add_argument("--binaries", type=os.path.abspath, metavar="DIR", help="default: a release build")
     arguments = parser.parse_args()
-    folder = arguments.binaries or binaries(True, "--bins", "--example=echo")
+    folder = arguments.binaries or binaries(True, "--bins")
     for name in [arguments.only] if arguments.only else parts:
         parts[name](folder)
 

@@ -31,7 +31,7 @@ class Trouble(Exception):
 def binaries(build, *cargo_arguments):
     """Returns the folder of the release binaries, after building them if `build`."""
     if build:
-        command = ["cargo", "build", "--release", "--locked", "-p", "p2p-node", "-p", "p2pctl", *cargo_arguments]
+        command = ["cargo", "build", "--release", "--locked", "-p", "p2p-node", "-p", "p2pctl", "-p", "p2p-traffic", *cargo_arguments]
         if subprocess.run(command, cwd=ROOT).returncode != 0:
             raise Trouble("the build failed")
     target = os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target"))

@@ -65,7 +65,7 @@ impl Call {
 
     /// Records the gRPC status, if these headers or trailers contain one.
     pub(super) fn note(&mut self, headers: &HeaderMap) {
-        if let Some(status) = headers.get(Status::GRPC_STATUS) {
+        if let Some(status) = p2p_transport::status::code(headers) {
             self.code = Some(Code::from_bytes(status.as_bytes()));
             if let Some(tracked) = &self.tracked {
                 tracked.note(headers);
@@ -281,7 +281,7 @@ impl AnswerBody {
 /// Whether the call succeeds with this frame.
 fn is_success<E>(frame: &Result<Frame<Bytes>, E>) -> bool {
     let trailers = frame.as_ref().ok().and_then(Frame::trailers_ref);
-    trailers.and_then(|trailers| trailers.get(Status::GRPC_STATUS)).is_some_and(|code| code == "0")
+    trailers.and_then(p2p_transport::status::code).is_some_and(|code| code == "0")
 }
 
 /// In a stream that has begun, a message over the size limit shows in the trailers.

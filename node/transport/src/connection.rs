@@ -31,7 +31,7 @@ use tokio_util::{
     sync::{CancellationToken, DropGuard},
     task::AbortOnDropHandle,
 };
-use tonic::{Status, body::Body};
+use tonic::body::Body;
 
 /// Streams that calls leave to health checks and probes, which must not wait for long calls.
 const SPARE_STREAMS: usize = 1;
@@ -230,7 +230,7 @@ impl Connection {
                 flow.ended.fetch_or(error.is_io() || error.is_go_away(), Relaxed);
             })?;
             // The transport of a process that hangs may still send DEADLINE_EXCEEDED and CANCELLED.
-            if response.headers().get(Status::GRPC_STATUS).is_none_or(|code| code != "4" && code != "1") {
+            if crate::status::code(response.headers()).is_none_or(|code| code != "4" && code != "1") {
                 liveness.received();
             }
             Ok(response.map(|stream| ResponseBody { body: flow.body(stream), liveness, upload }))

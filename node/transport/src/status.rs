@@ -22,6 +22,17 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
+/// The value of `grpc-status`. Each step of a call asks for it, and comparing a few names costs less than hashing one.
+#[doc(hidden)]
+#[inline]
+pub fn code(headers: &HeaderMap) -> Option<&HeaderValue> {
+    const FEW: usize = 8;
+    if headers.len() > FEW {
+        return headers.get(Status::GRPC_STATUS);
+    }
+    headers.iter().find_map(|(name, value)| (*name == Status::GRPC_STATUS).then_some(value))
+}
+
 /// The status in headers or trailers, if they have one.
 pub fn read(headers: &HeaderMap) -> Option<Status> {
     let mut headers = headers.contains_key(Status::GRPC_STATUS).then(|| headers.clone())?;

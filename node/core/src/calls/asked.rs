@@ -1,7 +1,7 @@
 //! The calls that this side makes on a stream.
 
 use super::{CHUNK_MAX, Violation, Window};
-use std::collections::HashMap;
+use foldhash::HashMap;
 
 /// The shape of one part of an answer.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ pub struct Asked<T> {
 
 impl<T> Default for Asked<T> {
     fn default() -> Self {
-        Self { last: 0, calls: HashMap::new() }
+        Self { last: 0, calls: HashMap::default() }
     }
 }
 

@@ -1,7 +1,7 @@
 //! A list in which the first entry that matches a method decides, with an index: a lookup costs the same for any length.
 
 use crate::{Scope, scope::MethodGlob};
-use std::collections::HashMap;
+use foldhash::HashMap;
 
 /// Entries, each for some methods of user services.
 #[derive(Clone, Debug)]
@@ -14,7 +14,7 @@ pub struct Rules<T> {
 
 impl<T> Default for Rules<T> {
     fn default() -> Self {
-        Self { entries: Vec::new(), index: HashMap::new() }
+        Self { entries: Vec::new(), index: HashMap::default() }
     }
 }
 

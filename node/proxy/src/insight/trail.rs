@@ -19,7 +19,7 @@ use std::{
     sync::{Arc, Mutex},
     time::{Duration, Instant, SystemTime},
 };
-use tonic::{Code, Status, body::Body};
+use tonic::{Code, body::Body};
 use tonic_types::StatusExt as _;
 
 /// Response header: the instance that has served the call, unless it is its node's default one.
@@ -186,7 +186,7 @@ impl Tracked {
 
     /// Notes the status, if these headers or trailers have one.
     pub fn note(&self, headers: &HeaderMap) {
-        let Some(status) = headers.get(Status::GRPC_STATUS) else { return };
+        let Some(status) = p2p_transport::status::code(headers) else { return };
         let code = Code::from_bytes(status.as_bytes());
         let mut known = lock(&self.trail.known);
         known.code = Some(code);

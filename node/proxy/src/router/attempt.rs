@@ -24,7 +24,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
-use tonic::{Code, Status, body::Body};
+use tonic::{Code, body::Body};
 
 /// A call that may be a stream and has lasted this long says nothing about its endpoint by how it ends, unless it breaks.
 const LASTING: Duration = Duration::from_secs(2);
@@ -119,7 +119,7 @@ impl Attempt {
     }
 
     fn note(&mut self, headers: &HeaderMap) {
-        if let Some(status) = self.provider.upstream().and_then(|_| headers.get(Status::GRPC_STATUS)) {
+        if let Some(status) = self.provider.upstream().and_then(|_| p2p_transport::status::code(headers)) {
             self.code = Code::from_bytes(status.as_bytes());
         }
     }
@@ -160,7 +160,7 @@ impl Drop for Attempt {
 
 /// What a status says about the provider.
 fn ending(headers: &HeaderMap) -> Option<Ending> {
-    Some(match Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes()) {
+    Some(match Code::from_bytes(p2p_transport::status::code(headers)?.as_bytes()) {
         Code::Ok => Ending::Succeeded,
         Code::Cancelled => Ending::Void,
         _ if headers.contains_key(IDLE) => Ending::Void,
@@ -194,6 +194,7 @@ mod tests {
     use p2p_proto::v1::ServiceState;
     use p2p_runtime::telemetry::Metrics;
     use p2p_schema::Schema;
+    use tonic::Status;
 
     /// A process behind this node.
     fn process() -> (Arc<Endpoint>, MethodMetrics) {

@@ -3,7 +3,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue};
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Code;
 
 /// The header with the caller's timeout.
 pub const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -45,7 +45,7 @@ pub fn timeout_header(deadline: Instant) -> HeaderValue {
 /// Whether an answer is a failure that came when its time was over. A process may enforce `grpc-timeout` itself and answer
 /// just before this node's timer fires; tonic's server answers CANCELLED.
 pub(super) fn timed_out(answer: &HeaderMap, deadline: Option<Instant>) -> bool {
-    let code = answer.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()));
+    let code = p2p_transport::status::code(answer).map(|code| Code::from_bytes(code.as_bytes()));
     let early = if matches!(code, Some(Code::Cancelled | Code::DeadlineExceeded)) {
         ROUNDED_OFF
     } else {
@@ -73,6 +73,7 @@ fn text_of(left: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tonic::Status;
 
     #[test]
     fn a_timeout_reads_in_every_unit_and_refuses_the_rest() {

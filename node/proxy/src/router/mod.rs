@@ -290,7 +290,7 @@ pub fn oversized(headers: &HeaderMap) -> Option<Fault> {
         let text = format!("the service gave {code} with {size} bytes of headers; {HEAD_MAX} are allowed");
         return Some(Fault::new(Reason::HeadersTooLarge, text));
     }
-    headers.get(tonic::Status::GRPC_STATUS).filter(|code| code.as_bytes() == b"11")?;
+    p2p_transport::status::code(headers).filter(|code| code.as_bytes() == b"11")?;
     let status = p2p_transport::status::read(headers)?;
     let too_large = status.message().contains("message length too large");
     too_large.then(|| Fault::new(Reason::TooLarge, status.message()))

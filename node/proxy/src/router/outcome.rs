@@ -4,7 +4,7 @@ use http::{HeaderMap, HeaderName, Response};
 use p2p_core::balancer::RetryReason;
 use p2p_runtime::error::{Fault, LOST, UNPROCESSED};
 use std::time::Duration;
-use tonic::{Code, Status, body::Body};
+use tonic::{Code, body::Body};
 
 /// The delay after which a provider accepts a retry, in milliseconds. Any other value forbids retries (gRFC A6).
 const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
@@ -42,7 +42,7 @@ pub(super) fn classify(response: Response<Body>) -> Outcome {
 
 /// Why a call may be retried after a response with these headers or trailers; `None` if the response is final.
 pub(super) fn retry_reason(headers: &HeaderMap) -> Option<RetryReason> {
-    let code = Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes());
+    let code = Code::from_bytes(p2p_transport::status::code(headers)?.as_bytes());
     if headers.contains_key(UNPROCESSED) {
         return Some(RetryReason::Refused);
     }

@@ -46,6 +46,8 @@ use tonic::{Code, Status, body::Body};
 
 /// The prefix of headers that only nodes may set.
 const OURS: &str = "p2p-";
+/// How many of them a response gets: its node, its instance and its call id.
+const ADDED: usize = 3;
 
 /// A process that provides a service of this node.
 #[derive(Debug)]
@@ -332,7 +334,8 @@ impl CallPermit {
             Err(error) => return Ok(upstream.broken(&error).into_http()),
         };
         strip(&mut head.headers);
-        let has_status = head.headers.contains_key(GRPC_STATUS);
+        head.headers.reserve(ADDED);
+        let has_status = p2p_transport::status::code(&head.headers).is_some();
         match not_grpc(head.status, &head.headers) {
             // A gRPC status takes precedence over that of HTTP.
             Some(_) if has_status => {
@@ -435,7 +438,7 @@ impl HttpBody for Relayed {
                     early.take_if(|_| data.data_ref().is_some_and(|data| !data.is_empty()));
                     return Poll::Ready(Some(Ok(data)));
                 }
-                Some(Ok(Ok(mut trailers))) if trailers.contains_key(GRPC_STATUS) => {
+                Some(Ok(Ok(mut trailers))) if p2p_transport::status::code(&trailers).is_some() => {
                     strip(&mut trailers);
                     Some(trailers)
                 }

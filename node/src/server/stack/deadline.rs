@@ -27,7 +27,7 @@ use std::{
     task::{Context, Poll},
 };
 use tokio::time::{Instant, Sleep, sleep_until};
-use tonic::{Status, body::Body};
+use tonic::body::Body;
 use tower::Service;
 
 /// Enforces the limits until the headers of the response; its body enforces them from there.
@@ -156,7 +156,7 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
         let this = self.project();
         let polled = this.inner.poll(context);
         let is_ok = |response: &Response<Body>| {
-            response.headers().get(Status::GRPC_STATUS).is_none_or(|code| code == "0")
+            p2p_transport::status::code(response.headers()).is_none_or(|code| code == "0")
         };
         // A call that fails after it was cancelled fails because of that.
         if !matches!(&polled, Poll::Ready(Ok(response)) if is_ok(response))
@@ -183,6 +183,7 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
 mod tests {
     use super::*;
     use std::future::{pending, ready};
+    use tonic::Status;
 
     #[tokio::test]
     async fn a_call_that_fails_after_its_cancellation_reports_the_cancellation() {

@@ -1,4 +1,4 @@
-//! The service behind the proxies of scripts/bench/path.py. It returns the messages of any gRPC call, directly on h2, so that it
+//! The service of the benchmarks and of scripts/train.py. It returns the messages of any gRPC call, directly on h2, so that it
 //! leaves the machine to what is measured. A method named `Watch` then stays open, and prints a line.
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ const CONNECTION_WINDOW: u32 = 1 << 26;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let address: SocketAddr = env::args().nth(1).ok_or("usage: echo IP:PORT")?.parse()?;
+    let address: SocketAddr = env::args().nth(1).ok_or("usage: p2p-echo IP:PORT")?.parse()?;
     let listener = TcpListener::bind(address).await?;
     loop {
         let (tcp, _) = listener.accept().await?;
