@@ -6,21 +6,27 @@
 #   target/dist/p2p-core-VERSION-ARCH-linux.tar.gz
 #   target/dist/p2p-node_VERSION_ARCH.deb           (if dpkg-deb is installed)
 #
-# The archive is reproducible, byte for byte, if the toolchain builds the same binaries: its timestamps are those of the last
-# commit. The binaries need at least the glibc version of the machine that built them.
+# p2p-node is built by build_optimized.sh, which takes three builds. If that lacks a tool, it is built plainly.
 #
-# Arguments: --no-build (use existing binaries), --debug (use the debug profile, to try this script)
+# The archive is reproducible, byte for byte, if the toolchain builds the same binaries: its timestamps are those of the last
+# commit. Only a plain build does, since no two profiles are the same. The binaries need at least the glibc version of the
+# machine that built them.
+#
+# Arguments: --plain (no profile-guided optimization), --no-build (use the existing binaries of a plain build), --debug (use
+# the debug profile, to try this script)
 set -eu
 # The content must not depend on who packs it.
 umask 022
 cd "$(dirname "$0")/.."
 
 build=yes
+optimize=yes
 profile=release
 for argument; do
     case $argument in
-        --no-build) build=no ;;
-        --debug) profile=debug ;;
+        --plain) optimize=no ;;
+        --no-build) build=no optimize=no ;;
+        --debug) profile=debug optimize=no ;;
         -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p}' "$0"; exit 0 ;;
         *) echo "unknown argument $argument; try --help" >&2; exit 2 ;;
     esac
@@ -32,8 +38,18 @@ if [ "$build" = yes ]; then
     cargo build "$@" --locked -p p2p-node -p p2pctl --bins
 fi
 bin=${CARGO_TARGET_DIR:-target}/$profile
+node=$bin/p2p-node
+if [ $optimize = yes ]; then
+    code=0
+    optimized=$(scripts/build_optimized.sh) || code=$?
+    case $code in
+        0) node=$optimized ;;
+        69) echo "warning: p2p-node is built plainly, and takes more CPU time per call" >&2 ;;
+        *) exit "$code" ;;
+    esac
+fi
 dist=${CARGO_TARGET_DIR:-target}/dist
-version=$("$bin/p2p-node" --version | cut -d ' ' -f 2)
+version=$("$node" --version | cut -d ' ' -f 2)
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || date +%s)
 export SOURCE_DATE_EPOCH
 rm -rf "$dist"
@@ -46,7 +62,7 @@ trap 'rm -rf "$work"' EXIT
 name=p2p-core-$version-$(uname -m)-linux
 root=$work/$name
 install -d "$root/bin" "$root/config"
-install -m 0755 "$bin/p2p-node" "$bin/p2pctl" "$root/bin/"
+install -m 0755 "$node" "$bin/p2pctl" "$root/bin/"
 strip "$root/bin/p2p-node" "$root/bin/p2pctl"
 # The layout of /usr/local: `cp -r bin share /usr/local`.
 share=$root/share

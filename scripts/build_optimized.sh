@@ -1,0 +1,49 @@
+#!/bin/sh
+# Builds p2p-node with profile-guided optimization, and prints its path: it builds a node that counts what it runs, runs
+# train.py with that, and builds again by the counts. Each build takes about as long as `cargo build --release`.
+#
+# Needs python3, and llvm-profdata of the compiler's LLVM version: from `rustup component add llvm-tools`, on the PATH, or
+# from conda-forge if micromamba is installed. Exits with 69, before it builds anything, if one is missing.
+set -eu
+cd "$(dirname "$0")/.."
+target=${CARGO_TARGET_DIR:-target}
+mkdir -p "$target/pgo"
+work=$(cd "$target/pgo" && pwd)
+host=$(rustc -vV | sed -n 's/^host: //p')
+llvm=$(rustc -vV | sed -n 's/^LLVM version: //p')
+
+# Prints the path of an llvm-profdata that reads this compiler's profiles. Their format changes with the major version.
+find_profdata() {
+    for candidate in "$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata" "llvm-profdata-${llvm%%.*}" \
+        llvm-profdata "$work/llvm/bin/llvm-profdata"; do
+        if "$candidate" merge --version 2>/dev/null | grep -q "LLVM version ${llvm%%.*}\."; then
+            echo "$candidate"
+            return
+        fi
+    done
+}
+
+if [ -z "$(find_profdata)" ] && command -v micromamba >/dev/null; then
+    micromamba create -q -y -p "$work/llvm" -c conda-forge "llvm-tools=${llvm%%.*}" >&2 || true
+fi
+profdata=$(find_profdata)
+if [ -z "$profdata" ] || ! command -v python3 >/dev/null; then
+    echo "profile-guided optimization needs python3, and llvm-profdata ${llvm%%.*} (rustup component add llvm-tools)" >&2
+    exit 69
+fi
+
+# build NAME FLAG: builds the node in a folder of its own. With --target, the flag does not reach build scripts.
+build() {
+    # This form of RUSTFLAGS allows spaces in a path.
+    CARGO_ENCODED_RUSTFLAGS=$(printf '%s' "${RUSTFLAGS:+$RUSTFLAGS }" | tr -s ' ' '\037')$2 \
+        cargo build --release --locked --target "$host" --target-dir "$work/build" -p p2p-node --bin p2p-node >&2
+    install "$work/build/$host/release/p2p-node" "$work/$1"
+}
+
+cargo build --release --locked -p p2p-node -p p2pctl -p p2p-traffic --bins >&2
+build p2p-node-counting -Cprofile-generate
+rm -rf "$work/counts"
+LLVM_PROFILE_FILE=$work/counts/%p.profraw python3 -B scripts/train.py "$target/release" "$work/p2p-node-counting" >&2
+"$profdata" merge --output "$work/profile" "$work/counts"
+build p2p-node "-Cprofile-use=$work/profile"
+echo "$work/p2p-node"
