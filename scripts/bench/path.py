@@ -10,6 +10,7 @@ import subprocess
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from proxy_pairs import SERVICE, Pair
 from tables import Table
 
 Result = dict[str, Any]
-NODES, SCHEMALESS, UNPINNED = "nodes", "nodes, no schema", "nodes, not pinned"
+PACKAGE = "package"
 # Bytes of a message, connections, and calls in flight on each.
 LOADS = {"small": (100, 8, 32), "half": (100, 8, 32), "lone": (100, 1, 1), "large": (256 << 10, 2, 4)}
 WATCH_CONNECTIONS, WATCHES = 10, 10_000
@@ -57,18 +58,23 @@ def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
             return made
 
         home, port = cluster(), free_ports(1)[0]
-        service = home.run("echo", [program(folder, "examples", "echo"), f"127.0.0.1:{port}"], others)
+        service = home.run("echo", [program(folder, "p2p-echo"), f"127.0.0.1:{port}"], others)
         wait_for(lambda: proxy_pairs.listens(service, port), "the service listens")
 
         def load(pair: Pair, name: str, *more: str) -> h2load.Load:
             size, connections, in_flight = LOADS[name]
             method, body = f"/{SERVICE}/Get", b"x" * size
+            more += tuple(f"--header={header}" for header in pair.headers)
             return h2load.Load(home.directory, pair.address, connections, in_flight, others, method, body, more)
 
+        packaged = partial(proxy_pairs.nodes, service=port, binary=program(os.path.dirname(folder), "pgo", "p2p-node"))
+        guarded = cluster()
         pairs = {
-            NODES: proxy_pairs.nodes(home, port, tested),
-            SCHEMALESS: proxy_pairs.nodes(cluster(), port, tested, schema=False),
-            UNPINNED: proxy_pairs.nodes(cluster(), port, None),
+            PACKAGE: packaged(home, cores=tested),
+            f"{PACKAGE}, token and policy": proxy_pairs.with_token(guarded, packaged(guarded, cores=tested)),
+            f"{PACKAGE}, no schema": packaged(cluster(), cores=tested, schema=False),
+            f"{PACKAGE}, not pinned": packaged(cluster(), cores=None),
+            "`cargo build --release`": proxy_pairs.nodes(cluster(), port, tested),
             "haproxy": proxy_pairs.rival("haproxy", home, port, tested),
             "nginx": proxy_pairs.rival("nginx", home, port, tested),
         }
@@ -86,7 +92,7 @@ def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
                     yield found | {"kind": "calls", "system": system, "load": name, "cpu_us": (cpu[0] + cpu[1]) * 10}
         # New processes, because the others keep memory from their load.
         fresh = {
-            NODES: proxy_pairs.nodes(cluster(), port, tested),
+            PACKAGE: packaged(cluster(), cores=tested),
             "haproxy": proxy_pairs.rival("haproxy", home, port, tested),
         }
         for system, pair in fresh.items():
@@ -125,7 +131,7 @@ class Results:
             return f"{self.instructions:,.0f} instructions per call"
         self.rounds[result["system"], result["load"]].append(result)
         figures = (f"{heading} {result[key]:,.0f}" for heading, load, key, _ in COLUMNS if load == result["load"])
-        return f"{result['system']:18} {', '.join(figures)}"
+        return f"{result['system']:26} {', '.join(figures)}"
 
     def cell(self, system: str, load: str, key: str, compared: bool) -> str:
         """The median. That of a ratio is taken over the rounds, so that slow changes of the machine cancel out."""
@@ -140,5 +146,7 @@ class Results:
             table.row(system, *(self.cell(system, *column[1:]) for column in COLUMNS))
         texts = [table.text(markdown)] if table.rows else []
         if self.instructions:
-            texts.append(f"Both nodes together take {self.instructions:,.0f} instructions per small call.")
+            texts.append(
+                f"Both nodes of the plain build together take {self.instructions:,.0f} instructions per small call."
+            )
         return texts

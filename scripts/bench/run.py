@@ -11,12 +11,13 @@ are skipped, with a notice, if they are not installed:
 
     apt-get install --no-install-recommends nghttp2-client nginx-light haproxy serf valgrind
 
-cargo builds chitchat and foca. Each result is a line in bench.jsonl in the target folder. --from prints the tables of such a
+cargo builds chitchat and foca, and build_optimized.sh the packaged node. Each result is a line in bench.jsonl in the target folder. --from prints the tables of such a
 file without measuring, and with --write puts them into the page.
 """
 
 import argparse
 import os
+import subprocess
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
@@ -26,12 +27,12 @@ import path  # noqa: E402
 import rivals  # noqa: E402
 import telemetry  # noqa: E402
 from gossip_answers import OTHERS, Answers  # noqa: E402
-from nodes import ROOT, binaries, main_with  # noqa: E402
+from nodes import ROOT, Trouble, binaries, main_with  # noqa: E402
 from record import Run, place  # noqa: E402
 
 PAGE = os.path.join(ROOT, "docs", "benchmarks.md")
 PARTS = {"path": (path, path.Results), "telemetry": (telemetry, telemetry.Results), "gossip": (gossip, Answers)}
-EXAMPLES = {"path": ["echo"], "telemetry": ["greeter", "bench"], "gossip": []}
+EXAMPLES = {"path": [], "telemetry": ["greeter", "bench"], "gossip": []}
 # Options of each part, and those for --quick.
 SETTINGS = {"path": [], "telemetry": [], "gossip": ["--beside", *OTHERS, "--nodes", "16", "128"]}
 QUICK = {
@@ -48,6 +49,8 @@ def measure(arguments, found):
         words["gossip"] += ["--nodes", *map(str, arguments.nodes)]
     settings = {part: PARTS[part][0].options(words[part]) for part in found.parts}
     folder = binaries(not arguments.no_build, "--bins", *(f"--example={name}" for part in found.parts for name in EXAMPLES[part]))
+    if not arguments.no_build and "path" in found.parts and subprocess.run([os.path.join(ROOT, "scripts", "build_optimized.sh")]).returncode:
+        raise Trouble("the packaged node could not be built")
     if not arguments.no_build and "gossip" in found.parts:
         rivals.build()
     if not network.enter():

@@ -66,12 +66,21 @@ http {{
 class Pair:
     address: str
     processes: list[Process]
+    # What each request must carry.
+    headers: tuple[str, ...] = ()
 
     def rss_bytes(self) -> int:
         return sum(process.rss_bytes() for process in self.processes)
 
 
-def nodes(cluster: Cluster, service: int, cores: str | None, schema: bool = True, counted: bool = False) -> Pair:
+def nodes(
+    cluster: Cluster,
+    service: int,
+    cores: str | None,
+    schema: bool = True,
+    counted: bool = False,
+    binary: str | None = None,
+) -> Pair:
     """Starts the nodes `entry` and `provider` of `cluster`; under callgrind if they are `counted`."""
     proto = Path(cluster.directory, "echo.proto")
     proto.write_text(PROTO)
@@ -80,12 +89,21 @@ def nodes(cluster: Cluster, service: int, cores: str | None, schema: bool = True
     for name, services in ("entry", []), ("provider", [upstream | ({"proto": [str(proto)]} if schema else {})]):
         cluster.settings = SETTINGS | {"services": services}
         before = instructions.under_callgrind(cluster, name) if counted else []
-        started.append(cluster.start(name, cores=cores, before=before))
+        started.append(cluster.start(name, binary, cores=cores, before=before))
         wait_for(started[-1].ready, f"{name} is ready", instructions.PATIENCE)
     wait_for(lambda: '"serving"' in cluster.p2pctl("services", "list", "-o", "json"), "the service", pause=0.5)
     for node in started:
         node.forget_connection()
     return Pair(started[0].address, started)
+
+
+def with_token(cluster: Cluster, pair: Pair) -> Pair:
+    """Puts a policy in force that admits only a token, which the calls of `pair` then carry."""
+    policy = Path(cluster.directory, "policy.yaml")
+    policy.write_text(f"default: deny\naccess: [{{methods: ['{SERVICE}/*'], allow: [bench]}}]\n")
+    cluster.p2pctl("policy", "apply", str(policy))
+    token = cluster.p2pctl("token", "issue", "--subject=bench", f"--scope={SERVICE}/*", "--ttl=1h")
+    return Pair(pair.address, pair.processes, (f"authorization: Bearer {token}",))
 
 
 def find(program: str) -> str:
