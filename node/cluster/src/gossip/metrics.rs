@@ -77,10 +77,11 @@ const STATES: [MemberState; 4] =
     [MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Left];
 
 /// All label values, so that every series exists from the start.
-const KINDS: [&str; 12] = [
+const KINDS: [&str; 13] = [
     "hello",
     "membership",
     "states",
+    "versions",
     "digest",
     "states_request",
     "revocations",
@@ -360,6 +361,7 @@ pub(super) fn kind_word(kind: &Kind) -> &'static str {
     match kind {
         Kind::Hello(_) => "hello",
         Kind::Membership(_) => "membership",
+        Kind::States(states) if states.states.is_empty() => "versions",
         Kind::States(_) => "states",
         Kind::Digest(_) => "digest",
         Kind::StatesRequest(_) => "states_request",

@@ -127,7 +127,7 @@ fn names(bytes: &[u8]) {
 /// Decodes a manifest with its records.
 fn state(bytes: &[u8]) {
     if let Ok(state) = OwnerState::decode(bytes) {
-        feed(Kind::States(OwnerStates { states: vec![state], answer: false }));
+        feed(Kind::States(OwnerStates { states: vec![state], ..OwnerStates::default() }));
     }
 }
 

@@ -8,7 +8,7 @@
 //! 3. After either, call [`Engine::settle`], drain effects and events, and take the [`View`] if it has changed.
 //!
 //! The owner of a change signs a new state and pushes it at once to its neighbours, a few random members. Each of them
-//! passes on what was new to it, after [`PUSH_DELAY`]. What pushes miss is repaired by exchanging digests with a neighbour
+//! offers the version of what was new to it, after [`PUSH_DELAY`], and a node requests it from the first that does. What pushes miss is repaired by exchanging digests with a neighbour
 //! at the gossip interval, and with the first peer when joining.
 
 mod accusation;
@@ -32,6 +32,7 @@ mod states;
 #[cfg(test)]
 mod tests;
 mod view;
+mod wanted;
 
 pub use effect::{Effect, Event, FrameError};
 pub use evidence::{EVIDENCE_LIMIT, EVIDENCE_PER_MEMBER, Evidence};
@@ -105,6 +106,7 @@ pub struct Engine {
     /// Owners whose newest state is still to be pushed, with the peer that sent it.
     unpushed: BTreeMap<NodeId, Option<NodeId>>,
     push_at: Option<Moment>,
+    wanted: wanted::Wanted<NodeId, Version>,
     interval: AdaptiveInterval,
     exchange_at: Moment,
     seeds_at: Moment,
@@ -182,6 +184,7 @@ impl Engine {
             own_heard: None,
             unpushed: BTreeMap::new(),
             push_at: None,
+            wanted: wanted::Wanted::default(),
             exchange_at: Moment::default(),
             seeds_at: Moment::default(),
             missing_at: Moment::default(),
@@ -284,6 +287,7 @@ impl Engine {
         let (missing, spread) = (self.missing_deadline(), self.spread.next_deadline());
         [self.membership.next_deadline(), self.push_at, missing, spread, self.hidden_until]
             .into_iter()
+            .chain([self.wanted.next_deadline(), self.policy.wanted.next_deadline()])
             .flatten()
             .chain([self.exchange_at, self.seeds_at])
             .chain((!self.membership.has_left()).then(|| self.interval.next_deadline()))
@@ -372,6 +376,12 @@ impl Engine {
         self.spread_revocations(now);
         if self.push_at.is_some_and(|at| at <= now) {
             self.push(now);
+        }
+        for (peer, owners) in self.wanted.take_due(now) {
+            self.request(&peer, &owners);
+        }
+        for peer in self.policy.wanted.take_due(now).keys() {
+            self.send_stamp(peer);
         }
         if self.exchange_at <= now {
             self.exchange_at = now + self.interval.current();

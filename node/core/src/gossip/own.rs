@@ -1,6 +1,6 @@
 //! This very node: publishing its records, leaving, and defending its id.
 
-use super::{Effect, Engine, Event};
+use super::{Effect, Engine, Event, states::VERSIONS_FEATURE};
 use crate::{
     Epoch, Moment,
     membership::{Life, epoch_above},
@@ -20,9 +20,15 @@ const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 impl Engine {
     /// Publishes this node's records as a new state that replaces the previous one. Once a node is leaving, it stays so
-    /// whatever changes in the meantime.
+    /// whatever changes in the meantime. The same records make no new state, which every member would have to verify.
     pub fn publish(&mut self, now: Moment, unix_ms: u64, mut records: OwnRecords) -> Result<(), Refusal> {
         records.node.leaving |= self.own.node.leaving;
+        if !records.node.features.iter().any(|feature| feature == VERSIONS_FEATURE) {
+            records.node.features.push(VERSIONS_FEATURE.to_owned());
+        }
+        if self.sequence > 0 && records == self.own {
+            return Ok(());
+        }
         self.sequence += 1;
         let own = self.membership.own();
         let state =

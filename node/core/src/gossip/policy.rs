@@ -1,6 +1,6 @@
 //! Spreading the cluster's policy. Only stamps are pushed and compared; the document goes to whoever lacks it.
 
-use super::{Engine, Kind, Peer};
+use super::{Engine, Kind, Peer, wanted::Wanted};
 use crate::{
     Moment, NodeId,
     policy::{PolicyRefusal, Revision},
@@ -36,6 +36,7 @@ pub(super) struct Replica {
     held: HeldPolicy,
     sent: BTreeMap<NodeId, Moment>,
     refused: BTreeMap<NodeId, Moment>,
+    pub(super) wanted: Wanted<(), PolicyStamp>,
 }
 
 impl Engine {
@@ -69,11 +70,13 @@ impl Engine {
     /// Tells `peer` which version this node holds, if any.
     pub(super) fn offer_policy(&mut self, peer: &NodeId) {
         if self.policy.held.current.is_some() {
-            self.send_known(
-                peer,
-                Kind::Policy(PolicyOffer { stamp: Some(self.policy_stamp()), policy: None }),
-            );
+            self.send_stamp(peer);
         }
+    }
+
+    /// A peer with a newer version responds with that.
+    pub(super) fn send_stamp(&mut self, peer: &NodeId) {
+        self.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(self.policy_stamp()), policy: None }));
     }
 
     /// Sends the document to a peer that has just connected and may lack it. That precedes all records, so a node that knows
@@ -109,7 +112,9 @@ impl Engine {
                 }
             }
             (std::cmp::Ordering::Greater, None) => {
-                self.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(ours), policy: None }));
+                if self.policy.wanted.offered(now, &(), peer, theirs) {
+                    self.send_stamp(peer);
+                }
             }
             (std::cmp::Ordering::Greater, Some(signed)) => {
                 let keyring = self.keyring.as_ref();
@@ -118,7 +123,13 @@ impl Engine {
                     Ok(revision)
                 });
                 match verified {
-                    Ok(revision) => self.adopt_policy(Arc::new(revision)),
+                    Ok(revision) => {
+                        self.adopt_policy(Arc::new(revision));
+                        let held = self.policy_stamp();
+                        let is_news =
+                            |offered: &PolicyStamp| Revision::order(offered) > Revision::order(&held);
+                        self.policy.wanted.arrived(now, &(), is_news);
+                    }
                     Err(refusal) => {
                         self.policy.refused.insert(peer.clone(), now);
                         self.policy.held.orphaned |= matches!(refusal, PolicyRefusal::Evicted(_));

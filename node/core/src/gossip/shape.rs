@@ -130,10 +130,14 @@ mod tests {
         let certificates = vec![prost::bytes::Bytes::new(); MANY];
         let segment = RevocationSegment { certificate_chain: certificates, ..RevocationSegment::default() };
         for kind in [
-            Kind::States(OwnerStates { states: vec![OwnerState::default(); MANY], answer: false }),
+            Kind::States(OwnerStates { states: vec![OwnerState::default(); MANY], ..OwnerStates::default() }),
             Kind::States(OwnerStates {
                 states: vec![OwnerState { records, ..OwnerState::default() }],
-                answer: true,
+                ..OwnerStates::default()
+            }),
+            Kind::States(OwnerStates {
+                versions: vec![DigestEntry::default(); MANY],
+                ..OwnerStates::default()
             }),
             Kind::Digest(Digest { ranges: vec![DigestRange::default(); MANY], ..Digest::default() }),
             Kind::Digest(Digest { ranges: vec![range], ..Digest::default() }),

@@ -4,13 +4,19 @@ use super::{CHUNK_BYTES, Engine, Event, FrameError, PUSH_DELAY};
 use crate::{
     Moment, NodeId,
     membership::epoch_above,
-    record::{Hash, Heading, MAX_RANGES, Merge, Refusal, hash_of},
+    record::{Hash, Heading, MAX_RANGES, Merge, Refusal, entry, hash_of, read_entry},
 };
-use p2p_proto::v1::{Digest, DigestRange, OwnerState, OwnerStates, StatesRequest, gossip_message::Kind};
+use p2p_proto::v1::{
+    Digest, DigestEntry, DigestRange, OwnerState, OwnerStates, StatesRequest, gossip_message::Kind,
+};
 use prost::Message as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The feature in a node's record that says that it takes versions in place of states.
+pub(super) const VERSIONS_FEATURE: &str = "versions";
+/// The maximum number of versions in a message.
+const VERSIONS_PER_MESSAGE: usize = 2048;
 /// The maximum number of owners that are asked directly for their own missing records at once.
 const MISSING_AT_ONCE: usize = 8;
 /// The maximum number of owners whose records a neighbour is asked for at once.
@@ -59,7 +65,8 @@ impl Engine {
                     }
                     self.seen(now, &owner);
                     self.dirty.insert(owner.clone());
-                    if pass_on {
+                    let held = self.store.full_version(&owner);
+                    if self.wanted.arrived(now, &owner, |offered| Some(*offered) > held) || pass_on {
                         self.unpushed.insert(owner, Some(peer.clone()));
                         self.push_by(now + PUSH_DELAY);
                     }
@@ -80,7 +87,19 @@ impl Engine {
                 }
             }
         }
+        self.receive_versions(now, peer, &states.versions);
         Ok(())
+    }
+
+    fn receive_versions(&mut self, now: Moment, peer: &NodeId, versions: &[DigestEntry]) {
+        let mut owners = Vec::new();
+        for (owner, version) in versions.iter().take(VERSIONS_PER_MESSAGE).filter_map(read_entry) {
+            let is_news = Some(version) > self.store.full_version(&owner) && !self.is_banned(&owner);
+            if is_news && self.wanted.offered(now, &owner, peer, version) {
+                owners.push(owner);
+            }
+        }
+        self.request(peer, &owners);
     }
 
     /// The hash of the whole state. The hash used in comparisons does not cover its signature and records, which may be
@@ -112,7 +131,8 @@ impl Engine {
         self.push_at = Some(self.push_at.map_or(at, |due| due.min(at)));
     }
 
-    /// Pushes new states to neighbours and guests, except to the sender. If another owner publishes without end, its newest
+    /// Pushes new states to neighbours and guests, except to the sender: this node's own whole, since nobody has it yet, and of
+    /// the others their versions. If another owner publishes without end, its newest
     /// state waits until it is due.
     pub(super) fn push(&mut self, now: Moment) {
         let is_due =
@@ -124,12 +144,25 @@ impl Engine {
             self.pace.count(now, owner, bytes);
         }
         for target in self.neighbours().into_iter().chain(self.guests()) {
-            let owners: Vec<NodeId> = unpushed
-                .iter()
-                .filter(|(owner, from)| from.as_ref() != Some(&target.node) && **owner != target.node)
-                .map(|(owner, _)| owner.clone())
-                .collect();
-            self.send_states(&target.node, &owners, false);
+            let features = self.store.get(&target.node).map(|owner| &owner.view.node.features);
+            let takes_versions = features.into_iter().flatten().any(|feature| feature == VERSIONS_FEATURE);
+            let (mut whole, mut versions) = (Vec::new(), Vec::new());
+            for (owner, from) in unpushed.iter().filter(|(owner, _)| **owner != target.node) {
+                match from {
+                    Some(from) if *from == target.node => {}
+                    Some(_) if takes_versions => {
+                        versions.extend(self.store.get(owner).map(|held| entry(owner, held.version())));
+                    }
+                    Some(_) | None => whole.push(owner.clone()),
+                }
+            }
+            self.send_states(&target.node, &whole, false);
+            for versions in versions.chunks(VERSIONS_PER_MESSAGE).map(<[_]>::to_vec) {
+                self.send_known(
+                    &target.node,
+                    Kind::States(OwnerStates { versions, ..OwnerStates::default() }),
+                );
+            }
         }
     }
 

@@ -42,6 +42,17 @@ fn range(prefix: Prefix, content: Content) -> DigestRange {
     DigestRange { depth: prefix.depth(), digits: prefix.digits(), content: Some(content) }
 }
 
+/// The entry that names a version of `owner`'s state.
+pub(crate) fn entry(owner: &NodeId, (epoch, sequence, hash): Version) -> DigestEntry {
+    DigestEntry { owner: owner.to_string(), epoch: epoch.0, sequence, hash: hash.to_vec().into() }
+}
+
+/// The owner and version that `entry` names, unless it is malformed.
+pub(crate) fn read_entry(entry: &DigestEntry) -> Option<(NodeId, Version)> {
+    let hash = Hash::try_from(&*entry.hash).ok()?;
+    Some((entry.owner.parse().ok()?, (Epoch(entry.epoch), entry.sequence, hash)))
+}
+
 impl Store {
     /// The first message of an exchange between nodes that mostly agree: a single hash.
     pub fn digest(&mut self, keyring: &dyn Keyring) -> Digest {
@@ -65,12 +76,6 @@ impl Store {
 
     /// The entries of a range with few owners: the states that are held, and the purged owners, which are not wanted.
     fn entries(&self, prefix: Prefix, purged: &Purged) -> Option<Content> {
-        let entry = |owner: &NodeId, (epoch, sequence, hash): Version| DigestEntry {
-            owner: owner.to_string(),
-            epoch: epoch.0,
-            sequence,
-            hash: hash.to_vec().into(),
-        };
         let held = self.tree.few(prefix)?;
         let held = held.iter().filter_map(|owner| Some(entry(owner, self.owners.get(owner)?.version())));
         let purged = purged.0.iter().filter(|(place, ..)| prefix.contains(*place));
@@ -127,14 +132,8 @@ impl Store {
     }
 
     fn compare_entries(&self, prefix: Prefix, theirs: &[DigestEntry], comparison: &mut Comparison) {
-        let theirs: BTreeMap<NodeId, Version> = theirs
-            .iter()
-            .take(MAX_OWNERS)
-            .filter_map(|entry| {
-                let hash = Hash::try_from(&*entry.hash).ok()?;
-                Some((entry.owner.parse().ok()?, (Epoch(entry.epoch), entry.sequence, hash)))
-            })
-            .collect();
+        let theirs: BTreeMap<NodeId, Version> =
+            theirs.iter().take(MAX_OWNERS).filter_map(read_entry).collect();
         for owner in self.tree.owners(prefix) {
             let ours = self.owners.get(owner).map(|owner| owner.version());
             let there = theirs.get(owner).copied();

@@ -21,6 +21,7 @@ mod tests;
 mod tree;
 
 pub use compare::{Comparison, MAX_RANGES};
+pub(crate) use compare::{entry, read_entry};
 pub use manifest::{Heading, OwnRecords, RecordView, Refusal};
 pub use store::{Merge, Owner, Store, Version};
 pub(crate) use tree::{Hash, hash_of};

@@ -37,7 +37,7 @@ pub struct Owner {
 }
 
 impl Owner {
-    pub(super) fn version(&self) -> Version {
+    pub(crate) fn version(&self) -> Version {
         (self.epoch, self.sequence, self.hash)
     }
 }

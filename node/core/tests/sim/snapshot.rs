@@ -87,7 +87,8 @@ fn sent(process: &mut Process, now: Moment, unix_ms: u64, other: &NodeId) -> Vec
 fn states(opened: &Opened) -> Vec<Kind> {
     let opened = opened.lock().expect("nobody panicked");
     let all: Vec<_> = opened.values().map(|owner| owner.state.clone()).collect();
-    let part = |part: &[_]| Kind::States(OwnerStates { states: part.to_vec(), answer: true });
+    let part =
+        |part: &[_]| Kind::States(OwnerStates { states: part.to_vec(), answer: true, versions: Vec::new() });
     all.chunks(STATES_PART).map(part).collect()
 }
 

@@ -24,7 +24,8 @@ fn bomb(length: usize) -> Vec<u8> {
 /// Two million empty states, which compress to 16 KiB.
 fn nothings() -> Vec<u8> {
     let states = vec![OwnerState::default(); MAX_FRAME / 2 - 8];
-    GossipMessage { kind: Some(Kind::States(OwnerStates { states, answer: false })) }.encode_to_vec()
+    GossipMessage { kind: Some(Kind::States(OwnerStates { states, ..OwnerStates::default() })) }
+        .encode_to_vec()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -117,7 +117,7 @@ async fn forged_records_without_end_are_looked_at_for_a_while_only() {
         cluster.liar.gossip(&cluster.c1, vec![cluster.liar.hello()]).await.expect("a stream");
     for batch in 0..30 {
         let forged = (0..32).map(|number| cluster.liar.state_at("c1", Epoch(now + batch * 32 + number)));
-        let forged = Kind::States(OwnerStates { states: forged.collect(), answer: false });
+        let forged = Kind::States(OwnerStates { states: forged.collect(), ..OwnerStates::default() });
         sender.send(framed(forged)).await.expect("sent");
     }
     cluster.observer.awaits_sample(&refused("flood"), 1.0).await;

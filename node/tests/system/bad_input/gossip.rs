@@ -124,7 +124,7 @@ impl Liar {
 }
 
 pub(super) fn states(state: OwnerState) -> Kind {
-    Kind::States(OwnerStates { states: vec![state], answer: false })
+    Kind::States(OwnerStates { states: vec![state], ..OwnerStates::default() })
 }
 
 pub(super) fn refused(reason: &str) -> String {

@@ -48,7 +48,7 @@ fn state(name: &str, epoch: u64, sequence: u64) -> OwnerState {
 }
 
 fn states(states: Vec<OwnerState>) -> Kind {
-    Kind::States(OwnerStates { states, answer: false })
+    Kind::States(OwnerStates { states, ..OwnerStates::default() })
 }
 
 fn receive(engine: &mut Engine, now: Moment, message: Kind) {

@@ -34,7 +34,7 @@ fn a_node_that_signs_large_states_without_end_has_others_pass_on_one_a_second() 
         for index in 0..usize::from(nodes) {
             sequence += 1;
             let state: OwnerState = own.seal(&cluster(), &thief, Epoch(START_MS), sequence, &keyring);
-            let states = Kind::States(OwnerStates { states: vec![state], answer: false });
+            let states = Kind::States(OwnerStates { states: vec![state], ..OwnerStates::default() });
             net.with(index, |engine, now, unix_ms| {
                 engine.receive(now, unix_ms, &thief, states).expect("it is good");
             });
