@@ -3,6 +3,7 @@
 use super::{
     EVIDENCE_PAUSE, Identity, Membership,
     evidence::{Cause, Reason},
+    suspicion::Suspicion,
 };
 use crate::{id::NodeId, time::Moment};
 use foca::{Identity as _, Member, Message, State, Timer};
@@ -152,13 +153,14 @@ impl Membership {
         }
         let last = std::mem::replace(&mut self.heard_at, now);
         if self.suspicions.heard(now, last) {
-            self.tell_suspects();
+            self.tell_suspects(|_| true);
         }
     }
 
-    /// Tells suspects that they are suspected here, and asks for an answer: nobody else may have told them.
-    pub(super) fn tell_suspects(&mut self) {
-        let suspects = self.suspicions.0.values().take(SUSPECTS_TOLD);
+    /// Tells the `wanted` suspects that they are suspected here, and asks for an answer: nobody else may have told them.
+    pub(super) fn tell_suspects(&mut self, wanted: impl Fn(&Suspicion) -> bool) {
+        let suspects = self.suspicions.0.values().filter(|suspicion| wanted(suspicion));
+        let suspects = suspects.sample(&mut self.rng, SUSPECTS_TOLD).into_iter();
         let suspects = suspects.map(|suspicion| (suspicion.identity.clone(), suspicion.incarnation));
         for (life, incarnation) in suspects.collect::<Vec<_>>() {
             let suspect = Member::new(life.clone(), incarnation, State::Suspect);

@@ -8,6 +8,8 @@
 //! - **Probes go to the active view**, not to random members; `probe` says why.
 //! - **Every node times suspicions itself**, not only the prober. foca's own `ChangeSuspectToDown` timer is dropped: in foca
 //!   2.0.0 it ends in a `TurnUndead` to the healthy member even if the suspicion was refuted in time.
+//! - **A node that has only heard of a suspicion waits twice as long** as one whose own probe has failed, and both ask the
+//!   suspect before they give it up. An answer, however late, starts the time again.
 //! - Updates are sent more often than with `Config::new_lan`, whose counts measurably leave nodes behind in clusters of 16
 //!   to 128 nodes.
 //! - A refused dial makes its target suspect at once, and the refused members tell others: the more of them there are, the
@@ -403,7 +405,7 @@ impl Membership {
             self.prober.clear();
             self.reconnect(now);
             // Nobody listened to the previous life.
-            self.tell_suspects();
+            self.tell_suspects(|_| true);
         }
     }
 }

@@ -121,6 +121,7 @@ impl Membership {
             }
             Some(Current { helpers: None, .. }) | None => {}
         }
+        self.tell_suspects(|suspicion| suspicion.is_asked(now));
         if let Some(target) = self.next_target() {
             self.prober.number = self.prober.number.wrapping_add(1);
             let number = self.prober.number;
@@ -187,6 +188,7 @@ impl Membership {
         } else {
             self.suspect(now, Member::new(target.clone(), incarnation, State::Suspect), reason);
         }
+        self.suspicions.witness(now, &target.node);
     }
 
     /// Sends a packet that was not created by foca.

@@ -78,6 +78,9 @@ impl Membership {
         if let Some(rtt) = self.prober.received(now, &read.header) {
             self.measured(now, peer, rtt);
         }
+        if matches!(message, Message::Ack(_)) {
+            self.suspicions.answered(now, &src);
+        }
         self.look_for_usurper(&read.members);
         let own = self.foca.identity();
         let source = Member::new(src.clone(), src_incarnation, State::Alive);

@@ -16,6 +16,8 @@ pub(super) const OVERSLEPT: Duration = Duration::from_millis(500);
 /// A node that suspects somebody and hears nothing at all for this long is cut off, since others probe it and answer it
 /// every second.
 const SILENCE: Duration = Duration::from_secs(3);
+/// The least time that a suspect has to answer a node that has begun to ask it.
+const ASKING: Duration = Duration::from_secs(2);
 
 pub(super) struct Suspicion {
     pub(super) identity: Identity,
@@ -25,6 +27,8 @@ pub(super) struct Suspicion {
     pub(super) accusers: BTreeSet<NodeId>,
     /// When the last accuser spoke. It may end the suspicion at once, but not earlier.
     accused_at: Moment,
+    /// When it failed a probe of this node. Without that or an accuser, the suspicion is hearsay.
+    witnessed: Option<Moment>,
     patience: Patience,
     /// Time during which this node did not run, and so could not hear a refutation.
     slept: Duration,
@@ -32,7 +36,20 @@ pub(super) struct Suspicion {
 
 impl Suspicion {
     fn until(&self) -> Moment {
-        self.accused_at.max(self.since + self.patience.of(self.accusers.len()) + self.slept)
+        let time = self.patience.of(self.accusers.len());
+        let end = match self.witnessed {
+            _ if !self.accusers.is_empty() => self.since + time,
+            Some(at) => (self.since + time).max(at + ASKING),
+            // A witness decides sooner. Of many nodes, some always miss a refutation, and one verdict holds for all.
+            None => self.since + 2 * time,
+        };
+        self.accused_at.max(end + self.slept)
+    }
+
+    /// Whether this node asks the suspect itself: as a witness, or because no witness has decided in its time.
+    pub(super) fn is_asked(&self, now: Moment) -> bool {
+        let is_overdue = now >= self.since + self.patience.of(0) + self.slept + ASKING;
+        self.accusers.is_empty() && (self.witnessed.is_some() || is_overdue)
     }
 
     fn is_of(&self, member: &Member<Identity>) -> bool {
@@ -88,6 +105,20 @@ impl Suspicions {
         begun_anew
     }
 
+    /// Records that `node` has failed a probe of this node.
+    pub(super) fn witness(&mut self, now: Moment, node: &NodeId) {
+        if let Some(suspicion) = self.0.get_mut(node) {
+            suspicion.witnessed.get_or_insert(now);
+        }
+    }
+
+    /// Records that `life` has answered a probe, however late. It is busy rather than gone, so its time starts again.
+    pub(super) fn answered(&mut self, now: Moment, life: &Identity) {
+        if let Some(suspicion) = self.0.get_mut(&life.node).filter(|known| known.identity == *life) {
+            (suspicion.since, suspicion.slept) = (now, Duration::ZERO);
+        }
+    }
+
     /// Records at `now` that `life` has refused `by`. Returns whether that is new. Accusers beyond the useful number are not
     /// recorded.
     pub(super) fn accuse(&mut self, now: Moment, life: &Identity, incarnation: u16, by: &NodeId) -> bool {
@@ -121,6 +152,7 @@ impl Suspicions {
             since: now,
             accusers: BTreeSet::new(),
             accused_at: now,
+            witnessed: None,
             patience: patience(count + 1),
             slept: Duration::ZERO,
         });
