@@ -46,7 +46,7 @@ pub(super) enum Command {
         peer: NodeId,
         message: Kind,
         /// The message's share of the inbox, held until it is handled.
-        _room: inbox::Room,
+        room: inbox::Room,
     },
     /// A message of a kind that only newer releases know.
     ReceivedUnknown,

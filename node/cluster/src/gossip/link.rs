@@ -267,7 +267,7 @@ async fn read(
         };
         metrics.frame("received", message.as_ref().map_or("unknown", kind_word), &size);
         let command = match message {
-            Some(message) => Command::Received { peer: peer.clone(), message, _room: room },
+            Some(message) => Command::Received { peer: peer.clone(), message, room },
             None => Command::ReceivedUnknown,
         };
         if commands.send(command).await.is_err() {

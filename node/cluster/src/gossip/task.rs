@@ -1,5 +1,6 @@
 //! The event loop that drives the engine.
 
+mod backlog;
 mod links;
 mod revocations;
 mod rival;
@@ -16,6 +17,7 @@ use super::{
     revoke::Revoking,
     zones::Zones,
 };
+use backlog::Backlog;
 use links::PeerLinks;
 use p2p_config::SeedAddress;
 use p2p_core::{
@@ -41,6 +43,8 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 const COMMANDS: usize = 1024;
 /// Minimum pause between published views, so that watchers run less often while many members change at once.
 const VIEW_PAUSE: Duration = Duration::from_millis(20);
+/// How much longer a view is held back while states wait, so that a snapshot appears at once.
+const BACKLOG_HOLD: Duration = Duration::from_millis(200);
 /// Commands handled before timers run: all that are waiting, so that no probe fails whose answer is already queued.
 const BATCH: usize = COMMANDS;
 /// Evidence that may wait for a subscriber; a slower one is told how much it missed.
@@ -114,6 +118,8 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         twin: twin_sender,
         policy: policy_sender,
         seeds_dialled: false,
+        backlog: Backlog::default(),
+        backlog_since: Instant::now(),
         links: HashMap::new(),
         dialling: HashMap::new(),
         seeds_running: false,
@@ -154,6 +160,9 @@ struct Task {
     twin: watch::Sender<Option<SystemTime>>,
     policy: watch::Sender<(HeldPolicy, bool)>,
     seeds_dialled: bool,
+    backlog: Backlog,
+    /// Since when `backlog` has not been empty.
+    backlog_since: Instant,
     links: HashMap<NodeId, PeerLinks>,
     /// Messages waiting for a dial in progress.
     dialling: HashMap<NodeId, VecDeque<Outgoing>>,
@@ -207,6 +216,8 @@ impl Task {
                     None
                 }
                 () = tokio::time::sleep_until(wake.into()) => None,
+                // The streams' tasks run first.
+                () = tokio::task::yield_now(), if !self.backlog.is_empty() => None,
             };
             let mut left = None;
             let mut next = command;
@@ -218,6 +229,7 @@ impl Task {
             if let Some(command) = next {
                 left = self.handle(command).or(left);
             }
+            self.verify_slice();
             self.advance().await;
             if let Some(done) = left {
                 self.links.clear();
@@ -232,6 +244,19 @@ impl Task {
 
     fn now(&self) -> Moment {
         Moment::at(self.start.elapsed())
+    }
+
+    fn verify_slice(&mut self) {
+        for (peer, states) in self.backlog.take_slice() {
+            self.receive(&peer, Kind::States(states));
+        }
+    }
+
+    fn receive(&mut self, peer: &NodeId, message: Kind) {
+        self.heard(peer);
+        if let Err(error) = self.engine.receive(self.now(), unix_ms(), peer, message) {
+            self.refused(peer, &error);
+        }
     }
 
     /// Runs due timers and carries out the engine's effects.
@@ -293,10 +318,12 @@ impl Task {
 
     /// Publishes the view if it has changed and the pause is over.
     fn show(&mut self) {
-        if Instant::now() < self.show_at || !self.engine.view_changed() {
+        let now = Instant::now();
+        let is_held = !self.backlog.is_empty() && now < self.backlog_since + BACKLOG_HOLD;
+        if now < self.show_at || is_held || !self.engine.view_changed() {
             return;
         }
-        self.show_at = Instant::now() + VIEW_PAUSE;
+        self.show_at = now + VIEW_PAUSE;
         let view = self.engine.view();
         self.metrics.view(view);
         self.view.send_replace(view.clone());
@@ -326,12 +353,16 @@ impl Task {
                 self.engine.received_elsewhere();
                 self.bundle_received(peer, bundle);
             }
-            Command::Received { peer, message, .. } => {
-                self.heard(&peer);
-                if let Err(error) = self.engine.receive(now, unix_ms(), &peer, message) {
-                    self.refused(&peer, &error);
+            Command::Received { peer, message: Kind::States(states), room } if !states.states.is_empty() => {
+                if self.backlog.is_empty() {
+                    self.backlog_since = Instant::now();
                 }
+                while self.backlog.is_full() {
+                    self.verify_slice();
+                }
+                self.backlog.push(peer, states, room);
             }
+            Command::Received { peer, message, .. } => self.receive(&peer, message),
             Command::Unlinked { peer, id, broke } => self.unlinked(&peer, id, broke),
             Command::Publish { records, done } => {
                 answer(done, self.engine.publish(now, unix_ms(), *records));

@@ -1,0 +1,73 @@
+//! States that wait to be verified. A snapshot has hundreds of signatures, and probes must not wait behind them.
+
+use crate::gossip::inbox::Room;
+use p2p_core::NodeId;
+use p2p_proto::v1::OwnerStates;
+use std::collections::VecDeque;
+
+/// States that are verified between two looks at the other messages. The engine takes a response of fewer than half as many
+/// for news rather than a snapshot, so no slice is cut shorter.
+const SLICE: usize = 16;
+/// The maximum number of messages. Their bytes are limited by the inbox.
+const MESSAGES_MAX: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(super) struct Backlog(VecDeque<(NodeId, OwnerStates, Room)>);
+
+impl Backlog {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.0.len() >= MESSAGES_MAX
+    }
+
+    pub(super) fn push(&mut self, peer: NodeId, states: OwnerStates, room: Room) {
+        self.0.push_back((peer, states, room));
+    }
+
+    /// Takes the oldest messages or parts of them, with about [`SLICE`] states in all.
+    pub(super) fn take_slice(&mut self) -> Vec<(NodeId, OwnerStates)> {
+        let (mut slice, mut taken) = (Vec::new(), 0);
+        while taken < SLICE
+            && let Some((peer, mut message, room)) = self.0.pop_front()
+        {
+            if message.states.len() >= SLICE + SLICE / 2 {
+                let states = message.states.drain(..SLICE).collect();
+                let part = OwnerStates { states, answer: message.answer, versions: Vec::new() };
+                self.0.push_front((peer.clone(), std::mem::replace(&mut message, part), room));
+            }
+            taken += message.states.len();
+            slice.push((peer, message));
+        }
+        slice
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_proto::v1::OwnerState;
+    use std::sync::Arc;
+    use tokio::sync::Semaphore;
+
+    #[test]
+    fn states_come_in_order_in_short_slices_and_hold_their_room_until_then() {
+        for count in 1..100_u8 {
+            let (room, mut backlog) = (Arc::new(Semaphore::new(1)), Backlog::default());
+            let state = |number| OwnerState { manifest: vec![number].into(), ..OwnerState::default() };
+            let states: Vec<_> = (0..count).map(state).collect();
+            let message = OwnerStates { states: states.clone(), answer: true, versions: Vec::new() };
+            backlog.push("w1".parse().unwrap(), message, room.clone().try_acquire_owned().unwrap());
+            let mut taken = Vec::new();
+            while !backlog.is_empty() {
+                assert_eq!(room.available_permits(), 0);
+                let [(_, part)] = backlog.take_slice().try_into().unwrap();
+                assert!(part.answer && (states.len().min(SLICE / 2)..2 * SLICE).contains(&part.states.len()));
+                taken.extend(part.states);
+            }
+            assert_eq!((taken, room.available_permits()), (states, 1));
+        }
+    }
+}
