@@ -45,6 +45,8 @@ pub mod relay;
 pub mod retry;
 pub mod revocation;
 pub mod scope;
+#[doc(hidden)]
+pub mod snapshots;
 pub mod spiffe;
 #[doc(hidden)]
 pub mod stats;

@@ -127,7 +127,7 @@ impl Node {
 
     /// Starts to follow the cluster's keys for verifying access tokens.
     pub(super) fn follow_signers(&mut self, verifier: Arc<Verifier>, file: SignerFile) {
-        let (identity, view) = (self.parts.publisher.identity.clone(), self.parts.gossip.view());
+        let (identity, view) = (self.parts.publisher.identity.clone(), self.parts.gossip.coordinators());
         self.background.push(tokio::spawn(token::follow(verifier, identity, view, file)));
     }
 

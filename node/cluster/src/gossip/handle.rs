@@ -127,6 +127,7 @@ impl std::fmt::Display for DialFailure {
 pub struct Gossip {
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) view: watch::Receiver<Arc<View>>,
+    pub(super) coordinators: watch::Receiver<Arc<View>>,
     pub(super) own: watch::Receiver<Identity>,
     pub(super) cluster: ClusterId,
     pub(super) inbox: Inbox,
@@ -150,6 +151,12 @@ impl Gossip {
     /// The cluster as this node sees it, updated as it changes.
     pub fn view(&self) -> watch::Receiver<Arc<View>> {
         self.view.clone()
+    }
+
+    /// The coordinators of [`Self::view`], for watchers that no other member concerns. It is never behind that.
+    #[doc(hidden)]
+    pub fn coordinators(&self) -> watch::Receiver<Arc<View>> {
+        self.coordinators.clone()
     }
 
     /// The cluster's id.

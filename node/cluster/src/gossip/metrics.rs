@@ -2,7 +2,7 @@
 
 use super::handle::GossipCost;
 use p2p_core::{
-    gossip::{Event, View},
+    gossip::{Event, MemberChange},
     membership::{MAX_LIVES, Reason},
 };
 use p2p_proto::v1::{GossipFrame, MemberState, gossip_message::Kind};
@@ -323,10 +323,11 @@ impl GossipMetrics {
         self.refused.get_or_create(&ReasonLabels { reason }).inc();
     }
 
-    pub(super) fn view(&self, view: &View) {
-        for state in STATES {
-            let count = i64::try_from(view.count(state)).unwrap_or(i64::MAX);
-            self.members.get_or_create(&StateLabels { state: state.word() }).set(count);
+    pub(super) fn member(&self, change: &MemberChange<'_>) {
+        for (member, step) in [(change.now, 1), (change.before, -1)] {
+            if let Some(member) = member {
+                self.members.get_or_create(&StateLabels { state: member.state.word() }).inc_by(step);
+            }
         }
     }
 

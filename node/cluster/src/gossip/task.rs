@@ -21,7 +21,7 @@ use backlog::Backlog;
 use links::PeerLinks;
 use p2p_config::SeedAddress;
 use p2p_core::{
-    ClusterId, Epoch, Moment, NodeId,
+    ClusterId, Epoch, Moment, NodeId, Role,
     gossip::{Effect, Engine, EngineConfig, Event, Evidence, FrameError, HeldPolicy, IntervalSettings, View},
     membership::Identity,
 };
@@ -86,6 +86,7 @@ pub struct GossipSetup {
 pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::JoinHandle<()>) {
     let (commands, receiver) = mpsc::channel(COMMANDS);
     let (view_sender, view) = watch::channel(Arc::default());
+    let (coordinators_sender, coordinators) = watch::channel(Arc::default());
     let (own_sender, own) = watch::channel(setup.own.clone());
     let (twin_sender, twin_noticed) = watch::channel(None);
     let (policy_sender, policy) = watch::channel(Default::default());
@@ -97,6 +98,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
     let gossip = Gossip {
         commands: commands.clone(),
         view,
+        coordinators,
         own,
         cluster: setup.cluster.clone(),
         inbox: Inbox::new(commands.clone(), metrics.clone()),
@@ -114,6 +116,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         commands,
         inbox: gossip.inbox.clone(),
         view: view_sender,
+        coordinators: coordinators_sender,
         own: own_sender,
         twin: twin_sender,
         policy: policy_sender,
@@ -155,6 +158,7 @@ struct Task {
     commands: mpsc::Sender<Command>,
     inbox: Inbox,
     view: watch::Sender<Arc<View>>,
+    coordinators: watch::Sender<Arc<View>>,
     own: watch::Sender<Identity>,
     /// When another live process was last found using this node's id.
     twin: watch::Sender<Option<SystemTime>>,
@@ -324,8 +328,19 @@ impl Task {
             return;
         }
         self.show_at = now + VIEW_PAUSE;
-        let view = self.engine.view();
-        self.metrics.view(view);
+        let (view, before) = (self.engine.view(), self.view.borrow().clone());
+        for change in view.changes(&before) {
+            self.metrics.member(&change);
+            if change.before.into_iter().chain(change.now).any(|member| member.role() == Role::Coordinator) {
+                self.coordinators.send_modify(|coordinators| {
+                    let members = &mut Arc::make_mut(coordinators).members;
+                    match change.now.filter(|member| member.role() == Role::Coordinator) {
+                        Some(member) => members.insert(change.node.clone(), member.clone()),
+                        None => members.remove(change.node),
+                    };
+                });
+            }
+        }
         self.view.send_replace(view.clone());
     }
 

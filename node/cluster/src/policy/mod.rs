@@ -155,14 +155,16 @@ impl PolicyKeeper {
     /// Follows gossip until that ends.
     pub async fn run(self: Arc<Self>, mut wait: Wait) {
         let (mut view, mut status) = (self.gossip.view(), self.gossip.policy());
+        let mut coordinators = self.gossip.coordinators();
         let (started, mut seen, mut failing) = (Instant::now(), HeldPolicy::default(), false);
         let (mut due, mut verified) = (None::<Instant>, None);
         loop {
             // The view first: gossip reports a policy before the members that it came with.
-            let members = view.borrow_and_update().clone();
+            let has_met_others = view.borrow_and_update().members.len() > 1;
+            let announcing = coordinators.borrow_and_update().clone();
             let (held, seeds_failed) = status.borrow_and_update().clone();
             let gave_up = seeds_failed || started.elapsed() >= CONTACT_TIMEOUT;
-            if members.members.len() > 1 || (wait == Wait::ForSeeds && gave_up) {
+            if has_met_others || (wait == Wait::ForSeeds && gave_up) {
                 wait = Wait::No;
             }
             if let Some(refusal) = held.refusal.as_ref().filter(|_| held.refusal != seen.refusal) {
@@ -170,7 +172,7 @@ impl PolicyKeeper {
             }
             match &held.current {
                 None => {
-                    let why = self.why_closed(&held, &members, wait);
+                    let why = self.why_closed(&held, &announcing, wait);
                     let would_close = why.is_some() && *self.standing.borrow() == Standing::default();
                     due = would_close.then(|| due.unwrap_or_else(|| Instant::now() + DELIVERY_TIMEOUT));
                     if due.is_none_or(|due| Instant::now() >= due) {
@@ -201,7 +203,8 @@ impl PolicyKeeper {
             seen = held;
             let changed = tokio::select! {
                 changed = status.changed() => changed,
-                changed = view.changed(), if seen.current.is_none() => changed,
+                changed = view.changed(), if wait != Wait::No => changed,
+                changed = coordinators.changed(), if seen.current.is_none() => changed,
                 () = sleep(UPKEEP_PAUSE), if has_upkeep => Ok(()),
             };
             if changed.is_err() {
@@ -216,8 +219,8 @@ impl PolicyKeeper {
 
     /// Why a node without a policy must not act as if the cluster had none. A worker's word does not count: it could close
     /// all nodes.
-    fn why_closed(&self, held: &HeldPolicy, view: &View, wait: Wait) -> Option<String> {
-        let coordinators = view.members.values().filter(|it| it.role() == Role::Coordinator && !it.evicted);
+    fn why_closed(&self, held: &HeldPolicy, coordinators: &View, wait: Wait) -> Option<String> {
+        let coordinators = coordinators.members.values().filter(|it| !it.evicted);
         let own = self.keyring.0.current().spiffe().clone();
         let announced =
             coordinators.filter(|it| it.records.signer.id != own).any(|it| it.records.node.policy.is_some());

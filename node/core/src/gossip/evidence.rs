@@ -89,7 +89,7 @@ impl Engine {
                 continue;
             }
             let age = u64::try_from(now.since(finding.at).as_millis()).unwrap_or(u64::MAX);
-            let has_left = self.view.members.get(&finding.node).is_some_and(|m| m.state == MemberState::Left);
+            let has_left = self.members().get(&finding.node).is_some_and(|m| m.state == MemberState::Left);
             let state = |liveness| match liveness {
                 Liveness::Alive => MemberState::Alive,
                 Liveness::Suspect => MemberState::Suspect,

@@ -41,6 +41,8 @@ pub use interval::IntervalSettings;
 #[doc(hidden)]
 pub use policy::HeldPolicy;
 pub use shape::{MessageError, decode};
+#[doc(hidden)]
+pub use view::MemberChange;
 pub use view::{MemberView, View};
 
 use interval::AdaptiveInterval;
@@ -51,6 +53,7 @@ use crate::{
     membership::{Identity, Membership},
     record::{Comparison, Keyring, OwnRecords, Store, Version},
     revocation::{Bans, Segments},
+    snapshots::Snapshots,
 };
 use p2p_proto::v1::gossip_message::Kind;
 use rand::{SeedableRng, rngs::StdRng, seq::IteratorRandom as _};
@@ -121,7 +124,7 @@ pub struct Engine {
     unmet: BTreeMap<NodeId, Moment>,
     /// Members that are down or have left.
     gone: gone::Gone,
-    view: Arc<View>,
+    view: Snapshots<View>,
     /// Whether `view` has changed since it was last taken.
     outdated: bool,
     /// Nodes whose entry in `view` may have changed.
@@ -195,7 +198,7 @@ impl Engine {
             agreement: agreement::Agreement::default(),
             unmet: BTreeMap::new(),
             gone: gone::Gone::default(),
-            view: Arc::default(),
+            view: Snapshots::default(),
             outdated: false,
             dirty: BTreeSet::new(),
             hidden: BTreeMap::new(),
@@ -225,7 +228,7 @@ impl Engine {
 
     /// All members, including this node, as of the last [`Self::settle`].
     pub fn members(&self) -> &BTreeMap<NodeId, Arc<MemberView>> {
-        &self.view.members
+        &self.view.current().members
     }
 
     /// Whether the view has changed since the last call of [`Self::view`].
@@ -236,7 +239,7 @@ impl Engine {
     /// The present view as a shared snapshot, which is replaced at each change.
     pub fn view(&mut self) -> &Arc<View> {
         self.outdated = false;
-        &self.view
+        self.view.current()
     }
 
     /// A hash of all records, equal at nodes that hold the same ones.

@@ -5,9 +5,10 @@ use crate::{
     Epoch, Moment, NodeId, Role,
     membership::{Liveness, Rtt},
     record::RecordView,
+    snapshots::Keyed,
 };
 use p2p_proto::v1::MemberState;
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{cmp::Ordering, collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 /// How long an owner that failure detection has not mentioned is not shown, since it may be about to join.
 const UNSEEN_GRACE: Duration = Duration::from_secs(10);
@@ -86,6 +87,48 @@ impl View {
     pub fn count(&self, state: MemberState) -> usize {
         self.members.values().filter(|member| member.state == state).count()
     }
+
+    /// The members whose entry is not the very one in `before`. It compares addresses, and reads no entry.
+    #[doc(hidden)]
+    pub fn changes<'a>(&'a self, before: &'a Self) -> Vec<MemberChange<'a>> {
+        let (mut olds, mut news) = (before.members.iter().peekable(), self.members.iter().peekable());
+        let mut changes = Vec::new();
+        loop {
+            let order = match (olds.peek(), news.peek()) {
+                (Some((old, _)), Some((new, _))) => old.cmp(new),
+                (Some(_), None) => Ordering::Less,
+                (None, _) => Ordering::Greater,
+            };
+            let (old, new) = (olds.next_if(|_| order.is_le()), news.next_if(|_| order.is_ge()));
+            let Some((node, _)) = old.or(new) else { return changes };
+            let (before, now) = (old.map(|(_, member)| member), new.map(|(_, member)| member));
+            if before.map(Arc::as_ptr) != now.map(Arc::as_ptr) {
+                changes.push(MemberChange { node, before, now });
+            }
+        }
+    }
+}
+
+/// The entry of a member in two views.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberChange<'a> {
+    /// The member.
+    pub node: &'a NodeId,
+    /// `None` if it is new.
+    pub before: Option<&'a Arc<MemberView>>,
+    /// `None` if it is forgotten.
+    pub now: Option<&'a Arc<MemberView>>,
+}
+
+impl Keyed for View {
+    type Key = NodeId;
+
+    fn copy_entry(&mut self, other: &Self, node: &NodeId) {
+        match other.members.get(node) {
+            Some(member) => self.members.insert(node.clone(), member.clone()),
+            None => self.members.remove(node),
+        };
+    }
 }
 
 impl Engine {
@@ -107,7 +150,7 @@ impl Engine {
                 self.membership.expel(now, &node);
             }
             self.look_at_neighbour(&node);
-            let before = self.view.members.get(&node).cloned();
+            let before = self.members().get(&node).cloned();
             let Some(member) = self.look_at(now, unix_ms, &node, before.as_deref()) else { continue };
             if before.as_deref() != Some(&member) {
                 self.show(now, unix_ms, node, before.as_deref(), member);
@@ -216,7 +259,7 @@ impl Engine {
             self.note(Event::Member { node: node.clone(), from, to });
         }
         self.outdated = true;
-        Arc::make_mut(&mut self.view).members.insert(node, (self.config.keep)(member));
+        self.view.edit([node.clone()]).members.insert(node, (self.config.keep)(member));
     }
 
     pub(super) fn purge(&mut self, now: Moment) {
@@ -238,7 +281,7 @@ impl Engine {
         self.store.purge(&node, self.keyring.as_ref());
         self.membership.forget_rtt(&node);
         self.unmet.remove(&node);
-        Arc::make_mut(&mut self.view).members.remove(&node);
+        self.view.edit([node.clone()]).members.remove(&node);
         self.outdated = true;
         self.dirty.insert(node);
     }

@@ -1,0 +1,105 @@
+//! A large collection that readers share as immutable snapshots, and that changes an entry at a time.
+//!
+//! Two copies take turns: once its readers have moved on, the older one gets the entries that it has missed, and becomes the
+//! next snapshot. The collection is copied whole only if somebody still holds that.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+/// A collection whose entries can be copied one by one.
+pub trait Keyed: Clone {
+    /// What names an entry.
+    type Key: Ord;
+
+    /// Makes the entry at `key` the same as in `other`, which may have none.
+    fn copy_entry(&mut self, other: &Self, key: &Self::Key);
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct Snapshots<T: Keyed> {
+    current: Arc<T>,
+    /// The snapshot before, and where it differs.
+    spare: Option<(Arc<T>, BTreeSet<T::Key>)>,
+}
+
+impl<T: Keyed + Default> Default for Snapshots<T> {
+    fn default() -> Self {
+        Self { current: Arc::default(), spare: None }
+    }
+}
+
+impl<T: Keyed> Snapshots<T> {
+    /// The present state.
+    pub fn current(&self) -> &Arc<T> {
+        &self.current
+    }
+
+    /// The collection, for changes to the entries at `keys` only. No snapshot sees them.
+    pub fn edit(&mut self, keys: impl IntoIterator<Item = T::Key>) -> &mut T {
+        if Arc::get_mut(&mut self.current).is_none() {
+            let caught_up = self.spare.take().and_then(|(mut spare, missed)| {
+                let entries = Arc::get_mut(&mut spare)?;
+                missed.iter().for_each(|key| entries.copy_entry(&self.current, key));
+                Some(spare)
+            });
+            let next = caught_up.unwrap_or_else(|| Arc::new(T::clone(&self.current)));
+            self.spare = Some((std::mem::replace(&mut self.current, next), BTreeSet::new()));
+        }
+        if let Some((_, missed)) = &mut self.spare {
+            missed.extend(keys);
+        }
+        Arc::make_mut(&mut self.current)
+    }
+
+    /// Drops the older copy, and with it the entries that only it has. The next change copies the collection.
+    pub fn release(&mut self) {
+        self.spare = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+
+    /// A map, and how often it was copied whole.
+    #[derive(Debug, Default)]
+    struct Counted(BTreeMap<u8, u8>, usize);
+
+    impl Clone for Counted {
+        fn clone(&self) -> Self {
+            Self(self.0.clone(), self.1 + 1)
+        }
+    }
+
+    impl Keyed for Counted {
+        type Key = u8;
+
+        fn copy_entry(&mut self, other: &Self, key: &u8) {
+            self.0.remove(key);
+            self.0.extend(other.0.get(key).map(|value| (*key, *value)));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn each_snapshot_stays_what_a_copy_would_be(steps: Vec<(u8, Option<u8>, bool)>, held in 1..4_usize) {
+            let (mut snapshots, mut model) = (Snapshots::<Counted>::default(), BTreeMap::new());
+            let mut taken = Vec::new();
+            for (key, value, is_taken) in steps {
+                for map in [&mut snapshots.edit([key % 8]).0, &mut model] {
+                    map.remove(&(key % 8));
+                    map.extend(value.map(|value| (key % 8, value)));
+                }
+                prop_assert_eq!(&snapshots.current().0, &model);
+                prop_assert!(taken.iter().all(|(snapshot, copy): &(Arc<Counted>, _)| snapshot.0 == *copy));
+                if is_taken {
+                    taken.insert(0, (snapshots.current().clone(), model.clone()));
+                    taken.truncate(held);
+                }
+                prop_assert!(held > 1 || snapshots.current().1 <= 1, "a reader that keeps up costs one copy in all");
+            }
+        }
+    }
+}
