@@ -284,8 +284,9 @@ impl Heading {
         for record in &state.records {
             match RecordKind::try_from(record.kind) {
                 Ok(RecordKind::Node) => {
-                    let body =
-                        NodeRecord::decode(&*record.body).map_err(|_| Refusal::Malformed("node record"))?;
+                    // From `Bytes`, so that its certificates are not copied.
+                    let body = NodeRecord::decode(record.body.clone())
+                        .map_err(|_| Refusal::Malformed("node record"))?;
                     if record.name != self.owner.as_str() || node.replace(body).is_some() {
                         return Err(Refusal::Malformed("node record"));
                     }

@@ -15,6 +15,7 @@
 
 mod compare;
 mod manifest;
+mod shared;
 mod store;
 #[cfg(test)]
 mod tests;

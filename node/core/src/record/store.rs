@@ -3,6 +3,7 @@
 use super::{
     Heading, Keyring, MAX_OWNERS, MAX_STORE_BYTES, RecordView, Refusal,
     manifest::weight,
+    shared::SharedServices,
     tree::{Hash, Tree, hash_of},
 };
 use crate::{ClusterId, Epoch, NodeId, Role, tag::ByNode};
@@ -64,6 +65,7 @@ pub struct Store {
     banned: BTreeSet<NodeId>,
     pub(super) tree: Tree,
     pub(super) bytes: usize,
+    pub(super) services: SharedServices,
 }
 
 impl Store {
@@ -76,6 +78,7 @@ impl Store {
             banned: BTreeSet::new(),
             tree: Tree::default(),
             bytes: 0,
+            services: SharedServices::default(),
         }
     }
 
@@ -94,7 +97,7 @@ impl Store {
     pub(crate) fn take(
         &mut self,
         heading: Heading,
-        state: OwnerState,
+        mut state: OwnerState,
         unix_ms: u64,
         keyring: &dyn Keyring,
     ) -> Result<Merge, Refusal> {
@@ -118,9 +121,10 @@ impl Store {
         let opened = match keyring.opened(&state) {
             Some(opened) => opened,
             None => {
-                let view = Arc::new(heading.open(&state, keyring)?);
+                let mut view = heading.open(&state, keyring)?;
+                self.services.share(&mut state, &mut view);
                 let Heading { epoch, sequence, .. } = heading;
-                let opened = Arc::new(Owner { epoch, sequence, hash, state, view });
+                let opened = Arc::new(Owner { epoch, sequence, hash, state, view: Arc::new(view) });
                 keyring.keep_opened(&opened);
                 opened
             }

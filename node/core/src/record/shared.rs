@@ -1,0 +1,75 @@
+//! One copy of each service record. The providers of a service mostly publish the same one.
+
+use super::RecordView;
+use bytes::Bytes;
+use p2p_proto::v1::{OwnerState, RecordKind, ServiceRecord};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+};
+
+/// What an entry takes besides its body, in bytes.
+const OVERHEAD: usize = 256;
+/// Records that nobody uses may take as many bytes as those in use, and this many more.
+const UNUSED_BYTES: usize = 256 * 1024;
+
+/// Decoded records by their body.
+#[derive(Debug, Default)]
+pub(super) struct SharedServices {
+    records: HashMap<Bytes, Weak<ServiceRecord>>,
+    bytes: usize,
+    sweep_above: usize,
+}
+
+impl SharedServices {
+    /// Replaces the services of a verified `state`, and of its `view`, with known copies.
+    pub(super) fn share(&mut self, state: &mut OwnerState, view: &mut RecordView) {
+        for record in &mut state.records {
+            let is_service = matches!(record.kind(), RecordKind::Service | RecordKind::Pattern);
+            let Some(decoded) = view.services.get_mut(record.name.as_str()).filter(|_| is_service) else {
+                continue;
+            };
+            let known = self.records.get_key_value(&record.body);
+            if let Some(copies) = known.and_then(|(body, known)| Some((body.clone(), known.upgrade()?))) {
+                (record.body, *decoded) = copies;
+            } else if self.records.insert(record.body.clone(), Arc::downgrade(decoded)).is_none() {
+                self.bytes += record.body.len() + OVERHEAD;
+            }
+        }
+        if self.bytes > self.sweep_above {
+            self.records.retain(|_, decoded| decoded.strong_count() > 0);
+            self.bytes = self.records.keys().map(|body| body.len() + OVERHEAD).sum();
+            self.sweep_above = 2 * self.bytes + UNUSED_BYTES;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Epoch,
+        record::Store,
+        testing::{START_MS, TestKeyring, cluster, node, records},
+    };
+
+    fn publish(store: &mut Store, owner: &str, sequence: u64, service: &str) {
+        let (owner, keyring) = (node(owner), TestKeyring::of(&node(owner)));
+        let state = records(&owner, &[service]).seal(&cluster(), &owner, Epoch(1), sequence, &keyring);
+        store.merge(state, START_MS, &keyring).unwrap();
+    }
+
+    #[test]
+    fn providers_share_a_record_and_one_that_nobody_publishes_is_dropped() {
+        let mut store = Store::new(cluster());
+        publish(&mut store, "a", 1, "shop.Stock");
+        for sequence in 1..10_000 {
+            publish(&mut store, "restless", sequence, &format!("shop.S{sequence}"));
+            assert!(store.services.bytes < UNUSED_BYTES + 4096);
+        }
+        publish(&mut store, "b", 1, "shop.Stock");
+        let [a, b] = ["a", "b"].map(|owner| store.get(&node(owner)).unwrap());
+        assert!(Arc::ptr_eq(&a.view.services["shop.Stock"], &b.view.services["shop.Stock"]));
+        assert_eq!(a.state.records[1].body.as_ptr(), b.state.records[1].body.as_ptr());
+    }
+}
