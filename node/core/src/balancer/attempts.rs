@@ -99,23 +99,32 @@ impl Attempts {
 
     /// The endpoint for the first attempt.
     pub fn first(&mut self, look: impl Fn(usize) -> Candidate, rng: &mut impl Rng) -> Option<usize> {
-        self.first_weighted(|index, _| look(index), |_| 1.0, |_| false, rng)
+        self.first_weighted(None, |index, _| look(index), |_| 1.0, |_| false, rng)
     }
 
     /// [`Self::first`] with shares by `weight`, which is above 0 and at most 1. If the best cost is `too_high` for the call's
     /// deadline, `look` is asked to be lenient: piling more calls on the good endpoints would make all of them time out.
+    /// With `among`, which is sorted, it looks at those endpoints only.
     #[doc(hidden)]
     pub fn first_weighted(
         &mut self,
+        among: Option<&[usize]>,
         look: impl Fn(usize, bool) -> Candidate,
         weight: impl Fn(usize) -> f64,
         too_high: impl FnOnce(f64) -> bool,
         rng: &mut impl Rng,
     ) -> Option<usize> {
-        let mut choose =
-            |lenient| self.tiers.choose_weighted(&[], |index| look(index, lenient), &weight, rng);
+        let tiers = among.map_or(self.tiers, |among| {
+            let below = |end| among.partition_point(|index| *index < end);
+            let (local, zone) = (below(self.tiers.local), below(self.tiers.local + self.tiers.near));
+            Tiers { local, near: zone - local, far: among.len() - zone }
+        });
+        let index = |nth: usize| among.map_or(nth, |among| among[nth]);
+        let mut choose = |lenient| {
+            tiers.choose_weighted(&[], |nth| look(index(nth), lenient), |nth| weight(index(nth)), rng)
+        };
         let (chosen, _) = choose(false).filter(|(_, cost)| !too_high(*cost)).or_else(|| choose(true))?;
-        Some(self.begin(chosen, RetryReason::NotSent))
+        Some(self.begin(index(chosen), RetryReason::NotSent))
     }
 
     /// The endpoint to try after an attempt at `failed` has ended for `reason`.

@@ -22,7 +22,7 @@ mod tests;
 pub use allow::{Allow, InvalidAllow, SpiffeGlob};
 pub use gate::{Decision, Gate, Identity, Requester, Verdict, as_caller};
 pub use glob::{InvalidNameGlob, NameGlob};
-pub use route::{Instance, Labels, Route, Selection, Subset};
+pub use route::{Instance, Labels, Route, Selection, Subset, Subsets};
 pub use rules::{Matches, Rules};
 pub use signed::{MAX_DOCUMENT_BYTES, PolicyRefusal, Revision};
 

@@ -26,7 +26,7 @@ pub struct Route {
 }
 
 /// The instances with some labels, and their share of the calls.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subset {
     /// All of these must match.
     pub labels: Labels,
@@ -45,6 +45,16 @@ pub struct Instance<'a> {
     pub labels: [&'a Labels; 2],
     /// Whether nothing speaks against it.
     pub healthy: bool,
+}
+
+/// The instances of each subset of a split, by their index. It holds as long as the instances and their labels do, so that a call
+/// need not look at them all.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Subsets {
+    /// Without a split, one subset has all instances.
+    pub members: Vec<Vec<usize>>,
+    /// The instances for any attempt: those in a subset with a weight.
+    pub eligible: Vec<usize>,
 }
 
 /// Where one call may go. Instances are identified by their index.
@@ -73,29 +83,45 @@ impl Route {
         !self.split.is_empty() || self.hash_on.is_some()
     }
 
-    /// The subsets that get calls: those with a weight and a healthy instance, or else with any instance.
-    pub fn usable(&self, instances: &[Instance<'_>]) -> Vec<usize> {
-        let with = |wanted: fn(&Instance<'_>) -> bool| -> Vec<usize> {
-            let has = |subset: &Subset| {
-                subset.weight > 0 && instances.iter().any(|it| wanted(it) && subset.contains(it))
-            };
-            (0..self.split.len()).filter(|at| has(&self.split[*at])).collect()
+    /// Divides `instances` among the subsets.
+    pub fn arrange(&self, instances: &[Instance<'_>]) -> Subsets {
+        let those = |is_in: &dyn Fn(&Instance<'_>) -> bool| -> Vec<usize> {
+            (0..instances.len()).filter(|at| is_in(&instances[*at])).collect()
         };
-        Some(with(|instance| instance.healthy))
-            .filter(|usable| !usable.is_empty())
-            .unwrap_or_else(|| with(|_| true))
+        if self.split.is_empty() {
+            return Subsets { members: vec![those(&|_| true)], eligible: those(&|_| true) };
+        }
+        Subsets {
+            members: self.split.iter().map(|subset| those(&|it| subset.contains(it))).collect(),
+            eligible: those(&|it| self.split.iter().any(|subset| subset.weight > 0 && subset.contains(it))),
+        }
     }
 
-    /// Selects instances for a call whose `hash_on` header is `key`; `None` if none is eligible. A provider passes the subset
+    /// The subsets that get calls: those with a weight and a healthy instance, or else with any instance.
+    pub fn usable(&self, instances: &[Instance<'_>]) -> Vec<usize> {
+        self.usable_of(&self.arrange(instances), |at| instances[at].healthy)
+    }
+
+    fn usable_of(&self, subsets: &Subsets, is_healthy: impl Fn(usize) -> bool) -> Vec<usize> {
+        let with = |wanted: &dyn Fn(usize) -> bool| -> Vec<usize> {
+            let has =
+                |at: &usize| self.split[*at].weight > 0 && subsets.members[*at].iter().copied().any(wanted);
+            (0..self.split.len()).filter(has).collect()
+        };
+        Some(with(&is_healthy)).filter(|usable| !usable.is_empty()).unwrap_or_else(|| with(&|_| true))
+    }
+
+    /// The subset for a call whose `hash_on` header is `key`; `None` if no instance is eligible. A provider passes the subset
     /// that the entry node has `drawn`.
-    pub fn select(
+    pub fn draw(
         &self,
-        instances: &[Instance<'_>],
+        subsets: &Subsets,
+        is_healthy: impl Fn(usize) -> bool,
         key: Option<&[u8]>,
         drawn: Option<usize>,
         rng: &mut impl Rng,
-    ) -> Option<Selection> {
-        let usable = self.usable(instances);
+    ) -> Option<usize> {
+        let usable = self.usable_of(subsets, is_healthy);
         let seed = key.map_or_else(|| rng.random(), |key| hash(0, [key]));
         let score = |at: &usize| {
             let Subset { labels, weight } = &self.split[*at];
@@ -105,21 +131,44 @@ impl Route {
         };
         let draw = || usable.iter().copied().max_by(|one, other| score(one).total_cmp(&score(other)));
         let subset = drawn.filter(|drawn| usable.contains(drawn)).or_else(draw);
-        let within = |subsets: &[&Subset]| -> Vec<usize> {
-            let is_in =
-                |at: &usize| self.split.is_empty() || subsets.iter().any(|it| it.contains(&instances[*at]));
-            (0..instances.len()).filter(is_in).collect()
-        };
-        let eligible = within(&Vec::from_iter(self.split.iter().filter(|subset| subset.weight > 0)));
-        let mut preferred = within(subset.map(|at| &self.split[at]).as_slice());
-        if key.is_some() {
-            let rank = |at: &usize| {
-                let Instance { node, name, healthy, .. } = instances[*at];
-                (healthy, hash(seed, [node.as_bytes(), name.as_bytes()]))
-            };
-            preferred = preferred.into_iter().max_by_key(rank).into_iter().collect();
+        (!subsets.eligible.is_empty()).then(|| subset.unwrap_or(0))
+    }
+
+    /// The one among the `members` of a subset that gets `key`: a healthy one, if there is any. `names` returns the node and
+    /// the name of an instance.
+    pub fn place<'a>(
+        key: &[u8],
+        members: &[usize],
+        names: impl Fn(usize) -> [&'a str; 2],
+        is_healthy: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
+        let (seed, mut best) = (hash(0, [key]), None);
+        for &at in members {
+            let rank = hash(seed, names(at).map(str::as_bytes));
+            // Health costs more to look up, and matters for few.
+            if Some((true, rank, at)) > best {
+                best = best.max(Some((is_healthy(at), rank, at)));
+            }
         }
-        (!eligible.is_empty()).then(|| Selection { subset: subset.unwrap_or(0), preferred, eligible })
+        best.map(|(.., at)| at)
+    }
+
+    /// [`Self::arrange`], [`Self::draw`] and [`Self::place`] for a single call.
+    pub fn select(
+        &self,
+        instances: &[Instance<'_>],
+        key: Option<&[u8]>,
+        drawn: Option<usize>,
+        rng: &mut impl Rng,
+    ) -> Option<Selection> {
+        let (mut subsets, is_healthy) = (self.arrange(instances), |at: usize| instances[at].healthy);
+        let subset = self.draw(&subsets, is_healthy, key, drawn, rng)?;
+        let mut preferred = subsets.members.swap_remove(subset);
+        if let Some(key) = key {
+            let names = |at: usize| [instances[at].node, instances[at].name];
+            preferred = Vec::from_iter(Self::place(key, &preferred, names, is_healthy));
+        }
+        Some(Selection { subset, preferred, eligible: subsets.eligible })
     }
 }
 

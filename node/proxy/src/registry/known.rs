@@ -3,7 +3,7 @@
 //! Clients retry UNAVAILABLE, and take UNIMPLEMENTED as final. So a restart must not make a service unknown, and each node keeps
 //! the names on disk until the provider has withdrawn them.
 
-use super::{Cause, Registry, precedence::packages};
+use super::{Cause, Registry, precedence::packages, upkeep::Upkeep};
 use p2p_core::{
     MethodPath, NodeId,
     gossip::{MemberView, View},
@@ -62,12 +62,9 @@ impl Remembered {
         names(service).find_map(|name| self.services.get(&name))
     }
 
-    fn updated(&self, view: &View, own: &NodeId, now: u64) -> Self {
-        let mut services = BTreeMap::new();
-        let others = view.members.iter().filter(|(node, member)| *node != own && !member.evicted);
-        let published = others.flat_map(|(node, member)| {
-            member.records.services.keys().map(move |name| (name.as_str(), node, None))
-        });
+    fn updated(&self, upkeep: &Upkeep, now: u64) -> Self {
+        let (view, mut services) = (&upkeep.inputs.view, BTreeMap::new());
+        let published = upkeep.first_publishers().map(|(name, node)| (name.as_str(), node, None));
         let missing = self.services.iter().filter(|(_, last)| !last.is_authoritative(view));
         let missing =
             missing.map(|(name, last)| (name.as_str(), &last.node, last.missing_since.or(Some(now))));
@@ -110,7 +107,7 @@ impl KnownServices {
         let mut failed = false;
         while updates.changed().await.is_ok() {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-            let next = Arc::new(registry.remembered.load().updated(&registry.cluster(), &registry.node, now));
+            let next = Arc::new(registry.remembered.load().updated(&registry.upkeep(), now));
             if registry.remembered.swap(next.clone()).services != next.services || failed {
                 let file = self.file.clone();
                 let error = tokio::task::spawn_blocking(move || file.save(&next).err()).await.ok().flatten();

@@ -2,7 +2,7 @@
 //!
 //! It has two sources: this node's services ([`Registry::install`], and those of its `process`es, which come
 //! and go), and the view of the cluster ([`Registry::update`]). They are combined into one immutable [`Table`], which is swapped
-//! as a whole. Routing, health, reflection, `/rpc`, metric labels and rate limits all read it.
+//! as a whole (`upkeep`). Routing, health, reflection, `/rpc`, metric labels and rate limits all read it.
 //!
 //! A path is looked up among the methods that providers describe, then by its service and its packages (`undescribed`).
 //! `precedence` says which providers count, by the policy and if names and patterns overlap; `overruled` reports the others.
@@ -21,6 +21,7 @@ mod table;
 mod tests;
 pub(crate) mod traffic;
 mod undescribed;
+mod upkeep;
 
 pub use crate::endpoint::{Endpoint, Endpoint as Provider, Snapshot};
 #[doc(hidden)]
@@ -52,6 +53,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 use tokio::sync::watch;
+use upkeep::{Inputs, Upkeep};
 
 /// The services of a node, by name.
 pub type LocalServices = BTreeMap<ServiceName, LocalService>;
@@ -63,9 +65,9 @@ pub struct Registry {
     local: ArcSwap<LocalServices>,
     metrics: RequestMetrics,
     table: ArcSwap<Table>,
-    /// The view of the cluster from which the table was built. Locked while the table is rebuilt.
-    view: Mutex<Arc<View>>,
-    /// The same, for calls, which must not wait for a rebuild.
+    /// Locked while the table or its inputs change.
+    upkeep: Mutex<Upkeep>,
+    /// The view of the cluster, for calls, which must not wait for a rebuild.
     members: ArcSwap<View>,
     /// The members that do not respond to this node.
     unreachable: ArcSwap<BTreeSet<NodeId>>,
@@ -86,7 +88,7 @@ impl Registry {
             local: ArcSwap::default(),
             metrics: metrics.register(RequestMetrics::register),
             table: ArcSwap::default(),
-            view: Mutex::default(),
+            upkeep: Mutex::default(),
             members: ArcSwap::default(),
             unreachable: ArcSwap::default(),
             detoured: ArcSwap::default(),
@@ -105,7 +107,7 @@ impl Registry {
     ///
     /// If two services have the same name.
     pub fn install(&self, services: Vec<LocalService>) -> Result<(), DuplicateService> {
-        let view = self.view();
+        let mut upkeep = self.upkeep();
         let mut local = LocalServices::clone(&self.local());
         for service in services {
             let name = service.name.clone();
@@ -114,7 +116,7 @@ impl Registry {
             }
         }
         self.local.store(Arc::new(local));
-        self.rebuild(&view);
+        self.rebuild(&mut upkeep);
         Ok(())
     }
 
@@ -124,7 +126,7 @@ impl Registry {
     ///
     /// If this node implements a service of that name itself.
     pub fn host(&self, mut service: LocalService) -> Result<(), DuplicateService> {
-        let view = self.view();
+        let mut upkeep = self.upkeep();
         let mut local = LocalServices::clone(&self.local());
         if local.get(&service.name).is_some_and(|known| !known.upstream) {
             return Err(DuplicateService(service.name));
@@ -151,18 +153,18 @@ impl Registry {
         };
         (service.processes, service.coverage) = (vec![Arc::new(process)], Coverage::Listed);
         local.insert(name, service);
-        self.replace_local(local, &view);
+        self.replace_local(local, &mut upkeep);
         Ok(())
     }
 
     /// Replaces the services of all processes behind this node. Those that the node implements itself stay.
     pub(crate) fn host_processes(&self, processes: &[Arc<Process>]) {
-        let view = self.view();
+        let mut upkeep = self.upkeep();
         let mut local = process::combine(processes);
         let before = self.local();
         let own = before.iter().filter(|(_, service)| service.coverage == Coverage::Listed);
         local.extend(own.map(|(name, service)| (name.clone(), service.clone())));
-        self.replace_local(local, &view);
+        self.replace_local(local, &mut upkeep);
     }
 
     /// A new endpoint at this node.
@@ -179,19 +181,19 @@ impl Registry {
         found.is_serving().then(|| found.endpoint.clone())
     }
 
-    fn replace_local(&self, local: LocalServices, view: &View) {
+    fn replace_local(&self, local: LocalServices, upkeep: &mut Upkeep) {
         self.local.store(Arc::new(local));
-        self.rebuild(view);
+        self.rebuild(upkeep);
         self.local_changed.send_replace(());
     }
 
     /// Removes a service of an upstream.
     pub fn withdraw(&self, name: &ServiceName) {
-        let view = self.view();
+        let mut upkeep = self.upkeep();
         let mut local = LocalServices::clone(&self.local());
         if local.get(name).is_some_and(|known| known.upstream) {
             local.remove(name);
-            self.replace_local(local, &view);
+            self.replace_local(local, &mut upkeep);
         }
     }
 
@@ -231,7 +233,7 @@ impl Registry {
 
     /// The current view of the cluster.
     pub fn cluster(&self) -> Arc<View> {
-        self.view().clone()
+        self.upkeep().inputs.view.clone()
     }
 
     pub(crate) fn members(&self) -> arc_swap::Guard<Arc<View>> {
@@ -240,10 +242,9 @@ impl Registry {
 
     /// Updates the providers from a new view of the cluster.
     pub fn update(&self, view: Arc<View>) {
-        let mut present = self.view();
-        self.members.store(view.clone());
-        *present = view;
-        self.rebuild(&present);
+        let mut upkeep = self.upkeep();
+        self.members.store(view);
+        self.rebuild(&mut upkeep);
     }
 
     /// [`Self::update`], with the members that do not respond to this node.
@@ -263,32 +264,27 @@ impl Registry {
     /// Ignores the providers that `policy` does not permit.
     #[doc(hidden)]
     pub fn set_policy(&self, policy: Option<Arc<Policy>>) {
-        let view = self.view();
+        let mut upkeep = self.upkeep();
         let has_providers = |policy: &Arc<Policy>| !policy.providers.entries().is_empty();
         let policy = policy.filter(has_providers);
         if policy.is_some() | self.policy.swap(policy).is_some() {
-            self.rebuild(&view);
+            self.rebuild(&mut upkeep);
         }
     }
 
-    fn view(&self) -> MutexGuard<'_, Arc<View>> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+    fn upkeep(&self) -> MutexGuard<'_, Upkeep> {
+        self.upkeep.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn rebuild(&self, view: &View) {
-        let swap = || {
-            let policy = self.policy.load_full();
-            let cluster = (view, policy.as_deref());
-            let table = Table::build(&self.node, &self.local(), cluster, &self.table.load(), &self.metrics);
-            table.set_conditions(view, &self.unreachable.load(), &self.detoured.load());
-            table.introduce_siblings(view, &self.local());
-            self.table.store(Arc::new(table));
-            self.metrics.tidy(self.table().methods.values().map(|method| &method.metrics))
+    fn rebuild(&self, upkeep: &mut Upkeep) {
+        let inputs = Inputs {
+            view: self.members.load_full(),
+            local: self.local(),
+            policy: self.policy.load_full(),
+            unreachable: self.unreachable.load_full(),
+            detoured: self.detoured.load_full(),
         };
-        // If methods that are gone have made room for metrics, a second build assigns it to methods that had none.
-        if swap() {
-            swap();
-        }
+        upkeep.update(&self.node, inputs, &self.metrics, |table| self.table.store(table));
         self.updated.send_replace(());
     }
 

@@ -2,10 +2,10 @@
 
 use super::{
     Registry,
-    precedence::{Precedence, registered_as},
-    table::published,
+    precedence::{Precedence, Published, registered_as},
 };
-use p2p_core::{NodeId, policy::Policy};
+use p2p_core::{NodeId, gossip::View, policy::Policy};
+use p2p_proto::v1::ServiceRecord;
 use std::{collections::BTreeSet, fmt};
 
 /// A provider that gets no calls of a service.
@@ -108,4 +108,15 @@ impl Registry {
     pub(crate) fn objection(&self, service: &str) -> Option<Cause> {
         Cause::in_policy(self.policy.load().as_deref(), &self.node, service)
     }
+}
+
+/// The `own` records of `node`, and those of the others. The records of evicted nodes are kept for a day, but no longer count.
+fn published<'a>(
+    node: &'a NodeId,
+    own: &'a [ServiceRecord],
+    view: &'a View,
+) -> impl Iterator<Item = Published<'a>> {
+    let others = view.members.iter().filter(move |(id, member)| *id != node && !member.evicted);
+    let others = others.flat_map(|(id, member)| member.records.services.values().map(move |it| (id, &**it)));
+    own.iter().map(move |record| (node, record)).chain(others)
 }

@@ -6,7 +6,7 @@
 
 use p2p_core::{NodeId, policy::Policy};
 use p2p_proto::v1::{Coverage, ServiceRecord};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 /// The rank of a name or pattern; the highest wins.
 pub(super) fn specificity(name: &str) -> usize {
@@ -92,10 +92,11 @@ impl<'a> Precedence<'a> {
     }
 
     /// Whether a record of `node` counts. That of a pattern has no methods, and may count for a part of it.
-    pub(super) fn counts(&self, node: &NodeId, record: &ServiceRecord) -> bool {
-        let is_it = |(owner, winner): &Published<'_>| *owner == node && winner.name == record.name;
-        record.name.ends_with(".*")
-            || self.winners.get(record.name.as_str()).is_some_and(|all| all.iter().any(is_it))
+    pub(super) fn counts(&self) -> impl Fn(&NodeId, &ServiceRecord) -> bool {
+        let named =
+            self.providers().flat_map(|(name, all)| all.iter().filter(move |(_, it)| it.name == name));
+        let named: HashSet<_> = named.map(|(node, record)| (*node, record.name.as_str())).collect();
+        move |node, record| record.name.ends_with(".*") || named.contains(&(node, record.name.as_str()))
     }
 
     /// Each name with its providers.

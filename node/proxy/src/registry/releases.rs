@@ -66,6 +66,7 @@ fn releases(method: &Method, published: impl Fn(&NodeId) -> Option<Digest>) -> V
             providers: Arc::new(providers),
             near,
             descriptor_digest: Some(digest),
+            layouts: Arc::default(),
             ..method.clone()
         })
     });

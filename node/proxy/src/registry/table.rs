@@ -4,11 +4,12 @@ use super::{
     Endpoint, Handler, LocalService, MethodMetrics,
     kinds::{Agreed, agreed, is_serving, kind},
     metrics::RequestMetrics,
-    precedence::{Precedence, Published},
+    precedence::Precedence,
     process::{Process, Timeouts},
     undescribed::Undescribed,
+    upkeep::Inputs,
 };
-use crate::limit::RateClass;
+use crate::{endpoint::Transport, limit::RateClass, router::Layouts};
 use p2p_auth::auth::{Access, access_of};
 use p2p_core::{
     MethodPath, NodeId, ServiceName,
@@ -16,13 +17,15 @@ use p2p_core::{
     gossip::{MemberView, View},
     method::{Idempotency, MethodInfo, StreamingKind, is_reserved},
     namespace::Namespace,
-    policy::Policy,
+    snapshots::Keyed,
 };
 use p2p_proto::v1::{MethodInfo as MethodRow, ServiceRecord, ServiceState};
 use p2p_transport::tcp;
 use std::{
+    borrow::Borrow,
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    hash::Hash,
     net::SocketAddr,
     sync::Arc,
     time::Instant,
@@ -56,6 +59,7 @@ pub struct Method {
     /// The processes behind `local` or `draining`.
     pub(crate) instances: Arc<Vec<Arc<Endpoint>>>,
     pub(crate) timeouts: Timeouts,
+    pub(crate) layouts: Arc<Layouts>,
 }
 
 /// The handler of a service of this node.
@@ -88,6 +92,7 @@ impl Method {
             metrics,
             instances: Arc::default(),
             timeouts: Timeouts::default(),
+            layouts: Arc::default(),
             info,
         }
     }
@@ -190,17 +195,21 @@ pub(super) fn rate_class(service: &str) -> RateClass {
 }
 
 /// All methods and providers at one point in time.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Table {
     /// Methods by wire path.
     pub methods: HashMap<Box<str>, Arc<Method>>,
     /// All other nodes that take calls, as providers of the built-in services.
     pub nodes: HashMap<NodeId, Arc<Endpoint>>,
+    /// The same, sorted by node id.
+    everywhere: Arc<Vec<Arc<Endpoint>>>,
+    /// The keys in `methods` of each service, sorted.
+    paths: HashMap<ServiceName, Arc<[Box<str>]>>,
     /// The providers of each service of users: other nodes, and this one if a process behind it serves the service. Each service
     /// has its own latencies and circuits.
     pub services: HashMap<ServiceName, HashMap<NodeId, Arc<Endpoint>>>,
     /// The processes behind this node that are serving.
-    instances: Vec<Arc<Endpoint>>,
+    instances: HashMap<ServiceName, Vec<Arc<Endpoint>>>,
     pub(super) undescribed: Undescribed,
     /// The services whose name begins with a namespace.
     namespaced: HashSet<Box<str>>,
@@ -214,19 +223,82 @@ pub struct Table {
     pub(super) kinds: HashMap<Box<str>, Agreed>,
 }
 
-/// The input for building a table.
-struct Basis<'a> {
-    before: &'a Table,
-    /// By wire path, for methods on which providers disagree.
-    kinds: HashMap<Box<str>, Agreed>,
-    metrics: &'a RequestMetrics,
+/// Names an entry of a table.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    /// Another node.
+    Node(NodeId),
+    /// All that belongs to a service or pattern.
+    Service(ServiceName),
+}
+
+/// The input for building the entries of some services.
+pub(super) struct Basis<'a> {
+    pub(super) here: &'a NodeId,
+    pub(super) inputs: &'a Inputs,
+    /// The services and patterns to build.
+    pub(super) names: &'a BTreeSet<ServiceName>,
+    /// What this node has under these names, or under patterns that include them.
+    pub(super) local: Vec<&'a LocalService>,
+    /// The same of the other members, by name and then by node id.
+    pub(super) published: Vec<(&'a NodeId, &'a ServiceName, &'a ServiceRecord)>,
+    /// The whole table, whose nodes are up to date.
+    pub(super) before: &'a Table,
+    pub(super) metrics: &'a RequestMetrics,
+}
+
+fn is_remote(endpoint: &Endpoint) -> bool {
+    matches!(endpoint.transport, Transport::Peer)
+}
+
+/// Makes the entry of `to` at `key` the same as that of `from`.
+pub(super) fn copy_value<K: Borrow<Q> + Clone + Eq + Hash, Q: Eq + Hash + ?Sized, V: Clone>(
+    to: &mut HashMap<K, V>,
+    from: &HashMap<K, V>,
+    key: &Q,
+) {
+    match from.get_key_value(key) {
+        Some((key, value)) => to.insert(key.clone(), value.clone()),
+        None => to.remove(key),
+    };
+}
+
+impl Keyed for Table {
+    type Key = Key;
+
+    fn copy_entry(&mut self, other: &Self, key: &Key) {
+        let name = match key {
+            Key::Service(name) => name,
+            Key::Node(node) => {
+                copy_value(&mut self.nodes, &other.nodes, node);
+                self.near.remove(node);
+                self.near.extend(other.near.get(node).cloned());
+                return self.everywhere.clone_from(&other.everywhere);
+            }
+        };
+        for path in [self.paths.get(name), other.paths.get(name)].into_iter().flatten().flat_map(|it| &**it) {
+            copy_value(&mut self.methods, &other.methods, path);
+            copy_value(&mut self.kinds, &other.kinds, path);
+        }
+        copy_value(&mut self.paths, &other.paths, name);
+        copy_value(&mut self.services, &other.services, name);
+        copy_value(&mut self.instances, &other.instances, name);
+        self.undescribed.copy_entry(&other.undescribed, name);
+        self.namespaced.remove(name.as_str());
+        self.namespaced.extend(other.namespaced.get(name.as_str()).cloned());
+        self.disputed.remove(name);
+        self.disputed.extend(other.disputed.get(name).cloned());
+        self.conflicting.retain(|path, _| path.service() != name.as_str());
+        let conflicts = other.conflicting.iter().filter(|(path, _)| path.service() == name.as_str());
+        self.conflicting.extend(conflicts.map(|(path, node)| (path.clone(), node.clone())));
+    }
 }
 
 impl Table {
     /// The endpoints of all user services, each once.
     pub(crate) fn endpoints(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         let listed = self.services.values().flat_map(HashMap::values);
-        listed.filter(|endpoint| self.nodes.contains_key(&endpoint.node)).chain(&self.instances)
+        listed.filter(|endpoint| is_remote(endpoint)).chain(self.instances.values().flatten())
     }
 
     /// Whether any provider takes calls of `service`; `None` if it is unknown.
@@ -261,83 +333,103 @@ impl Table {
         methods.min_by(|one, other| one.rank().cmp(&other.rank()))
     }
 
-    pub(super) fn build(
+    /// Enters another node as a provider of the built-in services, or removes it. `zone` is that of this node.
+    pub(super) fn set_node(
+        &mut self,
         node: &NodeId,
-        local: &BTreeMap<ServiceName, LocalService>,
-        (view, policy): (&View, Option<&Policy>),
-        before: &Table,
+        member: Option<&MemberView>,
+        zone: Option<&str>,
         metrics: &RequestMetrics,
-    ) -> Self {
-        let zone_of = |member: &Arc<MemberView>| member.records.node.zone.clone();
-        let zone = view.members.get(node).map(zone_of).filter(|zone| !zone.is_empty());
-        let mut table = Self::default();
-        for (id, member) in view.members.iter().filter(|(id, member)| *id != node && member.may_serve()) {
-            if let Some(address) = member.address {
-                let known = before.nodes.get(id);
-                table.nodes.insert(id.clone(), provider(known, id, None, address, metrics));
-                if zone.as_ref().is_some_and(|zone| *zone == member.records.node.zone) {
-                    table.near.insert(id.clone());
-                }
-            }
+    ) {
+        let (member, known) = (member.filter(|member| member.may_serve()), self.nodes.remove(node));
+        let endpoint =
+            member.and_then(|member| Some(provider(known.as_ref(), node, None, member.address?, metrics)));
+        if endpoint.as_ref().map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr) {
+            let everywhere = Arc::make_mut(&mut self.everywhere);
+            let at = everywhere.partition_point(|other| other.node < *node);
+            everywhere.splice(at..at + usize::from(known.is_some()), endpoint.clone());
         }
-        let remote = || view.members.iter().filter(|(id, member)| *id != node && !member.evicted);
+        self.near.remove(node);
+        if endpoint.is_some() && member.is_some_and(|member| zone == Some(&member.records.node.zone)) {
+            self.near.insert(node.clone());
+        }
+        self.nodes.extend(endpoint.map(|endpoint| (node.clone(), endpoint)));
+    }
+
+    /// Whether `other` has the same methods of `service`.
+    pub(super) fn has_same_methods(&self, other: &Self, service: &ServiceName) -> bool {
+        let has_template = |table: &Self| table.undescribed.has(service);
+        self.paths.get(service) == other.paths.get(service) && has_template(self) == has_template(other)
+    }
+
+    pub(super) fn count_disagreements(&self, metrics: &RequestMetrics) {
+        metrics.disputed.set(i64::try_from(self.disputed.len()).unwrap_or(i64::MAX));
+        metrics.conflicting.set(i64::try_from(self.conflicting.len()).unwrap_or(i64::MAX));
+    }
+
+    /// A table without nodes, in which only the entries of the names in `basis` are complete.
+    pub(super) fn build(basis: &Basis<'_>) -> Self {
+        let Basis { here, inputs, before, .. } = *basis;
         let own: Vec<_> =
-            local.values().filter(|it| !it.name.is_reserved()).map(LocalService::record).collect();
-        let precedence = Precedence::among(published(node, &own, view), policy);
+            basis.local.iter().filter(|it| !it.name.is_reserved()).map(|it| it.record()).collect();
+        let others = basis.published.iter().map(|(node, _, record)| (*node, *record));
+        let precedence = Precedence::among(
+            own.iter().map(|record| (here, record)).chain(others),
+            inputs.policy.as_deref(),
+        );
+        let counts = precedence.counts();
         let outranked: HashSet<&str> =
-            own.iter().filter(|it| !precedence.counts(node, it)).map(|it| &*it.name).collect();
-        let counting: Vec<_> =
-            local.values().filter(|service| !outranked.contains(service.name.as_str())).collect();
-        table.add_local(&counting, before, metrics);
-        let present = published(node, &[], view)
-            .filter(|(id, it)| table.nodes.contains_key(*id) && precedence.counts(id, it));
-        let kinds = agreed(present.map(|(_, record)| record), before);
-        let basis = Basis { before, kinds, metrics };
-        for (id, member) in remote() {
-            if let Some(address) = table.nodes.get(id).map(|provider| provider.address) {
-                table.add_remote(
-                    id,
-                    Some(address),
-                    member,
-                    |it| precedence.counts(id, it) && is_serving(it),
-                    &basis,
-                );
-            }
+            own.iter().filter(|it| !counts(here, it)).map(|it| &*it.name).collect();
+        let local: Vec<_> = basis
+            .local
+            .iter()
+            .copied()
+            .filter(|service| !outranked.contains(service.name.as_str()))
+            .collect();
+        let remote: Vec<_> = (basis.published.iter().filter(|(node, _, record)| counts(node, record)))
+            .map(|&(node, name, record)| (node, name, record, before.nodes.get(node).map(|it| it.address)))
+            .collect();
+        let present =
+            remote.iter().filter(|(.., address)| address.is_some()).map(|(_, _, record, _)| *record);
+        let mut table = Self { kinds: agreed(present, before), ..Self::default() };
+        table.add_local(&local, before, basis.metrics);
+        let (serving, others): (Vec<_>, Vec<_>) =
+            remote.into_iter().partition(|(_, _, record, address)| address.is_some() && is_serving(record));
+        for (node, name, record, address) in serving {
+            table.add_remote(name, record, address.map(|address| (node, address)), basis);
         }
         // Last, so that services being served take precedence. A method without any serving provider stays known, and its
         // callers learn that nobody provides it at the moment.
-        table.add_withheld(&counting, before, metrics);
-        for (id, member) in remote() {
-            let gone = !table.nodes.contains_key(id);
-            table.add_remote(
-                id,
-                None,
-                member,
-                |it| precedence.counts(id, it) && (gone || !is_serving(it)),
-                &basis,
-            );
+        table.add_withheld(&local, before, basis.metrics);
+        for (_, name, record, _) in others {
+            table.add_remote(name, record, None, basis);
         }
-        table.add_undescribed(&precedence, (node, local), metrics);
+        table.add_undescribed(&precedence, basis);
         let namespaced =
             precedence.providers().filter(|(_, all)| all.iter().any(|(_, record)| record.namespaced));
         table.namespaced = namespaced.map(|(name, _)| name.into()).collect();
-        table.kinds = basis.kinds;
-        table.tell_releases_apart(view);
+        table.tell_releases_apart(&inputs.view);
         table.tell_of_conflicts(before);
-        metrics.disputed.set(i64::try_from(table.disputed.len()).unwrap_or(i64::MAX));
-        metrics.conflicting.set(i64::try_from(table.conflicting.len()).unwrap_or(i64::MAX));
+        table.set_conditions(inputs);
+        table.introduce_siblings(&inputs.view, &inputs.local);
+        table.list_paths(basis.names);
         table
     }
 
+    fn list_paths(&mut self, names: &BTreeSet<ServiceName>) {
+        let mut paths = HashMap::<&str, BTreeSet<Box<str>>>::new();
+        for (path, method) in &self.methods {
+            paths.entry(method.info.path.service()).or_default().insert(path.clone());
+        }
+        let listed =
+            |name: &ServiceName| Some((name.clone(), paths.remove(name.as_str())?.into_iter().collect()));
+        self.paths = names.iter().filter_map(listed).collect();
+    }
+
     /// Sets the condition of each endpoint at another node.
-    pub(super) fn set_conditions(
-        &self,
-        view: &View,
-        unreachable: &BTreeSet<NodeId>,
-        detoured: &BTreeSet<NodeId>,
-    ) {
+    fn set_conditions(&self, Inputs { view, unreachable, detoured, .. }: &Inputs) {
         for (service, endpoints) in &self.services {
-            for (node, endpoint) in endpoints.iter().filter(|(node, _)| self.nodes.contains_key(*node)) {
+            for (node, endpoint) in endpoints.iter().filter(|(_, endpoint)| is_remote(endpoint)) {
                 let Some(member) = view.members.get(node) else { continue };
                 let relayed = member.records.node.outbound_only || detoured.contains(node);
                 endpoint.relayed.store(relayed, std::sync::atomic::Ordering::Relaxed);
@@ -355,7 +447,7 @@ impl Table {
     }
 
     /// Tells each endpoint the others of its service, and its number of healthy instances.
-    pub(super) fn introduce_siblings(&self, view: &View, local: &BTreeMap<ServiceName, LocalService>) {
+    fn introduce_siblings(&self, view: &View, local: &BTreeMap<ServiceName, LocalService>) {
         for (service, endpoints) in &self.services {
             let instances = |endpoint: &Endpoint| {
                 let record =
@@ -365,7 +457,7 @@ impl Table {
                     instances.filter(|it| it.state() == ServiceState::Serving && it.ejection.is_empty());
                 u32::try_from(healthy.count()).unwrap_or(u32::MAX).max(1)
             };
-            let remote = || endpoints.values().filter(|endpoint| self.nodes.contains_key(&endpoint.node));
+            let remote = || endpoints.values().filter(|endpoint| is_remote(endpoint));
             let most = remote().map(|endpoint| instances(endpoint)).max().unwrap_or(1);
             remote().for_each(|endpoint| endpoint.set_instances(instances(endpoint), most));
             let processes = local.get(service).into_iter().flat_map(|service| &service.processes);
@@ -382,16 +474,16 @@ impl Table {
     /// Adds the services of this node that take calls. Built-in services exist on every node; those of another node are reached
     /// by naming it.
     fn add_local(&mut self, local: &[&LocalService], before: &Self, metrics: &RequestMetrics) {
-        let mut everywhere: Vec<_> = self.nodes.values().cloned().collect();
-        everywhere.sort_by(|a, b| a.node.cmp(&b.node));
-        let (everywhere, nowhere) = (Arc::new(everywhere), Arc::default());
+        let nowhere = Arc::default();
         for service in local.iter().filter(|service| service.takes_calls()) {
             for process in service.processes.iter().filter(|process| process.is_serving()) {
                 let nodes = self.services.entry(service.name.clone()).or_default();
                 nodes.entry(process.endpoint.node.clone()).or_insert_with(|| process.endpoint.clone());
-                self.instances.extend((process.offer.name == service.name).then(|| process.endpoint.clone()));
+                if process.offer.name == service.name {
+                    self.instances.entry(service.name.clone()).or_default().push(process.endpoint.clone());
+                }
             }
-            let providers = if service.name.is_reserved() { &everywhere } else { &nowhere };
+            let providers = if service.name.is_reserved() { &before.everywhere } else { &nowhere };
             for info in &service.methods {
                 let method = own_method(service, info, providers, before, metrics);
                 self.methods.insert(info.path.as_wire().into(), method);
@@ -410,32 +502,28 @@ impl Table {
         }
     }
 
-    /// Adds the `wanted` services of a member, which serves them at the address `serves`. Without an address, their methods only
-    /// become known.
+    /// Adds a service of a member that `serves` it at an address. Otherwise its methods only become known.
     fn add_remote(
         &mut self,
-        node: &NodeId,
-        serves: Option<SocketAddr>,
-        member: &MemberView,
-        wanted: impl Fn(&ServiceRecord) -> bool,
+        name: &ServiceName,
+        service: &ServiceRecord,
+        serves: Option<(&NodeId, SocketAddr)>,
         basis: &Basis<'_>,
     ) {
-        for (name, service) in member.records.services.iter().filter(|(_, service)| wanted(service)) {
-            let provider = serves.map(|address| {
-                let known = basis.before.services.get(name).and_then(|nodes| nodes.get(node));
-                let provider = provider(known, node, Some(name), address, basis.metrics);
-                self.services.entry(name.clone()).or_default().insert(node.clone(), provider.clone());
-                provider
-            });
-            for method in &service.methods {
-                let Ok(path) = MethodPath::new(name, &method.name) else { continue };
-                let info = MethodInfo {
-                    streaming: kind(method.streaming),
-                    idempotency: Idempotency::try_from(method.idempotency).unwrap_or(Idempotency::Unknown),
-                    path,
-                };
-                self.add_provider(info, provider.as_ref(), &service.descriptor_digest, basis);
-            }
+        let provider = serves.map(|(node, address)| {
+            let known = basis.before.services.get(name).and_then(|nodes| nodes.get(node));
+            let provider = provider(known, node, Some(name), address, basis.metrics);
+            self.services.entry(name.clone()).or_default().insert(node.clone(), provider.clone());
+            provider
+        });
+        for method in &service.methods {
+            let Ok(path) = MethodPath::new(name, &method.name) else { continue };
+            let info = MethodInfo {
+                streaming: kind(method.streaming),
+                idempotency: Idempotency::try_from(method.idempotency).unwrap_or(Idempotency::Unknown),
+                path,
+            };
+            self.add_provider(info, provider.as_ref(), &service.descriptor_digest, basis);
         }
     }
 
@@ -452,7 +540,7 @@ impl Table {
         let digest: Option<[u8; 32]> = digest.try_into().ok();
         if let Some(provider) = provider {
             let known = self.methods.get(&path).map(|known| &known.info.streaming);
-            let agreed = || basis.kinds.get(&path).map(|agreed| &agreed.now);
+            let agreed = || self.kinds.get(&path).map(|agreed| &agreed.now);
             if known.or_else(agreed).is_some_and(|kind| *kind != info.streaming) {
                 self.conflicting.entry(info.path).or_insert_with(|| provider.node.clone());
                 return;
@@ -473,7 +561,7 @@ impl Table {
         let disputed = entry.descriptor_digest != digest;
         if let Some(method) = Arc::get_mut(entry) {
             let providers = Arc::make_mut(&mut method.providers);
-            if self.near.contains(&provider.node) {
+            if basis.before.near.contains(&provider.node) {
                 providers.insert(method.near, provider.clone());
                 method.near += 1;
             } else {
@@ -498,17 +586,6 @@ impl Table {
             );
         }
     }
-}
-
-/// The `own` records of `node`, and those of the others. The records of evicted nodes are kept for a day, but no longer count.
-pub(super) fn published<'a>(
-    node: &'a NodeId,
-    own: &'a [ServiceRecord],
-    view: &'a View,
-) -> impl Iterator<Item = Published<'a>> {
-    let others = view.members.iter().filter(move |(id, member)| *id != node && !member.evicted);
-    let others = others.flat_map(|(id, member)| member.records.services.values().map(move |it| (id, &**it)));
-    own.iter().map(move |record| (node, record)).chain(others)
 }
 
 /// A method of a service of this node, which `providers` also have.

@@ -4,13 +4,14 @@
 //! cannot grow the table or the metrics.
 
 use super::{
-    Endpoint, LocalServices, Method, Process, Table, Timeouts,
+    Endpoint, Method, Process, Table, Timeouts,
     metrics::RequestMetrics,
     precedence::{Precedence, Published, packages},
+    table::{Basis, copy_value},
 };
 use p2p_auth::auth::Access;
 use p2p_core::{
-    MethodPath, NodeId,
+    MethodPath, NodeId, ServiceName,
     method::{Idempotency, MethodInfo, StreamingKind},
 };
 use p2p_proto::v1::Coverage;
@@ -23,7 +24,7 @@ use std::{
 const UNLISTED: &str = "unlisted";
 
 /// The templates of methods that no provider describes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Undescribed {
     /// `None` if the providers accept only the methods that they list, or the policy permits none.
     services: HashMap<Box<str>, Option<Method>>,
@@ -36,6 +37,21 @@ impl Undescribed {
             .get(service)
             .or_else(|| packages(service).find_map(|it| self.packages.get(it)))?
             .as_ref()
+    }
+
+    /// Whether `name` has a template of its own.
+    pub(super) fn has(&self, name: &ServiceName) -> bool {
+        let entry = name
+            .package_pattern()
+            .map_or_else(|| self.services.get(name.as_str()), |it| self.packages.get(it));
+        entry.is_some_and(Option::is_some)
+    }
+
+    pub(super) fn copy_entry(&mut self, other: &Self, name: &ServiceName) {
+        match name.package_pattern() {
+            Some(package) => copy_value(&mut self.packages, &other.packages, package),
+            None => copy_value(&mut self.services, &other.services, name.as_str()),
+        }
     }
 
     pub(super) fn method(&self, path: &str) -> Option<Arc<Method>> {
@@ -82,17 +98,12 @@ impl Providers<'_> {
 
 impl Table {
     /// Adds the templates, and gives the described methods their processes, their timeouts and the providers without a schema.
-    pub(super) fn add_undescribed(
-        &mut self,
-        precedence: &Precedence<'_>,
-        here: (&NodeId, &LocalServices),
-        metrics: &RequestMetrics,
-    ) {
-        let by_name: HashMap<_, _> =
-            precedence.providers().map(|(name, all)| (name, self.providers(all, here))).collect();
+    pub(super) fn add_undescribed(&mut self, precedence: &Precedence<'_>, basis: &Basis<'_>) {
+        let built = precedence.providers().filter(|(name, _)| basis.names.contains(*name));
+        let by_name: HashMap<_, _> = built.map(|(name, all)| (name, self.providers(all, basis))).collect();
         for method in self.methods.values_mut().filter_map(Arc::get_mut) {
             if let Some(providers) = by_name.get(method.info.path.service()) {
-                providers.add_to(method, &self.near);
+                providers.add_to(method, &basis.before.near);
             }
         }
         let described: HashSet<&str> =
@@ -105,8 +116,8 @@ impl Table {
                     None if described.contains(name) => UNLISTED.to_owned(),
                     None => format!("{name}/*"),
                 };
-                let mut template = template(&label, metrics);
-                providers.add_to(&mut template, &self.near);
+                let mut template = template(&label, basis.metrics);
+                providers.add_to(&mut template, &basis.before.near);
                 template
             });
             match package {
@@ -116,11 +127,8 @@ impl Table {
         }
     }
 
-    fn providers<'a>(
-        &self,
-        published: &[Published<'_>],
-        (here, local): (&NodeId, &'a LocalServices),
-    ) -> Providers<'a> {
+    fn providers<'a>(&self, published: &[Published<'_>], basis: &Basis<'a>) -> Providers<'a> {
+        let (here, local) = (basis.here, &basis.inputs.local);
         let mut providers = Providers::default();
         for (node, record) in published {
             let (name, coverage) = (record.name.as_str(), record.coverage());

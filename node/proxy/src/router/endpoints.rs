@@ -1,6 +1,9 @@
 //! The endpoints that may serve a call, as the balancer sees them.
 
-use crate::endpoint::{Endpoint, moment};
+use crate::{
+    endpoint::{Endpoint, moment},
+    registry::Method,
+};
 use p2p_core::balancer::{Candidate, Gate, Tiers, Workload};
 use std::{
     sync::{Arc, OnceLock},
@@ -10,8 +13,6 @@ use std::{
 /// What a route says about an endpoint, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
-    /// It is meant for the first attempt.
-    Preferred,
     /// It is in the subset that was drawn.
     InSubset,
     /// It is in another subset.
@@ -27,6 +28,8 @@ pub(super) struct Endpoints<'a> {
     pub(super) near: usize,
     /// The rank and weight of each; empty without a route.
     pub(super) steered: &'a [(Rank, f64)],
+    /// Those that a route means for the first attempt, sorted.
+    pub(super) preferred: Option<&'a [usize]>,
 }
 
 fn is_healthy(candidate: Candidate) -> bool {
@@ -47,6 +50,11 @@ impl<'a> Endpoints<'a> {
         Self { remote: std::slice::from_ref(remote), ..Self::default() }
     }
 
+    /// All that take calls of `method`, with the processes `local`.
+    pub(super) fn of(method: &'a Method, local: &'a [Arc<Endpoint>]) -> Self {
+        Self { local, remote: &method.providers, near: method.near, ..Self::default() }
+    }
+
     pub(super) fn tiers(self) -> Tiers {
         Tiers { local: self.local.len(), near: self.near, far: self.remote.len() - self.near }
     }
@@ -61,7 +69,7 @@ impl<'a> Endpoints<'a> {
     }
 
     pub(super) fn rank(self, index: usize) -> Rank {
-        self.steered.get(index).map_or(Rank::Preferred, |(rank, _)| *rank)
+        self.steered.get(index).map_or(Rank::InSubset, |(rank, _)| *rank)
     }
 
     pub(super) fn weight(self, index: usize) -> f64 {
@@ -70,13 +78,7 @@ impl<'a> Endpoints<'a> {
 
     /// For the first attempt, which goes where the route prefers.
     pub(super) fn first_candidates(self, workload: Workload) -> impl Fn(usize, bool) -> Candidate {
-        let look = self.candidates(workload, Rank::Preferred);
-        move |index, lenient| match self.rank(index) {
-            Rank::Preferred => look(index, lenient),
-            Rank::InSubset | Rank::Eligible => {
-                Candidate { cost: f64::MAX, gate: Gate::Shut { left: Duration::MAX } }
-            }
-        }
+        self.candidates(workload, self.preferred)
     }
 
     /// For further attempts, which stay in their subset while it has a healthy endpoint that was not `tried`.
@@ -85,7 +87,7 @@ impl<'a> Endpoints<'a> {
         workload: Workload,
         tried: &[usize],
     ) -> impl Fn(usize) -> Candidate + use<'a> {
-        let look = self.candidates(workload, Rank::InSubset);
+        let look = self.candidates(workload, None);
         let is_left = |index: usize| self.rank(index) < Rank::Eligible && !tried.contains(&index);
         let stays = (0..self.steered.len()).any(|index| is_left(index) && is_healthy(look(index, false)));
         move |index| match look(index, false) {
@@ -96,16 +98,25 @@ impl<'a> Endpoints<'a> {
         }
     }
 
-    /// An endpoint behind a relay is a last resort while a direct one of at least this `rank` is healthy.
-    fn candidates(self, workload: Workload, rank: Rank) -> impl Fn(usize, bool) -> Candidate + use<'a> {
+    /// An endpoint behind a relay is a last resort while a direct one is healthy `among` these, or else in the subset.
+    fn candidates(
+        self,
+        workload: Workload,
+        among: Option<&'a [usize]>,
+    ) -> impl Fn(usize, bool) -> Candidate + use<'a> {
         let (now, has_direct) = (moment(Instant::now()), OnceLock::new());
         let look = move |index, lenient| self.get(index).standing.candidate(now, workload, lenient);
         let is_direct = move |index| {
-            self.rank(index) <= rank && !self.get(index).is_relayed() && is_healthy(look(index, false))
+            self.rank(index) == Rank::InSubset
+                && !self.get(index).is_relayed()
+                && is_healthy(look(index, false))
         };
         move |index, lenient| {
-            let yields = self.get(index).is_relayed()
-                && *has_direct.get_or_init(|| (0..self.local.len() + self.remote.len()).any(is_direct));
+            let any_direct = || match among {
+                Some(among) => among.iter().copied().any(is_direct),
+                None => (0..self.local.len() + self.remote.len()).any(is_direct),
+            };
+            let yields = self.get(index).is_relayed() && *has_direct.get_or_init(any_direct);
             if yields { yielding(look(index, lenient)) } else { look(index, lenient) }
         }
     }

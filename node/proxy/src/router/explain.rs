@@ -3,7 +3,7 @@
 use super::{
     Router,
     endpoints::Endpoints,
-    steer::{Instances, Plan},
+    steer::{Instances, Ranking},
 };
 use crate::registry::{Cause, Method};
 use p2p_core::{
@@ -31,6 +31,7 @@ fn draw(method: &Method, endpoints: Endpoints<'_>) -> Vec<usize> {
     let once = |_| {
         let (look, weight) = (endpoints.first_candidates(method.workload()), |at| endpoints.weight(at));
         let at = Attempts::new(endpoints.tiers(), false).first_weighted(
+            endpoints.preferred,
             look,
             weight,
             |_| false,
@@ -84,17 +85,16 @@ impl Router {
     fn explain_choice(&self, method: &Method, route: &Route) -> Vec<ExplainedEndpoint> {
         let (view, local) = (self.registry.members(), self.registry.local());
         let processes = method.local.as_ref().map_or(&[][..], |_| &method.instances);
-        let endpoints =
-            Endpoints { local: processes, remote: &method.providers, near: method.near, steered: &[] };
+        let endpoints = Endpoints::of(method, processes);
         let instances = Instances::of(self.registry.node(), method, endpoints, &view, &local);
         let Instances { all, endpoint } = &instances;
         let outside = || "in no subset that has a weight".to_owned();
         let mut rows: Vec<_> = all.iter().map(|it| row(it.node, it.name, false, outside())).collect();
-        let usable = route.usable(all);
+        let (usable, subsets) = (route.usable(all), route.arrange(all));
         let total: f64 = usable.iter().map(|at| f64::from(route.split[*at].weight)).sum();
         for subset in usable.iter().copied().map(Some).chain(route.split.is_empty().then_some(None)) {
             let Some(selection) = route.select(all, None, subset, &mut rand::rng()) else { continue };
-            let plan = Plan::of(route, &selection, &instances, endpoints, false);
+            let plan = Ranking::of(&subsets, selection.subset, endpoint, endpoints, false);
             let drawn = if plan.in_process { Vec::new() } else { draw(method, plan.endpoints()) };
             let any_healthy = selection.preferred.iter().any(|at| all[*at].healthy);
             let share = subset.map(|at| &route.split[at]).map_or_else(String::new, |subset| {

@@ -65,6 +65,7 @@ use p2p_transport::head::{self, HEAD_MAX};
 use retry::Call;
 
 pub(crate) use outcome::AttemptError;
+pub(crate) use steer::Layouts;
 
 pub use deadline::{GRPC_TIMEOUT, grpc_timeout, timeout_header};
 #[doc(hidden)]
@@ -170,9 +171,7 @@ impl Router {
         let processes = local.map_or(&[][..], |_| &method.instances);
         let unpinned = match forwarded {
             true => Endpoints { local: processes, ..Endpoints::default() },
-            false => {
-                Endpoints { local: processes, remote: &method.providers, near: method.near, steered: &[] }
-            }
+            false => Endpoints::of(method, processes),
         };
         let (mut idempotent, mut plan) = (method.is_repeatable(), None);
         if let Some(route) = self.auth.cluster_policy().route(method.access, method.info.path.as_str()) {

@@ -62,7 +62,13 @@ impl Call<'_> {
             })
         };
         let look = self.endpoints.first_candidates(self.method.workload());
-        attempts.first_weighted(look, |index| self.endpoints.weight(index), too_high, &mut rand::rng())
+        attempts.first_weighted(
+            self.endpoints.preferred,
+            look,
+            |index| self.endpoints.weight(index),
+            too_high,
+            &mut rand::rng(),
+        )
     }
 
     /// Makes attempts until one has a final response. Returns it with the node that gave it.

@@ -11,13 +11,14 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use p2p_core::{
     NodeId,
     gossip::View,
-    policy::{Instance, Labels, Route, Selection},
+    policy::{Instance, Labels, Route, Subset, Subsets},
 };
 use p2p_proto::v1::ServiceState;
 use p2p_runtime::error::{Fault, Reason};
+use p2p_transport::lock;
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
-    sync::Arc,
+    sync::{Arc, Mutex, OnceLock},
     time::Instant,
 };
 
@@ -28,40 +29,41 @@ pub(super) const ANY_SUBSET: HeaderValue = HeaderValue::from_static("4294967295"
 
 static NO_LABELS: Labels = Labels::new();
 
-/// The endpoints that a route leaves to a call.
+/// The maximum number of layouts of a method. Only a template, which stands for many methods, can have more than two routes.
+const LAYOUTS_MAX: usize = 8;
+
+/// The endpoints that a route leaves to the calls of one subset.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
-    /// Whether the service inside this node takes it.
+pub(super) struct Ranking {
+    /// Whether the subset has the service inside this node.
     pub(super) in_process: bool,
     local: Vec<Arc<Endpoint>>,
     remote: Vec<Arc<Endpoint>>,
     near: usize,
     steered: Vec<(Rank, f64)>,
-    /// The hash of the call's `hash_on` header.
-    pub(super) key: Option<u64>,
+    /// The index of each among all endpoints of the method.
+    origins: Vec<usize>,
+    in_subset: Vec<usize>,
 }
 
-impl Plan {
-    /// The `endpoints` of the instances in `selection`; if `confined`, only those of its subset.
+impl Ranking {
+    /// The `endpoints` of the eligible instances; if `confined`, only those of the `subset`. `places` is [`Instances::endpoint`].
     pub(super) fn of(
-        route: &Route,
-        selection: &Selection,
-        instances: &Instances<'_>,
+        subsets: &Subsets,
+        subset: usize,
+        places: &[Option<usize>],
         endpoints: Endpoints<'_>,
         confined: bool,
     ) -> Self {
-        let mut plan = Self::default();
+        let mut ranking = Self::default();
         // The best rank among each endpoint's instances, and how many have it.
         let mut ranks = vec![None::<(Rank, u32)>; endpoints.local.len() + endpoints.remote.len()];
-        for &instance in &selection.eligible {
-            let rank = match route.split.get(selection.subset) {
-                _ if selection.preferred.binary_search(&instance).is_ok() => Rank::Preferred,
-                Some(subset) if !subset.contains(&instances.all[instance]) => Rank::Eligible,
-                Some(_) | None => Rank::InSubset,
-            };
-            match instances.endpoint[instance].map(|at| &mut ranks[at]) {
-                None => plan.in_process = rank == Rank::Preferred,
-                Some(_) if rank == Rank::Eligible && confined => {}
+        for &instance in &subsets.eligible {
+            let is_in = subsets.members[subset].binary_search(&instance).is_ok();
+            let rank = if is_in { Rank::InSubset } else { Rank::Eligible };
+            match places[instance].map(|at| &mut ranks[at]) {
+                None => ranking.in_process = is_in,
+                Some(_) if !is_in && confined => {}
                 Some(Some((best, count))) if *best <= rank => *count += u32::from(*best == rank),
                 Some(best) => *best = Some((rank, 1)),
             }
@@ -69,16 +71,62 @@ impl Plan {
         let most = ranks.iter().flatten().map(|(_, count)| *count).max().unwrap_or(1);
         for (at, (rank, count)) in ranks.into_iter().enumerate().filter_map(|(at, it)| Some((at, it?))) {
             let tier = endpoints.tier(at);
-            if tier == 0 { &mut plan.local } else { &mut plan.remote }.push(endpoints.get(at).clone());
-            plan.near += usize::from(tier == 1);
-            plan.steered.push((rank, f64::from(count) / f64::from(most)));
+            if tier == 0 { &mut ranking.local } else { &mut ranking.remote }.push(endpoints.get(at).clone());
+            ranking.near += usize::from(tier == 1);
+            ranking.in_subset.extend((rank == Rank::InSubset).then_some(ranking.origins.len()));
+            ranking.origins.push(at);
+            ranking.steered.push((rank, f64::from(count) / f64::from(most)));
         }
-        plan
+        ranking
     }
 
     pub(super) fn endpoints(&self) -> Endpoints<'_> {
-        Endpoints { local: &self.local, remote: &self.remote, near: self.near, steered: &self.steered }
+        let Self { local, remote, near, steered, in_subset, .. } = self;
+        Endpoints { local, remote, near: *near, steered, preferred: Some(in_subset) }
     }
+}
+
+/// Where a route sends one call.
+#[derive(Debug)]
+pub(super) struct Plan {
+    /// Whether the service inside this node takes it.
+    pub(super) in_process: bool,
+    ranking: Arc<Ranking>,
+    /// The endpoint of its key.
+    keyed: Option<[usize; 1]>,
+    /// The hash of the call's `hash_on` header.
+    pub(super) key: Option<u64>,
+}
+
+impl Plan {
+    pub(super) fn endpoints(&self) -> Endpoints<'_> {
+        let all = self.ranking.endpoints();
+        Endpoints { preferred: self.keyed.as_ref().map(<[_; 1]>::as_slice).or(all.preferred), ..all }
+    }
+}
+
+/// What the calls of a method under one split have in common. A change of its instances replaces the method, and so this.
+#[derive(Debug)]
+struct Layout {
+    split: Vec<Subset>,
+    /// Whether it is for forwarded calls, which stay at this node.
+    forwarded: bool,
+    subsets: Subsets,
+    /// The node and name of each instance.
+    names: Vec<(NodeId, Box<str>)>,
+    /// [`Instances::endpoint`].
+    places: Vec<Option<usize>>,
+    /// By subset, and by whether calls are confined to it.
+    rankings: Vec<[OnceLock<Arc<Ranking>>; 2]>,
+}
+
+/// The layouts of a method, each made at its first call.
+#[derive(Debug, Default)]
+pub(crate) struct Layouts(Mutex<Vec<Arc<Layout>>>);
+
+/// Whether nothing speaks against the instances at `place`.
+fn is_healthy(place: Option<usize>, endpoints: Endpoints<'_>, now: Instant) -> bool {
+    place.is_none_or(|at| endpoints.get(at).ejected_for(now).is_none())
 }
 
 /// All instances that take calls of a method.
@@ -99,7 +147,7 @@ impl<'a> Instances<'a> {
         let (now, mut found) = (Instant::now(), Self { all: Vec::new(), endpoint: Vec::new() });
         let mut add = |endpoint: Option<usize>, node: &'a NodeId, name, labels| {
             let of_node = view.members.get(node).map_or(&NO_LABELS, |member| &member.records.node.labels);
-            let healthy = endpoint.is_none_or(|at| endpoints.get(at).ejected_for(now).is_none());
+            let healthy = is_healthy(endpoint, endpoints, now);
             found.all.push(Instance { node: node.as_str(), name, labels: [labels, of_node], healthy });
             found.endpoint.push(endpoint);
         };
@@ -132,6 +180,44 @@ impl<'a> Instances<'a> {
 }
 
 impl Router {
+    fn layout(
+        &self,
+        route: &Route,
+        method: &Method,
+        endpoints: Endpoints<'_>,
+        forwarded: bool,
+    ) -> Arc<Layout> {
+        let mut layouts = lock(&method.layouts.0);
+        if let Some(known) = layouts.iter().find(|it| it.forwarded == forwarded && it.split == route.split) {
+            return known.clone();
+        }
+        let (here, view, local) = (self.registry.node(), self.registry.members(), self.registry.local());
+        let Instances { all, endpoint: places } = Instances::of(here, method, endpoints, &view, &local);
+        let node = |place: &Option<usize>| place.map_or(here, |at| &endpoints.get(at).node).clone();
+        let subsets = route.arrange(&all);
+        let layout = Arc::new(Layout {
+            split: route.split.clone(),
+            forwarded,
+            names: places.iter().zip(&all).map(|(place, it)| (node(place), it.name.into())).collect(),
+            rankings: subsets.members.iter().map(|_| Default::default()).collect(),
+            subsets,
+            places,
+        });
+        layouts.truncate(LAYOUTS_MAX - 1);
+        layouts.insert(0, layout.clone());
+        layout
+    }
+
+    /// Whether another node has a healthy instance of `method` in the `subset` of `route`.
+    fn is_elsewhere(&self, route: &Route, method: &Method, subset: usize, now: Instant) -> bool {
+        let all = Endpoints::of(method, method.local.as_ref().map_or(&[], |_| &method.instances));
+        let layout = self.layout(route, method, all, false);
+        let places = layout.subsets.members[subset].iter().map(|at| layout.places[*at]);
+        places
+            .filter(|place| place.is_some_and(|at| all.tier(at) > 0))
+            .any(|place| is_healthy(place, all, now))
+    }
+
     /// Narrows `endpoints` by `route`. `drawn` is the entry node's [`SUBSET`], if this is the provider.
     pub(super) fn plan(
         &self,
@@ -141,12 +227,12 @@ impl Router {
         drawn: Option<usize>,
         headers: &mut HeaderMap,
     ) -> Result<Plan, Fault> {
-        let (view, local) = (self.registry.members(), self.registry.local());
-        let instances = Instances::of(self.registry.node(), method, endpoints, &view, &local);
+        let (layout, now) = (self.layout(route, method, endpoints, drawn.is_some()), Instant::now());
+        let healthy = |at: usize| is_healthy(layout.places[at], endpoints, now);
         let key = route.hash_on.as_ref().and_then(|name| headers.get(name)).map(HeaderValue::as_bytes);
-        let Some(selection) = route.select(&instances.all, key, drawn, &mut rand::rng()) else {
+        let Some(subset) = route.draw(&layout.subsets, healthy, key, drawn, &mut rand::rng()) else {
             let path = &method.info.path;
-            return Err(match (drawn, instances.all.is_empty()) {
+            return Err(match (drawn, layout.places.is_empty()) {
                 (Some(_), _) => self.not_provided(path.as_str()),
                 (None, true) => self.registry.no_provider(path),
                 (None, false) => Fault::new(
@@ -158,22 +244,24 @@ impl Router {
             });
         };
         // A provider leaves a subset only if no other node has it. Otherwise it refuses, and the entry node tries those.
-        let confined = drawn.and_then(|drawn| route.split.get(drawn)).filter(|subset| {
-            let others = Endpoints { remote: &method.providers, ..Endpoints::default() };
-            let others = Instances::of(self.registry.node(), method, others, &view, &local);
-            others
-                .all
-                .iter()
-                .zip(&others.endpoint)
-                .any(|(it, at)| at.is_some() && it.healthy && subset.contains(it))
-        });
-        if confined.is_some() && drawn != Some(selection.subset) {
+        let confined = drawn
+            .is_some_and(|drawn| drawn < route.split.len() && self.is_elsewhere(route, method, drawn, now));
+        if confined && drawn != Some(subset) {
             return Err(self.not_provided(method.info.path.as_str()));
         }
-        let key = key.map(|key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key));
-        let plan = Plan { key, ..Plan::of(route, &selection, &instances, endpoints, confined.is_some()) };
-        if !plan.in_process && !plan.remote.is_empty() {
-            headers.insert(SUBSET, selection.subset.into());
+        let rank = || Arc::new(Ranking::of(&layout.subsets, subset, &layout.places, endpoints, confined));
+        let ranking = layout.rankings[subset][usize::from(confined)].get_or_init(rank).clone();
+        let names = |at: usize| [layout.names[at].0.as_str(), &layout.names[at].1];
+        let keyed = key.and_then(|key| Route::place(key, &layout.subsets.members[subset], names, healthy));
+        let keyed = keyed.map(|at| layout.places[at]);
+        let plan = Plan {
+            in_process: keyed.map_or(ranking.in_process, |place| place.is_none()),
+            keyed: keyed.flatten().and_then(|at| ranking.origins.binary_search(&at).ok()).map(|at| [at]),
+            key: key.map(|key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key)),
+            ranking,
+        };
+        if !plan.in_process && !plan.ranking.remote.is_empty() {
+            headers.insert(SUBSET, subset.into());
         }
         Ok(plan)
     }

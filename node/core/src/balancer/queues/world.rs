@@ -86,8 +86,9 @@ impl Balancer {
                 && self.baselines[call.method].is_too_high(cost, || Duration::from_secs_f64(timeout))
         };
         let look = |at: usize, lenient| self.standings[at].candidate(now, workload, lenient);
-        let at =
-            Attempts::new(tiers, false).first_weighted(look, |at| self.weights[at], too_high, rng).unwrap();
+        let at = Attempts::new(tiers, false)
+            .first_weighted(None, look, |at| self.weights[at], too_high, rng)
+            .unwrap();
         (at, self.standings[at].begin(now, workload, None))
     }
 }

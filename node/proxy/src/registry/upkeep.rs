@@ -1,0 +1,234 @@
+//! Keeps the table up to date, at a cost that depends on the change and not on the cluster: only the services that it concerns
+//! are built again, from their providers, and replace their entries.
+
+use super::{
+    LocalServices, Table,
+    metrics::RequestMetrics,
+    precedence::packages,
+    table::{Basis, Key},
+};
+use p2p_core::{
+    NodeId, ServiceName,
+    gossip::{MemberChange, MemberView, View},
+    policy::Policy,
+    snapshots::{Keyed as _, Snapshots},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::Arc,
+};
+
+/// All that a table follows from.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Inputs {
+    pub(super) view: Arc<View>,
+    pub(super) local: Arc<LocalServices>,
+    /// The cluster's policy, if it has `providers`.
+    pub(super) policy: Option<Arc<Policy>>,
+    /// The members that do not respond to this node.
+    pub(super) unreachable: Arc<BTreeSet<NodeId>>,
+    /// The members that are reached through a relay although they are not outbound-only.
+    pub(super) detoured: Arc<BTreeSet<NodeId>>,
+}
+
+impl Inputs {
+    fn zone(&self, node: &NodeId) -> Option<&str> {
+        Some(self.view.members.get(node)?.records.node.zone.as_str()).filter(|zone| !zone.is_empty())
+    }
+}
+
+/// What routing knows of a member, apart from its services.
+fn facts(member: &MemberView) -> impl PartialEq {
+    let node = &member.records.node;
+    (
+        member.may_serve(),
+        member.serves(),
+        member.address,
+        member.evicted,
+        node.outbound_only,
+        &node.zone,
+        &node.labels,
+    )
+}
+
+/// The entries that a change concerns.
+#[derive(Debug, Default)]
+struct Scope {
+    nodes: BTreeSet<NodeId>,
+    names: BTreeSet<ServiceName>,
+}
+
+/// The table, and what it was built from.
+#[derive(Debug, Default)]
+pub(super) struct Upkeep {
+    pub(super) inputs: Inputs,
+    tables: Snapshots<Table>,
+    /// The other members that publish each name, unless they are evicted.
+    publishers: BTreeMap<ServiceName, BTreeSet<NodeId>>,
+}
+
+impl Upkeep {
+    /// The first of the other members that publish each name.
+    pub(super) fn first_publishers(&self) -> impl Iterator<Item = (&ServiceName, &NodeId)> {
+        self.publishers.iter().filter_map(|(name, nodes)| Some((name, nodes.first()?)))
+    }
+
+    /// Brings the table of the node `here` up to `inputs`, and hands it to `install`, which must drop the previous one.
+    pub(super) fn update(
+        &mut self,
+        here: &NodeId,
+        inputs: Inputs,
+        metrics: &RequestMetrics,
+        install: impl Fn(Arc<Table>),
+    ) {
+        let before = std::mem::replace(&mut self.inputs, inputs);
+        let scope = self.scope_since(here, &before);
+        let are_methods_same = self.rebuild(here, scope, metrics);
+        install(self.tables.current().clone());
+        if are_methods_same && Arc::ptr_eq(&before.local, &self.inputs.local) {
+            return;
+        }
+        // The older table would keep processes that are gone, and the metrics of methods.
+        self.tables.release();
+        if self.tidy(metrics) {
+            // There is room for methods that had no metrics of their own.
+            self.rebuild(here, Scope { names: self.all_names().collect(), ..Scope::default() }, metrics);
+            install(self.tables.current().clone());
+            self.tables.release();
+            self.tidy(metrics);
+        }
+    }
+
+    fn tidy(&self, metrics: &RequestMetrics) -> bool {
+        metrics.tidy(self.tables.current().methods.values().map(|method| &method.metrics))
+    }
+
+    fn all_names(&self) -> impl Iterator<Item = ServiceName> {
+        let ruled = ruled(self.inputs.policy.as_deref());
+        self.publishers.keys().chain(self.inputs.local.keys()).cloned().chain(ruled)
+    }
+
+    fn scope_since(&mut self, here: &NodeId, before: &Inputs) -> Scope {
+        let (now, mut scope) = (self.inputs.clone(), Scope::default());
+        let mut is_local_changed = !Arc::ptr_eq(&before.local, &now.local);
+        for change in now.view.changes(&before.view) {
+            let are_facts_same = change.before.map(|it| facts(it)) == change.now.map(|it| facts(it));
+            if change.node == here {
+                is_local_changed |= !are_facts_same;
+            } else {
+                self.note(change, are_facts_same, &mut scope);
+            }
+        }
+        let reached = before.unreachable.symmetric_difference(&now.unreachable);
+        for node in reached.chain(before.detoured.symmetric_difference(&now.detoured)) {
+            let member = now.view.members.get(node);
+            scope.names.extend(member.into_iter().flat_map(|member| member.records.services.keys().cloned()));
+        }
+        if is_local_changed {
+            scope.names.extend(before.local.keys().chain(now.local.keys()).cloned());
+        }
+        let has_moved = before.zone(here) != now.zone(here);
+        if has_moved {
+            scope.nodes.extend(now.view.members.keys().filter(|node| *node != here).cloned());
+        }
+        if has_moved || before.policy.as_ref().map(Arc::as_ptr) != now.policy.as_ref().map(Arc::as_ptr) {
+            scope.names.extend(self.all_names().chain(ruled(before.policy.as_deref())));
+        }
+        // A pattern may serve, or outrank, all that is in its package.
+        let patterns: Vec<_> =
+            scope.names.iter().filter(|name| name.package_pattern().is_some()).cloned().collect();
+        for pattern in &patterns {
+            let start = pattern.as_str().trim_end_matches('*');
+            let published = self.publishers.range::<str, _>((Bound::Included(start), Bound::Unbounded));
+            let published =
+                published.map(|(name, _)| name).take_while(|name| name.as_str().starts_with(start));
+            let others = now.local.keys().cloned().chain(ruled(now.policy.as_deref()));
+            scope
+                .names
+                .extend(published.cloned().chain(others.filter(|name| name.as_str().starts_with(start))));
+        }
+        scope
+    }
+
+    /// Updates `publishers` for a change of another member, and adds what that concerns to `scope`.
+    fn note(&mut self, change: MemberChange<'_>, are_facts_same: bool, scope: &mut Scope) {
+        if !are_facts_same {
+            scope.nodes.insert(change.node.clone());
+        }
+        let [before, now] = [change.before, change.now]
+            .map(|member| member.filter(|member| !member.evicted).map(|member| &member.records.services));
+        for name in before.into_iter().chain(now).flat_map(BTreeMap::keys) {
+            let [before, now] = [before, now].map(|services| services?.get(name));
+            if are_facts_same && before == now {
+                continue;
+            }
+            scope.names.insert(name.clone());
+            let nodes = self.publishers.entry(name.clone()).or_default();
+            if now.is_some() {
+                nodes.insert(change.node.clone());
+            } else {
+                nodes.remove(change.node);
+            }
+            if nodes.is_empty() {
+                self.publishers.remove(name);
+            }
+        }
+    }
+
+    /// Builds the entries in `scope` again. Returns whether the table has the same methods as before.
+    fn rebuild(
+        &mut self,
+        here: &NodeId,
+        Scope { nodes, mut names }: Scope,
+        metrics: &RequestMetrics,
+    ) -> bool {
+        let Self { inputs, tables, publishers } = self;
+        if !nodes.is_empty() {
+            let table = tables.edit(nodes.iter().cloned().map(Key::Node));
+            for node in &nodes {
+                table.set_node(
+                    node,
+                    inputs.view.members.get(node).map(Arc::as_ref),
+                    inputs.zone(here),
+                    metrics,
+                );
+            }
+            // Every node provides the built-in services.
+            names.extend(inputs.local.keys().filter(|name| name.is_reserved()).cloned());
+        }
+        if names.is_empty() {
+            return true;
+        }
+        let patterns = names.iter().flat_map(|name| packages(name.as_str()));
+        let patterns = patterns.filter_map(|package| ServiceName::or_pattern(&format!("{package}.*")).ok());
+        let read: BTreeSet<ServiceName> = patterns.chain(names.iter().cloned()).collect();
+        let published =
+            read.iter().filter_map(|name| publishers.get_key_value(name)).flat_map(|(name, nodes)| {
+                let members = &inputs.view.members;
+                nodes.iter().filter_map(move |node| {
+                    Some((node, name, &**members.get(node)?.records.services.get(name)?))
+                })
+            });
+        let table = tables.edit(names.iter().cloned().map(Key::Service));
+        let part = Table::build(&Basis {
+            here,
+            inputs,
+            names: &names,
+            local: read.iter().filter_map(|name| inputs.local.get(name)).collect(),
+            published: published.collect(),
+            before: table,
+            metrics,
+        });
+        let are_methods_same = names.iter().all(|name| table.has_same_methods(&part, name));
+        names.into_iter().for_each(|name| table.copy_entry(&part, &Key::Service(name)));
+        table.count_disagreements(metrics);
+        are_methods_same
+    }
+}
+
+/// The services and patterns for which `policy` names providers.
+fn ruled(policy: Option<&Policy>) -> impl Iterator<Item = ServiceName> {
+    let names = policy.into_iter().flat_map(|policy| policy.providers.services());
+    names.filter_map(|name| ServiceName::or_pattern(&name).ok())
+}
