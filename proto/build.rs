@@ -20,6 +20,7 @@ const FILES: [&str; 12] = [
 ];
 /// Requests that may gain fields, because callers cannot build them in full.
 const EXTENSIBLE: &[&str] = &[
+    "AwaitPolicyRequest",
     "CheckPolicyRequest",
     "ControlServiceRequest",
     "EndStreamsRequest",

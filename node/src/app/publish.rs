@@ -9,9 +9,9 @@ use crate::{
     token::Issuer,
 };
 use bytes::Bytes;
-use p2p_cluster::policy::Standing;
+use p2p_cluster::policy::{PolicyKeeper, Standing};
 use p2p_core::{
-    policy,
+    Role, policy,
     record::{OwnRecords, Refusal},
     relay,
 };
@@ -32,6 +32,9 @@ const ROTATION_PAUSE: Duration = Duration::from_secs(60);
 
 /// Minimum pause between publications of changed services, so that a flapping upstream does not flood the cluster.
 const SERVICES_PAUSE: Duration = Duration::from_millis(100);
+
+/// Interval at which a worker whose record has an earlier policy looks for members that would read it.
+const READERS_PAUSE: Duration = Duration::from_secs(1);
 
 /// Expiry of the certificates in force, and the renewal time of our own.
 #[derive(Debug, Default)]
@@ -137,7 +140,7 @@ impl Publisher {
             leaving: false,
             token_signers: signers.collect(),
             bundle_serial: self.anchors.serial(),
-            features: [policy::FEATURE, policy::PROVIDERS_FEATURE, relay::TUNNEL]
+            features: [policy::FEATURE, policy::PROVIDERS_FEATURE, policy::AWAIT_FEATURE, relay::TUNNEL]
                 .into_iter()
                 .chain(relays)
                 .map(str::to_owned)
@@ -216,15 +219,30 @@ pub(super) async fn follow_services(publisher: Arc<Publisher>) {
     }
 }
 
-/// Publishes which policy this node enforces whenever that changes.
+/// Publishes which policy this node enforces, if others need that. If all members did, each apply would cost every node a state
+/// of every other.
 pub(super) async fn follow_policy(publisher: Arc<Publisher>) {
-    let (mut standing, mut published) = (publisher.policy.clone(), None);
-    while let Ok(enforced) =
-        standing.wait_for(|it| it.enforced != published).await.map(|it| it.enforced.clone())
-    {
-        published = enforced;
-        if let Err(refusal) = publisher.publish().await {
-            tracing::error!(error = %refusal, "the version of the policy could not be published");
+    let (mut standing, mut published, mut was_closed) = (publisher.policy.clone(), None, true);
+    loop {
+        let Standing { enforced, closed } = standing.borrow_and_update().clone();
+        // A coordinator's record proves that there is a policy. Peers send the document to a node until its record has one.
+        // Older releases cannot ask.
+        let is_needed = || {
+            let view = publisher.gossip.view().borrow().clone();
+            publisher.identity.current().spiffe().role == Role::Coordinator
+                || was_closed
+                || PolicyKeeper::too_old(&view, policy::AWAIT_FEATURE).next().is_some()
+        };
+        if enforced != published && is_needed() {
+            published.clone_from(&enforced);
+            if let Err(refusal) = publisher.publish().await {
+                tracing::error!(error = %refusal, "the version of the policy could not be published");
+            }
+        }
+        was_closed = closed.is_some();
+        tokio::select! {
+            changed = standing.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(READERS_PAUSE), if enforced != published => {}
         }
     }
 }

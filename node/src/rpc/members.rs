@@ -33,5 +33,8 @@ pub(super) async fn ask<T, F: Future<Output = Result<Response<T>, Status>>>(
         let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
         (node, response.map(Response::into_inner))
     };
-    stream::iter(nodes).map(ask).buffered(AT_ONCE).collect().await
+    // Unordered, so that a silent member holds up no others.
+    let mut responses: Vec<_> = stream::iter(nodes).map(ask).buffer_unordered(AT_ONCE).collect().await;
+    responses.sort_by(|(one, _), (other, _)| one.cmp(other));
+    responses
 }

@@ -12,7 +12,7 @@
 //! | `p2p.v1.SystemService` | nodes, admins; admins: Examine, GetConfig, Reload | `system` `settings` |
 //! | `p2p.v1.EnrollmentService` | admins; nodes: Renew; anybody with a join token or an old key: Enroll, Recover | `enrollment` |
 //! | `p2p.v1.AuthService` | admins, and tokens that name IssueToken; anybody: VerifyToken | `auth` |
-//! | `p2p.v1.PolicyService` | nodes, admins; admins: ApplyPolicy, CheckPolicy; nodes: ExplainForwarded, FindUsers | `policy` |
+//! | `p2p.v1.PolicyService` | nodes, admins; admins: ApplyPolicy, CheckPolicy; nodes: AwaitPolicy, ExplainForwarded, FindUsers | `policy` |
 //! | `grpc.health.v1.Health` | anybody; nodes, admins: List | `health` |
 //! | `grpc.reflection.v1`, `v1alpha` | nodes, admins; tokens and workloads: what they may call | `reflection` |
 

@@ -121,6 +121,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.PolicyService/CheckPolicy", Access::Admin),
     ("p2p.v1.PolicyService/Explain", Access::Member),
     ("p2p.v1.PolicyService/ExplainForwarded", Access::Node),
+    ("p2p.v1.PolicyService/AwaitPolicy", Access::Node),
     ("p2p.v1.PolicyService/FindUsers", Access::Node),
     ("p2p.v1.PolicyService/GetPolicy", Access::Member),
     ("p2p.v1.PolicyService/GetPolicyHistory", Access::Member),

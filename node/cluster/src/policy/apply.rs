@@ -6,7 +6,7 @@ use bytes::Bytes;
 use p2p_config::policy::{NO_RULES, review};
 use p2p_core::{
     NodeId, Role,
-    gossip::View,
+    gossip::{HeldPolicy, View},
     policy::{PolicyRefusal, Revision},
 };
 use p2p_identity::Identity;
@@ -47,8 +47,8 @@ impl PolicyKeeper {
     ) -> Result<Arc<Revision>, Fault> {
         let refused = |why: String| Fault::new(Reason::Precondition, why);
         let mut stored = self.stored.lock().await;
-        let (view, held) =
-            (self.gossip.view().borrow().clone(), self.gossip.policy().borrow().0.current.clone());
+        let view = self.gossip.view().borrow().clone();
+        let HeldPolicy { current: held, offered, .. } = self.gossip.policy().borrow().0.clone();
         let own = held.as_ref().map_or(0, |held| held.content.version);
         let newest = own.max(announced(&view, |role| role == Role::Coordinator));
         if let (Change::Document(document), Some(held)) = (&change, &held)
@@ -86,7 +86,7 @@ impl PolicyKeeper {
         let content = PolicyContent {
             cluster_id: self.gossip.cluster().to_string(),
             // Above any version that only workers hold, such as one of a coordinator that has been lost.
-            version: own.max(announced(&view, |_| true)).max(self.held_before.unwrap_or(0)) + 1,
+            version: own.max(announced(&view, |_| true)).max(offered).max(self.held_before.unwrap_or(0)) + 1,
             applied_at_ms: unix_ms(),
             applied_by: by,
             document,
@@ -154,13 +154,11 @@ impl PolicyKeeper {
     }
 }
 
-/// The highest version that members in some roles say they enforce. One that nodes would refuse is ignored, with room for
-/// clocks that are a day behind.
+/// The highest version that members in some roles say they enforce.
 fn announced(view: &View, counts: impl Fn(Role) -> bool) -> u64 {
-    let limit = Revision::max_version(unix_ms()).saturating_sub(24 * 60 * 60);
     let members = view.members.values().filter(|member| member.may_serve() && counts(member.role()));
     let versions = members.filter_map(|member| Some(member.records.node.policy.as_ref()?.version));
-    versions.filter(|version| *version < limit).max().unwrap_or(0)
+    versions.filter(|version| Revision::is_credible(*version, unix_ms())).max().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -22,12 +22,15 @@ pub struct HeldPolicy {
     pub refusal: Option<PolicyRefusal>,
     /// Whether a policy is known to exist, whose signer is evicted.
     pub orphaned: bool,
+    /// The highest version that a peer has offered, even if this node could not accept it.
+    pub offered: u64,
 }
 
 impl PartialEq for HeldPolicy {
     fn eq(&self, other: &Self) -> bool {
         let key = |it: &Self| [&it.current, &it.discarded].map(|revision| revision.as_ref().map(Arc::as_ptr));
-        key(self) == key(other) && self.refusal == other.refusal && self.orphaned == other.orphaned
+        key(self) == key(other)
+            && (&self.refusal, self.orphaned, self.offered) == (&other.refusal, other.orphaned, other.offered)
     }
 }
 
@@ -102,6 +105,9 @@ impl Engine {
             return;
         }
         let (ours, theirs) = (self.policy_stamp(), offer.stamp.unwrap_or_default());
+        if Revision::is_credible(theirs.version, unix_ms) {
+            self.policy.held.offered = self.policy.held.offered.max(theirs.version);
+        }
         match (Revision::order(&theirs).cmp(&Revision::order(&ours)), offer.policy) {
             (std::cmp::Ordering::Equal, _) => {}
             (std::cmp::Ordering::Less, _) => {

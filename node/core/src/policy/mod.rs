@@ -33,6 +33,8 @@ use std::collections::BTreeMap;
 pub const FEATURE: &str = "policy";
 /// The same for documents with `providers`.
 pub const PROVIDERS_FEATURE: &str = "policy-providers";
+/// The feature of nodes that ask each other which version they enforce, and do not look for it in records.
+pub const AWAIT_FEATURE: &str = "policy-await";
 
 /// A policy. The default changes nothing.
 #[derive(Clone, Debug, Default)]

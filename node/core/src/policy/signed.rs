@@ -114,6 +114,12 @@ impl Revision {
         unix_ms / 1000
     }
 
+    /// Whether to believe a peer that claims this version: all nodes would accept a higher one, even if their clocks are a day
+    /// behind.
+    pub fn is_credible(version: u64, unix_ms: u64) -> bool {
+        version < Self::max_version(unix_ms).saturating_sub(24 * 60 * 60)
+    }
+
     /// The key by which the greater of two stamps wins.
     pub fn order(stamp: &PolicyStamp) -> (u64, u64, &[u8], u64) {
         (stamp.version, stamp.applied_at_ms, &stamp.digest, stamp.signed_at_ms)

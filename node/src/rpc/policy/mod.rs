@@ -2,6 +2,7 @@
 
 mod explain;
 mod inventory;
+mod spread;
 
 use super::{Parts, caller, calling_peer, coordinator_only, from_coordinator, note};
 use crate::{
@@ -11,16 +12,13 @@ use crate::{
     schema::Schema,
 };
 use p2p_cluster::policy::{Change, PolicyKeeper, Version};
-use p2p_core::{
-    gossip::{MemberView, View},
-    policy::Revision,
-};
+use p2p_core::policy::Revision;
 use p2p_proto::{
     Timestamp,
     v1::{
-        ApplyPolicyRequest, CheckPolicyRequest, CheckPolicyResponse, ExplainForwardedRequest, ExplainRequest,
-        ExplainResponse, FindUsersRequest, FindUsersResponse, GetPolicyHistoryRequest, GetPolicyRequest,
-        PolicyHistory, PolicyInfo,
+        ApplyPolicyRequest, AwaitPolicyRequest, AwaitPolicyResponse, CheckPolicyRequest, CheckPolicyResponse,
+        ExplainForwardedRequest, ExplainRequest, ExplainResponse, FindUsersRequest, FindUsersResponse,
+        GetPolicyHistoryRequest, GetPolicyRequest, PolicyHistory, PolicyInfo,
         policy_service_server::{PolicyService, PolicyServiceServer},
     },
 };
@@ -32,12 +30,16 @@ use tonic::{Request, Response, Status};
 
 /// How long an apply waits for the members to enforce it.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum number of members that a response names.
-const MISSING_MAX: usize = 100;
+/// How long a read waits for those that have not confirmed it yet.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The service, for the registry.
 pub(crate) fn service(parts: &Parts, keeper: Arc<PolicyKeeper>) -> Result<LocalService, ServiceError> {
-    let server = PolicyServiceServer::new(Policies { parts: parts.clone(), keeper });
+    let server = PolicyServiceServer::new(Policies {
+        parts: parts.clone(),
+        keeper,
+        confirmations: Default::default(),
+    });
     LocalService::new(decompressing!(server), Arc::new(Schema::built_in(p2p_proto::DESCRIPTORS)))
 }
 
@@ -45,6 +47,15 @@ pub(crate) fn service(parts: &Parts, keeper: Arc<PolicyKeeper>) -> Result<LocalS
 struct Policies {
     parts: Parts,
     keeper: Arc<PolicyKeeper>,
+    confirmations: spread::Confirmations,
+}
+
+impl Policies {
+    /// Describes the newest `revision`, after the members have had `timeout` to enforce it.
+    async fn spread(&self, revision: &Revision, timeout: Duration) -> PolicyInfo {
+        let (standing, digest) = (self.keeper.standing(), &revision.stamp.digest);
+        info(revision, self.confirmations.count(&self.parts, standing, digest, timeout).await)
+    }
 }
 
 #[tonic::async_trait]
@@ -52,12 +63,16 @@ impl PolicyService for Policies {
     async fn get_policy(&self, request: Request<GetPolicyRequest>) -> Result<Response<PolicyInfo>, Status> {
         let held = self.parts.gossip.policy().borrow().0.clone();
         let revision = if request.get_ref().discarded { held.discarded } else { held.current };
-        let view = self.parts.gossip.view().borrow().clone();
         let closed = self.keeper.standing().borrow().closed.clone().unwrap_or_default();
-        Ok(Response::new(PolicyInfo {
-            closed,
-            ..revision.map(|revision| info(&revision, &view)).unwrap_or_default()
-        }))
+        let info = match revision {
+            Some(revision) if request.get_ref().discarded => {
+                let view = self.parts.gossip.view().borrow().clone();
+                info(&revision, spread::of_discarded(&view, &revision.stamp.digest))
+            }
+            Some(revision) => self.spread(&revision, CONFIRM_TIMEOUT).await,
+            None => PolicyInfo::default(),
+        };
+        Ok(Response::new(PolicyInfo { closed, ..info }))
     }
 
     async fn get_policy_history(
@@ -113,12 +128,7 @@ impl PolicyService for Policies {
         // In a task, so that a caller that goes away cannot leave it stored but not spread.
         let applied = tokio::spawn(async move { keeper.apply(change, base_version, by).await }).await;
         let revision = applied.map_err(Fault::internal).flatten().map_err(|fault| fault.to_status())?;
-        let mut view = self.parts.gossip.view();
-        tokio::time::timeout(SPREAD_TIMEOUT, view.wait_for(|view| missing(&revision, view).next().is_none()))
-            .await
-            .ok();
-        let view = view.borrow().clone();
-        Ok(Response::new(info(&revision, &view)))
+        Ok(Response::new(self.spread(&revision, SPREAD_TIMEOUT).await))
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
@@ -136,6 +146,17 @@ impl PolicyService for Policies {
         explained.map(Response::new).map_err(|fault| fault.to_status())
     }
 
+    async fn await_policy(
+        &self,
+        request: Request<AwaitPolicyRequest>,
+    ) -> Result<Response<AwaitPolicyResponse>, Status> {
+        // The call's deadline ends the wait.
+        match spread::await_here(self.keeper.standing(), &request.get_ref().digest).await {
+            true => Ok(Response::new(AwaitPolicyResponse {})),
+            false => Err(Fault::new(Reason::ShuttingDown, "this node is shutting down").to_status()),
+        }
+    }
+
     async fn find_users(
         &self,
         request: Request<FindUsersRequest>,
@@ -147,41 +168,17 @@ impl PolicyService for Policies {
     }
 }
 
-/// Those of the members `among` which do not enforce `revision`.
-fn lacking<'a>(
-    revision: &'a Revision,
-    view: &'a View,
-    among: fn(&MemberView) -> bool,
-) -> impl Iterator<Item = &'a str> {
-    let lacking = view.members.iter().filter(move |(_, member)| {
-        among(member)
-            && member.records.node.policy.as_ref().is_none_or(|stamp| stamp.digest != revision.stamp.digest)
-    });
-    lacking.map(|(node, _)| node.as_str())
-}
-
-/// The live members that do not enforce `revision`.
-fn missing<'a>(revision: &'a Revision, view: &'a View) -> impl Iterator<Item = &'a str> {
-    lacking(revision, view, MemberView::may_serve)
-}
-
 fn timestamp(unix_ms: u64) -> Option<Timestamp> {
     (unix_ms > 0).then(|| (UNIX_EPOCH + Duration::from_millis(unix_ms)).into())
 }
 
-fn info(revision: &Revision, view: &View) -> PolicyInfo {
-    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-    let nodes = count(view.members.values().filter(|member| member.may_serve()).count());
-    let absent = lacking(revision, view, |member| !member.may_serve() && !member.evicted);
+/// Adds `revision` to the `counts` of its members.
+fn info(revision: &Revision, counts: PolicyInfo) -> PolicyInfo {
     PolicyInfo {
         version: revision.content.version,
         document: revision.content.document.clone(),
         applied_by: revision.content.applied_by.clone(),
         applied_at: timestamp(revision.content.applied_at_ms),
-        nodes,
-        enforced: nodes - count(missing(revision, view).count()),
-        missing: missing(revision, view).take(MISSING_MAX).map(str::to_owned).collect(),
-        absent: absent.take(MISSING_MAX).map(str::to_owned).collect(),
-        closed: String::new(),
+        ..counts
     }
 }
