@@ -1,0 +1,167 @@
+//! What synthetic members say to the one real node. They answer its probes and requests, and each that it has dialled passes
+//! on every change, as its neighbours would.
+
+use crate::member::Member;
+use anyhow::{Context as _, bail};
+use futures_util::StreamExt as _;
+use p2p_core::{
+    ClusterId, Moment, NodeId,
+    gossip::{decode, hello, negotiate},
+    membership::{Identity, Membership},
+    wire,
+};
+use p2p_proto::v1::{
+    EnforceReceipt, GossipFrame, GossipMessage, NodeRecord, OwnerState, OwnerStates, gossip_message::Kind,
+    gossip_service_server::GossipService,
+};
+use prost::Message as _;
+use rand::{SeedableRng as _, rngs::StdRng};
+use std::{
+    cell::RefCell,
+    collections::HashMap,
+    time::{Instant, SystemTime, UNIX_EPOCH},
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
+
+/// The number of states in each message of the first snapshot.
+const CHUNK: usize = 128;
+/// Messages above this many bytes are compressed, as by default.
+const COMPRESS_ABOVE: usize = 1024;
+
+type Link = mpsc::UnboundedSender<Kind>;
+
+pub(crate) fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() * 1000)
+}
+
+fn detector(life: &Identity) -> Membership {
+    Membership::new(life.clone(), unix_ms(), StdRng::seed_from_u64(0))
+}
+
+/// All members. The first is the node's seed.
+pub(crate) struct Crowd {
+    cluster: ClusterId,
+    pub(crate) members: Vec<Member>,
+    numbers: HashMap<String, usize>,
+    links: Vec<Link>,
+    /// Whether the node has said that it takes versions in place of states.
+    takes_versions: bool,
+    /// The seed's failure detection, until it has introduced everybody.
+    seed: Option<Membership>,
+}
+
+impl Crowd {
+    pub(crate) fn new(cluster: ClusterId, members: Vec<Member>) -> anyhow::Result<Self> {
+        let (first, others) = members.split_first().context("no members")?;
+        let (mut seed, now) = (detector(&first.life), Moment::default());
+        for Member { life, .. } in others {
+            let mut other = detector(life);
+            other.announce(now, first.life.clone());
+            let (_, packet) = other.next_packet().context("no announcement")?;
+            seed.receive(now, unix_ms(), &life.node, &packet, |_| true)?;
+            while seed.next_packet().is_some() {}
+        }
+        let numbers = members.iter().enumerate().map(|(at, it)| (it.life.node.to_string(), at)).collect();
+        Ok(Self { cluster, members, numbers, links: Vec::new(), takes_versions: false, seed: Some(seed) })
+    }
+
+    /// Changes a record of a random member.
+    pub(crate) fn change(&mut self) -> anyhow::Result<()> {
+        let at = rand::random_range(0..self.members.len());
+        let member = &mut self.members[at];
+        member.change()?;
+        let news = match self.takes_versions {
+            true => OwnerStates { versions: vec![member.version()], ..OwnerStates::default() },
+            false => OwnerStates { states: vec![member.state.clone()], ..OwnerStates::default() },
+        };
+        self.links.retain(|link| link.send(Kind::States(news.clone())).is_ok());
+        Ok(())
+    }
+
+    fn introduce(&mut self, node: &Identity, link: &Link) -> anyhow::Result<()> {
+        self.links.push(link.clone());
+        let Some(mut seed) = self.seed.take() else { return Ok(()) };
+        for chunk in self.members.chunks(CHUNK) {
+            link.send(response(chunk.iter()))?;
+        }
+        for part in seed.list_for(node) {
+            link.send(Kind::MemberList(part))?;
+        }
+        Ok(())
+    }
+
+    /// Reads the node's features from a state that it has pushed.
+    fn hear_of(&mut self, node: &NodeId, state: &OwnerState) {
+        let own = state.records.first().filter(|record| record.name == node.as_str());
+        if let Some(record) = own.and_then(|record| NodeRecord::decode(&*record.body).ok()) {
+            self.takes_versions = record.features.iter().any(|feature| feature == "versions");
+        }
+    }
+}
+
+fn response<'a>(members: impl Iterator<Item = &'a Member>) -> Kind {
+    let states = members.map(|member| member.state.clone()).collect();
+    Kind::States(OwnerStates { states, answer: true, versions: Vec::new() })
+}
+
+/// A stream that the node has opened to the member with this number.
+pub(crate) type Opened = (usize, Streaming<GossipFrame>, Link);
+
+/// The gossip service of one member.
+pub(crate) struct Service(pub(crate) usize, pub(crate) mpsc::UnboundedSender<Opened>);
+
+#[tonic::async_trait]
+impl GossipService for Service {
+    type ExchangeStream = BoxStream<GossipFrame>;
+
+    async fn exchange(
+        &self,
+        request: Request<Streaming<GossipFrame>>,
+    ) -> Result<Response<Self::ExchangeStream>, Status> {
+        let (link, messages) = mpsc::unbounded_channel();
+        self.1.send((self.0, request.into_inner(), link)).map_err(|_| Status::unavailable("stopping"))?;
+        let seal = |kind| {
+            wire::seal(GossipMessage { kind: Some(kind) }.encode_to_vec().into(), Some(COMPRESS_ABOVE))
+        };
+        Ok(Response::new(UnboundedReceiverStream::new(messages).map(seal).map(Ok).boxed()))
+    }
+
+    async fn enforce(&self, _: Request<GossipFrame>) -> Result<Response<EnforceReceipt>, Status> {
+        Err(Status::unimplemented("a synthetic member enforces nothing"))
+    }
+}
+
+async fn next(frames: &mut Streaming<GossipFrame>) -> anyhow::Result<Option<Kind>> {
+    Ok(decode(&wire::open(frames.message().await?.context("the stream has ended")?)?)?)
+}
+
+/// Speaks for one member until the node ends the stream.
+pub(crate) async fn converse(
+    crowd: &RefCell<Crowd>,
+    (number, mut frames, link): Opened,
+) -> anyhow::Result<()> {
+    let (cluster, life) = (crowd.borrow().cluster.clone(), crowd.borrow().members[number].life.clone());
+    let Some(Kind::Hello(theirs)) = next(&mut frames).await? else { bail!("no hello") };
+    let node = negotiate(&cluster, &life.node, &theirs.node_id.parse()?, &theirs)?.identity;
+    link.send(Kind::Hello(hello(&cluster, &life, None)))?;
+    crowd.borrow_mut().introduce(&node, &link)?;
+    link.send(Kind::StatesRequest(p2p_proto::v1::StatesRequest { owners: vec![theirs.node_id] }))?;
+    let (mut detector, began) = (detector(&life), Instant::now());
+    loop {
+        let message = next(&mut frames).await?;
+        let mut crowd = crowd.borrow_mut();
+        if let Some(Kind::Membership(packet)) = &message {
+            detector.receive(Moment::at(began.elapsed()), unix_ms(), &node.node, packet, |_| false).ok();
+            while let Some((_, packet)) = detector.next_packet() {
+                link.send(Kind::Membership(packet))?;
+            }
+        } else if let Some(Kind::StatesRequest(request)) = &message {
+            let numbers = request.owners.iter().filter_map(|owner| crowd.numbers.get(owner));
+            link.send(response(numbers.map(|at| &crowd.members[*at])))?;
+        } else if let Some(Kind::States(pushed)) = &message {
+            pushed.states.iter().for_each(|state| crowd.hear_of(&node.node, state));
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! A synthetic member: a certificate as a joined worker has it, and signed records.
+
+use anyhow::Context as _;
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Bytes;
+use p2p_core::{
+    ClusterId, Epoch, Role, SpiffeId,
+    membership::{Identity, Life},
+    record::{Keyring, OwnRecords, Signer},
+};
+use p2p_identity::{Ca, LeafRequest, UnixTime, Validity, key::NodeKey};
+use p2p_proto::v1::{
+    Coverage, DigestEntry, NodeRecord, OwnerState, ServiceMethod, ServiceRecord, ServiceState, StreamingKind,
+};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
+use std::net::SocketAddr;
+
+/// Each member provides two of this many services.
+const SERVICES: usize = 250;
+const METHODS: [&str; 5] = ["Create", "Get", "List", "Update", "Delete"];
+/// One in this many members also provides the service that the benchmark calls, with the label `release: green`.
+const CALLED: (usize, &str) = (5, "bench.Echo");
+const FEATURES: [&str; 6] = ["policy", "policy-providers", "policy-await", "tunnel", "relay", "versions"];
+
+pub(crate) struct Member {
+    pub(crate) life: Identity,
+    pub(crate) state: OwnerState,
+    cluster: ClusterId,
+    key_pem: String,
+    records: OwnRecords,
+    sequence: u64,
+}
+
+fn service(number: usize) -> ServiceRecord {
+    let name = format!("shop.team{number}.v1.Records");
+    let method = |name: &str| ServiceMethod {
+        name: name.to_owned(),
+        streaming: StreamingKind::Unary.into(),
+        ..ServiceMethod::default()
+    };
+    ServiceRecord {
+        methods: METHODS.map(method).into(),
+        state: ServiceState::Serving.into(),
+        descriptor_digest: sha256(name.as_bytes()).to_vec().into(),
+        name,
+        ..ServiceRecord::default()
+    }
+}
+
+fn sha256(bytes: &[u8]) -> [u8; 32] {
+    digest(&SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+impl Member {
+    pub(crate) fn new(
+        number: usize,
+        address: SocketAddr,
+        cluster: &ClusterId,
+        ca: &Ca,
+        epoch: Epoch,
+    ) -> anyhow::Result<Self> {
+        let life: Identity =
+            Life { node: format!("worker-{number:05}").parse()?, epoch, generation: 0, instance: 1, address }
+                .into();
+        let issued = ca.issue(&LeafRequest {
+            spiffe: SpiffeId::new(cluster.clone(), Role::Worker, life.node.clone()),
+            sans: vec![address.ip().to_string().parse()?],
+            grant: None,
+            vouchers: Vec::new(),
+            validity: Validity::days(UnixTime::now(), 1)?,
+        })?;
+        let chain = std::iter::once(issued.der()).chain(ca.chain());
+        let node = NodeRecord {
+            certificate_chain: chain.map(|der| Bytes::copy_from_slice(der)).collect(),
+            addresses: vec![address.to_string()],
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            zone: format!("zone-{}", number % 3),
+            labels: [("rack".to_owned(), format!("r{}", number % 40))].into(),
+            features: FEATURES.map(str::to_owned).into(),
+            ..NodeRecord::default()
+        };
+        let mut services = vec![service(number % SERVICES), service((number + SERVICES / 2) % SERVICES)];
+        services.extend(number.is_multiple_of(CALLED.0).then(|| ServiceRecord {
+            name: CALLED.1.to_owned(),
+            state: ServiceState::Serving.into(),
+            coverage: Coverage::All.into(),
+            labels: [("release".to_owned(), "green".to_owned())].into(),
+            ..ServiceRecord::default()
+        }));
+        let (records, state) = (OwnRecords { node, services }, OwnerState::default());
+        let mut member =
+            Self { life, state, cluster: cluster.clone(), key_pem: issued.key_pem, records, sequence: 0 };
+        member.seal()?;
+        Ok(member)
+    }
+
+    fn seal(&mut self) -> anyhow::Result<()> {
+        self.sequence += 1;
+        let key = SigningKey(NodeKey::from_pem(self.key_pem.as_bytes())?);
+        self.state = self.records.seal(&self.cluster, &self.life.node, self.life.epoch, self.sequence, &key);
+        Ok(())
+    }
+
+    /// Drains one of its services, or enables it again.
+    pub(crate) fn change(&mut self) -> anyhow::Result<()> {
+        let at = rand::random_range(0..self.records.services.len());
+        let service = self.records.services.get_mut(at).context("no service")?;
+        let is_serving = service.state() == ServiceState::Serving;
+        service.set_state(if is_serving { ServiceState::Draining } else { ServiceState::Serving });
+        self.seal()
+    }
+
+    pub(crate) fn version(&self) -> DigestEntry {
+        let hash = Bytes::copy_from_slice(&sha256(&self.state.manifest)[..16]);
+        DigestEntry {
+            owner: self.life.node.to_string(),
+            epoch: self.life.epoch.0,
+            sequence: self.sequence,
+            hash,
+        }
+    }
+
+    pub(crate) fn tls(&self) -> anyhow::Result<rustls::ServerConfig> {
+        let chain = self.records.node.certificate_chain.iter().map(|der| CertificateDer::from(der.to_vec()));
+        let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes())?;
+        let mut config =
+            rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain.collect(), key)?;
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(config)
+    }
+}
+
+struct SigningKey(NodeKey);
+
+impl Keyring for SigningKey {
+    fn digest(&self, bytes: &[u8]) -> [u8; 32] {
+        sha256(bytes)
+    }
+
+    fn sign(&self, message: &[u8]) -> Vec<u8> {
+        self.0.sign(message)
+    }
+
+    fn verify(&self, _: &[Bytes], _: &[u8], _: &[u8]) -> Result<Signer, String> {
+        Err("a synthetic member trusts nobody".to_owned())
+    }
+
+    fn verify_at(&self, chain: &[Bytes], message: &[u8], signature: &[u8], _: u64) -> Result<Signer, String> {
+        self.verify(chain, message, signature)
+    }
+}

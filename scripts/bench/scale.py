@@ -1,0 +1,165 @@
+#!/usr/bin/env python3
+"""What a change costs a node as its cluster grows. docs/benchmarks.md has the methods.
+
+- crowd: one real node serves calls among thousands of synthetic members, whose signed records change.
+- policy: what real nodes receive for one `p2pctl policy apply`.
+
+Needs h2load. Loopback only; takes about three minutes after the build.
+"""
+
+import argparse
+import os
+import resource
+import signal
+import statistics
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
+import h2load
+import own_gossip
+import proxy_pairs
+from nodes import Cluster, Node, Process, Trouble, binaries, free_ports, main_with, program, wait_for
+from proxy_pairs import SERVICE
+
+# Calls go to the node's own instance. The synthetic ones only lengthen the list that it is chosen from.
+SPLIT = f"""routes:
+  - methods: ["{SERVICE}/*"]
+    split: [{{labels: {{release: blue}}, weight: 1}}, {{labels: {{release: green}}, weight: 0}}]
+"""
+CHANGES_PER_SECOND, CALLS_PER_SECOND, CONNECTIONS = 50, 2000, 4
+FEW = 50
+RECEIVED = 'p2p_gossip_bytes_total{direction="received"}'
+
+
+def apply(cluster: Cluster, document: str, at: str | None = None) -> None:
+    path = Path(cluster.directory, "policy.yaml")
+    path.write_text(document)
+    cluster.p2pctl("policy", "apply", str(path), at=at)
+
+
+def knows(node: Node, members: int) -> bool:
+    return bool(node.alive() and node.metric("p2p_members", '{state="alive"}') == members)
+
+
+@contextmanager
+def among(folder: str, binary: str | None, members: int) -> Iterator[tuple[Node, Process]]:
+    """A node that provides the echo service, and the process of so many members that it has joined."""
+    with Cluster(folder, ["node"], proxy_pairs.SETTINGS) as cluster:
+        port = free_ports(1)[0]
+        cluster.run("echo", [program(folder, "p2p-echo"), f"127.0.0.1:{port}"])
+        service = {"name": SERVICE, "upstream": f"http://127.0.0.1:{port}", "health": "tcp", "reflection": False}
+        settings = {"services": [service | {"labels": {"release": "blue"}}]}
+        alone = cluster.start("node", binary, joins=False, settings=settings)
+        wait_for(alone.ready, "the node is ready")
+        apply(cluster, SPLIT, alone.address)
+        alone.stop()
+        command = [program(folder, "p2p-crowd"), "bench", cluster.certificate("ca"), cluster.key("ca")]
+        crowd = cluster.run("crowd", [*command, f"--members={members}", f"--rate={CHANGES_PER_SECOND}"])
+        cluster.seed = wait_for(lambda: crowd.alive() and Path(crowd.log).read_text().strip(), "the members", 120)
+        node = cluster.start("node", binary, settings=settings)
+        wait_for(node.ready, "the node is ready")
+        wait_for(partial(knows, node, members + 1), "the node knows all members", 120, pause=1)
+        node.forget_connection()
+        # It chooses its neighbours, and returns the memory that joining has taken.
+        time.sleep(10)
+        yield node, crowd
+
+
+def busy(node: Node, seconds: float) -> float:
+    before = node.cpu_seconds()
+    time.sleep(seconds)
+    return float(node.cpu_seconds() - before) / seconds
+
+
+def calls(node: Node) -> tuple[float, float]:
+    """The p99 and the node's CPU time per call, in microseconds."""
+    rate = [f"--rps={CALLS_PER_SECOND // CONNECTIONS}"]
+    load = h2load.Load(node.cluster.directory, node.address, CONNECTIONS, 32, method=f"/{SERVICE}/Get", more=rate)
+    found = load.measure(0.3, 3, {"node": node})
+    return found["p99_us"], found["cpu_seconds_per_100k"]["node"] * 10
+
+
+def crowd(arguments: argparse.Namespace, folder: str) -> None:
+    memory = {}
+    for members in FEW, arguments.members:
+        with among(folder, arguments.node, members) as (node, others):
+            calm, changing, shares = [], [], []
+            for _ in range(arguments.rounds):
+                calm.append(calls(node))
+                os.kill(others.pid, signal.SIGUSR1)
+                changing.append(calls(node))
+                shares.append(busy(node, 2))
+                os.kill(others.pid, signal.SIGUSR1)
+                time.sleep(0.5)
+            memory[members] = node.rss_bytes()
+            if not knows(node, members + 1):
+                raise Trouble("the node has lost members")
+        p99, cpu = (statistics.median(column) for column in zip(*calm, strict=True))
+        ratio = statistics.median(one[0] / other[0] for one, other in zip(changing, calm, strict=True))
+        print(
+            f"{members} members: changes take {statistics.median(shares):.1%} of a core; a call takes {cpu:.0f} us "
+            f"of CPU time; p99 {p99:.0f} us, and {ratio:.2f} times that during changes; {memory[members] / 1e6:.1f} MB"
+        )
+    print(f"{(memory[arguments.members] - memory[FEW]) / (arguments.members - FEW) / 1000:.1f} KB per member")
+
+
+def received(nodes: list[Node]) -> list[tuple[float, float]]:
+    """The bytes of gossip that each node has received, and the messages with whole states among them."""
+
+    def is_whole(sample: str) -> bool:
+        return sample.startswith("p2p_gossip_frames_total") and '"received"' in sample and '"states"' in sample
+
+    taken = own_gossip.scrape(nodes)
+    return [(found[RECEIVED], sum(found[it] for it in found if is_whole(it))) for found, _ in taken]
+
+
+def policy(arguments: argparse.Namespace, folder: str) -> None:
+    for count in 16, 128:
+        names = [f"node-{number:03}" for number in range(count)]
+        with Cluster(folder, names, {"rate_limit_enabled": False}) as cluster:
+            ports = free_ports(count)
+            nodes = [cluster.start(name, arguments.node, port=port) for name, port in zip(names, ports, strict=True)]
+            for node in nodes:
+                wait_for(node.ready, f"{node.name} is ready", 120)
+                wait_for(partial(knows, node, count), "a cluster", 120, pause=0.5)
+            time.sleep(15)
+            for version in 1, 2:
+                before, began = received(nodes), time.monotonic()
+                apply(cluster, f"# {version}\n{SPLIT}")
+                took = time.monotonic() - began
+                time.sleep(1)
+                grown = [
+                    (now[0] - then[0], now[1] - then[1]) for now, then in zip(received(nodes), before, strict=True)
+                ]
+                print(
+                    f"{count} nodes, version {version}: confirmed by all after {took:.2f} s; a node receives "
+                    f"{statistics.median(it[0] for it in grown):,.0f} bytes (median), and at most "
+                    f"{max(it[1] for it in grown):.0f} messages with whole states"
+                )
+
+
+def main() -> None:
+    parts = {part.__name__: part for part in (crowd, policy)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", choices=parts)
+    parser.add_argument("--members", type=int, default=5000, help="number of synthetic members (default 5000)")
+    parser.add_argument("--rounds", type=int, default=5, help="rounds with and without changes (default 5)")
+    parser.add_argument("--binaries", type=os.path.abspath, metavar="DIR", help="default: a release build")
+    parser.add_argument("--node", type=os.path.abspath, metavar="FILE", help="another p2p-node to measure")
+    arguments = parser.parse_args()
+    if arguments.members <= FEW:
+        parser.error(f"--members must be above {FEW}")
+    folder = arguments.binaries or binaries(True, "--bins")
+    _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
+    for name in [arguments.only] if arguments.only else parts:
+        parts[name](arguments, folder)
+
+
+if __name__ == "__main__":
+    main_with(main)
