@@ -1,6 +1,7 @@
 #!/bin/sh
 # Builds p2p-node with profile-guided optimization, and prints its path: it builds a node that counts what it runs, runs
-# train.py with that, and builds again by the counts. Each build takes about as long as `cargo build --release`.
+# train.py with that, and builds again by the counts, with link-time optimization. That takes about 20 minutes on two cores,
+# after the plain build.
 #
 # Needs python3, and llvm-profdata of the compiler's LLVM version: from `rustup component add llvm-tools`, on the PATH, or
 # from conda-forge if micromamba is installed. Exits with 69, before it builds anything, if one is missing.
@@ -32,18 +33,22 @@ if [ -z "$profdata" ] || ! command -v python3 >/dev/null; then
     exit 69
 fi
 
-# build NAME FLAG: builds the node in a folder of its own. With --target, the flag does not reach build scripts.
+# build NAME LTO FLAG...: builds the node in a folder of its own. With --target, the flags do not reach build scripts. LTO is
+# not set in cargo's profile, which would rename the functions that the counts belong to.
 build() {
+    name=$1 lto=$2
+    shift 2
     # This form of RUSTFLAGS allows spaces in a path.
-    CARGO_ENCODED_RUSTFLAGS=$(printf '%s' "${RUSTFLAGS:+$RUSTFLAGS }" | tr -s ' ' '\037')$2 \
-        cargo build --release --locked --target "$host" --target-dir "$work/build" -p p2p-node --bin p2p-node >&2
-    install "$work/build/$host/release/p2p-node" "$work/$1"
+    flags=$(printf '%s' "${RUSTFLAGS:+$RUSTFLAGS }" | tr -s ' ' '\037')$(IFS=$(printf '\037') && printf '%s' "$*")
+    CARGO_ENCODED_RUSTFLAGS=$flags cargo rustc --release --locked --target "$host" --target-dir "$work/build" \
+        -p p2p-node --bin p2p-node -- ${lto:+"-Clto=$lto"} >&2
+    install "$work/build/$host/release/p2p-node" "$work/$name"
 }
 
 cargo build --release --locked -p p2p-node -p p2pctl -p p2p-traffic --bins >&2
-build p2p-node-counting -Cprofile-generate
+build p2p-node-counting "" -Cprofile-generate
 rm -rf "$work/counts"
 LLVM_PROFILE_FILE=$work/counts/%p.profraw python3 -B scripts/train.py "$target/release" "$work/p2p-node-counting" >&2
 "$profdata" merge --output "$work/profile" "$work/counts"
-build p2p-node "-Cprofile-use=$work/profile"
+build p2p-node fat "-Cprofile-use=$work/profile" -Cembed-bitcode=yes
 echo "$work/p2p-node"

@@ -40,9 +40,9 @@ COLUMNS = [
 
 def options(words: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.5)
-    parser.add_argument("--warmup", type=float, default=0.3)
+    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--seconds", type=float, default=0.6)
+    parser.add_argument("--warmup", type=float, default=0.15)
     parser.add_argument("--no-instructions", action="store_true")
     return parser.parse_args(words)
 
