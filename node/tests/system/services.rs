@@ -146,9 +146,14 @@ macro_rules! reflection_test {
             // Descriptors are kept while no provider can be asked, but the service is no longer listed.
             cluster.g1.signal(Signal::KILL);
             admin.awaits_state("g1", p2p_proto::v1::MemberState::Down).await;
-            let answers = ask(&admin, vec![Ask::ListServices(String::new())]).await.expect("answered");
-            let Answer::ListServicesResponse(list) = &answers[0] else { panic!("{:?}", answers[0]) };
-            assert!(list.service.iter().all(|service| service.name != "demo.v1.Greeter"), "{list:?}");
+            // The registry follows the view a moment later.
+            crate::support::eventually("the service is not listed", async || {
+                let answers = ask(&admin, vec![Ask::ListServices(String::new())]).await.expect("answered");
+                let Answer::ListServicesResponse(list) = &answers[0] else { panic!("{:?}", answers[0]) };
+                let is_listed = list.service.iter().any(|service| service.name == "demo.v1.Greeter");
+                if is_listed { Err(format!("{list:?}")) } else { Ok(()) }
+            })
+            .await;
 
             let stranger = certificates.stranger(node).await;
             let refused = ask(&stranger, vec![Ask::ListServices(String::new())]).await.expect_err("refused");
