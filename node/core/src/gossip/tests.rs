@@ -1,6 +1,7 @@
 //! Clusters of engines in virtual time.
 
 mod accusation;
+mod copies;
 mod evidence;
 mod input;
 mod inventions;

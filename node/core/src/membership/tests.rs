@@ -83,6 +83,31 @@ fn a_suspect_that_stays_silent_is_down_after_the_timeout_at_every_node() {
     assert_eq!(suspicion_timeout(1_000), secs(10));
 }
 
+/// Two pairs that only talk among themselves, so that a suspect in one never hears what the other says.
+#[test]
+fn a_suspicion_by_hearsay_ends_in_down_only_if_the_suspect_does_not_answer() {
+    for is_dead in [false, true] {
+        let mut group = Group::joined(4);
+        for at in 0..4 {
+            let partner = group.nodes[at ^ 1].own().clone();
+            group.nodes[at].set_neighbours(vec![partner], Vec::new());
+        }
+        group.run(secs(5));
+        group.muted.extend(if is_dead { 2..4 } else { 0..0 });
+        let (now, suspect) =
+            (group.now, foca::Member::new(group.nodes[3].own().clone(), 0, foca::State::Suspect));
+        group.nodes[0].suspect(
+            now,
+            suspect,
+            super::Reason::ProbeFailed { last_rtt: None, helpers: Vec::new() },
+        );
+        group.until(secs(1), |group| group.sees(1, "n3") == Some(Liveness::Suspect));
+        let took = group.until(secs(15), |group| group.sees(1, "n3") != Some(Liveness::Suspect));
+        assert!(took > suspicion_timeout(4));
+        assert_eq!(group.sees(1, "n3"), Some(if is_dead { Liveness::Down } else { Liveness::Alive }));
+    }
+}
+
 #[test]
 fn a_node_that_stalls_itself_lets_a_suspect_refute_when_it_wakes() {
     let mut group = Group::joined(4);

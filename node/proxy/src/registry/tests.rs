@@ -1,3 +1,5 @@
+mod upkeep;
+
 use super::*;
 use crate::limit::RateClass;
 use p2p_core::{

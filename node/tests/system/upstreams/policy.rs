@@ -78,6 +78,26 @@ async fn awaits_refusal(client: &Client, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn any_node_finds_out_which_members_enforce_a_version() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let (c1, w1) = two_nodes(&certificates, "").await;
+    let (admin, at_worker) =
+        (certificates.client(&c1, "admin").await, certificates.client(&w1, "admin").await);
+    admin.awaits_state("w1", MemberState::Alive).await;
+    apply(&admin, &allow("admin")).await;
+    let request = ApplyPolicyRequest { base_version: 1, document: allow("token"), rollback: false };
+    let applied = policies(&admin).apply_policy(request).await.unwrap().into_inner();
+    for info in [applied, held(&at_worker).await] {
+        assert_eq!((info.version, info.nodes, info.enforced), (2, 2, 2), "{info:?}");
+    }
+    w1.signal(Signal::STOP);
+    let request = ApplyPolicyRequest { base_version: 2, document: allow("node"), rollback: false };
+    let applied = policies(&admin).apply_policy(request).await.unwrap().into_inner();
+    assert_eq!((applied.enforced, applied.missing), (1, vec!["w1".to_owned()]));
+    w1.signal(Signal::CONT);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_workload_needs_no_credentials_and_a_stolen_worker_gains_only_its_own() {
     let process = Process::start("stock", Kind::default()).await;
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker", "web-1:worker", "thief:worker"]);

@@ -37,6 +37,8 @@ pub(super) struct Process {
     /// The token ids that it was told to refuse.
     pub(super) revoked: BTreeSet<String>,
     pub(super) banned: BTreeSet<NodeId>,
+    /// The number of whole states and policies that it has received.
+    pub(super) copies: usize,
 }
 
 #[derive(Debug)]
@@ -133,6 +135,7 @@ impl Net {
             events: Vec::new(),
             revoked: BTreeSet::new(),
             banned: BTreeSet::new(),
+            copies: 0,
             node: node.clone(),
         });
         let index = self.processes.len() - 1;
@@ -265,6 +268,11 @@ impl Net {
             Input::Message { from, to, message } => {
                 if self.hears(from, to) {
                     let peer = self.processes[from].node.clone();
+                    if let Kind::States(states) = &message {
+                        self.processes[to].copies += states.states.len();
+                    } else if let Kind::Policy(offer) = &message {
+                        self.processes[to].copies += usize::from(offer.policy.is_some());
+                    }
                     // A packet may be refused, for instance because it comes from a past life.
                     if let Err(error) = self.processes[to].engine.receive(now, unix_ms, &peer, message) {
                         assert!(!error.to_string().is_empty());

@@ -32,7 +32,7 @@ fn next(net: &Net, at: usize, role: &str, document: &str) -> Revision {
         .expect("well-formed")
 }
 
-fn apply(net: &mut Net, at: usize, document: &str) {
+pub(super) fn apply(net: &mut Net, at: usize, document: &str) {
     let revision = Arc::new(next(net, at, "coordinator", document));
     net.with(at, |engine, _, _| engine.adopt_policy(revision));
 }
@@ -41,7 +41,7 @@ fn document(net: &Net, at: usize) -> Option<&str> {
     net.processes[at].engine.policy().current.as_ref().map(|held| held.content.document.as_str())
 }
 
-fn all_hold(net: &Net, text: &str) -> bool {
+pub(super) fn all_hold(net: &Net, text: &str) -> bool {
     net.running().all(|(at, _)| document(net, at) == Some(text))
 }
 
