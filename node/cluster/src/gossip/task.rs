@@ -22,7 +22,10 @@ use links::PeerLinks;
 use p2p_config::SeedAddress;
 use p2p_core::{
     ClusterId, Epoch, Moment, NodeId, Role,
-    gossip::{Effect, Engine, EngineConfig, Event, Evidence, FrameError, HeldPolicy, IntervalSettings, View},
+    gossip::{
+        Effect, Engine, EngineConfig, Event, Evidence, FrameError, HeldPolicy, IntervalSettings, Throttle,
+        View,
+    },
     membership::Identity,
 };
 use p2p_identity::{Anchors, IdentityStore};
@@ -43,6 +46,8 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 const COMMANDS: usize = 1024;
 /// Minimum pause between published views, so that watchers run less often while many members change at once.
 const VIEW_PAUSE: Duration = Duration::from_millis(20);
+/// The interval between views while members keep changing.
+const VIEW_INTERVAL: Duration = Duration::from_millis(100);
 /// How much longer a view is held back while states wait, so that a snapshot appears at once.
 const BACKLOG_HOLD: Duration = Duration::from_millis(200);
 /// Commands handled before timers run: all that are waiting, so that no probe fails whose answer is already queued.
@@ -131,6 +136,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         estranged: HashSet::new(),
         idle_at: Instant::now(),
         show_at: Instant::now(),
+        views: Throttle::new(VIEW_INTERVAL),
         leaving: false,
         batches: Batches::default(),
         taking_bundle: false,
@@ -179,6 +185,7 @@ struct Task {
     idle_at: Instant,
     /// When the view may next be published.
     show_at: Instant,
+    views: Throttle,
     leaving: bool,
     batches: Batches,
     /// Whether a received trust bundle is being processed.
@@ -327,7 +334,8 @@ impl Task {
         if now < self.show_at || is_held || !self.engine.view_changed() {
             return;
         }
-        self.show_at = now + VIEW_PAUSE;
+        self.views.count(self.now());
+        self.show_at = (now + VIEW_PAUSE).max(self.start + self.views.due().elapsed());
         let (view, before) = (self.engine.view(), self.view.borrow().clone());
         for change in view.changes(&before) {
             self.metrics.member(&change);

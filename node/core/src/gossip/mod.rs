@@ -31,6 +31,7 @@ mod shape;
 mod states;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod view;
 mod wanted;
 
@@ -41,6 +42,8 @@ pub use interval::IntervalSettings;
 #[doc(hidden)]
 pub use policy::HeldPolicy;
 pub use shape::{MessageError, decode};
+#[doc(hidden)]
+pub use throttle::Throttle;
 #[doc(hidden)]
 pub use view::MemberChange;
 pub use view::{MemberView, View};
@@ -65,6 +68,8 @@ use std::{
 
 /// How long changes are gathered before they are pushed.
 pub const PUSH_DELAY: Duration = Duration::from_millis(20);
+/// The interval between pushes while changes keep coming. Neighbours push at different times, so news still travels much faster.
+const PUSH_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between attempts to reach anybody while this node is alone.
 const LONELY_PAUSE: Duration = Duration::from_secs(1);
 /// The interval between dials of seeds that are not members. They never stop, so that any partition heals.
@@ -109,6 +114,7 @@ pub struct Engine {
     /// Owners whose newest state is still to be pushed, with the peer that sent it.
     unpushed: BTreeMap<NodeId, Option<NodeId>>,
     push_at: Option<Moment>,
+    pushes: Throttle,
     wanted: wanted::Wanted<NodeId, Version>,
     interval: AdaptiveInterval,
     exchange_at: Moment,
@@ -187,6 +193,7 @@ impl Engine {
             own_heard: None,
             unpushed: BTreeMap::new(),
             push_at: None,
+            pushes: Throttle::new(PUSH_INTERVAL),
             wanted: wanted::Wanted::default(),
             exchange_at: Moment::default(),
             seeds_at: Moment::default(),

@@ -68,7 +68,7 @@ impl Engine {
                     let held = self.store.full_version(&owner);
                     if self.wanted.arrived(now, &owner, |offered| Some(*offered) > held) || pass_on {
                         self.unpushed.insert(owner, Some(peer.clone()));
-                        self.push_by(now + PUSH_DELAY);
+                        self.push_by((now + PUSH_DELAY).max(self.pushes.due()));
                     }
                 }
                 Err(refusal) => {
@@ -138,7 +138,8 @@ impl Engine {
         let is_due =
             |owner: &NodeId, from: &mut Option<NodeId>| from.is_none() || self.pace.due(owner) <= now;
         let unpushed: BTreeMap<_, _> = self.unpushed.extract_if(.., is_due).collect();
-        self.push_at = self.unpushed.keys().map(|owner| self.pace.due(owner)).min();
+        self.pushes.count(now);
+        self.push_at = self.unpushed.keys().map(|owner| self.pace.due(owner).max(self.pushes.due())).min();
         for owner in unpushed.keys() {
             let bytes = self.store.get(owner).map_or(0, |owner| owner.state.encoded_len());
             self.pace.count(now, owner, bytes);

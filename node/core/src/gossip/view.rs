@@ -91,15 +91,16 @@ impl View {
     /// The members whose entry is not the very one in `before`. It compares addresses, and reads no entry.
     #[doc(hidden)]
     pub fn changes<'a>(&'a self, before: &'a Self) -> Vec<MemberChange<'a>> {
-        let (mut olds, mut news) = (before.members.iter().peekable(), self.members.iter().peekable());
-        let mut changes = Vec::new();
+        let (mut olds, mut news) = (before.members.iter(), self.members.iter());
+        let (mut next_old, mut next_new, mut changes) = (olds.next(), news.next(), Vec::new());
         loop {
-            let order = match (olds.peek(), news.peek()) {
+            let order = match (next_old, next_new) {
                 (Some((old, _)), Some((new, _))) => old.cmp(new),
                 (Some(_), None) => Ordering::Less,
                 (None, _) => Ordering::Greater,
             };
-            let (old, new) = (olds.next_if(|_| order.is_le()), news.next_if(|_| order.is_ge()));
+            let old = order.is_le().then(|| std::mem::replace(&mut next_old, olds.next())).flatten();
+            let new = order.is_ge().then(|| std::mem::replace(&mut next_new, news.next())).flatten();
             let Some((node, _)) = old.or(new) else { return changes };
             let (before, now) = (old.map(|(_, member)| member), new.map(|(_, member)| member));
             if before.map(Arc::as_ptr) != now.map(Arc::as_ptr) {

@@ -1,4 +1,4 @@
-//! What synthetic members say to the one real node. They answer its probes and requests, and each that it has dialled passes
+//! What synthetic members say to the one real node. They answer its probes and requests, and those that it has dialled last pass
 //! on every change, as its neighbours would.
 
 use crate::member::Member;
@@ -11,15 +11,15 @@ use p2p_core::{
     wire,
 };
 use p2p_proto::v1::{
-    EnforceReceipt, GossipFrame, GossipMessage, NodeRecord, OwnerState, OwnerStates, gossip_message::Kind,
-    gossip_service_server::GossipService,
+    DigestEntry, EnforceReceipt, GossipFrame, GossipMessage, NodeRecord, OwnerState, OwnerStates,
+    gossip_message::Kind, gossip_service_server::GossipService,
 };
 use prost::Message as _;
 use rand::{SeedableRng as _, rngs::StdRng};
 use std::{
     cell::RefCell,
-    collections::HashMap,
-    time::{Instant, SystemTime, UNIX_EPOCH},
+    collections::{HashMap, VecDeque},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -29,6 +29,11 @@ use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 const CHUNK: usize = 128;
 /// Messages above this many bytes are compressed, as by default.
 const COMPRESS_ABOVE: usize = 1024;
+
+/// How many members have a given node as a neighbour, among thousands.
+const NEIGHBOURS: usize = 16;
+/// The interval at which a node offers versions while changes keep coming.
+const PUSH_INTERVAL: Duration = Duration::from_millis(250);
 
 type Link = mpsc::UnboundedSender<Kind>;
 
@@ -40,12 +45,18 @@ fn detector(life: &Identity) -> Membership {
     Membership::new(life.clone(), unix_ms(), StdRng::seed_from_u64(0))
 }
 
+struct Neighbour {
+    link: Link,
+    unpushed: Vec<DigestEntry>,
+    push_at: Instant,
+}
+
 /// All members. The first is the node's seed.
 pub(crate) struct Crowd {
     cluster: ClusterId,
     pub(crate) members: Vec<Member>,
     numbers: HashMap<String, usize>,
-    links: Vec<Link>,
+    neighbours: VecDeque<Neighbour>,
     /// Whether the node has said that it takes versions in place of states.
     takes_versions: bool,
     /// The seed's failure detection, until it has introduced everybody.
@@ -64,7 +75,14 @@ impl Crowd {
             while seed.next_packet().is_some() {}
         }
         let numbers = members.iter().enumerate().map(|(at, it)| (it.life.node.to_string(), at)).collect();
-        Ok(Self { cluster, members, numbers, links: Vec::new(), takes_versions: false, seed: Some(seed) })
+        Ok(Self {
+            cluster,
+            members,
+            numbers,
+            neighbours: VecDeque::new(),
+            takes_versions: false,
+            seed: Some(seed),
+        })
     }
 
     /// Changes a record of a random member.
@@ -72,16 +90,30 @@ impl Crowd {
         let at = rand::random_range(0..self.members.len());
         let member = &mut self.members[at];
         member.change()?;
-        let news = match self.takes_versions {
-            true => OwnerStates { versions: vec![member.version()], ..OwnerStates::default() },
-            false => OwnerStates { states: vec![member.state.clone()], ..OwnerStates::default() },
-        };
-        self.links.retain(|link| link.send(Kind::States(news.clone())).is_ok());
+        for Neighbour { link, unpushed, push_at } in &mut self.neighbours {
+            let mut news = OwnerStates::default();
+            if self.takes_versions {
+                unpushed.push(member.version());
+                if *push_at > Instant::now() {
+                    continue;
+                }
+                while *push_at <= Instant::now() {
+                    *push_at += PUSH_INTERVAL;
+                }
+                news.versions = std::mem::take(unpushed);
+            } else {
+                news.states.push(member.state.clone());
+            }
+            // The node may have closed the stream.
+            link.send(Kind::States(news)).ok();
+        }
         Ok(())
     }
 
     fn introduce(&mut self, node: &Identity, link: &Link) -> anyhow::Result<()> {
-        self.links.push(link.clone());
+        let push_at = Instant::now() + PUSH_INTERVAL.mul_f64(rand::random());
+        self.neighbours.push_front(Neighbour { link: link.clone(), unpushed: Vec::new(), push_at });
+        self.neighbours.truncate(NEIGHBOURS);
         let Some(mut seed) = self.seed.take() else { return Ok(()) };
         for chunk in self.members.chunks(CHUNK) {
             link.send(response(chunk.iter()))?;

@@ -1,0 +1,47 @@
+//! Batches that grow with the rate of changes: a single change is passed on soon, a steady stream a few times a second.
+
+use crate::Moment;
+use std::time::Duration;
+
+/// How many batches may follow each other without a pause.
+const BURST: u32 = 8;
+
+/// When the next batch may go: a leaky bucket.
+#[derive(Debug)]
+pub struct Throttle {
+    interval: Duration,
+    empty_at: Moment,
+}
+
+impl Throttle {
+    /// For one batch per `interval` in the long run.
+    pub fn new(interval: Duration) -> Self {
+        Self { interval, empty_at: Moment::default() }
+    }
+
+    /// The earliest time for the next batch.
+    pub fn due(&self) -> Moment {
+        Moment::at(self.empty_at.elapsed().saturating_sub(self.interval * BURST))
+    }
+
+    /// Records a batch.
+    pub fn count(&mut self, now: Moment) {
+        self.empty_at = self.empty_at.max(now).min(now + self.interval * BURST) + self.interval;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::at_ms;
+
+    #[test]
+    fn a_few_batches_go_at_once_and_then_one_per_interval() {
+        let mut throttle = Throttle::new(Duration::from_millis(100));
+        let mut batches = |times: std::ops::Range<u64>| {
+            let mut is_sent = |now: &Moment| (throttle.due() <= *now).then(|| throttle.count(*now)).is_some();
+            times.map(at_ms).filter(&mut is_sent).count()
+        };
+        assert_eq!([batches(0..50), batches(50..1050), batches(5000..5050)], [9, 10, 9]);
+    }
+}
