@@ -54,7 +54,7 @@ use neighbours::Neighbours;
 use crate::{
     ClusterId, Epoch, Moment, NodeId,
     membership::{Identity, Membership},
-    record::{Comparison, Keyring, OwnRecords, Store, Version},
+    record::{Comparison, Hash, Keyring, OwnRecords, Store, Version},
     revocation::{Bans, Segments},
     snapshots::Snapshots,
 };
@@ -76,6 +76,8 @@ const LONELY_PAUSE: Duration = Duration::from_secs(1);
 const SEED_PAUSE: Duration = Duration::from_secs(30);
 /// The interval between requests for records that have not arrived by themselves.
 const MISSING_PAUSE: Duration = Duration::from_millis(500);
+/// It doubles up to this while none arrives: the response may be large, and on its way.
+const MISSING_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The maximum number of bytes of owner states in a message.
 const CHUNK_BYTES: usize = 256 * 1024;
 /// The configuration of an [`Engine`].
@@ -121,6 +123,10 @@ pub struct Engine {
     seeds_at: Moment,
     missing_at: Moment,
     missing_asked: u32,
+    /// The present pause between such requests.
+    missing_pause: Duration,
+    /// The states of which each peer was just sent many, and when that began.
+    snapshots: BTreeMap<NodeId, (Moment, BTreeSet<Hash>)>,
     neighbours: Neighbours,
     roll: Option<members::Roll>,
     /// When each peer was last sent a member list.
@@ -199,6 +205,8 @@ impl Engine {
             seeds_at: Moment::default(),
             missing_at: Moment::default(),
             missing_asked: 0,
+            missing_pause: MISSING_PAUSE,
+            snapshots: BTreeMap::new(),
             neighbours: Neighbours::default(),
             roll: None,
             listed: BTreeMap::new(),
@@ -311,6 +319,8 @@ impl Engine {
             return;
         }
         self.introduce_policy(peer);
+        // What was sent over an earlier stream may be lost.
+        self.snapshots.remove(&peer.identity.node);
         self.told_epoch = self.told_epoch.max(peer.known_epoch);
         let node = &peer.identity.node;
         let known = self.membership.get(node).is_some_and(|(life, _)| *life == peer.identity);
@@ -401,7 +411,8 @@ impl Engine {
             self.look_for_others(now);
         }
         if self.missing_deadline().is_some_and(|at| at <= now) {
-            self.missing_at = now + MISSING_PAUSE;
+            self.missing_pause = (2 * self.missing_pause).min(MISSING_PAUSE_MAX);
+            self.missing_at = now + self.missing_pause;
             self.ask_for_missing();
         }
         if self.hidden_until.is_some_and(|until| until <= now) {

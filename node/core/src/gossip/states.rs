@@ -1,6 +1,6 @@
 //! How records spread: pushed when they are new, compared with a neighbour, and requested if they are missing.
 
-use super::{CHUNK_BYTES, Engine, Event, FrameError, PUSH_DELAY};
+use super::{CHUNK_BYTES, Engine, Event, FrameError, MISSING_PAUSE, PUSH_DELAY};
 use crate::{
     Moment, NodeId,
     membership::epoch_above,
@@ -11,7 +11,10 @@ use p2p_proto::v1::{
 };
 use prost::Message as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 /// The feature in a node's record that says that it takes versions in place of states.
 pub(super) const VERSIONS_FEATURE: &str = "versions";
@@ -25,6 +28,9 @@ const MISSING_ASKED: usize = 256;
 const MISSING_FROM_OWNERS: u32 = 10;
 /// Up to this many states in an answer are passed on like pushed ones; if there are more, none is.
 const REPAIRED_PASSED_ON: usize = 4;
+/// How long a peer is not sent the states of a snapshot again. Both ends of a new stream begin a comparison, and a peer asks
+/// again while they are on their way.
+const SNAPSHOT_PAUSE: Duration = Duration::from_secs(3);
 /// The number of refused states after which the rest of a message is ignored.
 pub(super) const REFUSED_OF_ONE: usize = 64;
 /// The maximum number of digest ranges in a message.
@@ -62,6 +68,9 @@ impl Engine {
                     {
                         let services = stored.view.not_granted.clone();
                         self.note(Event::NotGranted { owner: owner.clone(), services });
+                    }
+                    if self.lacking.contains(&owner) {
+                        self.await_missing(now);
                     }
                     self.seen(now, &owner);
                     self.dirty.insert(owner.clone());
@@ -199,15 +208,32 @@ impl Engine {
         }
     }
 
+    /// Gives missing records time to arrive by themselves.
+    pub(super) fn await_missing(&mut self, now: Moment) {
+        (self.missing_at, self.missing_pause) = (now + MISSING_PAUSE, MISSING_PAUSE);
+    }
+
+    pub(super) fn forget_snapshots(&mut self, now: Moment) {
+        self.snapshots.retain(|_, (at, _)| now.since(*at) < SNAPSHOT_PAUSE);
+    }
+
     pub(super) fn missing_deadline(&self) -> Option<Moment> {
         (!self.lacking.is_empty()).then_some(self.missing_at)
     }
 
     /// Sends `to` the states of `owners`, or as many as it may receive for now.
     pub(super) fn answer(&mut self, now: Moment, to: &NodeId, owners: BTreeSet<NodeId>) {
-        let size = |owner: &NodeId| self.store.get(owner).map_or(0, |owner| owner.state.encoded_len());
-        let told = self.answers.grant(now, to, owners.iter().map(size));
-        let owners: Vec<NodeId> = owners.into_iter().take(told).collect();
+        self.forget_snapshots(now);
+        let sent = self.snapshots.get(to).map(|(_, sent)| sent);
+        let held = owners.into_iter().filter_map(|owner| Some((self.store.get(&owner)?, owner)));
+        let mut held: Vec<_> =
+            held.filter(|(state, _)| sent.is_none_or(|sent| !sent.contains(&state.hash))).collect();
+        held.truncate(self.answers.grant(now, to, held.iter().map(|(state, _)| state.state.encoded_len())));
+        if held.len() > REPAIRED_PASSED_ON {
+            let (_, sent) = self.snapshots.entry(to.clone()).or_insert_with(|| (now, BTreeSet::new()));
+            sent.extend(held.iter().map(|(state, _)| state.hash));
+        }
+        let owners: Vec<NodeId> = held.into_iter().map(|(_, owner)| owner).collect();
         self.send_states(to, &owners, true);
     }
 

@@ -1,6 +1,6 @@
 //! The cluster as this node sees it: a snapshot that is replaced at every change.
 
-use super::{Engine, Event, MISSING_PAUSE};
+use super::{Engine, Event};
 use crate::{
     Epoch, Moment, NodeId, Role,
     membership::{Liveness, Rtt},
@@ -165,7 +165,7 @@ impl Engine {
         }
         if nobody_lacked && !self.lacking.is_empty() {
             // They are most likely on their way.
-            self.missing_at = now + MISSING_PAUSE;
+            self.await_missing(now);
         }
     }
 
@@ -271,6 +271,7 @@ impl Engine {
         self.patience.tidy(now);
         self.pace.tidy(now);
         self.answers.tidy(now);
+        self.forget_snapshots(now);
         self.membership.forget_strangers(now);
         for node in self.gone.take_due(now) {
             self.forget(node);

@@ -23,9 +23,11 @@ use rand::{
 };
 use std::time::Duration;
 
-/// The delay before a node's first probe once it has met others. It has connections to open and records to check, and if
-/// many nodes start at once, the others are as busy. Refused dials count from the start.
+/// The delay before a node's first probe after it has met the last newcomer, per tenfold of the cluster. It has connections to
+/// open and records to check, and if many nodes start at once, the others are as busy. Refused dials count from the start.
 const WARM_UP: Duration = Duration::from_secs(3);
+/// How long after the first member further ones delay the first probe.
+const WARM_UP_MAX: Duration = Duration::from_secs(60);
 
 /// A node that wakes this late is busy, or its machine is. It then discards the probe in progress, since the answer may be
 /// waiting to be read.
@@ -51,6 +53,8 @@ pub(super) struct Prober {
     round: Vec<NodeId>,
     number: u8,
     next_at: Option<Moment>,
+    /// Until the first probe: when the first member was met, and how many are known.
+    warming: Option<(Moment, usize)>,
 }
 
 impl Prober {
@@ -98,9 +102,17 @@ impl Membership {
         if self.active_count() == 0 {
             self.prober = Prober::default();
             self.health.forget();
-        } else if self.prober.next_at.is_none() {
-            self.prober.next_at = Some(now + WARM_UP + PROBE_PERIOD.mul_f64(self.rng.random()));
+            return;
         }
+        let members = self.active_count();
+        let began = match self.prober.warming {
+            _ if self.prober.next_at.is_none() => now,
+            Some((began, known)) if members > known && now.since(began) < WARM_UP_MAX => began,
+            Some(_) | None => return,
+        };
+        self.prober.warming = Some((began, members));
+        let delay = WARM_UP * members.ilog10().max(1) + PROBE_PERIOD.mul_f64(self.rng.random());
+        self.prober.next_at = Some(now + delay);
     }
 
     /// Takes the next step of the probe in progress if it is due, and starts the next probe.
@@ -112,7 +124,7 @@ impl Membership {
             self.ask_helpers();
             return;
         }
-        self.prober.next_at = Some(now + PROBE_PERIOD);
+        (self.prober.next_at, self.prober.warming) = (Some(now + PROBE_PERIOD), None);
         match self.prober.current.take() {
             Some(Current { answered: true, .. }) => self.health.better(),
             Some(Current { target, incarnation, helpers: Some(helpers), .. }) => {

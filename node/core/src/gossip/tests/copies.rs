@@ -51,6 +51,15 @@ fn a_node_receives_a_state_and_a_policy_once_and_the_same_records_never() {
 }
 
 #[test]
+fn a_seed_sends_a_newcomer_each_state_once() {
+    let mut net = settled(40, 1);
+    let before = net.record_bytes;
+    let newcomer = net.start(life("newcomer", 0, 2000));
+    net.until(secs(2), "it joins", Net::all_alive);
+    assert_eq!(net.processes[newcomer].copies, 40, "in {} bytes", net.record_bytes - before);
+}
+
+#[test]
 fn a_lost_request_goes_to_the_next_neighbour() {
     for seed in 0..10 {
         let mut net = settled(32, seed);
