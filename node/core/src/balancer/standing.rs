@@ -11,7 +11,7 @@ use crate::Moment;
 use std::{
     fmt,
     ops::Deref,
-    sync::{Mutex, MutexGuard},
+    sync::{LazyLock, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
@@ -111,9 +111,10 @@ pub struct Report {
     pub latency: Option<Duration>,
 }
 
-/// One endpoint as seen from this node.
+/// One endpoint as seen from this node. It takes memory only once there is something to know: in a large cluster, a node never
+/// calls most.
 #[derive(Debug, Default)]
-pub struct Standing(Mutex<State>);
+pub struct Standing(OnceLock<Box<Mutex<State>>>);
 
 #[derive(Clone, Debug, Default)]
 struct State {
@@ -134,7 +135,7 @@ struct State {
 
 impl Clone for Standing {
     fn clone(&self) -> Self {
-        Self(Mutex::new(self.state().clone()))
+        Self(Box::new(Mutex::new(self.read().clone())).into())
     }
 }
 
@@ -169,28 +170,38 @@ impl State {
 
 impl Standing {
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        lock(self.0.get_or_init(Box::default))
+    }
+
+    fn read(&self) -> impl Deref<Target = State> {
+        static UNUSED: LazyLock<Mutex<State>> = LazyLock::new(Mutex::default);
+        lock(self.0.get().map_or(&*UNUSED, Box::as_ref))
     }
 
     /// Sets the number of its healthy instances.
     pub fn set_instances(&self, instances: u32) {
-        self.state().more_instances = instances.saturating_sub(1);
+        if instances > 1 || self.0.get().is_some() {
+            self.state().more_instances = instances.saturating_sub(1);
+        }
     }
 
     /// Sets whether it responds, and returns the condition before.
     pub fn set_condition(&self, condition: Condition) -> Condition {
+        if condition == Condition::default() && self.0.get().is_none() {
+            return condition;
+        }
         std::mem::replace(&mut self.state().condition, condition)
     }
 
     /// Whether it takes calls that must go to it, or nowhere else as gladly.
     pub fn gate(&self, now: Moment) -> Gate {
-        let state = self.state();
+        let state = self.read();
         state.condition.gate(state.circuit.gate(now))
     }
 
     /// What a call would cost here. A `lenient` one disregards error statuses.
     pub fn candidate(&self, now: Moment, workload: Workload, lenient: bool) -> Candidate {
-        let state = self.state();
+        let state = self.read();
         let mut cost = match workload {
             Workload::Stream => STREAM * state.per_instance(state.in_flight.streams().into()),
             Workload::Unary | Workload::Unknown => {
@@ -315,7 +326,7 @@ impl Standing {
 
     /// Its state.
     pub fn report(&self, now: Moment) -> Report {
-        let state = self.state();
+        let state = self.read();
         Report {
             circuit: state.circuit.state(now),
             ejection: state.ejection,

@@ -285,8 +285,11 @@ impl Heading {
             match RecordKind::try_from(record.kind) {
                 Ok(RecordKind::Node) => {
                     // From `Bytes`, so that its certificates are not copied.
-                    let body = NodeRecord::decode(record.body.clone())
+                    let mut body = NodeRecord::decode(record.body.clone())
                         .map_err(|_| Refusal::Malformed("node record"))?;
+                    body.certificate_chain.shrink_to_fit();
+                    body.addresses.shrink_to_fit();
+                    body.features.shrink_to_fit();
                     if record.name != self.owner.as_str() || node.replace(body).is_some() {
                         return Err(Refusal::Malformed("node record"));
                     }

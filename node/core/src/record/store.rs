@@ -122,6 +122,7 @@ impl Store {
             Some(opened) => opened,
             None => {
                 let mut view = heading.open(&state, keyring)?;
+                state.records.shrink_to_fit();
                 self.services.share(&mut state, &mut view);
                 let Heading { epoch, sequence, .. } = heading;
                 let opened = Arc::new(Owner { epoch, sequence, hash, state, view: Arc::new(view) });

@@ -14,7 +14,7 @@ use p2p_auth::auth::{Access, access_of};
 use p2p_core::{
     MethodPath, NodeId, ServiceName,
     balancer::{Condition, Workload},
-    gossip::{MemberView, View},
+    gossip::MemberView,
     method::{Idempotency, MethodInfo, StreamingKind, is_reserved},
     namespace::Namespace,
     snapshots::Keyed,
@@ -232,6 +232,21 @@ pub enum Key {
     Service(ServiceName),
 }
 
+/// A service or pattern of another member.
+pub(super) struct Remote<'a> {
+    pub(super) node: &'a NodeId,
+    pub(super) member: &'a MemberView,
+    pub(super) name: &'a ServiceName,
+    pub(super) record: &'a ServiceRecord,
+}
+
+impl Remote<'_> {
+    /// Where its node takes calls, if it does.
+    fn address(&self) -> Option<SocketAddr> {
+        self.member.address.filter(|_| self.member.may_serve())
+    }
+}
+
 /// The input for building the entries of some services.
 pub(super) struct Basis<'a> {
     pub(super) here: &'a NodeId,
@@ -241,7 +256,7 @@ pub(super) struct Basis<'a> {
     /// What this node has under these names, or under patterns that include them.
     pub(super) local: Vec<&'a LocalService>,
     /// The same of the other members, by name and then by node id.
-    pub(super) published: Vec<(&'a NodeId, &'a ServiceName, &'a ServiceRecord)>,
+    pub(super) published: Vec<Remote<'a>>,
     /// The whole table, whose nodes are up to date.
     pub(super) before: &'a Table,
     pub(super) metrics: &'a RequestMetrics,
@@ -372,7 +387,7 @@ impl Table {
         let Basis { here, inputs, before, .. } = *basis;
         let own: Vec<_> =
             basis.local.iter().filter(|it| !it.name.is_reserved()).map(|it| it.record()).collect();
-        let others = basis.published.iter().map(|(node, _, record)| (*node, *record));
+        let others = basis.published.iter().map(|it| (it.node, it.record));
         let precedence = Precedence::among(
             own.iter().map(|record| (here, record)).chain(others),
             inputs.policy.as_deref(),
@@ -386,23 +401,20 @@ impl Table {
             .copied()
             .filter(|service| !outranked.contains(service.name.as_str()))
             .collect();
-        let remote: Vec<_> = (basis.published.iter().filter(|(node, _, record)| counts(node, record)))
-            .map(|&(node, name, record)| (node, name, record, before.nodes.get(node).map(|it| it.address)))
-            .collect();
-        let present =
-            remote.iter().filter(|(.., address)| address.is_some()).map(|(_, _, record, _)| *record);
-        let mut table = Self { kinds: agreed(present, before), ..Self::default() };
+        let remote = || basis.published.iter().filter(|it| counts(it.node, it.record));
+        let present = remote().filter(|it| it.address().is_some());
+        let mut table = Self { kinds: agreed(present.map(|it| it.record), before), ..Self::default() };
         table.add_local(&local, before, basis.metrics);
         let (serving, others): (Vec<_>, Vec<_>) =
-            remote.into_iter().partition(|(_, _, record, address)| address.is_some() && is_serving(record));
-        for (node, name, record, address) in serving {
-            table.add_remote(name, record, address.map(|address| (node, address)), basis);
+            remote().partition(|it| it.address().is_some() && is_serving(it.record));
+        for remote in &serving {
+            table.add_remote(remote, remote.address(), basis);
         }
         // Last, so that services being served take precedence. A method without any serving provider stays known, and its
         // callers learn that nobody provides it at the moment.
         table.add_withheld(&local, before, basis.metrics);
-        for (_, name, record, _) in others {
-            table.add_remote(name, record, None, basis);
+        for remote in others {
+            table.add_remote(remote, None, basis);
         }
         table.add_undescribed(&precedence, basis);
         let namespaced =
@@ -410,8 +422,8 @@ impl Table {
         table.namespaced = namespaced.map(|(name, _)| name.into()).collect();
         table.tell_releases_apart(&inputs.view);
         table.tell_of_conflicts(before);
-        table.set_conditions(inputs);
-        table.introduce_siblings(&inputs.view, &inputs.local);
+        table.describe_endpoints(&serving, inputs);
+        table.introduce_siblings(&inputs.local);
         table.list_paths(basis.names);
         table
     }
@@ -426,16 +438,24 @@ impl Table {
         self.paths = names.iter().filter_map(listed).collect();
     }
 
-    /// Sets the condition of each endpoint at another node.
-    fn set_conditions(&self, Inputs { view, unreachable, detoured, .. }: &Inputs) {
-        for (service, endpoints) in &self.services {
-            for (node, endpoint) in endpoints.iter().filter(|(_, endpoint)| is_remote(endpoint)) {
-                let Some(member) = view.members.get(node) else { continue };
+    /// Tells the endpoint of each of the `serving` records its condition, and its number of healthy instances.
+    fn describe_endpoints(&self, serving: &[&Remote<'_>], Inputs { unreachable, detoured, .. }: &Inputs) {
+        let instances = |remote: &Remote<'_>| {
+            let all = remote.record.instances.iter();
+            let healthy = all.filter(|it| it.state() == ServiceState::Serving && it.ejection.is_empty());
+            u32::try_from(healthy.count()).unwrap_or(u32::MAX).max(1)
+        };
+        for providers in serving.chunk_by(|one, other| one.name == other.name) {
+            let endpoints = &self.services[providers[0].name];
+            let most = providers.iter().map(|remote| instances(remote)).max().unwrap_or(1);
+            for remote @ Remote { node, member, record, .. } in providers {
+                let endpoint = &endpoints[*node];
                 let relayed = member.records.node.outbound_only || detoured.contains(node);
                 endpoint.relayed.store(relayed, std::sync::atomic::Ordering::Relaxed);
+                endpoint.set_instances(instances(remote), most);
                 endpoint.set_condition(if unreachable.contains(node) {
                     Condition::Unreachable
-                } else if member.records.services.get(service).is_some_and(|record| record.unresponsive) {
+                } else if record.unresponsive {
                     Condition::Unresponsive
                 } else if member.serves() {
                     Condition::Responsive
@@ -446,25 +466,14 @@ impl Table {
         }
     }
 
-    /// Tells each endpoint the others of its service, and its number of healthy instances.
-    fn introduce_siblings(&self, view: &View, local: &BTreeMap<ServiceName, LocalService>) {
+    /// Tells each endpoint the others of its service.
+    fn introduce_siblings(&self, local: &BTreeMap<ServiceName, LocalService>) {
         for (service, endpoints) in &self.services {
-            let instances = |endpoint: &Endpoint| {
-                let record =
-                    view.members.get(&endpoint.node).and_then(|member| member.records.services.get(service));
-                let instances = record.iter().flat_map(|record| &record.instances);
-                let healthy =
-                    instances.filter(|it| it.state() == ServiceState::Serving && it.ejection.is_empty());
-                u32::try_from(healthy.count()).unwrap_or(u32::MAX).max(1)
-            };
-            let remote = || endpoints.values().filter(|endpoint| is_remote(endpoint));
-            let most = remote().map(|endpoint| instances(endpoint)).max().unwrap_or(1);
-            remote().for_each(|endpoint| endpoint.set_instances(instances(endpoint), most));
             let processes = local.get(service).into_iter().flat_map(|service| &service.processes);
             let all = processes
                 .filter(|process| process.is_serving())
                 .map(|process| &process.endpoint)
-                .chain(remote());
+                .chain(endpoints.values().filter(|endpoint| is_remote(endpoint)));
             let siblings =
                 Arc::new(all.clone().map(|endpoint| endpoint.standing.clone()).collect::<Vec<_>>());
             all.for_each(|endpoint| endpoint.siblings.store(siblings.clone()));
@@ -503,14 +512,9 @@ impl Table {
     }
 
     /// Adds a service of a member that `serves` it at an address. Otherwise its methods only become known.
-    fn add_remote(
-        &mut self,
-        name: &ServiceName,
-        service: &ServiceRecord,
-        serves: Option<(&NodeId, SocketAddr)>,
-        basis: &Basis<'_>,
-    ) {
-        let provider = serves.map(|(node, address)| {
+    fn add_remote(&mut self, remote: &Remote<'_>, serves: Option<SocketAddr>, basis: &Basis<'_>) {
+        let Remote { node, name, record: service, .. } = *remote;
+        let provider = serves.map(|address| {
             let known = basis.before.services.get(name).and_then(|nodes| nodes.get(node));
             let provider = provider(known, node, Some(name), address, basis.metrics);
             self.services.entry(name.clone()).or_default().insert(node.clone(), provider.clone());

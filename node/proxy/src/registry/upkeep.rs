@@ -5,7 +5,7 @@ use super::{
     LocalServices, Table,
     metrics::RequestMetrics,
     precedence::packages,
-    table::{Basis, Key},
+    table::{Basis, Key, Remote},
 };
 use p2p_core::{
     NodeId, ServiceName,
@@ -207,7 +207,8 @@ impl Upkeep {
             read.iter().filter_map(|name| publishers.get_key_value(name)).flat_map(|(name, nodes)| {
                 let members = &inputs.view.members;
                 nodes.iter().filter_map(move |node| {
-                    Some((node, name, &**members.get(node)?.records.services.get(name)?))
+                    let member = members.get(node)?;
+                    Some(Remote { node, member, name, record: member.records.services.get(name)? })
                 })
             });
         let table = tables.edit(names.iter().cloned().map(Key::Service));
