@@ -59,6 +59,6 @@ impl Engine {
 
     /// Schedules a comparison soon after members have changed, since others may know more.
     pub(super) fn compare_soon(&mut self, now: Moment) {
-        self.exchange_at = self.exchange_at.min(now + COMPARE_SOON);
+        self.exchange_at = self.exchange_at.min(now + self.membership.stretch(COMPARE_SOON));
     }
 }

@@ -413,6 +413,7 @@ impl Engine {
         if self.missing_deadline().is_some_and(|at| at <= now) {
             self.missing_pause = (2 * self.missing_pause).min(MISSING_PAUSE_MAX);
             self.missing_at = now + self.missing_pause;
+            self.membership.warm_up(now);
             self.ask_for_missing();
         }
         if self.hidden_until.is_some_and(|until| until <= now) {

@@ -1,6 +1,6 @@
 //! How records spread: pushed when they are new, compared with a neighbour, and requested if they are missing.
 
-use super::{CHUNK_BYTES, Engine, Event, FrameError, MISSING_PAUSE, PUSH_DELAY};
+use super::{CHUNK_BYTES, Engine, Event, FrameError, MISSING_PAUSE, PUSH_DELAY, PUSH_INTERVAL};
 use crate::{
     Moment, NodeId,
     membership::epoch_above,
@@ -147,7 +147,7 @@ impl Engine {
         let is_due =
             |owner: &NodeId, from: &mut Option<NodeId>| from.is_none() || self.pace.due(owner) <= now;
         let unpushed: BTreeMap<_, _> = self.unpushed.extract_if(.., is_due).collect();
-        self.pushes.count(now);
+        self.pushes.count_as(now, self.membership.stretch(PUSH_INTERVAL));
         self.push_at = self.unpushed.keys().map(|owner| self.pace.due(owner).max(self.pushes.due())).min();
         for owner in unpushed.keys() {
             let bytes = self.store.get(owner).map_or(0, |owner| owner.state.encoded_len());

@@ -26,7 +26,12 @@ impl Throttle {
 
     /// Records a batch.
     pub fn count(&mut self, now: Moment) {
-        self.empty_at = self.empty_at.max(now).min(now + self.interval * BURST) + self.interval;
+        self.count_as(now, self.interval);
+    }
+
+    /// Records a batch that stands for another `interval`.
+    pub(super) fn count_as(&mut self, now: Moment, interval: Duration) {
+        self.empty_at = self.empty_at.max(now).min(now + self.interval * BURST) + interval;
     }
 }
 

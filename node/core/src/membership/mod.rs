@@ -35,6 +35,7 @@ mod evidence;
 mod health;
 mod identity;
 mod known;
+mod lag;
 mod mirror;
 mod packet;
 mod probe;
@@ -125,6 +126,7 @@ pub struct Membership {
     max_lives: usize,
     left: bool,
     times_late: u64,
+    lag: lag::Lag,
     health: LocalHealth,
 }
 
@@ -162,6 +164,7 @@ impl Membership {
             max_lives: MAX_LIVES,
             left: false,
             times_late: 0,
+            lag: lag::Lag::default(),
             health: LocalHealth::default(),
         }
     }
@@ -266,12 +269,20 @@ impl Membership {
         self.times_late
     }
 
+    /// `interval`, or longer while this node's timers fire late.
+    pub(crate) fn stretch(&self, interval: Duration) -> Duration {
+        self.lag.stretch(interval)
+    }
+
     /// Processes everything that is due at `now`.
     pub fn tick(&mut self, now: Moment) {
         if self.is_silent(now) {
             return;
         }
         let late = self.next_deadline().map(|due| now.since(due)).unwrap_or_default();
+        if self.next_deadline().is_some_and(|due| due <= now) {
+            self.suspicions.busy(self.lag.note(late));
+        }
         if late >= OVERSLEPT {
             self.suspicions.woke(late);
         }
@@ -364,7 +375,7 @@ impl Membership {
                 Timer::PeriodicAnnounce(_)
                 | Timer::PeriodicAnnounceDown(_)
                 | Timer::PeriodicGossip(_)
-                | Timer::RemoveDown(_) => self.timers.set(now + after, timer),
+                | Timer::RemoveDown(_) => self.timers.set(now + self.stretch(after), timer),
             }
         }
         self.timers.rest(now, self.foca.updates_backlog() == 0);

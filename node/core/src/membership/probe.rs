@@ -104,14 +104,23 @@ impl Membership {
             self.health.forget();
             return;
         }
-        let members = self.active_count();
-        let began = match self.prober.warming {
-            _ if self.prober.next_at.is_none() => now,
-            Some((began, known)) if members > known && now.since(began) < WARM_UP_MAX => began,
-            Some(_) | None => return,
+        if self.prober.next_at.is_none() {
+            self.prober.warming = Some((now, 0));
+        }
+        if self.prober.warming.is_some_and(|(_, known)| self.active_count() > known) {
+            self.warm_up(now);
+        }
+    }
+
+    /// Delays the first probe, unless that was sent: this node is still getting to know its cluster.
+    pub(crate) fn warm_up(&mut self, now: Moment) {
+        let Some((began, _)) = self.prober.warming.filter(|(began, _)| now.since(*began) < WARM_UP_MAX)
+        else {
+            return;
         };
+        let members = self.active_count();
         self.prober.warming = Some((began, members));
-        let delay = WARM_UP * members.ilog10().max(1) + PROBE_PERIOD.mul_f64(self.rng.random());
+        let delay = WARM_UP * members.max(10).ilog10() + PROBE_PERIOD.mul_f64(self.rng.random());
         self.prober.next_at = Some(now + delay);
     }
 

@@ -18,6 +18,8 @@ pub(super) const OVERSLEPT: Duration = Duration::from_millis(500);
 const SILENCE: Duration = Duration::from_secs(3);
 /// The least time that a suspect has to answer a node that has begun to ask it.
 const ASKING: Duration = Duration::from_secs(2);
+/// The most time that a silent suspect gains because this node is busy.
+const BUSY_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct Suspicion {
     pub(super) identity: Identity,
@@ -32,6 +34,8 @@ pub(super) struct Suspicion {
     patience: Patience,
     /// Time during which this node did not run, and so could not hear a refutation.
     slept: Duration,
+    /// Time that it has gained because this node is busy, and so probably its host or the whole cluster.
+    gained: Duration,
 }
 
 impl Suspicion {
@@ -43,12 +47,13 @@ impl Suspicion {
             // A witness decides sooner. Of many nodes, some always miss a refutation, and one verdict holds for all.
             None => self.since + 2 * time,
         };
-        self.accused_at.max(end + self.slept)
+        let gained = if self.accusers.is_empty() { self.gained } else { Duration::ZERO };
+        self.accused_at.max(end + self.slept + gained)
     }
 
     /// Whether this node asks the suspect itself: as a witness, or because no witness has decided in its time.
     pub(super) fn is_asked(&self, now: Moment) -> bool {
-        let is_overdue = now >= self.since + self.patience.of(0) + self.slept + ASKING;
+        let is_overdue = now >= self.since + self.patience.of(0) + self.slept + self.gained + ASKING;
         self.accusers.is_empty() && (self.witnessed.is_some() || is_overdue)
     }
 
@@ -89,6 +94,13 @@ impl Suspicions {
     pub(super) fn woke(&mut self, late: Duration) {
         for suspicion in self.0.values_mut() {
             suspicion.slept += late;
+        }
+    }
+
+    /// Gives all suspects this much more `time`, because this node is busy.
+    pub(super) fn busy(&mut self, time: Duration) {
+        for suspicion in self.0.values_mut() {
+            suspicion.gained = (suspicion.gained + time).min(BUSY_MAX);
         }
     }
 
@@ -155,6 +167,7 @@ impl Suspicions {
             witnessed: None,
             patience: patience(count + 1),
             slept: Duration::ZERO,
+            gained: Duration::ZERO,
         });
     }
 
