@@ -373,7 +373,7 @@ impl Table {
 
     /// Whether `other` has the same methods of `service`.
     pub(super) fn has_same_methods(&self, other: &Self, service: &ServiceName) -> bool {
-        let has_template = |table: &Self| table.undescribed.has(service);
+        let has_template = |table: &Self| table.undescribed.own(service).is_some();
         self.paths.get(service) == other.paths.get(service) && has_template(self) == has_template(other)
     }
 
@@ -424,8 +424,19 @@ impl Table {
         table.tell_of_conflicts(before);
         table.describe_endpoints(&serving, inputs);
         table.introduce_siblings(&inputs.local);
+        table.prepare_layouts(basis);
         table.list_paths(basis.names);
         table
+    }
+
+    fn prepare_layouts(&self, Basis { here, inputs, names, before, .. }: &Basis<'_>) {
+        let described =
+            self.methods.iter().filter_map(|(path, method)| Some((&**method, &**before.methods.get(path)?)));
+        let templates =
+            names.iter().filter_map(|name| self.undescribed.own(name).zip(before.undescribed.own(name)));
+        for (method, before) in described.chain(templates) {
+            Layouts::prepare(method, before, (here, &inputs.view, &inputs.local));
+        }
     }
 
     fn list_paths(&mut self, names: &BTreeSet<ServiceName>) {

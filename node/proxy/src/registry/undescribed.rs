@@ -39,12 +39,11 @@ impl Undescribed {
             .as_ref()
     }
 
-    /// Whether `name` has a template of its own.
-    pub(super) fn has(&self, name: &ServiceName) -> bool {
-        let entry = name
-            .package_pattern()
-            .map_or_else(|| self.services.get(name.as_str()), |it| self.packages.get(it));
-        entry.is_some_and(Option::is_some)
+    /// The template of `name` itself, rather than of a package that it is in.
+    pub(super) fn own(&self, name: &ServiceName) -> Option<&Method> {
+        name.package_pattern()
+            .map_or_else(|| self.services.get(name.as_str()), |it| self.packages.get(it))?
+            .as_ref()
     }
 
     pub(super) fn copy_entry(&mut self, other: &Self, name: &ServiceName) {

@@ -50,9 +50,14 @@ impl<'a> Endpoints<'a> {
         Self { remote: std::slice::from_ref(remote), ..Self::default() }
     }
 
-    /// All that take calls of `method`, with the processes `local`.
-    pub(super) fn of(method: &'a Method, local: &'a [Arc<Endpoint>]) -> Self {
-        Self { local, remote: &method.providers, near: method.near, ..Self::default() }
+    /// All that take a call of `method` that names no node. One that was `forwarded` stays here, even at a draining service.
+    pub(super) fn of(method: &'a Method, forwarded: bool) -> Self {
+        let is_here = method.local.is_some() || (forwarded && method.draining.is_some());
+        let local = if is_here { &method.instances[..] } else { &[] };
+        match forwarded {
+            true => Self { local, ..Self::default() },
+            false => Self { local, remote: &method.providers, near: method.near, ..Self::default() },
+        }
     }
 
     pub(super) fn tiers(self) -> Tiers {

@@ -84,8 +84,7 @@ impl Router {
     /// The instances that take calls of `method`. One is chosen if the balancer now picks it, or an equally near one.
     fn explain_choice(&self, method: &Method, route: &Route) -> Vec<ExplainedEndpoint> {
         let (view, local) = (self.registry.members(), self.registry.local());
-        let processes = method.local.as_ref().map_or(&[][..], |_| &method.instances);
-        let endpoints = Endpoints::of(method, processes);
+        let endpoints = Endpoints::of(method, false);
         let instances = Instances::of(self.registry.node(), method, endpoints, &view, &local);
         let Instances { all, endpoint } = &instances;
         let outside = || "in no subset that has a weight".to_owned();

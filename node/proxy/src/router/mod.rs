@@ -169,10 +169,6 @@ impl Router {
         let local = method.local.as_ref().or(method.draining.as_ref().filter(|_| forwarded));
         let local = local.filter(|_| target.as_ref().is_none_or(|target| target == here));
         let processes = local.map_or(&[][..], |_| &method.instances);
-        let unpinned = match forwarded {
-            true => Endpoints { local: processes, ..Endpoints::default() },
-            false => Endpoints::of(method, processes),
-        };
         let (mut idempotent, mut plan) = (method.is_repeatable(), None);
         if let Some(route) = self.auth.cluster_policy().route(method.access, method.info.path.as_str()) {
             idempotent = route.idempotent.unwrap_or(idempotent);
@@ -180,7 +176,7 @@ impl Router {
             let drawn = drawn.and_then(|subset| subset.to_str().ok()?.parse().ok());
             // A caller that names a node has overruled the route.
             if route.steers() && target.is_none() && forwarded == drawn.is_some() {
-                plan = Some(self.plan(route, method, unpinned, drawn, request.headers_mut())?);
+                plan = Some(self.plan(route, method, drawn, request.headers_mut())?);
             }
         }
         // A service inside this node cannot fail apart from it, so there is nothing to balance or to keep for a retry.
@@ -206,7 +202,7 @@ impl Router {
             }
             Some(target) if processes.is_empty() => Endpoints::only(self.named(method, target)?),
             Some(_) => Endpoints { local: processes, ..Endpoints::default() },
-            None => unpinned,
+            None => Endpoints::of(method, forwarded),
         };
         let key = if target.is_some() { Some(0) } else { plan.as_ref().and_then(|plan| plan.key) };
         let call = Call { router: self, method, caller, deadline, endpoints, idempotent, key };

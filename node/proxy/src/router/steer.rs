@@ -18,7 +18,10 @@ use p2p_runtime::error::{Fault, Reason};
 use p2p_transport::lock;
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
-    sync::{Arc, Mutex, OnceLock},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Instant,
 };
 
@@ -118,11 +121,58 @@ struct Layout {
     places: Vec<Option<usize>>,
     /// By subset, and by whether calls are confined to it.
     rankings: Vec<[OnceLock<Arc<Ranking>>; 2]>,
+    is_used: AtomicBool,
+}
+
+/// This node, the view and the services from which a method was built.
+pub(crate) type Origin<'a> = (&'a NodeId, &'a View, &'a LocalServices);
+
+impl Layout {
+    fn new(route: &Route, method: &Method, forwarded: bool, (here, view, local): Origin<'_>) -> Self {
+        let endpoints = Endpoints::of(method, forwarded);
+        let Instances { all, endpoint: places } = Instances::of(here, method, endpoints, view, local);
+        let node = |place: &Option<usize>| place.map_or(here, |at| &endpoints.get(at).node).clone();
+        let subsets = route.arrange(&all);
+        Self {
+            split: route.split.clone(),
+            forwarded,
+            names: places.iter().zip(&all).map(|(place, it)| (node(place), it.name.into())).collect(),
+            rankings: subsets.members.iter().map(|_| Default::default()).collect(),
+            is_used: AtomicBool::new(false),
+            subsets,
+            places,
+        }
+    }
+
+    fn ranking(&self, method: &Method, subset: usize, confined: bool) -> &Arc<Ranking> {
+        let endpoints = Endpoints::of(method, self.forwarded);
+        let rank = || Arc::new(Ranking::of(&self.subsets, subset, &self.places, endpoints, confined));
+        self.rankings[subset][usize::from(confined)].get_or_init(rank)
+    }
 }
 
 /// The layouts of a method, each made at its first call.
 #[derive(Debug, Default)]
 pub(crate) struct Layouts(Mutex<Vec<Arc<Layout>>>);
+
+impl Layouts {
+    /// Makes for a new `method` the layouts that calls of the one `before` have used, so that no call has to wait for that.
+    pub(crate) fn prepare(method: &Method, before: &Method, origin: Origin<'_>) {
+        let layouts = lock(&before.layouts.0).clone();
+        for used in layouts.iter().filter(|layout| layout.is_used.load(Relaxed)) {
+            let route = Route { split: used.split.clone(), ..Route::default() };
+            let layout = Layout::new(&route, method, used.forwarded, origin);
+            for (subset, rankings) in used.rankings.iter().enumerate() {
+                for confined in
+                    [false, true].into_iter().filter(|it| rankings[usize::from(*it)].get().is_some())
+                {
+                    layout.ranking(method, subset, confined);
+                }
+            }
+            lock(&method.layouts.0).push(Arc::new(layout));
+        }
+    }
+}
 
 /// Whether nothing speaks against the instances at `place`.
 fn is_healthy(place: Option<usize>, endpoints: Endpoints<'_>, now: Instant) -> bool {
@@ -180,54 +230,42 @@ impl<'a> Instances<'a> {
 }
 
 impl Router {
-    fn layout(
-        &self,
-        route: &Route,
-        method: &Method,
-        endpoints: Endpoints<'_>,
-        forwarded: bool,
-    ) -> Arc<Layout> {
+    fn layout(&self, route: &Route, method: &Method, forwarded: bool) -> Arc<Layout> {
         let mut layouts = lock(&method.layouts.0);
-        if let Some(known) = layouts.iter().find(|it| it.forwarded == forwarded && it.split == route.split) {
-            return known.clone();
-        }
-        let (here, view, local) = (self.registry.node(), self.registry.members(), self.registry.local());
-        let Instances { all, endpoint: places } = Instances::of(here, method, endpoints, &view, &local);
-        let node = |place: &Option<usize>| place.map_or(here, |at| &endpoints.get(at).node).clone();
-        let subsets = route.arrange(&all);
-        let layout = Arc::new(Layout {
-            split: route.split.clone(),
-            forwarded,
-            names: places.iter().zip(&all).map(|(place, it)| (node(place), it.name.into())).collect(),
-            rankings: subsets.members.iter().map(|_| Default::default()).collect(),
-            subsets,
-            places,
+        let known = layouts.iter().find(|it| it.forwarded == forwarded && it.split == route.split).cloned();
+        let layout = known.unwrap_or_else(|| {
+            let (view, local) = (self.registry.members(), self.registry.local());
+            layouts.truncate(LAYOUTS_MAX - 1);
+            layouts.insert(
+                0,
+                Arc::new(Layout::new(route, method, forwarded, (self.registry.node(), &view, &local))),
+            );
+            layouts[0].clone()
         });
-        layouts.truncate(LAYOUTS_MAX - 1);
-        layouts.insert(0, layout.clone());
+        layout.is_used.store(true, Relaxed);
         layout
     }
 
     /// Whether another node has a healthy instance of `method` in the `subset` of `route`.
     fn is_elsewhere(&self, route: &Route, method: &Method, subset: usize, now: Instant) -> bool {
-        let all = Endpoints::of(method, method.local.as_ref().map_or(&[], |_| &method.instances));
-        let layout = self.layout(route, method, all, false);
+        let all = Endpoints::of(method, false);
+        let layout = self.layout(route, method, false);
         let places = layout.subsets.members[subset].iter().map(|at| layout.places[*at]);
         places
             .filter(|place| place.is_some_and(|at| all.tier(at) > 0))
             .any(|place| is_healthy(place, all, now))
     }
 
-    /// Narrows `endpoints` by `route`. `drawn` is the entry node's [`SUBSET`], if this is the provider.
+    /// Narrows the endpoints of `method` by `route`. `drawn` is the entry node's [`SUBSET`], if this is the provider.
     pub(super) fn plan(
         &self,
         route: &Route,
         method: &Method,
-        endpoints: Endpoints<'_>,
         drawn: Option<usize>,
         headers: &mut HeaderMap,
     ) -> Result<Plan, Fault> {
-        let (layout, now) = (self.layout(route, method, endpoints, drawn.is_some()), Instant::now());
+        let (layout, now) = (self.layout(route, method, drawn.is_some()), Instant::now());
+        let endpoints = Endpoints::of(method, layout.forwarded);
         let healthy = |at: usize| is_healthy(layout.places[at], endpoints, now);
         let key = route.hash_on.as_ref().and_then(|name| headers.get(name)).map(HeaderValue::as_bytes);
         let Some(subset) = route.draw(&layout.subsets, healthy, key, drawn, &mut rand::rng()) else {
@@ -249,8 +287,7 @@ impl Router {
         if confined && drawn != Some(subset) {
             return Err(self.not_provided(method.info.path.as_str()));
         }
-        let rank = || Arc::new(Ranking::of(&layout.subsets, subset, &layout.places, endpoints, confined));
-        let ranking = layout.rankings[subset][usize::from(confined)].get_or_init(rank).clone();
+        let ranking = layout.ranking(method, subset, confined).clone();
         let names = |at: usize| [layout.names[at].0.as_str(), &layout.names[at].1];
         let keyed = key.and_then(|key| Route::place(key, &layout.subsets.members[subset], names, healthy));
         let keyed = keyed.map(|at| layout.places[at]);
