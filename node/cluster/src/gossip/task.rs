@@ -258,8 +258,8 @@ impl Task {
     }
 
     fn verify_slice(&mut self) {
-        for (peer, states) in self.backlog.take_slice() {
-            self.receive(&peer, Kind::States(states));
+        for (peer, message) in self.backlog.take_slice() {
+            self.receive(&peer, message);
         }
     }
 
@@ -376,14 +376,14 @@ impl Task {
                 self.engine.received_elsewhere();
                 self.bundle_received(peer, bundle);
             }
-            Command::Received { peer, message: Kind::States(states), room } if !states.states.is_empty() => {
+            Command::Received { peer, message, room } if self.backlog.takes(&message) => {
                 if self.backlog.is_empty() {
                     self.backlog_since = Instant::now();
                 }
                 while self.backlog.is_full() {
                     self.verify_slice();
                 }
-                self.backlog.push(peer, states, room);
+                self.backlog.push(peer, message, room);
             }
             Command::Received { peer, message, .. } => self.receive(&peer, message),
             Command::Unlinked { peer, id, broke } => self.unlinked(&peer, id, broke),

@@ -405,7 +405,7 @@ impl Engine {
         }
         if self.exchange_at <= now {
             self.exchange_at = now + self.interval.current();
-            self.exchange();
+            self.exchange(now);
         }
         if self.seeds_at <= now {
             self.look_for_others(now);

@@ -31,6 +31,9 @@ const REPAIRED_PASSED_ON: usize = 4;
 /// How long a peer is not sent the states of a snapshot again. Both ends of a new stream begin a comparison, and a peer asks
 /// again while they are on their way.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(3);
+/// After comparing with neighbours for this long without hearing of a member, a node compares with one that it has just been
+/// connected to. Its records of the neighbours may lack the relays through which they can be reached.
+const NEIGHBOURS_SILENT: Duration = Duration::from_secs(3);
 /// The number of refused states after which the rest of a message is ignored.
 pub(super) const REFUSED_OF_ONE: usize = 64;
 /// The maximum number of digest ranges in a message.
@@ -176,8 +179,14 @@ impl Engine {
         }
     }
 
-    pub(super) fn exchange(&mut self) {
-        if let Some(peer) = self.neighbours().choose(&mut self.rng).cloned() {
+    pub(super) fn exchange(&mut self, now: Moment) {
+        let waited = self.awaits_life_for(now);
+        if waited.is_some() {
+            self.compare_soon(now);
+        }
+        let guests =
+            Some(self.guests()).filter(|guests| !guests.is_empty() && waited > Some(NEIGHBOURS_SILENT));
+        if let Some(peer) = guests.unwrap_or_else(|| self.neighbours()).choose(&mut self.rng).cloned() {
             let members = self.roll_hash();
             let digest = Digest { members, ..self.store.digest(self.keyring.as_ref()) };
             self.send(peer.node.clone(), peer.address, Kind::Digest(digest));

@@ -230,6 +230,11 @@ impl Engine {
         })
     }
 
+    /// For how long this node has had records of an owner that failure detection must hear of, or it is shown as down.
+    pub(super) fn awaits_life_for(&self, now: Moment) -> Option<Duration> {
+        self.unmet.values().map(|since| now.since(*since)).filter(|waited| *waited < UNSEEN_GRACE).max()
+    }
+
     /// Whether failure detection may still hear of an owner whose records are here. If so, the node is examined again later.
     fn may_join(&mut self, now: Moment, node: &NodeId) -> bool {
         let until = self.unmet.get(node).map(|since| *since + UNSEEN_GRACE).filter(|until| now < *until);

@@ -2,17 +2,17 @@
 
 use crate::gossip::inbox::Room;
 use p2p_core::NodeId;
-use p2p_proto::v1::OwnerStates;
+use p2p_proto::v1::{OwnerStates, gossip_message::Kind};
 use std::collections::VecDeque;
 
-/// States that are verified between two looks at the other messages. The engine takes a response of fewer than half as many
-/// for news rather than a snapshot, so no slice is cut shorter.
+/// States that are verified between two looks at the other messages. The engine takes a response of a few for news rather than
+/// a snapshot, so no slice is cut shorter than half of this.
 const SLICE: usize = 16;
 /// The maximum number of messages. Their bytes are limited by the inbox.
 const MESSAGES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
-pub(super) struct Backlog(VecDeque<(NodeId, OwnerStates, Room)>);
+pub(super) struct Backlog(VecDeque<(NodeId, Kind, Room)>);
 
 impl Backlog {
     pub(super) fn is_empty(&self) -> bool {
@@ -23,22 +23,33 @@ impl Backlog {
         self.0.len() >= MESSAGES_MAX
     }
 
-    pub(super) fn push(&mut self, peer: NodeId, states: OwnerStates, room: Room) {
-        self.0.push_back((peer, states, room));
+    /// Whether `message` has to wait here: it has states, or its effect depends on those that wait.
+    pub(super) fn takes(&self, message: &Kind) -> bool {
+        let depends = matches!(
+            message,
+            Kind::States(_) | Kind::Digest(_) | Kind::StatesRequest(_) | Kind::MemberList(_)
+        );
+        matches!(message, Kind::States(it) if !it.states.is_empty()) || (depends && !self.is_empty())
+    }
+
+    pub(super) fn push(&mut self, peer: NodeId, message: Kind, room: Room) {
+        self.0.push_back((peer, message, room));
     }
 
     /// Takes the oldest messages or parts of them, with about [`SLICE`] states in all.
-    pub(super) fn take_slice(&mut self) -> Vec<(NodeId, OwnerStates)> {
+    pub(super) fn take_slice(&mut self) -> Vec<(NodeId, Kind)> {
         let (mut slice, mut taken) = (Vec::new(), 0);
         while taken < SLICE
             && let Some((peer, mut message, room)) = self.0.pop_front()
         {
-            if message.states.len() >= SLICE + SLICE / 2 {
-                let states = message.states.drain(..SLICE).collect();
-                let part = OwnerStates { states, answer: message.answer, versions: Vec::new() };
-                self.0.push_front((peer.clone(), std::mem::replace(&mut message, part), room));
+            if let Kind::States(all) = &mut message {
+                if all.states.len() >= SLICE + SLICE / 2 {
+                    let states = all.states.drain(..SLICE).collect();
+                    let part = OwnerStates { states, answer: all.answer, versions: Vec::new() };
+                    self.0.push_front((peer.clone(), Kind::States(std::mem::replace(all, part)), room));
+                }
+                taken += all.states.len();
             }
-            taken += message.states.len();
             slice.push((peer, message));
         }
         slice
@@ -59,11 +70,19 @@ mod tests {
             let state = |number| OwnerState { manifest: vec![number].into(), ..OwnerState::default() };
             let states: Vec<_> = (0..count).map(state).collect();
             let message = OwnerStates { states: states.clone(), answer: true, versions: Vec::new() };
-            backlog.push("w1".parse().unwrap(), message, room.clone().try_acquire_owned().unwrap());
+            backlog.push(
+                "w1".parse().unwrap(),
+                Kind::States(message),
+                room.clone().try_acquire_owned().unwrap(),
+            );
             let mut taken = Vec::new();
             while !backlog.is_empty() {
                 assert_eq!(room.available_permits(), 0);
-                let [(_, part)] = backlog.take_slice().try_into().unwrap();
+                assert!(backlog.takes(&Kind::Digest(Default::default())));
+                assert!(!backlog.takes(&Kind::Membership(Default::default())));
+                let [(_, Kind::States(part))] = <[_; 1]>::try_from(backlog.take_slice()).unwrap() else {
+                    panic!("no states")
+                };
                 assert!(part.answer && (states.len().min(SLICE / 2)..2 * SLICE).contains(&part.states.len()));
                 taken.extend(part.states);
             }
