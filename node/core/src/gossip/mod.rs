@@ -8,8 +8,8 @@
 //! 3. After either, call [`Engine::settle`], drain effects and events, and take the [`View`] if it has changed.
 //!
 //! The owner of a change signs a new state and pushes it at once to its neighbours, a few random members. Each of them
-//! offers the version of what was new to it, after [`PUSH_DELAY`], and a node requests it from the first that does. What pushes miss is repaired by exchanging digests with a neighbour
-//! at the gossip interval, and with the first peer when joining.
+//! offers the version of what was new to it, after [`PUSH_DELAY`], and a node requests it from the first that does. What
+//! pushes miss is repaired by exchanging digests with a neighbour at the gossip interval, and with the first peer when joining.
 
 mod accusation;
 mod agreement;

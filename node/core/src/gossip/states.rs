@@ -144,8 +144,7 @@ impl Engine {
     }
 
     /// Pushes new states to neighbours and guests, except to the sender: this node's own whole, since nobody has it yet, and of
-    /// the others their versions. If another owner publishes without end, its newest
-    /// state waits until it is due.
+    /// the others their versions. If another owner publishes without end, its newest state waits until it is due.
     pub(super) fn push(&mut self, now: Moment) {
         let is_due =
             |owner: &NodeId, from: &mut Option<NodeId>| from.is_none() || self.pace.due(owner) <= now;
