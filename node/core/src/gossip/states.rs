@@ -149,7 +149,9 @@ impl Engine {
         let is_due =
             |owner: &NodeId, from: &mut Option<NodeId>| from.is_none() || self.pace.due(owner) <= now;
         let unpushed: BTreeMap<_, _> = self.unpushed.extract_if(.., is_due).collect();
-        self.pushes.count_as(now, self.membership.stretch(PUSH_INTERVAL));
+        if !unpushed.is_empty() {
+            self.pushes.count_as(now, self.membership.stretch(PUSH_INTERVAL));
+        }
         self.push_at = self.unpushed.keys().map(|owner| self.pace.due(owner).max(self.pushes.due())).min();
         for owner in unpushed.keys() {
             let bytes = self.store.get(owner).map_or(0, |owner| owner.state.encoded_len());

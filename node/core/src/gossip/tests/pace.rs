@@ -50,7 +50,7 @@ fn a_node_that_signs_large_states_without_end_has_others_pass_on_one_a_second() 
     });
     let arrived =
         |net: &Net| net.running().all(|(_, p)| p.engine.members()[&node("n3")].records.services.len() == 2);
-    net.until(Duration::from_millis(300), "the changes of others wait for one push at most", arrived);
+    net.until(Duration::from_millis(200), "the changes of others spread as fast as ever", arrived);
 
     let held = |net: &Net| {
         let newest = net.running().map(|(_, p)| p.engine.store.version(&thief));
