@@ -13,7 +13,7 @@ mod revoke;
 use super::Event;
 use crate::{
     Epoch,
-    membership::{PROBE_PERIOD, epoch_above},
+    membership::epoch_above,
     testing::{START_MS, life, node, records},
 };
 use net::Net;
@@ -145,9 +145,7 @@ fn a_node_cut_off_alone_returns() {
         let wronged =
             |event: &Event| matches!(event, Event::Member { node, to: MemberState::Down, .. } if *node != n4);
         for (index, process) in net.running() {
-            // The node itself learns that it is back only with its next probe.
-            let from = if index == 4 { healed + PROBE_PERIOD } else { healed };
-            let since = process.events.iter().filter(|(at, _)| *at >= from);
+            let since = process.events.iter().filter(|(at, _)| *at >= healed);
             let bad: Vec<_> = since
                 .filter(|(_, event)| wronged(event) || (index != 4 && *event == Event::Renewed))
                 .collect();

@@ -131,6 +131,10 @@ impl Membership {
     /// Declares suspects down whose time has run out. If nobody has spoken to this node in all that time, it may be cut off
     /// itself: it then tells nobody, and drops the verdict in [`Self::hear`].
     pub(super) fn expire_suspicions(&mut self, now: Moment) {
+        let asked = self.suspicions.ask_last(now, self.heard_at);
+        if !asked.is_empty() {
+            self.tell_suspects(|suspicion| asked.contains(&suspicion.identity.node));
+        }
         for suspicion in self.suspicions.take_due(now) {
             let accusers = suspicion.accusers.len();
             let reason = Reason::RanOut { after: now.since(suspicion.since), accusers };

@@ -2,7 +2,7 @@
 
 use super::{
     Identity,
-    settings::{Patience, patience},
+    settings::{PROBE_RTT, Patience, patience},
 };
 use crate::{id::NodeId, time::Moment};
 use foca::{Member, State};
@@ -31,6 +31,8 @@ pub(super) struct Suspicion {
     accused_at: Moment,
     /// When it failed a probe of this node. Without that or an accuser, the suspicion is hearsay.
     witnessed: Option<Moment>,
+    /// When it was asked once more because this node hears nobody.
+    asked_last: Option<Moment>,
     patience: Patience,
     /// Time during which this node did not run, and so could not hear a refutation.
     slept: Duration,
@@ -48,7 +50,8 @@ impl Suspicion {
             None => self.since + 2 * time,
         };
         let gained = if self.accusers.is_empty() { self.gained } else { Duration::ZERO };
-        self.accused_at.max(end + self.slept + gained)
+        let answer_due = self.asked_last.map(|at| at + PROBE_RTT).unwrap_or_default();
+        self.accused_at.max(answer_due).max(end + self.slept + gained)
     }
 
     /// Whether this node asks the suspect itself: as a witness, or because no witness has decided in its time.
@@ -79,6 +82,20 @@ impl Suspicions {
     /// The suspicion of exactly this life.
     pub(super) fn of(&self, life: &Identity) -> Option<&Suspicion> {
         self.0.get(&life.node).filter(|known| known.identity == *life)
+    }
+
+    /// Gives one more round trip to the silent suspects whose time has run out while this node has heard nobody since
+    /// `heard_at`: its own link may have returned since it last asked. Returns whom to ask.
+    pub(super) fn ask_last(&mut self, now: Moment, heard_at: Moment) -> BTreeSet<NodeId> {
+        let due = self.0.iter_mut().filter(|(_, suspicion)| {
+            let is_unheard = suspicion.since > heard_at && suspicion.accusers.is_empty();
+            is_unheard && suspicion.asked_last < Some(suspicion.since) && suspicion.until() <= now
+        });
+        due.map(|(node, suspicion)| {
+            suspicion.asked_last = Some(now);
+            node.clone()
+        })
+        .collect()
     }
 
     /// Takes the suspicions that have run out without a refutation.
@@ -165,6 +182,7 @@ impl Suspicions {
             accusers: BTreeSet::new(),
             accused_at: now,
             witnessed: None,
+            asked_last: None,
             patience: patience(count + 1),
             slept: Duration::ZERO,
             gained: Duration::ZERO,
