@@ -2,7 +2,7 @@
 
 use super::handle::GossipCost;
 use p2p_core::{
-    gossip::{Event, MemberChange},
+    gossip::{Event, MemberView},
     membership::{MAX_LIVES, Reason},
 };
 use p2p_proto::v1::{GossipFrame, MemberState, gossip_message::Kind};
@@ -323,8 +323,8 @@ impl GossipMetrics {
         self.refused.get_or_create(&ReasonLabels { reason }).inc();
     }
 
-    pub(super) fn member(&self, change: &MemberChange<'_>) {
-        for (member, step) in [(change.now, 1), (change.before, -1)] {
+    pub(super) fn member(&self, before: Option<&MemberView>, now: Option<&MemberView>) {
+        for (member, step) in [(now, 1), (before, -1)] {
             if let Some(member) = member {
                 self.members.get_or_create(&StateLabels { state: member.state.word() }).inc_by(step);
             }

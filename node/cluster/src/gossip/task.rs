@@ -338,7 +338,7 @@ impl Task {
         self.show_at = (now + VIEW_PAUSE).max(self.start + self.views.due().elapsed());
         let (view, before) = (self.engine.view(), self.view.borrow().clone());
         for change in view.changes(&before) {
-            self.metrics.member(&change);
+            self.metrics.member(change.before.map(Arc::as_ref), change.now.map(Arc::as_ref));
             if change.before.into_iter().chain(change.now).any(|member| member.role() == Role::Coordinator) {
                 self.coordinators.send_modify(|coordinators| {
                     let members = &mut Arc::make_mut(coordinators).members;

@@ -44,8 +44,6 @@ pub use policy::HeldPolicy;
 pub use shape::{MessageError, decode};
 #[doc(hidden)]
 pub use throttle::Throttle;
-#[doc(hidden)]
-pub use view::MemberChange;
 pub use view::{MemberView, View};
 
 use interval::AdaptiveInterval;

@@ -9,7 +9,7 @@ use super::{
 };
 use p2p_core::{
     NodeId, ServiceName,
-    gossip::{MemberChange, MemberView, View},
+    gossip::{MemberView, View},
     policy::Policy,
     snapshots::{Keyed as _, Snapshots},
 };
@@ -117,7 +117,7 @@ impl Upkeep {
             if change.node == here {
                 is_local_changed |= !are_facts_same;
             } else {
-                self.note(change, are_facts_same, &mut scope);
+                self.note(change.node, [change.before, change.now], are_facts_same, &mut scope);
             }
         }
         let reached = before.unreachable.symmetric_difference(&now.unreachable);
@@ -152,11 +152,17 @@ impl Upkeep {
     }
 
     /// Updates `publishers` for a change of another member, and adds what that concerns to `scope`.
-    fn note(&mut self, change: MemberChange<'_>, are_facts_same: bool, scope: &mut Scope) {
+    fn note(
+        &mut self,
+        node: &NodeId,
+        entries: [Option<&Arc<MemberView>>; 2],
+        are_facts_same: bool,
+        scope: &mut Scope,
+    ) {
         if !are_facts_same {
-            scope.nodes.insert(change.node.clone());
+            scope.nodes.insert(node.clone());
         }
-        let [before, now] = [change.before, change.now]
+        let [before, now] = entries
             .map(|member| member.filter(|member| !member.evicted).map(|member| &member.records.services));
         for name in before.into_iter().chain(now).flat_map(BTreeMap::keys) {
             let [before, now] = [before, now].map(|services| services?.get(name));
@@ -166,9 +172,9 @@ impl Upkeep {
             scope.names.insert(name.clone());
             let nodes = self.publishers.entry(name.clone()).or_default();
             if now.is_some() {
-                nodes.insert(change.node.clone());
+                nodes.insert(node.clone());
             } else {
-                nodes.remove(change.node);
+                nodes.remove(node);
             }
             if nodes.is_empty() {
                 self.publishers.remove(name);
