@@ -6,6 +6,9 @@
 //! everybody would choose those that joined first, and nobody the last ones. A directed random graph of that degree reaches
 //! all nodes with the same probability as pushes to as many fresh random members. One neighbour is replaced every
 //! [`ROTATE_PAUSE`], so that no unlucky draw lasts.
+//!
+//! While many nodes join, most of the sample is soon replaced, and each neighbour costs a handshake. So a node then takes only a
+//! few, and makes up for the pushes that it misses by comparing often.
 
 use super::Engine;
 use crate::{Moment, NodeId, membership::Identity};
@@ -17,9 +20,12 @@ use std::{
 
 /// The interval at which one neighbour is replaced.
 const ROTATE_PAUSE: Duration = Duration::from_secs(120);
-/// The interval at which the present sample takes effect. While a cluster starts, each place changes hands many times, and
-/// nodes that lose theirs within this time are never dialled.
+/// The interval at which the present sample takes effect. It also waits this long after the cluster has grown by an eighth.
 const REDRAW_PAUSE: Duration = Duration::from_secs(3);
+/// The number of neighbours that a node takes during that wait.
+const WHILE_GROWING: usize = 3;
+/// A cluster of up to this many never waits: half of its members are in any sample.
+const SMALL: usize = 16;
 /// How long a newly connected node also receives news: others may not have chosen it as a neighbour yet.
 const GUEST_TIME: Duration = Duration::from_secs(10);
 /// The maximum number of guests; the latest ones stay.
@@ -36,12 +42,46 @@ pub(super) struct Neighbours {
     /// All members that have been considered for the sample.
     met: BTreeSet<NodeId>,
     rotate_at: Moment,
+    /// The number of members from which growth is measured.
+    size: usize,
+    /// When they last grew by an eighth.
+    grew_at: Option<Moment>,
 }
 
 impl Neighbours {
     /// The number of members.
     pub(super) fn count(&self) -> usize {
         self.met.len()
+    }
+
+    fn grew_within(&self, now: Moment, time: Duration) -> bool {
+        self.grew_at.is_some_and(|at| now.since(at) < time)
+    }
+
+    /// Whether pushes may have missed this node lately, because nodes had few neighbours.
+    pub(super) fn were_few(&self, now: Moment) -> bool {
+        self.grew_within(now, 3 * REDRAW_PAUSE)
+    }
+
+    /// Lets the sample take effect, as far as it is due. `expected` members are known, but their records are not here yet.
+    fn choose(&mut self, now: Moment, expected: usize) {
+        let members = self.met.len();
+        self.size = self.size.min(members);
+        if members + expected > SMALL && members > self.size + self.size / 8 {
+            self.size = members;
+            self.grew_at = Some(now);
+            self.redraw_at = now + REDRAW_PAUSE;
+        }
+        if now >= self.redraw_at && self.chosen != self.drawn {
+            self.redraw_at = now + REDRAW_PAUSE;
+            self.chosen.clone_from(&self.drawn);
+        }
+        let places = if self.grew_within(now, REDRAW_PAUSE) { WHILE_GROWING } else { fan_out(members) };
+        for node in &self.drawn {
+            if self.chosen.len() < places && !self.chosen.contains(node) {
+                self.chosen.push(node.clone());
+            }
+        }
     }
 }
 
@@ -92,10 +132,7 @@ impl Engine {
 
     fn consider(&mut self, node: &NodeId) {
         let (met, wanted) = (self.neighbours.met.len(), fan_out(self.neighbours.met.len()));
-        let Neighbours { chosen, drawn, .. } = &mut self.neighbours;
-        if chosen.len() < wanted {
-            chosen.push(node.clone());
-        }
+        let drawn = &mut self.neighbours.drawn;
         if drawn.len() < wanted {
             drawn.push(node.clone());
         } else if let Some(place) = drawn.get_mut(self.rng.random_range(0..met)) {
@@ -126,12 +163,8 @@ impl Engine {
             let more = others.cloned().sample(&mut self.rng, wanted - drawn.len());
             drawn.extend(more);
         }
-        let Neighbours { chosen, drawn, redraw_at, guests, .. } = &mut self.neighbours;
-        guests.retain(|(_, until)| now < *until);
-        if now >= *redraw_at && chosen != drawn {
-            *redraw_at = now + REDRAW_PAUSE;
-            chosen.clone_from(drawn);
-        }
+        self.neighbours.guests.retain(|(_, until)| now < *until);
+        self.neighbours.choose(now, self.lacking.len());
         let (neighbours, guests) = (self.neighbours(), self.guests());
         self.membership.set_neighbours(neighbours, guests);
     }

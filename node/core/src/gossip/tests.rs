@@ -5,6 +5,7 @@ mod copies;
 mod evidence;
 mod input;
 mod inventions;
+mod neighbours;
 mod net;
 mod pace;
 mod policy;
