@@ -181,7 +181,9 @@ impl Standing {
     /// Sets the number of its healthy instances.
     pub fn set_instances(&self, instances: u32) {
         if instances > 1 || self.0.get().is_some() {
-            self.state().more_instances = instances.saturating_sub(1);
+            let mut state = self.state();
+            let before = std::mem::replace(&mut state.more_instances, instances.saturating_sub(1)) + 1;
+            state.errors.recount(before, instances.max(1));
         }
     }
 

@@ -52,6 +52,22 @@ fn an_instance_that_fails_at_once_is_out_within_5_s_and_back_within_30() {
 }
 
 #[test]
+fn the_instances_beside_one_that_fails_keep_their_calls() {
+    for (nodes, errors) in [(&[1, 1, 2][..], 1.0), (&[1, 1, 1, 2, 2], 1.0), (&[1, 1, 2], 0.3)] {
+        for rate in [20.0, 200.0] {
+            let runs = ours(|seed| {
+                let mut instances = on(nodes);
+                instances[0].errors = (errors, 10.0..40.0);
+                Scenario::plain(seed, instances, rate, 40.0)
+            });
+            let shares: Vec<_> = runs.map(|(_, run)| run.share(10.0..40.0, |it| it.instance == 1)).collect();
+            let of_even = shares.iter().sum::<f64>() / shares.len() as f64 * (nodes.len() - 1) as f64;
+            assert!(of_even > 0.9, "{nodes:?}, {errors} fail, {rate} a second: {of_even}");
+        }
+    }
+}
+
+#[test]
 fn calls_stay_near_until_they_queue_there() {
     for (workers, rate, near) in [(4, 10.0, 0.95..1.1), (4, 90.0, 0.3..0.5), (64, 200.0, 0.95..1.1)] {
         for (seed, run) in ours(|seed| Scenario {

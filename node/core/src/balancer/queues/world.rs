@@ -60,20 +60,12 @@ impl Balancer {
         let (near, far): (Vec<_>, Vec<_>) =
             others.partition(|other| scenario.zones[*other] == scenario.zones[node]);
         let tiers = Tiers { local: targets.len(), near: near.len(), far: far.len() };
-        let most = (0..scenario.zones.len()).map(count).max().unwrap();
-        let mut weights = vec![1.0; targets.len()];
-        let mut standings: Vec<Rc<Standing>> = targets.iter().map(|_| Rc::default()).collect();
-        for other in near.into_iter().chain(far) {
-            targets.push(Target::Node(other));
-            weights.push(count(other) as f64 / most as f64);
-            standings.push(Rc::default());
-            standings.last().unwrap().set_instances(count(other) as u32);
-        }
+        targets.extend(near.into_iter().chain(far).map(Target::Node));
         Self {
             tiers,
+            standings: targets.iter().map(|_| Rc::default()).collect(),
+            weights: vec![1.0; targets.len()],
             targets,
-            standings,
-            weights,
             baselines: scenario.methods.iter().map(|_| Baseline::default()).collect(),
         }
     }
@@ -177,6 +169,27 @@ impl World<'_> {
             if !call.is_stream || ending != Ending::Succeeded {
                 standings[at].release(&ticket);
             }
+            if change.is_some() {
+                self.publish_instances(moment(call.at + took));
+            }
+        }
+    }
+
+    /// Tells every node how many healthy instances the others have, as gossip does.
+    fn publish_instances(&mut self, now: Moment) {
+        let healthy = |balancer: &Balancer| {
+            let own = balancer.standings[..balancer.tiers.local].iter();
+            own.filter(|it| it.report(now).ejection.is_none()).count().max(1) as u32
+        };
+        let counts: Vec<u32> = self.balancers.iter().map(healthy).collect();
+        let most = *counts.iter().max().unwrap();
+        for balancer in &mut self.balancers {
+            for (at, target) in balancer.targets.iter().enumerate() {
+                if let Target::Node(node) = *target {
+                    balancer.standings[at].set_instances(counts[node]);
+                    balancer.weights[at] = f64::from(counts[node]) / f64::from(most);
+                }
+            }
         }
     }
 }
@@ -193,6 +206,7 @@ pub(super) fn run(scenario: &Scenario, policy: Policy) -> Run {
         run: Run::default(),
         rng,
     };
+    world.publish_instances(Moment::default());
     let mut endings = BinaryHeap::new();
     for (number, call) in scenario.calls().into_iter().enumerate() {
         while let Some(&Reverse((at, ended))) = endings.peek()
