@@ -124,7 +124,7 @@ settings! {
     /// inspect single calls on the wire.
     peer_stream_enabled: bool = "true", at start;
 
-    /// The number of threads that serve connections and their calls, at most 24; gossip has other threads.
+    /// The number of threads that serve connections and their calls, at most 24; gossip has another thread.
     /// Each has its own connections to the nodes and upstreams that it calls. With 0, calls share the main
     /// runtime with everything else. If empty: one per core, at most 8, but 0 in a program that embeds the node
     /// or has services compiled in.

@@ -118,6 +118,12 @@ impl NodeBuilder {
         Ok(self)
     }
 
+    /// Whether call threads would carry all calls of this node as a daemon. Tunnels to an outbound-only node share its
+    /// connections for gossip.
+    pub(super) fn keeps_calls_off_main_runtime(&self) -> bool {
+        self.services.is_empty() && self.config.call_threads != Some(0) && !self.config.outbound_only
+    }
+
     /// Starts the node. It serves once this returns; finding the other nodes continues in the background.
     ///
     /// # Errors

@@ -54,15 +54,15 @@ fn run(file: ConfigFile, add: AddServices<'_>) -> ExitCode {
     };
     telemetry::count_panics();
     raise_open_files_limit();
-    let runtime = match runtime() {
+    let builder = add(NodeBuilder::new(config));
+    let runtime = match runtime(builder.as_ref().is_ok_and(NodeBuilder::keeps_calls_off_main_runtime)) {
         Ok(runtime) => runtime,
         Err(error) => {
             complain(&format!("cannot start the runtime: {error}"));
             return ExitCode::from(EXIT_FAILURE);
         }
     };
-    let builder = NodeBuilder::new(config);
-    let outcome = match add(builder) {
+    let outcome = match builder {
         Ok(builder) => runtime.block_on(serve(builder, &file, &log)),
         Err(error) => Err(StartError::Service(error)),
     };
@@ -93,9 +93,14 @@ fn raise_open_files_limit() {
 
 /// Single-threaded on a single CPU: there is no other worker to share tasks with, and the overhead of sharing is an eighth of
 /// the cost of a hop.
-fn runtime() -> std::io::Result<Runtime> {
+///
+/// Without calls it has one worker. Gossip would move between several, and each would keep the memory that it has used there.
+fn runtime(without_calls: bool) -> std::io::Result<Runtime> {
     let alone = std::thread::available_parallelism().is_ok_and(|processors| processors.get() == 1);
     let mut builder = if alone { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    if without_calls {
+        builder.worker_threads(1);
+    }
     builder.enable_all().build()
 }
 

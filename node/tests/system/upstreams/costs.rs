@@ -101,6 +101,7 @@ async fn each_call_thread_has_its_own_peer_stream() {
         clients.push(client);
     }
     assert_eq!(sample(&clients[0].metrics().await, "p2p_peer_streams"), Some(3.0));
+    assert_eq!(sample(&clients[0].metrics().await, "p2p_runtime_workers"), Some(4.0), "and one for gossip");
 }
 
 #[tokio::test(flavor = "multi_thread")]
