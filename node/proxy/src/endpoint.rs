@@ -15,7 +15,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     sync::{
         Arc, LazyLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -63,7 +63,7 @@ pub struct Endpoint {
     /// Those of all endpoints of its service.
     pub(crate) siblings: ArcSwap<Vec<Arc<Standing>>>,
     /// The bits of [`Self::weight`].
-    weight: AtomicU64,
+    weight: AtomicU32,
     ejections: Counter,
 }
 
@@ -81,6 +81,7 @@ pub struct Snapshot {
 impl Endpoint {
     /// The node `node`, without any measurements.
     pub fn new(node: NodeId, address: SocketAddr) -> Self {
+        static NO_SIBLINGS: LazyLock<Arc<Vec<Arc<Standing>>>> = LazyLock::new(Arc::default);
         Self {
             node,
             address,
@@ -88,8 +89,8 @@ impl Endpoint {
             service: None,
             relayed: AtomicBool::new(address == p2p_core::relay::OUTBOUND_ONLY),
             standing: Arc::default(),
-            siblings: ArcSwap::default(),
-            weight: AtomicU64::new(1_f64.to_bits()),
+            siblings: ArcSwap::new(NO_SIBLINGS.clone()),
+            weight: AtomicU32::new(1_f32.to_bits()),
             ejections: Counter::default(),
         }
     }
@@ -139,12 +140,12 @@ impl Endpoint {
     /// Sets the number of its healthy instances, and the `most` that any endpoint of the service has.
     pub(crate) fn set_instances(&self, instances: u32, most: u32) {
         self.standing.set_instances(instances);
-        self.weight.store((f64::from(instances) / f64::from(most)).to_bits(), Ordering::Relaxed);
+        self.weight.store((instances as f32 / most as f32).to_bits(), Ordering::Relaxed);
     }
 
     /// Its share of the calls, relative to the endpoint with the most instances.
     pub(crate) fn weight(&self) -> f64 {
-        f64::from_bits(self.weight.load(Ordering::Relaxed))
+        f32::from_bits(self.weight.load(Ordering::Relaxed)).into()
     }
 
     /// Its current cost and circuit, for the choice between providers of a unary call.

@@ -1,6 +1,7 @@
 //! One copy of each service record. The providers of a service mostly publish the same one.
 
 use super::RecordView;
+use crate::ServiceName;
 use bytes::Bytes;
 use p2p_proto::v1::{OwnerState, RecordKind, ServiceRecord};
 use std::{
@@ -13,10 +14,10 @@ const OVERHEAD: usize = 256;
 /// Records that nobody uses may take as many bytes as those in use, and this many more.
 const UNUSED_BYTES: usize = 256 * 1024;
 
-/// Decoded records by their body.
+/// Decoded records and their names, by their body.
 #[derive(Debug, Default)]
 pub(super) struct SharedServices {
-    records: HashMap<Bytes, Weak<ServiceRecord>>,
+    records: HashMap<Bytes, (ServiceName, Weak<ServiceRecord>)>,
     bytes: usize,
     sweep_above: usize,
 }
@@ -26,18 +27,25 @@ impl SharedServices {
     pub(super) fn share(&mut self, state: &mut OwnerState, view: &mut RecordView) {
         for record in &mut state.records {
             let is_service = matches!(record.kind(), RecordKind::Service | RecordKind::Pattern);
-            let Some(decoded) = view.services.get_mut(record.name.as_str()).filter(|_| is_service) else {
-                continue;
-            };
-            let known = self.records.get_key_value(&record.body);
-            if let Some(copies) = known.and_then(|(body, known)| Some((body.clone(), known.upgrade()?))) {
-                (record.body, *decoded) = copies;
-            } else if self.records.insert(record.body.clone(), Arc::downgrade(decoded)).is_none() {
+            let shown = view.services.get_key_value(record.name.as_str()).filter(|_| is_service);
+            let Some((name, decoded)) = shown else { continue };
+            if let Some((body, (name, known))) = self.records.get_key_value(&record.body)
+                && let Some(known) = known.upgrade()
+            {
+                record.body = body.clone();
+                // An insertion alone would keep the old key.
+                view.services.remove(name);
+                view.services.insert(name.clone(), known);
+            } else if self
+                .records
+                .insert(record.body.clone(), (name.clone(), Arc::downgrade(decoded)))
+                .is_none()
+            {
                 self.bytes += record.body.len() + OVERHEAD;
             }
         }
         if self.bytes > self.sweep_above {
-            self.records.retain(|_, decoded| decoded.strong_count() > 0);
+            self.records.retain(|_, (_, decoded)| decoded.strong_count() > 0);
             self.bytes = self.records.keys().map(|body| body.len() + OVERHEAD).sum();
             self.sweep_above = 2 * self.bytes + UNUSED_BYTES;
         }
@@ -70,6 +78,8 @@ mod tests {
         publish(&mut store, "b", 1, "shop.Stock");
         let [a, b] = ["a", "b"].map(|owner| store.get(&node(owner)).unwrap());
         assert!(Arc::ptr_eq(&a.view.services["shop.Stock"], &b.view.services["shop.Stock"]));
+        let name = |view: &RecordView| view.services.keys().next().unwrap().as_str().as_ptr();
+        assert_eq!(name(&a.view), name(&b.view));
         assert_eq!(a.state.records[1].body.as_ptr(), b.state.records[1].body.as_ptr());
     }
 }

@@ -417,6 +417,7 @@ impl Table {
             table.add_remote(remote, None, basis);
         }
         table.add_undescribed(&precedence, basis);
+        table.share_providers();
         let namespaced =
             precedence.providers().filter(|(_, all)| all.iter().any(|(_, record)| record.namespaced));
         table.namespaced = namespaced.map(|(name, _)| name.into()).collect();
@@ -427,6 +428,22 @@ impl Table {
         table.prepare_layouts(basis);
         table.list_paths(basis.names);
         table
+    }
+
+    /// Keeps one copy of equal lists of providers. The methods of a service mostly have the same.
+    fn share_providers(&mut self) {
+        let mut lists = HashMap::<&str, Arc<Vec<Arc<Endpoint>>>>::new();
+        for Method { info, providers, .. } in self.methods.values_mut().filter_map(Arc::get_mut) {
+            if let Some(own) = Arc::get_mut(providers) {
+                own.shrink_to_fit();
+            }
+            let first = lists.entry(info.path.service()).or_insert_with(|| providers.clone());
+            if !Arc::ptr_eq(first, providers)
+                && first.iter().map(Arc::as_ptr).eq(providers.iter().map(Arc::as_ptr))
+            {
+                providers.clone_from(first);
+            }
+        }
     }
 
     fn prepare_layouts(&self, Basis { here, inputs, names, before, .. }: &Basis<'_>) {

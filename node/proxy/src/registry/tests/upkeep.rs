@@ -162,3 +162,24 @@ fn a_change_allocates_as_much_in_a_large_cluster_as_in_a_small_one() {
     };
     assert_eq!(allocations(1000), allocations(10));
 }
+
+#[test]
+fn methods_share_a_list_of_providers_only_if_they_have_the_same() {
+    let with = |node: &str, more: &[&str]| {
+        changed(member(node, 1), |service| {
+            let get = service.methods[0].clone();
+            service
+                .methods
+                .extend(more.iter().map(|name| ServiceMethod { name: (*name).into(), ..get.clone() }));
+        })
+    };
+    let lists = |members: [(NodeId, MemberView); 2]| {
+        let registry = with_built_in_services();
+        registry.update(Arc::new(members.into_iter().collect()));
+        ["Get", "Put"].map(|name| registry.find(&format!("/shop.Orders/{name}")).unwrap().providers.clone())
+    };
+    let [get, put] = lists([with("w1", &["Put"]), with("w2", &["Put"])]);
+    assert!(Arc::ptr_eq(&get, &put) && get.len() == 2);
+    let [get, put] = lists([with("w1", &["Put"]), with("w2", &[])]);
+    assert_eq!((get.len(), put.len()), (2, 1));
+}
