@@ -187,7 +187,10 @@ impl Engine {
         }
         let guests =
             Some(self.guests()).filter(|guests| !guests.is_empty() && waited > Some(NEIGHBOURS_SILENT));
-        if let Some(peer) = guests.unwrap_or_else(|| self.neighbours()).choose(&mut self.rng).cloned() {
+        let peers = guests.unwrap_or_else(|| self.neighbours());
+        // In turn: chance may pass over the only one that can be reached for many seconds.
+        self.exchanges = self.exchanges.wrapping_add(1);
+        if let Some(peer) = self.exchanges.checked_rem(peers.len()).map(|turn| &peers[turn]) {
             let members = self.roll_hash();
             let digest = Digest { members, ..self.store.digest(self.keyring.as_ref()) };
             self.send(peer.node.clone(), peer.address, Kind::Digest(digest));

@@ -208,9 +208,9 @@ fn a_member_gone_for_a_day_is_forgotten_and_welcome_again() {
     engine.tick(now);
     engine.settle(now, START_MS);
     let asks = drain(engine).0.into_iter().any(|effect| {
-        matches!(effect, Effect::Send { to, message: Kind::StatesRequest(_), .. } if to == node("n1"))
+        matches!(effect, Effect::Send { message: Kind::StatesRequest(request), .. } if request.owners == ["n1"])
     });
-    assert!(asks, "its records are requested");
+    assert!(asks, "its records are requested from some neighbour");
     receive(engine, now, states(vec![old]));
     assert_eq!(engine.members()[&node("n1")].state, MemberState::Alive);
 }
