@@ -20,8 +20,11 @@ use std::{
 
 /// The interval at which one neighbour is replaced.
 const ROTATE_PAUSE: Duration = Duration::from_secs(120);
-/// The interval at which the present sample takes effect. It also waits this long after the cluster has grown by an eighth.
+/// The interval at which the present sample takes effect.
 const REDRAW_PAUSE: Duration = Duration::from_secs(3);
+/// How long the sample waits after the cluster has grown by an eighth. If it is too short for a busy machine, the handshakes of
+/// the first nodes delay the rest, whose wait then ends too.
+const GROWTH_PAUSE: Duration = Duration::from_secs(6);
 /// The number of neighbours that a node takes during that wait.
 const WHILE_GROWING: usize = 3;
 /// A cluster of up to this many never waits: half of its members are in any sample.
@@ -60,7 +63,7 @@ impl Neighbours {
 
     /// Whether pushes may have missed this node lately, because nodes had few neighbours.
     pub(super) fn were_few(&self, now: Moment) -> bool {
-        self.grew_within(now, 3 * REDRAW_PAUSE)
+        self.grew_within(now, 2 * GROWTH_PAUSE)
     }
 
     /// Lets the sample take effect, as far as it is due. `expected` members are known, but their records are not here yet.
@@ -70,13 +73,13 @@ impl Neighbours {
         if members + expected > SMALL && members > self.size + self.size / 8 {
             self.size = members;
             self.grew_at = Some(now);
-            self.redraw_at = now + REDRAW_PAUSE;
+            self.redraw_at = now + GROWTH_PAUSE;
         }
         if now >= self.redraw_at && self.chosen != self.drawn {
             self.redraw_at = now + REDRAW_PAUSE;
             self.chosen.clone_from(&self.drawn);
         }
-        let places = if self.grew_within(now, REDRAW_PAUSE) { WHILE_GROWING } else { fan_out(members) };
+        let places = if self.grew_within(now, GROWTH_PAUSE) { WHILE_GROWING } else { fan_out(members) };
         for node in &self.drawn {
             if self.chosen.len() < places && !self.chosen.contains(node) {
                 self.chosen.push(node.clone());

@@ -69,7 +69,8 @@ fn a_revocation_reaches_all_within_a_second_also_over_a_bad_network() {
 #[test]
 fn a_revocation_spreads_over_the_connections_that_are_there() {
     let mut net = Net::joined(64, 7);
-    net.run(secs(10));
+    // Until they have chosen their neighbours, and probed each.
+    net.run(secs(18));
     let before = net.connections();
     revoke(&mut net, 3, vec![token("t1")]);
     net.until(secs(1), "revocation", |net| all_refuse(net, "t1", 3));
