@@ -6,8 +6,10 @@ even after an exception, it kills all of them and removes the directory.
 
 import contextlib
 import http.client
+import itertools
 import json
 import os
+import random
 import shutil
 import signal
 import socket
@@ -22,6 +24,9 @@ ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)
 PATIENCE = 30
 # Clock ticks per second in /proc.
 TICKS = os.sysconf("SC_CLK_TCK")
+# Below the ephemeral range, where a connection or a bind to port 0 could take a port before its server listens.
+PORTS = range(12_000, 20_000)
+UNUSED_PORTS = iter(random.sample(PORTS, len(PORTS)))
 
 
 class Trouble(Exception):
@@ -45,13 +50,19 @@ def program(folder, *names):
     return path
 
 
+def is_free(port: int) -> bool:
+    with socket.socket() as probe, contextlib.suppress(OSError):
+        probe.bind(("127.0.0.1", port))
+        return True
+    return False
+
+
 def free_ports(count):
-    """Returns `count` ports that are currently free."""
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
+    """Returns `count` ports that are currently free, and that earlier calls have not returned."""
+    ports = list(itertools.islice(filter(is_free, UNUSED_PORTS), count))
+    if len(ports) < count:
+        raise Trouble(f"no {count} unused ports are left from {PORTS.start} to {PORTS.stop}")
+    return ports
 
 
 def wait_for(condition, what, patience=PATIENCE, pause=0.02):
