@@ -100,6 +100,10 @@ impl Homes {
         };
         let relay = relays.min_by_key(rank)?.0.clone();
         self.chosen.push(relay.clone());
+        if !self.failed.is_empty() {
+            // Otherwise the nodes that have lost both relays would open two connections each at once.
+            self.next_at = now + SPREAD_URGENT.mul_f64(rng.random());
+        }
         Some(relay)
     }
 

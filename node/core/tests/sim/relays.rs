@@ -126,8 +126,7 @@ fn survives_restarts_of_relays(count: usize, seed: u64) {
         connects.len()
     );
     assert_eq!(world.tally.false_downs, 0);
-    // Otherwise half of them would come at once. Of a hundred seeds, the worst has a fifth.
-    assert!(busiest * 4 < connects.len(), "reconnects are spread out");
+    assert!(busiest * 5 < connects.len(), "reconnects are spread out");
     assert!(world.relays.homes.values().all(|(_, connected)| connected.len() == 2));
 }
 
