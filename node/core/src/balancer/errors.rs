@@ -20,7 +20,7 @@ const PENALTY: (f64, f64) = (0.3, 30.0);
 const TOLERATED: f64 = 0.02;
 /// What a call counts for at a node with several instances. That node needs some errors to find the instance that makes them,
 /// and calls that went elsewhere would leave its healthy ones idle.
-const SEVERAL: f64 = 0.25;
+const MULTI_INSTANCE_WEIGHT: f64 = 0.25;
 /// What the score loses each second.
 const FORGIVEN: f64 = 0.4;
 /// The pause between trials on probation.
@@ -52,7 +52,7 @@ pub(super) struct Errors {
     /// When the first of those was.
     since: Moment,
     succeeded: Option<Moment>,
-    has_several: bool,
+    is_multi_instance: bool,
     /// The keys of the latest errors of calls that had no choice of endpoint.
     keys: [Option<u64>; 4],
 }
@@ -104,7 +104,7 @@ impl Errors {
     fn weights(&self) -> (f64, f64) {
         let usual = self.usual.clamp(RATES.0, RATES.1);
         let worse = (4.0 * usual / (1.0 + 3.0 * usual)).max(usual + 0.05);
-        let part = if self.has_several { SEVERAL } else { 1.0 };
+        let part = if self.is_multi_instance { MULTI_INSTANCE_WEIGHT } else { 1.0 };
         (part * (worse / usual).ln(), part * ((1.0 - worse) / (1.0 - usual)).ln())
     }
 
@@ -167,12 +167,12 @@ impl Errors {
 
     /// Starts afresh, after an ejection.
     pub(super) fn restore(&mut self) {
-        *self = Self { has_several: self.has_several, ..Self::default() };
+        *self = Self { is_multi_instance: self.is_multi_instance, ..Self::default() };
     }
 
     /// Notes a change in the number of its healthy instances. The errors may have gone with one of them.
-    pub(super) fn recount(&mut self, before: u32, now: u32) {
-        self.has_several = now > 1;
+    pub(super) fn instances_changed(&mut self, before: u32, now: u32) {
+        self.is_multi_instance = now > 1;
         if now < before {
             self.score = 0.0;
         }

@@ -183,7 +183,7 @@ impl Standing {
         if instances > 1 || self.0.get().is_some() {
             let mut state = self.state();
             let before = std::mem::replace(&mut state.more_instances, instances.saturating_sub(1)) + 1;
-            state.errors.recount(before, instances.max(1));
+            state.errors.instances_changed(before, instances.max(1));
         }
     }
 

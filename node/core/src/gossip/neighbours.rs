@@ -26,9 +26,9 @@ const REDRAW_PAUSE: Duration = Duration::from_secs(3);
 /// the first nodes delay the rest, whose wait then ends too.
 const GROWTH_PAUSE: Duration = Duration::from_secs(6);
 /// The number of neighbours that a node takes during that wait.
-const WHILE_GROWING: usize = 3;
+const FAN_OUT_WHILE_GROWING: usize = 3;
 /// A cluster of up to this many never waits: half of its members are in any sample.
-const SMALL: usize = 16;
+const SMALL_CLUSTER: usize = 16;
 /// How long a newly connected node also receives news: others may not have chosen it as a neighbour yet.
 const GUEST_TIME: Duration = Duration::from_secs(10);
 /// The maximum number of guests; the latest ones stay.
@@ -61,8 +61,8 @@ impl Neighbours {
         self.grew_at.is_some_and(|at| now.since(at) < time)
     }
 
-    /// Whether pushes may have missed this node lately, because nodes had few neighbours.
-    pub(super) fn were_few(&self, now: Moment) -> bool {
+    /// If so, pushes may have missed this node, because nodes had few neighbours.
+    pub(super) fn grew_recently(&self, now: Moment) -> bool {
         self.grew_within(now, 2 * GROWTH_PAUSE)
     }
 
@@ -70,7 +70,7 @@ impl Neighbours {
     fn choose(&mut self, now: Moment, expected: usize) {
         let members = self.met.len();
         self.size = self.size.min(members);
-        if members + expected > SMALL && members > self.size + self.size / 8 {
+        if members + expected > SMALL_CLUSTER && members > self.size + self.size / 8 {
             self.size = members;
             self.grew_at = Some(now);
             self.redraw_at = now + GROWTH_PAUSE;
@@ -79,7 +79,8 @@ impl Neighbours {
             self.redraw_at = now + REDRAW_PAUSE;
             self.chosen.clone_from(&self.drawn);
         }
-        let places = if self.grew_within(now, GROWTH_PAUSE) { WHILE_GROWING } else { fan_out(members) };
+        let places =
+            if self.grew_within(now, GROWTH_PAUSE) { FAN_OUT_WHILE_GROWING } else { fan_out(members) };
         for node in &self.drawn {
             if self.chosen.len() < places && !self.chosen.contains(node) {
                 self.chosen.push(node.clone());

@@ -182,7 +182,7 @@ impl Engine {
 
     pub(super) fn exchange(&mut self, now: Moment) {
         let waited = self.awaits_life_for(now);
-        if waited.is_some() || self.neighbours.were_few(now) {
+        if waited.is_some() || self.neighbours.grew_recently(now) {
             self.compare_soon(now);
         }
         let guests =
