@@ -25,7 +25,7 @@ PATIENCE = 30
 # Clock ticks per second in /proc.
 TICKS = os.sysconf("SC_CLK_TCK")
 # Below the ephemeral range, where a connection or a bind to port 0 could take a port before its server listens.
-PORTS = range(12_000, 20_000)
+PORTS = range(12_000, 18_000)
 UNUSED_PORTS = iter(random.sample(PORTS, len(PORTS)))
 
 
