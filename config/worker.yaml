@@ -125,6 +125,12 @@ ssl_key_file: "certs/worker_key.pem"
 # it. A shorter lifetime limits what a stolen key is worth, but also how long coordinators may be down: a third of it.
 # enrolled_certificate_ttl: 30d
 
+# On coordinators: the lifetime of the keys that sign access tokens, 30s to 90d. Tokens last at most a third of it.
+# token_signer_ttl: 90d
+
+# On the holder of the root key: the lifetime of other coordinators' CAs, from three times token_signer_ttl to 365d.
+# coordinator_ca_ttl: 365d
+
 # On coordinators: how long after its certificate has expired a node can still get a new one without a join token.
 # Choose a time longer than nodes are ever switched off; 0: never.
 # recover_window: 30d

@@ -9,7 +9,7 @@ use super::{
     sources::Sources,
 };
 use p2p_core::suggest::nearest;
-use std::{net::IpAddr, path::PathBuf, time::Duration};
+use std::{net::IpAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
 use tracing_subscriber::EnvFilter;
 
 /// Maximum length of a zone name, in bytes.
@@ -24,6 +24,9 @@ const CALL_THREADS_MAX: u32 = 24;
 
 /// Shortest lifetime of an enrolled certificate: it leaves time for a renewal and a few retries.
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
+/// Lifetimes of a token signer. Revocations are kept for as long as the tokens of the longest one last.
+const SIGNER_TTL: RangeInclusive<Duration> = Duration::from_secs(30)..=Duration::from_hours(90 * 24);
+const MAX_COORDINATOR_CA_TTL: Duration = Duration::from_hours(365 * 24);
 
 /// Whether `text` is a valid zone. Other nodes may publish anything.
 pub fn is_zone(text: &str) -> bool {
@@ -54,6 +57,19 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
     if parsed.enrolled_certificate_ttl.is_some_and(|ttl| ttl < MIN_CERTIFICATE_TTL) {
         let least = format_duration(MIN_CERTIFICATE_TTL);
         check.refuse(&["enrolled_certificate_ttl"], format!("expected a duration of at least {least}"));
+    }
+    let signer_ttl = parsed.token_signer_ttl.filter(|ttl| SIGNER_TTL.contains(ttl));
+    // A CA is renewed with a third of its lifetime left, into which a new signer must still fit.
+    let ca_ttl = signer_ttl.unwrap_or(*SIGNER_TTL.start()) * 3..=MAX_COORDINATOR_CA_TTL;
+    for (key, ttl, range) in [
+        ("token_signer_ttl", parsed.token_signer_ttl, SIGNER_TTL),
+        ("coordinator_ca_ttl", parsed.coordinator_ca_ttl, ca_ttl),
+    ] {
+        if ttl.is_some_and(|ttl| !range.contains(&ttl)) {
+            let least = format_duration(*range.start());
+            let most = format_duration(*range.end());
+            check.refuse(&[key], format!("expected a duration from {least} to {most}"));
+        }
     }
     if let (Some(Some(socket)), Some(services)) = (&parsed.listen_socket, &parsed.services)
         && services.entries().iter().any(|entry| entry.upstream.is_socket(socket))

@@ -248,6 +248,14 @@ settings! {
     /// coordinators may be down: a third of it.
     enrolled_certificate_ttl: Duration = "30d", at start;
 
+    /// The lifetime of the keys with which this coordinator signs access tokens, 30s to 90d. Tokens last at
+    /// most a third of it.
+    token_signer_ttl: Duration = "90d", at start;
+
+    /// The lifetime of the CAs that the holder of the root key issues to other coordinators: at least three
+    /// times their token_signer_ttl, at most 365d. The holder may be down for a third of it.
+    coordinator_ca_ttl: Duration = "365d", at start;
+
     /// How long after its certificate has expired a node can still get a new one from this coordinator
     /// without a join token. Choose a time longer than nodes are ever switched off. 0 for never.
     recover_window: Duration = "30d", at start;

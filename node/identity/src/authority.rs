@@ -34,6 +34,7 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 use std::{
     fmt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 use x509_parser::asn1_rs::{FromDer, ToDer, Utf8String};
 
@@ -100,10 +101,22 @@ impl Ca {
         public_key: &[u8],
         now: UnixTime,
     ) -> Result<CertificateDer<'static>, CaError> {
+        self.certify_coordinator_for(None, cluster, node, public_key, now)
+    }
+
+    /// [`Self::certify_coordinator`], with `ttl` in place of the default lifetime.
+    pub fn certify_coordinator_for(
+        &self,
+        ttl: Option<Duration>,
+        cluster: &ClusterId,
+        node: &NodeId,
+        public_key: &[u8],
+        now: UnixTime,
+    ) -> Result<CertificateDer<'static>, CaError> {
         self.check_cas_below()?;
         self.check(cluster, now)?;
         let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| CaError::PublicKey)?;
-        let validity = Validity::days(now, CA_DAYS)?;
+        let validity = Validity::lasting(now, ttl.unwrap_or(Duration::from_hours(24) * CA_DAYS));
         let not_after = validity.not_after.min(self.not_after());
         let mut params = CertificateParams::default();
         Validity { not_after, ..validity }.apply(&mut params)?;
@@ -228,8 +241,11 @@ impl OwnCa {
 
     /// Whether two thirds of its validity have passed.
     pub fn is_old(&self, now: UnixTime) -> bool {
-        let third = u64::from(CA_DAYS) * 24 * 60 * 60 / 3;
-        self.ca.not_after().as_secs() < now.as_secs().saturating_add(third)
+        let not_after = self.ca.not_after().as_secs();
+        let certificate = self.ca.chain().first().and_then(|der| parse_x509(der).ok());
+        let not_before = certificate.map_or(0, |x509| x509.validity().not_before.timestamp().unsigned_abs());
+        let life = not_after.saturating_sub(not_before + ca::BACKDATE.as_secs());
+        not_after < now.as_secs().saturating_add(life / 3)
     }
 
     /// Whether it is below a root other than the issuing one.

@@ -22,13 +22,10 @@ use rustls_pki_types::UnixTime;
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 /// Validity of a new root, in days.
 const ROOT_DAYS: u32 = 10 * 365;
-/// How far a reissued certificate is backdated.
-const BACKDATE: Duration = Duration::from_secs(60 * 60);
 
 /// Why a step failed. It can be repeated.
 #[derive(Debug, thiserror::Error)]
@@ -146,17 +143,12 @@ pub fn reissue_own(
     let leaf = identity.chain_der().first().map(|der| pem::to_text(der)).unwrap_or_default();
     let info = inspect(leaf.as_bytes(), now)?.swap_remove(0);
     let names = info.dns_names.into_iter().map(San::Dns);
-    let life = own.not_after.as_secs().saturating_sub(own.not_before.as_secs());
-    let since = Duration::from_secs(now.as_secs());
     let request = LeafRequest {
         spiffe: own.spiffe.clone(),
         sans: names.chain(info.ip_addresses.into_iter().map(San::Ip)).collect(),
         grant: own.grant.clone(),
         vouchers: Vec::new(),
-        validity: Validity {
-            not_before: UnixTime::since_unix_epoch(since.saturating_sub(BACKDATE)),
-            not_after: UnixTime::since_unix_epoch(since.saturating_add(Duration::from_secs(life))),
-        },
+        validity: Validity::lasting(now, super::schedule::life(own)),
     };
     let certificate = ca.certify(&request, &own.public_key)?;
     let text: String = std::iter::once(&certificate).chain(ca.chain()).map(|der| pem::to_text(der)).collect();

@@ -304,11 +304,12 @@ impl NodeBuilder {
             },
         };
         let enrolment = Enrolment::new(issuing, &metrics);
+        enrolment.set_coordinator_ca_ttl(config.coordinator_ca_ttl);
         let revoked = revocations.clone();
         let revoked_before = move |subject: &Subject| revoked.subject_before(subject.as_str());
         let issuer =
             Issuer::new(identity.clone(), enrolment.clone(), verifier.clone(), Box::new(revoked_before));
-        let issuer = Arc::new(issuer);
+        let issuer = Arc::new(issuer.with_signer_ttl(config.token_signer_ttl));
         let (heir, runtime) = (gossip.clone(), tokio::runtime::Handle::current());
         let inherit = move |left_behind: &BTreeSet<NodeId>| runtime.block_on(heir.inherit(left_behind));
         let rotation = Rotation::new(

@@ -27,9 +27,6 @@ use tokio::{
     task::JoinError,
 };
 
-/// Interval at which token signers are checked for rotation.
-const ROTATION_PAUSE: Duration = Duration::from_secs(60);
-
 /// Minimum pause between publications of changed services, so that a flapping upstream does not flood the cluster.
 const SERVICES_PAUSE: Duration = Duration::from_millis(100);
 
@@ -252,7 +249,7 @@ pub(super) async fn keep_rotating(publisher: Arc<Publisher>) {
     let mut trust = publisher.anchors.subscribe();
     loop {
         tokio::select! {
-            () = tokio::time::sleep(ROTATION_PAUSE) => {}
+            () = tokio::time::sleep(publisher.issuer.rotation_interval()) => {}
             // With a new root or a new CA of our own, the keys need certificates from it at once.
             _changed = trust.changed() => {}
         }

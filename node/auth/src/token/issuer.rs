@@ -29,10 +29,8 @@ pub const DEFAULT_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// The maximum validity of a token. A signing key is replaced when a third of its lifetime is left, so that even such a
 /// token expires before its key does.
 pub const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// Validity of a signing key's certificate, in days.
-const SIGNER_DAYS: u32 = 90;
-/// How long a new key is published before it signs, in seconds, so that every node knows it when its first tokens arrive.
-const SPREAD: u64 = 10 * 60;
+/// How long a new key is published before it signs, at most, so that every node knows it when its first tokens arrive.
+const MAX_SPREAD: Duration = Duration::from_secs(10 * 60);
 /// If tokens of a subject are revoked up to a time in the near future, new ones are dated at that time. This is the
 /// maximum difference, in seconds.
 const MAX_WAIT: u64 = 60;
@@ -109,10 +107,12 @@ pub enum IssueError {
     #[error("{0}")]
     NotHere(CaError),
     /// The requested validity is out of range.
-    #[error("an access token must be valid for at least 1s and at most 30d")]
+    #[error("an access token must be valid for at least 1s and at most 30d, or a third of token_signer_ttl")]
     Ttl,
-    /// No signing key is valid for that long, because the CA's certificate is not.
-    #[error("the CA's certificate expires before the token would; request a shorter validity")]
+    /// No signing key is valid for that long, because the CA's certificate is not, or the lifetime was just raised.
+    #[error(
+        "the CA's certificate or the signing key expires before the token would; request a shorter validity"
+    )]
     CaEnds,
     /// Nodes would refuse a token of that size.
     #[error(
@@ -172,7 +172,6 @@ struct SigningKey {
     chain: Chain,
     key: EncodingKey,
     kid: String,
-    not_before: u64,
     not_after: u64,
 }
 
@@ -187,25 +186,10 @@ impl SigningKey {
             chain,
             key: EncodingKey::from_ed_der(&pkcs8),
             kid: key.kid().to_owned(),
-            not_before: certificate.not_before.as_secs(),
             not_after: certificate.not_after.as_secs(),
             stored,
         })
     }
-
-    /// Whether two thirds of its lifetime have passed.
-    fn is_due(&self, now: u64) -> bool {
-        let life = self.not_after.saturating_sub(self.not_before);
-        now >= self.not_after.saturating_sub(life / 3)
-    }
-}
-
-/// A validity period of [`SIGNER_DAYS`], backdating included.
-fn validity(now: UnixTime) -> Result<Validity, CaError> {
-    let Validity { not_before, .. } = Validity::days(now, SIGNER_DAYS)?;
-    let life = Duration::from_secs(u64::from(SIGNER_DAYS) * 24 * 60 * 60);
-    let not_after = UnixTime::since_unix_epoch(Duration::from_secs(not_before.as_secs()) + life);
-    Ok(Validity { not_before, not_after })
 }
 
 /// Signs tokens on a coordinator; on other nodes, every request fails.
@@ -214,6 +198,7 @@ pub struct Issuer {
     keeper: Arc<dyn KeepSigners>,
     verifier: Arc<Verifier>,
     revoked_before: Box<RevokedBefore>,
+    signer_ttl: Duration,
     /// Oldest first.
     keys: Mutex<Vec<SigningKey>>,
 }
@@ -233,7 +218,30 @@ impl Issuer {
         verifier: Arc<Verifier>,
         revoked_before: Box<RevokedBefore>,
     ) -> Self {
-        Self { identity, keeper, verifier, revoked_before, keys: Mutex::default() }
+        Self { identity, keeper, verifier, revoked_before, signer_ttl: MAX_TTL * 3, keys: Mutex::default() }
+    }
+
+    /// Shortens the lifetime of signing keys. Tokens last at most a third of it.
+    #[must_use]
+    pub fn with_signer_ttl(self, ttl: Duration) -> Self {
+        Self { signer_ttl: ttl.min(self.signer_ttl), ..self }
+    }
+
+    /// The interval at which [`Self::rotate`] should be called.
+    pub fn rotation_interval(&self) -> Duration {
+        (self.spread() / 10).max(Duration::from_secs(1))
+    }
+
+    fn spread(&self) -> Duration {
+        (self.signer_ttl / 20).min(MAX_SPREAD)
+    }
+
+    /// Whether `key` needs a successor, which must have spread by the time that the longest token no longer fits.
+    fn is_due(&self, key: &SigningKey, now: UnixTime) -> bool {
+        let created_at = key.stored.created_at;
+        let life = key.not_after.saturating_sub(created_at).min(self.signer_ttl.as_secs());
+        let lead = (2 * self.spread().as_secs()).min(life / 3);
+        now.as_secs() + lead >= created_at + life * 2 / 3
     }
 
     fn keys(&self) -> MutexGuard<'_, Vec<SigningKey>> {
@@ -270,7 +278,7 @@ impl Issuer {
         if changed && !read.is_empty() {
             self.keeper.keep_signers(read.iter().map(|key| key.stored.clone()).collect())?;
         }
-        if read.last().is_none_or(|newest| newest.is_due(now.as_secs())) {
+        if read.last().is_none_or(|newest| self.is_due(newest, now)) {
             match self.make(&identity, now) {
                 Ok(key) => {
                     read.push(key);
@@ -332,7 +340,7 @@ impl Issuer {
             sans: Vec::new(),
             grant: None,
             vouchers: Vec::new(),
-            validity: validity(now).map_err(IssueError::NotHere)?,
+            validity: Validity::lasting(now, self.signer_ttl),
         };
         let leaf = ca.certify(&request, &pair.subject_public_key_info()).map_err(IssueError::NotHere)?;
         let mut chain = vec![leaf.to_vec()];
@@ -342,7 +350,7 @@ impl Issuer {
             chain: chain.iter().map(|der| STANDARD.encode(der)).collect(),
             created_at: now.as_secs(),
         };
-        p2p_runtime::info!(days = SIGNER_DAYS, "made a new token signer");
+        p2p_runtime::info!(ttl_seconds = self.signer_ttl.as_secs(), "made a new token signer");
         SigningKey::read(stored, identity, now).ok_or_else(|| {
             IssueError::Make("the CA's certificate is not one that this node trusts".to_owned())
         })
@@ -369,8 +377,9 @@ impl Issuer {
             self.rotate(now)?;
         }
         let now = now.as_secs();
-        let ttl = if new.ttl.is_zero() { DEFAULT_TTL } else { new.ttl };
-        if ttl > MAX_TTL || ttl.as_secs() == 0 {
+        let max_ttl = self.signer_ttl / 3;
+        let ttl = if new.ttl.is_zero() { DEFAULT_TTL.min(max_ttl) } else { new.ttl };
+        if ttl > max_ttl || ttl.as_secs() == 0 {
             return Err(IssueError::Ttl);
         }
         let issued_at = now.max((self.revoked_before)(&new.subject).unwrap_or(0));
@@ -384,7 +393,7 @@ impl Issuer {
         }
         let keys = self.keys();
         let fitting = || keys.iter().rev().filter(|key| key.not_after >= expires_at);
-        let spread = fitting().find(|key| key.stored.created_at + SPREAD <= now);
+        let spread = fitting().find(|key| key.stored.created_at + self.spread().as_secs() <= now);
         let key = spread.or_else(|| fitting().next_back()).ok_or(IssueError::CaEnds)?;
         let own = self.identity.current();
         let issuer = own.spiffe().clone();

@@ -74,6 +74,7 @@ pub struct Enrolment {
     view: watch::Receiver<Arc<View>>,
     advertised: Vec<SocketAddr>,
     policy: IssuePolicy,
+    pub(super) coordinator_ca_ttl: std::sync::OnceLock<Duration>,
     revocations: Arc<Revocations>,
     hand_over: Box<HandOver>,
     /// Held while a token is redeemed, so that of two concurrent requests with one token, the second does not void the
@@ -100,6 +101,7 @@ impl Enrolment {
             view: issuing.view,
             advertised: issuing.advertised,
             policy: issuing.policy,
+            coordinator_ca_ttl: std::sync::OnceLock::new(),
             revocations: issuing.revocations,
             hand_over: issuing.hand_over,
             alone: Mutex::default(),

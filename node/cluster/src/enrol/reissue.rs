@@ -8,10 +8,11 @@
 use super::{CaMetrics, Enrolment, coordinator::blocking};
 use p2p_core::{NodeId, Role, SpiffeId, gossip::View};
 use p2p_identity::{
-    Anchors, IdentityStore, Reloaded, UnixTime,
+    Anchors, Ca, CaError, IdentityStore, Reloaded, UnixTime,
     authority::{self, OwnCa},
     ca_key_of, coordinator_of,
     rotation::reissue_own,
+    schedule,
     trust::Usage,
 };
 use p2p_peer::PeerPool;
@@ -20,14 +21,30 @@ use p2p_runtime::error::{Fault, Reason};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// The pause between two checks of the CA.
+/// The longest pause between two checks of the CA.
 const LOOK: Duration = Duration::from_secs(60 * 60);
-/// The pause after a failed attempt.
+/// The longest pause after a failed attempt.
 const RETRY: Duration = Duration::from_secs(10);
 /// How long to wait for an answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Enrolment {
+    /// Sets the lifetime of the CAs that this node issues to other coordinators. Only the first call counts.
+    pub fn set_coordinator_ca_ttl(&self, ttl: Duration) {
+        self.coordinator_ca_ttl.get_or_init(|| ttl);
+    }
+
+    pub(super) fn certify_coordinator(
+        &self,
+        root: &Ca,
+        node: &NodeId,
+        key: &[u8],
+        now: UnixTime,
+    ) -> Result<rustls::pki_types::CertificateDer<'static>, CaError> {
+        let ttl = self.coordinator_ca_ttl.get().copied();
+        root.certify_coordinator_for(ttl, self.identity().cluster_id(), node, key, now)
+    }
+
     /// Reissues the CA of `coordinator`. `proof` is a chain whose leaf was issued to the coordinator by that CA.
     ///
     /// # Errors
@@ -66,7 +83,7 @@ impl Enrolment {
         let key =
             key.ok_or_else(|| denied("the certificate or its CA belongs to somebody else".to_owned()))?;
         let ca = self.issuing_ca(now)?;
-        let issued = ca.certify_coordinator(identity.cluster_id(), &coordinator.name, &key, now);
+        let issued = self.certify_coordinator(&ca, &coordinator.name, &key, now);
         let issued = issued.map_err(|error| Fault::new(Reason::Precondition, error.to_string()))?;
         p2p_runtime::info!(member = %coordinator.name, "reissued the CA of a coordinator");
         Ok(std::iter::once(&issued).chain(ca.chain()).map(|der| der.to_vec()).collect())
@@ -104,6 +121,10 @@ impl CaKeeper {
                     RETRY
                 }
             };
+            let key = this.identity.files().ca_key.clone();
+            let not_after = blocking(move || authority::issuer_not_after(&key)).await.ok().flatten();
+            let left = not_after.map(|at| schedule::left(at, UnixTime::now())).filter(|left| !left.is_zero());
+            let pause = left.map_or(pause, |left| schedule::retry_pause(left, rand::random()).min(pause));
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 changed = trust.changed() => {

@@ -76,6 +76,8 @@ fn rules_between_keys_name_a_key_that_was_set() {
             "audit_log: ssl_key_file and audit_log name the same file, expected one for each",
         ),
         ("tls_handshake_timeout: 0", "tls_handshake_timeout: found 0, expected a duration above zero"),
+        ("token_signer_ttl: 91d", "token_signer_ttl: expected a duration from 30s to 90d"),
+        ("coordinator_ca_ttl: 100d", "coordinator_ca_ttl: expected a duration from 270d to 365d"),
         ("enrolled_certificate_ttl: 9s", "enrolled_certificate_ttl: expected a duration of at least 10s"),
         ("rpc_max_message_bytes: 1023", "rpc_max_message_bytes: found 1023, expected at least 1024"),
         (

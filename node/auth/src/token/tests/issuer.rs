@@ -145,6 +145,30 @@ fn a_signer_is_replaced_at_two_thirds_of_its_life_with_overlap() {
 }
 
 #[test]
+fn the_longest_token_can_be_issued_at_any_time_between_two_rotations() {
+    let directory = certificates();
+    for signer_ttl in [Duration::from_secs(30), MAX_TTL * 3] {
+        let c1 = coordinator(directory.path(), &Arc::default());
+        let issuer = c1.issuer.with_signer_ttl(signer_ttl);
+        let start = Duration::from_secs(UnixTime::now().as_secs());
+        let after = |time| UnixTime::since_unix_epoch(start + time);
+        let interval = issuer.rotation_interval();
+        let longest = signer_ttl / 3;
+        issuer.rotate(after(Duration::ZERO)).expect("the first key");
+        let mut keys = std::collections::BTreeSet::new();
+        for step in 0..25 {
+            let time = longest * 2 - interval * 20 + interval * step;
+            issuer.rotate(after(time)).expect("rotated");
+            let (token, issued) = issuer.issue(&new(longest), after(time + interval)).expect("issued");
+            assert!(c1.verifier.verify(&token, after(time + interval + longest)).is_ok());
+            keys.insert(issued.kid);
+        }
+        assert_eq!(keys.len(), 2);
+        assert!(matches!(issuer.issue(&new(longest + interval), after(longest * 2)), Err(IssueError::Ttl)));
+    }
+}
+
+#[test]
 fn a_token_whose_key_went_with_its_root_is_not_remembered() {
     let (directory, new_root) = (certificates(), certificates());
     let c1 = coordinator(directory.path(), &Arc::new(Memory::default()));

@@ -247,7 +247,7 @@ impl Enrolment {
         let request = LeafRequest { spiffe, sans, grant, vouchers: Vec::new(), validity };
         let (certificate, said) = certify(&ca, &request, held_since, &proven.public_key)?;
         let own_ca = proven.ca_key.as_deref();
-        let own_ca = own_ca.map(|key| ca.certify_coordinator(identity.cluster_id(), &proven.node, key, now));
+        let own_ca = own_ca.map(|key| self.certify_coordinator(&ca, &proven.node, key, now));
         let own_ca = own_ca.transpose()?.map(|der| der.to_vec());
         let redemption = Use::new(proven.node.clone(), &proven.public_key, &certificate, said.not_after)
             .with_authority(ca.chain(), own_ca);
