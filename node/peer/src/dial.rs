@@ -131,6 +131,11 @@ pub struct PeerConnection {
 }
 
 impl PeerConnection {
+    /// The certificate that the peer showed in the handshake.
+    pub fn peer_certificate(&self) -> Option<&PeerCertificate> {
+        self.caller.certificate.as_deref()
+    }
+
     /// Refuses the connection if a node other than `node` answered.
     pub(super) fn expect(self, node: &NodeId) -> Result<Self, DialError> {
         if self.node == *node {
