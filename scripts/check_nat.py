@@ -28,21 +28,16 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import h2load
+import internet
 import proxy_pairs
 import released
 from expectations import has_printed
+from internet import on
 from nodes import ROOT, Process, Trouble, binaries, main_with, wait_for
 from released import run
 
 LIB = Path(ROOT, "scripts/lib")
 PUBLIC = {"hub": 1, "r1": 2, "r2": 3, "shop": 4, "old": 5, "edge": 6, "proxy": 7, "nat-a": 11, "nat-b": 12}
-# What is not part of a known connection is dropped without a word.
-MASQUERADE = """table ip router {
-    chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade random; }
-    chain through { type filter hook forward priority 0; policy drop; ct state invalid drop;
-        ct state established,related accept; iifname lan accept; }
-    chain in { type filter hook input priority 0; policy drop; }
-}"""
 STOCK = {"name": "shop.Stock", "upstream": "http://127.0.0.1:50051", "proto": [str(LIB / "stock.proto")]}
 ECHO = {"name": proxy_pairs.SERVICE, "upstream": "http://127.0.0.1:50052", "health": "tcp", "reflection": False}
 # A call that takes longer counts as interrupted.
@@ -50,29 +45,15 @@ SLOW = 0.5
 
 
 def address(host: str) -> str:
-    return f"10.99.0.{PUBLIC[host]}"
-
-
-def on(host: str, *lines: str) -> None:
-    for line in lines:
-        run("ip", "netns", "exec", host, *line.split())
+    return f"{internet.SUBNET}.{PUBLIC[host]}"
 
 
 def build_network() -> None:
-    run("mount", "-t", "tmpfs", "tmpfs", "/run")
-    run("ip", "link", "add", "internet", "up", "type", "bridge")
-    for host in *PUBLIC, "a", "b":
-        run("ip", "netns", "add", host)
-        on(host, "ip link set lo up")
+    internet.create_bridge()
     for host in PUBLIC:
-        run("ip", *f"link add to-{host} up master internet type veth peer name eth0 netns {host}".split())
-        on(host, f"ip addr add {address(host)}/24 dev eth0", "ip link set eth0 up")
-    Path("router.nft").write_text(MASQUERADE + "\n")
+        internet.add_host(host, address(host))
     for host in "a", "b":
-        router = f"nat-{host}"
-        on(router, f"ip link add lan up type veth peer name eth0 netns {host}", "ip addr add 192.168.1.1/24 dev lan")
-        on(router, "nft -f router.nft", "sysctl -q net.ipv4.ip_forward=1 net.netfilter.nf_conntrack_tcp_loose=0")
-        on(host, "ip addr add 192.168.1.2/24 dev eth0", "ip link set eth0 up", "ip route add default via 192.168.1.1")
+        internet.add_host_behind(f"nat-{host}", host)
 
 
 def start(host: str, name: str, *command: str | Path) -> Process:
