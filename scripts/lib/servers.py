@@ -41,3 +41,12 @@ def install_postgresql() -> None:
 
 def install_redis() -> None:
     install_from_conda("redis-server", "redis-server")
+
+
+def install_prometheus() -> None:
+    TOOLS.mkdir(parents=True, exist_ok=True)
+    find = '. ./programs.sh && prometheus_program prometheus "$0"'
+    program = released.run("sh", "-c", find, TOOLS, cwd=os.path.dirname(__file__))
+    if not program:
+        raise Trouble("Prometheus is missing (Debian: apt-get install prometheus)")
+    os.environ["PATH"] += f":{os.path.dirname(program)}"

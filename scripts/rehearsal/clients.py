@@ -1,0 +1,89 @@
+"""Stock clients of this host's listeners, without retries. Prints one line of JSON for each request.
+
+Usage: clients.py KIND:HABIT...
+"""
+
+import itertools
+import json
+import os
+import sys
+import threading
+import time
+from collections.abc import Generator
+from contextlib import closing
+
+import grpc
+import orders_pb2
+import orders_pb2_grpc
+import psycopg
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+TIMEOUT = 10
+# Longer than a certificate lasts.
+LONG_PAUSE = 65
+# The pause between requests, and whether the connection stays open meanwhile.
+HABITS = {"steady": (0.2, True), "idle": (LONG_PAUSE, True), "brief": (2, False), "rare": (LONG_PAUSE, False)}
+# A connection, which makes a request for each `next`, and yields the host that responded.
+Connection = Generator[str, None, None]
+
+
+def open_channel() -> grpc.Channel:
+    return grpc.insecure_channel("127.0.0.1:8000", [("grpc.use_local_subchannel_pool", 1)])
+
+
+def unary() -> Connection:
+    with open_channel() as channel:
+        stub = orders_pb2_grpc.OrdersStub(channel)
+        for method in itertools.cycle([stub.Place, stub.Get]):
+            yield method(orders_pb2.Order(), timeout=TIMEOUT).host
+
+
+def watch() -> Connection:
+    with open_channel() as channel:
+        for order in orders_pb2_grpc.OrdersStub(channel).Watch(orders_pb2.Order()):
+            yield order.host
+
+
+def sql() -> Connection:
+    url = "postgresql://shop@127.0.0.1:15432/postgres"
+    with psycopg.connect(url, autocommit=True, connect_timeout=TIMEOUT) as connection:
+        while True:
+            yield connection.execute(
+                "insert into orders values (current_setting('cluster_name')) returning *"
+            ).fetchone()[0]
+
+
+def cache() -> Connection:
+    retry = Retry(NoBackoff(), 0)
+    with redis.Redis("127.0.0.1", 16379, socket_timeout=TIMEOUT, single_connection_client=True, retry=retry) as client:
+        while True:
+            yield client.get("host").decode()
+
+
+def keep_requesting(kind: str, habit: str) -> None:
+    connect = {"unary": unary, "watch": watch, "sql": sql, "cache": cache}[kind]
+    pause, stays_open = HABITS[habit]
+    while True:
+        with closing(connect()) as connection:
+            opened = since = time.monotonic()
+            provider = error = ""
+            while True:
+                start = time.monotonic()
+                try:
+                    provider = next(connection)
+                except (grpc.RpcError, psycopg.Error, redis.RedisError, StopIteration) as failure:
+                    error = " ".join(repr(failure).split()).partition(" debug_error_string")[0]
+                times = {"opened": opened, "since": since, "start": start, "end": time.monotonic()}
+                line = json.dumps({"kind": kind, "habit": habit, "provider": provider, "error": error, **times})
+                os.write(1, f"{line}\n".encode())
+                if error or not stays_open:
+                    break
+                since = start
+                time.sleep(pause)
+        time.sleep(1 if stays_open else pause)
+
+
+for argument in sys.argv[1:]:
+    threading.Thread(target=keep_requesting, args=argument.split(":")).start()

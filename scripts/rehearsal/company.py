@@ -1,0 +1,261 @@
+"""The company, set up by the commands of the manual.
+
+c-1, c-2       coordinators and relays
+app-1, app-2   shop.Orders, and PostgreSQL with a standby; app-2 is behind NAT, and also has Redis
+web-1, web-2   steady clients and pools; web-2 is behind NAT
+batch-1        clients that come rarely, so that nothing keeps their paths warm
+office         no node: Prometheus, and clients of `services connect`, with tokens
+"""
+
+import itertools
+import json
+import shutil
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from host import Host
+from ledger import Ledger, Request, Window
+from nodes import ROOT, Trouble
+
+CERTIFICATE_TTL = 60
+TOKEN_TTL = 20
+LIFETIMES = {
+    "enrolled_certificate_ttl": f"{CERTIFICATE_TTL}s",
+    "token_signer_ttl": f"{3 * TOKEN_TTL}s",
+    "coordinator_ca_ttl": f"{9 * TOKEN_TTL}s",
+}
+HEAL_TIMEOUT = 45
+LISTENERS = [
+    {"listen": "127.0.0.1:8000"},
+    {"listen": "127.0.0.1:15432", "service": "db.orders"},
+    {"listen": "127.0.0.1:16379", "service": "db.cache"},
+]
+REGISTRATIONS = {
+    "shop.Orders": "--upstream http://127.0.0.1:50051",
+    "db.orders": "--upstream tcp://127.0.0.1:5432 --health-url http://127.0.0.1:8008/primary",
+    "db.cache": "--upstream tcp://127.0.0.1:6379",
+}
+SERVICE_OF = {"unary": "shop.Orders", "watch": "shop.Orders", "sql": "db.orders", "cache": "db.cache"}
+STEADY = ["unary:steady", "watch:steady", "sql:steady", "cache:steady"]
+BRIEF = ["unary:brief", "sql:brief", "cache:brief"]
+IDLE = ["unary:idle", "sql:idle", "cache:idle"]
+RARE = ["unary:rare", "sql:rare", "cache:rare"]
+OFFICE = ["unary:steady", "watch:steady", "cache:steady", "cache:brief"]
+SCOPES = {"office": "shop.* db.*", "prometheus": "p2p.v1.ClusterService/ListNodes p2p.v1.SystemService/GetMetrics"}
+POLICY = """default: deny
+workloads:
+  shop: {nodes: ["web-*", "batch-*", "app-*"], user: shop}
+  report: {nodes: ["web-*"], user: report}
+access:
+  - {methods: ["shop.*", "db.*"], allow: ["workload:shop", office, contractor%s]}
+providers:
+  - {services: ["shop.*", "db.*"], nodes: ["app-*"]}
+"""
+
+
+def replace_file(path: Path, text: str) -> None:
+    new = path.with_suffix(".new")
+    new.write_text(text)
+    new.replace(path)
+
+
+class Company:
+    def __init__(self, ledger: Ledger) -> None:
+        self.ledger = ledger
+        self.numbers = itertools.count(1)
+        self.nodes: dict[str, Host] = {}
+        self.providers: dict[str, list[Host]] = {service: [] for service in REGISTRATIONS}
+        self.coordinators = [self.new_host("c-1"), self.new_host("c-2")]
+        self.root = self.coordinators[0]
+        self.office = self.new_host("office")
+        # Stands in for a contractor's machine, and for hosts that try to join.
+        self.laptop = self.new_host("laptop")
+        self.primary = self.new_host("app-1")
+        self.standby = self.new_host("app-2", behind_nat=True)
+        ledger.forbid("no rule names the intern", lambda it: it.user == "intern")
+        self.report_denied = self.deny_report()
+        outlived = Window("a stream outlives its token by ten minutes (tokens.md)", self.has_outlived_token)
+        ledger.may_fail.append(outlived)
+
+    def set_up(self) -> None:
+        # The first coordinator's own certificate lasts ten years, so it renews only in a cluster of this age.
+        self.root.run(f"faketime -f -8y p2pctl init --cluster-id shop --node c-1 --advertise {self.root.address}")
+        self.start_node(self.root)
+        self.apply_policy(self.root)
+        self.join(self.coordinators[1], self.root)
+        self.join(self.primary, self.root)
+        self.join(self.standby, self.coordinators[1])
+        self.start_servers()
+        web = [self.new_host("web-1"), self.new_host("web-2", behind_nat=True)]
+        batch = self.new_host("batch-1")
+        for host, coordinator in zip([*web, batch], itertools.cycle(self.coordinators[::-1])):
+            self.join(host, coordinator)
+        self.start_office()
+        self.settle()
+        for host in web:
+            self.start_clients(host, "shop", STEADY + BRIEF + IDLE)
+        self.start_clients(web[0], "intern", BRIEF)
+        self.start_clients(web[1], "report", STEADY)
+        self.start_clients(batch, "shop", RARE)
+        self.start_clients(self.office, "shop", OFFICE)
+        self.settle()
+
+    def new_host(self, name: str, behind_nat: bool = False) -> Host:
+        return Host(name, next(self.numbers), behind_nat)
+
+    def join(self, host: Host, coordinator: Host) -> None:
+        role = "coordinator" if host in self.coordinators else "worker"
+        token = coordinator.run(f"p2pctl cluster join-token create --role {role} --node {host.name} --ttl 40s")
+        host.run(f"p2pctl join {token} {'--outbound-only' * host.behind_nat}")
+        self.start_node(host)
+
+    def start_node(self, host: Host) -> None:
+        # Few relays, so that it is known which connections a stopping node may cut.
+        settings = LIFETIMES if host in self.coordinators else {"listeners": LISTENERS, "relay_enabled": False}
+        host.configure(connection_idle_timeout="40s", **settings)
+        host.start_node()
+        self.nodes[host.name] = host
+
+    def remove(self, host: Host) -> None:
+        del self.nodes[host.name]
+        self.providers["shop.Orders"].remove(host)
+
+    def apply_policy(self, coordinator: Host, with_report: bool = False) -> None:
+        (coordinator.folder / "policy.yaml").write_text(POLICY % (', "workload:report"' * with_report))
+        coordinator.run("p2pctl policy apply policy.yaml")
+
+    def deny_report(self) -> Window:
+        return self.ledger.forbid("the policy denies the report", lambda it: it.user == "report")
+
+    def register(self, host: Host, service: str, options: str = "") -> None:
+        host.run(f"p2pctl services register {service} {REGISTRATIONS[service]} --lease 40s {options}")
+        if host not in self.providers[service]:
+            self.providers[service].append(host)
+
+    def start_orders(self, host: Host) -> None:
+        host.start("orders", f"orders_server.py {host.name}", "shop", ready="ready")
+
+    def start_postgresql(self, host: Host) -> None:
+        # Only one of the two can be dialled, so they replicate over Unix sockets.
+        other = self.standby if host is self.primary else self.primary
+        options = f"-c cluster_name={host.name} -c 'primary_conninfo=host={other.folder}/dba user=shop'"
+        line = f"postgres -D dba/data -F -h 127.0.0.1 -k {host.folder}/dba -c wal_keep_size=64MB {options}"
+        host.start("postgresql", line, "dba", ready="ready to accept")
+
+    def start_servers(self) -> None:
+        create = "initdb --no-sync --auth=trust --username=shop --locale=C --encoding=UTF8 dba/data"
+        copy = f"pg_basebackup --no-sync -R -c fast -h {self.primary.folder}/dba -U shop -D dba/data"
+        for host, line in (self.primary, create), (self.standby, copy):
+            host.run("install -d -o dba dba")
+            host.run(line, "dba")
+            self.start_postgresql(host)
+            host.start("role", "role_server.py", "dba", ready="ready")
+            self.register(host, "db.orders")
+            self.start_orders(host)
+            self.register(host, "shop.Orders")
+        self.primary.run("psql -h 127.0.0.1 -c 'create table orders (host text)' postgres shop")
+        self.standby.start("redis", "redis-server --bind 127.0.0.1 --save ''", "dba", ready="Ready to accept")
+        self.standby.run(f"redis-cli set host {self.standby.name}")
+        self.register(self.standby, "db.cache")
+
+    def start_clients(self, host: Host, user: str, clients: list[str]) -> None:
+        host.start(user, f"clients.py {' '.join(clients)}", user)
+        self.ledger.follow(host.name, user, clients)
+
+    def stop_clients(self, host: Host, user: str) -> None:
+        host.stop(user)
+        self.ledger.unfollow(host.name, user)
+
+    def distribute_ca(self) -> None:
+        for host in self.office, self.laptop:
+            replace_file(host.folder / "ca_cert.pem", (self.root.folder / "etc/certs/ca_cert.pem").read_text())
+
+    def connect(self, host: Host) -> None:
+        """Offers shop.Orders and Redis on a host without a node."""
+        credentials = f"--endpoint {self.nodes['web-1'].address}:8001 --ca ca_cert.pem --token @{host.name}.token"
+        for name, what in (
+            ("connect-grpc", "--listen 127.0.0.1:8000"),
+            ("connect-tcp", "db.cache --listen 127.0.0.1:16379"),
+        ):
+            host.start(name, f"p2pctl {credentials} services connect {what}", "shop", ready="127.0.0.1")
+
+    def replace_tokens(self, coordinator: Host) -> None:
+        for subject, scope in SCOPES.items():
+            token = coordinator.run(f"p2pctl token issue --subject {subject} --ttl {TOKEN_TTL}s --scope {scope}")
+            replace_file(self.office.folder / f"{subject}.token", token)
+
+    def keep_replacing_tokens(self) -> None:
+        """A timer on each coordinator. If both keep failing, the office's clients do."""
+        for coordinator in itertools.cycle(self.coordinators):
+            time.sleep(TOKEN_TTL / 4)
+            try:
+                self.replace_tokens(coordinator)
+            except Trouble as trouble:
+                self.ledger.note(f"no new token from {coordinator.name}: {str(trouble).splitlines()[1]}")
+
+    def start_office(self) -> None:
+        folder = self.office.folder
+        self.distribute_ca()
+        self.replace_tokens(self.root)
+        threading.Thread(target=self.keep_replacing_tokens, daemon=True).start()
+        self.connect(self.office)
+        shutil.copytree(Path(ROOT, "deploy/prometheus"), folder, dirs_exist_ok=True)
+        text = (folder / "prometheus.yml").read_text()
+        for old, new in {
+            "/etc/prometheus/p2p/token": "prometheus.token",
+            "/etc/prometheus/p2p/": "",
+            "10.0.0.1": self.coordinators[0].address,
+            "10.0.0.2": self.coordinators[1].address,
+            "interval: 15s": "interval: 5s",
+            "interval: 30s": "interval: 5s",
+        }.items():
+            text = text.replace(old, new)
+        (folder / "prometheus.yml").write_text(text)
+        self.office.run("install -d -o dba dba")
+        line = "prometheus --config.file=prometheus.yml --storage.tsdb.path=dba --web.listen-address=127.0.0.1:9090"
+        self.office.start("prometheus", line, "dba", ready="ready to receive")
+
+    def has_outlived_token(self, request: Request) -> bool:
+        return request.host == self.office.name and request.is_on_stream and request.end - request.opened > 600
+
+    def may_pass(self, request: Request, host: Host) -> bool:
+        """Whether the node of `host` may be on the way of a request."""
+        entry = "web-1" if request.host in (self.office.name, self.laptop.name) else request.host
+        providers = self.providers[SERVICE_OF[request.kind]]
+        ends = [request.provider] if request.is_on_stream else [it.name for it in providers]
+        is_relayed = any(it.behind_nat and it.name in ends for it in providers)
+        return host.name in (entry, *ends) or (is_relayed and host in self.coordinators)
+
+    def problems(self, since: float) -> Iterator[str]:
+        """Yields what is not as it should be, the cheapest checks first."""
+        for host in self.office, *self.nodes.values():
+            for process in host.processes.values():
+                process.alive()
+        yield from self.ledger.unsettled(since)
+        for host in self.nodes.values():
+            alive = {name for name, member in host.members().items() if member["state"] == "alive"}
+            if alive != set(self.nodes):
+                yield f"{host.name} sees as alive: {sorted(alive)}"
+        for service, hosts in self.providers.items():
+            for host in hosts:
+                healthy = host.metrics().get(f'p2p_upstream_healthy{{service="{service}"}}')
+                if healthy != ((service, host) != ("db.orders", self.standby)):
+                    yield f"the health of {service} on {host.name} is {healthy}"
+        api = "curl -fsS http://127.0.0.1:9090/api/v1"
+        targets = json.loads(self.office.run(f"{api}/targets"))["data"]["activeTargets"]
+        if missing := set(self.nodes) - {it["labels"].get("node_id") for it in targets if it["health"] == "up"}:
+            yield f"Prometheus does not scrape {sorted(missing)}: { {it['lastError'] for it in targets} }"
+        for group in json.loads(self.office.run(f"{api}/rules"))["data"]["groups"]:
+            yield from (
+                f"the rule {it['name']} fails: {it['lastError']}" for it in group["rules"] if it["health"] == "err"
+            )
+
+    def settle(self) -> None:
+        """Waits until everything works, without a hand."""
+        since = time.monotonic()
+        while any(self.problems(since)):
+            if time.monotonic() > since + HEAL_TIMEOUT:
+                raise Trouble("\n  ".join([f"not healed within {HEAL_TIMEOUT} s:", *self.problems(since)]))
+            time.sleep(1)

@@ -1,0 +1,187 @@
+"""The operator's work, as the manual describes it, and the faults of a year. Each leaves the company whole."""
+
+import json
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from random import Random
+
+from company import BRIEF, CERTIFICATE_TTL, OFFICE, SCOPES, STEADY, TOKEN_TTL, Company
+from expectations import expect
+from host import Host
+from nodes import wait_for
+
+# tokens.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
+SPREAD = 2
+Operation = Callable[[Company, Random], None]
+OPERATIONS: dict[str, Operation] = {}
+
+
+def operation(function: Operation) -> Operation:
+    OPERATIONS[function.__name__] = function
+    return function
+
+
+@contextmanager
+def crash_of(company: Company, host: Host) -> Iterator[None]:
+    company.ledger.note(f"  {host.name} crashes")
+    with company.ledger.tolerating("a node on the way has crashed", lambda it: company.may_pass(it, host)):
+        yield
+        company.settle()
+
+
+def await_renewal(host: Host) -> None:
+    before = host.certificate_expiry()
+    wait_for(lambda: host.certificate_expiry() > before, f"{host.name} renews", CERTIFICATE_TTL, pause=1)
+
+
+def add_host(company: Company, random: Random) -> Host:
+    host = company.new_host(f"app-{next(company.numbers)}", behind_nat=random.random() < 0.5)
+    company.ledger.note(f"  {host.name} joins{' behind NAT' * host.behind_nat}")
+    company.join(host, random.choice(company.coordinators))
+    company.start_orders(host)
+    company.register(host, "shop.Orders")
+    company.start_clients(host, "shop", STEADY + BRIEF)
+    company.settle()
+    return host
+
+
+@operation
+def apply_and_roll_back_policy(company: Company, random: Random) -> None:
+    with company.ledger.tolerating("the policy denies the report", lambda it: it.user == "report"):
+        company.report_denied.close()
+        company.apply_policy(random.choice(company.coordinators), with_report=True)
+    company.settle()
+    with company.ledger.tolerating("the policy denies the report", lambda it: it.user == "report"):
+        random.choice(company.coordinators).run("p2pctl policy rollback")
+        time.sleep(SPREAD)
+        company.report_denied = company.deny_report()
+
+
+@operation
+def reload(company: Company, random: Random) -> None:
+    for host in company.nodes.values():
+        host.run(f"p2pctl config set labels '{{rack: r{random.randrange(1000)}}}' --reload")
+
+
+@operation
+def register_again(company: Company, random: Random) -> None:
+    for service, hosts in company.providers.items():
+        for host in hosts:
+            company.register(host, service, random.choice(["", f"--label build=b{random.randrange(1000)}"]))
+
+
+@operation
+def rotate_ca(company: Company, _random: Random) -> None:
+    company.root.run("p2pctl ca rotate --yes --no-wait")
+    company.distribute_ca()
+    company.root.run("p2pctl ca rotate --yes")
+    company.root.run("p2pctl certs issue --admin admin --out /etc/p2p/certs --force")
+    company.distribute_ca()
+    company.root.run("sh -c 'rm /etc/p2p/certs/ca_key.pem.retired-*'")
+
+
+@operation
+def revoke_and_replace_token(company: Company, random: Random) -> None:
+    ledger = company.ledger
+    laptop = company.laptop
+
+    def issue() -> str:
+        line = f"p2pctl token issue --subject contractor --ttl {TOKEN_TTL}s --scope {SCOPES['office']}"
+        token = random.choice(company.coordinators).run(line)
+        (laptop.folder / "laptop.token").write_text(token)
+        return token
+
+    token = issue()
+    company.connect(laptop)
+    company.start_clients(laptop, "shop", OFFICE)
+    company.settle()
+    with ledger.tolerating("the token is revoked", lambda it: it.host == laptop.name):
+        random.choice(company.coordinators).run(f"p2pctl token revoke --token {token}")
+        time.sleep(SPREAD)
+        revoked = ledger.forbid("the token is revoked", lambda it: it.host == laptop.name)
+        company.settle()
+        revoked.close()
+        issue()
+        company.settle()
+    company.stop_clients(laptop, "shop")
+    laptop.stop("connect-grpc")
+    laptop.stop("connect-tcp")
+
+
+@operation
+def add_and_retire_host(company: Company, random: Random) -> None:
+    host = add_host(company, random)
+    company.stop_clients(host, "shop")
+    reason = "a stream ends with a node on its way (operating.md)"
+    with company.ledger.tolerating(reason, lambda it: it.is_on_stream and it.provider == host.name):
+        company.remove(host)
+        host.run("p2pctl leave --yes")
+    host.power_off()
+
+
+@operation
+def add_and_evict_host(company: Company, random: Random) -> None:
+    host = add_host(company, random)
+    ledger = company.ledger
+    reason = "the host is evicted"
+    with ledger.tolerating(reason, lambda it: host.name in (it.host, it.provider) or it.kind == "unary"):
+        company.remove(host)
+        random.choice(company.coordinators).run(f"p2pctl cluster evict {host.name} --yes")
+        time.sleep(SPREAD)
+        # Its clients may still reach its own process, and nobody else's may.
+        ledger.forbid(reason, lambda it: it.host != host.name and it.provider == host.name and not it.error)
+        host.stop("orders", signal.SIGKILL)
+        ledger.forbid(reason, lambda it: it.host == host.name and (bool(it.error) or it.provider != host.name))
+    company.settle()
+    company.stop_clients(host, "shop")
+    host.power_off()
+
+
+@operation
+def restore_worker(company: Company, random: Random) -> None:
+    host = random.choice([it for it in company.nodes.values() if it not in company.coordinators])
+    host.take_snapshot()
+    await_renewal(host)
+    newer = host.certificate_expiry()
+    with crash_of(company, host):
+        host.restore_snapshot()
+    wait_for(lambda: host.certificate_expiry() >= newer, f"{host.name} renews", CERTIFICATE_TTL, pause=1)
+
+
+@operation
+def restore_coordinator(company: Company, random: Random) -> None:
+    host = random.choice(company.coordinators)
+    created = json.loads(host.run("p2pctl cluster join-token create -o json"))
+    host.take_snapshot()
+    host.run(f"p2pctl cluster join-token revoke {created['id']}")
+    time.sleep(SPREAD)
+    with crash_of(company, host):
+        host.restore_snapshot()
+    refusal = company.laptop.attempt(f"p2pctl join {created['token']} --node laptop").stderr
+    expect("the join token is not valid" in refusal, True, f"a revoked join token is refused ({refusal})")
+
+
+@operation
+def promote_standby(company: Company, _random: Random) -> None:
+    with company.ledger.tolerating("the database has no primary", lambda it: it.kind == "sql"):
+        company.primary.stop("postgresql", signal.SIGINT)
+        company.standby.run("pg_ctl promote -D dba/data", "dba")
+        company.primary, company.standby = company.standby, company.primary
+        company.standby.run("touch dba/data/standby.signal", "dba")
+        company.start_postgresql(company.standby)
+        company.settle()
+
+
+@operation
+def lose_coordinator(company: Company, random: Random) -> None:
+    host = random.choice(company.coordinators)
+    with crash_of(company, host):
+        del company.nodes[host.name]
+        host.stop("node", signal.SIGKILL)
+    # Long enough for renewals to fall due, and short of the third of their lifetime that other CAs have left.
+    time.sleep(CERTIFICATE_TTL / 4)
+    company.ledger.note(f"  {host.name} returns")
+    host.start_node()
+    company.nodes[host.name] = host

@@ -1,0 +1,35 @@
+"""shop.Orders in a stock grpcio server. Usage: orders_server.py HOST"""
+
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import grpc
+import orders_pb2
+import orders_pb2_grpc
+from grpc_reflection.v1alpha import reflection
+
+
+class Orders:
+    def Get(self, _order: Any, _context: Any) -> Any:
+        return orders_pb2.Order(host=sys.argv[1])
+
+    Place = Get
+
+    def Watch(self, order: Any, context: Any) -> Iterator[Any]:
+        while context.is_active():
+            yield self.Get(order, context)
+            time.sleep(1)
+
+
+server = grpc.server(ThreadPoolExecutor(32))
+orders_pb2_grpc.add_OrdersServicer_to_server(Orders(), server)
+reflection.enable_server_reflection(["shop.Orders", reflection.SERVICE_NAME], server)
+server.add_insecure_port("127.0.0.1:50051")
+signal.signal(signal.SIGTERM, lambda *_: server.stop(1))
+server.start()
+print("ready", flush=True)
+server.wait_for_termination()

@@ -1,0 +1,116 @@
+#!/usr/bin/env python3
+"""Runs a small company (company.py) through a year in ten minutes, with work that a seed draws (operations.py).
+
+  - What is planned fails no call and cuts no connection, and faults heal without a hand (ledger.py).
+  - Callers who are denied or revoked never get through.
+  - Files, connections, tasks, metric series, state on disk and memory level off (levels.py).
+
+Runs in namespaces of its own, as root, because its hosts have several users. Needs util-linux, iproute2, nftables,
+faketime and curl; installs PostgreSQL, Redis, Prometheus and their clients in the target directory if they are missing.
+"""
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from random import Random
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
+import released
+import servers
+from company import Company
+from host import HERE, prepare_hosts
+from ledger import Ledger
+from levels import Levels
+from nodes import Trouble, binaries, main_with
+from operations import OPERATIONS
+
+CLIENTS = ["psycopg[binary]==3.3.11", "redis==8.2.1"]
+LINES_SHOWN = 30
+
+
+def operate(company: Company, names: list[str], random: Random, seconds: float) -> None:
+    """Performs each operation once, and then more until the time is up."""
+    end = time.monotonic() + seconds
+    first_round = random.sample(names, len(names))
+    while first_round or time.monotonic() < end:
+        name = first_round.pop() if first_round else random.choice(names)
+        company.ledger.note(name)
+        OPERATIONS[name](company, random)
+        company.settle()
+        time.sleep(random.uniform(0, 15))
+
+
+def print_logs() -> None:
+    for log in sorted([*Path().glob("*/node.log"), *Path().glob("*/connect-*.log")]):
+        lines = [line for line in log.read_text().splitlines() if not re.search(" INFO |policy", line)]
+        print(f"\n--- {log}, without INFO and denials", *lines[-LINES_SHOWN:], sep="\n")
+
+
+def rehearse(arguments: argparse.Namespace) -> int:
+    prepare_hosts(arguments.binaries)
+    released.protoc(f"-I{HERE}", "--python_out=.", "--grpc_python_out=.", HERE / "orders.proto")
+    os.environ.update(PYTHONPATH=os.getcwd(), GRPC_VERBOSITY="none")
+    ledger = Ledger()
+    ledger.note(f"seed {arguments.seed}")
+    try:
+        company = Company(ledger)
+        company.set_up()
+        levels = Levels(company)
+        operate(company, arguments.only, Random(arguments.seed), 60 * arguments.minutes)
+        violations = list(levels.violations())
+        print(*levels.summary(), sep="\n")
+    except (Trouble, OSError) as trouble:
+        violations = [str(trouble)]
+    violations += ledger.violations()
+    print(*(f"{count:9} requests {outcome}" for outcome, count in ledger.summary().most_common()), sep="\n")
+    if violations:
+        Path("violations.txt").write_text("\n".join(violations))
+        print_logs()
+        print(f"\n{len(violations)} violations:", *violations[:LINES_SHOWN], sep="\n")
+    ledger.note(f"seed {arguments.seed} {'failed' if violations else 'passed'}")
+    return int(bool(violations))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--minutes", type=float, default=10)
+    parser.add_argument("--only", nargs="+", choices=OPERATIONS, default=list(OPERATIONS), metavar="OPERATION")
+    parser.add_argument("--keep", action="store_true", help="keep the logs even if it passes")
+    parser.add_argument("--isolated", type=Path, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.isolated:
+        if os.getpid() != 1:
+            raise Trouble("--isolated needs new namespaces")
+        os.chdir(arguments.isolated)
+        return rehearse(arguments)
+    if os.geteuid() != 0:
+        raise Trouble("run it as root: its hosts have several users")
+    released.enter_grpc_environment()
+    released.run(sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", *CLIENTS)
+    servers.install_postgresql()
+    servers.install_redis()
+    servers.install_prometheus()
+    built = Path(arguments.binaries or binaries(True)).resolve()
+    os.umask(0o022)
+    folder = tempfile.mkdtemp(prefix="p2p-rehearsal-", dir="/tmp")
+    os.chmod(folder, 0o755)
+    unshare = ["unshare", "--net", "--ipc", "--pid", "--mount-proc", "--kill-child"]
+    command = [*unshare, sys.executable, *sys.argv, f"--binaries={built}", f"--isolated={folder}"]
+    code = subprocess.call(command, env={"PATH": f"{os.environ['PATH']}:/usr/sbin", "PYTHONDONTWRITEBYTECODE": "1"})
+    if code or arguments.keep:
+        print(f"the logs are in {folder}", file=sys.stderr)
+    else:
+        shutil.rmtree(folder)
+    return code
+
+
+if __name__ == "__main__":
+    main_with(main)
