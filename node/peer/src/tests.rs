@@ -1,5 +1,7 @@
 //! Dials without an answer, dropped connections, and late answers.
 
+mod relay;
+
 use super::{connector::TIMEOUT_SHARED, *};
 use http::{Request, Response};
 use hyper::{server::conn::http2, service::service_fn};

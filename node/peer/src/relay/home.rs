@@ -112,26 +112,38 @@ impl PeerPool {
 
     /// Asks members from time to time to dial this node. Gossip cannot tell: it works over the connections that this node opens.
     pub async fn check_dialable(self: Arc<Self>) {
-        let (own, mut pause, mut failures) = (self.identity.current().spiffe().name.clone(), CHECK_SOON, 0);
+        self.repeat_dial_checks(|| self.request_dial_back()).await;
+    }
+
+    /// Whether one of a few members reaches this node; `None` if none responds.
+    async fn request_dial_back(self: &Arc<Self>) -> Option<bool> {
+        let own = self.identity.current().spiffe().name.clone();
+        let view = self.view.borrow().clone();
+        let others = view
+            .members
+            .iter()
+            .filter(|(node, member)| **node != own && relay::offers(member, relay::TUNNEL));
+        let (asked, mut reached) =
+            (others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), ASKED), None);
+        drop(view);
+        for node in asked {
+            let ask =
+                async { tunnel::client(&self.direct(&node).await?).dial_back(DialBackRequest {}).await };
+            let response = timeout(2 * REQUEST_TIMEOUT, ask).await.ok().and_then(Result::ok);
+            reached = reached.max(response.map(|response| response.into_inner().reached));
+            if reached == Some(true) {
+                break;
+            }
+        }
+        reached
+    }
+
+    pub(crate) async fn repeat_dial_checks<F: Future<Output = Option<bool>>>(&self, check: impl Fn() -> F) {
+        let mut pause = CHECK_SOON;
+        let mut failures = 0;
         loop {
             sleep(pause).await;
-            let view = self.view.borrow().clone();
-            let others = view
-                .members
-                .iter()
-                .filter(|(node, member)| **node != own && relay::offers(member, relay::TUNNEL));
-            let (asked, mut reached) =
-                (others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), ASKED), None);
-            drop(view);
-            for node in asked {
-                let ask =
-                    async { tunnel::client(&self.direct(&node).await?).dial_back(DialBackRequest {}).await };
-                let response = timeout(2 * REQUEST_TIMEOUT, ask).await.ok().and_then(Result::ok);
-                reached = reached.max(response.map(|response| response.into_inner().reached));
-                if reached == Some(true) {
-                    break;
-                }
-            }
+            let reached = check().await;
             // Twice in a row, because a member may not know the address yet, or be too busy to dial.
             failures = if reached == Some(false) { failures + 1 } else { 0 };
             self.relays.undialable.store(failures >= 2, Ordering::Relaxed);

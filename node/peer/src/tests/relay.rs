@@ -1,0 +1,74 @@
+//! The long timers of relays, in virtual time.
+
+use super::pool;
+use futures_util::{StreamExt as _, stream};
+use p2p_core::{
+    Epoch, NodeId,
+    gossip::MemberView,
+    membership::Rtt,
+    record::{RecordView, Signer},
+    relay::OUTBOUND_ONLY,
+};
+use p2p_proto::v1::{MemberState, NodeRecord, TunnelData};
+use p2p_runtime::shutdown::Shutdown;
+use std::{future::ready, pin::pin, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+fn outbound_only(node: &NodeId) -> (NodeId, MemberView) {
+    let id = format!("spiffe://shop/worker/{node}").parse().unwrap();
+    let records = RecordView {
+        node: NodeRecord::default(),
+        services: Default::default(),
+        not_granted: Vec::new(),
+        signer: Signer { id, grant: None, expires_at: i64::MAX },
+    };
+    let member = MemberView {
+        address: Some(OUTBOUND_ONLY),
+        records: Arc::new(records),
+        state: MemberState::Alive,
+        since_unix_ms: 0,
+        epoch: Epoch(1),
+        current: true,
+        evicted: false,
+        rtt: Rtt::default(),
+    };
+    (node.clone(), member)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tunnel_lasts_until_its_pings_stop() {
+    const PINGS: usize = 120;
+    let directory = tempfile::tempdir().unwrap();
+    let relay = pool(directory.path(), 8);
+    let from = "a".parse().unwrap();
+    let to = "b".parse().unwrap();
+    relay.view.send_replace(Arc::new([&from, &to].into_iter().map(outbound_only).collect()));
+    let (_shutdown, watch) = Shutdown::new();
+    let mut incoming = relay.listener(&to, watch).filter(|tunnel| ready(tunnel.id != 0));
+    let pings = stream::iter(0..PINGS).then(|_| async {
+        sleep(Duration::from_secs(30)).await;
+        TunnelData { data: "ping".into() }
+    });
+    let (back, towards) =
+        tokio::join!(relay.forward(&from, &to, pings.chain(stream::pending()).boxed()), async {
+            relay.accept_tunnel(&to, incoming.next().await.unwrap().id, stream::pending().boxed())
+        },);
+    let mut towards = towards.unwrap();
+    assert_eq!(towards.by_ref().take(PINGS).count().await, PINGS);
+    let mut both = stream::select(towards, back.unwrap());
+    assert!(timeout(Duration::from_secs(74), both.next()).await.is_err());
+    assert_eq!(timeout(Duration::from_secs(77), both.next()).await, Ok(None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dialable_node_notices_a_later_firewall() {
+    let directory = tempfile::tempdir().unwrap();
+    let pool = pool(directory.path(), 8);
+    let start = Instant::now();
+    let blocked = Duration::from_secs(60)..Duration::from_secs(600);
+    let mut checks = pin!(pool.repeat_dial_checks(|| ready(Some(!blocked.contains(&start.elapsed())))));
+    for (seconds, expected) in [(300, false), (310, true), (610, false)] {
+        timeout_at(start + Duration::from_secs(seconds), &mut checks).await.unwrap_err();
+        assert_eq!(pool.is_undialable(), expected, "after {seconds} s");
+    }
+}
