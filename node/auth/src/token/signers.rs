@@ -142,7 +142,9 @@ impl Signers {
                 Ok(_) => p2p_runtime::warn!(limit = MAX_SIGNERS, "too many token signers; one is left out"),
                 Err(why) => {
                     let publisher = publisher.map_or("disk", NodeId::as_str);
-                    if refused_at.is_none() {
+                    // Every key expires, a moment before its coordinator stops publishing it.
+                    let leaf = chain.first().and_then(|leaf| PeerCertificate::parse(leaf).ok());
+                    if refused_at.is_none() && leaf.is_none_or(|leaf| now <= leaf.not_after) {
                         p2p_runtime::warn!(publisher, why, "a token signer is not trusted");
                     }
                     if learning.refused.len() >= MAX_SIGNERS {
