@@ -305,6 +305,7 @@ impl NodeBuilder {
         };
         let enrolment = Enrolment::new(issuing, &metrics);
         enrolment.set_coordinator_ca_ttl(config.coordinator_ca_ttl);
+        enrolment.follow(gossip.clone(), has_cluster);
         let revoked = revocations.clone();
         let revoked_before = move |subject: &Subject| revoked.subject_before(subject.as_str());
         let issuer =
@@ -329,7 +330,7 @@ impl NodeBuilder {
             limits: limits.clone(),
             audit: audit.clone(),
             gossip: gossip.clone(),
-            enrolment,
+            enrolment: enrolment.clone(),
             issuer: issuer.clone(),
             rotation,
             router: router.clone(),
@@ -419,7 +420,7 @@ impl NodeBuilder {
             insight,
             live,
             publisher,
-            renewer: Some((renewer, renewals)).filter(|_| !alone),
+            renewer: Some((renewer, renewals, enrolment)).filter(|_| !alone),
             ca_keeper,
             memory: (!alone).then(|| Memory::new(gossip_file, own_id.name.clone(), gossip.view())),
             gossip,

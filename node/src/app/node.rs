@@ -8,7 +8,7 @@ use super::{
 use crate::{
     audit::Audit,
     config::{Config, ConfigErrors, Report},
-    enrol::{CaKeeper, RenewalMetrics, Renewer},
+    enrol::{CaKeeper, Enrolment, RenewalMetrics, Renewer},
     gossip::{Gossip, Memory},
     limit::Limits,
     peer::PeerPool,
@@ -41,7 +41,7 @@ pub(super) struct NodeParts {
     pub(super) live: Live,
     pub(super) publisher: Arc<Publisher>,
     /// Renews the node's certificate; `None` for a stand-alone node.
-    pub(super) renewer: Option<(Renewer, RenewalMetrics)>,
+    pub(super) renewer: Option<(Renewer, RenewalMetrics, Arc<Enrolment>)>,
     pub(super) ca_keeper: CaKeeper,
     /// The members' addresses, saved for the next start; `None` for a stand-alone node.
     pub(super) memory: Option<Memory>,
@@ -93,7 +93,9 @@ impl Node {
             public.map(|files| tokio::spawn(upkeep::watch_public(files, publisher.identity.clone()))),
         );
         let renewing = parts.renewer.take();
-        let renewing = renewing.map(|(renewer, metrics)| upkeep::renew(publisher.clone(), renewer, metrics));
+        let renewing = renewing.map(|(renewer, metrics, enrolment)| {
+            upkeep::renew(publisher.clone(), renewer, metrics, enrolment)
+        });
         background.extend(renewing.map(tokio::spawn));
         let autosave = parts.live.config().state_autosave_interval;
         let memory = parts.memory.clone();

@@ -2,7 +2,7 @@
 
 use super::publish::Publisher;
 use crate::{
-    enrol::{RenewError, RenewalMetrics, Renewer},
+    enrol::{Enrolment, RenewError, RenewalMetrics, Renewer},
     identity::{
         Bundle, EnrolledError, FileWatch, Identity, IdentityError, IdentityStore, Reloaded, UnixTime,
         needs_reissue, schedule,
@@ -18,6 +18,11 @@ const GLANCE: Duration = Duration::from_secs(10);
 
 /// Maximum pause between attempts during a rotation of the root, which waits for every node.
 const REISSUE_PAUSE: Duration = Duration::from_secs(10);
+
+/// Pause after the first failed attempt; doubles after each. A node that has just started may have asked too early.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+/// Maximum pause between attempts: less than the time for which a coordinator reports a refusal.
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// Why a renewal failed.
 #[derive(Debug, thiserror::Error)]
@@ -105,7 +110,13 @@ pub(super) async fn follow_trust(publisher: Arc<Publisher>) {
 }
 
 /// Renews the node's certificate when it is due, and when another root has become the issuer.
-pub(super) async fn renew(publisher: Arc<Publisher>, renewer: Renewer, metrics: RenewalMetrics) {
+pub(super) async fn renew(
+    publisher: Arc<Publisher>,
+    renewer: Renewer,
+    metrics: RenewalMetrics,
+    enrolment: Arc<Enrolment>,
+) {
+    let mut backoff = BACKOFF_MIN;
     loop {
         let present = publisher.identity.current();
         let bundle = publisher.anchors.bundle();
@@ -114,6 +125,7 @@ pub(super) async fn renew(publisher: Arc<Publisher>, renewer: Renewer, metrics: 
         // It was issued while a clock was ahead, or ours is behind. Nobody accepts it in the first case.
         let is_of_future = now < present.certificate().not_before;
         if bundle.is_none() && !is_of_future && now < present.renewal_time() {
+            backoff = BACKOFF_MIN;
             wait_for(&publisher, &present, schedule::left(present.renewal_time(), now).min(GLANCE)).await;
             continue;
         }
@@ -122,8 +134,13 @@ pub(super) async fn renew(publisher: Arc<Publisher>, renewer: Renewer, metrics: 
             Ok(word) => metrics.count(word),
             Err(failed) => {
                 metrics.count(failed.word());
+                if let Failed::Renew(error) = &failed {
+                    enrolment.note_own_failure(error);
+                }
                 let left = schedule::left(present.not_after(), UnixTime::now());
                 let pause = schedule::retry_pause(left, rand::random()).min(pause_max);
+                let pause = pause.min(backoff.mul_f64(rand::random_range(1.0..1.5)));
+                backoff = (backoff * 2).min(BACKOFF_MAX);
                 tracing::warn!(
                     error = %failed, seconds_left = left.as_secs(), pause_seconds = pause.as_secs(),
                     "certificate not renewed; trying again"

@@ -189,6 +189,20 @@ fn late_renewal(due: UnixTime, ends: UnixTime, now: UnixTime) -> Option<Finding>
     })
 }
 
+/// A node, this or another, that gets no new certificate.
+pub(crate) fn refused_renewal((node, reason): (NodeId, String)) -> Finding {
+    let found = finding(
+        "certificate_renewal",
+        format!("it cannot renew its certificate: {reason}"),
+        "once it has expired, no other node accepts this one: it can neither serve nor call",
+        format!(
+            "make sure that it reaches a coordinator, and that only one host runs as {node}. If it is still refused, move its \
+             certificate and key away, and join with a token of `p2pctl cluster join-token create --node {node} --replace`"
+        ),
+    );
+    Finding { subject: node.to_string(), ..found }
+}
+
 /// Whether another process was recently noticed to hold this node's id.
 fn twin(noticed: Option<SystemTime>, now: SystemTime) -> Option<Finding> {
     let ago = now.duration_since(noticed?).unwrap_or_default();

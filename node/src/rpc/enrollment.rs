@@ -50,7 +50,11 @@ impl EnrollmentService for Enrollment {
             presented: caller.connection.certificate.clone(),
             csr: message.csr.into(),
         };
-        answer(self.0.renew(request).await, note, None)
+        let mut remark = None;
+        let on_restored =
+            || remark = Some("restored from a snapshot: its newer key is not in use".to_owned());
+        let result = self.0.renew_audited(request, on_restored).await;
+        answer(result, note, remark)
     }
 
     async fn recover(&self, request: Request<RecoverRequest>) -> Result<Response<EnrollResponse>, Status> {
@@ -140,17 +144,17 @@ fn note_of(extensions: &Extensions) -> Option<Note> {
     extensions.get::<Note>().cloned()
 }
 
-/// Builds the response. `note` records for the audit log whose certificate was issued, and what was redeemed for it.
+/// Builds the response. `note` records for the audit log whose certificate was issued, and on what `grounds`.
 fn answer(
     result: Result<Enrolled, Refusal>,
     note: Option<Note>,
-    redeemed: Option<String>,
+    grounds: Option<String>,
 ) -> Result<Response<EnrollResponse>, Status> {
     if let Some(note) = note {
         let leaf = result.as_ref().ok().and_then(|enrolled| enrolled.chain.first());
         let made = leaf.and_then(|leaf| PeerCertificate::parse(leaf).ok());
         let made = made.map(|made| format!("certificate of {}", made.spiffe));
-        let said: Vec<String> = made.into_iter().chain(redeemed).collect();
+        let said: Vec<String> = made.into_iter().chain(grounds).collect();
         if !said.is_empty() {
             note.set(said.join(", "));
         }

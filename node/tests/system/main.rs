@@ -24,6 +24,7 @@ mod metrics;
 mod panics;
 mod released;
 mod reload;
+mod restore;
 mod revoke;
 mod rotation;
 mod saved;

@@ -17,6 +17,9 @@ use std::{
 };
 use tokio::sync::{Notify, futures::Notified};
 
+/// Marks a token entry as one about a join token. Older releases store and spread it as a `jti`, which never has a space.
+pub const JOIN_TOKEN_PREFIX: &str = "join ";
+
 /// Revokes all tokens of a subject that were issued before a certain time.
 #[derive(Clone, Copy, Debug)]
 struct Subject {
@@ -28,6 +31,8 @@ struct Subject {
 struct Tables {
     /// Revoked tokens by `jti`, with the Unix time after which the entry is no longer needed.
     tokens: HashMap<Box<str>, u64>,
+    /// The same for entries with [`JOIN_TOKEN_PREFIX`].
+    join_tokens: BTreeMap<String, u64>,
     subjects: HashMap<Box<str>, Subject>,
     banned: BTreeSet<NodeId>,
 }
@@ -36,7 +41,10 @@ impl Tables {
     fn add(&mut self, entry: &Revocation) {
         match &entry.what {
             Some(What::Token(id)) => {
-                let until = self.tokens.entry(id.as_str().into()).or_insert(entry.expires_at);
+                let until = match id.starts_with(JOIN_TOKEN_PREFIX) {
+                    true => self.join_tokens.entry(id.clone()).or_insert(entry.expires_at),
+                    false => self.tokens.entry(id.as_str().into()).or_insert(entry.expires_at),
+                };
                 *until = later(*until, entry.expires_at);
             }
             Some(What::Subject(subject)) => {
@@ -172,6 +180,13 @@ impl Revocations {
         self.read().subjects.get(subject).map(|subject| subject.before)
     }
 
+    /// The entries about join tokens that start with `prefix`, without it.
+    pub fn join_token_entries(&self, prefix: &str) -> BTreeSet<String> {
+        let tables = self.read();
+        let entries = tables.join_tokens.range(prefix.to_owned()..);
+        entries.map_while(|(entry, _)| entry.strip_prefix(prefix)).map(str::to_owned).collect()
+    }
+
     /// Whether the node is evicted from the cluster.
     pub fn is_evicted(&self, node: &NodeId) -> bool {
         self.read().banned.contains(node)
@@ -227,6 +242,7 @@ impl Revocations {
     pub fn expire(&self, unix_s: u64) {
         let mut tables = self.write();
         tables.tokens.retain(|_, expires_at| !has_expired(*expires_at, unix_s));
+        tables.join_tokens.retain(|_, expires_at| !has_expired(*expires_at, unix_s));
         tables.subjects.retain(|_, subject| !has_expired(subject.expires_at, unix_s));
         tables.tokens.shrink_to_fit();
         tables.subjects.shrink_to_fit();
@@ -309,6 +325,16 @@ mod tests {
         );
         revocations.set_banned(BTreeSet::new());
         assert!(!is_revoked(&revocations, &used("v", "carol", 101)));
+    }
+
+    #[test]
+    fn join_token_entries_are_not_listed_as_access_tokens_and_expire() {
+        let revocations = revocations();
+        revocations.apply(&[token("join a x", 10), token("join a y", 20), token("join b z", 20)]);
+        assert_eq!(revocations.list(10), Listed::default());
+        assert_eq!(Vec::from_iter(revocations.join_token_entries("join a ")), ["x", "y"]);
+        revocations.expire(10 + EXPIRY_GRACE.as_secs());
+        assert_eq!(Vec::from_iter(revocations.join_token_entries("join a ")), ["y"]);
     }
 
     #[test]

@@ -3,13 +3,17 @@
 mod admin;
 mod authority;
 mod redeem;
+mod refused;
 mod reissue;
+mod replicate;
+mod rollback;
 
 pub use admin::NewToken;
 pub use redeem::Request;
 pub use reissue::{RecoverRequest, RenewRequest};
 
 use super::{attempts::Attempts, metrics::EnrolMetrics, names::Names, refusal::Refusal, store::TokenStore};
+use crate::gossip::Gossip;
 use p2p_auth::{
     revocation::Revocations,
     token::{KeepSigners, StoredSigner},
@@ -29,7 +33,7 @@ use std::{
     collections::BTreeSet,
     fmt,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::{Duration, Instant},
 };
 use tokio::sync::{Semaphore, watch};
@@ -74,7 +78,7 @@ pub struct Enrolment {
     view: watch::Receiver<Arc<View>>,
     advertised: Vec<SocketAddr>,
     policy: IssuePolicy,
-    pub(super) coordinator_ca_ttl: std::sync::OnceLock<Duration>,
+    pub(super) coordinator_ca_ttl: OnceLock<Duration>,
     revocations: Arc<Revocations>,
     hand_over: Box<HandOver>,
     /// Held while a token is redeemed, so that of two concurrent requests with one token, the second does not void the
@@ -82,6 +86,9 @@ pub struct Enrolment {
     alone: Mutex<()>,
     attempts: Mutex<Attempts>,
     dial_backs: Semaphore,
+    replication: OnceLock<replicate::Replication>,
+    rollbacks: Arc<rollback::Rollbacks>,
+    refused: Mutex<refused::RefusedRenewals>,
     metrics: EnrolMetrics,
 }
 
@@ -98,10 +105,13 @@ impl Enrolment {
         let enrolment = Self {
             identity: issuing.identity,
             store: Mutex::new(issuing.store),
+            replication: OnceLock::new(),
+            rollbacks: Arc::new(rollback::Rollbacks::new(issuing.view.clone())),
+            refused: Mutex::default(),
             view: issuing.view,
             advertised: issuing.advertised,
             policy: issuing.policy,
-            coordinator_ca_ttl: std::sync::OnceLock::new(),
+            coordinator_ca_ttl: OnceLock::new(),
             revocations: issuing.revocations,
             hand_over: issuing.hand_over,
             alone: Mutex::default(),
@@ -111,6 +121,15 @@ impl Enrolment {
         };
         enrolment.show_tokens();
         Arc::new(enrolment)
+    }
+
+    /// Lets a coordinator cope with hosts that are restored from snapshots, including its own, until gossip ends. Call it
+    /// before serving requests. `knows_members`: whether it has the address of a seed or a member.
+    pub fn follow(self: &Arc<Self>, gossip: Gossip, knows_members: bool) {
+        if self.identity.current().spiffe().role == Role::Coordinator {
+            self.start_replication(gossip, knows_members);
+            tokio::spawn(self.rollbacks.clone().watch());
+        }
     }
 
     fn store(&self) -> MutexGuard<'_, TokenStore> {
@@ -141,9 +160,7 @@ impl Enrolment {
 
     /// The certificate that `node` publishes, if known here.
     fn published(&self, node: &NodeId) -> Option<PeerCertificate> {
-        let view = self.view.borrow();
-        let record = &view.members.get(node)?.records.node;
-        PeerCertificate::parse(record.certificate_chain.first()?).ok()
+        certificate_of(self.view.borrow().members.get(node)?)
     }
 
     /// Certificates that expired before this Unix time can no longer be recovered, so they are forgotten.
@@ -210,6 +227,11 @@ impl KeepSigners for Enrolment {
     fn keep_signers(&self, signers: Vec<StoredSigner>) -> Result<(), PersistError> {
         self.store().keep_signers(signers)
     }
+}
+
+/// The certificate that a member publishes.
+fn certificate_of(member: &MemberView) -> Option<PeerCertificate> {
+    PeerCertificate::parse(member.records.node.certificate_chain.first()?).ok()
 }
 
 /// Whether a member is currently in the cluster. Evicted ones count as down.

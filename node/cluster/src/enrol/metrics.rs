@@ -23,7 +23,7 @@ pub(super) struct EnrolMetrics {
 impl EnrolMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        for result in ["ok", "again", "renewed", "recovered"].into_iter().chain(Refusal::WORDS) {
+        for result in ["ok", "again", "renewed", "restored", "recovered"].into_iter().chain(Refusal::WORDS) {
             drop(metrics.enrolments.get_or_create(&Labels { result }));
         }
         registry.register(

@@ -136,6 +136,9 @@ pub struct StoredToken {
     /// Whether an admin revoked it.
     pub revoked: bool,
     pub(super) used: Vec<Use>,
+    /// Nodes that joined with it according to the revocation log, but are missing from `used` after a restore.
+    #[serde(skip)]
+    pub(super) lost_uses: Vec<String>,
     #[serde(flatten)]
     pub(super) unknown: Map<String, Value>,
 }
@@ -179,7 +182,7 @@ pub(super) fn check_secret(token: Option<&StoredToken>, secret: &TokenSecret) ->
 impl StoredToken {
     /// How many nodes may still redeem it, whatever its state.
     pub fn uses_left(&self) -> u32 {
-        self.uses.saturating_sub(u32::try_from(self.used.len()).unwrap_or(u32::MAX))
+        self.uses.saturating_sub(u32::try_from(self.used.len() + self.lost_uses.len()).unwrap_or(u32::MAX))
     }
 
     /// Its state at `now`.
@@ -227,7 +230,12 @@ impl StoredToken {
             created_by: self.created_by.clone(),
             allow_services: self.grant.clone().unwrap_or_default(),
             replace: self.replace,
-            joined: self.used.iter().map(|used| used.node_id.to_string()).collect(),
+            joined: self
+                .used
+                .iter()
+                .map(|used| used.node_id.to_string())
+                .chain(self.lost_uses.clone())
+                .collect(),
         }
     }
 }

@@ -133,6 +133,7 @@ pub struct Gossip {
     pub(super) inbox: Inbox,
     pub(super) pool: Arc<PeerPool>,
     pub(super) twin_noticed: watch::Receiver<Option<SystemTime>>,
+    pub(super) revocations_compared: watch::Receiver<bool>,
     pub(super) policy: watch::Receiver<(HeldPolicy, bool)>,
 }
 

@@ -70,6 +70,12 @@ impl Gossip {
         answer.await.unwrap_or_else(|_stopped| Err(stopped()))
     }
 
+    /// Waits until a member has sent all its revocations since this node's start, and they are in force. Returns false if
+    /// gossip ends first.
+    pub(crate) async fn revocations_compared(&self) -> bool {
+        self.revocations_compared.clone().wait_for(|compared| *compared).await.is_ok()
+    }
+
     /// Re-signs in this coordinator's name the revocations of coordinators that are gone or `left_behind`, so that they
     /// remain verifiable once the root behind their signatures is dropped. They are on disk when it returns.
     ///

@@ -94,6 +94,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
     let (coordinators_sender, coordinators) = watch::channel(Arc::default());
     let (own_sender, own) = watch::channel(setup.own.clone());
     let (twin_sender, twin_noticed) = watch::channel(None);
+    let (compared_sender, revocations_compared) = watch::channel(false);
     let (policy_sender, policy) = watch::channel(Default::default());
     let start = Instant::now();
     let metrics = metrics.register(|registry| {
@@ -109,6 +110,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         inbox: Inbox::new(commands.clone(), metrics.clone()),
         pool: setup.pool.clone(),
         twin_noticed,
+        revocations_compared,
         policy,
     };
     let config = EngineConfig::new(setup.cluster.clone(), setup.interval);
@@ -124,8 +126,10 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         coordinators: coordinators_sender,
         own: own_sender,
         twin: twin_sender,
+        revocations_compared: compared_sender,
         policy: policy_sender,
         seeds_dialled: false,
+        redial_at: start,
         backlog: Backlog::default(),
         backlog_since: Instant::now(),
         links: HashMap::new(),
@@ -169,7 +173,10 @@ struct Task {
     /// When another live process was last found using this node's id.
     twin: watch::Sender<Option<SystemTime>>,
     policy: watch::Sender<(HeldPolicy, bool)>,
+    revocations_compared: watch::Sender<bool>,
     seeds_dialled: bool,
+    /// When to look for absent coordinators next.
+    redial_at: Instant,
     backlog: Backlog,
     /// Since when `backlog` has not been empty.
     backlog_since: Instant,
@@ -290,6 +297,7 @@ impl Task {
         self.make_good();
         self.close_idle();
         self.watch_rival();
+        self.redial_coordinators();
         while let Some(event) = self.engine.next_event() {
             self.metrics.event(&event);
             log(&event);

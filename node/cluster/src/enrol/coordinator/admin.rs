@@ -112,6 +112,7 @@ impl Enrolment {
             created_by: new.created_by.to_string(),
             revoked: false,
             used: Vec::new(),
+            lost_uses: Vec::new(),
             unknown: serde_json::Map::new(),
         };
         let info = stored.info(now);
@@ -131,7 +132,7 @@ impl Enrolment {
         blocking(move || {
             let now = UnixTime::now();
             this.ca(&this.identity.current(), now).map_err(|why| this.not_here(&why))?;
-            Ok(this.store().tokens().iter().map(|token| token.info(now)).collect())
+            Ok(this.store().tokens().iter().map(|token| this.merged(token).info(now)).collect())
         })
         .await?
     }
@@ -143,14 +144,16 @@ impl Enrolment {
     /// [`Reason::NotFound`], or [`Reason::Precondition`] on a node that creates none.
     pub async fn revoke(self: &Arc<Self>, id: TokenId, by: SpiffeId) -> Result<JoinTokenInfo, Fault> {
         let this = self.clone();
-        blocking(move || {
+        let info = blocking(move || -> Result<_, Fault> {
             let now = UnixTime::now();
             this.ca(&this.identity.current(), now).map_err(|why| this.not_here(&why))?;
-            let info = this.store().revoke(&id).map_err(store_fault)?.info(now);
+            let info = this.merged(this.store().revoke(&id).map_err(store_fault)?).info(now);
             p2p_runtime::info!(token.id = %id, by = %by, "join token revoked");
             Ok(info)
         })
-        .await?
+        .await??;
+        self.replicate(id).await;
+        Ok(info)
     }
 
     /// The error of a node that creates no tokens, which names the nodes that do.

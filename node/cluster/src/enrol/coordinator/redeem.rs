@@ -105,11 +105,19 @@ impl Enrolment {
             Step::Again(before) => return Ok((self.answer(*before), "again")),
             Step::DialBack(proven) => proven,
         };
+        let token = proven.token;
+        self.catch_up(token).await?;
         if proven.address != OUTBOUND_ONLY {
             self.dial_back(proven.address).await?;
         }
         let this = self.clone();
-        let issued = blocking(move || this.issue(&proven, &request, UnixTime::now()));
+        // A task, so that a use is replicated even if the caller disconnects.
+        let issued = tokio::spawn(async move {
+            let issuer = this.clone();
+            let issued = blocking(move || issuer.issue(&proven, &request, UnixTime::now())).await;
+            this.replicate(token).await;
+            issued.map_err(|_| Refusal::Interrupted)?
+        });
         let issued = issued.await.map_err(|_| Refusal::Interrupted)??;
         Ok((self.answer(issued), "ok"))
     }
@@ -132,7 +140,7 @@ impl Enrolment {
         let store = self.store();
         let found = token_id(request).as_ref().and_then(|id| store.find(id));
         check_secret(found, &secret.unwrap_or(TokenSecret::new([0; 32])))?;
-        let token = found.ok_or(Refusal::Unknown)?;
+        let token = &self.merged(found.ok_or(Refusal::Unknown)?);
         // The state comes first: the holder of an expired or revoked token learns no more than a stranger.
         match token.state(now) {
             JoinTokenState::Revoked => return Err(Refusal::Revoked),
@@ -222,7 +230,7 @@ impl Enrolment {
         let names = self.names(&identity, &proven.node, asked.from, now);
         let ca = self.ca(&identity, now)?;
         let store = self.store();
-        let token = store.find(&proven.token).ok_or(Refusal::Unknown)?;
+        let token = &self.merged(store.find(&proven.token).ok_or(Refusal::Unknown)?);
         self.may_join(token, &proven.node)?;
         if let Redeemable::Again(before) = token.redeem(&proven.public_key, now)? {
             authority::check_same(&before, proven.ca_key.as_deref())?;

@@ -3,7 +3,7 @@
 //! Both copy id, role, grant and names from the node's existing certificate. From the request, they use only a verified
 //! key and the sender's address. So a node keeps what its token granted, and cannot extend it.
 
-use super::{Enrolment, blocking, certify, shown};
+use super::{Enrolment, blocking, certify};
 use crate::enrol::{
     refusal::Refusal,
     token::{Newest, hash},
@@ -43,6 +43,14 @@ pub struct RecoverRequest {
     pub signature: Vec<u8>,
 }
 
+/// What is known of a key that the same holder obtained after the one that it presents.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NewerKey {
+    MayBeInUse,
+    /// The host was restored from a snapshot.
+    Lost,
+}
+
 impl Enrolment {
     /// Renews the certificate of the node that asks.
     ///
@@ -50,10 +58,34 @@ impl Enrolment {
     ///
     /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
     pub async fn renew(self: &Arc<Self>, request: RenewRequest) -> Result<Enrolled, Refusal> {
-        let from = request.from;
-        let node = request.presented.as_ref().map(|certificate| certificate.spiffe.to_string());
-        let result = self.issue_anew(from, move |this| this.renew_now(&request, UnixTime::now())).await;
-        self.tell("renewed", from, &node.unwrap_or_default(), result)
+        self.renew_audited(request, || {}).await
+    }
+
+    /// As [`Self::renew`]. Calls `on_restored` if the node gets a certificate although it has lost a newer key.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::renew`].
+    pub async fn renew_audited(
+        self: &Arc<Self>,
+        request: RenewRequest,
+        on_restored: impl FnOnce(),
+    ) -> Result<Enrolled, Refusal> {
+        let now = UnixTime::now();
+        let presented = request.presented.as_deref();
+        let attempt = |newer_key| {
+            let request = request.clone();
+            move |this: &Self| this.renew_now(&request, newer_key, now)
+        };
+        let mut word = "renewed";
+        let mut result = self.issue_anew(request.from, attempt(NewerKey::MayBeInUse)).await;
+        if let (Err(Refusal::Superseded(_)), Some(presented)) = (&result, presented)
+            && self.rollbacks.is_sole_holder(presented, &self.identity.current()).await
+        {
+            word = "restored";
+            result = self.issue_anew(request.from, attempt(NewerKey::Lost)).await.inspect(|_| on_restored());
+        }
+        self.tell(word, request.from, presented, result)
     }
 
     /// Issues a new certificate to a node whose certificate has expired.
@@ -63,11 +95,10 @@ impl Enrolment {
     /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
     pub async fn recover(self: &Arc<Self>, request: RecoverRequest) -> Result<Enrolled, Refusal> {
         let from = request.from;
-        // Unverified, only for the log.
+        // Unverified, unless the result says otherwise.
         let named = request.chain.first().and_then(|der| PeerCertificate::parse(der).ok());
-        let node = named.map(|certificate| shown(&certificate.spiffe.to_string())).unwrap_or_default();
         let result = self.issue_anew(from, move |this| this.recover_now(&request, UnixTime::now())).await;
-        self.tell("recovered", from, &node, result)
+        self.tell("recovered", from, named.as_ref(), result)
     }
 
     /// Charges an attempt even for a request that succeeds: nobody needs many, and each waits for the disk.
@@ -85,9 +116,10 @@ impl Enrolment {
         &self,
         word: &'static str,
         from: IpAddr,
-        node: &str,
+        presented: Option<&PeerCertificate>,
         result: Result<Vec<Vec<u8>>, Refusal>,
     ) -> Result<Enrolled, Refusal> {
+        let node = presented.map(|certificate| certificate.spiffe.to_string()).unwrap_or_default();
         match result {
             Ok(chain) => {
                 self.metrics.count(word);
@@ -98,6 +130,9 @@ impl Enrolment {
             }
             Err(refusal) => {
                 self.metrics.count(refusal.word());
+                if let Some(presented) = presented {
+                    self.note_refusal(presented, &refusal);
+                }
                 p2p_runtime::warn!(
                     peer.address = %from, member = node, reason = refusal.word(), error = %refusal,
                     "renewal or recovery refused"
@@ -107,7 +142,12 @@ impl Enrolment {
         }
     }
 
-    pub(super) fn renew_now(&self, request: &RenewRequest, now: UnixTime) -> Result<Vec<Vec<u8>>, Refusal> {
+    pub(super) fn renew_now(
+        &self,
+        request: &RenewRequest,
+        newer_key: NewerKey,
+        now: UnixTime,
+    ) -> Result<Vec<Vec<u8>>, Refusal> {
         if request.forwarded {
             return Err(Refusal::Forwarded);
         }
@@ -116,7 +156,7 @@ impl Enrolment {
             return Err(Refusal::Lapsed(presented.spiffe.clone()));
         }
         let public_key = proven_key(&request.csr)?;
-        self.reissue(presented, &public_key, request.from, now)
+        self.reissue(presented, &public_key, request.from, newer_key, now)
     }
 
     pub(super) fn recover_now(
@@ -152,7 +192,7 @@ impl Enrolment {
             let (spiffe, ended) = (presented.spiffe, presented.not_after.as_secs());
             return Err(Refusal::TooOld { spiffe, ended, window });
         }
-        self.reissue(&presented, &public_key, request.from, now)
+        self.reissue(&presented, &public_key, request.from, NewerKey::MayBeInUse, now)
     }
 
     /// Reissues the certificate `presented` for `public_key`, and returns it with its chain. `from` is the sender's address.
@@ -161,6 +201,7 @@ impl Enrolment {
         presented: &PeerCertificate,
         public_key: &[u8],
         from: IpAddr,
+        newer_key: NewerKey,
         now: UnixTime,
     ) -> Result<Vec<Vec<u8>>, Refusal> {
         let identity = self.identity.current();
@@ -176,7 +217,7 @@ impl Enrolment {
         let ca = self.ca(&identity, now)?;
         let names = self.names(&identity, node, from, now);
         let mut store = self.store();
-        self.check_newest(store.newest(node), presented, public_key)?;
+        self.check_newest(store.newest(node), presented, public_key, newer_key)?;
         let request = LeafRequest {
             spiffe: presented.spiffe.clone(),
             sans: names.keep(&presented.names),
@@ -195,12 +236,13 @@ impl Enrolment {
     /// Fails unless `presented` is the newest certificate of its id that is known here or through gossip. Otherwise its
     /// holder was replaced, or runs on a copy of old files. A newer certificate for the requesting key is fine: the
     /// answer to an earlier request was lost. So is one of a former holder, who may have renewed it here before the
-    /// handover was known.
+    /// handover was known; and one that the same holder has lost.
     fn check_newest(
         &self,
         issued: Option<&Newest>,
         presented: &PeerCertificate,
         public_key: &[u8],
+        newer_key: NewerKey,
     ) -> Result<(), Refusal> {
         let node = &presented.spiffe.name;
         let published = self.published(node).map(|certificate| Newest::of(&certificate));
@@ -211,7 +253,12 @@ impl Enrolment {
                 && newest.held_since >= handed_over
                 && !keys.contains(&newest.key_sha256)
         };
-        match issued.into_iter().chain(&published).find(newer) {
+        let displaced = self.rollbacks.of(node).map(|it| Newest::of(&it.newer));
+        let is_lost = |newest: &Newest| {
+            newer_key == NewerKey::Lost && newest.held_since <= presented.held_since.as_secs()
+        };
+        let unpublished = issued.into_iter().chain(&displaced).filter(|newest| !is_lost(newest));
+        match unpublished.chain(&published).find(newer) {
             Some(_) => Err(Refusal::Superseded(node.clone())),
             None => Ok(()),
         }

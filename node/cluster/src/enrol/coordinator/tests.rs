@@ -405,6 +405,7 @@ async fn tokens_are_bounded_and_those_that_ended_make_room() {
         created_by: String::new(),
         revoked: false,
         used: Vec::new(),
+        lost_uses: Vec::new(),
         unknown: serde_json::Map::new(),
     };
     let at = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));

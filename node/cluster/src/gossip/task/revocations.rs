@@ -285,8 +285,10 @@ impl Task {
 
     /// Clears the incomplete state once a peer has sent all its revocations, which replaces those lost on disk.
     pub(super) fn make_good(&mut self) {
+        let compared = self.engine.has_compared_revocations();
+        self.revocations_compared.send_if_modified(|shown| std::mem::replace(shown, compared) != compared);
         let table = &self.setup.revoking.table;
-        if table.is_incomplete() && self.engine.has_compared_revocations() {
+        if table.is_incomplete() && compared {
             table.set_incomplete(false);
             self.batches.dirty = true;
             p2p_runtime::info!("another node has sent all revocations; access tokens are accepted again");

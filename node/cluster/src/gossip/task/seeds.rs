@@ -9,13 +9,22 @@ use p2p_core::gossip::{MemberView, Peer};
 use p2p_peer::{PeerConnection, PeerPool};
 use p2p_proto::v1::MemberState;
 use rand::seq::IndexedRandom as _;
-use std::{collections::HashSet, net::SocketAddr, sync::Arc};
+use std::{
+    collections::HashSet,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tokio::sync::mpsc;
 
 /// Addresses dialled concurrently, so that a silent one does not hold up the others.
 const AT_ONCE: usize = 8;
 /// Remembered addresses dialled per round while no live member is known; otherwise it is one.
 const REMEMBERED: usize = 16;
+/// Pause between rounds while a coordinator is absent.
+const REDIAL_PAUSE: Duration = Duration::from_secs(1);
+/// How many members dial that often: few, so that a large cluster does not flood a coordinator that returns.
+const REDIALLING_MEMBERS: usize = 3;
 
 /// An address, or a name that resolves to some, to dial.
 enum Place {
@@ -65,6 +74,21 @@ impl Task {
                 p2p_runtime::debug!("gossip has stopped while seeds were dialled");
             }
         });
+    }
+
+    /// Dials more often while a coordinator is absent. Restored from a snapshot, it may know no member's address, and it waits
+    /// only briefly to hear which of its join tokens are void.
+    pub(super) fn redial_coordinators(&mut self) {
+        let now = Instant::now();
+        if now < self.redial_at {
+            return;
+        }
+        self.redial_at = now + REDIAL_PAUSE;
+        let is_absent = self.coordinators.borrow().members.values().any(|it| !it.may_serve() && !it.evicted);
+        let live = self.engine.members().iter().filter(|(_, member)| member.serves());
+        if is_absent && live.take(REDIALLING_MEMBERS).any(|(node, _)| *node == self.engine.own().node) {
+            self.dial_seeds();
+        }
     }
 
     pub(super) fn seed_answered(&mut self, connection: PeerConnection) {

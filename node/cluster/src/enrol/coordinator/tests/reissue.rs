@@ -1,6 +1,7 @@
 //! Renewal and recovery at an in-memory coordinator, with a clock that the test controls.
 
 use super::*;
+use crate::enrol::coordinator::reissue::NewerKey;
 use p2p_identity::{TrustError, recovery_message};
 
 /// A node that joined: its key and certificates.
@@ -69,7 +70,8 @@ impl Rig {
         request: &RenewRequest,
         now: UnixTime,
     ) -> Result<PeerCertificate, &'static str> {
-        let issued = self.enrolment.renew_now(request, now).map_err(|refusal| refusal.word())?;
+        let issued =
+            self.enrolment.renew_now(request, NewerKey::MayBeInUse, now).map_err(|refusal| refusal.word())?;
         Ok(PeerCertificate::parse(&issued[0]).unwrap())
     }
 
@@ -139,7 +141,7 @@ async fn a_renewal_says_who_issued_what_it_replaces() {
     let node = Joined { key: node_key, chain, certificate };
 
     let new = key();
-    let renewed = rig.enrolment.renew_now(&node.renewal(&new), now).unwrap();
+    let renewed = rig.enrolment.renew_now(&node.renewal(&new), NewerKey::MayBeInUse, now).unwrap();
     let again = Joined::with(new, renewed);
     let vouchers = vec![c2];
     assert_eq!(again.certificate.vouchers, vouchers, "issued by the root, for what c-2's CA said");
@@ -404,4 +406,69 @@ async fn a_node_that_renews_again_and_again_is_slowed_down() {
         rig.enrolment.renew(node.renewal(&new)).await.unwrap();
     }
     assert_eq!(rig.enrolment.renew(node.renewal(&new)).await.unwrap_err().word(), "limited");
+}
+
+impl Rig {
+    /// A worker as it was before and after its renewal.
+    fn renewed_worker(&self) -> (Joined, Joined) {
+        let days_ago =
+            |days| UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) - DAY * days);
+        let old = self.issued("spiffe://shop/worker/new", Validity::lasting(days_ago(21), 30 * DAY));
+        let new = key();
+        let chain = self.enrolment.renew_now(&old.renewal(&new), NewerKey::MayBeInUse, days_ago(1)).unwrap();
+        (old, Joined::with(new, chain))
+    }
+
+    /// Shows `host` as a live member that cannot be dialled.
+    fn publish(&self, host: &Joined) {
+        let mut member = seen(Role::Worker, MemberState::Alive, 0);
+        Arc::make_mut(&mut member.records).node.certificate_chain = vec![host.chain[0].clone().into()];
+        let node = &host.certificate.spiffe.name;
+        self.view.send_replace(Arc::new(View::from_iter([(node.clone(), member)])));
+        self.enrolment.rollbacks.of(node);
+    }
+
+    async fn renewal_of(&self, host: &Joined) -> Result<Joined, &'static str> {
+        let new = key();
+        let renewed = self.enrolment.renew(host.renewal(&new)).await.map_err(|refusal| refusal.word())?;
+        Ok(Joined::with(new, renewed.chain))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_key_renews_only_once_the_newer_one_has_stopped_reclaiming_the_id() {
+    let rig = rig().await;
+    let (copy, original) = rig.renewed_worker();
+    for host in [&original, &copy, &original, &copy] {
+        rig.publish(host);
+    }
+    assert_eq!(rig.renewal_of(&copy).await.err(), Some("superseded"));
+    assert_eq!(rig.enrolment.refused_renewals().len(), 1);
+
+    tokio::time::advance(Duration::from_secs(91)).await;
+    assert_eq!(rig.recover(&copy.recovery(&key()), copy.after_its_end(DAY)), Err("superseded"));
+    rig.publish(&rig.renewal_of(&copy).await.unwrap());
+    assert_eq!(rig.counted("restored"), "1");
+    assert_eq!(rig.enrolment.refused_renewals(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_key_that_is_not_the_live_member_is_refused_and_reported_for_ten_minutes() {
+    let rig = rig().await;
+    let (copy, original) = rig.renewed_worker();
+    assert_eq!(rig.renewal_of(&copy).await.err(), Some("superseded"));
+    rig.publish(&original);
+    assert_eq!(rig.renewal_of(&copy).await.err(), Some("superseded"));
+    assert_eq!(rig.enrolment.refused_renewals().len(), 1);
+    tokio::time::advance(Duration::from_secs(600)).await;
+    assert_eq!(rig.enrolment.refused_renewals(), []);
+}
+
+#[tokio::test]
+async fn a_replaced_worker_does_not_renew_as_a_restored_one() {
+    let rig = rig().await;
+    let (former, _) = rig.renewed_worker();
+    rig.joined(NewToken { replace: true, ..plain() }).await;
+    rig.publish(&former);
+    assert_eq!(rig.renewal_of(&former).await.err(), Some("superseded"));
 }

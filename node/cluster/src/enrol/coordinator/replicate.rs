@@ -1,0 +1,123 @@
+//! Uses and revocations of join tokens are also entries in the revocation log, which every member holds. So a coordinator
+//! that is restored from a snapshot learns them again.
+//!
+//! An entry is `join ID revoked` or `join ID KEY NODE`, and expires with its token.
+
+use super::{Enrolment, blocking};
+use crate::{
+    enrol::{
+        refusal::Refusal,
+        token::{StoredToken, Use},
+    },
+    gossip::{Gossip, Revoke},
+};
+use futures_util::future::try_join_all;
+use p2p_auth::revocation::table::JOIN_TOKEN_PREFIX;
+use p2p_identity::{TokenId, UnixTime};
+use p2p_proto::v1::{Revocation, revocation::What};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout_at};
+
+/// How long after its start a coordinator waits for a member's revocations. All members may be gone for good, so the wait
+/// ends before a joining node gives up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same if it knows no member: long enough for those that joined after a snapshot to dial it.
+const CATCH_UP_TIMEOUT_ALONE: Duration = Duration::from_secs(6);
+/// How many characters of a key's hash an entry has, so that the longest node id fits beside them.
+const KEY_CHARS: usize = 22;
+const REVOKED: &str = "revoked";
+
+pub(super) struct Replication {
+    gossip: Gossip,
+    /// The tokens that were read from disk, whose state may be out of date.
+    loaded: BTreeSet<TokenId>,
+    catch_up_deadline: Instant,
+}
+
+impl Enrolment {
+    pub(super) fn start_replication(self: &Arc<Self>, gossip: Gossip, knows_members: bool) {
+        let loaded: BTreeSet<TokenId> = self.store().tokens().iter().map(|token| token.id).collect();
+        let timeout = if knows_members { CATCH_UP_TIMEOUT } else { CATCH_UP_TIMEOUT_ALONE };
+        self.replication.get_or_init(|| Replication {
+            gossip: gossip.clone(),
+            loaded: loaded.clone(),
+            catch_up_deadline: Instant::now() + timeout,
+        });
+        // Adds the entries that a crash or an older release has left out.
+        let this = Arc::downgrade(self);
+        tokio::spawn(async move {
+            if gossip.revocations_compared().await {
+                for id in loaded {
+                    let Some(this) = this.upgrade() else { return };
+                    this.replicate(id).await;
+                }
+            }
+        });
+    }
+
+    /// Waits until the token's state is up to date. A start cannot tell whether the disk was restored.
+    pub(super) async fn catch_up(&self, id: TokenId) -> Result<(), Refusal> {
+        let Some(replication) = self.replication.get().filter(|it| it.loaded.contains(&id)) else {
+            return Ok(());
+        };
+        match timeout_at(replication.catch_up_deadline, replication.gossip.revocations_compared()).await {
+            Ok(true) => {}
+            Ok(false) => return Err(Refusal::Interrupted),
+            Err(_elapsed) => {
+                p2p_runtime::warn!(token.id = %id, "no member has responded since the start; using the join token's stored state");
+            }
+        }
+        Ok(())
+    }
+
+    /// The token, with what only the revocation log knows of it.
+    pub(super) fn merged(&self, token: &StoredToken) -> StoredToken {
+        let mut entries = self.revocations.join_token_entries(&prefix(token));
+        let revoked = entries.remove(REVOKED) || token.revoked;
+        for used in &token.used {
+            entries.remove(&use_entry(used));
+        }
+        let lost_uses =
+            entries.iter().filter_map(|entry| Some(super::shown(entry.split_once(' ')?.1))).collect();
+        StoredToken { revoked, lost_uses, ..token.clone() }
+    }
+
+    /// Appends what the revocation log lacks of a token. A failure is only logged: the store has the change, and the next
+    /// start tries again.
+    pub(super) async fn replicate(self: &Arc<Self>, id: TokenId) {
+        let Some(Replication { gossip, .. }) = self.replication.get() else { return };
+        let this = self.clone();
+        let append = async {
+            let missing = blocking(move || this.missing_entries(id, UnixTime::now())).await?;
+            try_join_all(missing.into_iter().map(|entry| gossip.revoke(Revoke::Entry(entry)))).await
+        };
+        if let Err(error) = append.await {
+            p2p_runtime::warn!(token.id = %id, %error, "join token's state not replicated; a restore could undo it");
+        }
+    }
+
+    fn missing_entries(&self, id: TokenId, now: UnixTime) -> Vec<Revocation> {
+        let store = self.store();
+        let Some(token) = store.find(&id).filter(|token| token.expires_at >= now.as_secs()) else {
+            return Vec::new();
+        };
+        let prefix = prefix(token);
+        let logged = self.revocations.join_token_entries(&prefix);
+        let entries = token.used.iter().map(use_entry).chain(token.revoked.then(|| REVOKED.to_owned()));
+        entries
+            .filter(|entry| !logged.contains(entry))
+            .map(|entry| Revocation {
+                expires_at: token.expires_at,
+                what: Some(What::Token(format!("{prefix}{entry}"))),
+            })
+            .collect()
+    }
+}
+
+fn prefix(token: &StoredToken) -> String {
+    format!("{JOIN_TOKEN_PREFIX}{} ", token.id)
+}
+
+fn use_entry(used: &Use) -> String {
+    format!("{:.KEY_CHARS$} {}", String::from(used.key_sha256.clone()), used.node_id)
+}
