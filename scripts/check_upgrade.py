@@ -7,6 +7,7 @@ The client makes up to 200 calls per second, of all four streaming kinds, with a
 An entry is out of rotation while it restarts. provider-2 is outbound-only, and a policy is in force.
 Before each restart, the coordinator issues tokens, revokes one, evicts a name and applies a new version of the policy.
 After it, every node must know all of that, and each entry must reach each provider and deny what the policy denies.
+Each entry must also reach the servers as a TCP service in a namespace, through a listener.
 A node of each version also joins at a coordinator of the other.
 
 Exit code 1 if a call fails or state is lost. Listens on loopback only, and installs grpcio in target/released.
@@ -35,9 +36,15 @@ ORDER = ["provider-1", "entry-1", "coordinator", "provider-2", "entry-2"]
 METHODS = ["Get", "Watch", "Count", "Trade"]
 PAUSE_SECONDS = 0.02
 OUTBOUND_ONLY = "provider-2"
+POLICY_VERSIONS_KEPT = 10
 POLICY = """\
 default: deny
+workloads:
+  app: {{nodes: ["entry-*"], user: {user}}}
+providers:
+  - {{services: ["shop.*", "staging.*"], nodes: ["provider-*"]}}
 access:
+  - {{methods: ["staging.*"], allow: ["workload:app"]}}
   - {{methods: ["shop.Stock/*"], allow: [shopper, "guest-{version}"]}}
 """
 
@@ -96,6 +103,18 @@ class Client:
         return False
 
 
+def responds_over_tcp(port: int) -> bool:
+    import grpc
+    import stock_pb2
+    import stock_pb2_grpc
+
+    with grpc.insecure_channel(f"127.0.0.1:{port}", [("grpc.enable_http_proxy", 0)]) as channel:
+        try:
+            return bool(stock_pb2_grpc.StockStub(channel).Get(stock_pb2.Item(name="tea"), timeout=10).amount == 7)
+        except grpc.RpcError:
+            return False
+
+
 @contextmanager
 def load(client: Client, step: str) -> Iterator[None]:
     """Keeps calling during the block, and fails unless every call succeeds."""
@@ -134,6 +153,7 @@ class Rollout:
         self.revoked: set[str] = set()
         self.join_tokens: list[str] = []
         self.policy_version = 0
+        self.listeners = dict(zip(ENTRIES, free_ports(len(ENTRIES)), strict=True))
         for name in sorted(ORDER):
             self.start(name, old)
         self.outsider = self.p2pctl("coordinator", "token issue --subject outsider --scope shop.*")
@@ -143,6 +163,10 @@ class Rollout:
             wait_for(lambda server=server: server.alive() and "ready" in Path(server.log).read_text(), "a server")
             # Registered, not configured: only the state file brings it back after a restart.
             self.p2pctl(name, f"services register shop.Stock --upstream http://127.0.0.1:{port}")
+            self.p2pctl(name, f"services register raw.stock --namespace staging --upstream tcp://127.0.0.1:{port}")
+
+    def policy(self) -> str:
+        return POLICY.format(version=self.policy_version, user=os.geteuid())
 
     def p2pctl(self, node: str, line: str) -> str:
         return str(self.cluster.p2pctl(*line.split(), at=self.nodes[node].address))
@@ -153,6 +177,8 @@ class Rollout:
     def start(self, name: str, folder: Path, port: int | None = None) -> None:
         # Without seeds, a restarted node depends on the members that it has stored.
         settings = {"outbound_only": True, "advertise_addresses": []} if name == OUTBOUND_ONLY else {}
+        if name in ENTRIES:
+            settings["listeners"] = [{"listen": f"127.0.0.1:{self.listeners[name]}", "service": "staging.raw.stock"}]
         joins = port is None or name == OUTBOUND_ONLY
         self.nodes[name] = self.cluster.start(name, folder / "p2p-node", port=port, joins=joins, settings=settings)
         wait_for(self.nodes[name].ready, f"{name} is ready")
@@ -184,7 +210,7 @@ class Rollout:
         self.revoked |= {subject, node}
         self.policy_version += 1
         policy = Path(self.cluster.directory, "policy.yaml")
-        policy.write_text(POLICY.format(version=self.policy_version))
+        policy.write_text(self.policy())
         self.p2pctl("coordinator", f"policy apply {policy}")
 
     def check_node(self, name: str) -> None:
@@ -193,14 +219,17 @@ class Rollout:
             return all(states.get(member) == "alive" for member in ORDER)
 
         def has_revocations() -> bool:
-            return {item["name"] for item in self.items(name, "token revocations")} == self.revoked
+            listed = (item["name"] for item in self.items(name, "token revocations"))
+            # 0.2.0 also lists the entries by which a newer coordinator records used join tokens.
+            return {entry for entry in listed if not entry.startswith("join ")} == self.revoked
 
         def has_providers() -> bool:
             members = json.loads(self.nodes[name].get("/cluster/nodes")[1])["items"]
-            return sorted(member["node_id"] for member in members if "shop.Stock" in member["services"]) == PROVIDERS
+            services = {"shop.Stock", "staging.raw.stock"}
+            return sorted(member["node_id"] for member in members if services <= set(member["services"])) == PROVIDERS
 
         def has_policy() -> bool:
-            return self.p2pctl(name, "policy get") == POLICY.format(version=self.policy_version).strip()
+            return self.p2pctl(name, "policy get") == self.policy().strip()
 
         wait_for(sees_members, f"{name} sees all members alive")
         wait_for(has_revocations, f"{name} lists all revocations")
@@ -217,7 +246,10 @@ class Rollout:
             self.check_node(name)
         if len(self.items("coordinator", "cluster join-token list")) != len(self.join_tokens):
             raise Trouble("join tokens were lost")
+        if len(self.items("coordinator", "policy history")) != min(self.policy_version, POLICY_VERSIONS_KEPT):
+            raise Trouble("versions of the policy were lost")
         for entry in ENTRIES:
+            wait_for(partial(responds_over_tcp, self.listeners[entry]), f"{entry} routes a TCP connection")
             client = Client(self.cluster, [self.nodes[entry]], self.tokens[-1])
             for provider in PROVIDERS:
                 for method in METHODS:

@@ -38,6 +38,8 @@ access:
     via: ["w*"]
   - methods: ["shop.Prices/Get"]
     allow: [anonymous]
+providers:
+  - {services: ["shop.*"], nodes: ["w*"]}
 routes:
   - methods: ["shop.Orders/*"]
     split: [{labels: {tier: gold}, weight: 95}, {labels: {tier: green}, weight: 5}]
@@ -46,6 +48,7 @@ routes:
     hash_on: x-user-id
 tests:
   - {from: "workload:orders", method: shop.Orders/Get, expect: allow}
+  - {node: c1, provides: shop.Orders, expect: deny}
 """
 PORTS = {"c1": 8001, "c2": 8002, "w1": 8003}
 
@@ -108,6 +111,14 @@ def register_services() -> None:
     options = "--instance green --no-reflection --health none --call-timeout 3s --stream-idle-timeout 0"
     for name in "shop.Orders", "shop.v2.*":
         p2pctl(f"services register {name} --upstream unix:/srv/shop.sock {options} --label tier=green", "w1")
+    tls = "--tls-ca c1/ca_cert.pem --tls-cert c1/admin_cert.pem --tls-key c1/admin_key.pem"
+    for registration in (
+        "shop.Orders --namespace staging --upstream http://127.0.0.1:8005 --no-reflection",
+        f"shop.Search --upstream https://127.0.0.1:8006 --no-reflection {tls}",
+        "db.cache --upstream tcp://127.0.0.1:6379",
+        "db.orders --upstream tcp://127.0.0.1:5432 --health-url http://127.0.0.1:8008/primary",
+    ):
+        p2pctl(f"services register {registration}", "w1")
     p2pctl("services drain shop.Prices", "w1")
     p2pctl("services disable shop.Stock --yes", "w1")
 
@@ -121,7 +132,8 @@ def apply_policies() -> None:
 def write_nodes() -> None:
     p2pctl("certs generate --out c1 --cluster-id shop --node c1:coordinator")
     nodes = {"c1": start("c1")}
-    for name, options in ("c2", "--role coordinator"), ("w1", "--allow-service shop.*"):
+    grants = "--allow-service shop.* --allow-service staging.* --allow-service db.*"
+    for name, options in ("c2", "--role coordinator"), ("w1", grants):
         nodes[name] = start(name, "--join", p2pctl(f"cluster join-token create --node {name} {options}", "c1"))
     p2pctl("cluster join-token create --uses 5 --ttl 7d", "c1")
     unwanted = json.loads(p2pctl("cluster join-token create -o json", "c1"))
@@ -152,7 +164,7 @@ def write_nodes() -> None:
         policy = exchange(name, "PolicyService/GetPolicy")
         # Only what was stored, without the count of nodes that enforce it.
         policy["result"] = {key: policy["result"][key] for key in ("version", "document", "appliedBy", "appliedAt")}
-        responses[name].append(policy)
+        responses[name] += [policy, exchange(name, "PolicyService/GetPolicyHistory")]
     responses["c1"].append(exchange("c1", "EnrollmentService/ListJoinTokens"))
     services = exchange("w1", "RegistryService/ListServices")
     # Only what was stored; health and leases start afresh.

@@ -4,11 +4,12 @@ import json
 import os
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 from nodes import ROOT, Trouble
 
-COMMIT = "14e6974"
+COMMIT = "6daf612"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
 GRPC = [f"grpcio{part}==1.86.0" for part in ("", "-tools", "-health-checking", "-reflection")]
@@ -32,11 +33,17 @@ def source() -> Path:
     return folder
 
 
+def version(workspace: Path) -> str:
+    return str(tomllib.loads((workspace / "Cargo.toml").read_text())["workspace"]["package"]["version"])
+
+
 def cargo(workspace: Path, *arguments: str) -> Path:
     """Runs cargo in a copy of the released source, and returns the folder of its output.
 
     Intermediate files are shared with this tree, so that common dependencies are compiled once.
     """
+    if version(workspace) == version(Path(ROOT)):
+        raise Trouble(f"raise the version in Cargo.toml: Cargo would take the crates of {COMMIT} for this tree's")
     output = WORK / "target"
     run(
         "cargo",

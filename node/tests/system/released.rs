@@ -1,9 +1,7 @@
 //! The compatibility promises (docs/upgrading.md), against what the released commits wrote into `tests/released`.
 
 #[rustfmt::skip]
-mod paths_14e6974;
-#[rustfmt::skip]
-mod paths_f5b34c1;
+mod paths;
 
 use crate::support::{Binary, NodeConfig, TestNode};
 use p2p_node::config::Config;
@@ -18,8 +16,13 @@ use std::{
 use tempfile::TempDir;
 
 /// Its interface includes those of the releases before it.
-const LATEST: &str = "14e6974";
-const RELEASES: [&str; 2] = ["f5b34c1", LATEST];
+const LATEST: &str = "6daf612";
+const RELEASES: [&str; 3] = ["f5b34c1", "14e6974", LATEST];
+
+/// `first` and the releases after it.
+fn since(first: &str) -> &[&str] {
+    &RELEASES[RELEASES.iter().position(|release| *release == first).expect("a release")..]
+}
 
 fn fixture(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(release).join(name)
@@ -37,10 +40,17 @@ fn run(command: &mut Command) -> String {
 
 /// Starts a node on a copy of its released files, at the time of their writing. It has no peers that could repair a loss.
 async fn start(release: &str, name: &str) -> (TestNode, reqwest::Client, TempDir) {
+    start_without(release, name, &[]).await
+}
+
+async fn start_without(release: &str, name: &str, lost: &[&str]) -> (TestNode, reqwest::Client, TempDir) {
     let home = tempfile::tempdir().expect("a directory");
     let path = |file| home.path().join(file).display().to_string();
     run(Command::new("cp").arg("-rT").arg(fixture(release, name)).arg(home.path()));
     run(Command::new("chmod").args(["-R", "go="]).arg(home.path()));
+    for file in lost {
+        fs::remove_file(home.path().join(file)).expect("a fixture");
+    }
     let now = i128::from(UNIX_EPOCH.elapsed().expect("after 1970").as_secs());
     let age = now - read(release, "written_at.txt").trim().parse::<i128>().expect("seconds");
     let options = ["-shared", "-fPIC", &format!("-DAGE_SECONDS={age}"), "-o", &path("sandbox.so")];
@@ -83,12 +93,12 @@ async fn state_files_and_journals_open_whole() {
             let now = call(&http, released["method"].as_str().unwrap(), &released["params"]).await;
             assert!(covers(&now["result"], &released["result"]), "{name}: {now:#} instead of {released:#}");
         }
-        // What no response shows: the members, and the rotation that waits for w1.
+        // What no response shows: the members, the settings of registrations, and the rotation that waits for w1.
         for file in fs::read_dir(fixture(release, name).join("state")).unwrap().map(Result::unwrap) {
             let now = fs::read(home.path().join("state").join(file.file_name())).expect("not moved aside");
             if matches!(
                 file.file_name().to_str(),
-                Some("gossip_state.json" | "ca_rotation.json" | "trust_bundle.json")
+                Some("gossip_state.json" | "ca_rotation.json" | "trust_bundle.json" | "service_state.json")
             ) {
                 let now: Value = serde_json::from_slice(&now).unwrap();
                 let mut released: Value = serde_json::from_slice(&fs::read(file.path()).unwrap()).unwrap();
@@ -103,24 +113,38 @@ async fn state_files_and_journals_open_whole() {
 
 #[tokio::test]
 async fn the_stored_policy_is_enforced_and_the_one_before_it_can_be_restored() {
-    let (_node, http, _home) = start(LATEST, "c1").await;
-    // The workload runs on other nodes.
-    for (principal, allowed) in [("workload:orders", false), ("alice", true), ("bob", false)] {
-        let params = json!({"method": "shop.Orders/Get", "principal": principal});
-        let explained = call(&http, "p2p.v1.PolicyService/Explain", &params).await;
-        assert_eq!(explained["result"]["allowed"], allowed, "{explained:#}");
+    for release in since("14e6974") {
+        let (_node, http, _home) = start(release, "c1").await;
+        // The workload runs on other nodes.
+        for (principal, allowed) in [("workload:orders", false), ("alice", true), ("bob", false)] {
+            let params = json!({"method": "shop.Orders/Get", "principal": principal});
+            let explained = call(&http, "p2p.v1.PolicyService/Explain", &params).await;
+            assert_eq!(explained["result"]["allowed"], allowed, "{explained:#}");
+        }
+        let rollback = json!({"baseVersion": 2, "rollback": true});
+        let applied = call(&http, "p2p.v1.PolicyService/ApplyPolicy", &rollback).await;
+        assert_eq!(applied["result"]["document"], "default: allow\n", "{applied:#}");
     }
-    let rollback = json!({"baseVersion": 2, "rollback": true});
-    let applied = call(&http, "p2p.v1.PolicyService/ApplyPolicy", &rollback).await;
-    assert_eq!(applied["result"]["document"], "default: allow\n", "{applied:#}");
+}
+
+#[tokio::test]
+async fn either_marker_keeps_a_node_closed_that_has_lost_its_policy() {
+    for release in since("6daf612") {
+        for marker in ["state/policy_held", "c1_cert.pem.policy_held"] {
+            let (mut node, _http, _home) = start_without(release, "c1", &["state/policy.json", marker]).await;
+            node.logs("it has held one, but policy.json is missing").await;
+        }
+    }
 }
 
 #[tokio::test]
 async fn known_services_keep_their_last_provider() {
-    let (_node, http, _home) = start(LATEST, "c1").await;
-    for method in ["shop.Orders/Get", "shop.v2.Carts/Get"] {
-        let response = call(&http, method, &json!({})).await;
-        assert!(response["error"]["message"].as_str().unwrap().contains("w1 is down"), "{response:#}");
+    for release in since("14e6974") {
+        let (_node, http, _home) = start(release, "c1").await;
+        for method in ["shop.Orders/Get", "shop.v2.Carts/Get"] {
+            let response = call(&http, method, &json!({})).await;
+            assert!(response["error"]["message"].as_str().unwrap().contains("w1 is down"), "{response:#}");
+        }
     }
 }
 

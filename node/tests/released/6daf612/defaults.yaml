@@ -2,6 +2,7 @@ cluster_id: null
 port: 8001
 bind_address: "0.0.0.0"
 listen_socket: null
+listeners: []
 coordinator_mode: false
 coordinator_addresses: []
 join_token_file: null
@@ -34,6 +35,7 @@ authentication_failures_max: 60
 trusted_proxies: []
 calls_max: 16384
 calls_per_client_max: 1024
+buffer_max_bytes: 268435456
 https_enabled: true
 ssl_verify: true
 ssl_cert_file: "node_cert.pem"
@@ -66,5 +68,7 @@ access: []
 services: []
 register_remote_upstreams: false
 audit_log: null
+access_log: null
+access_log_errors_only: false
 log_level: "info"
 log_format: "pretty"
