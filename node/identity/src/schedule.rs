@@ -53,8 +53,12 @@ pub fn left(at: UnixTime, now: UnixTime) -> Duration {
 
 /// Waits until the wall clock shows `at`.
 pub async fn reached(at: UnixTime) {
+    reached_by(UnixTime::now, at).await;
+}
+
+async fn reached_by(clock: impl Fn() -> UnixTime, at: UnixTime) {
     loop {
-        let left = left(at, UnixTime::now());
+        let left = left(at, clock());
         if left.is_zero() {
             return;
         }
@@ -118,5 +122,19 @@ mod tests {
         assert_eq!(pause(600, 0.5), Duration::from_secs(10));
         assert_eq!(pause(30 * 86_400, 0.5), RETRY_MAX);
         assert!(pause(600, 0.0) < pause(600, 1.0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_wait_follows_the_wall_clock() {
+        let month = Duration::from_hours(30 * 24);
+        for (suspended, expected) in [(Duration::ZERO, month), (month, NAP)] {
+            let start = tokio::time::Instant::now();
+            let clock = || {
+                let skipped = if start.elapsed().is_zero() { Duration::ZERO } else { suspended };
+                UnixTime::since_unix_epoch(start.elapsed() + skipped)
+            };
+            reached_by(clock, UnixTime::since_unix_epoch(month)).await;
+            assert_eq!(start.elapsed(), expected);
+        }
     }
 }

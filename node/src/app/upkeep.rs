@@ -139,8 +139,7 @@ pub(super) async fn renew(
                 }
                 let left = schedule::left(present.not_after(), UnixTime::now());
                 let pause = schedule::retry_pause(left, rand::random()).min(pause_max);
-                let pause = pause.min(backoff.mul_f64(rand::random_range(1.0..1.5)));
-                backoff = (backoff * 2).min(BACKOFF_MAX);
+                let pause = pause.min(next_pause(&mut backoff));
                 tracing::warn!(
                     error = %failed, seconds_left = left.as_secs(), pause_seconds = pause.as_secs(),
                     "certificate not renewed; trying again"
@@ -149,6 +148,13 @@ pub(super) async fn renew(
             }
         }
     }
+}
+
+/// Returns `backoff` with jitter, and doubles it.
+fn next_pause(backoff: &mut Duration) -> Duration {
+    let pause = backoff.mul_f64(rand::random_range(1.0..1.5));
+    *backoff = (*backoff * 2).min(BACKOFF_MAX);
+    pause
 }
 
 /// Waits for `pause`, or until `present` is replaced or no longer in time, or the trust bundle is replaced.
@@ -189,4 +195,17 @@ async fn renew_once(
         tracing::info!(not_after, how = how.word(), "certificate renewed; open connections stay");
     }
     Ok(how.word())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retries_level_off_within_the_ten_minutes_that_a_refusal_is_reported() {
+        let mut backoff = BACKOFF_MIN;
+        for pause in std::iter::repeat_with(|| next_pause(&mut backoff)).skip(10).take(10_000) {
+            assert!((BACKOFF_MAX..Duration::from_mins(10)).contains(&pause), "{pause:?}");
+        }
+    }
 }

@@ -425,3 +425,31 @@ fn asserted_id(value: &HeaderValue, forwarder: &Principal) -> Result<SpiffeId, F
     let ours = |id: &SpiffeId| matches!(forwarder, Principal::Certificate(own) if own.cluster == id.cluster);
     id.filter(ours).ok_or(Failure::Assertion)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        auth::{Auth, OVERTIME},
+        revocation::Revocations,
+        token::tests::{Coordinator, NOW},
+    };
+    use p2p_runtime::telemetry::Metrics;
+    use std::time::Duration;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_outlives_its_token_only_by_the_overtime() {
+        let coordinator = Coordinator::new("shop", "c1");
+        let token = coordinator.verifier.verify(&coordinator.token("ci", "*"), NOW).unwrap();
+        let metrics = Metrics::default();
+        let auth = Auth::new(Arc::new(coordinator.verifier), Revocations::new(&metrics), &metrics);
+        for (expired_for, expected) in [(OVERTIME / 2, None), (OVERTIME, Some(Reason::Unauthenticated))] {
+            let mut token = AccessToken::clone(&token);
+            token.expires_at = UnixTime::now().as_secs() - expired_for.as_secs();
+            let mut caller = Caller::of(token.principal(), [127, 0, 0, 1].into());
+            caller.shown = Some(Shown { header: token.header.clone(), token: Arc::new(token) });
+            let ended = tokio::time::timeout(Duration::from_secs(1), auth.withdrawn(&caller).unwrap()).await;
+            assert_eq!(ended.ok().map(|fault| fault.reason), expected);
+        }
+    }
+}

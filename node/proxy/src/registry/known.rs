@@ -222,3 +222,19 @@ fn unavailable(path: &MethodPath, why: &str) -> Fault {
         format!("no live node provides {path} now: {why}; `p2pctl services list` shows providers"),
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_service_of_a_vanished_provider_is_known_for_a_week() {
+        let last = LastProvider { node: "w1".parse().unwrap(), missing_since: None };
+        let mut known = Remembered { services: [("shop.*".to_owned(), last)].into(), joining: false };
+        let week = RETENTION.as_secs();
+        for (seconds, is_known) in [(0, true), (week, true), (week + 1, false)] {
+            known = known.updated(&Upkeep::default(), 1_800_000_000 + seconds);
+            assert_eq!(known.last_provider("shop.Orders").is_some(), is_known, "after {seconds} s");
+        }
+    }
+}

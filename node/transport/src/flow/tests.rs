@@ -208,3 +208,20 @@ async fn a_client_has_vanished_once_it_ignores_a_ping() {
     server.task.await.unwrap();
     assert_eq!(since.elapsed().as_secs(), (interval * 4 + patience).as_secs());
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_inbound_peer_is_kept_until_it_misses_a_ping() {
+    let KeepAlive { interval, timeout: ping_timeout } = Inbound::Peer.keep_alive().unwrap();
+    let (near, far) = tokio::io::duplex(4096);
+    let (_sender, mut peer) = h2::client::handshake(far).await.unwrap();
+    let (mut http2, mut flow) = FlowControl::accept(near, Inbound::Peer, Budget::global()).await.unwrap();
+    let start = Instant::now();
+    let vanished = tokio::spawn(std::future::poll_fn(move |context| {
+        assert!(http2.poll_closed(context).is_pending());
+        flow.poll(context, &mut http2)
+    }));
+    // The peer responds only while it is polled.
+    tokio::time::timeout(interval * 7 / 2, &mut peer).await.unwrap_err();
+    vanished.await.unwrap();
+    assert_eq!(start.elapsed(), interval * 4 + ping_timeout);
+}

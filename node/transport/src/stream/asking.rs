@@ -11,9 +11,12 @@ use p2p_proto::v1::{PeerAnswer, PeerClosing, PeerRefusalReason, peer_frame::Kind
 use std::{
     collections::HashMap,
     sync::{Arc, Mutex, MutexGuard},
-    time::{Duration, Instant},
+    time::Duration,
 };
-use tokio::sync::{Semaphore, mpsc};
+use tokio::{
+    sync::{Semaphore, mpsc},
+    time::Instant,
+};
 
 /// Maximum number of bytes of calls and responses in a stream's queue. Further calls are sent as requests of their own, further
 /// responses wait.
@@ -191,6 +194,21 @@ impl Asking {
                 Waiter::Head(waiter) => drop(waiter.send(Reply::Lost(lost.clone()))),
                 Waiter::Rest(waiter) => drop(waiter.send(Err(lost.clone()))),
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_response_is_forgotten() {
+        let mut book = Book::default();
+        book.note_large_response(b"/shop.Stock/Get");
+        for is_remembered in [true, false] {
+            tokio::time::advance(LARGE_FOR / 2).await;
+            assert_eq!(book.has_large_responses(b"/shop.Stock/Get"), is_remembered);
         }
     }
 }

@@ -308,4 +308,10 @@ mod tests {
         assert!(bystander.try_wait().expect("ours").is_none(), "it runs");
         bystander.kill().and_then(|()| bystander.wait()).expect("ended");
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hung_command_times_out() {
+        let failure = run("sleep", &["600"]).await.expect_err("it hangs");
+        assert_eq!(failure.message, "`sleep 600` did not finish within 200 s");
+    }
 }

@@ -1,15 +1,20 @@
 //! Rotations from beginning to end, with simulated members in the view.
 
 use super::*;
+use crate::enrol::{CaKeeper, CaMetrics};
+use p2p_auth::revocation::Revocations;
 use p2p_core::{
     Epoch, SpiffeId,
     record::{RecordView, Signer},
 };
 use p2p_identity::{
-    AnchorsFile, Ca, Expected, GenerateRequest, IdentityFiles, LeafRequest, Validity, generate,
+    AnchorsFile, Ca, Expected, GenerateRequest, IdentityFiles, LeafRequest, Validity,
+    authority::issuer_cert_path, generate,
 };
+use p2p_peer::PeerPool;
 use p2p_proto::v1::NodeRecord;
-use std::path::Path;
+use p2p_runtime::telemetry::{Format, Metrics};
+use std::{path::Path, time::Duration};
 
 /// A coordinator `c` of cluster `shop`, its rotation and its view.
 struct Rig {
@@ -195,4 +200,43 @@ async fn only_the_coordinator_that_holds_the_roots_key_rotates_it() {
     let fault = rig.rotation.run(Action::Begin, BTreeSet::new()).await.unwrap_err();
     assert!(fault.message.contains("cannot read"), "{fault}");
     assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Idle, vec![], 0), "nothing was begun");
+}
+
+#[tokio::test]
+async fn an_absent_member_holds_up_a_rotation_for_a_month() {
+    let start = UnixTime::now().as_secs();
+    let step = |rig: &Rig, action, seconds| {
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(start + seconds));
+        rig.rotation.run_now(action, &BTreeSet::new(), now).unwrap().step()
+    };
+    let rig = rig();
+    rig.shows(&[("gone", 0, &rig.ca())]);
+    assert_eq!(step(&rig, Action::Begin, 0), RotationStep::Spreading);
+    rig.shows(&[]);
+    let rig = rig.restart();
+    assert_eq!(step(&rig, Action::GoOn, REMEMBER_SECONDS), RotationStep::Spreading);
+    assert_eq!(step(&rig, Action::GoOn, REMEMBER_SECONDS + 1), RotationStep::Done);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_coordinator_checks_its_own_ca_every_hour() {
+    let rig = rig();
+    let identity = &rig.rotation.identity;
+    let metrics = Metrics::default();
+    let keeper = CaKeeper {
+        identity: identity.clone(),
+        anchors: rig.rotation.anchors.clone(),
+        pool: Arc::new(PeerPool::new(identity.clone(), Revocations::new(&metrics), 8, &metrics)),
+        view: rig.view.subscribe(),
+        metrics: metrics.register(CaMetrics::register),
+    };
+    tokio::spawn(keeper.run());
+    tokio::time::sleep(Duration::from_mins(59)).await;
+    let ca = rig.ca();
+    let expiry = format!("ca_certificate_expiry_timestamp_seconds {}", ca.not_after().as_secs());
+    let is_noticed = || metrics.encode(Format::Prometheus).unwrap().contains(&expiry);
+    std::fs::write(issuer_cert_path(&identity.files().ca_key), ca.cert_pem()).unwrap();
+    assert!(!is_noticed());
+    tokio::time::sleep(Duration::from_mins(2)).await;
+    assert!(is_noticed());
 }
