@@ -78,14 +78,31 @@ impl OutboundRequest {
 #[derive(Clone, Debug)]
 pub struct Connection(Arc<Inner>);
 
+/// A reference to a connection that does not keep it open.
+#[derive(Clone, Debug)]
+pub struct WeakConnection(Weak<Wire>);
+
+impl WeakConnection {
+    /// The connection, as long as a handle or a response of it exists. Pools do not count the new handle as a user.
+    pub fn upgrade(&self) -> Option<Connection> {
+        self.0.upgrade().map(Connection::over)
+    }
+}
+
+/// The part of a connection that its responses hold, too.
 #[derive(Debug)]
-struct Inner {
+struct Wire {
     sender: SendRequest<Bytes>,
     scheme: uri::Scheme,
     authority: uri::Authority,
     flow: Arc<flow::Shared>,
     liveness: Arc<Liveness>,
     opened: Instant,
+}
+
+#[derive(Debug)]
+struct Inner {
+    wire: Arc<Wire>,
     /// The number of streams reserved by calls.
     reserved: AtomicUsize,
     /// Cloned by each upload while the server does not read it.
@@ -107,18 +124,15 @@ impl Connection {
         liveness: Arc<Liveness>,
     ) -> Result<Self, h2::Error> {
         let (sender, mut http2, mut flow) = FlowControl::connect(Cork::of_requests(stream), outbound).await?;
-        let inner = Inner {
+        let wire = Wire {
             sender,
             scheme,
             authority: authority.clone(),
             flow: flow.shared().clone(),
             liveness: liveness.clone(),
             opened: Instant::now(),
-            reserved: AtomicUsize::new(0),
-            stalled: Arc::default(),
-            released: CancellationToken::new().drop_guard(),
         };
-        let shared = inner.flow.clone();
+        let shared = wire.flow.clone();
         let driver = tokio::spawn(async move {
             let result = poll_fn(|context| match Pin::new(&mut http2).poll(context) {
                 Poll::Ready(result) => Poll::Ready(result.map_err(|error| error.to_string())),
@@ -136,32 +150,46 @@ impl Connection {
             shared.ended.store(true, Relaxed);
             liveness.closed.cancel();
         });
-        Ok(Self(Arc::new(inner)))
+        Ok(Self::over(Arc::new(wire)))
+    }
+
+    fn over(wire: Arc<Wire>) -> Self {
+        Self(Arc::new(Inner {
+            wire,
+            reserved: AtomicUsize::new(0),
+            stalled: Arc::default(),
+            released: CancellationToken::new().drop_guard(),
+        }))
+    }
+
+    /// A reference that does not keep it open.
+    pub fn downgrade(&self) -> WeakConnection {
+        WeakConnection(Arc::downgrade(&self.0.wire))
     }
 
     /// Whether it still responds.
     pub fn liveness(&self) -> &Arc<Liveness> {
-        &self.0.liveness
+        &self.0.wire.liveness
     }
 
     /// When it was opened.
     pub fn opened(&self) -> Instant {
-        self.0.opened
+        self.0.wire.opened
     }
 
     /// When the server sent GOAWAY, if it has.
     pub fn going_away(&self) -> Option<Instant> {
-        self.0.flow.going_away.get().copied()
+        self.0.wire.flow.going_away.get().copied()
     }
 
     /// Whether it takes no more calls.
     pub fn is_closed(&self) -> bool {
-        self.0.flow.ended.load(Relaxed) || self.going_away().is_some()
+        self.0.wire.flow.ended.load(Relaxed) || self.going_away().is_some()
     }
 
     /// Whether both are the same connection.
     pub fn is(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        Arc::ptr_eq(&self.0.wire, &other.0.wire)
     }
 
     /// Whether there are clones of it.
@@ -171,7 +199,7 @@ impl Connection {
 
     /// Reserves a stream, if the server allows one more.
     pub(crate) fn reserve(&self) -> bool {
-        let room = self.0.sender.current_max_send_streams().saturating_sub(SPARE_STREAMS).max(1);
+        let room = self.0.wire.sender.current_max_send_streams().saturating_sub(SPARE_STREAMS).max(1);
         self.0
             .reserved
             .try_update(Relaxed, Relaxed, |reserved| (reserved < room).then_some(reserved + 1))
@@ -200,7 +228,8 @@ impl Connection {
         &self,
         request: OutboundRequest,
     ) -> Result<impl Future<Output = Result<Response<ResponseBody>, h2::Error>> + use<>, h2::Error> {
-        let Inner { sender, scheme, authority, flow, liveness, stalled, .. } = &*self.0;
+        let Inner { wire, stalled, .. } = &*self.0;
+        let Wire { sender, scheme, authority, .. } = &**wire;
         let open = |head| {
             let mut head = Request::from_parts(head, ());
             address(&mut head, scheme.clone(), authority);
@@ -222,18 +251,18 @@ impl Connection {
                 (response, Some(AbortOnDropHandle::new(task)))
             }
         };
-        let (flow, liveness) = (flow.clone(), liveness.clone());
-        liveness.expect();
+        let wire = wire.clone();
+        wire.liveness.expect();
         Ok(async move {
             // Its task may still be closing it when the retry looks for a connection.
             let response = response.await.inspect_err(|error| {
-                flow.ended.fetch_or(error.is_io() || error.is_go_away(), Relaxed);
+                wire.flow.ended.fetch_or(error.is_io() || error.is_go_away(), Relaxed);
             })?;
             // The transport of a process that hangs may still send DEADLINE_EXCEEDED and CANCELLED.
             if crate::status::code(response.headers()).is_none_or(|code| code != "4" && code != "1") {
-                liveness.received();
+                wire.liveness.received();
             }
-            Ok(response.map(|stream| ResponseBody { body: flow.body(stream), liveness, upload }))
+            Ok(response.map(|stream| ResponseBody { body: wire.flow.body(stream), wire, upload }))
         })
     }
 
@@ -251,7 +280,7 @@ impl Connection {
     /// Probes the connection when responses are late, and runs `recover` while the probe is, too. Only the first call has an
     /// effect.
     pub fn monitor<R: Future<Output = ()> + Send>(&self, recover: impl Fn() -> R + Send + Sync + 'static) {
-        let (connection, liveness) = (Arc::downgrade(&self.0), Arc::downgrade(&self.0.liveness));
+        let (connection, liveness) = (Arc::downgrade(&self.0), Arc::downgrade(&self.0.wire.liveness));
         let released = self.0.released.token().clone();
         let probe = move || {
             let probe = connection.upgrade().map(|inner| Self(inner).probe());
@@ -266,7 +295,7 @@ impl Connection {
                 liveness.inspect(|liveness| liveness.received());
             }
         };
-        self.0.liveness.monitor(probe, recover);
+        self.0.wire.liveness.monitor(probe, recover);
     }
 }
 
@@ -350,7 +379,7 @@ async fn upload(mut body: Body, mut sender: BodySender, stalled: Weak<()>) {
 #[derive(Debug)]
 pub struct ResponseBody {
     body: RecvBody,
-    liveness: Arc<Liveness>,
+    wire: Arc<Wire>,
     upload: Option<AbortOnDropHandle<()>>,
 }
 
@@ -374,7 +403,7 @@ impl HttpBody for ResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context)?);
         if frame.as_ref().is_some_and(Frame::is_data) {
-            self.liveness.received();
+            self.wire.liveness.received();
         }
         Poll::Ready(frame.map(Ok))
     }
