@@ -43,8 +43,12 @@ const OPEN: [&str; 13] = [
 const EVIDENCED: [&str; 3] =
     ["p2p.v1.RegistryService/ListServices", "p2p.v1.RpcService/Broadcast", "p2p.v1.RpcService/Call"];
 /// Methods that no rule may cover, because nodes need them to join the cluster and to stay members.
-const UNTOUCHED: [&str; 3] =
-    ["p2p.v1.GossipService/*", "p2p.v1.RelayService/*", "p2p.v1.EnrollmentService/Enroll"];
+const UNTOUCHED: [&str; 4] = [
+    "p2p.v1.GossipService/*",
+    "p2p.v1.RelayService/*",
+    "p2p.v1.SessionService/*",
+    "p2p.v1.EnrollmentService/Enroll",
+];
 /// Methods that affect only this node, which rules may open to users of this host.
 pub const LOCAL_ACTS: [&str; 6] = [
     "p2p.v1.RegistryService/DeregisterService",

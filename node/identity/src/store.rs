@@ -9,6 +9,7 @@ use arc_swap::ArcSwap;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::UnixTime;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
 
 /// The outcome of a reload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +26,7 @@ pub enum Reloaded {
 #[derive(Debug)]
 pub struct IdentityStore {
     current: ArcSwap<Identity>,
+    replaced: watch::Sender<()>,
     public: arc_swap::ArcSwapOption<CertifiedKey>,
     files: IdentityFiles,
     expected: Expected,
@@ -41,12 +43,25 @@ impl IdentityStore {
         // A running node cannot move to another cluster.
         let expected = Expected { cluster_id: Some(identity.cluster_id().clone()), ..expected };
         let current = ArcSwap::from_pointee(identity);
-        Ok(Self { current, public: None.into(), files, expected, bans, alone: Mutex::default() })
+        Ok(Self {
+            current,
+            replaced: watch::Sender::new(()),
+            public: None.into(),
+            files,
+            expected,
+            bans,
+            alone: Mutex::default(),
+        })
     }
 
     /// The current identity.
     pub fn current(&self) -> Arc<Identity> {
         self.current.load_full()
+    }
+
+    /// Reports each later replacement of the identity: of its certificate, or of the roots that it trusts.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.replaced.subscribe()
     }
 
     /// TLS for the next client: that of the current identity, with the public certificate if there is one.
@@ -113,6 +128,7 @@ impl IdentityStore {
             None => Reloaded::Unchanged,
             Some(fresh) => {
                 self.current.store(Arc::new(fresh));
+                self.replaced.send_replace(());
                 Reloaded::Replaced
             }
         })

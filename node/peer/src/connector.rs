@@ -2,7 +2,6 @@
 
 use crate::{DialError, PeerConnection, PeerPool, Place};
 use p2p_core::balancer::{SILENCE_TIMEOUT, TICK};
-use p2p_identity::IdentityStore;
 use p2p_transport::{
     liveness::beside,
     pool::{Connector, Pool},
@@ -34,7 +33,6 @@ pub(crate) enum Paths {
 #[derive(Debug)]
 pub(crate) struct PeerConnector {
     peers: Arc<OnceLock<Weak<PeerPool>>>,
-    identity: Arc<IdentityStore>,
     place: Place,
     /// In milliseconds since `peers` was created.
     pub(crate) last_used: AtomicU64,
@@ -46,7 +44,6 @@ impl PeerConnector {
     pub(crate) fn new(peers: &PeerPool, place: Place) -> Self {
         Self {
             peers: peers.this.clone(),
-            identity: peers.identity.clone(),
             place,
             last_used: AtomicU64::new(0),
             has_calls: AtomicBool::new(false),
@@ -80,7 +77,7 @@ impl Connector for PeerConnector {
     }
 
     fn is_usable(&self, connection: &PeerConnection) -> bool {
-        connection.is_usable(&self.identity.current())
+        connection.is_usable()
     }
 
     fn backoff(error: &DialError) -> Duration {

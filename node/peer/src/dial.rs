@@ -1,10 +1,19 @@
 //! A single connection to another node.
 
-use super::stream::Slot;
+use super::{
+    reauth::{self, Validity},
+    stream::Slot,
+};
 use http::uri;
-use p2p_auth::{auth, revocation::Live};
+use p2p_auth::{
+    auth::{
+        self,
+        session::{Session, Side},
+    },
+    revocation::{Live, LiveConnection},
+};
 use p2p_core::NodeId;
-use p2p_identity::{GOSSIP_ALPN, Identity, PeerCertificate, explain, schedule};
+use p2p_identity::{GOSSIP_ALPN, PeerCertificate, explain, schedule};
 use p2p_transport::{
     connect::connect_to_node,
     connection::Connection,
@@ -28,8 +37,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-/// How long calls in flight may continue after the peer's certificate has expired. New calls take another connection, so
-/// this only ever cuts off a stream that was opened before.
+/// How long calls in flight may continue after the certificate of a peer that cannot [reauthenticate](reauth) has expired.
 pub const OVERTIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 const CERTIFICATE_ENDED: &str = "the certificate behind the connection was revoked or has expired";
@@ -117,10 +125,11 @@ pub struct PeerConnection {
     pub node: NodeId,
     /// The dialled address.
     pub address: SocketAddr,
-    /// When the first of both sides' certificates expires. New calls then take another connection.
+    /// When the first certificate of the handshake expires. The pool [extends](reauth) its connections beyond that.
     pub expires: UnixTime,
-    /// The TLS configuration that it was opened with.
-    config: Arc<rustls::ClientConfig>,
+    pub(super) validity: Arc<Validity>,
+    pub(super) session: Arc<Session>,
+    live: LiveConnection,
     connection: Connection,
     broken: Arc<OnceLock<String>>,
     /// The peer as the caller of calls that arrive over this connection.
@@ -146,7 +155,29 @@ impl PeerConnection {
 
     /// Limits the connection's validity to `expires`, the end of this node's own certificate.
     pub(super) fn until(self, expires: UnixTime) -> Self {
-        Self { expires: self.expires.min(expires), ..self }
+        let expires = self.expires.min(expires);
+        Self { expires, validity: Validity::until(expires), ..self }
+    }
+
+    /// Closes the connection when the peer's certificate is revoked, or at `end`.
+    pub(super) fn close_at(&self, end: impl Future<Output = ()> + Send + 'static) {
+        let closed = self.liveness().closed.clone();
+        let live = self.live.clone();
+        let why = self.broken.clone();
+        let end = Box::pin(end);
+        tokio::spawn(async move {
+            let certificate_ended = tokio::select! {
+                () = closed.cancelled() => false,
+                () = live.closed() => true,
+                () = end => true,
+            };
+            if certificate_ended {
+                why.get_or_init(|| CERTIFICATE_ENDED.to_owned());
+            }
+            // Handles may outlive the connection, which a revocation must not count then.
+            live.close();
+            closed.cancel();
+        });
     }
 
     pub(super) fn through(self, relay: NodeId) -> Self {
@@ -169,12 +200,14 @@ impl PeerConnection {
         self.broken.get().map(String::as_str)
     }
 
-    /// Whether new calls may use this connection. A connection that was opened with an identity other than `present` is not
-    /// reused, so that a renewed certificate takes effect without cutting off any call.
-    pub(super) fn is_usable(&self, present: &Identity) -> bool {
-        !self.liveness().is_silent()
-            && Arc::ptr_eq(&self.config, &present.peer_client_config())
-            && self.expires >= UnixTime::now()
+    /// Whether new calls may use this connection.
+    pub(super) fn is_usable(&self) -> bool {
+        !self.liveness().is_silent() && self.validity.holds()
+    }
+
+    /// Waits until the pool has failed to reauthenticate the connection. Streams that can should then move to a new one.
+    pub fn superseded(&self) -> impl Future<Output = ()> + use<> {
+        self.validity.superseded.clone().cancelled_owned()
     }
 
     #[doc(hidden)]
@@ -218,7 +251,10 @@ pub async fn dial(
     config: Arc<rustls::ClientConfig>,
     live: &Live,
 ) -> Result<PeerConnection, DialError> {
-    handshake(false, address, connect(address).await?, config, live).await
+    let dialled = handshake(false, address, connect(address).await?, config, live).await?;
+    let overtime = Duration::from_secs(dialled.expires.as_secs()).saturating_add(OVERTIME);
+    dialled.close_at(schedule::reached(UnixTime::since_unix_epoch(overtime)));
+    Ok(dialled)
 }
 
 pub(super) async fn connect(address: SocketAddr) -> Result<TcpStream, DialError> {
@@ -229,7 +265,8 @@ pub(super) async fn connect(address: SocketAddr) -> Result<TcpStream, DialError>
     connect_to_node(address).await.map_err(network)
 }
 
-/// Opens a connection over `tcp`, or a tunnel. Tells the peer whether it is only for `gossip`.
+/// Opens a connection over `tcp`, or a tunnel. Tells the peer whether it is only for `gossip`. The caller must go on
+/// with [`PeerConnection::close_at`].
 pub(super) async fn handshake(
     gossip: bool,
     address: SocketAddr,
@@ -262,27 +299,20 @@ pub(super) async fn handshake(
     let node = node.ok_or_else(|| tls_error(format!("{} is not a node", certificate.spiffe)))?;
     let live = live.register_holder(&certificate);
     let (expires, broken) = (certificate.not_after, Arc::<OnceLock<String>>::default());
+    let session = reauth::session(tls.get_ref().1, Side::Client, Arc::new(certificate.clone()), live.clone());
+    let session = session.map_err(|error| tls_error(error.to_string()))?;
     let caller = Arc::new(auth::Connection::with_certificate(address.ip(), certificate));
     let authority = address.to_string().parse().map_err(|_| tls_error("no authority".to_owned()))?;
-    let (tls, closed, why) =
-        (Tap::through(tls, FirstError(broken.clone())), liveness.closed.clone(), broken.clone());
+    let tls = Tap::through(tls, FirstError(broken.clone()));
     let connection = Connection::open(tls, Outbound::Peer, (uri::Scheme::HTTPS, authority), liveness).await;
     let connection = connection.map_err(|error| tls_error(error_chain(&error)))?;
-    tokio::spawn(async move {
-        let overtime = Duration::from_secs(expires.as_secs()).saturating_add(OVERTIME);
-        tokio::select! {
-            () = closed.cancelled() => return,
-            () = live.closed() => {}
-            () = schedule::reached(UnixTime::since_unix_epoch(overtime)) => {}
-        }
-        why.get_or_init(|| CERTIFICATE_ENDED.to_owned());
-        closed.cancel();
-    });
     Ok(PeerConnection {
         node,
         address,
         expires,
-        config,
+        validity: Validity::until(expires),
+        session,
+        live,
         connection,
         broken,
         caller,

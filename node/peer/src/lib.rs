@@ -2,13 +2,14 @@
 //!
 //! Each runtime has one HTTP/2 connection per peer. That of a call thread carries passed-through calls and the peer stream
 //! ([`stream`]), that of the main runtime gossip; without call threads, it carries all. It is dialled on first use, by one dialler at a time, within [`DIAL_TIMEOUT`]. The pool drops it when
-//! it breaks, one of its certificates expires or is replaced, or it has been unused for [`IDLE_MAX`]. Beyond
+//! it breaks, cannot follow a renewal ([`reauth`]), or has been unused for [`IDLE_MAX`]. Beyond
 //! `peer_connections_max` idle connections, the least recently used are dropped. A dropped connection closes once its last call
 //! has ended. One that falls silent is replaced (`liveness`, `recovery`). A peer that cannot be dialled is reached through a
 //! `relay`.
 
 mod connector;
 mod dial;
+pub mod reauth;
 mod recovery;
 #[doc(hidden)]
 pub mod relay;
@@ -265,7 +266,10 @@ impl PeerPool {
             present.peer_client_config(),
             self.revocations.live(),
         );
-        Ok(dialled.await?.until(present.not_after()))
+        let dialled = dialled.await?.until(present.not_after());
+        let reauthenticator = reauth::Reauthenticator::new(&dialled, self.identity.clone());
+        dialled.close_at(reauthenticator.run(present, self.view.subscribe()));
+        Ok(dialled)
     }
 
     /// Limits a dial in time, refuses an evicted node, and counts the result.

@@ -4,6 +4,7 @@ use crate::{
     config::Labels,
     gossip::Gossip,
     identity::{Anchors, IdentityError, IdentityStore, Reloaded, UnixTime},
+    peer::reauth,
     registry::Registry,
     telemetry::Metrics,
     token::Issuer,
@@ -137,11 +138,17 @@ impl Publisher {
             leaving: false,
             token_signers: signers.collect(),
             bundle_serial: self.anchors.serial(),
-            features: [policy::FEATURE, policy::PROVIDERS_FEATURE, policy::AWAIT_FEATURE, relay::TUNNEL]
-                .into_iter()
-                .chain(relays)
-                .map(str::to_owned)
-                .collect(),
+            features: [
+                policy::FEATURE,
+                policy::PROVIDERS_FEATURE,
+                policy::AWAIT_FEATURE,
+                relay::TUNNEL,
+                reauth::FEATURE,
+            ]
+            .into_iter()
+            .chain(relays)
+            .map(str::to_owned)
+            .collect(),
             outbound_only,
             relays: self.gossip.pool().relays().homes().borrow().iter().map(ToString::to_string).collect(),
             policy: self.policy.borrow().enforced.clone(),

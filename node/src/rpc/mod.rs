@@ -5,6 +5,7 @@
 //! | `p2p.v1.GossipService` | nodes | `gossip` |
 //! | `p2p.v1.PeerService` | nodes | `peer` |
 //! | `p2p.v1.RelayService` | nodes | `relay` |
+//! | `p2p.v1.SessionService` | nodes | `session` |
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
 //! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, DeregisterService, SetServiceState, EndStreams, ControlService; coordinators: ControlNodeService | `registry` `services` |
 //! | `p2p.v1.InsightService` | nodes, admins; admins: Tap; coordinators: TapNode | `insight` |
@@ -44,6 +45,7 @@ mod registry;
 mod relay;
 mod revoke;
 mod services;
+mod session;
 mod settings;
 mod system;
 
@@ -73,7 +75,8 @@ use p2p_proto::{
         auth_service_server::AuthServiceServer, cluster_service_server::ClusterServiceServer,
         enrollment_service_server::EnrollmentServiceServer, gossip_service_server::GossipServiceServer,
         peer_service_server::PeerServiceServer, registry_service_server::RegistryServiceServer,
-        rpc_service_server::RpcServiceServer, system_service_server::SystemServiceServer,
+        rpc_service_server::RpcServiceServer, session_service_server::SessionServiceServer,
+        system_service_server::SystemServiceServer,
     },
 };
 use std::sync::Arc;
@@ -150,6 +153,8 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         PeerServiceServer::new(peer::PeerCalls(parts.streams.clone())).max_decoding_message_size(FRAME_MAX);
     let relay = p2p_proto::v1::relay_service_server::RelayServiceServer::new(relay::Relay::new(parts))
         .max_decoding_message_size(crate::peer::relay::DATA_MAX + 16);
+    let sessions = SessionServiceServer::new(session::Sessions(parts.gossip.clone()))
+        .max_decoding_message_size(crate::peer::reauth::PROOF_MAX);
     let cluster = ClusterServiceServer::new(cluster::Cluster(parts.clone()));
     let registry = RegistryServiceServer::new(registry::Methods(parts.clone()))
         .max_decoding_message_size(MAX_REGISTRATION_BYTES);
@@ -169,6 +174,7 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         LocalService::new(gossip, ours.clone())?,
         LocalService::new(peers, ours.clone())?,
         LocalService::new(relay, ours.clone())?,
+        LocalService::new(sessions, ours.clone())?,
         LocalService::new(decompressing!(cluster), ours.clone())?,
         LocalService::new(decompressing!(registry), ours.clone())?,
         LocalService::new(decompressing!(call), ours.clone())?,

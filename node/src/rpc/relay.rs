@@ -39,11 +39,12 @@ impl RelayService for Relay {
     type TunnelStream = Messages<TunnelData>;
 
     async fn listen(&self, request: Request<ListenRequest>) -> Result<Response<Self::ListenStream>, Status> {
-        let (node, _) = calling_node(request.extensions())?;
+        let (node, caller) = calling_node(request.extensions())?;
         self.check_enabled()?;
-        Ok(Response::new(
-            self.parts.gossip.pool().listener(&node, self.parts.shutdown.clone()).map(Ok).boxed(),
-        ))
+        let tunnels = self.parts.gossip.pool().listener(&node, self.parts.shutdown.clone());
+        // An expired connection accepts no tunnels, and a node of release 0.2 listens anew only when this stream ends.
+        let expired = async move { caller.connection.expired().await };
+        Ok(Response::new(tunnels.take_until(expired).map(Ok).boxed()))
     }
 
     async fn tunnel(

@@ -13,11 +13,11 @@ use super::{
     whole::WholeBody,
 };
 use crate::{
-    auth::Connection,
+    auth::{Connection, session::Side},
     error::{Fault, Reason},
     identity::{GOSSIP_ALPN, IdentityStore, PeerCertificate, explain},
     pace::Paced,
-    peer::{self, relay::Tunnel},
+    peer::{self, reauth, relay::Tunnel},
     revocation::LiveConnection,
     shutdown::{Phase, ShutdownWatch},
     tap::Tap,
@@ -250,7 +250,7 @@ fn register<S>(
     server: &Server,
     identity: &IdentityStore,
     tls: Box<TlsStream<S>>,
-    connection: Connection,
+    mut connection: Connection,
     ticket: &Ticket,
 ) -> Result<Proven<Box<TlsStream<S>>>, Refusal> {
     if connection.certificate.is_some() {
@@ -264,6 +264,10 @@ fn register<S>(
     // Resumed sessions are not verified again. Checked after registration, so that an eviction in between closes the connection.
     if let Some(node) = identity.bans().banned_in(chain) {
         return Err(Refusal::Evicted(node));
+    }
+    if let Some(certificate) = connection.certificate.clone().filter(|_| connection.peer().is_some()) {
+        let session = reauth::session(tls.get_ref().1, Side::Server, certificate, live.clone());
+        connection = connection.with_session(session.map_err(|error| Refusal::Handshake(error.to_string()))?);
     }
     let http2 = matches!(tls.get_ref().1.alpn_protocol(), Some(b"h2" | GOSSIP_ALPN));
     Ok(Proven::new(tls, http2, connection, live))
@@ -371,7 +375,7 @@ where
     if connection.user.is_none() && connection.listener().is_none_or(|it| it.workload.is_none()) {
         ticket.rests_on(&live);
     }
-    let expiry = Expiry::of(&connection, server.view.clone());
+    let expiry = Expiry { connection: connection.clone(), server: server.clone() };
     // Nodes decide themselves how long to keep their connections.
     let idle =
         Some(server.admission.limits().idle).filter(|idle| !idle.is_zero() && connection.peer().is_none());

@@ -37,18 +37,28 @@ pub(super) async fn serve(
     streams: u32,
     drain: &AtomicBool,
 ) -> Result<(), h2::Error> {
-    let Requests { stack, connection, activity } = requests;
+    let Requests { stack, mut connection, activity } = requests;
     let stream = Cork::new(stream, || activity.are_several());
     let stream = super::unseen::watched(stream, |unseen| stack.note_unseen(unseen));
     let inbound = if connection.peer().is_some() { Inbound::Peer } else { Inbound::Client { streams } };
     // Boxed, so that the open connection does not keep the memory that only its handshake needs.
     let (mut http2, mut flow) = Box::pin(FlowControl::accept(stream, inbound, Budget::global())).await?;
+    let mut is_draining = false;
     poll_fn(|context| {
         if drain.swap(false, Relaxed) {
             http2.graceful_shutdown();
+            is_draining = true;
         }
         while let Poll::Ready(accepted) = http2.poll_accept(context)? {
-            let Some((request, responder)) = accepted else { return Poll::Ready(Ok(())) };
+            let Some((request, mut responder)) = accepted else { return Poll::Ready(Ok(())) };
+            // h2 accepts requests until the client has acknowledged the GOAWAY, which it may never do.
+            if is_draining && connection.is_expired() {
+                responder.send_reset(h2::Reason::REFUSED_STREAM);
+                continue;
+            }
+            if let Some(renewed) = connection.renewed() {
+                connection = Arc::new(renewed);
+            }
             let (stack, connection, begun) = (stack.clone(), connection.clone(), activity.begin());
             let request = RequestBody::wrap(request.map(|stream| flow.body(stream)), activity.clone());
             tokio::spawn(respond(responder, move || async move {

@@ -1,6 +1,6 @@
 //! Rotating the CA, with real processes over real TLS.
 
-use crate::support::{Binary, Certificates, Client, NodeConfig, TestNode, eventually};
+use crate::support::{Binary, Certificates, Chat, Client, NodeConfig, TestNode, eventually};
 use p2p_node::identity::{Ca, UnixTime, Validity};
 use p2p_proto::v1::{
     ApplyPolicyRequest, CreateJoinTokenRequest, IssueTokenRequest, MemberState, RotateCaAction,
@@ -25,12 +25,15 @@ fn roots(certificates: &Certificates, name: &str) -> usize {
 
 /// Starts a node with its own file of trusted certificates.
 async fn start(certificates: &Certificates, name: &str, seeds: &[&str]) -> TestNode {
+    TestNode::start(Binary::Node, with_own_roots(certificates, name).seeds(seeds)).await
+}
+
+fn with_own_roots(certificates: &Certificates, name: &str) -> NodeConfig {
     let own = certificates.path(&format!("{name}_ca.pem"));
     if !own.exists() {
         fs::copy(certificates.path("ca_cert.pem"), &own).expect("copied");
     }
-    let config = certificates.config(name).seeds(seeds).set("ssl_ca_cert_file", &own.display().to_string());
-    TestNode::start(Binary::Node, config).await
+    certificates.config(name).set("ssl_ca_cert_file", &own.display().to_string())
 }
 
 /// Starts a node that joins with a token from `admin`'s coordinator.
@@ -209,4 +212,35 @@ async fn what_a_coordinator_has_revoked_that_is_gone_stays_revoked_for_those_who
     client.awaits_verdict(&leaked, "revoked").await;
     // So does the policy that it has signed.
     client.awaits_sample("p2p_policy_version", 1.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relayed_stream_outlives_the_old_root_and_a_node_certificate_below_it_does_not() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker", "g1:worker"]);
+    let c1 = start(&certificates, "c1", &[]).await;
+    let behind_nat = |name| {
+        with_own_roots(&certificates, name).seeds(&[&c1.address.to_string()]).set("outbound_only", "true")
+    };
+    let w1 = TestNode::start(Binary::Node, behind_nat("w1")).await;
+    let g1 = TestNode::start(Binary::Greeter, behind_nat("g1")).await;
+    let client = certificates.client(&w1, "admin").await;
+    client.awaits_provider("demo.v1.Greeter/SayHello", "g1").await;
+    eventually("a tunnel", async || client.hello("you").await.map(drop).map_err(|it| it.to_string())).await;
+    let mut relayed = Chat::open(&client).await;
+    let mut by_old_keys = Vec::new();
+    for (node, name) in [(&g1, "w1"), (&c1, "w1"), (&w1, "g1")] {
+        by_old_keys.push(Chat::open(&certificates.client(node, name).await).await);
+    }
+
+    let admin = certificates.client(&c1, "admin").await;
+    rotate(&admin, RotateCaAction::Begin, &[]).await.expect("begun");
+    eventually("the last step", async || match rotate(&admin, RotateCaAction::GoOn, &[]).await {
+        Ok(status) if status.step() == RotationStep::Done => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+    for chat in by_old_keys {
+        chat.ends().await;
+    }
+    assert!(relayed.responds().await, "{}", w1.log());
 }

@@ -4,6 +4,7 @@ use super::{
     bearer::{self, Reading},
     listener::{Via, workload_header},
     metrics::ASSERTION,
+    session::Session,
 };
 use crate::{
     revocation::{LiveConnection, UsedToken},
@@ -46,6 +47,7 @@ pub struct Connection {
     pub principal: Principal,
     /// The certificate, if there is one.
     pub certificate: Option<Arc<PeerCertificate>>,
+    session: Option<Arc<Session>>,
     /// The principal as passed to services.
     header: Option<HeaderValue>,
     /// Closes the connection, for example when its credentials are revoked.
@@ -78,6 +80,7 @@ impl Connection {
             address,
             principal,
             certificate: None,
+            session: None,
             header,
             live: None,
             user: None,
@@ -90,6 +93,16 @@ impl Connection {
     pub fn with_certificate(address: IpAddr, certificate: PeerCertificate) -> Self {
         let principal = Principal::Certificate(certificate.spiffe.clone());
         Self { certificate: Some(Arc::new(certificate)), ..Self::new(address, principal) }
+    }
+
+    /// Lets the node that has opened it prove renewed certificates in `session`.
+    pub fn with_session(self, session: Arc<Session>) -> Self {
+        Self { session: Some(session), ..self }
+    }
+
+    /// Its session, if another node has opened it.
+    pub fn session(&self) -> Option<&Session> {
+        self.session.as_deref()
     }
 
     /// Marks it as opened by a user of this host.

@@ -5,6 +5,7 @@
 //! | [`evidence`] | from a connection and headers to a [`Caller`]: certificate, token, or what a node asserts |
 //! | [`policy`] | the table of who may call what, and the rules of `access:` that precede it |
 //! | `enforce` `callers` | the cluster's policy; who calls which service |
+//! | [`session`] | the certificate that a node has last proved on its connection |
 //! | `bearer` | which header has the cluster's token, and which belongs to the service |
 //! | `listener` | callers that come through a listener |
 //! | `act` | how the audit log names callers and their acts |
@@ -29,6 +30,7 @@ mod metrics;
 mod model;
 pub mod policy;
 mod proxies;
+pub mod session;
 #[cfg(test)]
 mod tests;
 

@@ -27,7 +27,7 @@ pub struct UsedToken {
 #[derive(Debug)]
 struct Entry {
     principal: Principal,
-    vouchers: Vec<NodeId>,
+    vouchers: Mutex<Vec<NodeId>>,
     /// When the holder obtained its id, Unix seconds.
     held_since: u64,
     tokens: Mutex<Vec<UsedToken>>,
@@ -64,7 +64,7 @@ impl Live {
         let number = self.next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let entry = Arc::new(Entry {
             principal,
-            vouchers,
+            vouchers: Mutex::new(vouchers),
             held_since,
             tokens: Mutex::default(),
             closed: CancellationToken::new(),
@@ -117,7 +117,7 @@ impl Live {
         let open: Vec<Arc<Entry>> = locked(&self.entries).values().cloned().collect();
         let doomed = open.iter().filter(|entry| !entry.closed.is_cancelled());
         let doomed = doomed.filter(|entry| {
-            entry.principal.node().into_iter().chain(&entry.vouchers).any(&banned)
+            entry.principal.node().into_iter().chain(locked(&entry.vouchers).iter()).any(&banned)
                 || locked(&entry.tokens).iter().any(&revoked)
         });
         doomed.map(|entry| entry.closed.cancel()).count()
@@ -154,6 +154,11 @@ impl LiveConnection {
     /// The pace at which the connection is read.
     pub fn pace(&self) -> &Arc<Pace> {
         &self.0.pace
+    }
+
+    /// Makes the connection depend on the coordinators behind its holder's renewed certificate.
+    pub(crate) fn set_vouchers(&self, vouchers: Vec<NodeId>) {
+        *locked(&self.0.entry.vouchers) = vouchers;
     }
 
     /// Remembers that a call on this connection used the token of `holder`. `used` is only called if the token is new.

@@ -14,7 +14,6 @@ use p2p_core::{
     gossip::{self, HelloMismatch, Peer},
     wire::MAX_FRAME,
 };
-use p2p_identity::schedule;
 use p2p_peer::PeerConnection;
 use p2p_proto::v1::{GossipFrame, Hello, gossip_message::Kind, gossip_service_client::GossipServiceClient};
 use std::{
@@ -208,7 +207,7 @@ fn link(
 }
 
 /// Reads frames until the stream ends. A frame that does not decode ends it: the peer is broken. On a dialled connection,
-/// so does the expiry of one of its certificates, or its replacement; the stream is then reopened over a new connection.
+/// so does a failure to reauthenticate it, or its replacement; the stream is then reopened over a new connection.
 /// `dialled` is held throughout, so that the pool keeps the connection.
 async fn read(
     id: u64,
@@ -228,11 +227,7 @@ async fn read(
     let mut expired = pin!(async {
         match &dialled {
             Some(connection) => {
-                connection
-                    .liveness()
-                    .replaced
-                    .run_until_cancelled(schedule::reached(connection.expires))
-                    .await;
+                connection.liveness().replaced.run_until_cancelled(connection.superseded()).await;
             }
             None => std::future::pending().await,
         }

@@ -5,12 +5,15 @@ use super::{
     tunnel::{self, pipe},
 };
 use crate::{PeerConnection, PeerPool};
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt as _,
+    stream::{FuturesUnordered, select_all},
+};
 use p2p_core::{
     Moment, NodeId,
     relay::{self, Homes},
 };
-use p2p_proto::v1::{DialBackRequest, ListenRequest};
+use p2p_proto::v1::{DialBackRequest, IncomingTunnel, ListenRequest};
 use rand::seq::IteratorRandom as _;
 use std::{
     convert::Infallible,
@@ -18,7 +21,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::{interval, sleep, timeout};
-use tonic::Status;
+use tonic::{Status, Streaming};
 
 /// The interval at which a missing relay is looked for.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
@@ -58,15 +61,22 @@ impl PeerPool {
         }
     }
 
-    async fn listen_at(self: &Arc<Self>, relay: &NodeId) -> Result<Infallible, Status> {
+    async fn listen(
+        self: &Arc<Self>,
+        relay: &NodeId,
+    ) -> Result<(PeerConnection, Streaming<IncomingTunnel>), Status> {
         let listen = async {
             let connection = self.direct(relay).await?;
             connection.liveness().expect();
             let incoming = tunnel::client(&connection).listen(ListenRequest {}).await?.into_inner();
             Ok::<_, Status>((connection, incoming))
         };
-        let (connection, mut incoming) =
-            timeout(REQUEST_TIMEOUT, listen).await.map_err(|_| Status::unavailable("no response"))??;
+        timeout(REQUEST_TIMEOUT, listen).await.map_err(|_| Status::unavailable("no response"))?
+    }
+
+    async fn listen_at(self: &Arc<Self>, relay: &NodeId) -> Result<Infallible, Status> {
+        let (mut connection, incoming) = self.listen(relay).await?;
+        let mut incoming = select_all([incoming]);
         self.relays.homes.send_if_modified(|homes| homes.insert(relay.clone()));
         self.relays.metrics.homes.inc();
         p2p_runtime::info!(%relay, "reachable through a relay");
@@ -74,19 +84,30 @@ impl PeerPool {
         let leaves = async {
             view.wait_for(|view| view.members.get(relay).is_none_or(|it| !it.may_serve())).await.map(drop)
         };
-        let (mut leaves, mut silent) = (Box::pin(leaves), Box::pin(connection.liveness().fell_silent()));
+        let mut leaves = Box::pin(leaves);
         let mut accepting = FuturesUnordered::new();
         loop {
             tokio::select! {
                 // A relay cannot make this node hold more than so many.
-                message = incoming.message(), if accepting.len() < 256 => match message? {
+                message = incoming.next(), if accepting.len() < 256 => match message.transpose()? {
                     Some(tunnel) => accepting.extend((tunnel.id != 0).then(|| self.accept(connection.clone(), tunnel.id))),
                     None => return Err(Status::unavailable("it is stopping")),
                 },
                 Some(()) = accepting.next() => {}
-                _ = heartbeat.tick() => connection.liveness().expect(),
+                _ = heartbeat.tick() => {
+                    // Tunnels are accepted by new calls. The relay ends the earlier stream, after what it has queued there.
+                    if !connection.validity.holds() || connection.as_ref().is_closed() {
+                        if incoming.len() > 1 {
+                            return Err(Status::unavailable("its connections do not last"));
+                        }
+                        let stream;
+                        (connection, stream) = self.listen(relay).await?;
+                        incoming.push(stream);
+                    }
+                    connection.liveness().expect();
+                }
                 _ = &mut leaves => return Err(Status::unavailable("it is leaving, or down")),
-                () = &mut silent => {
+                () = connection.liveness().fell_silent() => {
                     // A NAT that has forgotten one connection has probably forgotten all.
                     self.check_all(|_| true);
                     return Err(Status::unavailable("it has stopped responding"));

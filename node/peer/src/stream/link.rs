@@ -4,7 +4,6 @@ use super::{Serving, StreamMetrics, guest::Guest, shared::Shared};
 use crate::PeerConnection;
 use p2p_auth::auth::Connection;
 use p2p_core::calls::{CALLS_MAX, Violation};
-use p2p_identity::{UnixTime, schedule};
 use p2p_proto::v1::{PeerFrame, PeerHello, peer_frame::Kind, peer_service_client::PeerServiceClient};
 use p2p_runtime::shutdown::Phase;
 use p2p_transport::{
@@ -130,18 +129,12 @@ pub(super) async fn greet(
 }
 
 /// Carries calls until the stream ends. The stream closes, ending with its last call, when this node drains or the
-/// connection's certificates `expire`.
-pub(super) async fn run(opened: Opened, expire: Option<UnixTime>, serving: &Serving) {
+/// connection has `expired`.
+pub(super) async fn run(opened: Opened, expired: impl Future<Output = ()>, serving: &Serving) {
     let Opened { shared, mut frames, .. } = opened;
     let _read = Read(shared.clone());
     let mut shutdown = serving.shutdown.clone();
     let mut closing = pin!(async move {
-        let expired = async {
-            match expire {
-                Some(at) => schedule::reached(at).await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             () = expired => {}
             () = shutdown.reached(Phase::Draining) => {}

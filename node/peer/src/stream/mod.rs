@@ -20,7 +20,7 @@
 //! taken (its credit), streams opened by one node (`ACCEPTED_PER_NODE`). The reader never waits for a call: what it hands on is bounded
 //! by credit.
 //!
-//! **Closing**: a side that drains, drops the connection, reaches the end of a certificate or learns that the peer has restarted
+//! **Closing**: a side that drains, drops the connection, sees it expire or learns that the peer has restarted
 //! announces that it makes no more calls, and refuses calls that cross with this. The other side does the same, and the stream
 //! ends with the last call in flight. So no call is lost, unless the other side has gone silent.
 
@@ -174,7 +174,6 @@ impl Streams {
         let streams = self.clone();
         self.tasks.spawn(async move {
             let Some(serving) = streams.serving.get() else { return };
-            let expires = connection.certificate.as_ref().map(|certificate| certificate.not_after);
             let peer = connection.principal.to_string();
             let peer = connection.peer().map_or(peer.as_str(), NodeId::as_str);
             let guest = match &opener {
@@ -190,7 +189,7 @@ impl Streams {
             let shared = opened.shared.clone();
             if streams.keep(&opener, &shared, opened.address.parse().ok()) {
                 let _place = Place { streams: &streams, opener, shared };
-                link::run(opened, expires, serving).await;
+                link::run(opened, connection.expired(), serving).await;
             } else {
                 streams.metrics.fault(metrics::TOO_MANY);
                 let why = "too many peer streams are open from this peer";
@@ -313,11 +312,11 @@ impl PeerConnection {
                 }
             };
             *lock(&connection.stream.0) = now;
-            let expires = connection.expires;
+            let superseded = connection.superseded();
             // Released, so that the pool decides how long the connection stays open.
             drop(connection);
             if let Some(opened) = opened {
-                link::run(opened, Some(expires), serving).await;
+                link::run(opened, superseded, serving).await;
             }
         });
         None

@@ -1,7 +1,8 @@
-//! A node id used by two processes, and a node whose state was restored from an old backup.
+//! A node id used by two processes, a node whose state was restored from an old backup, and one that has expired.
 
+use super::raw::Raw;
 use crate::support::{Binary, Certificates, Client, TestNode, eventually, sample};
-use p2p_node::identity::UnixTime;
+use p2p_node::identity::{UnixTime, Validity};
 use p2p_proto::v1::{ExamineRequest, GetInfoRequest, MemberState};
 use rustix::process::Signal;
 use std::{fs, path::Path};
@@ -104,4 +105,21 @@ fn find_epoch(value: &serde_json::Value) -> Option<u64> {
 fn with_epoch(file: &Path, state: &str, epoch: u64) {
     let before = epoch_in(state).to_string();
     fs::write(file, state.replace(&before, &epoch.to_string())).expect("written");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_ignores_the_goaway_at_its_expiry_begins_no_more_calls() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let c1 = TestNode::start(Binary::Node, certificates.config("c1")).await;
+    let validity = Validity::lasting(UnixTime::now(), std::time::Duration::from_secs(4));
+    certificates.issue("w1", "spiffe://test/worker/w1", validity);
+    let mut raw =
+        Raw::connect_as(Some("w1"), &certificates, c1.address, "/p2p.v1.SystemService/Echo", &[]).await;
+    eventually("a refusal", async || {
+        let (_, call) = raw.begin();
+        raw.send(&call).await.expect("calls in flight keep the connection open");
+        if raw.refused > 0 { Ok(()) } else { Err("calls are accepted".to_owned()) }
+    })
+    .await;
+    assert!(UnixTime::now() > validity.not_after, "not before the expiry");
 }

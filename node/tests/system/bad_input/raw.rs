@@ -11,6 +11,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 /// Frame types and flags (RFC 9113 § 6).
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
 pub(crate) const SETTINGS: u8 = 4;
 pub(crate) const PING: u8 = 6;
 pub(crate) const GOAWAY: u8 = 7;
@@ -20,6 +21,7 @@ pub(crate) const END_STREAM: u8 = 1;
 pub(crate) const END_HEADERS: u8 = 4;
 /// An error code (RFC 9113 § 7).
 pub(crate) const ENHANCE_YOUR_CALM: u32 = 11;
+const REFUSED_STREAM: u32 = 7;
 
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a short frame").to_be_bytes();
@@ -53,6 +55,8 @@ pub(crate) struct Raw {
     tls: TlsStream<TcpStream>,
     head: Vec<u8>,
     stream: u32,
+    /// The number of calls that the node has refused unprocessed.
+    pub(crate) refused: usize,
 }
 
 impl Raw {
@@ -87,7 +91,7 @@ impl Raw {
             field(31, "application/grpc"),
             more.to_vec(),
         ];
-        Self { tls, head: head.concat(), stream: 1 }
+        Self { tls, head: head.concat(), stream: 1, refused: 0 }
     }
 
     /// The HEADERS frame of the next call, whose body does not follow, and its stream id.
@@ -115,6 +119,7 @@ impl Raw {
             }
             match (head[3], head[4]) {
                 (PING, ACK) if sent.is_ok() => return Ok(()),
+                (RST_STREAM, _) if payload == REFUSED_STREAM.to_be_bytes() => self.refused += 1,
                 (GOAWAY, _) => why = payload[4..8].try_into().ok().map(u32::from_be_bytes),
                 _ => {}
             }

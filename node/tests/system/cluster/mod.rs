@@ -8,10 +8,12 @@
 //! | `lifecycle` | joining, leaving, crashing, returning, and new certificates |
 //! | `memory` | slow readers, and the memory of the nodes in between |
 //! | `renewal` | certificates that renew, recover, expire and are replaced during calls |
+//! | `sessions` | connections between nodes that outlive their certificates, and those that must not |
 
 mod calls;
 mod events;
 mod lifecycle;
 mod memory;
 mod renewal;
+mod sessions;
 mod streams;

@@ -28,13 +28,13 @@ async fn next(replies: &mut Streaming<HelloReply>) {
     assert!(reply.expect("the stream holds").is_some(), "the stream goes on");
 }
 
-fn short_lived(certificates: &Certificates, node: &str) {
+pub(super) fn short_lived(certificates: &Certificates, node: &str) {
     let spiffe = format!("spiffe://test/worker/{node}");
     certificates.issue(node, &spiffe, Validity::lasting(UnixTime::now(), LIFE));
 }
 
 /// Starts the coordinator `c1`, which issues certificates with a lifetime of [`LIFE`].
-async fn coordinator(certificates: &Certificates) -> TestNode {
+pub(super) async fn coordinator(certificates: &Certificates) -> TestNode {
     let config = certificates.config("c1").set("enrolled_certificate_ttl", "12s");
     TestNode::start(Binary::Node, config).await
 }

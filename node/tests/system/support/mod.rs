@@ -5,6 +5,7 @@
 //! | `certificates` | the certificates of a test's cluster, and bad ones |
 //! | `process` | a node as a child process: its log, its signals, its end |
 //! | `client` | gRPC channels, HTTP clients and metrics of a node |
+//! | `chat` | a stream that stays open |
 //!
 //! Nothing here sleeps and hopes that something has happened: [`eventually`] polls until a condition holds, and fails
 //! after a time that only a defect exceeds.
@@ -12,6 +13,7 @@
 #![expect(unreachable_pub, reason = "a test binary exports nothing")]
 
 mod certificates;
+mod chat;
 mod client;
 mod process;
 
@@ -19,6 +21,7 @@ mod process;
 pub mod service;
 
 pub use certificates::{CLUSTER, Certificates, in_days, write_with_mode};
+pub use chat::Chat;
 pub use client::{Client, endpoint, error_details, sample};
 pub use greeter_proto as greeter;
 pub use process::{Binary, NodeConfig, TestNode};

@@ -1,0 +1,233 @@
+//! Connections across renewals: the dialler exchanges proofs of the current certificates ([`Session`]) before either expires.
+//!
+//! A renewal therefore opens no connection and ends no stream. Where the exchange fails, as with a node of release 0.2, the
+//! connection is *superseded*: new calls take another, and those in flight have [`last_calls`] after the expiry.
+
+use crate::{OVERTIME, PeerConnection};
+use p2p_auth::{
+    auth::session::{Session, Side},
+    revocation::LiveConnection,
+};
+use p2p_core::{NodeId, gossip::View};
+use p2p_identity::{Identity, IdentityStore, PeerCertificate, UnixTime, schedule};
+use p2p_proto::v1::session_service_client::SessionServiceClient;
+use p2p_transport::{connection::WeakConnection, liveness::beside};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+/// The feature in a node's record that says that it reauthenticates its connections.
+pub const FEATURE: &str = "reauth";
+/// The maximum size of a proof, in bytes.
+pub const PROOF_MAX: usize = 256 * 1024;
+
+/// How long calls in flight may continue after their connection has expired.
+const LAST_CALLS: Duration = Duration::from_secs(10);
+/// Timeout of an exchange.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest pause after an exchange that has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(3);
+/// The shortest pause between exchanges.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+
+/// The session of a completed handshake in which a node has presented `certificate`.
+///
+/// # Errors
+///
+/// The handshake is not complete.
+pub fn session<D>(
+    tls: &rustls::ConnectionCommon<D>,
+    side: Side,
+    certificate: Arc<PeerCertificate>,
+    live: LiveConnection,
+) -> Result<Arc<Session>, rustls::Error> {
+    let binding = tls.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(&[]))?;
+    let chain = tls.peer_certificates().unwrap_or_default().to_vec();
+    Ok(Arc::new(Session::new(side, binding, certificate, chain, live)))
+}
+
+/// Waits until the calls on a connection that has just expired must end. A `node` that is too old to reauthenticate keeps them
+/// for up to [`OVERTIME`], while its record has a valid certificate.
+pub async fn last_calls(node: Option<&NodeId>, view: &watch::Receiver<Arc<View>>) {
+    let has_overtime = || {
+        node.and_then(|node| view.borrow().members.get(node).cloned()).is_some_and(|member| {
+            !member.records.node.features.iter().any(|feature| feature == FEATURE)
+                && u64::try_from(member.records.signer.expires_at)
+                    .is_ok_and(|end| UnixTime::now().as_secs() <= end)
+        })
+    };
+    let waiting = async {
+        sleep(LAST_CALLS).await;
+        while has_overtime() {
+            sleep(LAST_CALLS).await;
+        }
+    };
+    timeout(OVERTIME, waiting).await.ok();
+}
+
+/// Whether the certificates of a dialled connection allow new calls.
+#[derive(Debug)]
+pub(crate) struct Validity {
+    /// The earlier end of the two certificates that were last proved, in Unix seconds.
+    not_after: AtomicU64,
+    pub(crate) superseded: CancellationToken,
+}
+
+impl Validity {
+    pub(crate) fn until(not_after: UnixTime) -> Arc<Self> {
+        Arc::new(Self { not_after: not_after.as_secs().into(), superseded: CancellationToken::new() })
+    }
+
+    fn not_after(&self) -> UnixTime {
+        UnixTime::since_unix_epoch(Duration::from_secs(self.not_after.load(Relaxed)))
+    }
+
+    /// Reads the clock, too, because timers are late after it has jumped.
+    pub(crate) fn holds(&self) -> bool {
+        !self.superseded.is_cancelled() && UnixTime::now() <= self.not_after()
+    }
+}
+
+/// Keeps a dialled connection authenticated, without keeping it open.
+pub(crate) struct Reauthenticator {
+    node: NodeId,
+    connection: WeakConnection,
+    session: Arc<Session>,
+    validity: Arc<Validity>,
+    identity: Arc<IdentityStore>,
+}
+
+impl Reauthenticator {
+    pub(crate) fn new(dialled: &PeerConnection, identity: Arc<IdentityStore>) -> Self {
+        Self {
+            node: dialled.node.clone(),
+            connection: dialled.as_ref().downgrade(),
+            session: dialled.session.clone(),
+            validity: dialled.validity.clone(),
+            identity,
+        }
+    }
+
+    /// Runs until the connection, which was dialled as `proved`, must be closed.
+    pub(crate) async fn run(self, proved: Arc<Identity>, view: watch::Receiver<Arc<View>>) {
+        let renewing = async {
+            self.renew(proved).await;
+            self.validity.superseded.cancel();
+        };
+        beside(renewing, self.session.monitor(&self.identity)).await;
+        self.validity.superseded.cancel();
+        last_calls(Some(&self.node), &view).await;
+    }
+
+    /// Exchanges proofs when this node's identity changes, and whenever half of the remaining time has passed, which finds the
+    /// peer's renewal without gossip. Returns when the connection cannot be renewed any more.
+    async fn renew(&self, mut proved: Arc<Identity>) {
+        let mut identities = self.identity.subscribe();
+        if !Arc::ptr_eq(&proved, &self.identity.current()) {
+            identities.mark_changed();
+        }
+        let mut has_failed = false;
+        loop {
+            let not_after = self.validity.not_after();
+            tokio::select! {
+                _ = identities.changed() => {}
+                () = halfway_to(not_after) => {}
+                () = sleep(RETRY_PAUSE), if has_failed => {}
+            }
+            if not_after < UnixTime::now() {
+                return;
+            }
+            let own = self.identity.current();
+            // Boxed, so that the open connection does not keep its memory.
+            let exchanged = Box::pin(self.exchange(&own)).await;
+            has_failed = exchanged.is_err();
+            let Err(status) = exchanged else {
+                proved = own;
+                continue;
+            };
+            p2p_runtime::debug!(peer.id = %self.node, error = %status, "connection not reauthenticated");
+            if !Arc::ptr_eq(&proved, &own) {
+                self.validity.superseded.cancel();
+            }
+            if status.code() == Code::Unimplemented {
+                tokio::select! {
+                    _ = identities.changed() => return,
+                    () = schedule::reached(not_after) => return,
+                }
+            }
+        }
+    }
+
+    async fn exchange(&self, own: &Identity) -> Result<(), Status> {
+        let connection = self.connection.upgrade().ok_or_else(|| Status::unavailable("it is closing"))?;
+        let mut client = SessionServiceClient::new(connection).max_decoding_message_size(PROOF_MAX);
+        let response = timeout(EXCHANGE_TIMEOUT, client.reauthenticate(self.session.prove(own))).await;
+        let proof = response.map_err(|_elapsed| Status::deadline_exceeded("no response"))??.into_inner();
+        self.session
+            .accept(&proof, own, UnixTime::now())
+            .map_err(|error| Status::unauthenticated(error.to_string()))?;
+        let not_after = own.not_after().min(self.session.certificate().not_after);
+        self.validity.not_after.store(not_after.as_secs(), Relaxed);
+        Ok(())
+    }
+}
+
+async fn halfway_to(end: UnixTime) {
+    let halfway = Duration::from_secs(UnixTime::now().as_secs().midpoint(end.as_secs()));
+    tokio::join!(sleep(PAUSE_MIN), schedule::reached(UnixTime::since_unix_epoch(halfway)));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_core::{
+        Epoch, SpiffeId,
+        gossip::MemberView,
+        record::{RecordView, Signer},
+    };
+    use p2p_proto::v1::{MemberState, NodeRecord};
+
+    /// How long the calls of `caller` go on, if the record of the node `w` has `feature` and `expires_at`.
+    async fn time_left(caller: Option<&str>, feature: &str, expires_at: i64) -> Duration {
+        let id: SpiffeId = "spiffe://c/worker/w".parse().unwrap();
+        let member = MemberView {
+            evicted: false,
+            state: MemberState::Alive,
+            since_unix_ms: 0,
+            epoch: Epoch(1),
+            current: true,
+            address: None,
+            rtt: p2p_core::membership::Rtt::default(),
+            records: Arc::new(RecordView {
+                node: NodeRecord { features: vec![feature.to_owned()], ..NodeRecord::default() },
+                services: Default::default(),
+                not_granted: Vec::new(),
+                signer: Signer { id: id.clone(), grant: None, expires_at },
+            }),
+        };
+        let view: View = [(id.name, member)].into_iter().collect();
+        let since = tokio::time::Instant::now();
+        last_calls(caller.map(|name| name.parse().unwrap()).as_ref(), &watch::channel(Arc::new(view)).1)
+            .await;
+        since.elapsed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_renewed_node_that_cannot_reauthenticate_has_overtime() {
+        assert_eq!(time_left(Some("w"), "tunnel", i64::MAX).await, OVERTIME);
+        assert_eq!(time_left(Some("w"), FEATURE, i64::MAX).await, LAST_CALLS, "a copy of its old key");
+        assert_eq!(time_left(Some("w"), "tunnel", 1_000).await, LAST_CALLS, "not renewed");
+        assert_eq!(time_left(Some("unknown"), "tunnel", i64::MAX).await, LAST_CALLS);
+        assert_eq!(time_left(None, "tunnel", i64::MAX).await, LAST_CALLS, "a client");
+    }
+}

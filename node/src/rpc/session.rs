@@ -1,0 +1,28 @@
+//! `p2p.v1.SessionService`: renewed certificates on open connections.
+
+use super::calling_node;
+use crate::{gossip::Gossip, identity::UnixTime};
+use p2p_proto::v1::{CertificateProof, session_service_server::SessionService};
+use tonic::{Request, Response, Status};
+
+#[derive(Debug)]
+pub(super) struct Sessions(pub(super) Gossip);
+
+#[tonic::async_trait]
+impl SessionService for Sessions {
+    async fn reauthenticate(
+        &self,
+        request: Request<CertificateProof>,
+    ) -> Result<Response<CertificateProof>, Status> {
+        let (_, caller) = calling_node(request.extensions())?;
+        let session = caller
+            .connection
+            .session()
+            .ok_or_else(|| Status::failed_precondition("the connection has no TLS"))?;
+        let own = self.0.pool().identity().current();
+        session
+            .accept(request.get_ref(), &own, UnixTime::now())
+            .map_err(|error| Status::unauthenticated(error.to_string()))?;
+        Ok(Response::new(session.prove(&own)))
+    }
+}
