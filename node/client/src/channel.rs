@@ -15,6 +15,7 @@ use crate::{
     connection::ConnectOptions,
     endpoint::Endpoint,
     error::{ConnectError, connect_error, innermost},
+    files::{CredentialFiles, Follower},
 };
 use bytes::Bytes;
 use entries::{Entries, Open};
@@ -33,7 +34,7 @@ use std::{
     fmt,
     future::Future,
     pin::Pin,
-    sync::{Arc, PoisonError, RwLock},
+    sync::{Arc, PoisonError, RwLock, RwLockWriteGuard},
     task::{Context, Poll},
     time::Duration,
 };
@@ -54,7 +55,13 @@ const DEADLINE_SLACK: Duration = Duration::from_millis(100);
 /// A call ends by the deadline of its request (`tonic::Request::set_timeout`). The timeout in the options applies to connecting
 /// only. Without a deadline the node decides: unary calls end after its `rpc_default_timeout`.
 #[derive(Clone)]
-pub struct Channel(Arc<RwLock<Arc<Pool<Entries>>>>);
+pub struct Channel(Arc<RwLock<Shared>>);
+
+/// What the clones of a channel share.
+struct Shared {
+    pool: Arc<Pool<Entries>>,
+    follower: Option<Follower>,
+}
 
 impl fmt::Debug for Channel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -82,7 +89,17 @@ impl Channel {
     ///
     /// The certificate files cannot be used.
     pub fn new(options: Arc<ConnectOptions>) -> Result<Self, ConnectError> {
-        Ok(Self(Arc::new(RwLock::new(Pool::new(Entries::new(options)?)))))
+        Ok(Self::of(Entries::new(options)?, None))
+    }
+
+    fn of(entries: Entries, follower: Option<Follower>) -> Self {
+        Self(Arc::new(RwLock::new(Shared { pool: Pool::new(entries), follower })))
+    }
+
+    /// A channel like this one with a connection of its own, for more streams than a node allows on one.
+    pub fn separate(&self) -> Self {
+        let entries = self.pool().connector().separate();
+        Self::of(entries, self.write().follower.clone())
     }
 
     /// Makes further calls with `options`, over a new connection: for example with a new token or certificate, before the
@@ -92,9 +109,18 @@ impl Channel {
     ///
     /// The certificate files cannot be used; nothing changes then.
     pub fn renew(&self, options: &ConnectOptions) -> Result<(), ConnectError> {
-        let renewed = Pool::new(Entries::new(Arc::new(options.clone()))?);
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = renewed;
+        let mut shared = self.write();
+        shared.pool = Pool::new(shared.pool.connector().renewed(options.clone())?);
         Ok(())
+    }
+
+    /// [Renews](Self::renew) the channel whenever one of `files` is replaced. While a file is missing or half-written, or a key
+    /// does not match its certificate, the last good credentials stay in use.
+    ///
+    /// Each call checks the files' metadata first, so old credentials may be revoked right after their replacement. That blocks
+    /// on the disk: keep the files on a local one.
+    pub fn follow(&self, files: CredentialFiles) {
+        self.write().follower = Some(Follower::new(files));
     }
 
     /// The node that calls go to at present, or that is tried first.
@@ -102,8 +128,26 @@ impl Channel {
         self.pool().connector().current().clone()
     }
 
+    /// The options with the present credentials.
+    pub(crate) fn options(&self) -> Arc<ConnectOptions> {
+        self.pool().connector().options.clone()
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Shared> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The pool for the present credentials.
     fn pool(&self) -> Arc<Pool<Entries>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        if let Shared { pool, follower: None } = &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
+            return pool.clone();
+        }
+        let Shared { pool, follower } = &mut *self.write();
+        let options = follower.as_mut().and_then(|follower| follower.poll(&pool.connector().options));
+        if let Some(Ok(entries)) = options.map(|options| pool.connector().renewed(options)) {
+            *pool = Pool::new(entries);
+        }
+        pool.clone()
     }
 }
 

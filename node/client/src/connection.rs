@@ -344,7 +344,10 @@ impl Connection {
     pub(crate) async fn failure(&self, status: Status) -> CallError {
         let error = CallError::new(status, &self.options.endpoint, self.options.timeout);
         if let CallError::Connection(ConnectError::Unreachable { endpoint, .. }) = &error {
-            let asked = ConnectOptions { endpoint: endpoint.clone(), ..ConnectOptions::clone(&self.options) };
+            let asked = ConnectOptions {
+                endpoint: endpoint.clone(),
+                ..ConnectOptions::clone(&self.channel.options())
+            };
             if let Some(refusal) = refusal(&asked).await {
                 return refusal.into();
             }

@@ -25,7 +25,7 @@ use tokio_rustls::TlsConnector;
 #[derive(Debug)]
 pub(crate) struct Dialler {
     pub(crate) endpoint: Endpoint,
-    host: Host,
+    host: Arc<Host>,
     tls: Option<Arc<ClientConfig>>,
 }
 
@@ -33,10 +33,16 @@ impl Dialler {
     /// Uses `tls` unless the endpoint is plain.
     pub(crate) fn new(endpoint: Endpoint, tls: Option<Arc<ClientConfig>>) -> Self {
         Self {
-            host: Host::new(endpoint.authority().to_owned()),
+            host: Arc::new(Host::new(endpoint.authority().to_owned())),
             tls: tls.filter(|_| !endpoint.is_plain()),
             endpoint,
         }
+    }
+
+    /// Shares the last known addresses of the dialler in `earlier` that has the same endpoint.
+    pub(crate) fn inherit(self, earlier: &[Arc<Self>]) -> Self {
+        let same = earlier.iter().find(|dialler| dialler.endpoint == self.endpoint);
+        Self { host: same.map_or(self.host, |dialler| dialler.host.clone()), ..self }
     }
 
     /// Connects within the timeout of `options`, and only to a node with their role.

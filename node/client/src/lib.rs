@@ -7,12 +7,13 @@
 //! | [`connection`] | a client with one async method per administrative request |
 //! | [`raw`] | calls with encoded messages, for tools that have descriptors instead of stubs |
 //! | `dial` `tls` | opening a connection |
+//! | `files` | credentials in files that are replaced |
 //! | [`error`] | errors of connections and calls, with a kind and a readable message |
 //! | [`refusal`] | detection of a node that refuses our certificate |
 //!
 //! The other modules are re-exported from `p2p-transport`, which has the connections themselves.
 //!
-//! Reading files and flags, and output, are left to the caller. Every node routes calls, so
+//! Flags and output are left to the caller. Every node routes calls, so
 //! one address is enough. With several, the next one takes over when a node dies or stops, until it is back. Data flows one way:
 //! [`ConnectOptions`] → [`Channel`] or [`Connection`] → an answer, or a [`CallError`].
 //!
@@ -46,6 +47,7 @@ pub mod connection;
 mod dial;
 pub mod endpoint;
 pub mod error;
+mod files;
 pub mod http2;
 pub mod raw;
 pub mod refusal;
@@ -56,6 +58,7 @@ pub use channel::Channel;
 pub use connection::{Broadcast, ConnectOptions, Connection, Events, Identity, InvalidToken, Tap, Token};
 pub use endpoint::Endpoint;
 pub use error::{CallError, ConnectError, ErrorKind};
+pub use files::CredentialFiles;
 pub use p2p_transport::{head, outgoing, resumed, stream};
 pub use raw::{RawAnswers, RawError};
 #[expect(deprecated, reason = "it is released")]

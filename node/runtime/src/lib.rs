@@ -6,7 +6,6 @@
 //! | [`shutdown`] | the stop signal |
 //! | [`telemetry`] | log output, metrics and traces |
 //! | [`log`] | the logging macros of all layers |
-//! | `text` | the encodings of files that users write |
 //! | [`pace`] | slowed reads |
 
 pub mod error;
@@ -14,7 +13,5 @@ pub mod log;
 pub mod pace;
 pub mod shutdown;
 pub mod telemetry;
-#[doc(hidden)]
-pub mod text;
 
-pub use p2p_transport::{cork, lane, tap};
+pub use p2p_transport::{cork, lane, tap, text};

@@ -16,6 +16,7 @@
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
 //! | [`head`] [`status`] | limits of headers; statuses of servers that do not follow the specification |
 //! | [`cork`] [`tap`] [`lane`] | byte streams that batch writes or inspect reads; the runtime of a connection |
+//! | [`text`] | the encodings of credentials and other files that users write |
 //!
 //! Whom to trust is not decided here: each [`pool::Connector`] brings its own TLS. The sizes of windows are decided in
 //! `p2p_core::flow`.
@@ -36,6 +37,7 @@ pub mod status;
 pub mod stream;
 pub mod tap;
 pub mod tcp;
+pub mod text;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

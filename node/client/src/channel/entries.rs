@@ -79,13 +79,32 @@ pub(super) struct Entries {
 
 impl Entries {
     pub(super) fn new(options: Arc<ConnectOptions>) -> Result<Self, ConnectError> {
+        Self::inheriting(options, &[])
+    }
+
+    /// Entries for other `options`, which still know the addresses of their nodes, and which of them are in doubt.
+    pub(super) fn renewed(&self, options: ConnectOptions) -> Result<Self, ConnectError> {
+        let renewed = Self::inheriting(Arc::new(options), &self.diallers)?;
+        if renewed.endpoints() == self.endpoints() {
+            lock(&renewed.state).doubted.clone_from(&lock(&self.state).doubted);
+        }
+        Ok(renewed)
+    }
+
+    /// The same entries, for another pool.
+    pub(super) fn separate(&self) -> Self {
+        Self { options: self.options.clone(), diallers: self.diallers.clone(), state: Mutex::default() }
+    }
+
+    fn inheriting(options: Arc<ConnectOptions>, earlier: &[Arc<Dialler>]) -> Result<Self, ConnectError> {
         let endpoints = std::iter::once(&options.endpoint).chain(&options.others);
         let tls = match endpoints.clone().all(Endpoint::is_plain) {
             true => None,
             false => Some(client_config(&options)?),
         };
-        let diallers =
-            endpoints.map(|endpoint| Arc::new(Dialler::new(endpoint.clone(), tls.clone()))).collect();
+        let diallers = endpoints
+            .map(|endpoint| Arc::new(Dialler::new(endpoint.clone(), tls.clone()).inherit(earlier)))
+            .collect();
         Ok(Self { options, diallers, state: Mutex::default() })
     }
 

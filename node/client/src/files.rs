@@ -1,0 +1,160 @@
+//! Credentials in files that are replaced while a program runs.
+
+use crate::{ConnectOptions, Identity, Token, tls::client_config};
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+use tokio::time::Instant;
+
+/// The size of the largest file that is read.
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
+/// How long unchanged metadata is trusted. A copy may preserve it, and a read may fail for a passing reason.
+const REREAD_INTERVAL: Duration = Duration::from_secs(1);
+/// The length of a token's signature: 64 bytes in base64url.
+const SIGNATURE_LEN: usize = 86;
+
+/// The files that [`Channel::follow`](crate::Channel::follow) takes new credentials from.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct CredentialFiles {
+    /// The CA certificates to trust, as PEM.
+    pub ca: Option<PathBuf>,
+    /// The caller's certificate chain, as PEM. It needs `key`.
+    pub cert: Option<PathBuf>,
+    /// The private key of `cert`, as PEM.
+    pub key: Option<PathBuf>,
+    /// An access token.
+    pub token: Option<PathBuf>,
+}
+
+/// The size and modification time of a file, if it exists.
+type Version = Option<(u64, SystemTime)>;
+
+/// Notices changes of the files.
+#[derive(Clone, Debug)]
+pub(crate) struct Follower {
+    files: CredentialFiles,
+    last_read: Option<([Version; 4], Instant)>,
+}
+
+impl Follower {
+    pub(crate) fn new(files: CredentialFiles) -> Self {
+        Self { files, last_read: None }
+    }
+
+    /// `current` with whatever is new and usable in the files; `None` if nothing is.
+    pub(crate) fn poll(&mut self, current: &ConnectOptions) -> Option<ConnectOptions> {
+        let CredentialFiles { ca, cert, key, token } = &self.files;
+        let versions = [ca, cert, key, token].map(|path| path.as_deref().and_then(version));
+        if self.last_read.is_some_and(|(known, at)| known == versions && at.elapsed() < REREAD_INTERVAL) {
+            return None;
+        }
+        self.last_read = Some((versions, Instant::now()));
+
+        // One by one, so that a broken file does not hold back the others.
+        let mut renewed = None;
+        let token = token.as_deref().and_then(read_token);
+        if token.is_some() && token != current.token {
+            renewed = Some(ConnectOptions { token, ..current.clone() });
+        }
+        let mut try_tls = |change: &dyn Fn(&mut ConnectOptions)| {
+            let mut options = renewed.as_ref().unwrap_or(current).clone();
+            change(&mut options);
+            if client_config(&options).is_ok() {
+                renewed = Some(options);
+            }
+        };
+        let ca_pem = ca.as_deref().and_then(read_certificates);
+        if ca_pem.is_some() && ca_pem != current.ca_pem {
+            try_tls(&|options| options.ca_pem.clone_from(&ca_pem));
+        }
+        if let Some(cert_pem) = cert.as_deref().and_then(read_certificates)
+            && current.identity.as_ref().is_none_or(|known| known.cert_pem != cert_pem)
+            && let Some(key_pem) = key.as_deref().and_then(read)
+        {
+            let identity = Identity { cert_pem, key_pem };
+            try_tls(&|options| options.identity = Some(identity.clone()));
+        }
+        renewed
+    }
+}
+
+fn version(path: &Path) -> Version {
+    let metadata = fs::metadata(path).ok()?;
+    Some((metadata.len(), metadata.modified().ok()?))
+}
+
+fn read(path: &Path) -> Option<Vec<u8>> {
+    // A pipe, as from `<(command)`, yields its contents once, and may block after that.
+    fs::metadata(path).ok().filter(|file| file.is_file() && file.len() <= MAX_FILE_BYTES)?;
+    Some(p2p_transport::text::decode(&fs::read(path).ok()?))
+}
+
+/// `None` if the file ends within a certificate.
+fn read_certificates(path: &Path) -> Option<Vec<u8>> {
+    read(path).filter(|pem| CertificateDer::pem_slice_iter(pem).all(|certificate| certificate.is_ok()))
+}
+
+/// `None` if the file ends within the token.
+fn read_token(path: &Path) -> Option<Token> {
+    let text = String::from_utf8(read(path)?).ok()?;
+    // "Bearer" may precede it.
+    let token = text.split_whitespace().next_back()?;
+    token.split('.').nth(2).filter(|signature| signature.len() >= SIGNATURE_LEN)?;
+    token.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The options that follow from writing `contents` to the file `name` in `directory`.
+    fn write(
+        directory: &Path,
+        name: &str,
+        contents: &str,
+        current: &ConnectOptions,
+    ) -> Option<ConnectOptions> {
+        fs::write(directory.join(name), contents).expect("written");
+        let [ca, cert, key, token] = ["ca", "cert", "key", "token"].map(|name| Some(directory.join(name)));
+        Follower::new(CredentialFiles { ca, cert, key, token }).poll(current)
+    }
+
+    fn anonymous() -> ConnectOptions {
+        ConnectOptions::new("127.0.0.1:1".parse().expect("an endpoint"))
+    }
+
+    #[test]
+    fn only_a_whole_token_is_taken_even_while_other_files_are_missing() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let token = format!("header.claims.{}", "s".repeat(SIGNATURE_LEN));
+        for end in 0..token.len() {
+            assert!(write(directory.path(), "token", &token[..end], &anonymous()).is_none(), "{end}");
+        }
+        let saved = format!("\u{feff}{token}\r\n");
+        let renewed = write(directory.path(), "token", &saved, &anonymous()).expect("a new token");
+        assert_eq!(renewed.token, token.parse().ok());
+        assert!(write(directory.path(), "token", &format!("Bearer {token}"), &renewed).is_none());
+    }
+
+    #[test]
+    fn only_a_whole_bundle_and_a_matching_pair_are_taken() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path();
+        let [old, new] =
+            ["old", "new"].map(|name| rcgen::generate_simple_self_signed([name.to_owned()]).expect("a pair"));
+        let bundle = new.cert.pem() + &old.cert.pem();
+        for end in [0, 100, bundle.len() - 100] {
+            assert!(write(path, "ca", &bundle[..end], &anonymous()).is_none(), "{end}");
+        }
+        let trusting = write(path, "ca", &bundle, &anonymous()).expect("a new CA");
+        assert!(write(path, "key", &old.signing_key.serialize_pem(), &trusting).is_none());
+        assert!(write(path, "cert", &new.cert.pem(), &trusting).is_none());
+        let renewed = write(path, "key", &new.signing_key.serialize_pem(), &trusting).expect("a new pair");
+        assert_eq!(renewed.ca_pem, Some(bundle.into_bytes()));
+        assert_eq!(renewed.identity.expect("a pair").cert_pem, new.cert.pem().as_bytes());
+    }
+}
