@@ -4,14 +4,66 @@ use super::settings::{Protocol, Settings};
 use opentelemetry_otlp::{
     RetryPolicy, SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _,
 };
-use std::{error::Error, path::Path, time::Duration};
+use opentelemetry_sdk::{Resource, trace::SpanExporter as _};
+use std::{error::Error, fmt, path::Path, sync::Arc, time::Duration};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 /// How long a batch is retried at most: long enough for the longest `Retry-After` that the exporter honours, 30 s.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An exporter for `settings`, not connected yet. Blocks on disk I/O to read certificates.
-pub(super) fn exporter(settings: &Settings) -> Result<SpanExporter, Box<dyn Error + Send + Sync>> {
+type BoxError = Box<dyn Error + Send + Sync>;
+
+/// The exporter, and what it takes to build it again with other certificates.
+pub(super) struct Collector {
+    pub(super) otlp: SpanExporter,
+    settings: Arc<Settings>,
+    resource: Resource,
+    credentials: Credentials,
+}
+
+impl fmt::Debug for Collector {
+    /// Never shows the key.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Collector").finish_non_exhaustive()
+    }
+}
+
+impl Collector {
+    /// Does not connect yet. Blocks on disk I/O to read certificates.
+    pub(super) fn new(settings: Arc<Settings>, resource: Resource) -> Result<Self, BoxError> {
+        let credentials = credentials(&settings)?;
+        let mut otlp = exporter(&settings, credentials.clone())?;
+        otlp.set_resource(&resource);
+        Ok(Self { otlp, settings, resource, credentials })
+    }
+
+    /// Takes up certificate files that have changed. After an error, the last good ones stay in use.
+    pub(super) async fn follow_files(&mut self) -> Result<(), BoxError> {
+        if self.credentials == Credentials::default() {
+            return Ok(());
+        }
+        let settings = self.settings.clone();
+        let resource = self.resource.clone();
+        let known = self.credentials.clone();
+        let rebuild = move || -> Result<_, BoxError> {
+            (credentials(&settings)? != known).then(|| Self::new(settings, resource)).transpose()
+        };
+        if let Some(renewed) = tokio::task::spawn_blocking(rebuild).await?? {
+            *self = renewed;
+        }
+        Ok(())
+    }
+}
+
+/// The contents of the certificate files, as PEM.
+#[derive(Clone, Default, PartialEq)]
+struct Credentials {
+    ca: Option<Vec<u8>>,
+    /// A certificate and its key.
+    identity: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+fn credentials(settings: &Settings) -> Result<Credentials, BoxError> {
     let tls = settings.endpoint.url.starts_with("https:");
     let read = |path: &Option<_>, variable| {
         path.as_deref().filter(|_| tls).map(|path| pem(path, variable)).transpose()
@@ -27,6 +79,19 @@ pub(super) fn exporter(settings: &Settings) -> Result<SpanExporter, Box<dyn Erro
                 );
             }
         };
+    if let Some(ca) = &ca
+        && reqwest::Certificate::from_pem_bundle(ca)?.is_empty()
+    {
+        return Err("OTEL_EXPORTER_OTLP_CERTIFICATE holds no certificate".into());
+    }
+    Ok(Credentials { ca, identity })
+}
+
+fn exporter(
+    settings: &Settings,
+    Credentials { ca, identity }: Credentials,
+) -> Result<SpanExporter, BoxError> {
+    let tls = settings.endpoint.url.starts_with("https:");
     let retries = RetryPolicy::recommended()
         .with_max_retries(4)
         .with_initial_delay(Duration::from_secs(1))

@@ -2,6 +2,7 @@
 //! batch processor does not count the spans that it drops, and needs a thread and a blocking client.
 
 use super::{
+    collector::Collector,
     metrics::{Outcome, SpanMetrics},
     report::Reporter,
 };
@@ -27,7 +28,9 @@ const COMPLAIN: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Exporter {
     pub(super) queue: mpsc::Receiver<SpanData>,
-    pub(super) otlp: opentelemetry_otlp::SpanExporter,
+    pub(super) collector: Collector,
+    /// Whether the certificate files were unusable at the last batch.
+    pub(super) files_unusable: bool,
     pub(super) reporter: Reporter,
     /// That of `reporter`.
     pub(super) subscriber: Dispatch,
@@ -80,8 +83,17 @@ impl Exporter {
             self.closing.cancelled().await;
             tokio::time::sleep(FLUSH_TIMEOUT).await;
         };
+        let export = async {
+            let error =
+                self.collector.follow_files().await.err().map(|error| p2p_transport::error_chain(&*error));
+            if error.is_some() && !self.files_unusable {
+                crate::warn!(error, "the certificates for the collector are unusable; using the last ones");
+            }
+            self.files_unusable = error.is_some();
+            self.collector.otlp.export(spans).with_subscriber(self.subscriber.clone()).await
+        };
         let result = tokio::select! {
-            result = self.otlp.export(spans).with_subscriber(self.subscriber.clone()) => result,
+            result = export => result,
             () = flush_timeout => return self.abandon(count),
         };
         let report = self.reporter.take();

@@ -39,10 +39,7 @@ use export::Exporter;
 use http::HeaderMap;
 use metrics::SpanMetrics;
 use opentelemetry::{KeyValue, trace::SpanKind};
-use opentelemetry_sdk::{
-    Resource,
-    trace::{SpanData, SpanExporter as _},
-};
+use opentelemetry_sdk::{Resource, trace::SpanData};
 use p2p_core::SpiffeId;
 use report::Reporter;
 use sampler::Sampler;
@@ -83,9 +80,13 @@ impl Tracer {
         let subscriber = reporter.subscriber();
         let scoped = subscriber.clone();
         // Certificates are read from the disk.
-        let build = move || tracing::dispatcher::with_default(&scoped, || collector::exporter(&settings));
-        let mut otlp = match tokio::task::spawn_blocking(build).await.map_err(Into::into).flatten() {
-            Ok(otlp) => otlp,
+        let build = move || {
+            tracing::dispatcher::with_default(&scoped, || {
+                collector::Collector::new(Arc::new(settings), resource)
+            })
+        };
+        let collector = match tokio::task::spawn_blocking(build).await.map_err(Into::into).flatten() {
+            Ok(collector) => collector,
             Err(error) => {
                 let causes = std::iter::successors(Some(&*error as &dyn Error), |error| (*error).source());
                 let error = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
@@ -96,13 +97,13 @@ impl Tracer {
         if let Some(mistake) = reporter.take().cause {
             crate::warn!(mistake, "tracing: ignoring an invalid environment variable");
         }
-        otlp.set_resource(&resource);
         let (sender, queue) = mpsc::channel(export::QUEUE);
         let (closing, exporter) = (CancellationToken::new(), TaskTracker::new());
         let (metrics_too, closing_too) = (metrics.clone(), closing.clone());
         let task = Exporter {
             queue,
-            otlp,
+            collector,
+            files_unusable: false,
             reporter,
             subscriber,
             metrics: metrics_too,
