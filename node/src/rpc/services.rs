@@ -230,6 +230,7 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
         health_interval,
         max_concurrent: NonZeroU32::new(request.max_concurrent),
         ca_pem,
+        ca_file: None,
         client_certificate: None,
         labels: Labels::try_from(request.labels).map_err(invalid)?,
         timeouts: Timeouts::from_millis(request.timeout_ms, request.stream_idle_timeout_ms),

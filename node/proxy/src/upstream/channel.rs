@@ -5,7 +5,10 @@ use super::{
     dial::{DialError, Dialler},
     problem::Problem,
 };
-use p2p_config::service::UpstreamTarget;
+use p2p_config::{
+    UpstreamAddress,
+    service::{HealthUrl, UpstreamTarget},
+};
 use p2p_transport::{
     connection::Connection,
     liveness::{Liveness, beside},
@@ -26,8 +29,13 @@ pub(super) type Channel = Arc<Pool<UpstreamConnector>>;
 /// The channel to the process of `settings`, without any connection yet.
 pub(super) fn open(settings: &Settings) -> Result<Channel, Problem> {
     let probed = settings.health != p2p_config::HealthCheck::None;
+    let health_url = settings.health_url.clone().map(|url| {
+        let server = UpstreamTarget { address: UpstreamAddress::Tcp(url.server.clone()), tcp: false };
+        (url, Dialler::at(server, None))
+    });
     Ok(Pool::new(UpstreamConnector {
         dialler: Dialler::new(settings)?,
+        health_url,
         probed,
         silent: watch::Sender::default(),
     }))
@@ -36,6 +44,8 @@ pub(super) fn open(settings: &Settings) -> Result<Channel, Problem> {
 #[derive(Debug)]
 pub(super) struct UpstreamConnector {
     dialler: Dialler,
+    /// Its dialler keeps the last known addresses, so that an outage of DNS fails no check.
+    pub(super) health_url: Option<(HealthUrl, Dialler)>,
     /// Whether the process may be sent probes.
     probed: bool,
     /// The number of silent connections for which no replacement responds, either.

@@ -120,7 +120,7 @@ impl Upstreams {
         self.granted(id, settings, registered)?;
         let learned = learn(&id.name, settings, channel).await?;
         self.fits(&self.services(), &[offer(id, settings, Some(&learned))])?;
-        Ok((learned, health::check(&id.name, settings, channel).await.err()))
+        Ok((learned, health::check(&id.name, settings, channel).await.err().map(|failure| failure.problem)))
     }
 }
 

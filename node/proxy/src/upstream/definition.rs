@@ -1,6 +1,8 @@
 //! The definition of an upstream, configured or registered.
 
-use super::{ClientCertificateFiles, descriptors::MAX_BYTES, dial::DialError, problem::Problem};
+use super::{
+    ClientCertificateFiles, descriptors::MAX_BYTES, dial::DialError, problem::Problem, trust::Trust,
+};
 use crate::registry::Timeouts;
 use bytes::Bytes;
 use p2p_config::{
@@ -8,10 +10,7 @@ use p2p_config::{
     service::{HealthUrl, UpstreamTarget},
 };
 use p2p_core::{ServiceName, namespace::Namespace};
-use p2p_identity::tls::provider;
 use p2p_schema::compile::compile;
-use rustls::{ClientConfig, RootCertStore, version::TLS12, version::TLS13};
-use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use std::{
     fmt,
     fs::File,
@@ -107,6 +106,8 @@ pub struct Settings {
     pub max_concurrent: Option<NonZeroU32>,
     /// The CA certificates against which its certificate is verified, as PEM.
     pub ca_pem: Option<Bytes>,
+    /// The file on this host that they came from, which is read again for each connection.
+    pub ca_file: Option<PathBuf>,
     /// What this node presents if it demands a certificate.
     pub client_certificate: Option<ClientCertificateFiles>,
     /// The labels published with the service.
@@ -154,12 +155,13 @@ impl Definition {
                 .map(|path| read(path, MAX_CA_BYTES))
                 .transpose()?
                 .map(|pem| p2p_runtime::text::decode(&pem).into()),
+            ca_file: config.tls_ca.clone(),
             client_certificate: (config.tls_cert.clone().zip(config.tls_key.clone()))
                 .map(|(cert, key)| ClientCertificateFiles { cert, key }),
             labels: config.labels.clone(),
             timeouts: Timeouts { call: config.timeout, stream_idle: config.stream_idle_timeout },
         };
-        settings.tls().map_err(unusable)?;
+        Trust::of(&settings).map_err(unusable)?;
         if let Some(Err(why)) = settings.client_certificate.as_ref().map(ClientCertificateFiles::read) {
             return Err(unusable(Arc::new(DialError::Tls { url: settings.target(), why }).into()));
         }
@@ -194,36 +196,9 @@ impl Settings {
             self.namespace.as_ref().and_then(|it| ServiceName::or_pattern(it.strip(full.as_str())?).ok());
         own.unwrap_or_else(|| full.clone())
     }
-
-    /// The TLS configuration for dialling the upstream; `None` for plain HTTP/2.
-    pub(super) fn tls(&self) -> Result<Option<Arc<ClientConfig>>, Problem> {
-        if !self.address.is_tls() {
-            return Ok(None);
-        }
-        let unusable = |why: String| Problem::Ca(why);
-        let pem = self.ca_pem.as_deref().unwrap_or_default();
-        if pem.len() > MAX_CA_BYTES {
-            return Err(unusable(format!("more than {MAX_CA_BYTES} bytes")));
-        }
-        let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(pem) {
-            let certificate = certificate.map_err(|error| unusable(error.to_string()))?;
-            roots.add(certificate).map_err(|error| unusable(error.to_string()))?;
-        }
-        if roots.is_empty() {
-            return Err(unusable("no certificate in it".to_owned()));
-        }
-        let mut config = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&TLS13, &TLS12])
-            .map_err(|error| unusable(error.to_string()))?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Some(Arc::new(config)))
-    }
 }
 
-fn read_bounded(path: &Path, limit: usize) -> io::Result<Bytes> {
+pub(super) fn read_bounded(path: &Path, limit: usize) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     File::open(path)?.take(limit as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > limit {

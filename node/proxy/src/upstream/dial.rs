@@ -1,6 +1,8 @@
 //! Connecting to a process: DNS, TCP or a Unix socket, TLS, and the start of HTTP/2.
 
-use super::{Settings, client_certificate::ClientCertificate, preface::Looking, problem::Problem};
+use super::{
+    Settings, client_certificate::ClientCertificate, preface::Looking, problem::Problem, trust::Trust,
+};
 use http::uri::Scheme;
 use p2p_config::{SeedHost, UpstreamAddress, service::UpstreamTarget};
 use p2p_transport::{
@@ -9,7 +11,6 @@ use p2p_transport::{
     error_chain,
     settings::Outbound,
 };
-use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use std::{io, path::Path, sync::Arc, time::Duration};
 use tokio::{
@@ -80,17 +81,17 @@ pub(super) struct Dialler {
     /// The URL at which it listens.
     pub(super) url: UpstreamTarget,
     host: Host,
-    tls: Option<Arc<ClientConfig>>,
+    tls: Option<Trust>,
     certificate: ClientCertificate,
 }
 
 impl Dialler {
     pub(super) fn new(settings: &Settings) -> Result<Self, Problem> {
         let certificate = ClientCertificate::new(settings.client_certificate.clone());
-        Ok(Self { certificate, ..Self::at(settings.target(), settings.tls()?) })
+        Ok(Self { certificate, ..Self::at(settings.target(), Trust::of(settings)?) })
     }
 
-    pub(super) fn at(url: UpstreamTarget, tls: Option<Arc<ClientConfig>>) -> Self {
+    pub(super) fn at(url: UpstreamTarget, tls: Option<Trust>) -> Self {
         Self { host: Host::new(authority(&url.address)), url, tls, certificate: ClientCertificate::default() }
     }
 
@@ -149,7 +150,7 @@ impl Dialler {
             }
         };
         let tcp = self.connect().await?;
-        let Some(config) = &self.tls else { return self.handshake(tcp).await };
+        let Some(trust) = &self.tls else { return self.handshake(tcp).await };
         let tls_error = |why: String| DialError::Tls { url: self.url.clone(), why };
         let name = match &address.host {
             SeedHost::Ip(ip) => ServerName::IpAddress((*ip).into()),
@@ -158,11 +159,15 @@ impl Dialler {
             }
         };
         let offer = self.certificate.offer().await.map_err(tls_error)?;
-        let mut config = ClientConfig::clone(config);
+        let mut config = trust.config().await;
         config.client_auth_cert_resolver = offer.clone();
         let opened = async {
             let tls = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
-            let tls = tls.map_err(|error| tls_error(error.to_string()))?;
+            let tls = tls.map_err(|error| match error.kind() == io::ErrorKind::InvalidData {
+                true => tls_error(error.to_string()),
+                // No response, as from a port forwarder whose process is gone.
+                false => self.failed(io::Error::other(format!("no TLS connection: {error}"))),
+            })?;
             if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
                 return Err(tls_error("the process does not speak HTTP/2 (no ALPN h2)".to_owned()));
             }

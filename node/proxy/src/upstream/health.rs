@@ -1,14 +1,16 @@
 //! Health checks of upstreams.
 
-use super::{Settings, channel::Channel, dial::Dialler, problem::Problem};
+use super::{
+    Settings,
+    channel::Channel,
+    dial::{DialError, Dialler},
+    problem::Problem,
+};
 use http::{Request, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use p2p_config::{
-    HealthCheck, UpstreamAddress,
-    service::{HealthUrl, UpstreamTarget},
-};
+use p2p_config::{HealthCheck, service::HealthUrl};
 use p2p_core::ServiceName;
 use p2p_proto::health::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
@@ -22,43 +24,73 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum size of an answer, in bytes.
 const ANSWER_MAX: usize = 4096;
 
+/// A failed check.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) problem: Problem,
+    /// Whether no response came. Only that uses up a lease.
+    pub(super) silent: bool,
+}
+
+impl From<Problem> for Failure {
+    fn from(problem: Problem) -> Self {
+        let silent = match &problem {
+            Problem::Timeout(_) | Problem::Broken(_) => true,
+            Problem::Dial(error) => !matches!(**error, DialError::Tls { .. }),
+            Problem::Starting
+            | Problem::NoReflection
+            | Problem::NoService { .. }
+            | Problem::Reflection(_)
+            | Problem::Bounds(_)
+            | Problem::Descriptors(_)
+            | Problem::Conflict(_)
+            | Problem::NotGranted(_)
+            | Problem::Unhealthy(_)
+            | Problem::NoHealth
+            | Problem::Ca(_) => false,
+        };
+        Self { problem, silent }
+    }
+}
+
 /// Performs a single health check of the configured kind.
-pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Problem> {
-    if let Some(url) = &settings.health_url {
-        let timeout = |_elapsed| Err(Problem::Timeout("its health_url"));
-        return tokio::time::timeout(CHECK_TIMEOUT, get(url)).await.unwrap_or_else(timeout);
+pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Failure> {
+    if let Some((url, dialler)) = &channel.connector().health_url {
+        let timeout = |_elapsed| Err(Problem::Timeout("its health_url").into());
+        return tokio::time::timeout(CHECK_TIMEOUT, get(url, dialler)).await.unwrap_or_else(timeout);
     }
     let name = &settings.own_name(name);
     let health =
         if settings.tcp && settings.health == HealthCheck::Auto { HealthCheck::Tcp } else { settings.health };
     if matches!(health, HealthCheck::Grpc | HealthCheck::Auto) {
         // Dials first: a dial has its own timeout, and a more precise error than a missing answer.
-        channel.get(()).await?;
+        channel.get(()).await.map_err(Problem::from)?;
     }
+    let failed = |status: &tonic::Status| Failure { problem: refused(status), silent: false };
     let asked = async {
         match health {
             HealthCheck::None => Ok(()),
-            HealthCheck::Tcp => Ok(channel.connector().knock().await?),
-            HealthCheck::Grpc => ask(name, channel).await.unwrap_or_else(|status| Err(refused(&status))),
+            HealthCheck::Tcp => Ok(channel.connector().knock().await.map_err(Problem::from)?),
+            HealthCheck::Grpc => ask(name, channel).await.unwrap_or_else(|status| Err(failed(&status))),
             HealthCheck::Auto => ask(name, channel).await.unwrap_or_else(|status| {
                 // The process has responded. It has no health service, no status in it, or shows that only to its own users.
                 let alive =
                     [Code::Unimplemented, Code::NotFound, Code::Unauthenticated, Code::PermissionDenied];
-                if alive.contains(&status.code()) { Ok(()) } else { Err(refused(&status)) }
+                if alive.contains(&status.code()) { Ok(()) } else { Err(failed(&status)) }
             }),
         }
     };
-    let timeout = |_elapsed| Err(Problem::Timeout("the health check"));
+    let timeout = |_elapsed| Err(Problem::Timeout("the health check").into());
     tokio::time::timeout(CHECK_TIMEOUT, asked).await.unwrap_or_else(timeout)
 }
 
 /// Any 2xx passes.
-async fn get(url: &HealthUrl) -> Result<(), Problem> {
-    let failed = |error: &dyn std::error::Error| {
-        Problem::Unhealthy(format!("nothing at {url}: {}", short(&error.to_string())))
+async fn get(url: &HealthUrl, dialler: &Dialler) -> Result<(), Failure> {
+    let failed = |error: &dyn std::error::Error| Failure {
+        problem: Problem::Unhealthy(format!("nothing at {url}: {}", short(&error.to_string()))),
+        silent: true,
     };
-    let server = UpstreamTarget { address: UpstreamAddress::Tcp(url.server.clone()), tcp: false };
-    let stream = Dialler::at(server, None).dial_tcp().await.map_err(|error| failed(&error))?;
+    let stream = dialler.dial_tcp().await.map_err(|error| failed(&error))?;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
     let request = Request::get(&url.path).header(header::HOST, url.server.address.to_string());
@@ -72,7 +104,7 @@ async fn get(url: &HealthUrl) -> Result<(), Problem> {
         if status.is_success() {
             Ok(())
         } else {
-            Err(Problem::Unhealthy(format!("HTTP {} at {url}", status.as_u16())))
+            Err(Problem::Unhealthy(format!("HTTP {} at {url}", status.as_u16())).into())
         }
     };
     let drive = async {
@@ -83,7 +115,7 @@ async fn get(url: &HealthUrl) -> Result<(), Problem> {
 }
 
 /// Calls `Check` for the service, or for the whole process if the service has no separate state.
-async fn ask(name: &ServiceName, channel: &Channel) -> Result<Result<(), Problem>, tonic::Status> {
+async fn ask(name: &ServiceName, channel: &Channel) -> Result<Result<(), Failure>, tonic::Status> {
     if name.package_pattern().is_none() {
         match ask_for(name.as_str(), channel).await {
             Err(status) if status.code() == Code::NotFound => {}
@@ -105,10 +137,10 @@ fn refused(status: &tonic::Status) -> Problem {
     Problem::Unhealthy(format!("{}: {}", crate::registry::code_word(code), short(status.message())))
 }
 
-async fn ask_for(service: &str, channel: &Channel) -> Result<Result<(), Problem>, tonic::Status> {
+async fn ask_for(service: &str, channel: &Channel) -> Result<Result<(), Failure>, tonic::Status> {
     let connection = match channel.get(()).await {
         Ok(connection) => connection,
-        Err(error) => return Ok(Err(error.into())),
+        Err(error) => return Ok(Err(Problem::from(error).into())),
     };
     let mut client = HealthClient::new(connection)
         .accept_compressed(CompressionEncoding::Gzip)
@@ -120,10 +152,10 @@ async fn ask_for(service: &str, channel: &Channel) -> Result<Result<(), Problem>
         Ok(answer) => {
             let status = answer.into_inner().status();
             let serving = status == ServingStatus::Serving;
-            Ok(if serving { Ok(()) } else { Err(Problem::Unhealthy(status.as_str_name().to_owned())) })
+            Ok(if serving { Ok(()) } else { Err(Problem::Unhealthy(status.as_str_name().to_owned()).into()) })
         }
         Err(status) => match broken(&status) {
-            Some(problem) => Ok(Err(problem)),
+            Some(problem) => Ok(Err(problem.into())),
             None => Err(status),
         },
     }

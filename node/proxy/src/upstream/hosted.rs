@@ -42,8 +42,10 @@ pub(super) struct Hosted {
     pub(super) learned: Option<Learned>,
     /// Why it is not healthy; `None` if it is.
     pub(super) problem: Option<Problem>,
-    /// When it last passed a check, or was started.
+    /// When its lease began to run.
     pub(super) renewed: (Instant, SystemTime),
+    /// Whether its last check got no response.
+    pub(super) silent: bool,
     /// Its entry in the registry.
     pub(super) shown: Option<Arc<Process>>,
     pub(super) task: Option<AbortHandle>,
@@ -78,9 +80,24 @@ impl Hosted {
             learned: None,
             problem: Some(Problem::Starting),
             renewed: (Instant::now(), SystemTime::now()),
+            silent: false,
             shown: None,
             task: None,
         }
+    }
+
+    pub(super) fn lease(&self) -> Option<Duration> {
+        self.registered.as_ref().and_then(|(_, lease)| *lease)
+    }
+
+    /// Records whether a check got no response, and returns whether the lease has expired. It runs from the first such check,
+    /// because the one before may be longer ago than the whole lease.
+    pub(super) fn update_lease(&mut self, silent: bool) -> bool {
+        if !(silent && self.silent) {
+            self.renewed = (Instant::now(), SystemTime::now());
+        }
+        self.silent = silent;
+        silent && self.lease().is_some_and(|lease| self.renewed.0.elapsed() > lease)
     }
 
     /// The state to publish.
@@ -107,8 +124,7 @@ impl Hosted {
 
     pub(super) fn info(&self) -> UpstreamInfo {
         let (id, spec) = (&self.upstream.id, &self.upstream.settings);
-        let lease = self.registered.as_ref().and_then(|(_, lease)| *lease);
-        let expires = lease.and_then(|lease| self.renewed.1.checked_add(lease));
+        let expires = self.lease().and_then(|lease| self.renewed.1.checked_add(lease));
         UpstreamInfo {
             name: id.name.to_string(),
             instance: id.instance.as_str().to_owned(),
@@ -125,6 +141,7 @@ impl Hosted {
             in_flight: self.upstream.in_flight(),
             max_concurrent: spec.max_concurrent.map_or(0, std::num::NonZeroU32::get),
             lease_expires_at: expires.map(timestamp),
+            lease_renewed: expires.is_some() && !self.silent,
         }
     }
 }

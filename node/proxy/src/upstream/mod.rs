@@ -5,7 +5,7 @@
 //! | `definition` | an upstream, configured or registered |
 //! | `spec` | the released API, as adapters |
 //! | `channel` | its pool of connections, and who is blamed for their silence |
-//! | `dial` `client_certificate` | connecting: TCP, TLS and HTTP/2; what this node presents if asked |
+//! | `dial` `trust` `client_certificate` | connecting: TCP, TLS and HTTP/2; whom this node trusts, and what it presents if asked |
 //! | `preface` | detection of the protocol by the first bytes received |
 //! | `relay` `status` | a call to the process; its status if the process sent none |
 //! | `learn` `descriptors` | discovery of its methods by reflection or from descriptors; validation of descriptors |
@@ -47,6 +47,7 @@ mod relay;
 mod spec;
 mod state;
 mod status;
+mod trust;
 mod watch;
 
 #[doc(hidden)]

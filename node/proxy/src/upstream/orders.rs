@@ -55,7 +55,7 @@ struct Candidate {
 
 impl Upstreams {
     /// Discovers an upstream's methods, saves the registration to disk, and starts serving it. An instance that was drained or
-    /// disabled before stays so. The registration ends once no health check has passed for `lease`.
+    /// disabled before stays so. The registration ends once the process has not responded for `lease`.
     ///
     /// # Errors
     ///
@@ -181,7 +181,7 @@ impl Upstreams {
             }
         }
         let learned = learn(&id.name, settings, &channel).await?;
-        let problem = health::check(&id.name, settings, &channel).await.err();
+        let problem = health::check(&id.name, settings, &channel).await.err().map(|failure| failure.problem);
         Ok(Candidate { id: id.clone(), channel, learned, problem })
     }
 
@@ -416,6 +416,7 @@ pub(super) mod tests {
             health_interval: HEALTH_INTERVAL,
             max_concurrent: None,
             ca_pem: None,
+            ca_file: None,
             client_certificate: None,
             labels: Labels::default(),
         }

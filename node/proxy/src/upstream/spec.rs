@@ -59,6 +59,7 @@ impl From<Spec> for Definition {
             health_interval,
             max_concurrent,
             ca_pem,
+            ca_file: None,
             client_certificate: None,
             labels,
             timeouts: Timeouts::default(),
@@ -74,7 +75,7 @@ pub struct Registration {
     pub spec: Spec,
     /// The admin who requests it.
     pub by: String,
-    /// How long it remains after the last successful health check; `None` for ever.
+    /// How long it remains once the process has stopped responding; `None` for ever.
     pub lease: Option<Duration>,
 }
 

@@ -148,6 +148,7 @@ impl StoredRegistration {
             health_interval: if HEALTH_INTERVALS.contains(&interval) { interval } else { HEALTH_INTERVAL },
             max_concurrent: NonZeroU32::new(self.max_concurrent),
             ca_pem: bytes(&self.ca_pem, MAX_CA_BYTES)?,
+            ca_file: None,
             client_certificate: self.client_certificate.clone(),
             labels: Labels::try_from(self.labels.clone()).ok()?,
         })
@@ -219,6 +220,7 @@ mod tests {
             health_interval: Duration::from_millis(250),
             max_concurrent: NonZeroU32::new(7),
             ca_pem: Some(Bytes::from_static(b"pem")),
+            ca_file: None,
             client_certificate: Some(ClientCertificateFiles { cert: "/c.pem".into(), key: "/k.pem".into() }),
             labels: Labels::try_from(BTreeMap::from([("tier".to_owned(), "gold".to_owned())]))
                 .expect("labels"),

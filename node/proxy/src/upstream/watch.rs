@@ -1,20 +1,16 @@
 //! The task of an upstream: discovers its methods, checks its health, and updates the registry.
 
 use super::{
-    health,
-    hosted::{Upstreams, offer},
+    health::{self, Failure},
+    hosted::{Hosted, Hosting, Upstreams, offer},
     learn::{Learned, learn},
     problem::Problem,
     relay::Upstream,
 };
 use futures_util::FutureExt as _;
+use p2p_config::{SeedHost, UpstreamAddress};
 use p2p_transport::liveness::beside;
-use std::{
-    panic::AssertUnwindSafe,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
-use tokio::time::Instant;
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 /// Pause between checks of an unhealthy upstream, unless its health interval is shorter.
 const RETRY: Duration = Duration::from_secs(1);
@@ -22,16 +18,8 @@ const RETRY: Duration = Duration::from_secs(1);
 const LEAST: Duration = Duration::from_millis(100);
 /// The number of consecutive failures that count, if a single one is inconclusive.
 const DOUBTS: u32 = 2;
-
-/// What follows a check.
-enum Next {
-    /// Another check after this pause.
-    Look(Duration),
-    /// Nothing: the upstream was replaced or removed.
-    End,
-    /// The lease has expired.
-    Lapse,
-}
+/// The number of consecutive failures after which a host name is looked up again, although its connections are open.
+const FAILURES_PER_LOOKUP: u32 = 5;
 
 impl Upstreams {
     /// Watches `upstream` until it is replaced or its lease expires. Restarts after a panic.
@@ -58,32 +46,42 @@ impl Upstreams {
         let mut doubts = 0;
         loop {
             let seen = self.look(upstream).await;
-            if let Err(problem) = &seen {
-                upstream.metrics.check_failed(problem.word());
-            }
             doubts = if seen.is_ok() { 0 } else { doubts + 1 };
-            match self.note(upstream, seen, doubts) {
-                Next::Look(pause) => tokio::select! {
-                    () = tokio::time::sleep(pause) => {}
-                    () = asked(upstream) => {}
-                },
-                Next::End => return,
-                Next::Lapse => {
-                    p2p_runtime::warn!(service = %upstream.name(), "lease expired: no health check has passed for that long");
-                    match self.end_lease(upstream).await {
-                        Ok(()) => return,
-                        Err(fault) => {
-                            p2p_runtime::error!(service = %upstream.name(), %fault, "cannot remove a service with an expired lease")
-                        }
-                    }
-                    tokio::time::sleep(RETRY).await;
+            if let Err(Failure { problem, .. }) = &seen {
+                upstream.metrics.check_failed(problem.word());
+                if matches!(problem, Problem::Unhealthy(_)) && doubts % FAILURES_PER_LOOKUP == 0 {
+                    follow_host_name(upstream);
                 }
+            }
+            let silent = seen.as_ref().is_err_and(|failure| failure.silent);
+            let Some(pause) = self.note(upstream, seen.map_err(|failure| failure.problem), doubts) else {
+                return;
+            };
+            if self.lease_has_expired(upstream, silent).await {
+                p2p_runtime::warn!(service = %upstream.name(), "lease expired: the process has not responded for that long");
+                let Err(fault) = self.end_lease(upstream).await else { return };
+                p2p_runtime::error!(service = %upstream.name(), %fault, "cannot remove a service with an expired lease");
+                tokio::time::sleep(RETRY).await;
+            }
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                () = asked(upstream) => {}
             }
         }
     }
 
+    async fn lease_has_expired(&self, upstream: &Arc<Upstream>, mut silent: bool) -> bool {
+        let has_lease =
+            current(&mut self.services(), upstream).is_some_and(|hosted| hosted.lease().is_some());
+        // The URL may belong to another program, such as Patroni, which the process can outlive.
+        if has_lease && silent && upstream.settings.health_url.is_some() {
+            silent = upstream.channel.connector().knock().await.is_err();
+        }
+        current(&mut self.services(), upstream).is_some_and(|hosted| hosted.update_lease(silent))
+    }
+
     /// A single check: whether the upstream is allowed, whether it is healthy, and which methods it has.
-    async fn look(&self, upstream: &Upstream) -> Result<Option<Learned>, Problem> {
+    async fn look(&self, upstream: &Upstream) -> Result<Option<Learned>, Failure> {
         let (registered, serves, known) = match self.services().get(upstream.name()) {
             Some(hosted) => (hosted.registered.is_some(), hosted.problem.is_none(), hosted.learned.clone()),
             None => return Ok(None),
@@ -96,7 +94,8 @@ impl Upstreams {
         let reflected = !settings.tcp && settings.reflection && settings.descriptors.is_none();
         let same = |known: &Learned| !reflected || known.asked == channel.oldest();
         if let Some(known) = known.filter(same) {
-            return self.agrees(&offer(id, settings, Some(&known))).map(|()| None);
+            self.agrees(&offer(id, settings, Some(&known)))?;
+            return Ok(None);
         }
         let learned = match learn(&id.name, settings, channel).await {
             // It is healthy, but may be too busy to describe itself: keep what is known, and ask again at the next check.
@@ -110,12 +109,15 @@ impl Upstreams {
         Ok(Some(learned))
     }
 
-    fn note(&self, upstream: &Arc<Upstream>, seen: Result<Option<Learned>, Problem>, doubts: u32) -> Next {
+    /// Publishes the result of a check. Returns the pause until the next; `None` if the upstream is gone.
+    fn note(
+        &self,
+        upstream: &Arc<Upstream>,
+        seen: Result<Option<Learned>, Problem>,
+        doubts: u32,
+    ) -> Option<Duration> {
         let mut services = self.services();
-        let hosted = services.get_mut(upstream.name());
-        let Some(hosted) = hosted.filter(|hosted| Arc::ptr_eq(&hosted.upstream, upstream)) else {
-            return Next::End;
-        };
+        let hosted = current(&mut services, upstream)?;
         let (was_healthy, first) =
             (hosted.problem.is_none(), matches!(hosted.problem, Some(Problem::Starting)));
         match seen {
@@ -124,7 +126,6 @@ impl Upstreams {
                     hosted.learned = learned;
                 }
                 hosted.problem = None;
-                hosted.renewed = (Instant::now(), SystemTime::now());
             }
             // A process that has reported NOT_SERVING must say otherwise itself.
             Err(Problem::Timeout(_)) if matches!(hosted.problem, Some(Problem::Unhealthy(_))) => {}
@@ -147,14 +148,22 @@ impl Upstreams {
             }
             (None, true) | (Some(_), _) => {}
         }
-        let lease = hosted.registered.as_ref().and_then(|(_, lease)| *lease);
-        let lapsed = lease.is_some_and(|lease| !healthy && hosted.renewed.0.elapsed() > lease);
         self.show(&mut services, &upstream.id);
-        if lapsed {
-            return Next::Lapse;
-        }
         let interval = upstream.settings.health_interval;
-        Next::Look(if healthy { interval } else { interval.min(RETRY) })
+        Some(if healthy { interval } else { interval.min(RETRY) })
+    }
+}
+
+/// The state of `upstream`, unless it was replaced or removed.
+fn current<'a>(services: &'a mut Hosting, upstream: &Arc<Upstream>) -> Option<&'a mut Hosted> {
+    services.get_mut(upstream.name()).filter(|hosted| Arc::ptr_eq(&hosted.upstream, upstream))
+}
+
+/// Makes the next request dial, since the name may lead to a successor by now. Calls in flight finish.
+fn follow_host_name(upstream: &Upstream) {
+    if matches!(&upstream.settings.address, UpstreamAddress::Tcp(url) if matches!(url.address.host, SeedHost::Name(_)))
+    {
+        upstream.channel.retain(|_| false);
     }
 }
 
@@ -169,7 +178,6 @@ mod tests {
     use super::*;
     use crate::upstream::{
         Settings, UpstreamId, channel,
-        hosted::Hosted,
         orders::tests::{stock, upstreams},
     };
     use p2p_proto::v1::ServiceState;
@@ -194,6 +202,23 @@ mod tests {
 
         // A process that comes back may be another release.
         upstreams.services().get_mut(upstream.name()).unwrap().problem = Some(Problem::Starting);
-        assert!(matches!(upstreams.look(&upstream).await, Err(Problem::Dial(_))));
+        assert!(matches!(upstreams.look(&upstream).await, Err(Failure { problem: Problem::Dial(_), .. })));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lease_runs_from_the_first_of_the_checks_without_a_response() {
+        const DAY: Duration = Duration::from_secs(86_400);
+        let home = tempfile::tempdir().unwrap();
+        let id = UpstreamId::parse("shop.Stock").unwrap();
+        let upstream =
+            Upstream::new(id, stock(), channel::open(&stock()).unwrap(), &upstreams(home.path()).metrics);
+        let mut hosted = Hosted::new(upstream, Some(("admin".to_owned(), Some(DAY))), ServiceState::Disabled);
+        for (pause, silent) in [(2 * DAY, true), (DAY, true), (DAY, false), (2 * DAY, true), (DAY, true)] {
+            tokio::time::advance(pause).await;
+            assert!(!hosted.update_lease(silent));
+            assert_eq!(hosted.info().lease_renewed, !silent);
+        }
+        tokio::time::advance(RETRY).await;
+        assert!(hosted.update_lease(true));
     }
 }

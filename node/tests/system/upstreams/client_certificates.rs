@@ -14,7 +14,7 @@ use std::{fs, path::Path};
 use tonic::{Code, Status};
 
 /// A self-signed certificate and its key.
-fn pair(name: &str) -> (String, String) {
+pub(super) fn pair(name: &str) -> (String, String) {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
     (made.cert.pem(), made.signing_key.serialize_pem())
 }

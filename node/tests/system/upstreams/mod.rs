@@ -9,6 +9,7 @@
 //! | `balance` | instances that fail, stop or are drained, and where their calls go |
 //! | `costs` | allocations per call, call threads, the peer stream without a schema |
 //! | `registrations` | services come and go: registered, with a lease, or from the configuration |
+//! | `replacements` | CA files and host names that change while a node runs |
 //! | `schemas` | services without a schema, patterns, .proto files, reflection |
 //! | `instances` | several processes of a service on one host; Unix sockets |
 //! | `credentials` `client_certificates` `timeouts` | a service's own authentication; its own timeouts |
@@ -40,6 +41,7 @@ mod process;
 mod providers;
 mod registrations;
 mod relays;
+mod replacements;
 mod restarts;
 mod schemas;
 mod silence;

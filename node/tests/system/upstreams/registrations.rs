@@ -186,8 +186,9 @@ async fn what_may_not_be_registered_is_refused_with_a_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_that_no_health_check_renews_ends() {
-    let process = Process::start("process", Kind::default()).await;
+async fn a_lease_lasts_while_the_process_responds_even_if_it_does_not_serve() {
+    let process = Process::start("process", Kind { health: true, ..Kind::default() }).await;
+    process.health.set_service_status(GREETER, tonic_health::ServingStatus::NotServing).await;
     let certificates = Certificates::new(&["c1:coordinator"]);
     let node = TestNode::start(Binary::Node, certificates.config("c1")).await;
     let admin = certificates.client(&node, "admin").await;

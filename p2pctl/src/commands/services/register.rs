@@ -96,7 +96,7 @@ pub(crate) struct RegisterArgs {
     /// Maximum number of concurrent calls; further calls go to other providers or are refused
     #[arg(long, value_name = "N")]
     max_concurrent: Option<NonZeroU32>,
-    /// CA certificate (PEM) to verify an https upstream with
+    /// CA certificate (PEM) to verify an https upstream with. The node keeps a copy: register again when it changes
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
     /// Client certificate (PEM) for an https upstream that demands one: a file on the node's host, read for each connection
@@ -105,7 +105,7 @@ pub(crate) struct RegisterArgs {
     /// Private key (PEM) of that certificate, also on the node's host
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// How long to keep the registration after the last successful health check; 0 means for ever
+    /// How long to keep the registration once the process has stopped responding; 0 means for ever
     #[arg(long, value_name = "TIME", default_value = "1d", value_parser = p2p_node::config::parse_duration)]
     lease: Duration,
     /// Label to publish with the service, as shown by `services list -o wide`; may be repeated

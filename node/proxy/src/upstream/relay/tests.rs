@@ -67,6 +67,7 @@ async fn process() -> Settings {
         health_interval: HEALTH_INTERVAL,
         max_concurrent: None,
         ca_pem: None,
+        ca_file: None,
         client_certificate: None,
         labels: Labels::default(),
     }
