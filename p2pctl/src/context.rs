@@ -47,7 +47,9 @@ pub(crate) struct Context {
 impl Context {
     /// The context of the admin whose files are in `directory`; none if they are missing.
     pub(crate) fn of_admin(name: &str, endpoint: Option<String>, directory: &Path) -> Option<Self> {
-        let file = |name: &str| fs::canonicalize(directory.join(name)).ok();
+        let directory = fs::canonicalize(directory).ok()?;
+        // A file that is a link stays one, since a renewal may point it elsewhere.
+        let file = |name: &str| Some(directory.join(name)).filter(|file| file.exists());
         Some(Self {
             name: name.to_owned(),
             endpoint,

@@ -6,7 +6,9 @@ use crate::{
     error::Failure,
     output::{Output, progress::waiting},
 };
-use p2p_client::{CallError, ConnectError, ConnectOptions, Connection, ErrorKind, Identity, Token};
+use p2p_client::{
+    CallError, ConnectError, ConnectOptions, Connection, CredentialFiles, ErrorKind, Identity, Token,
+};
 use p2p_core::Role;
 use std::{
     cell::OnceCell,
@@ -58,8 +60,21 @@ impl<'a> Session<'a> {
         self.dial(&self.options_without_token()?).await.map_err(|error| self.connect_failure(&error))
     }
 
+    /// The connection follows the files that `options` came from, since a command may outlive their contents.
     async fn dial(&self, options: &ConnectOptions) -> Result<Connection, ConnectError> {
-        waiting(&format!("connecting to {}", options.endpoint), Connection::connect(options)).await
+        let connection =
+            waiting(&format!("connecting to {}", options.endpoint), Connection::connect(options)).await?;
+        let mut files = CredentialFiles::default();
+        files.ca.clone_from(&self.global.ca);
+        files.cert.clone_from(&self.global.cert);
+        files.key.clone_from(&self.global.key);
+        if let Some(TokenSource::File(path)) = &self.global.token
+            && options.token.is_some()
+        {
+            files.token = Some(path.clone());
+        }
+        connection.channel().follow(files);
+        Ok(connection)
     }
 
     /// Awaits a node's answer, showing progress if it is slow.

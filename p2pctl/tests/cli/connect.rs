@@ -4,7 +4,7 @@ use crate::support::{Dev, text};
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
     net::{Shutdown, TcpListener, TcpStream},
-    process::{Child, Stdio},
+    process::{Child, Command, Stdio},
 };
 
 /// A cluster whose TCP service `db.orders` greets, reads all input, and only then returns it.
@@ -30,7 +30,11 @@ struct Port(Child, String);
 impl Port {
     fn open(dev: &Dev, name: &[&str]) -> Self {
         let arguments = [&["services", "connect", "--listen", "127.0.0.1:0"], name].concat();
-        let mut child = dev.worker_command(true, &arguments).stderr(Stdio::piped()).spawn().expect("started");
+        Self::of(dev.worker_command(true, &arguments))
+    }
+
+    fn of(mut command: Command) -> Self {
+        let mut child = command.stderr(Stdio::piped()).spawn().expect("started");
         let mut line = String::new();
         BufReader::new(child.stderr.as_mut().expect("piped")).read_line(&mut line).expect("a line");
         Self(child, line.split(' ').nth(2).expect("an address").to_owned())
@@ -93,4 +97,40 @@ fn a_port_for_all_services_serves_programs_but_no_web_page() {
     for page in ["host: localhost\r\norigin: https://example.com", "host: example.com"] {
         assert!(post(page).starts_with("HTTP/1.1 403"), "{page}");
     }
+}
+
+#[test]
+fn a_port_follows_its_token_file_and_keeps_its_connections() {
+    let dev = cluster();
+    let path = dev.directory.path().join("token");
+    let as_admin = |arguments: &[&str]| {
+        let output = dev.at_worker(true, arguments);
+        assert!(output.status.success(), "{}", text(&output.stderr));
+        output.stdout
+    };
+    let issue = |scope| as_admin(&["token", "issue", "--subject", "ci", "--scope", scope]);
+    let allowed = issue("db.*");
+    let denied = issue("shop.*");
+    std::fs::write(&path, &denied).expect("written");
+    let arguments = ["--token", "@token", "services", "connect", "db.orders", "--listen", "127.0.0.1:0"];
+    let port = Port::of(dev.worker_command(false, &arguments));
+    let greeted = || {
+        let mut stream = TcpStream::connect(&port.1)?;
+        stream.read_exact(&mut [0; 6]).map(|()| stream)
+    };
+    let finish = |mut stream: TcpStream| {
+        stream.write_all(b"bye").and_then(|()| stream.shutdown(Shutdown::Write)).expect("sent");
+        assert_eq!(rest(stream), "bye");
+    };
+    greeted().expect_err("outside the token's scope");
+
+    for contents in [&allowed[..], &denied[..denied.len() - 10], b""] {
+        std::fs::write(&path, contents).expect("written");
+        finish(greeted().expect("the last whole token counts"));
+    }
+    std::fs::remove_file(&path).expect("removed");
+    let open = greeted().expect("the last whole token counts");
+    std::fs::write(&path, &denied).expect("written");
+    greeted().expect_err("outside the token's scope");
+    finish(open);
 }

@@ -6,7 +6,8 @@ use serde_json::Value;
 use std::{
     collections::BTreeSet,
     io::{BufRead as _, BufReader},
-    process::{Child, Stdio},
+    net::{Shutdown, TcpListener, TcpStream},
+    process::{Child, Command, Stdio},
     sync::mpsc::{Receiver, channel},
     time::Duration,
 };
@@ -32,7 +33,10 @@ fn lines(from: impl std::io::Read + Send + 'static) -> Receiver<String> {
 impl Running {
     /// Runs a verb on the worker.
     fn start(dev: &Dev, arguments: &[&str]) -> Self {
-        let mut command = dev.worker_command(true, arguments);
+        Self::of(&mut dev.worker_command(true, arguments))
+    }
+
+    fn of(command: &mut Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("started");
         let data = lines(child.stdout.take().expect("piped"));
         let notes = lines(child.stderr.take().expect("piped"));
@@ -92,4 +96,40 @@ fn when_the_answering_node_ends_another_one_goes_on_and_tells_nothing_twice() {
             assert!(seen.insert(change), "told twice: {line}\n{told:#?}");
         }
     }
+}
+
+#[test]
+fn a_tap_is_opened_again_with_the_certificate_that_its_files_hold_by_then() {
+    let dev = Dev::start();
+    let front = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let endpoint = front.local_addr().expect("an address").to_string();
+    let (accepted, connections) = channel();
+    let port = dev.port;
+    std::thread::spawn(move || {
+        for client in front.incoming().map_while(Result::ok) {
+            let node = TcpStream::connect(("127.0.0.1", port)).expect("connected");
+            for ends in [[&client, &node], [&node, &client]] {
+                let [mut from, mut to] = ends.map(|end| end.try_clone().expect("a socket"));
+                std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+            }
+            accepted.send(client).ok();
+        }
+    });
+    let cut = || connections.try_iter().for_each(|client| drop(client.shutdown(Shutdown::Both)));
+    let mut command = dev.environment(env!("CARGO_BIN_EXE_p2pctl"), dev.directory.path());
+    let tap = Running::of(command.args(["--endpoint", &endpoint, "rpc", "tap"]));
+    until(&tap.notes, |line| line.contains("Waiting for calls"));
+    let replace = |part: &str| {
+        let [from, to] = ["worker-1", "admin"]
+            .map(|name| dev.directory.path().join(format!("dev/certs/{name}_{part}.pem")));
+        std::fs::copy(from, to).expect("copied");
+    };
+
+    replace("cert");
+    cut();
+    until(&tap.notes, |line| line.contains("opened again"));
+    // Now the pair is whole, and a worker may not tap.
+    replace("key");
+    cut();
+    until(&tap.notes, |line| line.starts_with("error"));
 }

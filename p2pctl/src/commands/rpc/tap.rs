@@ -14,7 +14,10 @@ use clap::Args;
 use p2p_client::Tap;
 use p2p_core::scope::MethodGlob;
 use p2p_proto::v1::{CallRecord, TapRequest, tap_response::Event};
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
+
+/// Pause before a stream that has ended is opened again.
+const REOPEN_PAUSE: Duration = Duration::from_millis(250);
 
 /// Shows the calls of the whole cluster as they end, one line each
 ///
@@ -53,15 +56,30 @@ pub(crate) async fn run(args: &TapArgs, session: &Session<'_>, output: &Output) 
     request.methods = args.methods.as_ref().map(ToString::to_string).unwrap_or_default();
     request.slower_than_seconds = args.slower_than.unwrap_or_default().as_secs_f64();
     (request.errors, request.caller) = (args.errors, args.caller.clone().unwrap_or_default());
-    let tap = session
-        .at_any_coordinator(output, async |coordinator| coordinator.tap(request.clone()).await)
+    let (mut tap, coordinator) = session
+        .at_any_coordinator(output, async |node| Ok((node.tap(request.clone()).await?, node.clone())))
         .await?;
-    until_interrupted(follow(tap, session, output)).await
+    until_interrupted(async {
+        output.note("Waiting for calls. Ctrl-C stops.");
+        loop {
+            let ended = print(&mut tap, session, output).await?;
+            // A stream ends with the credentials that opened it, whose files may have new ones by now.
+            tokio::time::sleep(REOPEN_PAUSE).await;
+            tap = coordinator.tap(request.clone()).await.map_err(|_| ended)?;
+            output.note("The stream was opened again; calls in between are missing.");
+        }
+    })
+    .await
 }
 
-async fn follow(mut tap: Tap, session: &Session<'_>, output: &Output) -> Result<Infallible, Failure> {
-    output.note("Waiting for calls. Ctrl-C stops.");
-    while let Some(response) = tap.next().await.map_err(|error| session.call_failure(&error))? {
+/// Prints calls until the stream ends, and returns why it has.
+async fn print(tap: &mut Tap, session: &Session<'_>, output: &Output) -> Result<Failure, Failure> {
+    loop {
+        let response = match tap.next().await {
+            Ok(Some(response)) => response,
+            Ok(None) => return Ok(Failure::other("the node has ended the stream")),
+            Err(error) => return Ok(session.call_failure(&error)),
+        };
         match response.event {
             Some(Event::Call(call)) => output.next("Call", &call, |output| output.render(&line(&call)))?,
             Some(Event::Missed(missed)) => {
@@ -72,7 +90,6 @@ async fn follow(mut tap: Tap, session: &Session<'_>, output: &Output) -> Result<
             None => {}
         }
     }
-    Err(Failure::other("the node has ended the stream"))
 }
 
 fn line(call: &CallRecord) -> Table {

@@ -16,7 +16,7 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
 };
-use p2p_client::{CallError, Channel, ConnectOptions};
+use p2p_client::{CallError, Channel};
 use p2p_core::{MethodPath, ServiceName, namespace::Namespace};
 use p2p_node::{auth::NAMESPACE, server::may_come_from_a_page};
 use p2p_transport::tcp::{self, Broken, Socket};
@@ -26,7 +26,6 @@ use std::{
     io::{self, Read as _},
     net::SocketAddr,
     os::fd::AsFd as _,
-    sync::Arc,
     task::Poll,
     time::Duration,
 };
@@ -85,12 +84,7 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
     };
     let listener = tcp::listen(address).with_context(|| format!("cannot listen on {address}"))?;
     let address = listener.local_addr().context("the port has no address")?;
-    let port = Port {
-        path,
-        namespace: args.namespace.clone(),
-        channel,
-        options: Arc::new(session.connect_options()?),
-    };
+    let port = Port { path, namespace: args.namespace.clone(), channel };
     until_interrupted(port.serve(listener, address, output)).await
 }
 
@@ -132,7 +126,6 @@ struct Port {
     path: Option<MethodPath>,
     namespace: Option<Namespace>,
     channel: Channel,
-    options: Arc<ConnectOptions>,
 }
 
 impl Port {
@@ -187,7 +180,7 @@ impl Port {
         };
         let socket = Socket::new(stream)?;
         // A connection of its own, since a node limits the streams of each.
-        carry(path, Channel::new(self.options.clone())?, (socket.clone(), socket.clone())).await?;
+        carry(path, self.channel.separate(), (socket.clone(), socket.clone())).await?;
         socket.end_cleanly();
         Ok(())
     }
