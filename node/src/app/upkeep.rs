@@ -130,8 +130,13 @@ pub(super) async fn renew(
             continue;
         }
         let pause_max = if bundle.is_some() || is_of_future { REISSUE_PAUSE } else { Duration::MAX };
+        let has_rotation_begun = bundle.is_some() && backoff < REISSUE_PAUSE;
         match renew_once(&publisher, &renewer, bundle).await {
             Ok(word) => metrics.count(word),
+            // A coordinator that joined issues below the old root for a moment, until its own CA is reissued.
+            Err(Failed::Renew(RenewError::Files(EnrolledError::NoGain(_)))) if has_rotation_begun => {
+                wait_for(&publisher, &present, next_pause(&mut backoff)).await;
+            }
             Err(failed) => {
                 metrics.count(failed.word());
                 if let Failed::Renew(error) = &failed {
