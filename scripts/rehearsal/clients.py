@@ -24,7 +24,7 @@ TIMEOUT = 10
 # Longer than a certificate lasts.
 LONG_PAUSE = 65
 # The pause between requests, and whether the connection stays open meanwhile.
-HABITS = {"steady": (0.2, True), "idle": (LONG_PAUSE, True), "brief": (2, False), "rare": (LONG_PAUSE, False)}
+HABITS = {"steady": (0.4, True), "idle": (LONG_PAUSE, True), "brief": (2, False), "rare": (LONG_PAUSE, False)}
 # A connection, which makes a request for each `next`, and yields the host that responded.
 Connection = Generator[str, None, None]
 

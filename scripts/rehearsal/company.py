@@ -7,6 +7,7 @@ batch-1        clients that come rarely, so that nothing keeps their paths warm
 office         no node: Prometheus, and clients of `services connect`, with tokens
 """
 
+import functools
 import itertools
 import json
 import shutil
@@ -190,6 +191,8 @@ class Company:
         """A timer on each coordinator. If both keep failing, the office's clients do."""
         for coordinator in itertools.cycle(self.coordinators):
             time.sleep(TOKEN_TTL / 4)
+            if "node" not in coordinator.processes:
+                continue
             try:
                 self.replace_tokens(coordinator)
             except Trouble as trouble:
@@ -238,9 +241,10 @@ class Company:
             alive = {name for name, member in host.members().items() if member["state"] == "alive"}
             if alive != set(self.nodes):
                 yield f"{host.name} sees as alive: {sorted(alive)}"
+        metrics = functools.cache(Host.metrics)
         for service, hosts in self.providers.items():
             for host in hosts:
-                healthy = host.metrics().get(f'p2p_upstream_healthy{{service="{service}"}}')
+                healthy = metrics(host).get(f'p2p_upstream_healthy{{service="{service}"}}')
                 if healthy != ((service, host) != ("db.orders", self.standby)):
                     yield f"the health of {service} on {host.name} is {healthy}"
         api = "curl -fsS http://127.0.0.1:9090/api/v1"

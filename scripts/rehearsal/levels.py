@@ -13,7 +13,7 @@ from company import Company
 from host import Host
 from nodes import Trouble
 
-INTERVAL = 5
+INTERVAL = 10
 # How far the lowest of the last samples may exceed the usual one of the second quarter. A leak of one file, task or
 # connection per node pair and renewal exceeds it. Series appear with each first error, and revocations are stored.
 TOLERANCES = {
@@ -34,7 +34,9 @@ PERIODS = {"certificate": 50, "token signer": 50, "CA": 150}
 class Levels:
     def __init__(self, company: Company) -> None:
         self.company = company
-        self.hosts = list(company.nodes.values())
+        self.groups = {name: [host] for name, host in company.nodes.items() if host not in company.coordinators}
+        # Tunnels move from one relay to the other.
+        self.groups["the coordinators"] = company.coordinators
         self.start = time.monotonic()
         self.samples: dict[tuple[str, str], list[float]] = defaultdict(list)
         self.credentials: dict[tuple[str, str], set[object]] = defaultdict(set)
@@ -43,28 +45,29 @@ class Levels:
 
     def keep_sampling(self) -> None:
         while True:
-            for host in self.hosts:
-                # The node may be down.
+            for group, hosts in self.groups.items():
+                # A node may be down.
                 with suppress(OSError, HTTPException, Trouble):
-                    self.sample(host)
+                    samples = [self.sample(host) for host in hosts]
+                    for name in TOLERANCES:
+                        self.samples[group, name].append(statistics.mean(it[name] for it in samples))
             time.sleep(INTERVAL)
 
-    def sample(self, host: Host) -> None:
+    def sample(self, host: Host) -> dict[str, float]:
         metrics = host.metrics()
         sizes = [file.stat().st_size for folder in ("state", "etc/certs") for file in (host.folder / folder).iterdir()]
         series = sum("_bucket{" not in name for name in metrics)
         metrics |= {"series": series, "disk_bytes": sum(sizes), "disk_files": len(sizes)}
-        for name in TOLERANCES:
-            self.samples[host.name, name].append(metrics[name])
         self.credentials[host.name, "certificate"].add(metrics["p2p_certificate_expiry_timestamp_seconds"])
         if expiry := metrics.get("p2p_coordinator_ca_certificate_expiry_timestamp_seconds"):
             self.credentials[host.name, "CA"].add(expiry)
         if host in self.company.coordinators:
-            signers = json.loads((host.folder / "state/identity_state.json").read_text())["signers"]
+            signers = json.loads((host.folder / "state/identity_state.json").read_text())["token_signers"]
             self.credentials[host.name, "token signer"] |= {it["created_at"] for it in signers}
+        return metrics
 
-    def growth(self, host: Host, name: str) -> float:
-        samples = self.samples[host.name, name]
+    def growth(self, group: str, name: str) -> float:
+        samples = self.samples[group, name]
         quarter = max(len(samples) // 4, 1)
         return min(samples[-quarter:]) - statistics.median(samples[: 2 * quarter][-quarter:])
 
@@ -72,14 +75,14 @@ class Levels:
         if not self.sampler.is_alive():
             yield "sampling has failed"
             return
-        for host in self.hosts:
+        for group in self.groups:
             for name, tolerance in TOLERANCES.items():
-                if self.growth(host, name) > tolerance:
-                    yield f"{name} of {host.name} keeps growing: {self.samples[host.name, name][::4]}"
+                if self.growth(group, name) > tolerance:
+                    yield f"{name} of {group} keeps growing: {self.samples[group, name][::2]}"
         for (node, kind), seen in self.credentials.items():
             if len(seen) < (time.monotonic() - self.start) // PERIODS[kind]:
                 yield f"the {kind} of {node} was replaced only {len(seen) - 1} times"
 
     def summary(self) -> Iterator[str]:
         for name in TOLERANCES:
-            yield f"{max(self.growth(host, name) for host in self.hosts):+9.0f} {name}, at the node where it grew most"
+            yield f"{max(self.growth(it, name) for it in self.groups):+9.0f} {name}, at the node where it grew most"

@@ -76,10 +76,14 @@ def register_again(company: Company, random: Random) -> None:
 def rotate_ca(company: Company, _random: Random) -> None:
     company.root.run("p2pctl ca rotate --yes --no-wait")
     company.distribute_ca()
-    company.root.run("p2pctl ca rotate --yes")
+    retired = [name for name, member in company.root.members().items() if member["state"] == "left"]
+    company.root.run("p2pctl ca rotate --yes" + "".join(f" --force {name}" for name in retired))
     company.root.run("p2pctl certs issue --admin admin --out /etc/p2p/certs --force")
     company.distribute_ca()
     company.root.run("sh -c 'rm /etc/p2p/certs/ca_key.pem.retired-*'")
+    for host in company.nodes.values():
+        invalid = host.metrics()['p2p_certificate_renewals_total{result="invalid"}']
+        expect(invalid, 0, f"renewals that {host.name} counts as invalid")
 
 
 @operation

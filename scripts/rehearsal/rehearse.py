@@ -48,7 +48,7 @@ def operate(company: Company, names: list[str], random: Random, seconds: float) 
 
 def print_logs() -> None:
     for log in sorted([*Path().glob("*/node.log"), *Path().glob("*/connect-*.log")]):
-        lines = [line for line in log.read_text().splitlines() if not re.search(" INFO |policy", line)]
+        lines = [line for line in log.read_text().splitlines() if not re.search(" INFO |refused a caller", line)]
         print(f"\n--- {log}, without INFO and denials", *lines[-LINES_SHOWN:], sep="\n")
 
 
