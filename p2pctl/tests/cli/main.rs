@@ -16,6 +16,7 @@ mod examples;
 mod help;
 mod host;
 mod lasting;
+mod leases;
 mod policy;
 mod released;
 mod reload;

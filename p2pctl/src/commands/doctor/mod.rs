@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `expiry` | certificates that expire soon: those of the nodes, and the given local files |
 //! | `calls` | failing, overloaded, ejected and slow instances, and slow callers |
+//! | `leases` | registrations that will end because their process does not respond |
 //! | `local` | files of the caller |
 //! | `versions` | nodes that run different releases |
 //! | `survey` | asks each node for its clock, its own findings, and the members that it reaches |
@@ -15,6 +16,7 @@
 mod calls;
 mod clocks;
 mod expiry;
+mod leases;
 mod legs;
 mod local;
 mod survey;
@@ -38,7 +40,8 @@ use std::{borrow::Cow, time::Duration};
 /// Finds present and upcoming problems in the cluster, and says how to fix them
 ///
 /// Use it in cron jobs: exit code 0 means no findings, 6 that some are listed, each with the reason and the command that
-/// fixes it. It names instances that fail or are overloaded, and slow callers. It checks whether the certificates of --ca and
+/// fixes it. It names instances that fail or are overloaded, leases that run out, and slow callers.
+/// It checks whether the certificates of --ca and
 /// --cert expire soon, whether nodes are late in renewing theirs, and
 /// whether nodes run different releases. It also asks each node, at its own address and as an admin, for its clock, the members
 /// that it reaches, and what it finds wrong with itself: configuration changes that are not in force, its state directory, file
@@ -125,6 +128,10 @@ async fn of_cluster(
     let stats = waiting("asking for the statistics of calls", entry.stats("")).await;
     let stats = stats.inspect_err(|error| output.note(&format!("Calls were not examined: {error}")));
     let mut findings = calls::troubled(&stats.unwrap_or_default().rows);
+    match waiting("asking for leases", leases::ending(&entry, output, now)).await {
+        Ok(ending) => findings.extend(ending),
+        Err(error) => output.note(&format!("Leases were not examined: {error}")),
+    }
     findings.extend(expiry::of_nodes(&nodes, args.expires_within.unwrap_or(NODES_WITHIN), now));
     findings.extend(versions::mixed(&nodes));
     let survey = survey::survey(session, &entry, &nodes);

@@ -1,0 +1,57 @@
+//! Registrations whose lease is running out.
+
+use super::Finding;
+use crate::output::{Output, printable, quoted, time::relative};
+use futures_util::{StreamExt as _, stream};
+use p2p_client::{CallError, Connection};
+use p2p_proto::v1::{ServiceState, UpstreamInfo};
+use std::collections::BTreeSet;
+
+/// The number of concurrent requests.
+const AT_ONCE: usize = 16;
+/// How long before its end a lease is reported, in seconds.
+const NOTICE_SECONDS: i64 = 7 * 86_400;
+
+/// Asks the nodes with an instance that does not serve. The requests go through `entry`, and so reach nodes behind NAT.
+pub(super) async fn ending(entry: &Connection, output: &Output, now: i64) -> Result<Vec<Finding>, CallError> {
+    let providers = entry.list_services().await?.into_iter().flat_map(|service| service.providers);
+    let nodes: BTreeSet<_> =
+        providers.filter(|it| it.state() != ServiceState::Serving).map(|it| it.node_id).collect();
+    let requests = nodes.iter().map(|node| async move { (node, entry.list_services_at(node).await) });
+    let mut responses = stream::iter(requests).buffered(AT_ONCE);
+    let mut findings = Vec::new();
+    while let Some((node, response)) = responses.next().await {
+        let services = response.unwrap_or_else(|error| {
+            output.note(&printable(&format!("Leases at {node} were not examined: {error}")));
+            Vec::new()
+        });
+        for found in services.iter().flat_map(|it| &it.upstreams).filter_map(|it| finding(node, it, now)) {
+            // A pattern is listed with each of its services.
+            if !findings.contains(&found) {
+                findings.push(found);
+            }
+        }
+    }
+    Ok(findings)
+}
+
+fn finding(node: &str, upstream: &UpstreamInfo, now: i64) -> Option<Finding> {
+    let UpstreamInfo { name, instance, url, problem, .. } = upstream;
+    let end = upstream.lease_expires_at?;
+    // Nodes before 0.3.0 renew a lease only while the process is healthy, and do not say so.
+    if upstream.healthy || upstream.lease_renewed || end.seconds.saturating_sub(now) > NOTICE_SECONDS {
+        return None;
+    }
+    let instance = if instance.is_empty() { "default" } else { instance };
+    Some(Finding {
+        check: "lease_expiry".into(),
+        subject: name.clone(),
+        what: format!("the lease of {url} at {node} ends {}: {problem}", relative(Some(&end), now)),
+        why: "its registration is then removed, and the process gets no calls when it comes back".into(),
+        fix: format!(
+            "start the process; if it is gone for good, run `p2pctl services deregister {} --instance {}` at {node}",
+            quoted(name),
+            quoted(instance)
+        ),
+    })
+}

@@ -1,0 +1,67 @@
+//! Which registrations keep their lease, and what `doctor` says of the others.
+
+use crate::support::{Dev, node::PATIENCE, text};
+use serde_json::Value;
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    net::{SocketAddr, TcpListener},
+    time::Instant,
+};
+
+/// A server that responds to every request with 503.
+fn standby() -> SocketAddr {
+    let address = p2p_testkit::reserve_address();
+    let listener = TcpListener::bind(address).expect("a port");
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            if BufReader::new(&stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
+                stream.write_all(b"HTTP/1.1 503 Standby\r\ncontent-length: 0\r\n\r\n").ok();
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn only_a_process_that_does_not_respond_loses_its_lease_and_doctor_says_so_before() {
+    let dev = Dev::with(1, &[("P2PNODE_RATE_LIMIT_ENABLED", "false")]);
+    let services = |arguments: &str| {
+        let output =
+            dev.at_worker(true, &["services"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>());
+        assert!(output.status.success(), "{}", text(&output.stderr));
+        text(&output.stdout)
+    };
+    let up = standby();
+    let down = p2p_testkit::reserve_address();
+    for (name, process, health, lease) in [
+        ("db.standby", down, up, "1s"),
+        ("db.unmonitored", up, down, "1s"),
+        ("db.ending", down, down, "1h"),
+        ("db.distant", down, down, "30d"),
+        ("db.gone", down, down, "2s"),
+    ] {
+        services(&format!(
+            "register {name} --upstream tcp://{process} --health-url http://{health}/ --health-interval 100ms --lease {lease}"
+        ));
+    }
+    services("disable db.ending --yes");
+    let since = Instant::now();
+    while services("list").contains("db.gone") {
+        assert!(since.elapsed() < PATIENCE, "its lease never ends");
+    }
+    let kept = services("list");
+    assert!(kept.contains("db.standby") && kept.contains("db.unmonitored"), "{kept}");
+
+    let mut at_coordinator = dev.environment(env!("CARGO_BIN_EXE_p2pctl"), dev.directory.path());
+    let output = at_coordinator.args(["doctor", "-o", "json"]).output().expect("ran");
+    let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let leases =
+        report["items"].as_array().expect("a list").iter().filter(|it| it["check"] == "lease_expiry");
+    assert_eq!(
+        leases.map(|it| &it["subject"]).collect::<Vec<_>>(),
+        ["db.ending"],
+        "{}",
+        text(&output.stderr)
+    );
+    services("deregister db.ending --instance default --yes");
+}
