@@ -11,6 +11,7 @@
 //! | [`raw`] | the untyped contents of a file, for tools that edit it |
 //! | [`running`] | the configuration of a running node: access to it, and reloads |
 //! | [`advertise`] | the address to advertise if none is configured |
+//! | [`hardening`] | what the systemd unit denies, and how to allow it |
 //! | `resolve` | name resolution of seeds |
 //! | [`access`] [`address`] [`audit`] [`duration`] [`limit`] `listener` [`name`] [`service`] | the types of settings |
 //! | [`error`] | errors, each with its location and a remedy |
@@ -33,6 +34,7 @@ mod check;
 pub mod duration;
 pub mod error;
 pub mod file;
+pub mod hardening;
 mod keys;
 pub mod limit;
 mod listener;

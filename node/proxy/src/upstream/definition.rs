@@ -6,7 +6,7 @@ use super::{
 use crate::registry::Timeouts;
 use bytes::Bytes;
 use p2p_config::{
-    HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig,
+    HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig, hardening,
     service::{HealthUrl, UpstreamTarget},
 };
 use p2p_core::{ServiceName, namespace::Namespace};
@@ -200,7 +200,8 @@ impl Settings {
 
 pub(super) fn read_bounded(path: &Path, limit: usize) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(limit as u64 + 1).read_to_end(&mut bytes)?;
+    let file = File::open(path).map_err(|error| hardening::explain(error, path))?;
+    file.take(limit as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > limit {
         let why = format!("it is larger than {limit} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));

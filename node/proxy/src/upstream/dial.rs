@@ -4,7 +4,7 @@ use super::{
     Settings, client_certificate::ClientCertificate, preface::Looking, problem::Problem, trust::Trust,
 };
 use http::uri::Scheme;
-use p2p_config::{SeedHost, UpstreamAddress, service::UpstreamTarget};
+use p2p_config::{SeedHost, UpstreamAddress, hardening, service::UpstreamTarget};
 use p2p_transport::{
     connect::{Host, HostError},
     connection::Connection,
@@ -12,10 +12,10 @@ use p2p_transport::{
     settings::Outbound,
 };
 use rustls_pki_types::ServerName;
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, UnixStream},
+    net::{TcpSocket, TcpStream, UnixStream},
 };
 use tokio_rustls::TlsConnector;
 
@@ -103,7 +103,7 @@ impl Dialler {
     /// Tests whether the process accepts connections, by opening and closing one.
     pub(super) async fn knock(&self) -> Result<(), DialError> {
         match &self.url.address {
-            UpstreamAddress::Tcp(_) => self.in_time(self.connect()).await.map(drop),
+            UpstreamAddress::Tcp(_) => self.in_time(self.connect_with(half_open)).await.map(drop),
             UpstreamAddress::Unix(path) => self.in_time(self.connect_unix(path)).await.map(drop),
         }
     }
@@ -120,14 +120,21 @@ impl Dialler {
     }
 
     async fn connect(&self) -> Result<TcpStream, DialError> {
-        self.host.connect(TcpStream::connect).await.map_err(|error| match error {
+        self.connect_with(TcpStream::connect).await
+    }
+
+    async fn connect_with<F>(&self, open: fn(SocketAddr) -> F) -> Result<TcpStream, DialError>
+    where
+        F: Future<Output = io::Result<TcpStream>> + Send,
+    {
+        self.host.connect(open).await.map_err(|error| match error {
             HostError::Unresolved(_) => DialError::Name(self.url.clone()),
             HostError::Connect(error) => self.failed(error),
         })
     }
 
     async fn connect_unix(&self, path: &Path) -> Result<UnixStream, DialError> {
-        UnixStream::connect(path).await.map_err(|error| self.failed(error))
+        UnixStream::connect(path).await.map_err(|error| self.failed(hardening::explain(error, path)))
     }
 
     fn failed(&self, error: io::Error) -> DialError {
@@ -205,6 +212,18 @@ impl Dialler {
     }
 }
 
+/// Connects without the handshake's last ACK, and resets when dropped, so that the server never accepts the connection. MariaDB
+/// and sshd ban hosts whose connections end before they have logged in.
+async fn half_open(address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    #[cfg(target_os = "linux")]
+    {
+        rustix::net::sockopt::set_tcp_quickack(&socket, false)?;
+        rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?;
+    }
+    socket.connect(address).await
+}
+
 fn authority(url: &UpstreamAddress) -> String {
     match url {
         UpstreamAddress::Tcp(url) => url.address.to_string(),
@@ -217,7 +236,7 @@ fn authority(url: &UpstreamAddress) -> String {
 mod tests {
     use super::*;
     use std::net::Ipv6Addr;
-    use tokio::net::{TcpListener, TcpSocket};
+    use tokio::net::TcpListener;
 
     #[tokio::test]
     async fn a_silent_address_of_this_host_keeps_nobody_from_the_other() {
