@@ -2,9 +2,8 @@
 
 use clap::Parser;
 use p2p_node::{
-    app::{self, Arguments, EXIT_CONFIG},
+    app::{self, Arguments, EXIT_CONFIG, preflight},
     config::ConfigFile,
-    identity::{IdentityFiles, UnixTime, configured},
 };
 use std::{io::Write as _, process::ExitCode};
 
@@ -26,8 +25,12 @@ fn main() -> ExitCode {
 fn check(file: &ConfigFile) -> ExitCode {
     let path = file.path().display();
     let checked = file.load().map_err(|errors| errors.to_string()).and_then(|config| {
-        configured::check(&config, &IdentityFiles::of(&config), UnixTime::now())
-            .map_err(|error| format!("{path}: {error}"))
+        let verdict = preflight::check(&config, None, preflight::Context::Node);
+        for warning in verdict.warnings {
+            writeln!(std::io::stderr(), "note: {warning}").ok();
+        }
+        let errors: Vec<_> = verdict.errors.iter().map(|error| format!("{path}: {error}")).collect();
+        if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
     });
     // If the output is closed, the exit code still tells the result.
     match checked {
@@ -35,11 +38,8 @@ fn check(file: &ConfigFile) -> ExitCode {
             writeln!(std::io::stderr(), "{mistakes}").ok();
             ExitCode::from(EXIT_CONFIG)
         }
-        Ok(notes) => {
+        Ok(()) => {
             writeln!(std::io::stdout(), "{path}: the configuration is valid").ok();
-            for note in notes {
-                writeln!(std::io::stderr(), "note: {note}").ok();
-            }
             ExitCode::SUCCESS
         }
     }

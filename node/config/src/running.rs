@@ -68,12 +68,23 @@ pub enum NotReloaded {
 pub struct Running {
     in_force: watch::Receiver<Config>,
     source: Option<ReloadSource>,
+    unavailable: Option<watch::Receiver<Vec<String>>>,
 }
 
 impl Running {
     /// The configuration in `in_force`, reloaded from `source` if there is one.
     pub fn new(in_force: watch::Receiver<Config>, source: Option<ReloadSource>) -> Self {
-        Self { in_force, source }
+        Self { in_force, source, unavailable: None }
+    }
+
+    /// Sets the source of [`Self::unavailable`].
+    pub fn with_unavailable(self, errors: watch::Receiver<Vec<String>>) -> Self {
+        Self { unavailable: Some(errors), ..self }
+    }
+
+    /// The error of each listener, log or service that the node could not open yet.
+    pub fn unavailable(&self) -> Vec<String> {
+        self.unavailable.as_ref().map(|errors| errors.borrow().clone()).unwrap_or_default()
     }
 
     /// The configuration in force: that of the start, with the changes made by reloads.

@@ -45,7 +45,7 @@ pub struct Arguments {
     #[arg(long)]
     pub accept_state_loss: bool,
 
-    /// Check the configuration and the certificate files that it names, then exit
+    /// Check the configuration and the files and ports that it names, then exit
     #[arg(long)]
     pub check: bool,
 }

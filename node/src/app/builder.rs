@@ -5,9 +5,10 @@ use super::{
     error::StartError,
     listen::{listen, listen_locally, security},
     node::{Node, NodeParts},
+    preflight,
     publish::Publisher,
     reload::{Live, LiveParts},
-    state::{is_incomplete, prepare, seeds},
+    state::{self, is_incomplete, seeds},
 };
 use crate::{
     audit::Audit,
@@ -26,7 +27,7 @@ use crate::{
     router::Router,
     rpc::{self, NodeFacts, Parts},
     schema::Schema,
-    server::{CallThreads, Server, ServerLimits, Stack, listener::Listeners},
+    server::{CallThreads, Server, ServerLimits, Stack},
     shutdown::Shutdown,
     telemetry::{
         Metrics,
@@ -137,13 +138,18 @@ impl NodeBuilder {
             p2p_transport::connect::allow_proxy();
         }
 
-        // 1. State directory, lock, epoch. All blocking.
-        let prepare_config = config.clone();
-        let mut prepared = tokio::task::spawn_blocking(move || prepare(&prepare_config)).await??;
-        if !config.coordinator_mode && prepared.tokens.has_signed() {
+        // 1. Preflight; state directory, lock, epoch. All blocking. What a node cannot run without fails when it is opened.
+        let wanted = config.clone();
+        let (prepared, mut state) = tokio::task::spawn_blocking(move || {
+            let prepared = preflight::prepare(&wanted, &wanted, &[]);
+            prepared.log_warnings();
+            state::open(&wanted).map(|state| (prepared, state))
+        })
+        .await??;
+        if !config.coordinator_mode && state.tokens.has_signed() {
             return Err(StartError::WasCoordinator { node: config.node_id });
         }
-        prepared.kept.incomplete = is_incomplete(&prepared.kept, accept_state_loss);
+        state.kept.incomplete = is_incomplete(&state.kept, accept_state_loss);
 
         // 2. The port: it determines the address to advertise, and a coordinator connects to it when we join.
         let listener = listen(SocketAddr::new(config.bind_address, config.port)).await?;
@@ -153,9 +159,6 @@ impl NodeBuilder {
         })?;
 
         let local = config.listen_socket.as_deref().map(listen_locally).transpose()?;
-        let listeners = Listeners::default()
-            .bind(&config.listeners)
-            .map_err(|(address, error)| StartError::Listen { address, error })?;
 
         // Compiled-in services may block, or rely on work stealing; an embedding program has chosen its runtime.
         let is_daemon = reload_source.is_some() && services.is_empty();
@@ -170,21 +173,21 @@ impl NodeBuilder {
         // 3. Certificates. Without one, the node joins if it was given a token.
         let source = join.or_else(|| config.join_token_file.clone().map(JoinSource::File));
         let metrics = Arc::new(Metrics::default());
-        metrics.register(|registry| prepared.writes.register(registry));
+        metrics.register(|registry| state.writes.register(registry));
         let audit = Audit::open(config.audit_log.as_ref(), &metrics)?;
         let renewals = metrics.register(RenewalMetrics::register);
-        let identity =
-            certificate::obtain(&config, source, listening, &mut prepared.tokens, &renewals).await?;
+        let identity = certificate::obtain(&config, source, listening, &mut state.tokens, &renewals).await?;
         if let Some(files) = p2p_identity::public::PublicFiles::of(&config) {
             identity.set_public(&files.load()?);
         }
         let identity = Arc::new(identity);
-        let anchors = Anchors::new(prepared.anchors, identity.clone());
+        let anchors = Anchors::new(state.anchors, identity.clone());
         let present = identity.current();
         let (own_id, cluster) = (present.spiffe().clone(), present.cluster_id().clone());
         let alone = present.stands_alone() || !config.https_enabled;
         let (in_force, running) = watch::channel(config.clone());
-        config.coordinator_addresses = seeds(&config, &prepared.tokens);
+        let (unavailable, errors) = watch::channel(Vec::new());
+        config.coordinator_addresses = seeds(&config, &state.tokens);
         let advertised = advertise::addresses(&config, listening).await;
 
         // 4. Connections to other nodes, the registry, routing.
@@ -207,10 +210,9 @@ impl NodeBuilder {
             lost.or_else(|| taken_back().then_some(TokenRefusal::Revoked))
         };
         let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(objection), &metrics));
-        let (signer_file, known_signers) = prepared.signers;
+        let (signer_file, known_signers) = state.signers;
         verifier.signers().restore(&known_signers, &present.trust(), UnixTime::now());
         let auth = Arc::new(Auth::new(verifier.clone(), revocations.clone(), &metrics).of_cluster(&cluster));
-        auth.reconfigure(config.access.clone(), config.trusted_proxies.clone());
         let max_message_bytes = config.rpc_max_message_bytes as usize;
         let tracer = Tracer::start(trace::Settings::from_environment(), &own_id, &metrics).await;
         let router = Arc::new(Router::new(
@@ -223,10 +225,8 @@ impl NodeBuilder {
             &metrics,
         ));
 
-        router.insight().log_to(router.insight().open_log(&config)?);
-
         // 5. Gossip. It has no peers yet; a stand-alone node never will.
-        let gossip_file = Arc::new(prepared.gossip_file);
+        let gossip_file = Arc::new(state.gossip_file);
         let epoch = gossip_file.epoch();
         let own = Life {
             node: own_id.name.clone(),
@@ -237,13 +237,13 @@ impl NodeBuilder {
         };
         let seeds = if alone { Vec::new() } else { config.coordinator_addresses.clone() };
         let has_cluster = !alone && (!seeds.is_empty() || !gossip_file.members().is_empty());
-        let has_just_joined = !prepared.tokens.coordinators().is_empty() && gossip_file.members().is_empty();
+        let has_just_joined = !state.tokens.coordinators().is_empty() && gossip_file.members().is_empty();
         let wait = match (has_cluster, has_just_joined) {
             (false, _) => Wait::No,
             (true, false) => Wait::ForSeeds,
             (true, true) => Wait::ForMember,
         };
-        prepared.known_services.restore(&registry, has_cluster && !config.coordinator_mode);
+        state.known_services.restore(&registry, has_cluster && !config.coordinator_mode);
         let facts = Arc::new(NodeFacts {
             node: own_id.name.clone(),
             cluster: cluster.clone(),
@@ -253,7 +253,7 @@ impl NodeBuilder {
             started_at,
             seeds: seeds.len(),
         });
-        let keeper_ended = prepared.keeper.end();
+        let keeper_ended = state.keeper.end();
         let setup = GossipSetup {
             cluster: cluster.clone(),
             own: own.into(),
@@ -274,13 +274,13 @@ impl NodeBuilder {
             file: gossip_file.clone(),
             revoking: Revoking {
                 table: revocations.clone(),
-                keeper: prepared.keeper,
-                kept: prepared.kept,
+                keeper: state.keeper,
+                kept: state.kept,
                 autosave: config.state_autosave_interval,
             },
         };
         let (gossip, gossip_task) = gossip::spawn(setup, &metrics);
-        let (file, revoked) = (prepared.policy, revocations.clone());
+        let (file, revoked) = (state.policy, revocations.clone());
         let enforcer = Box::new(DataPlane(router.clone()));
         let policy =
             PolicyKeeper::new(file, identity.clone(), gossip.clone(), enforcer, revoked, &metrics).await;
@@ -293,7 +293,7 @@ impl NodeBuilder {
         };
         let issuing = Issuing {
             identity: identity.clone(),
-            store: prepared.tokens,
+            store: state.tokens,
             view: gossip.view(),
             advertised: advertised.clone(),
             revocations: revocations.clone(),
@@ -314,14 +314,14 @@ impl NodeBuilder {
         let (heir, runtime) = (gossip.clone(), tokio::runtime::Handle::current());
         let inherit = move |left_behind: &BTreeSet<NodeId>| runtime.block_on(heir.inherit(left_behind));
         let rotation = Rotation::new(
-            prepared.rotation,
+            state.rotation,
             identity.clone(),
             anchors.clone(),
             gossip.view(),
             Box::new(inherit),
         );
         let remote = config.register_remote_upstreams;
-        let (services_file, traces) = (prepared.services, tracer.clone());
+        let (services_file, traces) = (state.services, tracer.clone());
         let upstreams =
             Upstreams::new(registry.clone(), identity.clone(), services_file, remote, traces, &metrics);
         let limits = Arc::new(Limits::new(&config, &metrics));
@@ -339,12 +339,11 @@ impl NodeBuilder {
             streams: pool.streams().clone(),
             shutdown: watch.clone(),
             max_message_bytes,
-            running: Running::new(running, reload_source),
+            running: Running::new(running, reload_source).with_unavailable(errors),
         };
         services.extend(rpc::built_in(&parts)?);
         services.push(rpc::policy::service(&parts, policy.clone())?);
         registry.install(services)?;
-        upstreams.reconfigure(prepared.upstreams).await;
         let gateway = Gateway::new(parts, metrics.clone(), config.metrics_require_auth);
         let stack = Arc::new(Stack::new(
             router,
@@ -355,13 +354,6 @@ impl NodeBuilder {
             watch.clone(),
             &metrics,
         ));
-        stack.allow_origins(config.cors_allowed_origins.clone());
-        if config.peer_stream_enabled && !alone {
-            let address = advertised.first().copied().unwrap_or(listening);
-            let registry = registry.clone();
-            let is_unary = Arc::new(move |path: &str| registry.is_unary(path));
-            pool.streams().switch_on(calls_of_peers(stack.clone()), is_unary, address, watch.clone());
-        }
         let security = security(&config, &identity, &cluster);
         let server_limits = ServerLimits::from(&config);
         let server = Server::on_threads(
@@ -373,7 +365,6 @@ impl NodeBuilder {
             gossip.view(),
             &metrics,
         );
-        let server_task = tokio::spawn(server.clone().run(listener, local, watch));
 
         let ca_keeper = CaKeeper {
             identity: identity.clone(),
@@ -383,7 +374,7 @@ impl NodeBuilder {
             metrics: metrics.register(CaMetrics::register),
         };
 
-        // 7. Publish the node to the cluster.
+        // 7. Apply the configuration, then serve, and publish the node to the cluster.
         let renewer = Renewer {
             identity: identity.clone(),
             pool: pool.clone(),
@@ -397,7 +388,7 @@ impl NodeBuilder {
             (identity, issuer.clone(), anchors.clone()),
             gossip.clone(),
             registry.clone(),
-            (advertised, config.relay_enabled),
+            (advertised.clone(), config.relay_enabled),
             spoken_of,
             policy.standing(),
             &metrics,
@@ -406,19 +397,28 @@ impl NodeBuilder {
         let insight = stack.insight().clone();
         let live = Live::new(
             in_force,
+            unavailable,
             LiveParts {
                 limits: limits.clone(),
                 auth,
                 upstreams: upstreams.clone(),
-                stack,
+                stack: stack.clone(),
                 server: server.clone(),
                 publisher: publisher.clone(),
             },
             &metrics,
         );
+        let listeners = live.start(prepared).await?;
+        if config.peer_stream_enabled && !alone {
+            let address = advertised.first().copied().unwrap_or(listening);
+            let registry = registry.clone();
+            let is_unary = Arc::new(move |path: &str| registry.is_unary(path));
+            pool.streams().switch_on(calls_of_peers(stack.clone()), is_unary, address, watch.clone());
+        }
+        let server_task = tokio::spawn(server.clone().run(listener, local, watch.clone()));
         let mut node = Node::start(NodeParts {
             insight,
-            live,
+            live: live.clone(),
             publisher,
             renewer: Some((renewer, renewals, enrolment)).filter(|_| !alone),
             ca_keeper,
@@ -439,13 +439,14 @@ impl NodeBuilder {
         })
         .await?;
         node.follow_signers(verifier, signer_file);
-        node.remember_services(prepared.known_services);
+        node.remember_services(state.known_services);
         node.rotate_signers().await?;
         if !alone {
             node.stay_reachable(config);
         }
         node.follow_policy(policy, wait).await;
         server.open_listeners(listeners);
+        tokio::spawn(live.retry_unavailable(watch));
         tracing::info!(
             node = %own_id.name,
             cluster = %cluster,

@@ -2,6 +2,7 @@
 
 use crate::{
     audit::AuditError,
+    config::hardening,
     enrol::{JoinError, RenewError},
     identity::IdentityError,
     persist::PersistError,
@@ -47,7 +48,7 @@ pub enum StartError {
         address: SocketAddr,
     },
     /// The port cannot be opened.
-    #[error("cannot listen on {address}: {error}")]
+    #[error("{}", listen_error(address, error))]
     Listen {
         /// The address.
         address: SocketAddr,
@@ -95,4 +96,12 @@ pub enum StartError {
     /// A step of the start-up was interrupted.
     #[error("start-up was interrupted: {0}")]
     Interrupted(#[from] tokio::task::JoinError),
+}
+
+/// The message for a port that cannot be opened.
+pub(super) fn listen_error(address: &SocketAddr, error: &io::Error) -> String {
+    let hint =
+        hardening::port_hint(address.port()).filter(|_| error.kind() == io::ErrorKind::PermissionDenied);
+    let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+    format!("cannot listen on {address}: {error}{hint}")
 }

@@ -10,7 +10,8 @@
 //! | `certificate` | the node's certificate at start: loaded, created or obtained by joining |
 //! | `publish` | the node's own records, and the certificates in them |
 //! | `upkeep` | renewal of certificates, and reloads when their files change |
-//! | [`reload`] | reloads of the configuration while the node runs, all or nothing |
+//! | [`preflight`] | whether a configuration will work |
+//! | [`reload`] | applying a configuration, at start and at reloads |
 //! | `systemd` | notifications to the service manager |
 //! | `run` | a node as a process: configuration, signals, exit codes |
 //! | `arguments` | the command line of that process |
@@ -23,6 +24,7 @@ mod certificate;
 pub mod error;
 mod listen;
 pub mod node;
+pub mod preflight;
 mod publish;
 pub mod reload;
 mod run;

@@ -1,33 +1,41 @@
-//! Reloads of the configuration in a running node: all or nothing.
+//! Applying a configuration: at start as much of it as works, at a reload all or nothing.
 //!
 //! ```text
-//! read the sources (file, environment, --set) → check them → read the files that they name (services, certificates)
-//!     ├ errors: nothing changes
-//!     └ none: everything is applied
+//! sources (file, environment, --set) → preflight → open the access log and the listeners → apply
 //! ```
 //!
-//! All steps that can fail come before the first change. The last of them is the reload of the certificates, which are
-//! checked and put into force in one step.
+//! All steps of a reload that can fail come before the first change. The last of them is the reload of the certificates, which
+//! are checked and put into force in one step.
 
-use super::publish::Publisher;
+use super::{
+    preflight::{Issue, Part, Prepared, Service, prepare},
+    publish::Publisher,
+};
 use crate::{
     auth::Auth,
-    config::{Config, ConfigError, ConfigErrors, Key, Origin, Problem, Report, TakesEffect},
-    identity::{IdentityError, IdentityFiles, Reloaded, UnixTime, configured},
+    config::{Config, ConfigErrors, Key, Report, TakesEffect},
+    identity::{IdentityError, Reloaded},
     limit::Limits,
-    server::{Server, Stack},
+    server::{Server, Stack, listener::Bound},
+    shutdown::{Phase, ShutdownWatch},
     telemetry::Metrics,
-    upstream::{Definition, LoadError, Upstreams},
+    upstream::{LoadError, Upstreams},
 };
+use p2p_proxy::insight::AccessLog;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family},
 };
 use std::{sync::Arc, time::Duration};
-use tokio::sync::watch;
+use tokio::{
+    sync::{Mutex, watch},
+    task::{JoinError, spawn_blocking},
+};
 
 /// Timeout for reading a configuration's files: a reload must not keep a node from stopping.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between attempts to open what the node has started without.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a reload was refused.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +57,7 @@ pub enum ReloadError {
     Slow,
     /// A panic while reading.
     #[error("reading the configuration was interrupted: {0}")]
-    Defect(#[from] tokio::task::JoinError),
+    Defect(#[from] JoinError),
 }
 
 impl ReloadError {
@@ -63,14 +71,6 @@ impl ReloadError {
             | Self::Slow
             | Self::Defect(_) => vec![self.to_string()],
         }
-    }
-}
-
-/// The error for a `key` whose value is valid, but does not work on this host.
-fn unusable(key: &str, why: String) -> ConfigErrors {
-    let origin = Origin::File { name: "the configuration".into(), line: 0 };
-    ConfigErrors {
-        errors: vec![ConfigError { origin, key: Some(key.to_owned()), problem: Problem::Rule(why) }],
     }
 }
 
@@ -95,7 +95,7 @@ struct Labels {
 }
 
 /// The parts of a node that follow its configuration.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct LiveParts {
     pub(super) limits: Arc<Limits>,
     pub(super) auth: Arc<Auth>,
@@ -105,18 +105,41 @@ pub(super) struct LiveParts {
     pub(super) publisher: Arc<Publisher>,
 }
 
+/// What came of the configuration in force.
+#[derive(Debug, Default)]
+struct Applied {
+    services: Vec<Service>,
+    /// The parts that could not be opened since the start.
+    unavailable: Vec<Part>,
+}
+
+impl Applied {
+    /// Fails with the first issue of `prepared`, other than those that the node already runs with.
+    fn refuse_new_issues(&self, prepared: &mut Prepared) -> Result<(), ReloadError> {
+        let is_new = |issue: &Issue| issue.part.as_ref().is_none_or(|part| !self.unavailable.contains(part));
+        prepared.issues.iter().position(is_new).map_or(Ok(()), |at| Err(prepared.issues.remove(at).error))
+    }
+}
+
 /// The configuration in force, and the parts that follow it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Live {
     config: watch::Sender<Config>,
-    /// Held during a reload, so that only one runs at a time.
-    reload: tokio::sync::Mutex<()>,
+    /// The errors of the unavailable parts.
+    errors: watch::Sender<Vec<String>>,
+    /// Locked during a change, so that only one runs at a time.
+    applied: Arc<Mutex<Arc<Applied>>>,
     parts: LiveParts,
     reloads: Family<Labels, Counter>,
 }
 
 impl Live {
-    pub(super) fn new(config: watch::Sender<Config>, parts: LiveParts, metrics: &Metrics) -> Self {
+    pub(super) fn new(
+        config: watch::Sender<Config>,
+        errors: watch::Sender<Vec<String>>,
+        parts: LiveParts,
+        metrics: &Metrics,
+    ) -> Self {
         let reloads = Family::<Labels, Counter>::default();
         for result in ["applied", "refused"] {
             drop(reloads.get_or_create(&Labels { result }));
@@ -124,7 +147,7 @@ impl Live {
         metrics.register(|registry| {
             registry.register("config_reloads", "Reloads of the configuration by result", reloads.clone());
         });
-        Self { config, reload: tokio::sync::Mutex::default(), parts, reloads }
+        Self { config, errors, applied: Arc::default(), parts, reloads }
     }
 
     /// The configuration in force: that of the start, with the changes made by reloads.
@@ -132,11 +155,60 @@ impl Live {
         self.config.borrow().clone()
     }
 
+    /// Applies the first configuration. Its listeners accept once the caller opens them.
+    pub(super) async fn start(&self, mut prepared: Prepared) -> Result<Bound, JoinError> {
+        let log = self.open_log(&mut prepared).await?;
+        let listeners = self.bind(&mut prepared);
+        self.apply(&prepared, log).await;
+        *self.applied.lock().await = self.record(prepared);
+        Ok(listeners)
+    }
+
+    /// Runs until no part is unavailable, or the node stops.
+    pub(super) async fn retry_unavailable(self, mut shutdown: ShutdownWatch) {
+        let retries = async {
+            while !self.errors.borrow().is_empty() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                if let Err(error) = self.retry().await {
+                    tracing::error!(%error, "a retry of the configuration was interrupted");
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = shutdown.reached(Phase::Leaving) => {}
+            () = retries => {}
+        }
+    }
+
+    async fn retry(&self) -> Result<(), JoinError> {
+        // The disk is read without the lock: a file that blocks must not keep a reload from removing it.
+        let before = self.applied.lock().await.clone();
+        let config = self.config();
+        let loaded = before.clone();
+        let mut prepared = spawn_blocking(move || prepare(&config, &config, &loaded.services)).await?;
+        let lacks_log = before.unavailable.iter().any(|part| matches!(part, Part::AccessLog(_)));
+        let log = if lacks_log { self.open_log(&mut prepared).await? } else { None };
+        let mut applied = self.applied.lock().await;
+        if !Arc::ptr_eq(&applied, &before) {
+            return Ok(());
+        }
+        self.parts.server.open_listeners(self.bind(&mut prepared));
+        if prepared.issues.len() < before.unavailable.len() {
+            self.apply(&prepared, log).await;
+            tracing::info!(
+                remaining = prepared.issues.len(),
+                "an unavailable part of the configuration is open now"
+            );
+        }
+        *applied = self.record(prepared);
+        Ok(())
+    }
+
     pub(super) async fn reload(
         &self,
         load: impl FnOnce() -> Result<Config, ConfigErrors> + Send + 'static,
     ) -> Result<Report, ReloadError> {
-        let _reload = self.reload.lock().await;
         let outcome = self.take_over(load).await;
         let result = if outcome.is_ok() { "applied" } else { "refused" };
         self.reloads.get_or_create(&Labels { result }).inc();
@@ -149,33 +221,24 @@ impl Live {
         &self,
         load: impl FnOnce() -> Result<Config, ConfigErrors> + Send + 'static,
     ) -> Result<Report, ReloadError> {
-        let (config, _) = self.read(load).await?;
-        let certificates = tokio::time::timeout(READ_TIMEOUT, self.parts.publisher.preview()).await;
-        let certificates = certificates.map_err(|_elapsed| ReloadError::Slow)???;
-        Ok(report(&self.config().differences(&config), certificates))
+        let applied = self.applied.lock().await.clone();
+        let prepared = self.read(load, &applied).await?;
+        let certificates = in_time(self.parts.publisher.preview()).await??;
+        Ok(report(&self.config().differences(&prepared.config), certificates))
     }
 
     /// Reads and checks the configuration and the files that it names.
     async fn read(
         &self,
         load: impl FnOnce() -> Result<Config, ConfigErrors> + Send + 'static,
-    ) -> Result<(Config, Vec<Definition>), ReloadError> {
-        let present = IdentityFiles::of(&self.config());
-        let read = tokio::task::spawn_blocking(move || -> Result<_, ReloadError> {
-            let config = load()?;
-            // The files in force are checked when they are reloaded. Others take effect at a restart, which must not fail.
-            let files = IdentityFiles::of(&config);
-            if files != present {
-                configured::usable(&config, &files, UnixTime::now())?;
-            }
-            let specs =
-                config.services.entries().iter().map(Definition::load).collect::<Result<Vec<_>, _>>()?;
-            Ok((config, specs))
-        });
-        let read = tokio::time::timeout(READ_TIMEOUT, read).await.map_err(|_elapsed| ReloadError::Slow)?;
-        let (config, specs) = read??;
-        match self.parts.upstreams.excess_with(&specs) {
-            0 => Ok((config, specs)),
+        applied: &Applied,
+    ) -> Result<Prepared, ReloadError> {
+        let in_force = self.config();
+        let read = spawn_blocking(move || load().map(|config| prepare(&config, &in_force, &[])));
+        let mut prepared = in_time(read).await??;
+        applied.refuse_new_issues(&mut prepared)?;
+        match self.parts.upstreams.excess_with(&prepared.definitions()) {
+            0 => Ok(prepared),
             excess => Err(ReloadError::TooManyServices(excess)),
         }
     }
@@ -185,42 +248,48 @@ impl Live {
         load: impl FnOnce() -> Result<Config, ConfigErrors> + Send + 'static,
     ) -> Result<Report, ReloadError> {
         // 1. All steps that can fail.
-        let (config, specs) = self.read(load).await?;
-        let listeners =
-            self.parts.server.listeners().bind(&config.listeners).map_err(|(address, error)| {
-                unusable("listeners", format!("cannot listen on {address}: {error}"))
-            })?;
-        let insight = self.parts.stack.insight();
-        let (opener, wanted) = (insight.clone(), config.clone());
-        let log =
-            tokio::time::timeout(READ_TIMEOUT, tokio::task::spawn_blocking(move || opener.open_log(&wanted)))
-                .await;
-        let log = log
-            .map_err(|_elapsed| ReloadError::Slow)??
-            .map_err(|why| unusable("access_log", why.to_string()))?;
+        let mut applied = self.applied.lock().await;
+        let mut prepared = self.read(load, &applied).await?;
+        let log = in_time(self.open_log(&mut prepared)).await?;
+        let listeners = self.bind(&mut prepared);
+        applied.refuse_new_issues(&mut prepared)?;
         // If the disk answers after the timeout, the certificates may still take effect. That is harmless: they were checked.
-        let certificates = tokio::time::timeout(READ_TIMEOUT, self.parts.publisher.reload()).await;
-        let certificates = certificates.map_err(|_elapsed| ReloadError::Slow)???;
+        let certificates = in_time(self.parts.publisher.reload()).await??;
 
         // 2. From here on nothing can fail.
-        let mut in_force = self.config();
-        let changed = in_force.differences(&config);
-        in_force.take_over(config);
-        self.config.send_replace(in_force.clone());
-        let other_services = self.apply(in_force, specs, &changed).await;
-        self.parts.server.open_listeners(listeners);
-        insight.log_to(log);
-
-        let mut report = report(&changed, certificates);
+        prepared.log_warnings();
+        let mut report = report(&self.config().differences(&prepared.config), certificates);
         // The services may differ even if their key does not: a file that they name may have changed.
-        if other_services && !report.applied.contains(&"services") {
+        if self.apply(&prepared, log).await && !report.applied.contains(&"services") {
             report.applied.push("services");
         }
+        self.parts.server.open_listeners(listeners);
+        *applied = self.record(prepared);
         Ok(report)
     }
 
-    /// Applies `config` to every part. Returns whether the provided services have changed.
-    async fn apply(&self, config: Config, specs: Vec<Definition>, changed: &[&'static Key]) -> bool {
+    /// Opens the access log; a failure becomes an issue of `prepared`.
+    async fn open_log(&self, prepared: &mut Prepared) -> Result<Option<AccessLog>, JoinError> {
+        let insight = self.parts.stack.insight().clone();
+        let config = prepared.config.clone();
+        Ok(spawn_blocking(move || insight.open_log(&config)).await?.unwrap_or_else(|error| {
+            prepared.issues.push(Issue::access_log(&prepared.config, error.to_string()));
+            None
+        }))
+    }
+
+    /// Binds the listeners; failures become issues of `prepared`.
+    fn bind(&self, prepared: &mut Prepared) -> Bound {
+        let (bound, failed) = self.parts.server.listeners().bind(&prepared.config.listeners);
+        prepared.issues.extend(failed.iter().map(|(address, error)| Issue::listener(*address, error)));
+        bound
+    }
+
+    /// Applies `prepared` to every part, with the access log if it was opened. Returns whether the services have changed.
+    async fn apply(&self, prepared: &Prepared, log: Option<AccessLog>) -> bool {
+        let mut config = self.config();
+        config.take_over(prepared.config.clone());
+        let before = self.config.send_replace(config.clone());
         super::buffers::resize(&config);
         let parts = &self.parts;
         parts.limits.reconfigure(&config);
@@ -228,16 +297,34 @@ impl Live {
         parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
         parts.stack.set_timeouts(config.rpc_default_timeout, config.rpc_stream_idle_timeout);
         parts.stack.allow_origins(config.cors_allowed_origins);
+        if log.is_some() || config.access_log.is_none() {
+            parts.stack.insight().log_to(log);
+        }
         parts.upstreams.allow_remote(config.register_remote_upstreams);
         parts.auth.reconfigure(config.access, config.trusted_proxies);
-        let other_services = parts.upstreams.reconfigure(specs).await;
-        if changed.iter().any(|key| matches!(key.name, "zone" | "labels"))
+        let other_services = parts.upstreams.reconfigure(prepared.definitions()).await;
+        if (before.zone != config.zone || before.labels != config.labels)
             && let Err(refusal) = parts.publisher.speak_of(config.zone, config.labels).await
         {
             tracing::error!(error = %refusal, "the new zone and labels could not be published");
         }
         other_services
     }
+
+    /// Reports the issues that the node runs with: each once in the log, and to `doctor`.
+    fn record(&self, prepared: Prepared) -> Arc<Applied> {
+        let errors: Vec<_> = prepared.issues.iter().map(Issue::message).collect();
+        let known = self.errors.send_replace(errors.clone());
+        for error in errors.iter().filter(|error| !known.contains(error)) {
+            tracing::error!(%error, "a part of the configuration is unavailable; retrying");
+        }
+        let unavailable = prepared.issues.into_iter().filter_map(|issue| issue.part).collect();
+        Arc::new(Applied { services: prepared.services, unavailable })
+    }
+}
+
+async fn in_time<T>(read: impl Future<Output = Result<T, JoinError>>) -> Result<T, ReloadError> {
+    Ok(tokio::time::timeout(READ_TIMEOUT, read).await.map_err(|_elapsed| ReloadError::Slow)??)
 }
 
 fn report(changed: &[&'static Key], certificates: Reloaded) -> Report {

@@ -9,13 +9,13 @@ use crate::{
     registry::KnownServices,
     revocation::{Keeper, Kept},
     token::{SignerFile, signers::Chain},
-    upstream::{Definition, ServiceFile},
+    upstream::ServiceFile,
 };
 use p2p_cluster::policy::PolicyFile;
 use std::time::SystemTime;
 
 /// The state that start-up reads, and the files that keep it.
-pub(super) struct Prepared {
+pub(super) struct State {
     pub(super) gossip_file: GossipFile,
     pub(super) tokens: TokenStore,
     pub(super) keeper: Keeper,
@@ -25,13 +25,12 @@ pub(super) struct Prepared {
     pub(super) rotation: RotationFile,
     pub(super) services: ServiceFile,
     pub(super) known_services: KnownServices,
-    pub(super) upstreams: Vec<Definition>,
     pub(super) policy: PolicyFile,
     pub(super) writes: Writes,
 }
 
 /// Opens the state directory and reads its contents. Once this returns, the epoch of this start is on disk. Blocks.
-pub(super) fn prepare(config: &Config) -> Result<Prepared, StartError> {
+pub(super) fn open(config: &Config) -> Result<State, StartError> {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let unix_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     let directory = StateDirectory::open(&config.state_directory)?;
@@ -49,9 +48,8 @@ pub(super) fn prepare(config: &Config) -> Result<Prepared, StartError> {
     let signers = SignerFile::load(&directory)?;
     let (anchors, rotation) = (AnchorsFile::load(&directory)?, RotationFile::load(&directory)?);
     let services = ServiceFile::load(&directory, &config.service_state_file)?;
-    let upstreams = config.services.entries().iter().map(Definition::load).collect::<Result<_, _>>()?;
     let writes = directory.writes().clone();
-    Ok(Prepared {
+    Ok(State {
         gossip_file,
         tokens,
         keeper,
@@ -61,7 +59,6 @@ pub(super) fn prepare(config: &Config) -> Result<Prepared, StartError> {
         rotation,
         services,
         known_services: KnownServices::load(&directory)?,
-        upstreams,
         policy: PolicyFile::load(&directory)?,
         writes,
     })

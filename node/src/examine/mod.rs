@@ -63,6 +63,7 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
 
     let mut findings = on_disk.unwrap_or_default();
     findings.extend(drift.ok().and_then(|answer| drifted(&answer, running)));
+    findings.extend(running.unavailable().into_iter().map(unavailable));
     findings.extend(open_files(&config, running.file(), OpenFiles::now()));
     findings.extend(twin(gossip.twin_noticed(), SystemTime::now()));
     let present = gossip.pool().identity().current();
@@ -88,6 +89,17 @@ fn finding(check: &str, what: String, why: &str, fix: String) -> Finding {
     Finding { check: check.to_owned(), subject: String::new(), what, why: why.to_owned(), fix }
 }
 
+/// A listener, log or service that the node could not open.
+fn unavailable(error: String) -> Finding {
+    finding(
+        "config_unavailable",
+        error,
+        "it runs without this part of its configuration",
+        "on its host, fix the cause, and the node opens it by itself; or change the setting, then `p2pctl config reload`"
+            .to_owned(),
+    )
+}
+
 /// The settings in the file that are not in force, according to a dry run of a reload.
 fn drifted(answer: &ReloadAnswer, running: &Running) -> Option<Finding> {
     let file = running.file()?.display();
@@ -100,7 +112,7 @@ fn drifted(answer: &ReloadAnswer, running: &Running) -> Option<Finding> {
             return Some(finding(
                 "config_drift",
                 format!("its configuration is not valid: {first}{others}"),
-                "it still runs with its previous configuration, but could not start again",
+                "it still runs with its previous configuration, but would not start again, or only in part",
                 format!(
                     "on its host, `p2pctl config validate --file {file}` lists the mistakes; fix them, then `p2pctl config reload`"
                 ),

@@ -50,8 +50,8 @@ type Open = (Arc<TcpListener>, Arc<Port>, DropGuard);
 pub(crate) struct Bound(Vec<(Listener, Arc<TcpListener>)>);
 
 impl Listeners {
-    /// Binds those of `wanted` that are not open yet, or returns the address that cannot be used.
-    pub(crate) fn bind(&self, wanted: &[Listener]) -> Result<Bound, (SocketAddr, io::Error)> {
+    /// Binds those of `wanted` that are not open yet. Also returns the addresses that cannot be used.
+    pub(crate) fn bind(&self, wanted: &[Listener]) -> (Bound, Vec<(SocketAddr, io::Error)>) {
         let open = lock(&self.0);
         let bind = |config: &Listener| match open.get(&config.listen) {
             Some((socket, ..)) => Ok((config.clone(), socket.clone())),
@@ -59,7 +59,9 @@ impl Listeners {
                 .map(|socket| (config.clone(), Arc::new(socket)))
                 .map_err(|error| (config.listen, error)),
         };
-        wanted.iter().map(bind).collect::<Result<_, _>>().map(Bound)
+        let mut failed = Vec::new();
+        let bound = wanted.iter().filter_map(|config| bind(config).map_err(|error| failed.push(error)).ok());
+        (Bound(bound.collect()), failed)
     }
 
     /// Frees the ports, and lets their connections go on.

@@ -132,6 +132,12 @@ impl Definition {
                 source,
             })
         };
+        // The compiler and the reader of keys report only text, so they cannot name the unit's hardening.
+        let files =
+            config.proto.iter().chain(&config.import_paths).chain(&config.tls_cert).chain(&config.tls_key);
+        for path in files.filter(|path| hardening::under_systemd() && path.is_absolute() && !path.exists()) {
+            read(path, MAX_BYTES)?;
+        }
         let descriptors = match &config.proto[..] {
             [] => config.descriptors.as_deref().map(|path| read(path, MAX_BYTES)).transpose()?,
             files => {

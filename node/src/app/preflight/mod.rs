@@ -1,0 +1,369 @@
+//! Whether a configuration will work: loads and probes what it names, and changes nothing.
+//!
+//! | caller | what it makes of an issue |
+//! |---|---|
+//! | a start | runs without that listener, access log or service, and retries it |
+//! | a reload | refuses, unless the node already runs without that part |
+//! | [`check`] | an error, or a warning if it depends on a host that this may not be |
+
+mod probe;
+
+use super::{ReloadError, error::listen_error};
+use crate::{
+    config::{
+        Config, ConfigError, ConfigErrors, Origin, Problem, UpstreamAddress, UpstreamConfig,
+        audit::AuditTarget, hardening,
+    },
+    identity::{FileError, IdentityError, IdentityFiles, UnixTime, configured},
+    upstream::Definition,
+};
+use p2p_identity::public::PublicFiles;
+use std::{
+    io::{self, ErrorKind},
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
+
+/// Values of a log's key that were hardly meant as the name of a file.
+const NOT_FILE_NAMES: [&str; 9] = ["off", "on", "no", "yes", "none", "false", "true", "stdout", "-"];
+
+/// How the process that checks a configuration relates to the node that will use it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Context {
+    /// It has the node's host and user.
+    Node,
+    /// The node is this host's systemd unit.
+    Unit,
+    /// The node may be on another host, unless its key and its state are here.
+    Unknown,
+}
+
+/// The result of [`check`].
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Verdict {
+    /// What the node would refuse.
+    pub errors: Vec<String>,
+    /// What may not work.
+    pub warnings: Vec<String>,
+}
+
+/// Checks `config`, or only what differs from `previous`. Relative paths start at the working directory. Blocks.
+pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Verdict {
+    let existing = previous.unwrap_or(config);
+    let on_host =
+        context != Context::Unknown || (existing.ssl_key_file.exists() && existing.state_directory.exists());
+    let prepared = Preflight::new(config, previous, context).run(&[]);
+    let mut verdict = Verdict { errors: Vec::new(), warnings: prepared.warnings };
+    for issue in prepared.issues {
+        let is_old = issue.part.as_ref().zip(previous).is_some_and(|(part, previous)| part.is_in(previous));
+        let is_error = match issue.cause {
+            Cause::Content => true,
+            Cause::Host => on_host,
+            Cause::User => context == Context::Node,
+            // An edit may name certificates that are issued afterwards.
+            Cause::Identity => previous.is_none(),
+        };
+        let list = if is_error && !is_old { &mut verdict.errors } else { &mut verdict.warnings };
+        list.push(issue.message());
+    }
+    verdict
+}
+
+/// Prepares `config` for a node that runs with `in_force`. Services among `loaded` are not read again. Blocks.
+pub(super) fn prepare(config: &Config, in_force: &Config, loaded: &[Service]) -> Prepared {
+    Preflight::new(config, Some(in_force), Context::Node).run(loaded)
+}
+
+/// An entry of `services`, with the contents of its files.
+pub(super) type Service = (UpstreamConfig, Definition);
+
+/// A configuration that is ready to be applied, except for its issues.
+#[derive(Debug)]
+pub(super) struct Prepared {
+    pub(super) config: Config,
+    pub(super) services: Vec<Service>,
+    pub(super) issues: Vec<Issue>,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Prepared {
+    pub(super) fn definitions(&self) -> Vec<Definition> {
+        self.services.iter().map(|(_, definition)| definition.clone()).collect()
+    }
+
+    pub(super) fn log_warnings(&self) {
+        self.warnings.iter().for_each(|warning| tracing::warn!(%warning, "check the configuration"));
+    }
+}
+
+/// A part of the configuration that a node can run without.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Part {
+    Listener(SocketAddr),
+    AccessLog(Option<AuditTarget>),
+    Service(Box<UpstreamConfig>),
+}
+
+impl Part {
+    fn is_in(&self, config: &Config) -> bool {
+        match self {
+            Self::Listener(address) => config.listeners.iter().any(|listener| listener.listen == *address),
+            Self::AccessLog(target) => config.access_log == *target,
+            Self::Service(entry) => config.services.entries().contains(entry),
+        }
+    }
+}
+
+/// What an issue depends on.
+#[derive(Clone, Copy, Debug)]
+enum Cause {
+    Content,
+    Host,
+    User,
+    Identity,
+}
+
+impl From<&io::Error> for Cause {
+    fn from(error: &io::Error) -> Self {
+        if error.kind() == ErrorKind::PermissionDenied { Self::User } else { Self::Host }
+    }
+}
+
+/// Something that does not work as configured.
+#[derive(Debug)]
+pub(super) struct Issue {
+    pub(super) part: Option<Part>,
+    pub(super) error: ReloadError,
+    cause: Cause,
+}
+
+impl Issue {
+    fn new(key: &str, why: String, cause: Cause) -> Self {
+        let origin = Origin::File { name: "the configuration".into(), line: 0 };
+        let errors = vec![ConfigError { origin, key: Some(key.to_owned()), problem: Problem::Rule(why) }];
+        Self { part: None, error: ConfigErrors { errors }.into(), cause }
+    }
+
+    pub(super) fn listener(address: SocketAddr, error: &io::Error) -> Self {
+        let issue = Self::new("listeners", listen_error(&address, error), error.into());
+        Self { part: Some(Part::Listener(address)), ..issue }
+    }
+
+    pub(super) fn access_log(config: &Config, why: String) -> Self {
+        let why = with_hint(why, &config.access_log.as_ref().map(AuditTarget::path).unwrap_or_default());
+        Self {
+            part: Some(Part::AccessLog(config.access_log.clone())),
+            ..Self::new("access_log", why, Cause::Host)
+        }
+    }
+
+    pub(super) fn message(&self) -> String {
+        self.error.to_string().trim_start_matches("the configuration: ").to_owned()
+    }
+}
+
+struct Preflight<'a> {
+    config: &'a Config,
+    /// What a node opens only once is not probed if it is the same here.
+    previous: Option<&'a Config>,
+    context: Context,
+    issues: Vec<Issue>,
+    warnings: Vec<String>,
+}
+
+impl<'a> Preflight<'a> {
+    fn new(config: &'a Config, previous: Option<&'a Config>, context: Context) -> Self {
+        Self { config, previous, context, issues: Vec::new(), warnings: Vec::new() }
+    }
+
+    fn run(mut self, loaded: &[Service]) -> Prepared {
+        let config = self.config;
+        self.identity();
+        self.port();
+        self.listeners();
+        self.log("audit_log", "the audit log", config.audit_log.as_ref());
+        self.log("access_log", "the access log", config.access_log.as_ref());
+        self.written("state_directory", "the directory", &config.state_directory, probe::directory);
+        if let Some(path) = &config.listen_socket {
+            self.written("listen_socket", "the socket", path, probe::socket);
+        }
+        let services = config.services.entries().iter().filter_map(|entry| {
+            loaded.iter().find(|(known, _)| known == entry).cloned().or_else(|| self.service(entry))
+        });
+        let services = services.collect();
+        Prepared { config: config.clone(), services, issues: self.issues, warnings: self.warnings }
+    }
+
+    /// Whether a key that starts with one of `prefixes` is new.
+    fn changed(&self, prefixes: &[&str]) -> bool {
+        self.previous.is_none_or(|previous| {
+            let keys = previous.differences(self.config);
+            keys.iter().any(|key| prefixes.iter().any(|prefix| key.name.starts_with(prefix)))
+        })
+    }
+
+    /// Warns of the unit's hardening if it may have caused a failure, or if this process is outside the unit and cannot tell.
+    fn hint(&mut self, key: &str, path: &Path, failed: bool, hint: fn(&Path) -> Option<String>) {
+        if (failed && hardening::under_systemd()) || (self.context == Context::Unit && self.changed(&[key])) {
+            let hint = std::path::absolute(path).ok().and_then(|path| hint(&path));
+            self.warnings.extend(hint.map(|hint| format!("{key}: {}: {hint}", path.display())));
+        }
+    }
+
+    fn identity(&mut self) {
+        let config = self.config;
+        for (key, path) in [
+            ("ssl_cert_file", Some(&config.ssl_cert_file)),
+            ("ssl_key_file", Some(&config.ssl_key_file)),
+            ("ssl_ca_cert_file", Some(&config.ssl_ca_cert_file)),
+            ("public_cert_file", config.public_cert_file.as_ref()),
+            ("public_key_file", config.public_key_file.as_ref()),
+            ("join_token_file", config.join_token_file.as_ref().filter(|_| !config.ssl_cert_file.exists())),
+        ] {
+            let Some(path) = path else { continue };
+            self.hint(key, path, probe::readable(path).is_err(), hardening::read_hint);
+        }
+        if self.changed(&["public_"])
+            && let Some(Err(error)) = PublicFiles::of(config).map(|files| files.load())
+        {
+            let cause = cause_in(config.public_cert_file.iter().chain(&config.public_key_file));
+            self.issues.push(Issue { part: None, error: error.into(), cause });
+        }
+        if !self.changed(&["ssl_", "node_id", "cluster_id", "coordinator_mode", "https_enabled"]) {
+            return;
+        }
+        match configured::usable(config, &IdentityFiles::of(config), UnixTime::now()) {
+            Ok(notes) => self.warnings.extend(notes),
+            // Hosts are configured before they join.
+            Err(error @ IdentityError::NoCertificate { .. }) if self.previous.is_none() => {
+                self.warnings.push(error.to_string());
+            }
+            Err(IdentityError::File { source: FileError::Read { path, source }, .. })
+                if source.kind() == ErrorKind::PermissionDenied && self.context != Context::Node =>
+            {
+                self.warnings.push(format!(
+                    "the certificates were not checked, because your user may not read {}; try again as root",
+                    path.display()
+                ));
+            }
+            Err(error) => self.issues.push(Issue { part: None, error: error.into(), cause: Cause::Identity }),
+        }
+    }
+
+    fn port(&mut self) {
+        let address = SocketAddr::new(self.config.bind_address, self.config.port);
+        if self.changed(&["port", "bind_address"])
+            && let Err(error) = self.bind("port", address)
+        {
+            let key = if error.kind() == ErrorKind::AddrNotAvailable { "bind_address" } else { "port" };
+            self.issues.push(Issue::new(key, listen_error(&address, &error), (&error).into()));
+        }
+    }
+
+    fn listeners(&mut self) {
+        let config = self.config;
+        let own = config.bind_address.to_canonical();
+        for address in config.listeners.iter().map(|listener| listener.listen) {
+            let ip = address.ip().to_canonical();
+            let is_new = self.previous.is_none_or(|previous| !Part::Listener(address).is_in(previous));
+            let overlaps = ip == own || (own.is_unspecified() && (own.is_ipv6() || ip.is_ipv4()));
+            if overlaps
+                && address.port() == config.port
+                && (is_new || self.changed(&["port", "bind_address"]))
+            {
+                let why = format!("cannot listen on {address}: it is the node's own port; choose another");
+                self.issues.push(Issue::new("listeners", why, Cause::Content));
+            } else if is_new
+                && let Err(error) = self.bind("listeners", address)
+                // A listener may wait for its address.
+                && (error.kind() != ErrorKind::AddrNotAvailable || ip.is_loopback())
+            {
+                self.issues.push(Issue::listener(address, &error));
+            }
+        }
+    }
+
+    /// Fails only if the node would: it may hold the port itself, or start with a capability that this process lacks.
+    fn bind(&mut self, key: &str, address: SocketAddr) -> io::Result<()> {
+        let Err(error) = probe::port(address) else {
+            let hint = hardening::port_hint(address.port()).filter(|_| self.context == Context::Unit);
+            self.warnings.extend(hint.map(|hint| format!("{key}: {address}: {hint}")));
+            return Ok(());
+        };
+        let node = probe::running_node(&self.previous.unwrap_or(self.config).state_directory);
+        let holds = node.as_ref().and_then(|node| probe::holds_port(node, address.port()));
+        match (error.kind(), holds) {
+            (ErrorKind::AddrInUse | ErrorKind::PermissionDenied, Some(true)) => {}
+            (ErrorKind::AddrInUse, None) => {
+                self.warnings.push(format!("{key}: {address} is in use, by this node or by another process"));
+            }
+            (ErrorKind::PermissionDenied, _) if node.is_some() => {
+                self.warnings.push(format!("{key}: {}", listen_error(&address, &error)));
+            }
+            _ => return Err(error),
+        }
+        Ok(())
+    }
+
+    fn log(&mut self, key: &str, what: &str, target: Option<&AuditTarget>) {
+        let Some(path) = target.and_then(AuditTarget::file) else { return };
+        if NOT_FILE_NAMES.iter().any(|word| path.as_os_str().eq_ignore_ascii_case(word)) {
+            let name = path.display();
+            let why = format!(
+                "{name} is taken for the name of a file; remove the key for no log, or set stderr or ./{name}"
+            );
+            // A file that has worked keeps working.
+            if self.previous.is_some() && self.changed(&[key]) {
+                return self.issues.push(Issue::new(key, why, Cause::Content));
+            }
+            self.warnings.push(format!("{key}: {why}"));
+        }
+        self.written(key, what, path, probe::log);
+    }
+
+    fn written(&mut self, key: &str, what: &str, path: &Path, probe: fn(&Path) -> io::Result<()>) {
+        let error = match probe(path) {
+            Err(error) if self.changed(&[key]) => error,
+            result => return self.hint(key, path, result.is_err(), hardening::write_hint),
+        };
+        let why = format!("{what} {} cannot be opened: {error}", path.display());
+        if path.ancestors().take(2).any(|directory| hardening::is_managed(directory) && !directory.exists()) {
+            return self.warnings.push(format!("{key}: {why}; the systemd unit creates the directory"));
+        }
+        let why =
+            with_hint(format!("{why}; choose a path in a directory that the node's user may write to"), path);
+        self.issues.push(Issue::new(key, why, (&error).into()));
+    }
+
+    fn service(&mut self, entry: &UpstreamConfig) -> Option<Service> {
+        let files =
+            [&entry.descriptors, &entry.tls_ca, &entry.tls_cert, &entry.tls_key].into_iter().flatten();
+        let files = files.chain(&entry.proto).chain(&entry.import_paths);
+        // The errors of loading and of dialling have the hint already.
+        files.clone().for_each(|path| self.hint("services", path, false, hardening::read_hint));
+        if let UpstreamAddress::Unix(path) = &entry.upstream {
+            self.hint("services", path, false, hardening::read_hint);
+        }
+        match Definition::load(entry) {
+            Ok(definition) => Some((entry.clone(), definition)),
+            Err(error) => {
+                let part = Some(Part::Service(Box::new(entry.clone())));
+                self.issues.push(Issue { part, error: error.into(), cause: cause_in(files) });
+                None
+            }
+        }
+    }
+}
+
+/// The cause of a failure to load `files`.
+fn cause_in<'a>(mut files: impl Iterator<Item = &'a PathBuf>) -> Cause {
+    files.find_map(|path| probe::readable(path).err()).as_ref().map_or(Cause::Content, Cause::from)
+}
+
+/// Adds the advice on the unit's hardening to the reason why `path` cannot be written.
+fn with_hint(why: String, path: &Path) -> String {
+    let path = std::path::absolute(path).ok().filter(|_| hardening::under_systemd());
+    path.and_then(|path| hardening::write_hint(&path)).map(|hint| format!("{why}; {hint}")).unwrap_or(why)
+}

@@ -1,0 +1,84 @@
+//! Tests whether ports and files could be opened, without creating any or disturbing a node that runs.
+
+use rustix::fs::{Access, access};
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    net::SocketAddr,
+    os::unix::{fs::FileTypeExt as _, net::SocketAddr as UnixAddress},
+    path::{Path, PathBuf},
+};
+use tokio::net::TcpSocket;
+
+/// Binds without listening, which keeps no other process from the port.
+pub(super) fn port(address: SocketAddr) -> io::Result<()> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)
+}
+
+/// The directory in /proc of the process that has locked `state_directory`, if it still runs.
+pub(super) fn running_node(state_directory: &Path) -> Option<PathBuf> {
+    let pid: u32 = fs::read_to_string(state_directory.join("lock")).ok()?.trim().parse().ok()?;
+    Some(PathBuf::from(format!("/proc/{pid}"))).filter(|process| process.exists())
+}
+
+/// Whether `process` has a TCP socket on `port`; `None` if this user may not look.
+pub(super) fn holds_port(process: &Path, port: u16) -> Option<bool> {
+    let descriptors = fs::read_dir(process.join("fd")).ok()?.flatten();
+    let files: BTreeSet<_> = descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()).collect();
+    let tables =
+        ["net/tcp", "net/tcp6"].map(|name| fs::read_to_string(process.join(name)).unwrap_or_default());
+    let suffix = format!(":{port:04X}");
+    let holds = tables.iter().flat_map(|table| table.lines()).any(|line| {
+        let column = |index| line.split_whitespace().nth(index).unwrap_or_default();
+        column(1).ends_with(&suffix) && files.contains(Path::new(&format!("socket:[{}]", column(9))))
+    });
+    (!files.is_empty()).then_some(holds)
+}
+
+pub(super) fn readable(path: &Path) -> io::Result<()> {
+    Ok(access(path, Access::READ_OK)?)
+}
+
+/// A file that is appended to, and created if it is missing.
+pub(super) fn log(path: &Path) -> io::Result<()> {
+    match fs::metadata(path) {
+        Ok(found) if found.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+        Ok(_) => Ok(access(path, Access::WRITE_OK)?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !path.to_string_lossy().ends_with('/') => {
+            writable_directory(parent(path))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+pub(super) fn socket(path: &Path) -> io::Result<()> {
+    // The socket is bound in a private directory, whose path must fit into an address.
+    UnixAddress::from_pathname(path.with_file_name(".01234567/s"))?;
+    if fs::symlink_metadata(path).is_ok_and(|found| !found.file_type().is_socket()) {
+        return Err(io::Error::other("there is a file that is not a socket"));
+    }
+    writable_directory(parent(path))
+}
+
+/// A directory that is created with its parents if it is missing.
+pub(super) fn directory(path: &Path) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    writable_directory(path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&path))
+}
+
+fn writable_directory(path: &Path) -> io::Result<()> {
+    if !fs::metadata(path)?.is_dir() {
+        return Err(io::ErrorKind::NotADirectory.into());
+    }
+    // Root passes the permission check there, but can create nothing.
+    if path.starts_with("/proc") || path.starts_with("/sys") {
+        return Err(io::ErrorKind::ReadOnlyFilesystem.into());
+    }
+    Ok(access(path, Access::WRITE_OK | Access::EXEC_OK)?)
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
