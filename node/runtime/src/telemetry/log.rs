@@ -6,12 +6,12 @@ use std::{
     io,
     sync::{Arc, LazyLock},
 };
-use tracing::{Event, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::{
     EnvFilter,
     filter::LevelFilter,
     fmt::{
-        FmtContext, FormatEvent, FormatFields, FormattedFields,
+        FmtContext, FormatEvent, FormatFields, FormattedFields, MakeWriter,
         format::{Format, Json, JsonFields, Writer},
     },
     layer::SubscriberExt as _,
@@ -25,22 +25,57 @@ pub(super) static LINES: LazyLock<LineCounts> = LazyLock::new(LineCounts::defaul
 
 /// The filter of the log, which can be changed while the process runs. Dropping it flushes the log.
 #[derive(Debug)]
-pub struct LogFilter(reload::Handle<EnvFilter, tracing_subscriber::Registry>, Arc<Stderr>);
+pub struct LogFilter(reload::Handle<EnvFilter, tracing_subscriber::Registry>, Arc<LineWriter>);
 
 impl Drop for LogFilter {
     fn drop(&mut self) {
-        self.1.0.flush();
+        self.1.flush();
     }
 }
 
-#[derive(Debug)]
-struct Stderr(LineWriter);
+struct Stderr {
+    lines: Arc<LineWriter>,
+    is_journal: bool,
+}
 
-/// Each write is one line.
-impl io::Write for &Stderr {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.write_promptly(&String::from_utf8_lossy(line));
-        Ok(line.len())
+impl<'a> MakeWriter<'a> for Stderr {
+    type Writer = EventWriter<'a>;
+
+    fn make_writer(&'a self) -> Self::Writer {
+        EventWriter { lines: &self.lines, prefix: "" }
+    }
+
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> Self::Writer {
+        // The journal takes the priority from the start of each line (sd-daemon(3)).
+        let prefix = match *event.level() {
+            _ if !self.is_journal => "",
+            Level::ERROR => "<3>",
+            Level::WARN => "<4>",
+            Level::INFO => "<6>",
+            _ => "<7>",
+        };
+        EventWriter { lines: &self.lines, prefix }
+    }
+}
+
+/// Whether standard error is systemd's journal. The variable alone may be inherited from a process that redirects it.
+pub fn stderr_is_journal() -> bool {
+    let stream = rustix::fs::fstat(io::stderr()).map(|file| format!("{}:{}", file.st_dev, file.st_ino));
+    stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM") == Ok(stream))
+}
+
+struct EventWriter<'a> {
+    lines: &'a LineWriter,
+    prefix: &'static str,
+}
+
+/// Each write is one event.
+impl io::Write for EventWriter<'_> {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(event);
+        let text: String = text.split_inclusive('\n').flat_map(|line| [self.prefix, line]).collect();
+        self.lines.write_promptly(&text);
+        Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -124,10 +159,10 @@ fn warn_of_unknown_word(filter: &str) {
 pub fn start_logging(filter: &str, json: bool) -> Result<LogFilter, String> {
     let (filtering, handle) = reload::Layer::new(parse(filter)?);
     let registry = tracing_subscriber::registry().with(filtering);
-    let stderr = Arc::new(Stderr(
-        LineWriter::open("the log", None, LINES.clone()).map_err(|error| error.to_string())?,
-    ));
-    let layer = tracing_subscriber::fmt::layer().with_writer(stderr.clone());
+    let lines =
+        Arc::new(LineWriter::open("the log", None, LINES.clone()).map_err(|error| error.to_string())?);
+    let stderr = Stderr { lines: lines.clone(), is_journal: stderr_is_journal() };
+    let layer = tracing_subscriber::fmt::layer().with_writer(stderr);
     let started = if json {
         registry.with(layer.fmt_fields(JsonFields::new()).event_format(JsonLines::default())).try_init()
     } else {
@@ -137,7 +172,7 @@ pub fn start_logging(filter: &str, json: bool) -> Result<LogFilter, String> {
     };
     started.map_err(|error| error.to_string())?;
     warn_of_unknown_word(filter);
-    Ok(LogFilter(handle, stderr))
+    Ok(LogFilter(handle, lines))
 }
 
 /// One JSON object per line, with the fields of spans beside those of the event, so that `trace_id` is at the top level, as

@@ -18,7 +18,7 @@ pub use code::code_word;
 pub use durations::Durations;
 #[doc(hidden)]
 pub use log::standard_levels;
-pub use log::{LogFilter, start_logging};
+pub use log::{LogFilter, start_logging, stderr_is_journal};
 pub use panics::count_panics;
 pub use text::Format;
 
