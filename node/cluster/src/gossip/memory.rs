@@ -96,7 +96,8 @@ fn known(view: &View, own: &NodeId, before: Vec<KnownMember>, unix_s: u64) -> Op
     let mut known: BTreeMap<NodeId, KnownMember> =
         before.into_iter().map(|member| (member.node_id.clone(), member)).collect();
     for (node, member) in others() {
-        if member.state == MemberState::Left || member.evicted {
+        // One that has left may come back while this node is stopped, too.
+        if member.evicted {
             known.remove(node);
         } else if let Some(address) = member.address.filter(|address| *address != OUTBOUND_ONLY) {
             let (node_id, epoch) = (node.clone(), member.epoch);
@@ -171,15 +172,15 @@ mod tests {
         assert_eq!(names(&before), ["a", "far", "gone"]);
         let split = view(&[("own", Alive), ("a", Alive), ("far", Down), ("gone", Left)]);
         let before = saved(&split, &before, DAY).unwrap();
-        assert_eq!(names(&before), ["a", "far"]);
+        assert_eq!(names(&before), ["a", "far", "gone"]);
 
         let half = view(&[("own", Alive), ("a", Alive)]);
         let before = saved(&half, &before, 2 * DAY).unwrap();
-        assert_eq!(names(&before), ["far", "a"]);
+        assert_eq!(names(&before), ["far", "gone", "a"]);
         assert_eq!(saved(&half, &before, 32 * DAY - 1).unwrap(), before, "nothing to write");
         assert_eq!(names(&saved(&half, &before, 32 * DAY).unwrap()), ["a"]);
         let reunited = view(&[("own", Alive), ("a", Alive), ("far", Alive)]);
-        assert_eq!(names(&saved(&reunited, &before, 3 * DAY).unwrap()), ["a", "far"]);
+        assert_eq!(names(&saved(&reunited, &before, 3 * DAY).unwrap()), ["gone", "a", "far"]);
     }
 
     #[test]

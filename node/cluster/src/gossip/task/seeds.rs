@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 
 /// Addresses dialled concurrently, so that a silent one does not hold up the others.
 const AT_ONCE: usize = 8;
-/// Remembered addresses dialled per round while no live member is known; otherwise it is one.
+/// Recent addresses, and forgotten ones, dialled per round while no live member is known; otherwise it is one.
 const REMEMBERED: usize = 16;
 /// Pause between rounds while a coordinator is absent.
 const REDIAL_PAUSE: Duration = Duration::from_secs(1);
@@ -55,7 +55,12 @@ impl Task {
             .collect();
         let alone = !self.engine.members().iter().any(|(node, member)| *node != own.node && live(&member));
         let members = if self.setup.may_have_peers { self.setup.file.members() } else { Vec::new() };
-        let remembered = lost(members.iter().map(|member| member.address), &reached, alone);
+        // Sampled apart, so that many members that are long gone do not crowd out the recent ones.
+        let (recent, forgotten): (Vec<_>, Vec<_>) =
+            members.iter().partition(|member| member.forgotten_at == 0);
+        let remembered = [recent, forgotten]
+            .map(|members| lost(members.iter().map(|member| member.address), &reached, alone))
+            .concat();
         if self.seeds_running || self.leaving || (self.setup.seeds.is_empty() && remembered.is_empty()) {
             return;
         }
