@@ -2,7 +2,10 @@
 
 use crate::{DialError, PeerConnection, PeerPool, PeerStream, Place, Slot};
 use futures_util::{FutureExt as _, future::BoxFuture};
-use p2p_core::{NodeId, gossip::View};
+use p2p_core::{
+    NodeId,
+    gossip::{MemberView, View},
+};
 use p2p_proto::v1::MemberState;
 use p2p_runtime::lane::Lane;
 use p2p_transport::liveness::{Liveness, probe_request};
@@ -19,6 +22,8 @@ use tokio::{
 
 /// Pause between dials that only spare calls a change of threads.
 const OWN_DIAL_PAUSE_MS: u64 = 100;
+/// Pause between dials of a member whose relay is restarting.
+const RELAY_PAUSE: Duration = Duration::from_millis(100);
 /// An overloaded peer may accept a new connection before it has worked through the old one. Repeating its calls at once would
 /// double its load.
 const CATCH_UP: Duration = Duration::from_millis(500);
@@ -63,8 +68,21 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        self.slot(&(node.clone(), address)).connector().has_calls.store(true, Ordering::Relaxed);
-        self.get(node, address).await.inspect(|connection| self.monitor(connection))
+        let place = (node.clone(), address);
+        let mut first_failure = None;
+        loop {
+            self.slot(&place).connector().has_calls.store(true, Ordering::Relaxed);
+            match self.get(node, address).await {
+                Err(_)
+                    if self.awaits_relay(&place)
+                        && first_failure.get_or_insert_with(Instant::now).elapsed()
+                            < MemberView::RESTART_TIMEOUT => {}
+                result => return result.inspect(|connection| self.monitor(connection)),
+            }
+            // Moves the call to another provider, if there is one.
+            self.reconnect(&place);
+            sleep(RELAY_PAUSE).await;
+        }
     }
 
     /// Drops a connection that takes no more calls.

@@ -15,3 +15,9 @@ pub mod shutdown;
 pub mod telemetry;
 
 pub use p2p_transport::{cork, lane, tap, text};
+
+/// The time in Unix milliseconds.
+pub fn unix_ms() -> u64 {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}

@@ -445,6 +445,7 @@ impl NodeBuilder {
             node.stay_reachable(config);
         }
         node.follow_policy(policy, wait).await;
+        server.set_ready();
         server.open_listeners(listeners);
         tokio::spawn(live.retry_unavailable(watch));
         tracing::info!(

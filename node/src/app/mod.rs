@@ -9,6 +9,7 @@
 //! | `listen` | the port and the local socket, and their security |
 //! | `certificate` | the node's certificate at start: loaded, created or obtained by joining |
 //! | `publish` | the node's own records, and the certificates in them |
+//! | `ready` | what a start waits for before it serves clients |
 //! | `upkeep` | renewal of certificates, and reloads when their files change |
 //! | [`preflight`] | whether a configuration will work |
 //! | [`reload`] | applying a configuration, at start and at reloads |
@@ -26,6 +27,7 @@ mod listen;
 pub mod node;
 pub mod preflight;
 mod publish;
+mod ready;
 pub mod reload;
 mod run;
 mod state;

@@ -2,6 +2,7 @@
 
 use super::{
     publish::{self, Publisher, keep_rotating},
+    ready,
     reload::{Live, ReloadError},
     upkeep,
 };
@@ -31,6 +32,8 @@ const ACCEPT_WHILE_LEAVING: Duration = Duration::from_secs(1);
 const EVICTION_PAUSE: Duration = Duration::from_secs(20);
 /// How long a start waits for the view to show this node.
 const OWN_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long requests may still arrive after the GOAWAY.
+const LAST_REQUESTS: Duration = Duration::from_millis(500);
 /// Timeout for leaving the cluster.
 const FAREWELL: Duration = Duration::from_secs(1);
 
@@ -72,6 +75,7 @@ impl Node {
     /// Publishes the node and starts its background tasks.
     pub(super) async fn start(mut parts: NodeParts) -> Result<Self, Refusal> {
         let publisher = parts.publisher.clone();
+        ready::upstreams(&parts.upstreams).await;
         publisher.publish().await?;
         // The view follows a moment later, and a node that has started should list itself.
         let (own, mut view) = (publisher.identity.current().spiffe().name.clone(), parts.gossip.view());
@@ -133,11 +137,11 @@ impl Node {
         self.background.push(tokio::spawn(token::follow(verifier, identity, view, file)));
     }
 
-    /// Starts to enforce the cluster's policy, and waits until the node knows whether there is one.
+    /// Starts to enforce the cluster's policy, and waits until the node knows it and the routes.
     pub(super) async fn follow_policy(&mut self, keeper: Arc<PolicyKeeper>, wait: Wait) {
         self.background.push(tokio::spawn(keeper.clone().run(wait)));
         self.background.push(tokio::spawn(publish::follow_policy(self.parts.publisher.clone())));
-        keeper.started().await;
+        tokio::join!(keeper.started(), ready::cluster(&self.parts, &keeper, wait));
     }
 
     /// Starts to keep relays, or to follow the host's address.
@@ -249,6 +253,11 @@ impl Node {
             // Calls that arrived over connections dialled by this node.
             pool.streams().ended().await;
         };
+        let release = async {
+            tokio::time::sleep(LAST_REQUESTS).await;
+            pool.release_own_tunnels();
+        };
+        let finished = p2p_transport::liveness::beside(release, finished);
         let until = Instant::now() + grace;
         match tokio::time::timeout_at(until, finished).await {
             Err(_elapsed) => {

@@ -4,6 +4,7 @@ use super::{Node, NodeBuilder, ReloadError, error::StartError, reload::tell, sys
 use crate::{
     config::{ConfigFile, LogFormat, ReloadRequest, ReloadSource, Report},
     registry::ServiceError,
+    server::fdstore,
     telemetry::{self, LogFilter},
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -37,6 +38,7 @@ type AddServices<'a> = Box<dyn FnOnce(NodeBuilder) -> Result<NodeBuilder, Servic
 /// Not generic, or every program that calls it would compile the node's start and its tasks again.
 #[inline(never)]
 fn run(file: ConfigFile, add: AddServices<'_>) -> ExitCode {
+    fdstore::inherit();
     let config = match file.load() {
         Ok(config) => config,
         Err(errors) => {
@@ -54,6 +56,7 @@ fn run(file: ConfigFile, add: AddServices<'_>) -> ExitCode {
     };
     telemetry::count_panics();
     raise_open_files_limit();
+    fdstore::retain(&config);
     let builder = add(NodeBuilder::new(config));
     let runtime = match runtime(builder.as_ref().is_ok_and(NodeBuilder::keeps_calls_off_main_runtime)) {
         Ok(runtime) => runtime,
@@ -155,6 +158,7 @@ async fn reload(node: &Node, file: &ConfigFile, log: &LogFilter, request: Reload
     } else {
         systemd::reloading();
         let outcome = node.reload(move || source.load()).await;
+        fdstore::retain(&node.config());
         log_outcome(node, log, &outcome);
         systemd::ready(node);
         outcome
@@ -205,6 +209,9 @@ impl StopSignals {
 
 /// Prints an error to stderr, for failures before logging has started.
 fn complain(text: &str) {
+    let priority = if telemetry::stderr_is_journal() { "<3>" } else { "" };
     // If stderr is closed, the exit code has to do.
-    writeln!(std::io::stderr(), "{text}").ok();
+    for line in text.lines() {
+        writeln!(std::io::stderr(), "{priority}{line}").ok();
+    }
 }

@@ -56,7 +56,7 @@ impl RelayService for Relay {
         let text = |name| metadata.as_ref().get(name)?.to_str().ok();
         let to: Option<NodeId> = text(TUNNEL_TO).and_then(|text| text.parse().ok());
         let back = match (to, text(TUNNEL_ID).and_then(|text| text.parse().ok())) {
-            (Some(to), _) if to == self.parts.facts.node => pool.deliver(received(messages))?,
+            (Some(to), _) if to == self.parts.facts.node => pool.deliver(node, received(messages))?,
             (Some(to), _) => {
                 self.check_enabled()?;
                 pool.forward(&node, &to, received(messages)).await?

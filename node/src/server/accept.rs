@@ -4,6 +4,7 @@ use super::{
     AnswerBody, Security, Server,
     admission::Ticket,
     authority::Authority,
+    drain,
     ends::{Ends, Offence},
     expiry::Expiry,
     http2::{self, Requests},
@@ -23,7 +24,7 @@ use crate::{
     tap::Tap,
 };
 use futures_util::future::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response, header};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use p2p_core::{NodeId, Principal, Role};
@@ -167,7 +168,7 @@ pub(super) async fn serve_plain(
     let wait = tokio::time::timeout(server.admission.limits().preface, tcp.peek(&mut first));
     let read = tokio::select! {
         read = wait => read.map_err(|_elapsed| Refusal::Timeout)??,
-        () = shutdown.reached(Phase::Draining) => return Ok(()),
+        () = drain::connection(&mut shutdown) => return Ok(()),
     };
     let http2 = first[..read] == *b"PRI";
     let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
@@ -220,6 +221,7 @@ async fn prove(
 /// Serves a connection that a member has opened through a relay. It has no address: the relay's would pass for its own.
 pub(super) async fn serve_tunnel(
     server: &Arc<Server>,
+    relay: &NodeId,
     tunnel: Tunnel,
     ticket: Arc<Ticket>,
     shutdown: ShutdownWatch,
@@ -234,15 +236,21 @@ pub(super) async fn serve_tunnel(
     if connection.peer().is_none() {
         return Err(Refusal::Certificate("only nodes may connect through a relay".to_owned()));
     }
+    // A relay ends its own calls itself.
+    let relay = Some(relay).filter(|relay| connection.peer() != Some(relay));
     let proven = register(server, identity, tls, connection, &ticket)?;
-    match server.threads.main().filter(|_| proven.stream.get_ref().1.alpn_protocol() == Some(GOSSIP_ALPN)) {
-        None => speak_http(server, proven, ticket, shutdown).await,
-        Some(main) => {
-            let server = server.clone();
-            let serving = main.spawn(async move { speak_http(&server, proven, ticket, shutdown).await });
-            AbortOnDropHandle::new(serving).await.map_err(io::Error::other)?
+    let serve = |shutdown| async move {
+        match server.threads.main().filter(|_| proven.stream.get_ref().1.alpn_protocol() == Some(GOSSIP_ALPN))
+        {
+            None => speak_http(server, proven, ticket, shutdown).await,
+            Some(main) => {
+                let server = server.clone();
+                let serving = main.spawn(async move { speak_http(&server, proven, ticket, shutdown).await });
+                AbortOnDropHandle::new(serving).await.map_err(io::Error::other)?
+            }
         }
-    }
+    };
+    drain::tunnel(shutdown, server.view.clone(), relay, |shutdown| Box::pin(serve(shutdown))).await
 }
 
 /// Makes a connection end when its certificate is revoked.
@@ -288,7 +296,7 @@ pub(super) async fn serve_local(
     let ahead = tokio::time::timeout(server.admission.limits().preface, Reread::ahead(stream, 3));
     let stream = tokio::select! {
         read = ahead => read.map_err(|_elapsed| Refusal::Timeout)??,
-        () = shutdown.reached(Phase::Draining) => return Ok(()),
+        () = drain::connection(&mut shutdown) => return Ok(()),
     };
     let http2 = stream.first() == b"PRI";
     let stream = Tap::through(stream, Authority::new(http2));
@@ -367,6 +375,9 @@ async fn speak_http<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    if connection.peer().is_none() {
+        server.ready.cancelled().await;
+    }
     let (speaker, activity) = (ticket.clone(), ticket.activity());
     let (timeout, of_http1) = (server.admission.limits().preface, (!http2).then(|| activity.clone()));
     let stream = Tap::through(stream, Paced::new(live.pace().clone(), server.metrics.rests.clone()));
@@ -383,7 +394,7 @@ where
     let requests = Requests { stack: server.stack.clone(), connection, activity };
     let result = if http2 {
         let (streams, drain) = (server.admission.limits().streams, AtomicBool::new(false));
-        let mut serving = Box::pin(http2::serve(stream, requests, streams, &drain));
+        let mut serving = Box::pin(http2::serve(stream, requests, streams, &drain, ends.shutdown.clone()));
         let result = ends.serve(serving.as_mut(), |_| drain.store(true, Ordering::Relaxed)).await;
         result.map_err(|error| (Offence::of_http2(&error), peer::error_chain(&error)))
     } else {
@@ -425,5 +436,12 @@ fn answer_http1(
     if connection.user.is_some() && connection.listener().is_none() {
         super::host::replace_path(request.headers_mut());
     }
-    Box::pin(async move { Ok(stack.answer(connection, request).await.map(|body| body.of_connection(begun))) })
+    Box::pin(async move {
+        let mut response = stack.answer(connection, request).await;
+        // HTTP/1.1 has no GOAWAY: a connection that closes unannounced fails the request that is on its way.
+        if stack.is_stopping() {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response.map(|body| body.of_connection(begun)))
+    })
 }

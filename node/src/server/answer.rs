@@ -101,7 +101,7 @@ pub struct AnswerBody {
     withdrawn: Option<Withdrawn>,
     /// Set if the deadline is that of a drain.
     drained: Option<Box<Fault>>,
-    /// Set for streams with an idle timeout.
+    /// Set for streams of user services.
     activity: Option<Activity>,
     /// Counts the call as in flight.
     slot: Option<Slot>,

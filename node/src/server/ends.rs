@@ -1,6 +1,6 @@
 //! What closes an open connection: the node's shutdown, the client's certificate, idleness, or malformed HTTP.
 
-use super::{admission::Ticket, expiry::Expiry, preface::Heads};
+use super::{admission::Ticket, drain, expiry::Expiry, preface::Heads};
 use crate::{
     revocation::LiveConnection,
     shutdown::{Phase, ShutdownWatch},
@@ -48,7 +48,7 @@ impl Ends {
         let why = tokio::select! {
             result = &mut serving => return result,
             () = self.live.closed() => return Ok(()),
-            () = self.shutdown.reached(Phase::Draining) => Drain::Shutdown,
+            () = drain::connection(&mut self.shutdown) => Drain::Shutdown,
             () = self.expiry.passed() => Drain::Expired,
             () = idle => Drain::Idle,
         };

@@ -4,7 +4,7 @@ mod request;
 mod response;
 
 use super::{Stack, admission::Activity};
-use crate::{auth::Connection, cork::Cork};
+use crate::{auth::Connection, cork::Cork, shutdown::ShutdownWatch};
 use p2p_transport::{
     flow::{Budget, FlowControl},
     settings::Inbound,
@@ -36,6 +36,7 @@ pub(super) async fn serve(
     requests: Requests,
     streams: u32,
     drain: &AtomicBool,
+    shutdown: ShutdownWatch,
 ) -> Result<(), h2::Error> {
     let Requests { stack, mut connection, activity } = requests;
     let stream = Cork::new(stream, || activity.are_several());
@@ -44,13 +45,18 @@ pub(super) async fn serve(
     // Boxed, so that the open connection does not keep the memory that only its handshake needs.
     let (mut http2, mut flow) = Box::pin(FlowControl::accept(stream, inbound, Budget::global())).await?;
     let mut is_draining = false;
+    let mut idle = None;
+    let is_tunnel = connection.address == p2p_core::relay::OUTBOUND_ONLY.ip();
     poll_fn(|context| {
         if drain.swap(false, Relaxed) {
             http2.graceful_shutdown();
             is_draining = true;
         }
         while let Poll::Ready(accepted) = http2.poll_accept(context)? {
-            let Some((request, mut responder)) = accepted else { return Poll::Ready(Ok(())) };
+            let Some((mut request, mut responder)) = accepted else { return Poll::Ready(Ok(())) };
+            if is_tunnel {
+                request.extensions_mut().insert(shutdown.clone());
+            }
             // h2 accepts requests until the client has acknowledged the GOAWAY, which it may never do.
             if is_draining && connection.is_expired() {
                 responder.send_reset(h2::Reason::REFUSED_STREAM);
@@ -64,6 +70,17 @@ pub(super) async fn serve(
             tokio::spawn(respond(responder, move || async move {
                 stack.answer(connection, request).await.map(|body| body.of_connection(begun))
             }));
+        }
+        if is_draining && !http2.has_streams() {
+            let timer = idle.get_or_insert_with(|| Box::pin(super::drain::idle(shutdown.clone())));
+            // An idle client may not read its socket. The last GOAWAY tells it that its next request was not processed.
+            if timer.as_mut().poll(context).is_ready() {
+                idle = None;
+                http2.abrupt_shutdown(h2::Reason::NO_ERROR);
+                context.waker().wake_by_ref();
+            }
+        } else {
+            idle = None;
         }
         flow.poll(context, &mut http2).map(Ok)
     })

@@ -14,22 +14,50 @@ const LOOKS: u32 = 4;
 
 /// Counts the messages of a stream, in both directions. Counting needs no clock, which keeps messages cheap.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Activity(Arc<AtomicU32>);
+pub(super) struct Activity(Arc<Messages>);
+
+#[derive(Debug, Default)]
+struct Messages {
+    count: AtomicU32,
+    /// `count` after the last message of the response.
+    responded_at: AtomicU32,
+}
 
 impl Activity {
-    /// Counts a message.
+    /// Counts a message of the response.
     pub(super) fn note(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        let count = self.0.count.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
+        self.0.responded_at.store(count, Ordering::Relaxed);
+    }
+
+    /// Counts a message of the request.
+    pub(super) fn note_request(&self) {
+        self.0.count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_responded(&self) -> bool {
+        self.0.responded_at.load(Ordering::Relaxed) > 0
+    }
+
+    /// Waits until no message has passed for `pause`, and the last one was not the client's.
+    pub(super) async fn pauses(&self, pause: Duration) {
+        loop {
+            let responded_at = self.0.responded_at.load(Ordering::Relaxed);
+            tokio::time::sleep(pause).await;
+            if self.0.count.load(Ordering::Relaxed) == responded_at {
+                return;
+            }
+        }
     }
 
     /// Waits until no message has passed for `timeout`, the value of `setting`.
     pub(super) fn ceases(&self, timeout: Duration, setting: &'static str) -> Withdrawn {
         let passed = self.0.clone();
         Box::pin(async move {
-            let (mut known, mut quiet) = (passed.load(Ordering::Relaxed), 0);
+            let (mut known, mut quiet) = (passed.count.load(Ordering::Relaxed), 0);
             while quiet < LOOKS {
                 tokio::time::sleep(timeout / LOOKS).await;
-                let now = passed.load(Ordering::Relaxed);
+                let now = passed.count.load(Ordering::Relaxed);
                 quiet = if now == known { quiet + 1 } else { 0 };
                 known = now;
             }

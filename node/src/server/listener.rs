@@ -55,7 +55,7 @@ impl Listeners {
         let open = lock(&self.0);
         let bind = |config: &Listener| match open.get(&config.listen) {
             Some((socket, ..)) => Ok((config.clone(), socket.clone())),
-            None => tcp::listen(config.listen)
+            None => super::fdstore::listen(config.listen)
                 .map(|socket| (config.clone(), Arc::new(socket)))
                 .map_err(|error| (config.listen, error)),
         };
@@ -84,6 +84,7 @@ impl Server {
             let address = config.listen;
             let entry = before.remove(&address).filter(|(_, port, _)| *port.config == config).unwrap_or_else(|| {
                 tracing::info!(%address, service = config.service.as_ref().map(ServiceName::as_str), "a listener is open");
+                super::fdstore::store_tcp(address, &socket);
                 let closed = CancellationToken::new();
                 let port = Arc::new(Port { config: Arc::new(config), closed: closed.clone(), failures: AtomicU64::new(0) });
                 tokio::spawn(self.clone().accept_at(socket.clone(), port.clone()));
@@ -140,6 +141,7 @@ impl Server {
             let _thread = thread;
             tokio::select! {
                 served = server.serve_tcp(&port, stream, peer, uid) => match served {
+                    Err(Broken::Call(status)) if status.message() == super::drain::STREAM_ENDED => {}
                     // Denials are logged with their remedy, and resets are the business of both ends.
                     Err(Broken::Call(status))
                         if ![Code::PermissionDenied, Code::Unauthenticated, Code::Aborted, Code::Cancelled].contains(&status.code()) =>

@@ -8,6 +8,7 @@
 //!
 //! Towards user services, a user whom the cluster's policy declares a workload is that workload instead.
 
+use super::fdstore;
 use crate::{
     auth::{Connection, LocalUser},
     identity::IdentityStore,
@@ -33,11 +34,12 @@ use tokio::{
 /// The owner and group may open the socket. What they may do there is decided elsewhere.
 const MODE: u32 = 0o660;
 
-/// A node's local socket; dropping it removes its file.
+/// A node's local socket; dropping it removes its file, unless the service manager keeps the socket for the next process.
 #[derive(Debug)]
 pub struct LocalSocket {
     pub(super) listener: UnixListener,
     path: PathBuf,
+    is_stored: bool,
 }
 
 impl LocalSocket {
@@ -47,6 +49,9 @@ impl LocalSocket {
     ///
     /// If another kind of file exists there, a process listens there, or the directory is not writable.
     pub fn bind(path: &Path) -> io::Result<Self> {
+        if let Some(listener) = fdstore::find_unix(path) {
+            return Ok(Self { listener: listener?, path: path.to_owned(), is_stored: true });
+        }
         if let Ok(there) = fs::symlink_metadata(path) {
             if !there.file_type().is_socket() {
                 return Err(io::Error::new(
@@ -58,7 +63,9 @@ impl LocalSocket {
                 return Err(io::Error::new(io::ErrorKind::AddrInUse, "another process listens there"));
             }
         }
-        Ok(Self { listener: bind_with_mode(path)?, path: path.to_owned() })
+        let listener = bind_with_mode(path)?;
+        let is_stored = fdstore::store_unix(path, &listener);
+        Ok(Self { listener, path: path.to_owned(), is_stored })
     }
 }
 
@@ -79,7 +86,9 @@ fn bind_with_mode(path: &Path) -> io::Result<UnixListener> {
 
 impl Drop for LocalSocket {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_file(&self.path) {
+        if !self.is_stored
+            && let Err(error) = fs::remove_file(&self.path)
+        {
             tracing::debug!(%error, path = %self.path.display(), "the local socket's file could not be removed");
         }
     }

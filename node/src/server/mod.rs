@@ -7,6 +7,7 @@
 //! | `threads` | the threads that serve connections |
 //! | `http2` | the streams of an HTTP/2 connection |
 //! | `ends` | what closes an open connection |
+//! | `drain` `fdstore` | restarts: what a stopping node waits for; the sockets that outlive it |
 //! | `expiry` | closing connections whose certificate has expired |
 //! | [`local`] `authority` | the Unix socket for users of this host; how gRPC's C core names it |
 //! | `listener` `namespace` | ports without TLS for programs on this host; the namespace of a request |
@@ -27,9 +28,11 @@ mod answer;
 mod ask;
 mod authority;
 mod boundary;
+mod drain;
 mod ends;
 mod expiry;
 mod faults;
+pub(crate) mod fdstore;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzz;
@@ -67,14 +70,14 @@ use crate::{
 };
 use admission::{Admission, Ticket};
 use metrics::ConnectionMetrics;
-use p2p_core::{Principal, gossip::View};
+use p2p_core::{NodeId, Principal, gossip::View};
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 use tokio::{net::TcpListener, runtime::Handle, sync::watch};
-use tokio_util::task::TaskTracker;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Pause after a failed accept: the system has run out of a resource, such as file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -136,6 +139,8 @@ pub struct Server {
     threads: CallThreads,
     connections: TaskTracker,
     listeners: listener::Listeners,
+    /// Until it fires, only other nodes are served, and clients wait.
+    ready: CancellationToken,
 }
 
 impl Server {
@@ -148,10 +153,13 @@ impl Server {
         view: watch::Receiver<Arc<View>>,
         metrics: &crate::telemetry::Metrics,
     ) -> Arc<Self> {
-        Self::on_threads(CallThreads::default(), stack, security, revocations, limits, view, metrics)
+        let server =
+            Self::on_threads(CallThreads::default(), stack, security, revocations, limits, view, metrics);
+        server.set_ready();
+        server
     }
 
-    /// [`Self::new`], with connections served by `threads`.
+    /// [`Self::new`], with connections served by `threads`. Clients wait for [`Self::set_ready`].
     pub(crate) fn on_threads(
         threads: CallThreads,
         stack: Arc<Stack>,
@@ -172,8 +180,14 @@ impl Server {
             metrics,
             threads,
             connections: TaskTracker::new(),
+            ready: CancellationToken::new(),
             listeners: listener::Listeners::default(),
         })
+    }
+
+    /// Begins to serve clients.
+    pub(crate) fn set_ready(&self) {
+        self.ready.cancel();
     }
 
     /// Whether a member of the cluster listens at `address`.
@@ -201,6 +215,7 @@ impl Server {
         let (watch, mut tunnels) = (shutdown.clone(), self.stack.gateway().pool().tunnels());
         loop {
             let accept_local = async {
+                self.ready.cancelled().await;
                 match &local {
                     Some(socket) => socket.listener.accept().await,
                     None => std::future::pending().await,
@@ -213,8 +228,8 @@ impl Server {
                         stream.into_std().map(|stream| self.admit(stream, peer, watch.clone()))
                     })
                 }
-                Some(tunnel) = tunnels.recv() => {
-                    self.admit_tunnel(tunnel, watch.clone());
+                Some((relay, tunnel)) = tunnels.recv() => {
+                    self.admit_tunnel(relay, tunnel, watch.clone());
                     Ok(())
                 }
                 accepted = accept_local => {
@@ -259,11 +274,16 @@ impl Server {
         });
     }
 
-    fn admit_tunnel(self: &Arc<Self>, tunnel: crate::peer::relay::Tunnel, shutdown: ShutdownWatch) {
+    fn admit_tunnel(
+        self: &Arc<Self>,
+        relay: NodeId,
+        tunnel: crate::peer::relay::Tunnel,
+        shutdown: ShutdownWatch,
+    ) {
         let server = self.clone();
         self.spawn(p2p_core::relay::OUTBOUND_ONLY.ip(), true, "a tunnel", move |thread, ticket| async move {
             let _thread = thread;
-            accept::serve_tunnel(&server, tunnel, ticket, shutdown).await
+            accept::serve_tunnel(&server, &relay, tunnel, ticket, shutdown).await
         });
     }
 

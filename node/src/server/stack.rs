@@ -69,10 +69,16 @@ fn run_layers(
 }
 
 async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
-    let Authorized { exchange, caller, route, deadline } = request;
+    let Authorized { exchange, caller, mut route, deadline } = request;
     let (stack, request) = (exchange.stack, &mut exchange.request);
-    match &route {
+    match &mut route {
         Route::Method(method) => {
+            if !method.is_provided()
+                && caller.forwarded_by.is_none()
+                && let Some(provided) = Box::pin(stack.registry().await_restart(method)).await
+            {
+                *method = provided;
+            }
             if let Some(tracked) = &exchange.tracked {
                 tracked.follow(request, deadline);
                 if method.is_tcp() {
@@ -235,6 +241,10 @@ impl Stack {
 
     pub(crate) fn insight(&self) -> &Arc<p2p_proxy::insight::Insight> {
         self.router.insight()
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.shutdown.phase() > crate::shutdown::Phase::Running
     }
 
     pub(super) fn shutdown(&self) -> ShutdownWatch {

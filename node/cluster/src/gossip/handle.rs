@@ -134,6 +134,7 @@ pub struct Gossip {
     pub(super) pool: Arc<PeerPool>,
     pub(super) twin_noticed: watch::Receiver<Option<SystemTime>>,
     pub(super) revocations_compared: watch::Receiver<bool>,
+    pub(super) knows_members: watch::Receiver<bool>,
     pub(super) policy: watch::Receiver<(HeldPolicy, bool)>,
 }
 
@@ -158,6 +159,11 @@ impl Gossip {
     #[doc(hidden)]
     pub fn coordinators(&self) -> watch::Receiver<Arc<View>> {
         self.coordinators.clone()
+    }
+
+    /// Whether [`Self::view`] has caught up with another member's since the start.
+    pub fn knows_members(&self) -> bool {
+        *self.knows_members.borrow()
     }
 
     /// The cluster's id.

@@ -33,12 +33,13 @@ use p2p_peer::PeerPool;
 use p2p_persist::GossipFile;
 use p2p_proto::v1::gossip_message::Kind;
 use p2p_runtime::telemetry::Metrics;
+pub(crate) use p2p_runtime::unix_ms;
 use rand::SeedableRng as _;
 use revocations::Batches;
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     sync::Arc,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime},
 };
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
@@ -95,6 +96,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
     let (own_sender, own) = watch::channel(setup.own.clone());
     let (twin_sender, twin_noticed) = watch::channel(None);
     let (compared_sender, revocations_compared) = watch::channel(false);
+    let (knows_sender, knows_members) = watch::channel(false);
     let (policy_sender, policy) = watch::channel(Default::default());
     let start = Instant::now();
     let metrics = metrics.register(|registry| {
@@ -111,6 +113,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         pool: setup.pool.clone(),
         twin_noticed,
         revocations_compared,
+        knows_members,
         policy,
     };
     let config = EngineConfig::new(setup.cluster.clone(), setup.interval);
@@ -127,6 +130,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         own: own_sender,
         twin: twin_sender,
         revocations_compared: compared_sender,
+        knows_members: knows_sender,
         policy: policy_sender,
         seeds_dialled: false,
         redial_at: start,
@@ -156,11 +160,6 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
     (gossip, tokio::spawn(task.run(receiver)))
 }
 
-pub(crate) fn unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
-}
-
 struct Task {
     engine: Engine,
     start: Instant,
@@ -174,6 +173,7 @@ struct Task {
     twin: watch::Sender<Option<SystemTime>>,
     policy: watch::Sender<(HeldPolicy, bool)>,
     revocations_compared: watch::Sender<bool>,
+    knows_members: watch::Sender<bool>,
     seeds_dialled: bool,
     /// When to look for absent coordinators next.
     redial_at: Instant,
@@ -312,6 +312,9 @@ impl Task {
         }
         self.show_policy();
         self.show();
+        if !*self.knows_members.borrow() && self.backlog.is_empty() && !self.engine.view_changed() {
+            self.knows_members.send_replace(self.engine.knows_members());
+        }
         let own = self.engine.own();
         self.own.send_if_modified(|known| {
             let changed = known != own;

@@ -53,6 +53,9 @@ impl PartialEq for MemberView {
 }
 
 impl MemberView {
+    /// How long calls that have no other way wait for a member that has left. It cannot say whether it will be back.
+    pub const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+
     /// The role granted by its certificate.
     pub fn role(&self) -> Role {
         self.records.signer.id.role
@@ -61,6 +64,12 @@ impl MemberView {
     /// Whether it may receive calls if nobody else can: a suspicion may be wrong.
     pub fn may_serve(&self) -> bool {
         self.current && matches!(self.state, MemberState::Alive | MemberState::Suspect)
+    }
+
+    /// Whether it has left or come back within [`Self::RESTART_TIMEOUT`].
+    pub fn may_be_restarting(&self, unix_ms: u64) -> bool {
+        matches!(self.state, MemberState::Left | MemberState::Alive)
+            && Duration::from_millis(unix_ms.abs_diff(self.since_unix_ms)) < Self::RESTART_TIMEOUT
     }
 
     /// Whether it may receive calls.
@@ -133,6 +142,13 @@ impl Keyed for View {
 }
 
 impl Engine {
+    /// Whether the view has another live member, and all members that this node has heard of.
+    pub fn knows_members(&self) -> bool {
+        self.lacking.is_empty()
+            && self.unmet.keys().all(|node| self.members().contains_key(node))
+            && self.members().iter().any(|(node, member)| *node != self.own().node && member.serves())
+    }
+
     /// Updates the view for all nodes that have changed. Membership decides who is visible and in which state; the store
     /// holds what they publish.
     pub(super) fn update_members(&mut self, now: Moment, unix_ms: u64) {

@@ -125,21 +125,21 @@ impl Drop for Unaccepted<'_> {
 
 #[doc(hidden)]
 impl PeerPool {
-    /// Returns the tunnels that end at this node, for its server. Until this is called, none are accepted.
-    pub fn tunnels(&self) -> mpsc::Receiver<Tunnel> {
+    /// Returns the tunnels that end at this node, each with its relay. Until this is called, none are accepted.
+    pub fn tunnels(&self) -> mpsc::Receiver<(NodeId, Tunnel)> {
         let (sender, tunnels) = mpsc::channel(BACKLOG);
         self.relays.server.get_or_init(|| sender);
         tunnels
     }
 
     /// Hands a tunnel that ends here to the server, and returns its other direction.
-    pub fn deliver(&self, incoming: Data) -> Result<Data, Status> {
+    pub fn deliver(&self, relay: NodeId, incoming: Data) -> Result<Data, Status> {
         let (writer, outgoing) = pipe();
-        self.serve(Tunnel::new(incoming, writer)).map(|()| outgoing)
+        self.serve(relay, Tunnel::new(incoming, writer)).map(|()| outgoing)
     }
 
-    pub(super) fn serve(&self, tunnel: Tunnel) -> Result<(), Status> {
-        let taken = self.relays.server.get().is_some_and(|server| server.try_send(tunnel).is_ok());
+    pub(super) fn serve(&self, relay: NodeId, tunnel: Tunnel) -> Result<(), Status> {
+        let taken = self.relays.server.get().is_some_and(|server| server.try_send((relay, tunnel)).is_ok());
         if taken { Ok(()) } else { Err(Status::unavailable("the node accepts no connections now")) }
     }
 
@@ -197,6 +197,11 @@ impl PeerPool {
             closed,
             active: AtomicBool::new(true),
         }))
+    }
+
+    /// Whether this node is a relay of `node`.
+    pub(super) fn has_listener(&self, node: &NodeId) -> bool {
+        lock(&self.relays.forwarder).listeners.get(node).is_some_and(|listener| !listener.is_closed())
     }
 
     /// Opens the leg to `to`.

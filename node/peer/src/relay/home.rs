@@ -13,7 +13,7 @@ use p2p_core::{
     Moment, NodeId,
     relay::{self, Homes},
 };
-use p2p_proto::v1::{DialBackRequest, IncomingTunnel, ListenRequest};
+use p2p_proto::v1::{DialBackRequest, IncomingTunnel, ListenRequest, MemberState};
 use rand::seq::IteratorRandom as _;
 use std::{
     convert::Infallible,
@@ -81,8 +81,13 @@ impl PeerPool {
         self.relays.metrics.homes.inc();
         p2p_runtime::info!(%relay, "reachable through a relay");
         let (mut heartbeat, mut view) = (interval(HEARTBEAT), self.view.subscribe());
+        // One that is leaving still has calls of its own, and ends the stream itself.
         let leaves = async {
-            view.wait_for(|view| view.members.get(relay).is_none_or(|it| !it.may_serve())).await.map(drop)
+            view.wait_for(|view| {
+                view.members.get(relay).is_none_or(|it| !it.may_serve() && it.state != MemberState::Left)
+            })
+            .await
+            .map(drop)
         };
         let mut leaves = Box::pin(leaves);
         let mut accepting = FuturesUnordered::new();
@@ -106,7 +111,7 @@ impl PeerPool {
                     }
                     connection.liveness().expect();
                 }
-                _ = &mut leaves => return Err(Status::unavailable("it is leaving, or down")),
+                _ = &mut leaves => return Err(Status::unavailable("it is down")),
                 () = connection.liveness().fell_silent() => {
                     // A NAT that has forgotten one connection has probably forgotten all.
                     self.check_all(|_| true);
@@ -119,9 +124,9 @@ impl PeerPool {
     async fn accept(&self, relay: PeerConnection, id: u64) {
         let ((writer, outgoing), id) = (pipe(), id.to_string());
         if let Ok(Ok(incoming)) =
-            timeout(REQUEST_TIMEOUT, tunnel::open(relay, TUNNEL_ID, &id, outgoing)).await
+            timeout(REQUEST_TIMEOUT, tunnel::open(relay.clone(), TUNNEL_ID, &id, outgoing)).await
         {
-            self.serve(Tunnel::new(incoming, writer)).ok();
+            self.serve(relay.node, Tunnel::new(incoming, writer)).ok();
         }
     }
 

@@ -49,8 +49,8 @@ pub struct Relays {
     /// Whether the members that were asked cannot dial this node.
     undialable: AtomicBool,
     forwarder: Mutex<forward::Forwarder>,
-    /// Takes the tunnels that end at this node.
-    server: OnceLock<mpsc::Sender<Tunnel>>,
+    /// Takes the tunnels that end at this node, each with its relay.
+    server: OnceLock<mpsc::Sender<(NodeId, Tunnel)>>,
     /// Names members whose streams should move to a new connection.
     pub(crate) relink: broadcast::Sender<NodeId>,
     metrics: RelayMetrics,

@@ -137,7 +137,12 @@ impl PeerPool {
         let usable = |node: &NodeId| {
             !self.unreachable.borrow().contains(node) && !self.relays.detours.borrow().contains_key(node)
         };
-        let mut waiting = relay::towards(&view, &own, &place.0, usable, &mut rand::rng()).into_iter();
+        let mut relays = relay::towards(&view, &own, &place.0, usable, &mut rand::rng());
+        // The view does not list this node while it leaves, and only a moment after it has become a relay.
+        if relays.is_empty() && self.has_listener(&place.0) {
+            relays.push(own.clone());
+        }
+        let mut waiting = relays.into_iter();
         let (mut running, mut why) = (FuturesUnordered::new(), "no relay is connected to it".to_owned());
         loop {
             running.extend(waiting.next().map(|relay| self.through(relay, &own, place)));
@@ -253,17 +258,37 @@ impl PeerPool {
         }
     }
 
+    /// Lets go of the connections for which this node is its own relay, since their legs keep its server from stopping.
+    pub fn release_own_tunnels(&self) {
+        let identity = self.identity.current();
+        self.retire(|_, slot| slot.has(|open| open.via() == Some(&identity.spiffe().name)));
+    }
+
+    /// Whether the member at `place` needs a relay, and may lack one only because it or a relay is restarting.
+    pub(crate) fn awaits_relay(&self, (node, address): &Place) -> bool {
+        let view = self.view.borrow().clone();
+        let now = p2p_runtime::unix_ms();
+        let mut involved = view.members.iter().filter(|(id, member)| {
+            *id == node || member.records.node.features.iter().any(|it| it == relay::RELAY)
+        });
+        (*address == OUTBOUND_ONLY || self.relays.detours.borrow().contains_key(node))
+            && involved.any(|(_, member)| member.may_be_restarting(now))
+    }
+
     /// Moves away from relays that are leaving, and closes the connections through those that are gone.
     pub(crate) fn follow_relays(&self, view: &View) {
         lock(&self.relays.refusing)
             .retain(|node, _| view.members.get(node).is_some_and(|member| member.may_serve()));
         lock(&self.relays.causes).retain(|node, _| view.members.contains_key(node));
+        let identity = self.identity.current();
         self.retire(|_, slot| {
             let Some(connection) = slot.all().into_iter().find(|open| open.via().is_some()) else {
                 return false;
             };
             let relay = connection.via().and_then(|relay| view.members.get(relay));
-            if relay.is_some_and(|relay| relay.may_serve()) {
+            if relay.is_some_and(|relay| relay.may_serve())
+                || connection.via() == Some(&identity.spiffe().name)
+            {
                 return false;
             }
             let is_leaving = relay.is_some_and(|relay| relay.records.node.leaving && !relay.evicted);

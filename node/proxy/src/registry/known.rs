@@ -3,7 +3,7 @@
 //! Clients retry UNAVAILABLE, and take UNIMPLEMENTED as final. So a restart must not make a service unknown, and each node keeps
 //! the names on disk until the provider has withdrawn them.
 
-use super::{Cause, Registry, precedence::packages, upkeep::Upkeep};
+use super::{Cause, Method, Registry, precedence::packages, upkeep::Upkeep};
 use p2p_core::{
     MethodPath, NodeId,
     gossip::{MemberView, View},
@@ -167,6 +167,43 @@ impl Registry {
             None => (remembered.joining && view.members.len() < 2)
                 .then(|| unavailable(&path, "this node has not reached its cluster yet")),
         }
+    }
+
+    /// Whether other nodes have provided services, also before this node's start.
+    pub fn remembers_providers(&self) -> bool {
+        self.remembered.load().services.values().any(|last| last.node != self.node)
+    }
+
+    /// Waits while `method` lacks a provider because a node may be restarting, and returns it once it has one.
+    pub async fn await_restart(&self, method: &Method) -> Option<Arc<Method>> {
+        let mut updates = self.updates();
+        let wait = async {
+            loop {
+                // Before the lookup, or a provider that returns in between would be missed.
+                let is_restarting = self.is_restarting(&method.info.path);
+                if let Some(found) = self.find(method.info.path.as_wire()).filter(|found| found.is_provided())
+                {
+                    return Some(found);
+                }
+                if !is_restarting {
+                    return None;
+                }
+                tokio::time::timeout(UPDATE_PAUSE, updates.changed()).await.ok();
+            }
+        };
+        let found = tokio::time::timeout(MemberView::RESTART_TIMEOUT, wait).await.ok().flatten();
+        // The call was admitted as one of this kind.
+        found.filter(|found| found.is_tcp() == method.is_tcp())
+    }
+
+    fn is_restarting(&self, path: &MethodPath) -> bool {
+        let view = self.cluster();
+        let now = p2p_runtime::unix_ms();
+        names(path.service()).flat_map(|name| self.publishers(&view, &name)).any(|(node, member, record)| {
+            member.is_some_and(|member| !member.may_serve() && member.may_be_restarting(now))
+                && record.state() == ServiceState::Serving
+                && !self.is_ignored(node, path)
+        })
     }
 
     /// The error for a method without endpoints, which says what keeps each provider from serving.

@@ -179,6 +179,8 @@ impl Router {
     /// If the call did not reach its method. Errors of the method itself are part of the answer.
     pub async fn call(&self, call: UnaryCall<'_>, message: &[u8]) -> Result<Answer, Fault> {
         self.check_generic(call.method, call.caller)?;
+        let provided = self.await_provider(&call).await?;
+        let call = UnaryCall { method: provided.as_deref().unwrap_or(call.method), ..call };
         self.send(call, message).await.inspect_err(|fault| self.generic.count(fault))
     }
 
@@ -194,6 +196,8 @@ impl Router {
     ) -> Result<(NodeId, Result<String, Status>), Fault> {
         // Checked first, so that no schemas are fetched for a caller without access.
         self.check_generic(call.method, call.caller)?;
+        let provided = self.await_provider(&call).await?;
+        let call = UnaryCall { method: provided.as_deref().unwrap_or(call.method), ..call };
         // A provider with other descriptors might interpret the message differently.
         let method = match call.target {
             Target::Any => call.method.described(),
@@ -211,6 +215,14 @@ impl Router {
             Ok((answer.node, result))
         };
         called.await.inspect_err(|fault| self.generic.count(fault))
+    }
+
+    /// The method after the restart of its only provider, if the call has to wait for that.
+    async fn await_provider(&self, call: &UnaryCall<'_>) -> Result<Option<Arc<Method>>, Fault> {
+        if call.method.is_provided() {
+            return Ok(None);
+        }
+        within(call.deadline, Box::pin(self.registry.await_restart(call.method))).await
     }
 
     async fn route_to(

@@ -33,6 +33,11 @@ impl Upstreams {
         self.allow_remote.store(allow, Ordering::Relaxed);
     }
 
+    /// Whether the first check of every upstream has ended.
+    pub fn are_checked(&self) -> bool {
+        self.services().values().all(|hosted| !matches!(hosted.problem, Some(Problem::Starting)))
+    }
+
     /// By how many services the limit would be exceeded with these in the configuration.
     #[doc(hidden)]
     pub fn excess_with(&self, configured: &[Definition]) -> usize {

@@ -13,10 +13,11 @@ use crate::{
     server::{
         answer::AnswerBody,
         ask::AskBody,
+        drain,
         idle::{Activity, first},
         kind::{asks_on, is_stream},
     },
-    shutdown::Phase,
+    shutdown::{Phase, ShutdownWatch},
     upstream::StreamEnd,
 };
 use futures_util::FutureExt as _;
@@ -53,7 +54,9 @@ where
             Route::Method(method) => {
                 let source;
                 (*deadline, source) = deadline_of(stack, method, caller, request.headers());
-                ends = Ends { deadline: *deadline, source, ..Ends::of_call(stack, method, caller) };
+                // A tunnel has a signal of its own.
+                let shutdown = request.extensions().get().unwrap_or(&stack.shutdown);
+                ends = Ends { deadline: *deadline, source, ..Ends::of_call(stack, method, caller, shutdown) };
                 if asks_on(method.info.streaming) {
                     ends.cover(request.body_mut());
                 }
@@ -94,18 +97,18 @@ struct Ends {
     deadline: Option<Instant>,
     source: DeadlineSource,
     cancellation: Option<Cancellation>,
-    /// Set for streams with an idle timeout.
+    /// Set for streams of user services.
     activity: Option<Activity>,
 }
 
 impl Ends {
-    fn of_call(stack: &Stack, method: &Method, caller: &Arc<Caller>) -> Self {
+    fn of_call(stack: &Stack, method: &Method, caller: &Arc<Caller>, shutdown: &ShutdownWatch) -> Self {
         let (path, stream) = (&method.info.path, is_stream(method.info.streaming));
         // The node's own streams may be quiet for long until something changes.
         let limit = (stream && !path.is_reserved())
             .then(|| method.idle_timeout(stack.stream_idle_timeout()))
             .flatten();
-        let activity = limit.map(|_| Activity::default());
+        let activity = (stream && !path.is_reserved()).then(Activity::default);
         let idle = activity
             .as_ref()
             .zip(limit)
@@ -115,16 +118,19 @@ impl Ends {
             && path.is_reserved()
             && matches!(path.method(), "Watch" | "Events" | "Tap" | "TapNode" | "ServerReflectionInfo");
         let draining = watch.then(|| -> Cancellation {
-            let mut shutdown = stack.shutdown.clone();
+            let mut shutdown = shutdown.clone();
             Box::pin(async move {
                 shutdown.reached(Phase::Draining).await;
                 Fault::new(Reason::ShuttingDown, "this node is shutting down")
             })
         });
+        let draining = draining.or_else(|| {
+            Some(Box::pin(drain::stream(shutdown.clone(), activity.clone()?, !method.is_described())))
+        });
         let denied = (stream && !path.is_reserved())
             .then(|| stack.router.auth().denied_later(caller, path, method.is_tcp()));
         Self {
-            cancellation: first(first(stack.auth().withdrawn(caller), denied), idle.or(draining)),
+            cancellation: first(first(stack.auth().withdrawn(caller), denied), first(idle, draining)),
             activity,
             ..Self::default()
         }

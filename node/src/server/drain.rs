@@ -1,0 +1,117 @@
+//! What a stopping node waits for. Its ports are closed meanwhile, so only unary calls get the whole `shutdown_grace`.
+
+use super::idle::Activity;
+use crate::{
+    error::{Fault, Reason},
+    shutdown::{Phase, Shutdown, ShutdownWatch},
+};
+use p2p_core::{NodeId, gossip::View};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+
+/// The message of a planned end, which is no cause for a warning.
+pub(super) const STREAM_ENDED: &str = "a node that carries this stream is shutting down";
+/// A connection or stream on which nothing happens for so long is not in the middle of an exchange.
+const QUIET: Duration = Duration::from_millis(250);
+/// How long a stream has to fall quiet.
+const STREAM_GRACE: Duration = Duration::from_secs(1);
+/// How long a new connection has to send its first request, which its client would not repeat.
+const FIRST_REQUEST: Duration = Duration::from_millis(500);
+/// Time for the last bytes of a tunnel to leave: unlike those of a socket, they are lost with the process.
+const TUNNEL_FLUSH: Duration = Duration::from_millis(100);
+
+/// Resolves when a connection that was just opened should take no more requests.
+pub(super) async fn connection(shutdown: &mut ShutdownWatch) {
+    let earliest = Instant::now() + FIRST_REQUEST;
+    shutdown.reached(Phase::Draining).await;
+    sleep_until(earliest).await;
+}
+
+/// Resolves when an HTTP/2 connection that has no streams from now on should close.
+pub(super) async fn idle(mut shutdown: ShutdownWatch) {
+    shutdown.reached(Phase::Draining).await;
+    sleep(QUIET).await;
+}
+
+/// Resolves when a stream of a user service should end. Without a schema, it `may_be_unary` until it has responded.
+pub(super) async fn stream(mut shutdown: ShutdownWatch, activity: Activity, may_be_unary: bool) -> Fault {
+    shutdown.reached(Phase::Draining).await;
+    let quiet = async {
+        while may_be_unary && !activity.has_responded() {
+            sleep(QUIET).await;
+        }
+        timeout(STREAM_GRACE, activity.pauses(QUIET)).await.ok();
+    };
+    // Boxed, so that an open stream does not keep the memory that only its end needs.
+    Box::pin(quiet).await;
+    // Not `ShuttingDown`, which would tell the entry node that the call was not processed.
+    Fault::new(Reason::NoProvider, STREAM_ENDED)
+}
+
+/// Serves a tunnel with a signal that also drains it when its `relay` leaves, which cannot tell calls from streams inside.
+pub(super) async fn tunnel<F: Future>(
+    mut node: ShutdownWatch,
+    mut view: watch::Receiver<Arc<View>>,
+    relay: Option<&NodeId>,
+    serve: impl FnOnce(ShutdownWatch) -> F,
+) -> F::Output {
+    let (signal, watch) = Shutdown::new();
+    let is_leaving = |view: &Arc<View>| {
+        let relay = relay.and_then(|relay| view.members.get(relay));
+        relay.is_some_and(|relay| relay.state == p2p_proto::v1::MemberState::Left)
+    };
+    let follow = async {
+        tokio::select! {
+            () = node.reached(Phase::Draining) => {}
+            true = async { view.wait_for(is_leaving).await.is_ok() } => {}
+        }
+        signal.advance(Phase::Draining);
+        node.reached(Phase::Stopped).await;
+        signal.advance(Phase::Stopped);
+    };
+    let served = p2p_transport::liveness::beside(follow, serve(watch)).await;
+    if node.phase() == Phase::Draining {
+        sleep(TUNNEL_FLUSH).await;
+    }
+    served
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How long a stream with this `traffic` lasts at a draining node.
+    async fn lasts(may_be_unary: bool, traffic: impl AsyncFnOnce(&Activity)) -> Duration {
+        let (signal, watch) = Shutdown::new();
+        signal.advance(Phase::Draining);
+        let activity = Activity::default();
+        let began = Instant::now();
+        let end = async {
+            stream(watch, activity.clone(), may_be_unary).await;
+            began.elapsed()
+        };
+        tokio::join!(traffic(&activity), end).1
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_what_may_be_a_unary_call_outlasts_the_grace_of_streams() {
+        let slow = async |activity: &Activity| {
+            activity.note_request();
+            sleep(5 * STREAM_GRACE).await;
+            activity.note();
+        };
+        let busy = async |activity: &Activity| {
+            for _ in 0..100 {
+                activity.note();
+                sleep(QUIET / 3).await;
+            }
+        };
+        assert_eq!(lasts(false, async |_| ()).await, QUIET);
+        assert_eq!(lasts(false, slow).await, STREAM_GRACE);
+        assert_eq!(lasts(true, busy).await, STREAM_GRACE);
+        assert!(lasts(true, slow).await > 5 * STREAM_GRACE);
+    }
+}
