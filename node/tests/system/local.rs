@@ -230,3 +230,21 @@ async fn the_user_of_a_worker_calls_services_of_other_nodes() {
     let observer = cluster.certificates.observer(&cluster.w1).await;
     observer.awaits_state("g1", MemberState::Alive).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_operator_has_no_rate_limit_on_the_socket() {
+    let (certificates, mut node, socket, _log) = start("w1", "worker").await;
+    let limited = |config: support::NodeConfig| {
+        config.set("rate_limit_enabled", "true").set("rate_limit_default_requests", "1")
+    };
+    node.reloads(limited, "reload: done").await;
+    let admin = certificates.client(&node, "admin").await;
+    for (channel, is_limited) in [(connect(&socket).await, false), (admin.channel.clone(), true)] {
+        let mut cluster = ClusterServiceClient::new(channel);
+        let mut refused = false;
+        for _ in 0..40 {
+            refused |= cluster.list_nodes(ListNodesRequest {}).await.is_err();
+        }
+        assert_eq!(refused, is_limited);
+    }
+}

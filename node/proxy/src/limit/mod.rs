@@ -342,7 +342,9 @@ impl<C: Clock + Clone> Limits<C> {
         client: &Client,
     ) -> Result<(), Fault> {
         let budgets = self.budgets.load();
-        if !budgets.enabled || is_exempt(caller) {
+        // Limits on user services still apply, since a workload may run as root.
+        let is_operating = class != RateClass::Grpc && caller.user().is_some_and(|user| user.operator);
+        if !budgets.enabled || is_exempt(caller) || is_operating {
             return Ok(());
         }
         if let Some(rule) = budgets.own(path, caller) {
