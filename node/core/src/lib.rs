@@ -16,6 +16,7 @@
 //! | [`gossip`] | the engine: membership, records and revocations of one node as one state machine |
 //! | [`wire`] | the frame around a gossip message, and its compression |
 //! | [`balancer`] [`retry`] | choice of provider; the retry budget |
+//! | [`instance`] | what health checks mean for the calls and streams of an instance |
 //! | `relay` | choice of relays |
 //! | [`calls`] | bookkeeping for a peer stream: calls in flight and their credit |
 //! | `flow` | the windows of connections, and their limit under a memory budget |
@@ -31,6 +32,7 @@ pub mod flow;
 pub mod gossip;
 pub mod grant;
 pub mod id;
+pub mod instance;
 pub mod membership;
 pub mod method;
 #[doc(hidden)]

@@ -4,10 +4,9 @@ use super::{
     Definition, Settings, UpstreamId,
     channel::{self, Channel},
     health,
-    hosted::{Hosted, Upstreams, offer},
-    learn::{Learned, learn},
+    hosted::{FirstLook, Hosted, Upstreams, offer},
+    learn::learn,
     problem::Problem,
-    relay::Upstream,
     state::{Stored, state_of},
 };
 use futures_util::future::join_all;
@@ -107,11 +106,7 @@ impl Upstreams {
                 }
             }
         }
-        let mut hosted = Hosted::new(Upstream::new(id, settings, channel, &self.metrics), registered, asked);
-        if let Some((learned, problem)) = seen {
-            (hosted.learned, hosted.problem) = (Some(learned), problem);
-        }
-        self.insert(hosted);
+        self.insert(Hosted::new(self.upstream(id, settings, channel), registered, asked), seen);
     }
 
     /// Discovers the methods of an upstream, and the reason if it is not healthy.
@@ -121,11 +116,11 @@ impl Upstreams {
         settings: &Settings,
         channel: &Channel,
         registered: bool,
-    ) -> Result<(Learned, Option<Problem>), Problem> {
+    ) -> Result<FirstLook, Problem> {
         self.granted(id, settings, registered)?;
         let learned = learn(&id.name, settings, channel).await?;
         self.fits(&self.services(), &[offer(id, settings, Some(&learned))])?;
-        Ok((learned, health::check(&id.name, settings, channel).await.err().map(|failure| failure.problem)))
+        Ok((learned, health::check(&id.name, settings, channel).await))
     }
 }
 

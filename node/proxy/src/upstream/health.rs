@@ -10,17 +10,23 @@ use http::{Request, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use p2p_config::{HealthCheck, service::HealthUrl};
-use p2p_core::ServiceName;
+use p2p_config::{HealthCheck, UpstreamAddress, service::HealthUrl};
+use p2p_core::{ServiceName, instance::Check};
 use p2p_proto::health::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 use p2p_transport::liveness::beside;
 use std::{future::pending, time::Duration};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
+    net::TcpStream,
+};
 use tonic::{Code, codec::CompressionEncoding};
 
 /// Timeout of a health check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the body of a response is read, once its status has decided the check.
+const BODY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The maximum size of an answer, in bytes.
 const ANSWER_MAX: usize = 4096;
 
@@ -30,6 +36,7 @@ pub(super) struct Failure {
     pub(super) problem: Problem,
     /// Whether no response came. Only that uses up a lease.
     pub(super) silent: bool,
+    pub(super) check: Check,
 }
 
 impl From<Problem> for Failure {
@@ -49,7 +56,14 @@ impl From<Problem> for Failure {
             | Problem::NoHealth
             | Problem::Ca(_) => false,
         };
-        Self { problem, silent }
+        let check = if matches!(problem, Problem::Unhealthy(_)) {
+            Check::Failed
+        } else if problem.is_certain() {
+            Check::Unavailable
+        } else {
+            Check::NoResult
+        };
+        Self { problem, silent, check }
     }
 }
 
@@ -57,7 +71,9 @@ impl From<Problem> for Failure {
 pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Failure> {
     if let Some((url, dialler)) = &channel.connector().health_url {
         let timeout = |_elapsed| Err(Problem::Timeout("its health_url").into());
-        return tokio::time::timeout(CHECK_TIMEOUT, get(url, dialler)).await.unwrap_or_else(timeout);
+        return tokio::time::timeout(CHECK_TIMEOUT, get(url, dialler, &settings.address))
+            .await
+            .unwrap_or_else(timeout);
     }
     let name = &settings.own_name(name);
     let health =
@@ -66,7 +82,7 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
         // Dials first: a dial has its own timeout, and a more precise error than a missing answer.
         channel.get(()).await.map_err(Problem::from)?;
     }
-    let failed = |status: &tonic::Status| Failure { problem: refused(status), silent: false };
+    let failed = |status: &tonic::Status| Failure { silent: false, ..refused(status).into() };
     let asked = async {
         match health {
             HealthCheck::None => Ok(()),
@@ -85,14 +101,20 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
 }
 
 /// Any 2xx passes.
-async fn get(url: &HealthUrl, dialler: &Dialler) -> Result<(), Failure> {
+async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> Result<(), Failure> {
     let failed = |error: &dyn std::error::Error| Failure {
         problem: Problem::Unhealthy(format!("nothing at {url}: {}", short(&error.to_string()))),
         silent: true,
+        check: Check::NoResult,
     };
-    let stream = dialler.dial_tcp().await.map_err(|error| failed(&error))?;
+    let is_own_port = matches!(process, UpstreamAddress::Tcp(own) if own.address == url.server.address);
+    let stream = dialler.dial_tcp().await.map_err(|error| {
+        let is_stopping = is_own_port && matches!(error, DialError::Refused(_));
+        Failure { check: if is_stopping { Check::Unavailable } else { Check::NoResult }, ..failed(&error) }
+    })?;
+    let (client, pipe) = tokio::io::duplex(ANSWER_MAX);
     let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
+        http1::handshake(TokioIo::new(client)).await.map_err(|error| failed(&error))?;
     let request = Request::get(&url.path).header(header::HOST, url.server.address.to_string());
     let request =
         request.header(header::CONNECTION, "close").body(String::new()).map_err(|error| failed(&error))?;
@@ -100,7 +122,9 @@ async fn get(url: &HealthUrl, dialler: &Dialler) -> Result<(), Failure> {
         let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
         let status = response.status();
         // Unread bytes would reset the connection, which servers log.
-        Limited::new(response.into_body(), ANSWER_MAX).collect().await.ok();
+        tokio::time::timeout(BODY_TIMEOUT, Limited::new(response.into_body(), ANSWER_MAX).collect())
+            .await
+            .ok();
         if status.is_success() {
             Ok(())
         } else {
@@ -108,10 +132,22 @@ async fn get(url: &HealthUrl, dialler: &Dialler) -> Result<(), Failure> {
         }
     };
     let drive = async {
-        connection.await.ok();
+        // The request reports their errors.
+        drop(tokio::join!(connection, request_first(pipe, stream)));
         pending().await
     };
     beside(drive, exchange).await
+}
+
+/// Passes on a request without a body, and only then the response. Scripts respond before they read, which hyper rejects.
+async fn request_first(mut client: DuplexStream, mut server: TcpStream) -> std::io::Result<()> {
+    let mut request = Vec::new();
+    while !request.ends_with(b"\r\n\r\n") {
+        request.push(client.read_u8().await?);
+    }
+    // The server may have responded and closed already.
+    server.write_all(&request).await.ok();
+    tokio::io::copy(&mut server, &mut client).await.map(drop)
 }
 
 /// Calls `Check` for the service, or for the whole process if the service has no separate state.

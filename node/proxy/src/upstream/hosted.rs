@@ -1,14 +1,20 @@
 //! All upstreams of a node, with their states and their entries in the registry.
 
 use super::{
-    Definition, Settings, UpstreamId, learn::Learned, metrics::UpstreamMetrics, problem::Problem, records,
-    relay::Upstream, state::ServiceFile,
+    Definition, Settings, UpstreamId, channel::Channel, health::Failure, learn::Learned,
+    metrics::UpstreamMetrics, problem::Problem, records, relay::Upstream, state::ServiceFile,
+    traffic::TrafficById,
 };
 use crate::{
     endpoint::Transport,
     registry::{Offer, Process, Registry, Timeouts},
 };
-use p2p_core::{ServiceName, balancer::Condition, grant::Grant};
+use p2p_core::{
+    ServiceName,
+    balancer::Condition,
+    grant::Grant,
+    instance::{Check, Health, Rules, State},
+};
 use p2p_identity::IdentityStore;
 use p2p_proto::{
     Timestamp,
@@ -24,12 +30,16 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use tokio::{
+    sync::Notify,
     task::{AbortHandle, JoinSet},
     time::Instant,
 };
 
 /// The upstreams of a node, by id.
 pub(super) type Hosting = BTreeMap<UpstreamId, Hosted>;
+
+/// The methods and the health of an upstream, as found before it is hosted.
+pub(super) type FirstLook = (Learned, Result<(), Failure>);
 
 /// An upstream and its state.
 #[derive(Debug)]
@@ -40,6 +50,9 @@ pub(super) struct Hosted {
     /// The state requested by an admin: serving, draining or disabled.
     pub(super) asked: ServiceState,
     pub(super) learned: Option<Learned>,
+    health: Health,
+    /// When its last check ended; `None` if none has since it was added or enabled.
+    pub(super) checked: Option<Instant>,
     /// Why it is not healthy; `None` if it is.
     pub(super) problem: Option<Problem>,
     /// When its lease began to run.
@@ -78,6 +91,8 @@ impl Hosted {
             registered,
             asked,
             learned: None,
+            health: Health::default(),
+            checked: None,
             problem: Some(Problem::Starting),
             renewed: (Instant::now(), SystemTime::now()),
             silent: false,
@@ -108,18 +123,52 @@ impl Hosted {
         }
     }
 
-    /// Whether its `health_url` fails, which is final.
-    fn is_barred(&self) -> bool {
-        self.problem.is_some() && self.upstream.settings.health_url.is_some()
+    /// Records the result of a check.
+    pub(super) fn record(&mut self, result: Result<(), Failure>) {
+        let settings = &self.upstream.settings;
+        let rules = Rules { interval: settings.health_interval, fences: settings.health_url.is_some() };
+        let check = result.as_ref().map_or_else(|failure| failure.check, |()| Check::Passed);
+        self.health.record(check, self.checked.map_or(Duration::ZERO, |at| at.elapsed()), rules);
+        self.checked = Some(Instant::now());
+        match result.err().filter(|_| self.health.state() != State::Up).map(|failure| failure.problem) {
+            // The negative response still explains its state.
+            Some(Problem::Timeout(_)) if matches!(self.problem, Some(Problem::Unhealthy(_))) => {}
+            problem => self.problem = problem,
+        }
+        self.upstream.metrics.set_healthy(self.problem.is_none());
+    }
+
+    /// Takes over the health of the definition `before`, if both check the same process in the same way.
+    fn inherit(&mut self, before: &Self) {
+        let old = &before.upstream.settings;
+        let new = &self.upstream.settings;
+        if old.address == new.address
+            && old.tcp == new.tcp
+            && old.health == new.health
+            && old.health_url == new.health_url
+        {
+            self.health = before.health;
+            self.checked = before.checked;
+            self.problem.clone_from(&before.problem);
+        }
+    }
+
+    /// Forgets what was known of the process, because another may have taken its place.
+    pub(super) fn expect_new_process(&mut self) {
+        self.health = Health::default();
+        self.problem = Some(Problem::Starting);
+        // The old process may still respond on these connections. Calls in flight finish.
+        self.upstream.channel.retain(|_| false);
     }
 
     /// Whether only timeouts speak against the process. They may mean that it is busy, so it remains a last resort.
     fn is_unresponsive(&self) -> bool {
-        let timed_out = match &self.problem {
-            None => *self.upstream.channel.connector().silence().borrow() > 0,
-            Some(problem) => matches!(problem, Problem::Timeout(_)),
+        let timed_out = match self.health.state() {
+            State::Up => *self.upstream.channel.connector().silence().borrow() > 0,
+            State::Silent => matches!(self.problem, Some(Problem::Timeout(_))),
+            State::Unchecked | State::Down | State::Fenced => false,
         };
-        timed_out && !self.is_barred() && self.asked == ServiceState::Serving && self.learned.is_some()
+        timed_out && self.asked == ServiceState::Serving && self.learned.is_some()
     }
 
     pub(super) fn info(&self) -> UpstreamInfo {
@@ -142,6 +191,7 @@ impl Hosted {
             max_concurrent: spec.max_concurrent.map_or(0, std::num::NonZeroU32::get),
             lease_expires_at: expires.map(timestamp),
             lease_renewed: expires.is_some() && !self.silent,
+            checked: self.checked.is_some(),
         }
     }
 }
@@ -159,6 +209,8 @@ pub struct Upstreams {
     pub(super) allow_remote: AtomicBool,
     pub(super) metrics: UpstreamMetrics,
     services: Mutex<Hosting>,
+    traffic: TrafficById,
+    pub(super) check_ended: Notify,
     /// The tasks that follow the configured processes without a name.
     pub(super) listings: Mutex<JoinSet<()>>,
     /// Locked by blocking threads only.
@@ -183,6 +235,8 @@ impl Upstreams {
             allow_remote: allow_remote.into(),
             metrics: metrics.register(UpstreamMetrics::register),
             services: Mutex::default(),
+            traffic: TrafficById::default(),
+            check_ended: Notify::new(),
             listings: Mutex::default(),
             file: Arc::new(Mutex::new(file)),
             change: tokio::sync::Mutex::default(),
@@ -212,16 +266,51 @@ impl Upstreams {
         all
     }
 
-    /// Adds an upstream and starts watching it. Returns the one with the same id that it replaces.
-    pub(super) fn insert(self: &Arc<Self>, mut hosted: Hosted) -> Option<Hosted> {
-        let id = hosted.upstream.id.clone();
-        hosted.upstream.metrics.set_healthy(hosted.problem.is_none());
-        let mut services = self.services();
-        hosted.task = Some(tokio::spawn(self.clone().keep_watching(hosted.upstream.clone())).abort_handle());
-        let before = services.insert(id.clone(), hosted);
-        if let Some(task) = before.as_ref().and_then(|before| before.task.as_ref()) {
-            task.abort();
+    /// A definition of the instance `id`, which shares the open calls of earlier ones.
+    pub(super) fn upstream(&self, id: UpstreamId, settings: Settings, channel: Channel) -> Arc<Upstream> {
+        let traffic = self.traffic.of(&id);
+        Upstream::new(id, settings, channel, traffic, &self.metrics)
+    }
+
+    /// Resolves once these upstreams have been checked, whatever the result. The caller bounds the wait.
+    pub(super) async fn until_checked(&self, ids: &[UpstreamId]) {
+        loop {
+            let changed = self.check_ended.notified();
+            if self.services().iter().all(|(id, hosted)| hosted.checked.is_some() || !ids.contains(id)) {
+                return;
+            }
+            changed.await;
         }
+    }
+
+    /// Starts the checks of an upstream anew. One that is under way no longer counts.
+    pub(super) fn start_checks(self: &Arc<Self>, hosted: &mut Hosted) {
+        let task = tokio::spawn(self.clone().keep_watching(hosted.upstream.clone()));
+        if let Some(before) = hosted.task.replace(task.abort_handle()) {
+            before.abort();
+        }
+    }
+
+    /// Adds an upstream and starts watching it. Returns the one with the same id that it replaces.
+    pub(super) fn insert(self: &Arc<Self>, mut hosted: Hosted, first: Option<FirstLook>) -> Option<Hosted> {
+        let id = hosted.upstream.id.clone();
+        let mut services = self.services();
+        let mut before = services.remove(&id);
+        if let Some((learned, result)) = first {
+            hosted.learned = Some(learned);
+            if let Some(before) = &before {
+                hosted.inherit(before);
+            }
+            // Its task checks again at once, and one moment of silence must not count twice.
+            let is_missed = result.as_ref().is_err_and(|failure| failure.check == Check::NoResult);
+            if !is_missed || hosted.problem.is_some() {
+                hosted.record(result);
+            }
+        }
+        hosted.upstream.metrics.set_healthy(hosted.problem.is_none());
+        hosted.task = before.as_mut().and_then(|before| before.task.take());
+        self.start_checks(&mut hosted);
+        services.insert(id.clone(), hosted);
         self.update(&mut services, &id);
         self.publish(&services);
         before
@@ -255,7 +344,9 @@ impl Upstreams {
     fn update(&self, services: &mut Hosting, id: &UpstreamId) -> bool {
         let Some(hosted) = services.get(id) else { return false };
         let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_unresponsive());
-        upstream.set_barred(hosted.is_barred());
+        let is_barred = hosted.problem.is_some() && upstream.settings.health_url.is_some();
+        upstream.traffic.barred.store(is_barred, Ordering::SeqCst);
+        upstream.traffic.set_fenced(hosted.health.state() == State::Fenced);
         let is_current = |shown: &Arc<Process>| {
             let same_schema =
                 hosted.learned.as_ref().is_none_or(|it| Arc::ptr_eq(&it.services, &shown.offer.described));

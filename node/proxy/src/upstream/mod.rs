@@ -8,8 +8,9 @@
 //! | `dial` `trust` `client_certificate` | connecting: TCP, TLS and HTTP/2; whom this node trusts, and what it presents if asked |
 //! | `preface` | detection of the protocol by the first bytes received |
 //! | `relay` `status` | a call to the process; its status if the process sent none |
+//! | `traffic` | the open calls of an instance, which outlive its definitions |
 //! | `learn` `descriptors` | discovery of its methods by reflection or from descriptors; validation of descriptors |
-//! | `health` | health checks |
+//! | `health` | health checks; `p2p_core::instance` decides what they mean |
 //! | `problem` | everything that can be wrong with it, with labels for metrics |
 //! | `configured` | upstreams in the configuration: starting them, and applying a reload |
 //! | `listing` | entries of the configuration without a name, which stand for all services of their process |
@@ -47,6 +48,7 @@ mod relay;
 mod spec;
 mod state;
 mod status;
+mod traffic;
 mod trust;
 mod watch;
 

@@ -4,7 +4,7 @@
 use super::{
     Definition, Settings, UpstreamId,
     channel::{self, Channel},
-    health,
+    health::{self, Failure},
     hosted::{Hosted, Upstreams, offer},
     learn::{Learned, learn, list},
     problem::Problem,
@@ -24,6 +24,8 @@ use std::{
 
 /// The maximum number of nodes that a warning names.
 const NAMED_MAX: usize = 5;
+/// How long enabling waits for a check, so that a process that is ready serves by the time of the response.
+const CHECK_WAIT: Duration = Duration::from_secs(1);
 
 /// The upstreams that a command is for.
 #[derive(Clone, Debug)]
@@ -50,7 +52,7 @@ struct Candidate {
     id: UpstreamId,
     channel: Channel,
     learned: Learned,
-    problem: Option<Problem>,
+    health: Result<(), Failure>,
 }
 
 impl Upstreams {
@@ -106,14 +108,14 @@ impl Upstreams {
             })
             .await?;
             let states = this.stored().services;
-            for Candidate { id, channel, learned, problem } in candidates {
+            for Candidate { id, channel, learned, health } in candidates {
                 p2p_runtime::info!(service = %id, upstream = %settings.target(), "service registered");
                 let asked =
                     states.get(&id.to_string()).map_or(ServiceState::Serving, |it| state_of(&it.state));
                 registered.names.push(id.name.clone());
-                let upstream = Upstream::new(id, settings.clone(), channel, &this.metrics);
+                let upstream = this.upstream(id, settings.clone(), channel);
                 let hosted = Hosted::new(upstream, Some((by.clone(), lease)), asked);
-                let before = this.insert(Hosted { learned: Some(learned), problem, ..hosted });
+                let before = this.insert(hosted, Some((learned, health)));
                 registered.replaced.extend(before.map(|before| before.info()));
             }
             Ok(registered)
@@ -181,8 +183,8 @@ impl Upstreams {
             }
         }
         let learned = learn(&id.name, settings, &channel).await?;
-        let problem = health::check(&id.name, settings, &channel).await.err().map(|failure| failure.problem);
-        Ok(Candidate { id: id.clone(), channel, learned, problem })
+        let health = health::check(&id.name, settings, &channel).await;
+        Ok(Candidate { id: id.clone(), channel, learned, health })
     }
 
     fn refusal(&self, id: Option<&UpstreamId>, settings: &Settings, problem: &Problem) -> Fault {
@@ -273,7 +275,7 @@ impl Upstreams {
         Ok(in_flight)
     }
 
-    /// Enables, drains or disables upstreams. The state survives restarts.
+    /// Enables, drains or disables upstreams. The state survives restarts. One that comes back gets calls once a new check passes.
     ///
     /// # Errors
     ///
@@ -301,14 +303,26 @@ impl Upstreams {
             })
             .await?;
             let mut services = this.services();
-            for id in ids {
-                services.entry(id.clone()).and_modify(|hosted| hosted.asked = state);
-                this.show(&mut services, &id);
+            for id in &ids {
+                let Some(hosted) = services.get_mut(id) else { continue };
+                if state == ServiceState::Serving {
+                    if hosted.asked != state {
+                        hosted.expect_new_process();
+                    }
+                    hosted.checked = None;
+                    this.start_checks(hosted);
+                }
+                hosted.asked = state;
+                this.show(&mut services, id);
                 p2p_runtime::info!(service = %id, state = state.word(), "service state changed");
             }
-            Ok(())
+            Ok::<_, Fault>(ids)
         });
-        commit.await.map_err(Fault::internal)?
+        let ids = commit.await.map_err(Fault::internal)??;
+        if state == ServiceState::Serving {
+            tokio::time::timeout(CHECK_WAIT, self.until_checked(&ids)).await.ok();
+        }
+        Ok(())
     }
 
     /// Ends the open streams of upstreams with UNAVAILABLE, and returns their number.
@@ -319,7 +333,11 @@ impl Upstreams {
     #[doc(hidden)]
     pub fn end_streams(&self, selector: &Selector) -> Result<usize, Fault> {
         let (ids, services) = (self.select(selector)?, self.services());
-        Ok(ids.iter().filter_map(|id| services.get(id)).map(|hosted| hosted.upstream.end_streams()).sum())
+        Ok(ids
+            .iter()
+            .filter_map(|id| services.get(id))
+            .map(|hosted| hosted.upstream.traffic.end_streams())
+            .sum())
     }
 
     /// The upstreams that `selector` names; at least one.
@@ -425,10 +443,9 @@ pub(super) mod tests {
     /// Hosts [`stock`] as registered by `registered_by`, or as configured.
     fn run(upstreams: &Arc<Upstreams>, registered_by: Option<&str>) -> Arc<Upstream> {
         let channel = channel::open(&stock()).unwrap();
-        let upstream =
-            Upstream::new(UpstreamId::parse("shop.Stock").unwrap(), stock(), channel, &upstreams.metrics);
+        let upstream = upstreams.upstream(UpstreamId::parse("shop.Stock").unwrap(), stock(), channel);
         let registered = registered_by.map(|by| (by.to_owned(), None));
-        upstreams.insert(Hosted::new(upstream.clone(), registered, ServiceState::Serving));
+        upstreams.insert(Hosted::new(upstream.clone(), registered, ServiceState::Serving), None);
         upstream
     }
 

@@ -6,6 +6,7 @@ use super::{
     channel::Channel,
     metrics::{ServiceMetrics, UpstreamMetrics},
     status,
+    traffic::Traffic,
 };
 use crate::{
     registry::{Handler, Refused},
@@ -35,13 +36,10 @@ use p2p_transport::{
 use std::{
     convert::Infallible,
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     task::{Context, Poll, ready},
 };
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tonic::{Code, Status, body::Body};
 
 /// The prefix of headers that only nodes may set.
@@ -55,14 +53,10 @@ pub(crate) struct Upstream {
     pub(super) id: UpstreamId,
     pub(super) settings: Settings,
     pub(super) channel: Channel,
-    in_flight: AtomicU32,
+    pub(super) traffic: Arc<Traffic>,
     pub(super) metrics: ServiceMetrics,
     /// Notified when a call finds the process unreachable or lost, to trigger a check at once.
     pub(super) gone: Notify,
-    /// Ends the streams that are open.
-    end_streams: watch::Sender<()>,
-    /// Whether it may get no call at all, whatever other nodes still believe.
-    barred: AtomicBool,
     instance: Option<HeaderValue>,
 }
 
@@ -72,15 +66,14 @@ impl Upstream {
         id: UpstreamId,
         settings: Settings,
         channel: Channel,
+        traffic: Arc<Traffic>,
         metrics: &UpstreamMetrics,
     ) -> Arc<Self> {
         Arc::new(Self {
             channel,
-            in_flight: AtomicU32::new(0),
+            traffic,
             metrics: metrics.of(&id),
             gone: Notify::new(),
-            end_streams: watch::Sender::new(()),
-            barred: AtomicBool::new(false),
             instance: HeaderValue::from_str(id.instance.as_str()).ok().filter(|name| !name.is_empty()),
             id,
             settings,
@@ -103,7 +96,7 @@ impl Upstream {
 
     /// Calls that it has not answered completely.
     pub(super) fn in_flight(&self) -> u32 {
-        self.in_flight.load(Ordering::Relaxed)
+        self.traffic.in_flight.load(Ordering::Relaxed)
     }
 
     /// Triggers a check, after which its state is published.
@@ -111,37 +104,17 @@ impl Upstream {
         self.gone.notify_one();
     }
 
-    /// Ends its open streams with UNAVAILABLE, and returns how many there are.
-    pub(super) fn end_streams(&self) -> usize {
-        let open = self.end_streams.receiver_count();
-        self.end_streams.send_replace(());
-        open
-    }
-
-    /// Barring it ends its streams.
-    pub(super) fn set_barred(&self, barred: bool) {
-        if !self.barred.swap(barred, Ordering::SeqCst) && barred {
-            self.end_streams();
-        }
-    }
-
     /// Resolves when the streams that are open now must end.
     fn stream_end(self: &Arc<Self>) -> StreamEnd {
-        let (upstream, mut signal) = (self.clone(), self.end_streams.subscribe());
-        let ended = async move {
-            if !upstream.barred.load(Ordering::SeqCst) {
-                // Its sender lives as long as `upstream`.
-                signal.changed().await.ok();
-            }
-            let why =
-                if upstream.barred.load(Ordering::SeqCst) { "fails its health check" } else { "is drained" };
-            upstream.fault(Reason::NoProvider, &format!("{why}; open the stream again"))
-        };
+        let upstream = self.clone();
+        let ended = self.traffic.clone().stream_end();
+        let ended = ended
+            .map(move |why| upstream.fault(Reason::NoProvider, &format!("{why}; open the stream again")));
         StreamEnd(ended.boxed().shared())
     }
 
     fn take_slot(self: &Arc<Self>) -> Result<Slot, Box<AttemptError>> {
-        if self.barred.load(Ordering::SeqCst) {
+        if self.traffic.barred.load(Ordering::SeqCst) {
             let fault = self.fault(Reason::NotProvided, "fails its health check");
             return Err(AttemptError::new(RetryReason::Refused, fault));
         }
@@ -297,7 +270,7 @@ impl CallPermit {
         self.stream.connection().liveness()
     }
 
-    /// [`Self::send`] for a call that may last, until [`Upstream::end_streams`].
+    /// [`Self::send`] for a call that may last, until [`Traffic::end_streams`].
     pub(crate) async fn send_stream(
         self,
         request: OutboundRequest,
@@ -387,6 +360,7 @@ impl Slot {
     fn take(upstream: &Arc<Upstream>) -> Result<Self, Fault> {
         let most = upstream.settings.max_concurrent.map_or(u32::MAX, std::num::NonZeroU32::get);
         let taken = upstream
+            .traffic
             .in_flight
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |calls| (calls < most).then_some(calls + 1));
         match taken {
@@ -404,7 +378,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
+        self.0.traffic.in_flight.fetch_sub(1, Ordering::Relaxed);
         self.0.metrics.in_flight.dec();
     }
 }

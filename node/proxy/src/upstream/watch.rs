@@ -9,6 +9,8 @@ use super::{
 };
 use futures_util::FutureExt as _;
 use p2p_config::{SeedHost, UpstreamAddress};
+use p2p_core::instance::Check;
+use p2p_proto::v1::ServiceState;
 use p2p_transport::liveness::beside;
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
@@ -16,8 +18,6 @@ use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 const RETRY: Duration = Duration::from_secs(1);
 /// Delay of a check that a failed call triggers, since calls that fail at once trigger many.
 const LEAST: Duration = Duration::from_millis(100);
-/// The number of consecutive failures that count, if a single one is inconclusive.
-const DOUBTS: u32 = 2;
 /// The number of consecutive failures after which a host name is looked up again, although its connections are open.
 const FAILURES_PER_LOOKUP: u32 = 5;
 
@@ -49,12 +49,13 @@ impl Upstreams {
             doubts = if seen.is_ok() { 0 } else { doubts + 1 };
             if let Err(Failure { problem, .. }) = &seen {
                 upstream.metrics.check_failed(problem.word());
+                p2p_runtime::debug!(service = %upstream.name(), %problem, "a check of an upstream failed");
                 if matches!(problem, Problem::Unhealthy(_)) && doubts % FAILURES_PER_LOOKUP == 0 {
                     follow_host_name(upstream);
                 }
             }
             let silent = seen.as_ref().is_err_and(|failure| failure.silent);
-            let Some(pause) = self.note(upstream, seen.map_err(|failure| failure.problem), doubts) else {
+            let Some(pause) = self.note(upstream, seen) else {
                 return;
             };
             if self.lease_has_expired(upstream, silent).await {
@@ -103,6 +104,10 @@ impl Upstreams {
                 upstream.metrics.check_failed(problem.word());
                 return Ok(None);
             }
+            // The URL has responded, so this is no reason to end streams.
+            Err(problem) if settings.health_url.is_some() => {
+                return Err(Failure { check: Check::Unavailable, ..problem.into() });
+            }
             learned => learned?,
         };
         self.fits(&self.services(), &[offer(id, settings, Some(&learned))])?;
@@ -110,37 +115,22 @@ impl Upstreams {
     }
 
     /// Publishes the result of a check. Returns the pause until the next; `None` if the upstream is gone.
-    fn note(
-        &self,
-        upstream: &Arc<Upstream>,
-        seen: Result<Option<Learned>, Problem>,
-        doubts: u32,
-    ) -> Option<Duration> {
+    fn note(&self, upstream: &Upstream, seen: Result<Option<Learned>, Failure>) -> Option<Duration> {
         let mut services = self.services();
         let hosted = current(&mut services, upstream)?;
-        let (was_healthy, first) =
-            (hosted.problem.is_none(), matches!(hosted.problem, Some(Problem::Starting)));
-        match seen {
-            Ok(learned) => {
-                if learned.is_some() {
-                    hosted.learned = learned;
-                }
-                hosted.problem = None;
-            }
-            // A process that has reported NOT_SERVING must say otherwise itself.
-            Err(Problem::Timeout(_)) if matches!(hosted.problem, Some(Problem::Unhealthy(_))) => {}
-            Err(problem) if problem.is_certain() || doubts >= DOUBTS || !was_healthy => {
-                hosted.problem = Some(problem);
-            }
-            Err(problem) => {
-                p2p_runtime::debug!(service = %upstream.name(), %problem, "a single check of an upstream failed")
-            }
-        }
+        let was_healthy = hosted.problem.is_none();
+        let first = matches!(hosted.problem, Some(Problem::Starting));
+        // It is out of service, or starting after that.
+        let is_planned = hosted.asked != ServiceState::Serving || (first && hosted.learned.is_some());
+        let result = seen.map(|learned| hosted.learned = learned.or(hosted.learned.take()));
+        hosted.record(result);
         let healthy = hosted.problem.is_none();
-        upstream.metrics.set_healthy(healthy);
         match (&hosted.problem, was_healthy) {
             (None, false) => {
                 p2p_runtime::info!(service = %upstream.name(), upstream = %upstream.settings.target(), "upstream is serving")
+            }
+            (Some(problem), _) if is_planned && (was_healthy || first) => {
+                p2p_runtime::info!(service = %upstream.name(), %problem, "upstream is not serving")
             }
             // A mistake in the configuration shows at the first check.
             (Some(problem), _) if was_healthy || first => {
@@ -149,14 +139,16 @@ impl Upstreams {
             (None, true) | (Some(_), _) => {}
         }
         self.show(&mut services, &upstream.id);
+        self.check_ended.notify_waiters();
         let interval = upstream.settings.health_interval;
         Some(if healthy { interval } else { interval.min(RETRY) })
     }
 }
 
-/// The state of `upstream`, unless it was replaced or removed.
-fn current<'a>(services: &'a mut Hosting, upstream: &Arc<Upstream>) -> Option<&'a mut Hosted> {
-    services.get_mut(upstream.name()).filter(|hosted| Arc::ptr_eq(&hosted.upstream, upstream))
+/// The state of `upstream`, unless another task watches it by now: an aborted one runs until it next yields.
+fn current<'a>(services: &'a mut Hosting, upstream: &Upstream) -> Option<&'a mut Hosted> {
+    let hosted = services.get_mut(upstream.name())?;
+    (hosted.task.as_ref()?.id() == tokio::task::id()).then_some(hosted)
 }
 
 /// Makes the next request dial, since the name may lead to a successor by now. Calls in flight finish.
@@ -180,7 +172,6 @@ mod tests {
         Settings, UpstreamId, channel,
         orders::tests::{stock, upstreams},
     };
-    use p2p_proto::v1::ServiceState;
 
     #[tokio::test(start_paused = true)]
     async fn a_healthy_process_that_has_no_time_to_describe_itself_stays_in_service() {
@@ -191,12 +182,12 @@ mod tests {
         let address = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
         let spec = Settings { address, ..stock() };
         let channel = channel::open(&spec).unwrap();
-        let upstream =
-            Upstream::new(UpstreamId::parse("shop.Stock").unwrap(), spec, channel, &upstreams.metrics);
+        let upstream = upstreams.upstream(UpstreamId::parse("shop.Stock").unwrap(), spec, channel);
         // Learned over a connection that no longer exists.
         let known = Learned { services: Arc::default(), asked: Some(std::time::Instant::now()) };
-        let hosted = Hosted::new(upstream.clone(), None, ServiceState::Serving);
-        let serving = Hosted { learned: Some(known), problem: None, ..hosted };
+        let mut serving = Hosted::new(upstream.clone(), None, ServiceState::Serving);
+        serving.learned = Some(known);
+        serving.record(Ok(()));
         upstreams.services().insert(upstream.name().clone(), serving);
         assert!(matches!(upstreams.look(&upstream).await, Ok(None)));
 
@@ -210,8 +201,7 @@ mod tests {
         const DAY: Duration = Duration::from_secs(86_400);
         let home = tempfile::tempdir().unwrap();
         let id = UpstreamId::parse("shop.Stock").unwrap();
-        let upstream =
-            Upstream::new(id, stock(), channel::open(&stock()).unwrap(), &upstreams(home.path()).metrics);
+        let upstream = upstreams(home.path()).upstream(id, stock(), channel::open(&stock()).unwrap());
         let mut hosted = Hosted::new(upstream, Some(("admin".to_owned(), Some(DAY))), ServiceState::Disabled);
         for (pause, silent) in [(2 * DAY, true), (DAY, true), (DAY, false), (2 * DAY, true), (DAY, true)] {
             tokio::time::advance(pause).await;

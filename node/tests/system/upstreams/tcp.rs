@@ -25,7 +25,7 @@ struct Path {
     provider: TestNode,
     admin: Client,
     listener: SocketAddr,
-    _certificates: Certificates,
+    certificates: Certificates,
 }
 
 fn policy(allow: &str) -> String {
@@ -48,7 +48,7 @@ impl Path {
         let admin = certificates.client(&entry, "admin").await;
         admin.awaits_provider("db.orders/Connect", "w1").await;
         apply(&admin, &policy("'workload:app'")).await;
-        Self { entry, provider, admin, listener, _certificates: certificates }
+        Self { entry, provider, admin, listener, certificates }
     }
 
     async fn to_one_server() -> (Self, TcpListener) {
@@ -236,4 +236,93 @@ async fn connections_follow_the_primary_and_never_reach_a_replica() {
     assert!(greeted().await.is_err(), "no last resort");
     primary[1].store(true, Ordering::Relaxed);
     eventually("the new primary", async || greeted().await.map(|(name, _)| assert_eq!(name, 1))).await;
+}
+
+/// A health URL whose checks the test serves one by one.
+struct Agent(TcpListener);
+
+impl Agent {
+    /// Responds to the next check without reading its request; with an empty `response`, only closes.
+    async fn responds(&self, response: &str) {
+        let (mut check, _) = timeout(PATIENCE, self.0.accept()).await.expect("a check").expect("accepted");
+        check.write_all(response.as_bytes()).await.ok();
+    }
+
+    async fn passes_during<T>(&self, work: impl Future<Output = T>) -> T {
+        let passing = async {
+            loop {
+                self.responds(PASS).await;
+            }
+        };
+        tokio::select! {
+            result = work => result,
+            never = passing => never,
+        }
+    }
+}
+
+const PASS: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+
+fn checked_service(address: SocketAddr, health: SocketAddr, more: &str) -> String {
+    format!(
+        "[{{name: db.orders, upstream: 'tcp://{address}', health_url: 'http://{health}/', health_interval: 100ms{more}}}]"
+    )
+}
+
+async fn assert_open((client, accepted): &mut (TcpStream, TcpStream)) {
+    accepted.write_u8(7).await.expect("open");
+    assert_eq!(client.read_u8().await.expect("open"), 7);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_outlives_definitions_and_two_missed_checks_but_not_three() {
+    let (database, address) = server().await;
+    let (agent, health) = server().await;
+    let agent = Agent(agent);
+    let setup = async {
+        let mut path = Path::start(&checked_service(address, health, "")).await;
+        let open = connect(path.listener, &database).await;
+        let relabelled = checked_service(address, health, ", labels: {team: shop}");
+        for services in [&relabelled, "[]", &relabelled] {
+            path.provider.reloads(|config| config.set("services", services), "reload: done").await;
+        }
+        (path, open)
+    };
+    let (_path, mut open) = agent.passes_during(Box::pin(setup)).await;
+    for response in [PASS, PASS, "", "", PASS, "", "", PASS] {
+        agent.responds(response).await;
+    }
+    assert_open(&mut open).await;
+    for response in ["", "", "", PASS] {
+        agent.responds(response).await;
+    }
+    assert!(is_reset(&mut open.0).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_has_closed_its_port_finishes_its_connections() {
+    let (server, address) = server().await;
+    let mut path =
+        Path::start(&format!("[{{name: db.orders, upstream: 'tcp://{address}', health: none}}]")).await;
+    let mut open = connect(path.listener, &server).await;
+    drop(server);
+    let services = checked_service(address, address, "");
+    path.provider.reloads(|config| config.set("services", &services), "reload: done").await;
+    let provider = path.certificates.client(&path.provider, "admin").await;
+    eventually("five refused checks", async || {
+        let series = "p2p_upstream_check_failures_total{service=\"db.orders\",reason=\"unhealthy\"}";
+        let failures = crate::support::sample(&provider.metrics().await, series);
+        if failures >= Some(5.0) { Ok(()) } else { Err(format!("{failures:?}")) }
+    })
+    .await;
+    assert_open(&mut open).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_sees_no_connection_of_a_default_check() {
+    let (server, address) = server().await;
+    let path = Path::start(&format!("[{{name: db.orders, upstream: 'tcp://{address}'}}]")).await;
+    let (mut client, mut first_accepted) = connect(path.listener, &server).await;
+    client.write_u8(7).await.unwrap();
+    assert_eq!(first_accepted.read_u8().await.unwrap(), 7);
 }

@@ -91,7 +91,13 @@ async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
     let (spec, metrics) = (process().await, Metrics::default());
     let channel = crate::upstream::channel::open(&spec).expect("without TLS");
     let upstreams = metrics.register(UpstreamMetrics::register);
-    let upstream = Upstream::new(UpstreamId::parse("shop.Stock").expect("a name"), spec, channel, &upstreams);
+    let upstream = Upstream::new(
+        UpstreamId::parse("shop.Stock").expect("a name"),
+        spec,
+        channel,
+        Arc::default(),
+        &upstreams,
+    );
 
     let (going_on, begun) = request("Begun");
     let answer = upstream.handler()(begun).await.expect("its head");

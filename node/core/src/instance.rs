@@ -1,0 +1,124 @@
+//! The health of one instance of a service: what its checks mean for new calls, and for open streams.
+//!
+//! New calls can go elsewhere, so little evidence turns them away. Ending a stream loses work, and needs more.
+
+use std::time::Duration;
+
+/// Consecutive checks without a result after which new calls go elsewhere.
+const MISSES_TO_AVOID: u32 = 2;
+/// The same for ending open streams.
+const MISSES_TO_FENCE: u32 = 3;
+
+/// The outcome of a health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Check {
+    /// A positive response.
+    Passed,
+    /// A negative response.
+    Failed,
+    /// The process cannot take new calls, but may be finishing its open ones, as after closing its port.
+    Unavailable,
+    /// No response, which may say nothing about the process.
+    NoResult,
+}
+
+/// What the checks have shown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum State {
+    /// No check of this process has ended.
+    #[default]
+    Unchecked,
+    /// It gets calls.
+    Up,
+    /// It was up and has stopped responding. It may only be busy, so it remains a last resort.
+    Silent,
+    /// It gets no new calls.
+    Down,
+    /// It gets no new calls, and its open streams end.
+    Fenced,
+}
+
+/// How an instance is checked.
+#[derive(Clone, Copy, Debug)]
+pub struct Rules {
+    /// The pause between regular checks.
+    pub interval: Duration,
+    /// Whether the check decides who may serve at all, as that of a database's primary does.
+    pub fences: bool,
+}
+
+/// The state machine. A new process starts from the default.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Health {
+    state: State,
+    /// Consecutive checks without a result.
+    misses: u32,
+    /// The time from the first of them to the last.
+    silence: Duration,
+}
+
+impl Health {
+    /// The current state.
+    pub fn state(&self) -> State {
+        self.state
+    }
+
+    /// Records a check that ended `elapsed` after the previous one.
+    pub fn record(&mut self, check: Check, elapsed: Duration, rules: Rules) {
+        self.misses = if check == Check::NoResult { self.misses.saturating_add(1) } else { 0 };
+        self.silence = if self.misses > 1 { self.silence.saturating_add(elapsed) } else { Duration::ZERO };
+        // Failures bring checks forward, which must not shorten the time that open streams get.
+        let is_lost = self.misses >= MISSES_TO_FENCE
+            && self.silence >= rules.interval.saturating_mul(MISSES_TO_FENCE - 1);
+        self.state = match (check, self.state) {
+            (Check::Passed, _) => State::Up,
+            (_, State::Fenced) => State::Fenced,
+            (Check::Failed, _) if rules.fences => State::Fenced,
+            (Check::NoResult, _) if rules.fences && is_lost => State::Fenced,
+            (Check::NoResult, State::Up) if self.misses < MISSES_TO_AVOID => State::Up,
+            (Check::NoResult, State::Up | State::Silent) if !rules.fences => State::Silent,
+            (Check::Failed | Check::Unavailable | Check::NoResult, _) => State::Down,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed};
+
+    const CHECKS: &[Check] = &[
+        Check::Passed,
+        Check::Failed,
+        Check::Unavailable,
+        Check::NoResult,
+        Check::NoResult,
+        Check::NoResult,
+    ];
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn the_state_follows_from_the_checks_since_the_last_that_passed(
+            history in vec((select(CHECKS), 0..12_u64), 1..60),
+            fences: bool,
+        ) {
+            let rules = Rules { interval: Duration::from_secs(5), fences };
+            let mut health = Health::default();
+            for (index, (check, seconds)) in history.iter().enumerate() {
+                health.record(*check, Duration::from_secs(*seconds), rules);
+                let passed = history[..=index].iter().rposition(|it| it.0 == Check::Passed);
+                let since = &history[passed.map_or(0, |at| at + 1)..=index];
+                let only_missed = passed.is_some() && since.iter().all(|it| it.0 == Check::NoResult);
+                let failed = since.iter().any(|it| it.0 == Check::Failed);
+                let lost = since
+                    .split(|it| it.0 != Check::NoResult)
+                    .any(|run| run.len() >= 3 && run[1..].iter().map(|it| it.1).sum::<u64>() >= 10);
+                prop_assert_eq!(health.state() == State::Up, only_missed && since.len() < 2);
+                prop_assert_eq!(health.state() == State::Silent, only_missed && since.len() >= 2 && !fences);
+                prop_assert_eq!(health.state() == State::Fenced, fences && (failed || lost));
+            }
+        }
+    }
+}

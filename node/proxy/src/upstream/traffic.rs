@@ -1,0 +1,62 @@
+//! The open calls of an instance. All its definitions share them, so that none is orphaned when one replaces another.
+
+use super::UpstreamId;
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, PoisonError, Weak,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
+};
+use tokio::sync::watch;
+
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    pub(super) in_flight: AtomicU32,
+    /// Whether it may get no call at all, whatever other nodes still believe.
+    pub(super) barred: AtomicBool,
+    fenced: AtomicBool,
+    end_streams: watch::Sender<()>,
+}
+
+impl Traffic {
+    /// Ends the open streams, and returns how many there are.
+    pub(super) fn end_streams(&self) -> usize {
+        let open = self.end_streams.receiver_count();
+        self.end_streams.send_replace(());
+        open
+    }
+
+    /// Fencing ends the open streams, and those that are just opening.
+    pub(super) fn set_fenced(&self, fenced: bool) {
+        if !self.fenced.swap(fenced, Ordering::SeqCst) && fenced {
+            self.end_streams();
+        }
+    }
+
+    /// Resolves, with the reason, when a stream that opens now must end.
+    pub(super) fn stream_end(self: Arc<Self>) -> impl Future<Output = &'static str> {
+        let mut signal = self.end_streams.subscribe();
+        async move {
+            if !self.fenced.load(Ordering::SeqCst) {
+                // Its sender lives as long as `self`.
+                signal.changed().await.ok();
+            }
+            if self.fenced.load(Ordering::SeqCst) { "fails its health check" } else { "is drained" }
+        }
+    }
+}
+
+/// The traffic of each instance that is defined or still has calls.
+#[derive(Debug, Default)]
+pub(super) struct TrafficById(Mutex<BTreeMap<UpstreamId, Weak<Traffic>>>);
+
+impl TrafficById {
+    pub(super) fn of(&self, id: &UpstreamId) -> Arc<Traffic> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, traffic| traffic.strong_count() > 0);
+        let traffic = all.get(id).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(id.clone(), Arc::downgrade(&traffic));
+        traffic
+    }
+}
