@@ -17,9 +17,11 @@ use std::{
 };
 
 mod lasting;
+mod rate_limit;
 mod token;
 
-pub(crate) use lasting::Lasting;
+pub(crate) use lasting::{Lasting, may_pass};
+pub(crate) use rate_limit::paced;
 pub(crate) use token::TokenSource;
 
 /// Advice for callers that the node does not accept.

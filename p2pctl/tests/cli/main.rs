@@ -10,6 +10,7 @@ mod config;
 mod confirm;
 mod connect;
 mod context;
+mod deploy;
 mod dev;
 mod doctor;
 mod examples;

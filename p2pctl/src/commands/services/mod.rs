@@ -52,8 +52,10 @@ struct Target {
 }
 
 impl Target {
-    fn includes(&self, upstream: &UpstreamInfo) -> bool {
-        self.instance.as_ref().is_none_or(|instance| instance.as_str() == upstream.instance)
+    /// The upstreams of `service` that it names.
+    fn upstreams<'a>(&self, service: &'a ServiceInfo) -> impl Iterator<Item = &'a UpstreamInfo> {
+        let all = upstreams(service).iter();
+        all.filter(|upstream| self.instance.as_ref().is_none_or(|it| it.as_str() == upstream.instance))
     }
 }
 

@@ -1,10 +1,12 @@
 //! `p2pctl services enable`, `disable` and `drain`
 
-use super::{Target, upstreams, with_instance};
+mod serving;
+
+use super::{Target, with_instance};
 use crate::{
     error::{Exit, Failure, Outcome},
     output::{Output, confirm, printable, progress::waiting},
-    session::Session,
+    session::{Session, paced},
 };
 use clap::Args;
 use p2p_client::{CallError, Connection};
@@ -13,10 +15,12 @@ use p2p_node::config::format_duration;
 use p2p_proto::v1::{ControlServiceRequest, ControlServiceResponse, ServiceInfo, ServiceState, UpstreamInfo};
 use std::time::{Duration, Instant};
 
-/// The polling interval while a service drains.
+/// The polling interval while a service drains or starts.
 const LOOK: Duration = Duration::from_millis(500);
 /// A service counts as drained after this time without calls in flight: nodes that have not heard of it yet may still call.
 const QUIET: Duration = Duration::from_secs(1);
+/// How long `enable` waits without --wait.
+const ENABLE_WAIT: Duration = Duration::from_secs(30);
 const WAITING: &str = "waiting for calls in flight";
 
 /// The node whose service is changed.
@@ -41,22 +45,24 @@ struct Controlled<'a> {
 }
 
 impl<'a> Controlled<'a> {
-    /// Sets its state. Further requests go to the same node.
+    /// Sets its state, waiting at most `wait` for a rate limit. Further requests go to the same node.
     async fn set(
         (target, at): (&'a Target, &'a At),
         to: ServiceState,
+        wait: Duration,
         session: &Session<'_>,
         output: &Output,
     ) -> Result<(Self, ServiceInfo), Failure> {
         let node = at.node.as_ref();
         let Some(member) = node else {
             let connection = session.connect().await?;
-            let service = session.answer(connection.set_service_state(&target.to_string(), to)).await?;
+            let set = async || connection.set_service_state(&target.to_string(), to).await;
+            let service = session.answer(paced(wait, set)).await?;
             return Ok((Self { target, node, connection }, service));
         };
         let set = async |connection: &Connection| {
             let this = Self { target, node, connection: connection.clone() };
-            let response = this.control(member, to, false).await?;
+            let response = paced(wait, async || this.control(member, to, false).await).await?;
             Ok((this, response.service.unwrap_or_default()))
         };
         session.at_coordinator(output, set).await
@@ -81,28 +87,40 @@ impl<'a> Controlled<'a> {
         }
     }
 
-    /// `None` if it is no longer there.
-    async fn look(&self) -> Result<Option<ServiceInfo>, CallError> {
-        let Some(node) = self.node else {
-            let services = self.connection.list_services().await?;
-            return Ok(services.into_iter().find(|service| service.name == self.target.name.as_str()));
+    /// Its current state. The caller bounds the wait for a rate limit.
+    async fn look(&self) -> Result<ServiceInfo, CallError> {
+        let request = async || {
+            let Some(node) = self.node else {
+                let services = self.connection.list_services().await?;
+                return Ok(services.into_iter().find(|service| service.name == self.target.name.as_str()));
+            };
+            Ok(self.control(node, ServiceState::Unspecified, false).await?.service)
         };
-        Ok(self.control(node, ServiceState::Unspecified, false).await?.service)
+        let found =
+            paced(Duration::MAX, request).await?.filter(|it| self.target.upstreams(it).next().is_some());
+        found.ok_or_else(|| {
+            tonic::Status::not_found(format!("{} was deregistered in the meantime", self.target)).into()
+        })
     }
 }
 
 /// Enables a disabled or drained service on the connected node
 ///
-/// Use it after `disable` or `drain`. The service stays enabled across restarts.
+/// Use it after `disable` or `drain`. It waits until the process has passed a health check and other nodes know. The service
+/// stays enabled across restarts. Exit code 8 means that it was not ready after --wait; it gets calls once it is.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  p2pctl services enable shop.Orders")]
+  p2pctl services enable shop.Orders
+  p2pctl services enable shop.Orders --wait 2m")]
 pub(crate) struct EnableArgs {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
     at: At,
+    /// Fail unless it serves within this time; 0 does not wait. Without it, only warn after 30s
+    #[arg(long, value_name = "TIME", value_parser = p2p_node::config::parse_duration)]
+    wait: Option<Duration>,
 }
 
 /// Disables a service on the connected node immediately
@@ -150,7 +168,21 @@ pub(crate) struct DrainArgs {
 
 /// Runs `enable`.
 pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    set((&args.target, &args.at), ServiceState::Serving, session, output).await
+    let subject = (&args.target, &args.at);
+    let wait = args.wait.unwrap_or(ENABLE_WAIT);
+    let (enabled, mut service) =
+        Controlled::set(subject, ServiceState::Serving, wait, session, output).await?;
+    let mut result = Ok(());
+    if !wait.is_zero() {
+        let serving = serving::until_serving(&enabled, &mut service, wait, session, output);
+        result = waiting("waiting until it serves", serving).await;
+    }
+    show(&service, subject, output)?;
+    match result {
+        Err(failure) if args.wait.is_none() => output.note(&format!("warning: {}", failure.message)),
+        result => result?,
+    }
+    Ok(Exit::Success)
 }
 
 /// Runs `disable`.
@@ -158,12 +190,10 @@ pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &
     let question =
         format!("Disable {} on {}? New calls will go to other nodes or fail.", args.target, args.at.name());
     confirm(&question, args.yes)?;
-    set((&args.target, &args.at), ServiceState::Disabled, session, output).await
-}
-
-async fn set(service: (&Target, &At), to: ServiceState, session: &Session<'_>, output: &Output) -> Outcome {
-    let (_, listed) = Controlled::set(service, to, session, output).await?;
-    show(&listed, service, output)?;
+    let subject = (&args.target, &args.at);
+    let (_, service) =
+        Controlled::set(subject, ServiceState::Disabled, Duration::ZERO, session, output).await?;
+    show(&service, subject, output)?;
     Ok(Exit::Success)
 }
 
@@ -171,10 +201,16 @@ async fn set(service: (&Target, &At), to: ServiceState, session: &Session<'_>, o
 pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let (target, name) = (&args.target, args.target.to_string());
     let (drained, mut service) =
-        Controlled::set((target, &args.at), ServiceState::Draining, session, output).await?;
+        Controlled::set((target, &args.at), ServiceState::Draining, args.wait, session, output).await?;
+    if was_last(&service, target) {
+        output.note(&format!(
+            "warning: this was the last healthy instance of {}; new calls fail until one serves",
+            target.name
+        ));
+    }
     let mut settled = waiting(WAITING, settles(args.wait, &drained, session, &mut service)).await?;
     if args.end_streams && (!settled || args.wait.is_zero()) {
-        let ended = session.answer(drained.end_streams()).await?;
+        let ended = session.answer(paced(args.wait, async || drained.end_streams().await)).await?;
         output.note(&format!("Ended {ended} stream{}.", if ended == 1 { "" } else { "s" }));
         let wait = args.wait.min(2 * QUIET);
         settled = waiting(WAITING, settles(wait, &drained, session, &mut service)).await?;
@@ -204,9 +240,13 @@ async fn settles(
             return Ok(in_flight(service, target) == 0);
         }
         tokio::time::sleep(LOOK).await;
-        let found = drained.look().await.map_err(|error| session.call_failure(&error))?;
-        *service = found
-            .ok_or_else(|| Failure::not_found(format!("{} was deregistered in the meantime", target.name)))?;
+        let left = wait.saturating_sub(began.elapsed()).max(session.global().timeout);
+        let found = tokio::time::timeout(left, drained.look()).await.map_err(|_elapsed| {
+            Failure::timed_out(format!(
+                "the node did not report the calls to {target} in time; it keeps draining"
+            ))
+        })?;
+        *service = found.map_err(|error| session.call_failure(&error))?;
         if in_flight(service, target) > 0 {
             quiet = Instant::now();
         }
@@ -215,17 +255,19 @@ async fn settles(
 }
 
 fn in_flight(service: &ServiceInfo, target: &Target) -> u32 {
-    upstreams(service)
-        .iter()
-        .filter(|upstream| target.includes(upstream))
-        .map(|upstream| upstream.in_flight)
-        .sum()
+    target.upstreams(service).map(|upstream| upstream.in_flight).sum()
+}
+
+/// Whether `target` is healthy, and no healthy instance is left to take its calls.
+fn was_last(service: &ServiceInfo, target: &Target) -> bool {
+    let mut serving = service.providers.iter().filter(|it| it.state() == ServiceState::Serving);
+    target.upstreams(service).any(|upstream| upstream.healthy)
+        && !serving.any(|it| it.condition.is_empty() && it.ejection.is_empty())
 }
 
 fn show(service: &ServiceInfo, (target, at): (&Target, &At), output: &Output) -> Result<(), Failure> {
-    let chosen = || upstreams(service).iter().filter(|upstream| target.includes(upstream));
     output.object("Service", service, |_| {
-        chosen().map(|upstream| told(&service.name, upstream, at.name())).collect()
+        target.upstreams(service).map(|upstream| told(&service.name, upstream, at.name())).collect()
     })
 }
 
