@@ -69,3 +69,38 @@ async fn a_node_finds_files_that_others_may_read_and_a_file_that_it_does_not_go_
     });
     assert_eq!(checks(&examine(&admin).await.expect("an answer")), [""; 0]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_cannot_be_opened_at_start_is_reported_and_retried_and_blocks_no_reload() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let address = p2p_testkit::reserve_address();
+    let other = p2p_testkit::reserve_address();
+    let taken = std::net::TcpListener::bind(address).expect("a port");
+    let config = modest(certificates.config("c1"))
+        .set("listeners", &format!("[{{listen: '{address}'}}, {{listen: '{other}'}}]"))
+        .set("access_log", "logs/access.jsonl")
+        .set("services", "[{name: shop.Stock, upstream: 'http://127.0.0.1:1', proto: [stock.proto]}]");
+    let mut node = TestNode::start(Binary::Node, config).await;
+    let admin = certificates.client(&node, "admin").await;
+    let unavailable = async || {
+        let findings = examine(&admin).await.expect("a response").findings.into_iter();
+        findings.filter(|it| it.check.starts_with("config_")).map(|it| it.what).collect::<Vec<_>>()
+    };
+    let found = unavailable().await;
+    let keys: Vec<_> = found.iter().filter_map(|what| what.split(':').next()).collect();
+    assert_eq!(keys, ["services", "access_log", "listeners"], "{found:?}");
+    node.logs(&format!("cannot listen on {address}")).await;
+    std::net::TcpStream::connect(other).expect("the other listener is open");
+    node.reloads(|config| config.set("zone", "west"), "reload: done").await;
+
+    drop(taken);
+    std::fs::create_dir(node.file("logs")).expect("created");
+    let proto = "syntax = 'proto3'; package shop; message M {} service Stock { rpc Get(M) returns (M); }";
+    std::fs::write(node.file("next"), proto).expect("written");
+    std::fs::rename(node.file("next"), node.file("stock.proto")).expect("moved");
+    eventually("all parts open", async || unavailable().await.pop().map_or(Ok(()), Err)).await;
+    std::net::TcpStream::connect(address).expect("the listener is open");
+    assert!(node.file("logs/access.jsonl").exists());
+    // It would report the service as new if the retry had not started it.
+    node.reloads(|config| config, "reload: nothing has changed").await;
+}

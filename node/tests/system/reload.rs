@@ -233,3 +233,39 @@ async fn nobody_but_an_admin_reads_settings_or_has_them_read() {
     assert_eq!(refused.code, Some(78));
     assert!(refused.log.contains("p2p.v1.SystemService/* can be opened to admins only"), "{}", refused.log);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_check_and_a_reload_refuse_the_same_and_name_the_hardening_of_the_unit() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let config = certificates.config("c1").variable("INVOCATION_ID", "1");
+    let mut node = TestNode::start(Binary::Node, config.clone()).await;
+    let mut check = tokio::process::Command::new(env!("CARGO_BIN_EXE_p2p-node"));
+    check.current_dir(node.file("")).env("INVOCATION_ID", "1").args(["--config", "node.yaml", "--check"]);
+    let valid = check.output().await.expect("it runs");
+    assert!(valid.status.success(), "the node's own port is no obstacle: {valid:?}");
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let taken = listener.local_addr().expect("an address");
+    let service = |file: &str| format!("[{{name: a.B, upstream: 'http://127.0.0.1:1', {file}}}]");
+    for (key, value, expected) in [
+        ("port", taken.port().to_string(), "port: cannot listen"),
+        ("listeners", format!("[{{listen: '{taken}'}}]"), "listeners: cannot listen"),
+        ("listeners", format!("[{{listen: '{}'}}]", node.address), "the node's own port"),
+        ("listen_socket", "gone/node.sock".into(), "the socket gone/node.sock"),
+        ("node_id", "c2".into(), "c1_cert.pem"),
+        ("audit_log", "/gone/audit.jsonl".into(), "ReadWritePaths="),
+        ("access_log", "/home/gone/access.jsonl".into(), "ProtectHome=no"),
+        ("services", service("proto: [/tmp/gone/a.proto]"), "PrivateTmp=no"),
+        ("services", service("descriptors: /home/gone/a.bin"), "ProtectHome=no"),
+    ] {
+        node.reloads(|_| config.clone().set(key, &value), expected).await;
+        let output = check.output().await.expect("it runs");
+        assert_eq!(output.status.code(), Some(78), "{key}: {output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(expected), "{key}: {output:?}");
+    }
+    let metrics = certificates.client(&node, "admin").await.metrics().await;
+    assert_eq!(sample(&metrics, APPLIED), Some(0.0));
+
+    let hidden = "[{name: a.B, upstream: 'unix:/tmp/gone/a.sock'}]";
+    node.reloads(|_| config.set("services", hidden), "PrivateTmp=no").await;
+}

@@ -294,12 +294,15 @@ impl<'a> Preflight<'a> {
         };
         let node = probe::running_node(&self.previous.unwrap_or(self.config).state_directory);
         let holds = node.as_ref().and_then(|node| probe::holds_port(node, address.port()));
+        // A process with more capabilities cannot be inspected, and a restart for a new port may bring them.
+        let may_be_privileged =
+            node.is_some() && (holds.is_none() || (key == "port" && self.previous.is_some()));
         match (error.kind(), holds) {
             (ErrorKind::AddrInUse | ErrorKind::PermissionDenied, Some(true)) => {}
             (ErrorKind::AddrInUse, None) => {
                 self.warnings.push(format!("{key}: {address} is in use, by this node or by another process"));
             }
-            (ErrorKind::PermissionDenied, _) if node.is_some() => {
+            (ErrorKind::PermissionDenied, _) if may_be_privileged => {
                 self.warnings.push(format!("{key}: {}", listen_error(&address, &error)));
             }
             _ => return Err(error),
