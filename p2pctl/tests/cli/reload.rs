@@ -54,7 +54,7 @@ fn settings_are_put_into_force_and_what_is_not_is_shown() {
 }
 
 #[test]
-fn what_the_node_refuses_or_nobody_hears_is_said_and_the_file_stays_written() {
+fn an_edit_stays_if_the_node_is_down_and_is_rolled_back_if_it_refuses() {
     let mut node = Node::new(60);
     let unheard = node.p2pctl(&["config", "set", "calls_max", "5", "--reload", "--file", "node.yaml"]);
     let why = text(&unheard.stderr);
@@ -79,4 +79,41 @@ fn what_the_node_refuses_or_nobody_hears_is_said_and_the_file_stays_written() {
     fs::write(&file, proper).expect("written");
     let reload = node.p2pctl(&["config", "reload"]);
     assert_eq!(text(&reload.stdout), "unchanged: the node is up to date with its file\n");
+}
+
+#[test]
+fn several_settings_change_together_or_not_at_all() {
+    let mut node = Node::new(60);
+    node.start(&[]);
+    let read = || fs::read_to_string(node.path().join("node.yaml")).expect("there");
+    let before = read();
+    let shown = session(
+        node.path(),
+        &[
+            "config set zone a access_log gone/a.jsonl --reload --file node.yaml",
+            "config set zone a audit_log gone/a.jsonl --file node.yaml",
+            "config set zone a state_directory node.yaml/state --reload --file node.yaml -o json",
+            "config set access_log off --file node.yaml",
+            "config set zone a zone b --file node.yaml",
+            "config set zone a calls_max --file node.yaml",
+            "config set public_cert_file c_cert.pem public_key_file c_key.pem --reload --file node.yaml",
+            "config unset public_cert_file public_key_file --file node.yaml",
+        ],
+    );
+    assert_golden("config_several", &node.steady(&shown));
+    assert_eq!(read(), before);
+}
+
+#[test]
+fn what_a_file_for_another_host_names_is_only_noted() {
+    let node = Node::new(60);
+    let yaml = "node_id: w\naudit_log: gone/a.jsonl\nservices: [{upstream: 'http://127.0.0.1:1', proto: [a.proto]}]\n";
+    fs::write(node.path().join("w.yaml"), yaml).expect("written");
+    let validate = || node.p2pctl(&["config", "validate", "--file", "w.yaml"]);
+    let output = validate();
+    let notes = text(&output.stderr);
+    assert!(output.status.success(), "{output:?}");
+    assert!(notes.contains("note: audit_log: ") && notes.contains("note: services: "), "{notes}");
+    fs::write(node.path().join("a.proto"), "no proto").expect("written");
+    assert_eq!(validate().status.code(), Some(1), "it compiles on no host");
 }

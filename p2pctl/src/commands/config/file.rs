@@ -1,6 +1,6 @@
 //! The configuration file: its option, its text, and its atomic replacement.
 
-use super::{patch, splice::Splice};
+use super::patch;
 use crate::{error::Failure, files};
 use clap::Args;
 use p2p_core::suggest::nearest;
@@ -82,9 +82,9 @@ impl ConfigFile {
         self.path.display().to_string()
     }
 
-    /// The change made by `splice`, in the format of `diff -u`.
-    pub(super) fn patch(&self, splice: &Splice) -> String {
-        patch::unified(&self.name(), &self.text, &splice.apply(&self.text))
+    /// The change to `text`, in the format of `diff -u`.
+    pub(super) fn patch(&self, text: &str) -> String {
+        patch::unified(&self.name(), &self.text, text)
     }
 
     /// Replaces the content of the file atomically, keeping its mode and owner. A symbolic link is followed.

@@ -6,9 +6,9 @@ use super::{
     file::{ConfigFile, FileOption, key},
     reload::{self, Reload},
     render::{self, Quotes},
-    validate,
 };
 use crate::{
+    commands::host,
     error::{Exit, Failure, Outcome},
     output::Output,
     session::Session,
@@ -21,12 +21,12 @@ use serde::Serialize;
 use serde_yaml::Value;
 use std::path::Path;
 
-/// Changes a single setting in a configuration file
+/// Changes settings in a configuration file
 ///
 /// Use it instead of an editor, by hand or in scripts: comments, order and quoting stay as they are, a value that the
 /// node would refuse is refused here with the same message, and the file is replaced atomically. VALUE is YAML, as in
 /// --set of p2p-node: 9001, true, 30s, '["10.0.0.5:8001"]'. The output says whether to reload or to restart the node for the
-/// change to take effect; --reload reloads the running node at once.
+/// change to take effect; --reload reloads the running node at once, and restores the file if the node refuses it.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -43,6 +43,9 @@ pub(crate) struct SetArgs {
     /// New value, as YAML
     #[arg(allow_hyphen_values = true)]
     value: String,
+    /// More keys, each followed by its value; all are set, or none
+    #[arg(value_name = "KEY VALUE", allow_negative_numbers = true)]
+    more: Vec<String>,
     #[command(flatten)]
     pub(super) edit: EditOptions,
 }
@@ -60,7 +63,14 @@ pub(super) struct EditOptions {
     pub(super) reload: bool,
 }
 
-/// The structured output.
+/// The new value of a key; `None` removes it.
+pub(super) struct Edit<'a> {
+    pub(super) key: &'a str,
+    pub(super) takes_effect: TakesEffect,
+    pub(super) value: Option<Value>,
+}
+
+/// The structured output. `key`, `before` and `after` are those of the first key.
 #[derive(Serialize)]
 struct Change<'a> {
     file: String,
@@ -73,25 +83,55 @@ struct Change<'a> {
     diff: String,
     /// The result of --reload.
     reload: Option<Reload>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    rolled_back: bool,
+    #[serde(skip_serializing_if = "is_single")]
+    settings: Vec<Setting<'a>>,
+    #[serde(skip)]
+    effect: TakesEffect,
+}
+
+#[derive(Serialize)]
+struct Setting<'a> {
+    key: &'a str,
+    before: Option<Value>,
+    after: Option<&'a Value>,
+    changed: bool,
+}
+
+fn is_single(settings: &[Setting<'_>]) -> bool {
+    settings.len() == 1
 }
 
 /// Runs the verb.
 pub(super) async fn run(args: &SetArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let key = key(&args.name)?;
-    let value = raw::value(&args.value, key.name).map_err(|errors| Failure::usage(errors.to_string()))?;
-    if let Some(comment) = comment(&args.value) {
+    let mut edits = vec![parse(&args.name, &args.value, &args.edit.file)?];
+    for pair in args.more.chunks(2) {
+        let [name, value] = pair else {
+            return Err(Failure::usage(format!("{:?} has no value", pair[0]))
+                .hint("Pass pairs of KEY VALUE, and quote a value that has spaces"));
+        };
+        edits.push(parse(name, value, &args.edit.file)?);
+    }
+    change(&args.edit, &edits, session, output).await
+}
+
+fn parse(name: &str, yaml: &str, file: &FileOption) -> Result<Edit<'static>, Failure> {
+    let key = key(name)?;
+    let value = raw::value(yaml, key.name).map_err(|errors| Failure::usage(errors.to_string()))?;
+    if let Some(comment) = comment(yaml) {
         let message = format!("{}: `#{comment}` is a comment in YAML and would be lost", key.name);
-        let text = render::line(&Value::from(args.value.as_str()), Quotes::Double);
+        let text = render::line(&Value::from(yaml), Quotes::Double);
         return Err(Failure::usage(message).hint(&format!("To include the #, pass {text}, quotes included")));
     }
     if value.is_null() {
         return Err(Failure::usage(format!("{}: the value is empty", key.name)).hint(&format!(
             "`p2pctl config unset {} --file {}` restores the default; for an empty string, pass '\"\"'",
             key.name,
-            args.edit.file.file.display()
+            file.file.display()
         )));
     }
-    change(&args.edit, (key.name, key.takes_effect), Some(&value), session, output).await
+    Ok(Edit { key: key.name, takes_effect: key.takes_effect, value: Some(value) })
 }
 
 /// The first YAML comment in a value.
@@ -103,11 +143,10 @@ fn comment(value: &str) -> Option<String> {
     })
 }
 
-/// Sets `key` to `value`, or removes it for `None`; then reloads the node, if requested.
+/// Makes all `edits`, of which there is at least one; then reloads the node, if requested.
 pub(super) async fn change(
     options: &EditOptions,
-    (key, takes_effect): (&str, TakesEffect),
-    value: Option<&Value>,
+    edits: &[Edit<'_>],
     session: &Session<'_>,
     output: &Output,
 ) -> Outcome {
@@ -116,14 +155,30 @@ pub(super) async fn change(
     if let Some(Ok(of_node)) = &reader {
         same_file(&options.file, of_node, &session.global().endpoint)?;
     }
-    let mut change = write(options, (key, takes_effect), value, output)?;
+    // Locked until the node has responded, so that no other edit builds on one that is rolled back.
+    let mut file = if options.dry_run { options.file.read() } else { options.file.read_to_change() }?;
+    let (mut change, text) = plan(&file, edits)?;
+    if change.changed {
+        check(&file, edits, &text, output)?;
+        preflight(&file, &text, matches!(reader, Some(Ok(_))), output)?;
+        if !options.dry_run {
+            file.replace(&text)?;
+            change.written = true;
+        }
+    }
+    let previous = std::mem::replace(&mut file.text, text);
     let reloaded = match reader {
         Some(Ok(_)) => reload::ask(session, false).await.map(Some),
         // Do not wait again for a node that has not answered.
         Some(Err(failure)) => Err(failure),
         None => Ok(None),
     };
-    let failure = reloaded.map(|done| change.reload = done).err();
+    let mut failure = reloaded.map(|done| change.reload = done).err();
+    if change.written && change.reload.as_ref().is_some_and(|done| !done.accepted()) {
+        failure = file.replace(&previous).err();
+        change.rolled_back = failure.is_none();
+        change.written = !change.rolled_back;
+    }
     output.object("ConfigChange", &change, |_| change.text(options.dry_run))?;
     match (failure, &change.reload) {
         (Some(failure), _) if change.changed => {
@@ -136,7 +191,7 @@ pub(super) async fn change(
         }
         (None, None) => {
             if change.written {
-                output.note(&format!("Updated {}; {}.", change.file, effect::sentence(takes_effect)));
+                output.note(&format!("Updated {}; {}.", change.file, effect::sentence(change.effect)));
             } else if options.dry_run && !change.changed {
                 output.note("Nothing would change.");
             }
@@ -145,37 +200,41 @@ pub(super) async fn change(
     }
 }
 
-/// Edits the file, unless this is a dry run. Its lock is released on return, also if the node still has to read it.
-fn write<'a>(
-    options: &EditOptions,
-    (key, takes_effect): (&'a str, TakesEffect),
-    value: Option<&'a Value>,
-    output: &Output,
-) -> Result<Change<'a>, Failure> {
-    let file = if options.dry_run { options.file.read() } else { options.file.read_to_change() }?;
-    let before = entries(&file)?.into_iter().find(|(name, _)| name == key).map(|(_, value)| value);
-    let splice = edit(&file.text, key, value).map_err(|error| refused(&file, key, &error))?;
-    if let Some(splice) = &splice {
-        let text = splice.apply(&file.text);
-        check(&file, key, &text, output)?;
-        if key.starts_with("ssl_") {
-            look_at_certificates(&file, &text, output);
+/// The change that `edits` make, and the new text.
+fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<(Change<'a>, String), Failure> {
+    let entries = entries(file)?;
+    let mut text = file.text.clone();
+    let mut settings = Vec::<Setting<'_>>::new();
+    for Edit { key, value, .. } in edits {
+        if settings.iter().any(|setting| setting.key == *key) {
+            return Err(Failure::usage(format!("{key} is given more than once")).hint("Nothing was written"));
         }
-        if !options.dry_run {
-            file.replace(&text)?;
+        let splice = edit(&text, key, value.as_ref()).map_err(|error| refused(file, key, &error))?;
+        let before = entries.iter().find(|(name, _)| name == key).map(|(_, value)| value.clone());
+        settings.push(Setting { key, before, after: value.as_ref(), changed: splice.is_some() });
+        if let Some(splice) = splice {
+            text = splice.apply(&text);
         }
     }
-    Ok(Change {
+    let changed = text != file.text;
+    let mut relevant = edits.iter().zip(&settings).filter(|(_, setting)| setting.changed == changed);
+    let needs_restart = relevant.any(|(edit, _)| edit.takes_effect == TakesEffect::AtStart);
+    let effect = if needs_restart { TakesEffect::AtStart } else { TakesEffect::AtReload };
+    let change = Change {
         file: file.name(),
-        key,
-        before,
-        after: value,
-        changed: splice.is_some(),
-        written: splice.is_some() && !options.dry_run,
-        takes_effect: effect::word(takes_effect),
-        diff: splice.map(|splice| file.patch(&splice)).unwrap_or_default(),
+        key: settings[0].key,
+        before: settings[0].before.clone(),
+        after: settings[0].after,
+        changed,
+        written: false,
+        takes_effect: effect::word(effect),
+        diff: if changed { file.patch(&text) } else { String::new() },
         reload: None,
-    })
+        rolled_back: false,
+        settings,
+        effect,
+    };
+    Ok((change, text))
 }
 
 /// Sets several keys of an existing file, without checking their values. Returns those that it changed.
@@ -203,13 +262,22 @@ impl Change<'_> {
             return self.diff.clone();
         }
         let reloaded = self.reload.as_ref().map(Reload::text).unwrap_or_default();
-        sentence(self.key, self.before.as_ref(), self.after, self.changed) + &reloaded
+        let kept = self.settings.iter().filter(|_| !self.rolled_back);
+        kept.map(|it| sentence(it.key, it.before.as_ref(), it.after, it.changed)).collect::<String>()
+            + &reloaded
     }
 
     /// Prints notes on the result of the reload.
     fn advise(&self, done: &Reload, node: &Endpoint, output: &Output) {
-        let key = self.key;
-        if self.changed && done.accepted() && !done.names(key) {
+        if self.rolled_back {
+            return output.note(&format!(
+                "The node keeps its previous configuration, and {} was restored.",
+                self.file
+            ));
+        }
+        for Setting { key, .. } in
+            self.settings.iter().filter(|it| it.changed && done.accepted() && !done.names(it.key))
+        {
             output.note(&format!(
                 "The reload did not change {key}: {}, which the node at {node} reads, has the value already in force, or the \
                  node's environment or --set overrides it.",
@@ -239,13 +307,22 @@ fn same_file(edited: &FileOption, of_node: &str, node: &Endpoint) -> Result<(), 
     Err(Failure::usage(message).hint(&advice))
 }
 
-/// Prints a note on problems with the certificate files. They do not prevent the edit, because the files may be added later.
-fn look_at_certificates(file: &ConfigFile, text: &str, output: &Output) {
-    let Ok(config) = Config::from_yaml(text, &file.name()) else { return };
-    let (problems, notes) = validate::certificates(file, &config);
-    for text in problems.iter().map(|problem| &problem.message).chain(&notes) {
-        output.note(&format!("note: {text}"));
+/// Fails if the edit names a file or port that the node cannot use, unless the node is about to decide that itself, with its
+/// own user and environment.
+fn preflight(file: &ConfigFile, text: &str, node_decides: bool, output: &Output) -> Result<(), Failure> {
+    let Ok(config) = Config::from_yaml(text, &file.name()) else { return Ok(()) };
+    let previous = Config::from_yaml(&file.text, &file.name()).ok();
+    // An edit that repairs a file is not refused for what else is wrong with it.
+    let is_repair = previous.is_none();
+    let mut verdict = host::preflight_of(&file.path, config, previous)?;
+    if is_repair {
+        verdict.warnings = std::mem::take(&mut verdict.errors);
     }
+    verdict.warnings.iter().for_each(|warning| output.note(&format!("note: {warning}")));
+    if node_decides || verdict.errors.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::usage(verdict.errors.join("\n")).hint("Nothing was written"))
 }
 
 fn sentence(key: &str, before: Option<&Value>, after: Option<&Value>, changed: bool) -> String {
@@ -269,13 +346,15 @@ fn refused(file: &ConfigFile, key: &str, error: &EditError) -> Failure {
     }
 }
 
-/// Fails if the node would report a mistake in `key`, or a new one in another key.
-fn check(file: &ConfigFile, key: &str, text: &str, output: &Output) -> Result<(), Failure> {
+/// Fails if the node would report a mistake in an edited key, or a new one in another key.
+fn check(file: &ConfigFile, edits: &[Edit<'_>], text: &str, output: &Output) -> Result<(), Failure> {
     let mistakes = |text: &str| Config::from_yaml(text, &file.name()).err().map(|errors| errors.errors);
     let Some(after) = mistakes(text) else { return Ok(()) };
     let what = |error: &ConfigError| (error.key.clone(), error.problem.to_string());
     let before: Vec<_> = mistakes(&file.text).unwrap_or_default().iter().map(what).collect();
-    let ours = |error: &&ConfigError| error.key.as_deref() == Some(key) || !before.contains(&what(error));
+    let ours = |error: &&ConfigError| {
+        edits.iter().any(|edit| error.key.as_deref() == Some(edit.key)) || !before.contains(&what(error))
+    };
     let refused: Vec<String> = after.iter().filter(ours).map(ToString::to_string).collect();
     if !refused.is_empty() {
         return Err(Failure::usage(refused.join("\n")).hint("Nothing was written"));

@@ -3,13 +3,13 @@
 use super::{
     entries,
     file::key,
-    set::{EditOptions, change},
+    set::{Edit, EditOptions, change},
 };
 use crate::{error::Outcome, output::Output, session::Session};
 use clap::Args;
 use p2p_node::config::TakesEffect;
 
-/// Removes a setting from a configuration file, which restores its default
+/// Removes settings from a configuration file, which restores their defaults
 ///
 /// Use it to return to a default, which `p2pctl config show-defaults KEY` explains. The lines of the setting are removed,
 /// including comments on them; the comments above it stay.
@@ -20,23 +20,26 @@ Examples:
       --dry-run
   p2pctl config unset rate_limit_rpc_requests --file config/worker.yaml")]
 pub(crate) struct UnsetArgs {
-    /// Key to remove
-    #[arg(value_name = "KEY")]
-    name: String,
+    /// Keys to remove
+    #[arg(value_name = "KEY", required = true)]
+    names: Vec<String>,
     #[command(flatten)]
     pub(super) edit: EditOptions,
 }
 
 /// Runs the verb.
 pub(super) async fn run(args: &UnsetArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let name = args.name.as_str();
-    let takes_effect = match key(name) {
-        Ok(key) => key.takes_effect,
-        // An unknown key can be removed, because the node rejects a file that has one.
-        Err(_) if is_in(&args.edit, name) => TakesEffect::AtReload,
-        Err(failure) => return Err(failure),
-    };
-    change(&args.edit, (name, takes_effect), None, session, output).await
+    let mut edits = Vec::new();
+    for name in &args.names {
+        let takes_effect = match key(name) {
+            Ok(key) => key.takes_effect,
+            // An unknown key can be removed, because the node rejects a file that has one.
+            Err(_) if is_in(&args.edit, name) => TakesEffect::AtReload,
+            Err(failure) => return Err(failure),
+        };
+        edits.push(Edit { key: name, takes_effect, value: None });
+    }
+    change(&args.edit, &edits, session, output).await
 }
 
 fn is_in(edit: &EditOptions, name: &str) -> bool {

@@ -1,23 +1,20 @@
 //! `p2pctl config validate`
 
-use super::file::{ConfigFile, FileOption};
+use super::file::FileOption;
 use crate::{
     commands::host,
     error::{Exit, Outcome},
     output::{Output, printable},
 };
 use clap::Args;
-use p2p_node::{
-    config::{Config, ConfigError, Origin},
-    identity::{FileError, IdentityError, UnixTime, configured},
-};
+use p2p_node::config::{Config, ConfigError, Origin};
 use serde::Serialize;
-use std::io;
 
 /// Checks a configuration file, as the node does at start
 ///
 /// Use it before a restart, or on generated files: it reports all mistakes at once, each with its line and the expected
-/// value, and exits with code 1 if there are any. It also checks the certificate files that the configuration names.
+/// value, and exits with code 1 if there are any. It also checks the files and ports that the configuration names;
+/// what this host lacks is only a note if the file may be for another host.
 /// `p2p-node --check` takes the environment and --set into account, too.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -39,11 +36,11 @@ struct Validation {
 }
 
 #[derive(Serialize)]
-pub(super) struct Problem {
+struct Problem {
     /// Starting at 1; null for the file as a whole.
     line: Option<u64>,
     key: Option<String>,
-    pub(super) message: String,
+    message: String,
     #[serde(skip)]
     shown: String,
 }
@@ -61,9 +58,18 @@ impl From<&ConfigError> for Problem {
 /// Runs the verb.
 pub(super) fn run(args: &ValidateArgs, output: &Output) -> Outcome {
     let file = args.file.read()?;
-    let (problems, notes) = match Config::from_yaml(&file.text, &file.name()) {
+    let (problems, notes): (Vec<_>, _) = match Config::from_yaml(&file.text, &file.name()) {
         Err(errors) => (errors.errors.iter().map(Problem::from).collect(), Vec::new()),
-        Ok(config) => certificates(&file, &config),
+        Ok(config) => {
+            let verdict = host::preflight_of(&file.path, config, None)?;
+            let problem = |message| Problem {
+                line: None,
+                key: None,
+                shown: format!("{}: {message}", file.name()),
+                message,
+            };
+            (verdict.errors.into_iter().map(problem).collect(), verdict.warnings)
+        }
     };
     let validation = Validation { file: file.name(), valid: problems.is_empty(), problems, notes };
     output.object("ConfigValidation", &validation, |_| {
@@ -76,25 +82,4 @@ pub(super) fn run(args: &ValidateArgs, output: &Output) -> Outcome {
         validation.notes.iter().for_each(|note| output.note(&format!("note: {note}")));
     }
     Ok(if validation.valid { Exit::Success } else { Exit::Failure })
-}
-
-/// Checks the certificate files that `config` names; returns problems and notes.
-pub(super) fn certificates(file: &ConfigFile, config: &Config) -> (Vec<Problem>, Vec<String>) {
-    match configured::check(config, &host::identity_of(&file.path, config), UnixTime::now()) {
-        Ok(notes) => (Vec::new(), notes),
-        // Only the node's user can read the keys, and somebody else may run this.
-        Err(IdentityError::File { source: FileError::Read { path, source }, .. })
-            if source.kind() == io::ErrorKind::PermissionDenied =>
-        {
-            let note = format!(
-                "the certificates were not checked, because your user may not read {}; try again as root",
-                path.display()
-            );
-            (Vec::new(), vec![note])
-        }
-        Err(error) => {
-            let (message, shown) = (error.to_string(), format!("{}: {error}", file.name()));
-            (vec![Problem { line: None, key: None, message, shown }], Vec::new())
-        }
-    }
 }

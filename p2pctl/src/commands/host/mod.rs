@@ -35,7 +35,7 @@ mod settings;
 mod setup;
 mod steps;
 
-pub(crate) use place::identity_of;
+pub(crate) use place::preflight_of;
 
 use clap::Args;
 use std::path::PathBuf;

@@ -3,7 +3,11 @@
 use super::HostOptions;
 pub(super) use crate::context::CERTIFICATES;
 use crate::error::Failure;
-use p2p_node::{config::Config, identity::IdentityFiles};
+use p2p_node::{
+    app::preflight::{self, Context, Verdict},
+    config::Config,
+    identity::IdentityFiles,
+};
 use std::path::{Path, PathBuf};
 
 /// The configuration file.
@@ -87,12 +91,30 @@ impl Place {
     }
 }
 
-/// The certificate files of the configuration at `path`, with relative paths resolved as its node does: for this host's node
-/// from the unit's working directory, for any other from the current directory.
-pub(crate) fn identity_of(path: &Path, config: &Config) -> IdentityFiles {
+/// Runs the node's preflight on the configuration at `path`: for this host's node with the directories of its unit, for any
+/// other from the current directory.
+pub(crate) fn preflight_of(
+    path: &Path,
+    mut config: Config,
+    mut previous: Option<Config>,
+) -> Result<Verdict, Failure> {
     let real = |path: &Path| path.canonicalize().ok();
-    let is_of_this_host = real(path).is_some_and(|path| real(Path::new(CONFIG)) == Some(path));
-    if is_of_this_host { Place { root: None }.identity(config) } else { IdentityFiles::of(config) }
+    if real(path).is_none_or(|path| real(Path::new(CONFIG)) != Some(path)) {
+        return Ok(preflight::check(&config, previous.as_ref(), Context::Unknown));
+    }
+    for config in previous.iter_mut().chain([&mut config]) {
+        config.state_directory = STATE.into();
+    }
+    let enter = |directory: &Path| {
+        std::env::set_current_dir(directory)
+            .map_err(|error| Failure::other(format!("cannot enter {}: {error}", directory.display())))
+    };
+    // Under sudo, the current directory may be one that this user cannot enter again, or use.
+    let current = std::env::current_dir().ok().filter(|current| enter(current).is_ok());
+    enter(Path::new(CONFIG_DIRECTORY))?;
+    let verdict = preflight::check(&config, previous.as_ref(), Context::Unit);
+    current.as_deref().map(enter).transpose()?;
+    Ok(verdict)
 }
 
 #[cfg(test)]
@@ -153,7 +175,7 @@ mod tests {
     fn the_package_looks_at_what_the_unit_looks_at_before_it_restarts_a_node() {
         let unit = include_str!("../../../../deploy/systemd/p2p-node.service");
         let postinst = include_str!("../../../../deploy/debian/postinst");
-        let check = format!("p2p-node --config {CONFIG} --check\n");
+        let check = format!("p2p-node --config {CONFIG} --set state_directory={STATE} --check\n");
         assert!(unit.contains(&format!("\nExecStart=p2p-node --config {CONFIG} ")));
         assert!(!unit.contains("\nExecStartPre="), "its failure would be restarted for ever");
         assert!(postinst.contains(&format!(" {check}")));
