@@ -79,8 +79,6 @@ impl PeerPool {
                             < MemberView::RESTART_TIMEOUT => {}
                 result => return result.inspect(|connection| self.monitor(connection)),
             }
-            // Moves the call to another provider, if there is one.
-            self.reconnect(&place);
             sleep(RELAY_PAUSE).await;
         }
     }

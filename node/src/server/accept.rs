@@ -227,6 +227,7 @@ pub(super) async fn serve_tunnel(
     shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     let Security::Tls(identity) = &server.security else { return Err(Refusal::Garbage) };
+    let (tunnel, closed) = tunnel.lingering();
     let handshake = Box::pin(TlsAcceptor::from(identity.current().server_config()).accept(tunnel.0));
     let tls = tokio::time::timeout(server.admission.limits().handshake, handshake)
         .await
@@ -250,7 +251,7 @@ pub(super) async fn serve_tunnel(
             }
         }
     };
-    drain::tunnel(shutdown, server.view.clone(), relay, |shutdown| Box::pin(serve(shutdown))).await
+    drain::tunnel(shutdown, server.view.clone(), relay, closed, |shutdown| Box::pin(serve(shutdown))).await
 }
 
 /// Makes a connection end when its certificate is revoked.

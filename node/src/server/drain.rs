@@ -21,7 +21,7 @@ const STREAM_GRACE: Duration = Duration::from_secs(1);
 /// How long a new connection has to send its first request, which its client would not repeat.
 const FIRST_REQUEST: Duration = Duration::from_millis(500);
 /// Time for the last bytes of a tunnel to leave: unlike those of a socket, they are lost with the process.
-const TUNNEL_FLUSH: Duration = Duration::from_millis(100);
+const TUNNEL_FLUSH: Duration = Duration::from_millis(500);
 
 /// Resolves when a connection that was just opened should take no more requests.
 pub(super) async fn connection(shutdown: &mut ShutdownWatch) {
@@ -56,6 +56,7 @@ pub(super) async fn tunnel<F: Future>(
     mut node: ShutdownWatch,
     mut view: watch::Receiver<Arc<View>>,
     relay: Option<&NodeId>,
+    closed: impl Future<Output = ()>,
     serve: impl FnOnce(ShutdownWatch) -> F,
 ) -> F::Output {
     let (signal, watch) = Shutdown::new();
@@ -72,9 +73,9 @@ pub(super) async fn tunnel<F: Future>(
         node.reached(Phase::Stopped).await;
         signal.advance(Phase::Stopped);
     };
-    let served = p2p_transport::liveness::beside(follow, serve(watch)).await;
-    if node.phase() == Phase::Draining {
-        sleep(TUNNEL_FLUSH).await;
+    let served = p2p_transport::liveness::beside(follow, serve(watch.clone())).await;
+    if watch.phase() == Phase::Draining {
+        timeout(TUNNEL_FLUSH, closed).await.ok();
     }
     served
 }

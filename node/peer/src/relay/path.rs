@@ -267,12 +267,21 @@ impl PeerPool {
     /// Whether the member at `place` needs a relay, and may lack one only because it or a relay is restarting.
     pub(crate) fn awaits_relay(&self, (node, address): &Place) -> bool {
         let view = self.view.borrow().clone();
+        let needs_relay = *address == OUTBOUND_ONLY || self.relays.detours.borrow().contains_key(node);
+        if !needs_relay || view.members.get(node).is_none_or(|member| !member.may_serve()) {
+            return false;
+        }
         let now = p2p_runtime::unix_ms();
-        let mut involved = view.members.iter().filter(|(id, member)| {
-            *id == node || member.records.node.features.iter().any(|it| it == relay::RELAY)
-        });
-        (*address == OUTBOUND_ONLY || self.relays.detours.borrow().contains_key(node))
-            && involved.any(|(_, member)| member.may_be_restarting(now))
+        let is_restarting =
+            |node| view.members.get::<NodeId>(node).is_some_and(|member| member.may_be_restarting(now));
+        let relays =
+            relay::towards(&view, &self.identity.current().spiffe().name, node, |_| true, &mut rand::rng());
+        if relays.is_empty() {
+            // Its record may no longer name the relay that it has lost.
+            view.members.keys().any(is_restarting)
+        } else {
+            relays.iter().all(is_restarting)
+        }
     }
 
     /// Moves away from relays that are leaving, and closes the connections through those that are gone.

@@ -2,7 +2,10 @@
 
 use crate::PeerConnection;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream::BoxStream};
+use futures_util::{
+    FutureExt as _, StreamExt as _,
+    stream::{BoxStream, poll_fn},
+};
 use http::HeaderName;
 use p2p_proto::v1::{TunnelData, relay_service_client::RelayServiceClient};
 use p2p_transport::connection::Connection;
@@ -10,6 +13,7 @@ use std::{
     future::ready,
     io,
     pin::Pin,
+    sync::{Arc, Mutex},
     task::{Context, Poll},
 };
 use tokio::io::{DuplexStream, Join};
@@ -29,6 +33,16 @@ impl Tunnel {
     /// Reads `incoming`, and writes to a [`pipe`].
     pub(super) fn new(incoming: Data, writer: DuplexStream) -> Self {
         Self(tokio::io::join(StreamReader::new(incoming.map(|message| Ok(message.data)).boxed()), writer))
+    }
+
+    /// This unused end, and a future that waits for the other end to close after it. Dropping an end cancels its leg, with the
+    /// bytes that are still on their way; the future keeps the leg open.
+    pub fn lingering(self) -> (Self, impl Future<Output = ()> + Send) {
+        let (reader, writer) = self.0.into_inner();
+        let incoming = Arc::new(Mutex::new(reader.into_inner().fuse()));
+        let next = move |context: &mut Context<'_>| super::lock(&incoming).poll_next_unpin(context);
+        let closed = poll_fn(next.clone()).for_each(|_| ready(())).boxed();
+        (Self(tokio::io::join(StreamReader::new(poll_fn(next).boxed()), writer)), closed)
     }
 }
 

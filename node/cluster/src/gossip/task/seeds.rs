@@ -66,8 +66,11 @@ impl Task {
         }
         self.seeds_running = true;
         let mut places: Vec<Place> = Vec::new();
+        let is_restarting =
+            |it: &Arc<MemberView>| it.state == MemberState::Left && it.may_be_restarting(super::unix_ms());
+        let is_planned = self.coordinators.borrow().members.values().any(is_restarting);
         for seed in self.setup.seeds.clone() {
-            let first = self.complaints.insert(seed.to_string());
+            let first = !is_planned && self.complaints.insert(seed.to_string());
             places.push(Place::Seed { seed, first });
         }
         places.extend(remembered.into_iter().map(Place::Remembered));
