@@ -1,9 +1,21 @@
 //! The notifications that a service manager gets from a node (sd_notify(3)).
 
 use crate::support::{Binary, Certificates, PATIENCE, TestNode};
-use rustix::process::Signal;
-use std::time::Duration;
-use tokio::net::UnixDatagram;
+use rustix::{
+    net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg},
+    process::Signal,
+};
+use std::{
+    io::IoSliceMut,
+    mem::MaybeUninit,
+    os::{fd::OwnedFd, unix::fs::MetadataExt as _},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::{TcpStream, UnixDatagram, UnixStream},
+    process::Command,
+};
 
 /// Reads messages until one has, for each of `wanted`, a line that begins with it. Returns that message.
 async fn hears(manager: &UnixDatagram, wanted: &[&str]) -> String {
@@ -59,4 +71,75 @@ async fn a_node_that_no_manager_listens_to_serves_all_the_same() {
     let mut node = TestNode::start(Binary::Node, config).await;
     node.logs("could not notify the service manager").await;
     certificates.observer(&node).await.members().await.expect("it serves");
+}
+
+/// The name and the socket of the next message, which must have arrived.
+fn stored(manager: &UnixDatagram) -> (String, OwnedFd) {
+    let mut text = [0; 4096];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received = recvmsg(manager, &mut [IoSliceMut::new(&mut text)], &mut control, RecvFlags::CMSG_CLOEXEC);
+    let text = String::from_utf8_lossy(&text[..received.expect("a message").bytes]);
+    let name = text.trim().strip_prefix("FDSTORE=1\nFDNAME=").expect("a name").to_owned();
+    let Some(RecvAncillaryMessage::ScmRights(mut sockets)) = control.drain().next() else {
+        panic!("no socket")
+    };
+    (name, sockets.next().expect("a socket"))
+}
+
+async fn assert_ready(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
+    connection.write_all(b"GET /readyz HTTP/1.1\r\nhost: localhost\r\n\r\n").await.expect("sent");
+    let mut status = [0; 12];
+    tokio::time::timeout(PATIENCE, connection.read_exact(&mut status))
+        .await
+        .expect("in time")
+        .expect("a response");
+    assert_eq!(String::from_utf8_lossy(&status), "HTTP/1.1 200");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_next_process_serves_the_stored_sockets_and_logs_with_priorities() {
+    let folder = tempfile::tempdir().unwrap();
+    let [notify, socket, journal] = ["notify", "socket", "journal"].map(|name| folder.path().join(name));
+    let manager = UnixDatagram::bind(&notify).unwrap();
+    let listener = format!("127.0.0.1:{}", p2p_testkit::reserve_port());
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let config = certificates
+        .config("c1")
+        .set("listen_socket", socket.to_str().unwrap())
+        .set("listeners", &format!("[{{listen: '{listener}'}}]"))
+        .set("log_level", "info,misspelt")
+        .variable("NOTIFY_SOCKET", notify.to_str().unwrap());
+    let mut node = TestNode::start(Binary::Node, config).await;
+    let (unix_name, unix) = stored(&manager);
+    let (tcp_name, tcp) = stored(&manager);
+    node.signal(Signal::TERM);
+    node.ends().await;
+    let at_socket = UnixStream::connect(&socket).await.unwrap();
+    let at_listener = TcpStream::connect(&listener).await.unwrap();
+    TcpStream::connect(node.address).await.expect_err("the TLS port refuses");
+
+    let log = std::fs::File::create(&journal).unwrap();
+    let file = log.metadata().unwrap();
+    let mut command = Command::new("sh");
+    command
+        .args(["-c", r#"LISTEN_PID=$$ LISTEN_FDS=2 exec "$0" --config "$1" 3<&0 4<&1 </dev/null >/dev/null"#])
+        .arg(env!("CARGO_BIN_EXE_p2p-node"))
+        .arg(node.file("node.yaml"))
+        .env("NOTIFY_SOCKET", &notify)
+        .env("LISTEN_FDNAMES", format!("{unix_name}:{tcp_name}"))
+        .env("JOURNAL_STREAM", format!("{}:{}", file.dev(), file.ino()));
+    let next = command.stdin(unix).stdout(tcp).stderr(log).kill_on_drop(true).spawn().unwrap();
+    assert_ready(at_socket).await;
+    assert_ready(at_listener).await;
+
+    node.rewrite(|config| config.set("listeners", "[]"));
+    let process = rustix::process::Pid::from_raw(next.id().unwrap().cast_signed()).unwrap();
+    rustix::process::kill_process(process, Signal::HUP).unwrap();
+    hears(&manager, &["FDSTOREREMOVE=1", &format!("FDNAME={tcp_name}")]).await;
+    TcpStream::connect(&listener).await.expect_err("it is no longer configured");
+
+    let log = std::fs::read_to_string(journal).unwrap();
+    assert!(log.lines().any(|line| line.starts_with("<4>") && line.contains("misspelt")), "{log}");
+    assert!(!node.log().contains("<4>"), "only the journal gets priorities");
 }

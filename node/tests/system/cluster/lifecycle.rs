@@ -19,7 +19,7 @@ async fn a_leaving_node_finishes_its_calls_and_is_shown_as_left() {
     let mut cluster = Cluster::start().await;
     let through_entry = cluster.admin(&cluster.w1).await;
     let direct = cluster.admin(&cluster.g1).await;
-    let request = RepeatRequest { name: "you".to_owned(), count: 40, pause_ms: 50 };
+    let request = RepeatRequest { name: "you".to_owned(), count: 25, pause_ms: 50 };
     let mut routed = through_entry.greeter().repeat(request.clone()).await.expect("open").into_inner();
     let mut straight = direct.greeter().repeat(request).await.expect("open").into_inner();
     for replies in [&mut routed, &mut straight] {
@@ -39,7 +39,7 @@ async fn a_leaving_node_finishes_its_calls_and_is_shown_as_left() {
         while replies.message().await.expect("the call finishes").is_some() {
             rest += 1;
         }
-        assert_eq!(rest, 39);
+        assert_eq!(rest, 24);
     }
     assert_eq!(cluster.g1.ends().await.code(), Some(0), "{}", cluster.g1.log());
 

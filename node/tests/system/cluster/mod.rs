@@ -15,5 +15,6 @@ mod events;
 mod lifecycle;
 mod memory;
 mod renewal;
+mod restarts;
 mod sessions;
 mod streams;
