@@ -96,11 +96,14 @@ impl Server {
 
     async fn accept_at(self: Arc<Self>, socket: Arc<TcpListener>, port: Arc<Port>) {
         let mut shutdown = self.stack.shutdown();
+        // A TCP connection would be cut a moment later, so it had better wait for the next process.
+        let can_wait = port.config.service.is_some() && super::fdstore::is_available();
+        let last = if can_wait { Phase::Leaving } else { Phase::Draining };
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = port.closed.cancelled() => return,
-                () = shutdown.reached(Phase::Draining) => return,
+                () = shutdown.reached(last) => return,
                 accepted = socket.accept() => accepted,
             };
             match accepted.and_then(|(stream, peer)| Ok((stream.into_std()?, peer))) {
