@@ -136,7 +136,7 @@ class Company:
             self.providers[service].append(host)
 
     def start_orders(self, host: Host) -> None:
-        host.start("orders", f"orders_server.py {host.name}", "shop", ready="ready")
+        host.start("orders", f"orders_server.py {host.name} 0", "shop", ready="ready")
 
     def start_postgresql(self, host: Host) -> None:
         # Only one of the two can be dialled, so they replicate over Unix sockets.
@@ -223,13 +223,15 @@ class Company:
     def has_outlived_token(self, request: Request) -> bool:
         return request.host == self.office.name and request.is_on_stream and request.end - request.opened > 600
 
+    def entry_of(self, request: Request) -> str:
+        return "web-1" if request.host in (self.office.name, self.laptop.name) else request.host
+
     def may_pass(self, request: Request, host: Host) -> bool:
         """Whether the node of `host` may be on the way of a request."""
-        entry = "web-1" if request.host in (self.office.name, self.laptop.name) else request.host
         providers = self.providers[SERVICE_OF[request.kind]]
         ends = [request.provider] if request.is_on_stream else [it.name for it in providers]
         is_relayed = any(it.behind_nat and it.name in ends for it in providers)
-        return host.name in (entry, *ends) or (is_relayed and host in self.coordinators)
+        return host.name in (self.entry_of(request), *ends) or (is_relayed and host in self.coordinators)
 
     def problems(self, since: float) -> Iterator[str]:
         """Yields what is not as it should be, the cheapest checks first."""

@@ -7,13 +7,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
 
-from company import BRIEF, CERTIFICATE_TTL, OFFICE, SCOPES, STEADY, TOKEN_TTL, Company
+from company import BRIEF, CERTIFICATE_TTL, OFFICE, SCOPES, SERVICE_OF, STEADY, TOKEN_TTL, Company
 from expectations import expect
 from host import Host
+from ledger import Request
 from nodes import wait_for
 
 # tokens.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
 SPREAD = 2
+ENDS_WITH_NODE = "a stream ends with a node on its way (operating.md)"
+PORTS_CLOSE = "without systemd, a restart closes the host's ports (operating.md)"
 Operation = Callable[[Company, Random], None]
 OPERATIONS: dict[str, Operation] = {}
 
@@ -63,6 +66,57 @@ def apply_and_roll_back_policy(company: Company, random: Random) -> None:
 def reload(company: Company, random: Random) -> None:
     for host in company.nodes.values():
         host.run(f"p2pctl config set labels '{{rack: r{random.randrange(1000)}}}' --reload")
+
+
+@operation
+def refused_reload(company: Company, random: Random) -> None:
+    host = random.choice(list(company.nodes.values()))
+    config = host.folder / "etc/node.yaml"
+    good = config.read_text()
+    # p2pctl runs as root, so only the node can find the first mistake.
+    for mistake in "access_log /etc/access.log", """listeners '[{listen: "127.0.0.1:8001"}]'""":
+        expect(host.attempt(f"p2pctl config set {mistake} --reload").returncode != 0, True, f"{mistake} is refused")
+        expect(config.read_text(), good, "the file after a refusal")
+    config.write_text(f"{good}prot: 8001\n")
+    expect(host.attempt("p2pctl config reload").returncode != 0, True, "an unknown key is refused")
+    config.write_text(good)
+
+
+@operation
+def rolling_deploy(company: Company, random: Random) -> None:
+    def deploy(host: Host) -> None:
+        reason = "drain --end-streams ends watches (services.md)"
+        with company.ledger.tolerating(reason, lambda it: it.kind == "watch" and it.provider == host.name):
+            host.run("p2pctl services drain shop.Orders --wait 3s --end-streams")
+        host.stop("orders")
+        host.start("orders", f"orders_server.py {host.name} {random.uniform(0, 6)}", "shop")
+        host.run("p2pctl services enable shop.Orders --wait 30s")
+
+    for host in company.providers["shop.Orders"]:
+        deploy(host)
+
+
+def restart(company: Company, host: Host) -> None:
+    def is_sole_provider(request: Request) -> bool:
+        providers = [company.primary] if request.kind == "sql" else company.providers[SERVICE_OF[request.kind]]
+        return providers == [host]
+
+    ledger = company.ledger
+    ledger.note(f"  {host.name} restarts")
+    with ledger.tolerating("the only provider's node restarts", is_sole_provider):
+        with (
+            ledger.tolerating(ENDS_WITH_NODE, lambda it: it.is_on_stream and company.may_pass(it, host)),
+            ledger.tolerating(PORTS_CLOSE, lambda it: company.entry_of(it) == host.name),
+        ):
+            host.restart_node()
+        company.settle()
+
+
+@operation
+def restart_nodes(company: Company, random: Random) -> None:
+    """One of each kind: a relay, a provider and an entry node."""
+    for kind in random.sample(["c", "app", "web"], 3):
+        restart(company, company.nodes[f"{kind}-{random.randint(1, 2)}"])
 
 
 @operation
@@ -118,8 +172,7 @@ def revoke_and_replace_token(company: Company, random: Random) -> None:
 def add_and_retire_host(company: Company, random: Random) -> None:
     host = add_host(company, random)
     company.stop_clients(host, "shop")
-    reason = "a stream ends with a node on its way (operating.md)"
-    with company.ledger.tolerating(reason, lambda it: it.is_on_stream and it.provider == host.name):
+    with company.ledger.tolerating(ENDS_WITH_NODE, lambda it: it.is_on_stream and it.provider == host.name):
         company.remove(host)
         host.run("p2pctl leave --yes")
     host.power_off()

@@ -1,4 +1,4 @@
-"""shop.Orders in a stock grpcio server. Usage: orders_server.py HOST"""
+"""shop.Orders in a stock grpcio server. Usage: orders_server.py HOST SECONDS_TO_START"""
 
 import signal
 import sys
@@ -25,6 +25,7 @@ class Orders:
             time.sleep(1)
 
 
+time.sleep(float(sys.argv[2]))
 server = grpc.server(ThreadPoolExecutor(32))
 orders_pb2_grpc.add_OrdersServicer_to_server(Orders(), server)
 reflection.enable_server_reflection(["shop.Orders", reflection.SERVICE_NAME], server)
