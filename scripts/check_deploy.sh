@@ -1,10 +1,9 @@
 #!/bin/sh
 # Checks deploy/ and a release as far as possible without systemd, Docker or Kubernetes. Unpacks the Debian package in
 # target/dist (scripts/build_release.sh) into a folder, where systemd's own tools verify the unit and create the user and the
-# directories. The binaries must run, accept the example configuration, and come with manual pages and completions. Two such
-# folders must become hosts of one cluster by `p2pctl init` and `join`, with nodes that run as the unit's user. All YAML must
+# directories. The binaries must run, accept the example configuration, and come with manual pages and completions. All YAML must
 # parse. hadolint must accept the Dockerfile, Docker Compose its file, and the schema of Kubernetes' API the manifests. Prints the
-# exposure score that systemd-analyze gives the unit. scripts/check_hosts.sh tests the rest with a running systemd, and
+# exposure score that systemd-analyze gives the unit. check_systemd.py and check_hosts.sh test the rest with systemd, and
 # scripts/check_containers.sh with Docker and Kubernetes.
 #
 # Needs dpkg-deb, systemd-analyze, systemd-sysusers, systemd-tmpfiles (Debian: systemd) and python3 with yaml. The first run puts
@@ -14,14 +13,7 @@ set -eu
 cd "$(dirname "$0")/.."
 
 work=$(mktemp -d)
-pids=
-# shellcheck disable=SC2317  # called by the trap
-stop() {
-    for pid in $pids; do kill "$pid" 2>/dev/null || true; done
-    for pid in $pids; do wait "$pid" 2>/dev/null || true; done
-    rm -rf "$work"
-}
-trap stop EXIT
+trap 'rm -rf "$work"' EXIT
 trap 'exit 130' INT TERM
 dist=${CARGO_TARGET_DIR:-target}/dist
 
@@ -78,57 +70,6 @@ done
 systemd-analyze verify --root="$tree" p2p-node.service >"$work/verify" 2>&1 || { cat "$work/verify"; exit 1; }
 if grep p2p-node "$work/verify"; then exit 1; fi
 systemd-analyze security --offline=yes --threshold=20 deploy/systemd/p2p-node.service | tail -n 1
-
-echo "==> two hosts"
-# Like real hosts: with a list of users, and with systemd installed.
-second=$work/second
-cp -a "$tree" "$second"
-for host in "$tree" "$second"; do install -D -m 0755 /bin/true "$host/lib/systemd/systemd"; done
-# The unit's user must be able to reach its files.
-chmod 0711 "$work"
-free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
-first_port=$(free_port)
-second_port=$(free_port)
-export XDG_CONFIG_HOME="$work"
-
-# start_node FOLDER NAME: does what the unit does, in the folder.
-start_node() {
-    certs=$1/etc/p2p/certs/$2
-    set -- "$1/usr/bin/p2p-node" --config "$1/etc/p2p/node.yaml" --set "state_directory=$1/var/lib/p2p-node" \
-        --set "ssl_cert_file=${certs}_cert.pem" --set "ssl_key_file=${certs}_key.pem" --set listen_socket=
-    if [ "$(id -u)" = 0 ]; then
-        user=$(sed -n 's/^p2p:[^:]*:\([0-9]*\):\([0-9]*\):.*/--reuid=\1 --regid=\2/p' "$tree/etc/passwd")
-        # shellcheck disable=SC2086  # two options
-        set -- setpriv $user --clear-groups "$@"
-    fi
-    "$@" >>"$work/nodes.log" 2>&1 &
-    pids="$pids $!"
-}
-# first VERB...: runs p2pctl as the admin of the first host's cluster.
-first() {
-    "$tree/usr/bin/p2pctl" --endpoint "127.0.0.1:$first_port" --ca "$tree/etc/p2p/certs/ca_cert.pem" \
-        --cert "$tree/etc/p2p/certs/admin_cert.pem" --key "$tree/etc/p2p/certs/admin_key.pem" "$@"
-}
-# sees 'WORD...': waits until the first host lists a node with these words.
-sees() {
-    tries=0
-    until first cluster nodes 2>/dev/null | tr -s ' ' | grep -q "^$1"; do
-        tries=$((tries + 1))
-        if [ $tries -gt 200 ]; then cat "$work/nodes.log" >&2; echo "never seen: $1" >&2; exit 1; fi
-        sleep 0.1
-    done
-}
-"$tree/usr/bin/p2pctl" init --root "$tree" --cluster-id shop --node c-1 --port "$first_port" --advertise 127.0.0.1
-start_node "$tree" c-1
-sees 'c-1 coordinator alive'
-first cluster join-token create >"$work/token"
-"$second/usr/bin/p2pctl" join "@$work/token" --root "$second" --node w-1 --port "$second_port"
-[ "$("$second/usr/bin/p2pctl" join "@$work/token" --root "$second" | grep -c '^unchanged: ')" = 1 ]
-for host in "$tree" "$second"; do systemctl --root="$host" is-enabled p2p-node; done
-start_node "$second" w-1
-sees 'w-1 worker alive'
-"$second/usr/bin/p2pctl" leave --root "$second" --purge --yes
-sees 'w-1 worker left'
 
 echo "==> YAML"
 find deploy -name '*.y*ml' -print | sort | xargs python3 -c '

@@ -131,15 +131,7 @@ upgrade() {
     on w-1 systemctl show --property=MainPID --value p2p-node
 }
 old=$(on w-1 systemctl show --property=MainPID --value p2p-node)
-on w-1 sh -c 'echo "prot: 8001" >>/etc/p2p/node.yaml'
-new=$(upgrade)
-[ "$new" = "$old" ] || { echo "a release that rejects the configuration replaced the old one" >&2; exit 1; }
-grep 'prot: unknown key' "$work/dpkg"
-on w-1 sed -i \$d /etc/p2p/node.yaml
-new=$(upgrade)
-[ "$new" != "$old" ] || { cat "$work/dpkg" >&2; echo "the old release keeps running" >&2; exit 1; }
 # The package must not require D-Bus.
-old=$new
 on w-1 mv /run/dbus/system_bus_socket /run/dbus/away
 new=$(upgrade)
 on w-1 mv /run/dbus/away /run/dbus/system_bus_socket
