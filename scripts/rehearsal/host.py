@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import internet
-from expectations import expect
 from nodes import Process, Trouble, wait_for
 from released import run
 
@@ -110,12 +109,6 @@ class Host:
     def start_node(self) -> None:
         line = "p2p-node --config /etc/p2p/node.yaml --set state_directory=/var/lib/p2p-node"
         self.start("node", line, "p2p", ready=" listening ")
-
-    def restart_node(self) -> None:
-        node = self.processes["node"]
-        self.stop("node")
-        expect(node.child.returncode, 0, f"the exit code of the {node.name}")
-        self.start_node()
 
     def take_snapshot(self) -> None:
         node = self.processes["node"].child

@@ -17,6 +17,8 @@ from nodes import wait_for
 SPREAD = 2
 ENDS_WITH_NODE = "a stream ends with a node on its way (operating.md)"
 PORTS_CLOSE = "without systemd, a restart closes the host's ports (operating.md)"
+RESTART_TIMEOUT = 5
+SLOW_RESTART = f"calls wait {RESTART_TIMEOUT} s for their only provider (operating.md)"
 Operation = Callable[[Company, Random], None]
 OPERATIONS: dict[str, Operation] = {}
 
@@ -103,12 +105,14 @@ def restart(company: Company, host: Host) -> None:
 
     ledger = company.ledger
     ledger.note(f"  {host.name} restarts")
-    with ledger.tolerating("the only provider's node restarts", is_sole_provider):
-        with (
-            ledger.tolerating(ENDS_WITH_NODE, lambda it: it.is_on_stream and company.may_pass(it, host)),
-            ledger.tolerating(PORTS_CLOSE, lambda it: company.entry_of(it) == host.name),
-        ):
-            host.restart_node()
+    node = host.processes["node"]
+    held_until = time.monotonic() + RESTART_TIMEOUT
+    with ledger.tolerating(SLOW_RESTART, lambda it: is_sole_provider(it) and it.end > held_until):
+        with ledger.tolerating(PORTS_CLOSE, lambda it: company.entry_of(it) == host.name):
+            with ledger.tolerating(ENDS_WITH_NODE, lambda it: it.kind != "unary" and company.may_pass(it, host)):
+                host.stop("node")
+            expect(node.child.returncode, 0, f"the exit code of the {node.name}")
+            host.start_node()
         company.settle()
 
 
