@@ -377,7 +377,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     if connection.peer().is_none() {
-        server.ready.cancelled().await;
+        server.stack.ready.wait().await;
     }
     let (speaker, activity) = (ticket.clone(), ticket.activity());
     let (timeout, of_http1) = (server.admission.limits().preface, (!http2).then(|| activity.clone()));

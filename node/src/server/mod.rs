@@ -77,7 +77,7 @@ use std::{
     time::Duration,
 };
 use tokio::{net::TcpListener, runtime::Handle, sync::watch};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::task::TaskTracker;
 
 /// Pause after a failed accept: the system has run out of a resource, such as file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -139,8 +139,6 @@ pub struct Server {
     threads: CallThreads,
     connections: TaskTracker,
     listeners: listener::Listeners,
-    /// Until it fires, only other nodes are served, and clients wait.
-    ready: CancellationToken,
 }
 
 impl Server {
@@ -180,14 +178,13 @@ impl Server {
             metrics,
             threads,
             connections: TaskTracker::new(),
-            ready: CancellationToken::new(),
             listeners: listener::Listeners::default(),
         })
     }
 
     /// Begins to serve clients.
     pub(crate) fn set_ready(&self) {
-        self.ready.cancel();
+        self.stack.ready.set(()).ok();
     }
 
     /// Whether a member of the cluster listens at `address`.
@@ -215,7 +212,7 @@ impl Server {
         let (watch, mut tunnels) = (shutdown.clone(), self.stack.gateway().pool().tunnels());
         loop {
             let accept_local = async {
-                self.ready.cancelled().await;
+                self.stack.ready.wait().await;
                 match &local {
                     Some(socket) => socket.listener.accept().await,
                     None => std::future::pending().await,

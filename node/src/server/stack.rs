@@ -38,6 +38,7 @@ use std::{
     time::Duration,
 };
 use steps::{Authorized, Route};
+use tokio::sync::SetOnce;
 use tonic::body::Body;
 use tower::{Service as _, ServiceBuilder};
 
@@ -66,6 +67,11 @@ fn run_layers(
         // Retry → balance → endpoint; or the HTTP gateway.
         .service_fn(route)
         .call(exchange)
+}
+
+fn is_forwarded_user_call(exchange: &Exchange<'_>) -> bool {
+    let method = exchange.stack.registry().find(exchange.request.uri().path());
+    exchange.connection.peer().is_some() && Target::Grpc(method).user_method().is_some()
 }
 
 async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
@@ -118,6 +124,8 @@ pub struct Stack {
     http_requests: Family<HttpLabels, Counter>,
     faults: Faults,
     pub(super) origins: Origins,
+    /// Until it is set, clients wait, and so do the calls that other nodes forward.
+    pub(super) ready: SetOnce<()>,
 }
 
 impl Stack {
@@ -158,6 +166,7 @@ impl Stack {
             http_requests,
             faults,
             origins: Origins::default(),
+            ready: SetOnce::new(),
         }
     }
 
@@ -219,6 +228,10 @@ impl Stack {
     ) -> impl Future<Output = Response<AnswerBody>> {
         let mut exchange = Exchange::new(self, connection, *request);
         async move {
+            // Others hear of a starting node a moment before it has the policy.
+            if !exchange.stack.ready.initialized() && is_forwarded_user_call(&exchange) {
+                Box::pin(exchange.stack.ready.wait()).await;
+            }
             let result = run_layers(&mut exchange).await;
             let finishing = match (result, &exchange.target) {
                 (Ok(response), Target::Grpc(_)) => return exchange.finish(response),
