@@ -80,7 +80,7 @@ def load() -> Iterator[None]:
 
     def repeat(request: Callable[[], None]) -> list[float]:
         waits: list[float] = []
-        while not waits or not done.wait(0.3):
+        while not waits or not done.wait(0.5):
             start = time.monotonic()
             request()
             waits.append(time.monotonic() - start)
@@ -160,9 +160,7 @@ def refuse_a_bad_configuration() -> None:
 def name_the_hardening() -> None:
     refusal = sh(f"""{CTL} config set listeners '[{{listen: "127.0.0.1:80"}}]' --reload""", succeeds=False)
     expect_in(refusal, "CAP_NET_BIND_SERVICE")
-    sh(f"{CTL} services register shop.Hidden --upstream unix:/tmp/echo.sock || true")
-    expect_in(sh(f"{CTL} services list -o wide"), "PrivateTmp")
-    sh(f"{CTL} services deregister shop.Hidden --yes")
+    expect_in(sh(f"{CTL} services register shop.Hidden --upstream unix:/tmp/echo.sock", succeeds=False), "PrivateTmp")
 
 
 def release_a_removed_listener() -> None:
@@ -206,12 +204,12 @@ def main() -> None:
         for step in (
             join_with_the_released_package,
             upgrade,
-            restart_under_load,
-            reinstall_under_load,
-            refuse_a_bad_configuration,
             name_the_hardening,
             release_a_removed_listener,
             return_after_a_crash,
+            restart_under_load,
+            reinstall_under_load,
+            refuse_a_bad_configuration,
             downgrade,
             leave_and_begin_a_cluster,
         ):
