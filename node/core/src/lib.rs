@@ -16,6 +16,7 @@
 //! | [`gossip`] | the engine: membership, records and revocations of one node as one state machine |
 //! | [`wire`] | the frame around a gossip message, and its compression |
 //! | [`balancer`] [`retry`] | choice of provider; the retry budget |
+//! | [`outcome`] | how a call ended, and what that counts as |
 //! | [`instance`] | what health checks mean for the calls and streams of an instance |
 //! | `relay` | choice of relays |
 //! | [`calls`] | bookkeeping for a peer stream: calls in flight and their credit |
@@ -37,6 +38,7 @@ pub mod membership;
 pub mod method;
 #[doc(hidden)]
 pub mod namespace;
+pub mod outcome;
 #[doc(hidden)]
 pub mod policy;
 pub mod principal;

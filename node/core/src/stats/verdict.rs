@@ -1,6 +1,7 @@
 //! Which rows show a problem. `doctor`, `top`, `/ui` and `services stats` all show this one verdict.
 
 use super::{NOWHERE, OTHERS, durations::quantile};
+use crate::outcome::CallOutcome;
 use p2p_proto::v1::StatsRow;
 use std::cmp::Ordering;
 
@@ -31,10 +32,9 @@ fn failure(row: &StatsRow) -> Option<(&'static str, String)> {
     if row.failed < CALLS_MIN || failed < FAILING_SHARE {
         return None;
     }
-    let faults =
-        ["UNKNOWN", "DATA_LOSS", "UNAVAILABLE", "INTERNAL", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"];
-    let status = faults.into_iter().max_by_key(|status| row.errors.get(*status))?;
-    let is_load = matches!(status, "DEADLINE_EXCEEDED" | "RESOURCE_EXHAUSTED") && row.by == "instance";
+    let faults = CallOutcome::statuses().filter(|(_, outcome)| outcome.class().failed);
+    let (status, outcome) = faults.max_by_key(|(status, _)| row.errors.get(*status))?;
+    let is_load = matches!(outcome, CallOutcome::Timeout | CallOutcome::Overloaded) && row.by == "instance";
     let why = format!("{:.0}% of {} calls failed, most with {status}", failed * 100.0, row.calls);
     Some((if is_load { OVERLOADED } else { FAILING }, why))
 }

@@ -7,11 +7,12 @@ use p2p_config::InstanceName;
 use p2p_core::{
     MethodPath, NodeId,
     method::StreamingKind,
+    outcome::CallOutcome,
     stats::{Key, NOWHERE, Table, durations},
 };
 use p2p_proto::v1::{CallRecord, StatsRow};
 use p2p_runtime::{
-    error::{ERROR_DOMAIN, Fault, IDLE, Reason},
+    error::{ERROR_DOMAIN, Fault, Reason},
     telemetry::code_word,
 };
 use p2p_transport::{lock, status, tcp};
@@ -51,7 +52,7 @@ struct Known {
     code: Option<Code>,
     /// Why a node has ended the call, if one has.
     reason: Option<&'static str>,
-    is_idle: bool,
+    outcome: Option<CallOutcome>,
 }
 
 impl Known {
@@ -103,13 +104,16 @@ impl Trail {
         let cancelled =
             || if known.deadline.is_some_and(is_due) { Code::DeadlineExceeded } else { Code::Cancelled };
         let code = known.code.unwrap_or_else(cancelled);
-        let failed = matches!(code, Code::Unknown | Code::DataLoss)
-            || (code == Code::Unavailable && !known.is_idle)
+        let outcome = match (code, known.outcome.unwrap_or(CallOutcome::of_status(code))) {
             // That is how many watches end.
-            || (code == Code::DeadlineExceeded && !self.is_stream())
-            // Otherwise it is the caller's own limit, or its malformed request.
-            || (matches!(code, Code::ResourceExhausted | Code::Internal) && known.attempts > 0);
-        (code, failed)
+            (Code::DeadlineExceeded, _) if self.is_stream() => CallOutcome::Planned,
+            // The caller's own limit, or its malformed request.
+            (Code::ResourceExhausted | Code::Internal, _) if known.attempts == 0 => CallOutcome::Denied,
+            // No other endpoint has taken it, so the reason of the refusal counts.
+            (_, CallOutcome::Refused) => CallOutcome::of_status(code),
+            (_, outcome) => outcome,
+        };
+        (code, outcome.class().failed)
     }
 
     fn record(&self, entry: &NodeId, code: Code, duration: Duration) -> CallRecord {
@@ -191,7 +195,7 @@ impl Tracked {
         let mut known = lock(&self.trail.known);
         known.code = Some(code);
         if code != Code::Ok {
-            known.is_idle = headers.contains_key(IDLE);
+            known.outcome = crate::router::call_outcome(headers);
             known.reason = reason_in(headers).map(|reason| reason.row().word);
         }
     }

@@ -17,6 +17,8 @@
 //! | `deadline` `timeout` | `grpc-timeout`; the limits of calls without one |
 //! | `metrics` `overhead` | metrics; the time that a hop adds |
 
+pub(crate) use outcome::call_outcome;
+
 use crate::{
     insight::{Insight, Trail},
     registry::{Endpoint, LocalHandler, Method, Registry},

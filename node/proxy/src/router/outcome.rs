@@ -1,8 +1,8 @@
 //! How an attempt ends: with a final response, or with an error that says whether the service may have processed it.
 
 use http::{HeaderMap, HeaderName, Response};
-use p2p_core::balancer::RetryReason;
-use p2p_runtime::error::{Fault, LOST, UNPROCESSED};
+use p2p_core::{balancer::RetryReason, outcome::CallOutcome};
+use p2p_runtime::error::{Fault, IDLE, LOST, UNPROCESSED};
 use std::time::Duration;
 use tonic::{Code, body::Body};
 
@@ -42,15 +42,27 @@ pub(super) fn classify(response: Response<Body>) -> Outcome {
 
 /// Why a call may be retried after a response with these headers or trailers; `None` if the response is final.
 pub(super) fn retry_reason(headers: &HeaderMap) -> Option<RetryReason> {
+    let pushback = || Some(Duration::from_millis(headers.get(PUSHBACK)?.to_str().ok()?.parse().ok()?));
+    match call_outcome(headers) {
+        Some(CallOutcome::Refused) => Some(RetryReason::Refused),
+        Some(CallOutcome::Reset) => Some(RetryReason::Lost),
+        outcome if outcome == Some(CallOutcome::of_status(Code::Unavailable)) => {
+            pushback().filter(|pause| *pause <= PUSHBACK_MAX).map(RetryReason::Pushback)
+        }
+        Some(_) | None => None,
+    }
+}
+
+/// The outcome in headers or trailers, from their status and the marks that only nodes set.
+pub(crate) fn call_outcome(headers: &HeaderMap) -> Option<CallOutcome> {
     let code = Code::from_bytes(p2p_transport::status::code(headers)?.as_bytes());
-    if headers.contains_key(UNPROCESSED) {
-        return Some(RetryReason::Refused);
+    if code == Code::Ok {
+        return Some(CallOutcome::Success);
     }
-    if headers.contains_key(LOST) {
-        return Some(RetryReason::Lost);
-    }
-    let pause = Duration::from_millis(headers.get(PUSHBACK)?.to_str().ok()?.parse().ok()?);
-    (code == Code::Unavailable && pause <= PUSHBACK_MAX).then_some(RetryReason::Pushback(pause))
+    let marks =
+        [(UNPROCESSED, CallOutcome::Refused), (LOST, CallOutcome::Reset), (IDLE, CallOutcome::Planned)];
+    let marked = marks.into_iter().find(|(mark, _)| headers.contains_key(mark));
+    Some(marked.map_or(CallOutcome::of_status(code), |(_, outcome)| outcome))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use super::{UpstreamId, dial::DialError, problem::Problem};
 use p2p_config::service::MAX_SERVICES;
+use p2p_core::outcome::CallOutcome;
 use p2p_runtime::telemetry::code_word;
 use prometheus_client::{
     encoding::EncodeLabelSet,
@@ -38,22 +39,13 @@ struct CodeLabels {
 }
 
 /// The statuses that have a series of their own. The others are the caller's business, and share one.
-const CODES: [Code; 7] = [
-    Code::Ok,
-    Code::Unknown,
-    Code::DeadlineExceeded,
-    Code::ResourceExhausted,
-    Code::Internal,
-    Code::Unavailable,
-    Code::DataLoss,
-];
+fn named_codes() -> impl Iterator<Item = &'static str> {
+    let is_named = |outcome: CallOutcome| outcome == CallOutcome::Success || outcome.class().failed;
+    CallOutcome::statuses().filter_map(move |(name, outcome)| is_named(outcome).then_some(name))
+}
 
 fn code_labels(service: &UpstreamId) -> impl Iterator<Item = CodeLabels> {
-    CODES
-        .into_iter()
-        .map(code_word)
-        .chain(["other"])
-        .map(|code| CodeLabels { service: service.to_string(), code })
+    named_codes().chain(["other"]).map(|code| CodeLabels { service: service.to_string(), code })
 }
 
 /// The reasons for failed calls, in addition to the words of [`DialError`].
@@ -163,7 +155,7 @@ pub(super) struct ServiceMetrics {
 impl ServiceMetrics {
     /// Counts a request that has ended.
     pub(super) fn ended(&self, code: Code) {
-        self.requests[CODES.iter().position(|own| *own == code).unwrap_or(CODES.len())].inc();
+        self.requests[named_codes().take_while(|name| *name != code_word(code)).count()].inc();
     }
 
     /// Counts a failed call.

@@ -99,25 +99,9 @@ impl Span {
     pub fn answered(&mut self, code: Code) {
         let word = code_word(code);
         self.attributes.push(KeyValue::new("rpc.response.status_code", word));
-        let failed = match code {
-            Code::Ok => false,
-            Code::Unknown
-            | Code::DeadlineExceeded
-            | Code::Unimplemented
-            | Code::Internal
-            | Code::Unavailable
-            | Code::DataLoss => true,
-            // Caused by the caller, so not an error of the server.
-            Code::Cancelled
-            | Code::InvalidArgument
-            | Code::NotFound
-            | Code::AlreadyExists
-            | Code::PermissionDenied
-            | Code::ResourceExhausted
-            | Code::FailedPrecondition
-            | Code::Aborted
-            | Code::OutOfRange
-            | Code::Unauthenticated => self.kind == SpanKind::Client,
+        let failed = match self.kind == SpanKind::Client {
+            true => code != Code::Ok,
+            false => p2p_core::outcome::CallOutcome::of_status(code).class().span_error,
         };
         self.settle(failed.then_some(word), "");
     }
