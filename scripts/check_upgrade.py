@@ -88,7 +88,7 @@ class Client:
         return str(levels[0].process)
 
     def reaches(self, provider: str, method: str) -> bool:
-        """Names the provider, because one behind a relay is otherwise a last resort."""
+        """Names the provider, because one behind a relay otherwise gets hardly any calls."""
         try:
             return self.call(method, provider) == provider
         except Trouble as trouble:

@@ -1,13 +1,13 @@
 //! An endpoint: something that can serve calls, with its state for load balancing.
 
 use crate::{registry::Handler, upstream::Upstream};
-use arc_swap::ArcSwap;
 use p2p_core::{
     Moment, NodeId, ServiceName,
     balancer::{
-        Baseline, Candidate, Change, CircuitState, Condition, Ejection, Ending, Gate, Outcome, Standing,
+        Candidate, Change, CircuitState, Condition, Ejection, EndpointState, Gate, MethodState, Outcome,
         Ticket, Workload,
     },
+    outcome::CallOutcome,
 };
 use prometheus_client::metrics::counter::Counter;
 use std::{
@@ -59,11 +59,12 @@ pub struct Endpoint {
     service: Option<ServiceName>,
     /// Whether calls from here go through a relay.
     pub(crate) relayed: AtomicBool,
-    pub(crate) standing: Arc<Standing>,
-    /// Those of all endpoints of its service.
-    pub(crate) siblings: ArcSwap<Vec<Arc<Standing>>>,
-    /// The bits of [`Self::weight`].
-    weight: AtomicU32,
+    pub(crate) state: EndpointState,
+    /// Calls and streams from this node.
+    pub(crate) in_flight: AtomicU32,
+    /// Its healthy instances, and the most that any endpoint of its service has.
+    instances: AtomicU32,
+    most_instances: AtomicU32,
     ejections: Counter,
 }
 
@@ -81,16 +82,16 @@ pub struct Snapshot {
 impl Endpoint {
     /// The node `node`, without any measurements.
     pub fn new(node: NodeId, address: SocketAddr) -> Self {
-        static NO_SIBLINGS: LazyLock<Arc<Vec<Arc<Standing>>>> = LazyLock::new(Arc::default);
         Self {
             node,
             address,
             transport: Transport::Peer,
             service: None,
             relayed: AtomicBool::new(address == p2p_core::relay::OUTBOUND_ONLY),
-            standing: Arc::default(),
-            siblings: ArcSwap::new(NO_SIBLINGS.clone()),
-            weight: AtomicU32::new(1_f32.to_bits()),
+            state: EndpointState::default(),
+            in_flight: AtomicU32::new(0),
+            instances: AtomicU32::new(1),
+            most_instances: AtomicU32::new(1),
             ejections: Counter::default(),
         }
     }
@@ -119,14 +120,17 @@ impl Endpoint {
 
     /// Whether it responds.
     pub fn condition(&self) -> Condition {
-        self.standing.report(moment(Instant::now())).condition
+        self.state.report(moment(Instant::now())).condition
     }
 
     pub(crate) fn set_condition(&self, condition: Condition) {
-        let before = self.standing.set_condition(condition);
+        let before = self.state.set_condition(condition);
         let Some(service) = self.service.as_ref().filter(|_| before != condition) else { return };
         if condition == Condition::Responsive {
             p2p_runtime::info!(peer.id = %self.node, %service, "provider responds again");
+            if before == Condition::Unreachable {
+                self.reached();
+            }
         } else {
             p2p_runtime::warn!(peer.id = %self.node, %service, condition = condition.word(), "provider does not respond; calls prefer others");
         }
@@ -139,23 +143,29 @@ impl Endpoint {
 
     /// Sets the number of its healthy instances, and the `most` that any endpoint of the service has.
     pub(crate) fn set_instances(&self, instances: u32, most: u32) {
-        self.standing.set_instances(instances);
-        self.weight.store((instances as f32 / most as f32).to_bits(), Ordering::Relaxed);
+        self.state.set_instances(instances);
+        self.instances.store(instances, Ordering::Relaxed);
+        self.most_instances.store(most, Ordering::Relaxed);
     }
 
     /// Its share of the calls, relative to the endpoint with the most instances.
     pub(crate) fn weight(&self) -> f64 {
-        f32::from_bits(self.weight.load(Ordering::Relaxed)).into()
+        f64::from(self.instances.load(Ordering::Relaxed)) * self.instance_weight()
+    }
+
+    /// The same for one instance of its service.
+    pub(crate) fn instance_weight(&self) -> f64 {
+        f64::from(self.most_instances.load(Ordering::Relaxed)).recip()
     }
 
     /// Its current cost and circuit, for the choice between providers of a unary call.
     pub fn candidate(&self, now: Instant) -> Candidate {
-        self.standing.candidate(moment(now), Workload::Unary, false)
+        self.state.candidate(moment(now), &MethodState::default(), false)
     }
 
     /// The remaining time of its ejection, if it is ejected.
     pub(super) fn ejected_for(&self, now: Instant) -> Option<Duration> {
-        match self.standing.gate(moment(now)) {
+        match self.state.report(moment(now)).gate {
             Gate::Free | Gate::Trial => None,
             Gate::Shut { left } => Some(left),
         }
@@ -164,21 +174,42 @@ impl Endpoint {
     /// Why it is ejected, until it passes a trial.
     #[doc(hidden)]
     pub fn ejection(&self) -> Option<Ejection> {
-        self.standing.report(moment(Instant::now())).ejection
+        self.state.report(moment(Instant::now())).ejection
     }
 
     /// Its current state.
     pub fn snapshot(&self) -> Snapshot {
-        let report = self.standing.report(moment(Instant::now()));
-        Snapshot { circuit: report.circuit, in_flight: report.in_flight as usize, latency: report.latency }
+        let report = self.state.report(moment(Instant::now()));
+        Snapshot {
+            circuit: report.circuit,
+            in_flight: self.in_flight.load(Ordering::Relaxed) as usize,
+            latency: report.latency,
+        }
     }
 
     /// Records how a call ended, and reports an ejection or its end.
-    pub(crate) fn settle(&self, now: Moment, ticket: &Ticket, ending: Ending, baseline: &Baseline) {
+    pub(crate) fn end(
+        &self,
+        now: Moment,
+        method: &MethodState,
+        ticket: &mut Ticket,
+        outcome: CallOutcome,
+        took: Option<Duration>,
+    ) {
         // The calls of built-in services name their node, so it is never ejected.
-        let ending = if self.service.is_none() && ending == Ending::Broke { Ending::Refused } else { ending };
+        let outcome =
+            if self.service.is_none() && outcome.class().failed { CallOutcome::Refused } else { outcome };
+        self.report(self.state.end(now, method, ticket, outcome, took));
+    }
+
+    /// Records that a connection to it works again.
+    pub(crate) fn reached(&self) {
+        self.report(self.state.reached());
+    }
+
+    fn report(&self, change: Option<Change>) {
         let service = self.service();
-        match self.standing.settle(now, ticket, ending, baseline, &self.siblings.load()) {
+        match change {
             None => return,
             Some(Change::Ejected { again: true, .. }) => drop(self.ejections.inc()),
             Some(Change::Ejected { why, pause, again: false }) => {
@@ -201,50 +232,55 @@ impl Endpoint {
 
 /// What releases up to 0.1 offered for recording calls.
 impl Endpoint {
-    fn record(&self, now: Instant, took: Duration, trial: bool, ending: Ending) {
-        static BASELINE: LazyLock<Baseline> = LazyLock::new(Baseline::default);
-        let ticket = Ticket { trial, ..Ticket::ending(moment(now), took) };
-        self.settle(ticket.began + took, &ticket, ending, &BASELINE);
+    fn record(&self, now: Instant, took: Duration, trial: bool, outcome: CallOutcome) {
+        static METHOD: LazyLock<MethodState> = LazyLock::new(MethodState::default);
+        let mut ticket = Ticket::default();
+        ticket.trial = trial;
+        self.end(moment(now), &METHOD, &mut ticket, outcome, Some(took));
     }
 
     /// Records the start of a call. Returns whether the call is a trial of an ejected provider, to be passed to
     /// [`Self::settled`].
     #[deprecated(note = "the router records its calls itself")]
     pub fn begin(&self, now: Instant) -> bool {
-        self.standing.begin(moment(now), Workload::Unary, None).trial
+        self.in_flight.fetch_add(1, Ordering::Relaxed);
+        self.state.begin(moment(now), &MethodState::default(), Workload::Unary, None).trial
     }
 
     /// Records that a call is no longer in flight.
     #[deprecated(note = "the router records its calls itself")]
     pub fn ended(&self) {
-        self.standing.release(&Ticket::ending(Moment::default(), Duration::ZERO));
+        self.in_flight.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |calls| calls.checked_sub(1)).ok();
+        let mut ticket = Ticket::default();
+        ticket.is_busy = true;
+        self.state.release(&mut ticket);
     }
 
     /// Records that a call was answered after `took`.
     #[deprecated(note = "the router records its calls itself")]
     pub fn answered(&self, now: Instant, took: Duration) {
-        self.record(now, took, false, Ending::Succeeded);
+        self.record(now, took, false, CallOutcome::Success);
     }
 
     /// Records that a caller gave up after `waited` without an answer.
     #[deprecated(note = "the router records its calls itself")]
     pub fn gave_up(&self, now: Instant, waited: Duration) {
-        self.record(now, waited, false, Ending::Abandoned);
+        self.record(now, waited, false, CallOutcome::Timeout);
     }
 
     /// Records that a call was refused, so that the next ones go elsewhere for a while.
     #[deprecated(note = "the router records its calls itself")]
     pub fn refused(&self, now: Instant) {
-        self.record(now, Duration::ZERO, false, Ending::Refused);
+        self.record(now, Duration::ZERO, false, CallOutcome::Refused);
     }
 
     /// Records the outcome of a call for the circuit breaker.
     #[deprecated(note = "the router records its calls itself")]
     pub fn settled(&self, now: Instant, trial: bool, outcome: Outcome) {
         let ending = match outcome {
-            Outcome::Answered => Ending::Rejected,
-            Outcome::Failed => Ending::Broke,
-            Outcome::Unknown => Ending::Void,
+            Outcome::Answered => CallOutcome::ClientError,
+            Outcome::Failed => CallOutcome::ConnectFailure,
+            Outcome::Unknown => CallOutcome::Planned,
         };
         self.record(now, Duration::ZERO, trial, ending);
     }

@@ -97,34 +97,14 @@ impl Attempts {
         self.processed
     }
 
-    /// The endpoint for the first attempt.
+    /// The cheapest endpoint, for the first attempt.
     pub fn first(&mut self, look: impl Fn(usize) -> Candidate, rng: &mut impl Rng) -> Option<usize> {
-        self.first_weighted(None, |index, _| look(index), |_| 1.0, |_| false, rng)
+        self.tiers.choose(&[], look, rng).map(|endpoint| self.first_at(endpoint))
     }
 
-    /// [`Self::first`] with shares by `weight`, which is above 0 and at most 1. If the best cost is `too_high` for the call's
-    /// deadline, `look` is asked to be lenient: piling more calls on the good endpoints would make all of them time out.
-    /// With `among`, which is sorted, it looks at those endpoints only.
-    #[doc(hidden)]
-    pub fn first_weighted(
-        &mut self,
-        among: Option<&[usize]>,
-        look: impl Fn(usize, bool) -> Candidate,
-        weight: impl Fn(usize) -> f64,
-        too_high: impl FnOnce(f64) -> bool,
-        rng: &mut impl Rng,
-    ) -> Option<usize> {
-        let tiers = among.map_or(self.tiers, |among| {
-            let below = |end| among.partition_point(|index| *index < end);
-            let (local, zone) = (below(self.tiers.local), below(self.tiers.local + self.tiers.near));
-            Tiers { local, near: zone - local, far: among.len() - zone }
-        });
-        let index = |nth: usize| among.map_or(nth, |among| among[nth]);
-        let mut choose = |lenient| {
-            tiers.choose_weighted(&[], |nth| look(index(nth), lenient), |nth| weight(index(nth)), rng)
-        };
-        let (chosen, _) = choose(false).filter(|(_, cost)| !too_high(*cost)).or_else(|| choose(true))?;
-        Some(self.begin(index(chosen), RetryReason::NotSent))
+    /// Makes the first attempt at the `endpoint` that a [`Picker`](super::Picker) has chosen, and returns that.
+    pub fn first_at(&mut self, endpoint: usize) -> usize {
+        self.begin(endpoint, RetryReason::NotSent)
     }
 
     /// The endpoint to try after an attempt at `failed` has ended for `reason`.
@@ -164,8 +144,7 @@ impl Attempts {
         }
         let occupied = pending.iter().filter(|(_, progress)| *progress != Progress::Replaced);
         let occupied: Vec<_> = occupied.map(|(endpoint, _)| *endpoint).collect();
-        let mut healthy =
-            |excluded| self.tiers.choose_healthy(excluded, &look, |_| 1.0, rng).map(|(index, _)| index);
+        let mut healthy = |excluded| self.tiers.choose_healthy(excluded, &look, rng);
         let chosen = healthy(self.tried()).or_else(|| healthy(&occupied)).or_else(|| match occupied[..] {
             // It waits only on connections that were replaced, so any endpoint is better.
             [] => self.tiers.choose(&[], &look, rng),

@@ -19,7 +19,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// The number of calls in the window below which the failure rate is ignored.
 const ENOUGH: u32 = 20;
 /// The duration of the first ejection; each consecutive one lasts twice as long.
-const SHORTEST: Duration = Duration::from_secs(5);
+pub(super) const SHORTEST: Duration = Duration::from_secs(5);
 /// The upper bound of that duration.
 const LONGEST: Duration = Duration::from_secs(20);
 /// A trial that is still running after this time no longer blocks others: it may be waiting for its own caller.

@@ -2,24 +2,23 @@
 
 #![expect(deprecated, reason = "this is its implementation")]
 
-use super::{Baseline, Ending, Standing, Ticket, Workload};
-use crate::Moment;
+use super::{EndpointState, MethodState, Ticket};
+use crate::{Moment, outcome::CallOutcome};
 use std::time::Duration;
 
 /// The latency of one provider.
-#[deprecated(note = "use `Standing`, which also knows the provider's load and errors")]
+#[deprecated(note = "use `EndpointState`, which also knows the provider's load and errors")]
 #[derive(Clone, Debug, Default)]
-pub struct Latency(Standing);
+pub struct Latency(EndpointState);
 
 impl Latency {
-    fn settle(&self, now: Moment, took: Duration, ending: Ending) {
-        let ticket = Ticket::ending(now, took);
-        self.0.settle(ticket.began + took, &ticket, ending, &Baseline::default(), &[&self.0]);
+    fn settle(&self, now: Moment, took: Duration, outcome: CallOutcome) {
+        self.0.end(now, &MethodState::default(), &mut Ticket::default(), outcome, Some(took));
     }
 
     /// Records an answer that took `took`.
     pub fn observe(&mut self, now: Moment, took: Duration) {
-        self.settle(now, took, Ending::Succeeded);
+        self.settle(now, took, CallOutcome::Success);
     }
 
     /// Records a call that was abandoned after `waited`, since its answer would have taken at least that long.
@@ -31,7 +30,7 @@ impl Latency {
 
     /// Records a failed call.
     pub fn failed(&mut self, now: Moment) {
-        self.settle(now, Duration::ZERO, Ending::Refused);
+        self.settle(now, Duration::ZERO, CallOutcome::Refused);
     }
 
     /// The present average, or `None` without recent measurements.
@@ -42,6 +41,6 @@ impl Latency {
     /// The cost of one more call while `in_flight` others are pending. For an unmeasured provider the first call is free.
     pub fn cost(&self, now: Moment, in_flight: usize) -> f64 {
         let seconds = self.average(now).map_or(in_flight.min(1) as f64, |average| average.as_secs_f64());
-        seconds * (in_flight as f64 + 1.0) * self.0.candidate(now, Workload::Unary, false).cost
+        seconds * (in_flight as f64 + 1.0) * self.0.candidate(now, &MethodState::default(), false).cost
     }
 }

@@ -2,40 +2,40 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `mod` | the cheapest of a few healthy endpoints, with a discount for near ones |
+//! | `picker` | whose turn it is, and who may take it |
+//! | `mod` | the cheapest of a few available endpoints, with a discount for near ones |
 //! | `attempts` | whether a call is retried or hedged, and where |
-//! | `standing` | what is known of an endpoint, and its cost |
-//! | `baseline` `pace` `in_flight` | how long a method takes; an endpoint's speed and concurrency; its calls |
-//! | `errors` `circuit` | whether an endpoint fails more than its siblings; for how long it is ejected |
+//! | `endpoint` `method` `history` | what is known of an endpoint, of a method, and of the two together |
+//! | `load` | the cost of a call |
+//! | `breaker` `circuit` | what ejects an endpoint, and for how long |
 //! | `silence` | connections that have stopped responding |
 
 mod attempts;
-mod baseline;
+mod breaker;
 mod circuit;
-mod errors;
-mod in_flight;
+mod endpoint;
+mod history;
 mod latency;
-mod pace;
+mod load;
+mod method;
+mod picker;
 #[cfg(test)]
 mod queues;
 mod silence;
 #[cfg(test)]
 mod simulation;
-mod standing;
 #[cfg(test)]
 mod tests;
 
 pub use attempts::{ATTEMPTS_MAX, Attempts, Progress, RetryReason};
-#[doc(hidden)]
-pub use baseline::Baseline;
+pub use breaker::{Change, Ejection};
 pub use circuit::{Circuit, CircuitState, Outcome};
-#[doc(hidden)]
-pub use in_flight::Workload;
+pub use endpoint::{EndpointState, Report, Ticket};
 #[expect(deprecated, reason = "a released item")]
 pub use latency::Latency;
+pub use method::{MethodState, Workload};
+pub use picker::{Picker, Rotation, Subchannel};
 pub use silence::{ConnectionState, SILENCE_TIMEOUT, SilenceDetector, TICK};
-#[doc(hidden)]
-pub use standing::{Change, Ejection, Ending, Report, Standing, Ticket};
 
 use rand::{Rng, RngExt as _};
 use std::{
@@ -117,42 +117,31 @@ impl Tiers {
     pub fn choose(
         self,
         excluded: &[usize],
-        look: impl FnMut(usize) -> Candidate,
+        mut look: impl FnMut(usize) -> Candidate,
         rng: &mut impl Rng,
     ) -> Option<usize> {
-        self.choose_weighted(excluded, look, |_| 1.0, rng).map(|(index, _)| index)
+        // An endpoint that is due for a trial gets the call if round robin would have given it to it.
+        let turn = (self.count() > 0).then(|| rng.random_range(0..self.count()))?;
+        if !excluded.contains(&turn) && look(turn).gate == Gate::Trial {
+            return Some(turn);
+        }
+        self.choose_healthy(excluded, &mut look, rng).or_else(|| {
+            let others = (turn..self.count()).chain(0..turn).filter(|index| !excluded.contains(index));
+            let ranked = others.map(|index| match look(index) {
+                Candidate { gate: Gate::Shut { left }, cost } => (Some(left), cost, index),
+                Candidate { gate: Gate::Free | Gate::Trial, cost } => (None, cost, index),
+            });
+            ranked.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1))).map(|(_, _, index)| index)
+        })
     }
 
     fn count(self) -> usize {
         self.local + self.near + self.far
     }
 
-    /// Among endpoints that cost the same, shares follow `weight`, which is above 0 and at most 1.
-    fn choose_weighted(
-        self,
-        excluded: &[usize],
-        mut look: impl FnMut(usize) -> Candidate,
-        weight: impl Fn(usize) -> f64,
-        rng: &mut impl Rng,
-    ) -> Option<Choice> {
-        if self.count() == 1 {
-            return (!excluded.contains(&0)).then_some((0, 0.0));
-        }
-        // An endpoint that is due for a trial gets the call if round robin would have given it to it.
-        let turn = (self.count() > 0).then(|| rng.random_range(0..self.count()))?;
-        if !excluded.contains(&turn) && look(turn).gate == Gate::Trial {
-            return Some((turn, 0.0));
-        }
-        self.choose_healthy(excluded, &mut look, weight, rng).or_else(|| {
-            let others = (turn..self.count()).chain(0..turn).filter(|index| !excluded.contains(index));
-            let ranked = others.map(|index| match look(index) {
-                Candidate { gate: Gate::Shut { left }, cost } => (Some(left), cost, index),
-                Candidate { gate: Gate::Free | Gate::Trial, cost } => (None, cost, index),
-            });
-            ranked
-                .min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)))
-                .map(|(_, cost, index)| (index, cost))
-        })
+    /// The distance of an endpoint: 0 at this node, 1 in its zone, 2 elsewhere.
+    pub fn of(self, index: usize) -> usize {
+        usize::from(index >= self.local) + usize::from(index >= self.local + self.near)
     }
 
     /// Takes constant time, unless none of the endpoints that it draws is healthy.
@@ -160,20 +149,29 @@ impl Tiers {
         self,
         excluded: &[usize],
         mut look: impl FnMut(usize) -> Candidate,
-        weight: impl Fn(usize) -> f64,
         rng: &mut impl Rng,
-    ) -> Option<Choice> {
+    ) -> Option<usize> {
         let mut cost = |index: usize| {
             let candidate = (!excluded.contains(&index)).then(|| look(index))?;
             (candidate.gate == Gate::Free).then_some(candidate.cost)
         };
+        [CHOICES, usize::MAX]
+            .into_iter()
+            .find_map(|choices| Some(self.cheapest(choices, &mut cost, |_| 1.0, rng)?.0))
+    }
+
+    /// Among endpoints that cost the same, shares follow `weight`, which is above 0 and at most 1.
+    fn cheapest(
+        self,
+        choices: usize,
+        mut cost: impl FnMut(usize) -> Option<f64>,
+        weight: impl Fn(usize) -> f64,
+        rng: &mut impl Rng,
+    ) -> Option<Choice> {
         let zone = self.local + self.near;
-        let tiers = [0..self.local, self.local..zone, zone..self.count()];
-        [CHOICES, usize::MAX].into_iter().find_map(|choices| {
-            let best =
-                tiers.iter().filter_map(|tier| cheapest(tier.clone(), choices, &mut cost, &weight, rng));
-            best.reduce(|nearer, other| if other.1 + LOCALITY < nearer.1 { other } else { nearer })
-        })
+        let tiers = [0..self.local, self.local..zone, zone..self.count()].into_iter();
+        let best = tiers.filter_map(|tier| cheapest(tier, choices, &mut cost, &weight, rng));
+        best.reduce(|nearer, other| if other.1 + LOCALITY < nearer.1 { other } else { nearer })
     }
 }
 

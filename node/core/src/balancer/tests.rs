@@ -1,5 +1,5 @@
 use super::*;
-use crate::Moment;
+use crate::{Moment, outcome::CallOutcome};
 use proptest::prelude::*;
 use rand::{SeedableRng as _, rngs::StdRng};
 use std::collections::BTreeSet;
@@ -165,31 +165,129 @@ fn a_choice_examines_a_constant_number_of_endpoints() {
     assert_eq!(looks, 3 * CHOICES + 1);
 }
 
+/// Idle endpoints, the first of them local, and one method.
+struct Service {
+    endpoints: Vec<EndpointState>,
+    method: MethodState,
+    rng: StdRng,
+    now: Moment,
+    /// Whether the others are behind relays.
+    relayed: bool,
+}
+
+const INTERNAL: CallOutcome = CallOutcome::ServerError("INTERNAL");
+
+impl Service {
+    fn of(count: usize) -> Self {
+        let endpoints = (0..count).map(|_| EndpointState::default()).collect();
+        Self {
+            endpoints,
+            method: MethodState::default(),
+            rng: StdRng::seed_from_u64(0),
+            now: seconds(1.0),
+            relayed: false,
+        }
+    }
+
+    /// The choice, and how often it has looked at an endpoint.
+    fn pick(&mut self, workload: Workload) -> (usize, usize) {
+        let tiers = Tiers { local: 1, near: 0, far: self.endpoints.len() - 1 };
+        let picker = Picker {
+            method: &self.method,
+            workload,
+            timeout: None,
+            tiers,
+            rotation: &self.method.all_endpoints,
+        };
+        let looks = std::cell::Cell::new(0);
+        let get = |at: usize| {
+            looks.set(looks.get() + 1);
+            Subchannel { state: &self.endpoints[at], weight: 1.0, relayed: self.relayed && at > 0 }
+        };
+        (picker.pick(self.now, get, &mut self.rng).unwrap(), looks.get())
+    }
+
+    /// Makes `count` concurrent calls, and returns why their endpoint is ejected afterwards.
+    fn call(&mut self, at: usize, count: usize, key: Option<u64>, outcome: CallOutcome) -> Option<Ejection> {
+        let endpoint = &self.endpoints[at];
+        let tickets: Vec<_> =
+            (0..count).map(|_| endpoint.begin(self.now, &self.method, Workload::Unary, key)).collect();
+        self.now = self.now + milliseconds(10);
+        for mut ticket in tickets {
+            endpoint.end(self.now, &self.method, &mut ticket, outcome, Some(milliseconds(10)));
+        }
+        endpoint.report(self.now).ejection
+    }
+}
+
 #[test]
-fn a_quiet_call_without_a_schema_soon_stops_counting() {
-    let (watched, idle) = (Standing::default(), Standing::default());
-    let cost = |standing: &Standing, at| standing.candidate(seconds(at), Workload::Unknown, false).cost;
-    let watch = watched.begin(seconds(0.5), Workload::Unknown, None);
-    assert!(cost(&watched, 1.0) > cost(&idle, 1.0) && cost(&watched, 2.0) == cost(&idle, 2.0));
-    watched.begin(seconds(5.0), Workload::Unknown, None);
-    watched.release(&watch);
-    assert!(cost(&watched, 5.0) > cost(&idle, 5.0));
+fn a_pick_does_not_grow_with_the_endpoints_even_if_none_has_earned_a_turn() {
+    let mut service = Service::of(10_000);
+    assert!(service.pick(Workload::Unary).1 < 5 * CHOICES);
+    (0..10_000).for_each(|at| assert_eq!(service.call(at, 1, None, CallOutcome::Timeout), None));
+    assert!(service.pick(Workload::Unary).1 < 5 * CHOICES);
+}
+
+#[test]
+fn an_endpoint_behind_a_relay_gets_its_turns_only_once_the_near_one_has_errors() {
+    let mut service = Service { relayed: true, ..Service::of(2) };
+    let relayed = |service: &mut Service| (0..100).map(|_| service.pick(Workload::Unary).0).sum::<usize>();
+    assert_eq!(relayed(&mut service), 0);
+    for at in 0..2 {
+        service.call(at, 1, None, CallOutcome::Overloaded);
+        service.call(at, 1, None, CallOutcome::Success);
+    }
+    assert_eq!(relayed(&mut service), 50);
+}
+
+#[test]
+fn watches_without_a_schema_take_turns_and_are_no_load() {
+    let mut service = Service::of(3);
+    let mut counts = [0; 3];
+    for _ in 0..150 {
+        let (at, _) = service.pick(Workload::Unknown);
+        service.endpoints[at].begin(service.now, &service.method, Workload::Unknown, None);
+        counts[at] += 1;
+    }
+    assert!(counts.iter().all(|count| (49..=51).contains(count)), "{counts:?}");
+    assert_eq!(service.endpoints[0].candidate(service.now, &MethodState::new(1), false).cost, 1.0);
 }
 
 #[test]
 fn the_bad_requests_of_one_key_eject_nobody_but_those_of_many_do() {
     for (keys, ejected) in [(3, false), (100, true)] {
-        let (all, baseline) = ([&Standing::default(), &Standing::default()], Baseline::default());
-        for call in 0..100_u32 {
-            let now = seconds(f64::from(call) / 10.0);
-            for (standing, ending) in all.iter().zip([Ending::Erred("INTERNAL"), Ending::Succeeded]) {
-                let ticket = standing.begin(now, Workload::Unary, Some((call % keys).into()));
-                standing.settle(now, &ticket, ending, &baseline, &all);
-                standing.release(&ticket);
-            }
+        let mut service = Service::of(2);
+        let mut ejection = None;
+        for call in 0..100 {
+            service.call(1, 1, Some(call), CallOutcome::Success);
+            ejection = service.call(0, 1, Some(call % keys), INTERNAL);
         }
-        assert_eq!(all[0].report(seconds(10.0)).ejection, ejected.then_some(Ejection::Errors("INTERNAL")));
+        assert_eq!(ejection, ejected.then_some(Ejection::Errors("INTERNAL")));
     }
+}
+
+#[test]
+fn bad_requests_in_step_with_the_rotation_eject_nobody() {
+    for count in 2..8 {
+        let mut service = Service::of(count);
+        for call in 0..5_000 {
+            let outcome = if call > 200 && call % count == 0 { INTERNAL } else { CallOutcome::Success };
+            let (at, _) = service.pick(Workload::Unary);
+            assert_eq!(service.call(at, 1, None, outcome), None, "{count} endpoints, call {call}");
+        }
+    }
+}
+
+#[test]
+fn an_endpoint_that_restarts_is_back_once_it_is_reached_but_not_one_that_resets_calls() {
+    let mut service = Service::of(2);
+    assert_eq!(service.call(0, 50, None, CallOutcome::Reset), None, "one crash");
+    assert_eq!(service.call(0, 5, None, CallOutcome::ConnectFailure), Some(Ejection::Unreachable));
+    assert_eq!(service.endpoints[0].reached(), Some(Change::Restored));
+    assert!((0..10).all(|_| service.pick(Workload::Unary).0 == 0));
+    let ejections = [(); 5].map(|()| service.call(0, 1, None, CallOutcome::Reset));
+    assert_eq!(ejections[4], Some(Ejection::Broken));
+    assert_eq!(service.endpoints[0].reached(), None);
 }
 
 fn gate() -> impl Strategy<Value = Gate> {

@@ -9,8 +9,10 @@ use super::{
     traffic::Traffic,
 };
 use p2p_core::{
-    balancer::Baseline,
+    MethodPath,
+    balancer::MethodState,
     method::{MethodInfo, StreamingKind},
+    outcome::CallOutcome,
 };
 use p2p_runtime::telemetry::{Durations, code_word};
 use prometheus_client::{
@@ -26,6 +28,7 @@ use prometheus_client::{
 use std::{
     collections::BTreeMap,
     fmt,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
@@ -40,9 +43,6 @@ const METHODS_MAX: usize = 512;
 const OTHER: &str = "other";
 /// The number of gRPC codes, 0 to 16.
 const CODES: usize = 17;
-/// Codes that indicate a defect rather than a mistake of the caller. deploy/prometheus/rules.yml lists them, too.
-const FAULTS: [Code; 5] =
-    [Code::Unknown, Code::DeadlineExceeded, Code::Internal, Code::Unavailable, Code::DataLoss];
 /// Upper bounds of the histogram's buckets. Each is a line for each called method, which is most of a large cluster's metrics;
 /// hence only one bound above a second.
 const BOUNDS: [Duration; 9] = [
@@ -103,7 +103,7 @@ struct Counts {
     /// Counts the traffic of users, if the method belongs to it.
     traffic: Option<Arc<Traffic>>,
     under_way: Arc<UnderWay>,
-    baseline: Baseline,
+    balancers: Mutex<BTreeMap<u64, Arc<MethodState>>>,
 }
 
 #[derive(Debug)]
@@ -114,7 +114,9 @@ struct OfPart {
 
 impl OfPart {
     fn faults(&self) -> u64 {
-        FAULTS.iter().map(|code| self.codes[*code as usize].load(Ordering::Relaxed)).sum()
+        let faults =
+            CallOutcome::statuses().zip(&self.codes).filter(|((_, outcome), _)| outcome.class().fault);
+        faults.map(|(_, count)| count.load(Ordering::Relaxed)).sum()
     }
 }
 
@@ -139,13 +141,21 @@ impl MethodMetrics {
             streaming,
             traffic,
             under_way,
-            baseline: Baseline::default(),
+            balancers: Mutex::default(),
         }))
     }
 
-    /// How long its calls usually take.
-    pub(crate) fn baseline(&self) -> &Baseline {
-        &self.0.baseline
+    /// What the balancer knows of the method at `path`. Methods that share counts are still balanced apart.
+    pub(super) fn balancer(&self, path: &MethodPath) -> Arc<MethodState> {
+        let id = BuildHasherDefault::<DefaultHasher>::default().hash_one(path.as_str());
+        let mut balancers = p2p_transport::lock(&self.0.balancers);
+        if balancers.len() > METHODS_MAX {
+            // Callers can invent methods. The neighbour by hash is as good as a random one.
+            let next =
+                balancers.range(id..).chain(&*balancers).map(|(other, _)| *other).find(|other| *other != id);
+            balancers.remove(&next.unwrap_or(id));
+        }
+        balancers.entry(id).or_insert_with(|| Arc::new(MethodState::new(id))).clone()
     }
 
     /// Records the start of a request. Pass the result to [`Self::ended`].

@@ -13,7 +13,7 @@ use crate::{endpoint::Transport, limit::RateClass, router::Layouts};
 use p2p_auth::auth::{Access, access_of};
 use p2p_core::{
     MethodPath, NodeId, ServiceName,
-    balancer::{Condition, Workload},
+    balancer::{Condition, MethodState, Workload},
     gossip::MemberView,
     method::{Idempotency, MethodInfo, StreamingKind, is_reserved},
     namespace::Namespace,
@@ -60,6 +60,8 @@ pub struct Method {
     pub(crate) instances: Arc<Vec<Arc<Endpoint>>>,
     pub(crate) timeouts: Timeouts,
     pub(crate) layouts: Arc<Layouts>,
+    /// Looked up at the first call, so a template never has one.
+    pub(super) balancer: std::sync::OnceLock<Arc<MethodState>>,
 }
 
 /// The handler of a service of this node.
@@ -93,6 +95,7 @@ impl Method {
             instances: Arc::default(),
             timeouts: Timeouts::default(),
             layouts: Arc::default(),
+            balancer: std::sync::OnceLock::new(),
             info,
         }
     }
@@ -121,6 +124,10 @@ impl Method {
         self.info.streaming == StreamingKind::Bidi
             && self.descriptor_digest.is_none()
             && self.info.path.method() == tcp::METHOD
+    }
+
+    pub(crate) fn balancer(&self) -> &Arc<MethodState> {
+        self.balancer.get_or_init(|| self.metrics.balancer(&self.info.path))
     }
 
     pub(crate) fn workload(&self) -> Workload {
@@ -424,7 +431,6 @@ impl Table {
         table.tell_releases_apart(&inputs.view);
         table.tell_of_conflicts(before);
         table.describe_endpoints(&serving, inputs);
-        table.introduce_siblings(&inputs.local);
         table.prepare_layouts(basis);
         table.list_paths(basis.names);
         table
@@ -491,20 +497,6 @@ impl Table {
                     Condition::Suspect
                 });
             }
-        }
-    }
-
-    /// Tells each endpoint the others of its service.
-    fn introduce_siblings(&self, local: &BTreeMap<ServiceName, LocalService>) {
-        for (service, endpoints) in &self.services {
-            let processes = local.get(service).into_iter().flat_map(|service| &service.processes);
-            let all = processes
-                .filter(|process| process.is_serving())
-                .map(|process| &process.endpoint)
-                .chain(endpoints.values().filter(|endpoint| is_remote(endpoint)));
-            let siblings =
-                Arc::new(all.clone().map(|endpoint| endpoint.standing.clone()).collect::<Vec<_>>());
-            all.for_each(|endpoint| endpoint.siblings.store(siblings.clone()));
         }
     }
 

@@ -2,38 +2,37 @@
 
 use super::{
     forwarded::Forwarded,
-    outcome::{self, AttemptError},
+    outcome::{self, AttemptError, call_outcome},
 };
 use crate::{
     endpoint::moment,
-    registry::{Endpoint, MethodMetrics},
+    registry::{Endpoint, Method},
 };
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 use p2p_core::{
     Moment,
-    balancer::{Ending, RetryReason, Ticket, Workload},
+    balancer::{MethodState, RetryReason, Ticket, Workload},
+    outcome::CallOutcome,
 };
 use p2p_peer::PeerConnection;
-use p2p_runtime::{
-    error::{IDLE, LOST, UNPROCESSED},
-    telemetry::code_word,
-};
 use p2p_transport::replay::is_reset_here;
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 use tonic::{Code, body::Body};
 
-/// A call that may be a stream and has lasted this long says nothing about its endpoint by how it ends, unless it breaks.
+/// A call that may be a stream and stays open this long after its headers is one. Its status then ejects nobody.
 const LASTING: Duration = Duration::from_secs(2);
 
 /// A call at a provider. It counts as in flight there until this is dropped.
 #[derive(Debug)]
 pub(super) struct Attempt {
     provider: Arc<Endpoint>,
-    method: MethodMetrics,
+    method: Arc<MethodState>,
+    workload: Workload,
+    began: Moment,
     ticket: Ticket,
     /// When the headers of the response arrived. The rest also depends on how fast the caller reads.
     answered: Option<Moment>,
@@ -49,16 +48,15 @@ fn now() -> Moment {
 
 impl Attempt {
     /// `key` is what ties the call to `provider`, if it was not balanced.
-    pub(super) fn start(
-        provider: &Arc<Endpoint>,
-        method: &MethodMetrics,
-        workload: Workload,
-        key: Option<u64>,
-    ) -> Self {
+    pub(super) fn start(provider: &Arc<Endpoint>, method: &Method, key: Option<u64>) -> Self {
+        provider.in_flight.fetch_add(1, Relaxed);
+        let began = now();
         Self {
             provider: provider.clone(),
-            method: method.clone(),
-            ticket: provider.standing.begin(now(), workload, key),
+            method: method.balancer().clone(),
+            workload: method.workload(),
+            ticket: provider.state.begin(began, method.balancer(), method.workload(), key),
+            began,
             answered: None,
             settled: false,
             code: Code::Cancelled,
@@ -72,7 +70,7 @@ impl Attempt {
 
     /// Keeps the connection of a stream in the pool, which closes it if its node goes down.
     pub(super) fn hold(&mut self, connection: PeerConnection) {
-        self.connection = (self.ticket.workload != Workload::Unary).then(|| Box::new(connection));
+        self.connection = (self.workload != Workload::Unary).then(|| Box::new(connection));
     }
 
     /// Records what the transport returned. The attempt lasts as long as the body of a response.
@@ -84,8 +82,11 @@ impl Attempt {
             self.code = fault.reason.row().code;
         }
         let response = sent.inspect_err(|error| match error.reason {
-            RetryReason::NotSent | RetryReason::Lost | RetryReason::Pushback(_) => self.settle(Ending::Broke),
-            RetryReason::Closed | RetryReason::Refused | RetryReason::Stalled => self.settle(Ending::Void),
+            RetryReason::NotSent => self.settle(CallOutcome::ConnectFailure),
+            RetryReason::Lost | RetryReason::Pushback(_) => self.settle(CallOutcome::Reset),
+            RetryReason::Closed | RetryReason::Refused | RetryReason::Stalled => {
+                self.settle(CallOutcome::Planned)
+            }
         })?;
         self.head(&response);
         Ok(response.map(|body| Body::new(Forwarded::new(body, self))))
@@ -95,27 +96,27 @@ impl Attempt {
     fn head<B>(&mut self, response: &Response<B>) {
         self.answered = Some(now());
         self.note(response.headers());
-        if response.headers().contains_key(UNPROCESSED) {
-            self.settle(Ending::Refused);
+        if let Some(outcome) = call_outcome(response.headers()) {
+            self.settle(outcome);
         } else if response.status() != http::StatusCode::OK {
             // Nodes answer gRPC calls with 200, unless the request's headers are too large for them.
-            self.settle(Ending::Void);
-        } else if let Some(ending) = ending(response.headers()) {
-            self.settle(ending);
+            self.settle(CallOutcome::Denied);
         }
     }
 
     /// Records a part of the response. The first is the success of a stream, which may never end.
     pub(super) fn data(&mut self) {
-        if self.ticket.workload == Workload::Stream {
-            self.settle(Ending::Succeeded);
+        match self.workload {
+            Workload::Stream => self.settle(CallOutcome::Success),
+            Workload::Unknown => self.provider.state.release(&mut self.ticket),
+            Workload::Unary => {}
         }
     }
 
     /// Records the end of the response.
     pub(super) fn trailers(&mut self, trailers: &HeaderMap) {
         self.note(trailers);
-        self.settle(ending(trailers).unwrap_or(Ending::Void));
+        self.settle(call_outcome(trailers).unwrap_or(CallOutcome::of_status(Code::Unknown)));
     }
 
     fn note(&mut self, headers: &HeaderMap) {
@@ -127,60 +128,33 @@ impl Attempt {
     /// Records that the connection or stream broke, which counts as a failure unless this side reset it.
     pub(super) fn broke(&mut self, error: &(dyn std::error::Error + 'static)) {
         self.code = Code::Unavailable;
-        self.settle(if is_reset_here(error) { Ending::Void } else { Ending::Broke });
+        self.settle(if is_reset_here(error) { CallOutcome::Cancelled } else { CallOutcome::Reset });
     }
 
-    /// Only the first ending counts, and that a stream breaks later.
-    fn settle(&mut self, mut ending: Ending) {
-        let first = !std::mem::replace(&mut self.settled, true);
-        if !first && ending != Ending::Broke {
+    /// Only the first outcome counts, and that a stream breaks later.
+    fn settle(&mut self, outcome: CallOutcome) {
+        if std::mem::replace(&mut self.settled, true) && outcome != CallOutcome::Reset {
             return;
         }
-        let (now, mut ticket) = (now(), Ticket { trial: self.ticket.trial && first, ..self.ticket });
-        if ticket.workload != Workload::Unary && now.since(ticket.began) > LASTING {
-            ticket.workload = Workload::Stream;
-            if matches!(ending, Ending::Erred(_)) {
-                ending = Ending::Void;
-            }
-        }
-        ticket.began = ticket.began + self.answered.map_or(Duration::ZERO, |answered| now.since(answered));
-        self.provider.settle(now, &ticket, ending, self.method.baseline());
+        let now = now();
+        let answered = self.answered.unwrap_or(now);
+        let has_lasted = self.workload != Workload::Unary && now.since(answered) > LASTING;
+        let is_stream = has_lasted || self.workload == Workload::Stream;
+        let is_unremarkable = has_lasted && !matches!(outcome, CallOutcome::Reset | CallOutcome::Success);
+        let outcome = if is_unremarkable { CallOutcome::ClientError } else { outcome };
+        let took = (!is_stream).then(|| answered.since(self.began));
+        self.provider.end(now, &self.method, &mut self.ticket, outcome, took);
     }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        self.settle(if self.answered.is_some() { Ending::Void } else { Ending::Abandoned });
-        self.provider.standing.release(&self.ticket);
+        self.settle(CallOutcome::Cancelled);
+        self.provider.in_flight.fetch_sub(1, Relaxed);
         if let Some(upstream) = self.provider.upstream() {
             upstream.count(self.code);
         }
     }
-}
-
-/// What a status says about the provider.
-fn ending(headers: &HeaderMap) -> Option<Ending> {
-    Some(match Code::from_bytes(p2p_transport::status::code(headers)?.as_bytes()) {
-        Code::Ok => Ending::Succeeded,
-        Code::Cancelled => Ending::Void,
-        _ if headers.contains_key(IDLE) => Ending::Void,
-        _ if headers.contains_key(LOST) => Ending::Broke,
-        Code::DeadlineExceeded => Ending::Abandoned,
-        code @ (Code::Unknown
-        | Code::Internal
-        | Code::Unavailable
-        | Code::DataLoss
-        | Code::ResourceExhausted) => Ending::Erred(code_word(code)),
-        Code::InvalidArgument
-        | Code::NotFound
-        | Code::AlreadyExists
-        | Code::PermissionDenied
-        | Code::FailedPrecondition
-        | Code::Aborted
-        | Code::OutOfRange
-        | Code::Unimplemented
-        | Code::Unauthenticated => Ending::Rejected,
-    })
 }
 
 #[cfg(test)]
@@ -197,7 +171,7 @@ mod tests {
     use tonic::Status;
 
     /// A process behind this node.
-    fn process() -> (Arc<Endpoint>, MethodMetrics) {
+    fn process() -> (Arc<Endpoint>, Arc<Method>) {
         let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
         let path = "shop.Orders/Get".parse().expect("a path");
         let (streaming, idempotency) = (StreamingKind::Unary, Idempotency::Unknown);
@@ -208,10 +182,7 @@ mod tests {
         let service = LocalService::of_upstream(name, methods, schema, ServiceState::Serving, handler);
         registry.host(service).expect("hosted");
         let method = registry.resolve("/shop.Orders/Get").expect("known");
-        (
-            method.local.as_ref().and_then(|local| local.process.clone()).expect("a process"),
-            method.metrics.clone(),
-        )
+        (method.local.as_ref().and_then(|local| local.process.clone()).expect("a process"), method)
     }
 
     #[test]
@@ -220,7 +191,7 @@ mod tests {
         let lost =
             || p2p_runtime::error::Fault::new(p2p_runtime::error::Reason::ProviderLost, "down").to_status();
         let answers = |status: Status| {
-            Attempt::start(&process, &method, Workload::Unary, None).head(&status.into_http::<Body>());
+            Attempt::start(&process, &method, None).head(&status.into_http::<Body>());
             process.snapshot().circuit
         };
         for _ in 0..4 {

@@ -4,9 +4,9 @@ use crate::{
     endpoint::{Endpoint, moment},
     registry::Method,
 };
-use p2p_core::balancer::{Candidate, Gate, Tiers, Workload};
+use p2p_core::balancer::{Candidate, Gate, Picker, Rotation, Subchannel, Tiers};
 use std::{
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -30,19 +30,12 @@ pub(super) struct Endpoints<'a> {
     pub(super) steered: &'a [(Rank, f64)],
     /// Those that a route means for the first attempt, sorted.
     pub(super) preferred: Option<&'a [usize]>,
+    /// Whose turn it is among those.
+    pub(super) rotation: Option<&'a Rotation>,
 }
 
 fn is_healthy(candidate: Candidate) -> bool {
     !matches!(candidate.gate, Gate::Shut { .. })
-}
-
-/// A healthy `candidate` becomes the best of the last resorts.
-fn yielding(candidate: Candidate) -> Candidate {
-    if is_healthy(candidate) {
-        Candidate { gate: Gate::Shut { left: Duration::ZERO }, ..candidate }
-    } else {
-        candidate
-    }
 }
 
 impl<'a> Endpoints<'a> {
@@ -66,7 +59,7 @@ impl<'a> Endpoints<'a> {
 
     /// 0 at this node, 1 in its zone, 2 elsewhere.
     pub(super) fn tier(self, index: usize) -> usize {
-        usize::from(index >= self.local.len()) + usize::from(index >= self.local.len() + self.near)
+        self.tiers().of(index)
     }
 
     pub(super) fn get(self, index: usize) -> &'a Arc<Endpoint> {
@@ -77,52 +70,56 @@ impl<'a> Endpoints<'a> {
         self.steered.get(index).map_or(Rank::InSubset, |(rank, _)| *rank)
     }
 
-    pub(super) fn weight(self, index: usize) -> f64 {
-        self.steered.get(index).map_or_else(|| self.get(index).weight(), |(_, weight)| *weight)
+    fn subchannel(self, index: usize) -> Subchannel<'a> {
+        let endpoint = self.get(index);
+        let weight = match self.steered.get(index) {
+            Some((_, weight)) => *weight,
+            None if index < self.local.len() => {
+                self.remote.first().map_or(1.0, |other| other.instance_weight())
+            }
+            None => endpoint.weight(),
+        };
+        Subchannel { state: &endpoint.state, weight, relayed: endpoint.is_relayed() }
     }
 
-    /// For the first attempt, which goes where the route prefers.
-    pub(super) fn first_candidates(self, workload: Workload) -> impl Fn(usize, bool) -> Candidate {
-        self.candidates(workload, self.preferred)
+    /// The endpoint for the first attempt, which goes where the route prefers.
+    pub(super) fn pick(self, method: &'a Method, deadline: Option<Instant>) -> Option<usize> {
+        let tiers = self.preferred.map_or(self.tiers(), |among| {
+            let local = among.partition_point(|index| self.tier(*index) < 1);
+            let zone = among.partition_point(|index| self.tier(*index) < 2);
+            Tiers { local, near: zone - local, far: among.len() - zone }
+        });
+        let index = |nth: usize| self.preferred.map_or(nth, |among| among[nth]);
+        let state = method.balancer();
+        let rotation = if self.remote.is_empty() { &state.local_endpoints } else { &state.all_endpoints };
+        let now = Instant::now();
+        let picker = Picker {
+            method: state,
+            workload: method.workload(),
+            timeout: deadline.map(|deadline| deadline.saturating_duration_since(now)),
+            tiers,
+            rotation: self.rotation.unwrap_or(rotation),
+        };
+        picker.pick(moment(now), |nth| self.subchannel(index(nth)), &mut rand::rng()).map(index)
     }
 
     /// For further attempts, which stay in their subset while it has a healthy endpoint that was not `tried`.
     pub(super) fn next_candidates(
         self,
-        workload: Workload,
+        method: &'a Method,
         tried: &[usize],
     ) -> impl Fn(usize) -> Candidate + use<'a> {
-        let look = self.candidates(workload, None);
+        let now = moment(Instant::now());
+        let look = move |index| {
+            self.get(index).state.candidate(now, method.balancer(), self.get(index).is_relayed())
+        };
         let is_left = |index: usize| self.rank(index) < Rank::Eligible && !tried.contains(&index);
-        let stays = (0..self.steered.len()).any(|index| is_left(index) && is_healthy(look(index, false)));
-        move |index| match look(index, false) {
+        let stays = (0..self.steered.len()).any(|index| is_left(index) && is_healthy(look(index)));
+        move |index| match look(index) {
             candidate if stays && self.rank(index) == Rank::Eligible => {
                 Candidate { gate: Gate::Shut { left: Duration::MAX }, ..candidate }
             }
             candidate => candidate,
-        }
-    }
-
-    /// An endpoint behind a relay is a last resort while a direct one is healthy `among` these, or else in the subset.
-    fn candidates(
-        self,
-        workload: Workload,
-        among: Option<&'a [usize]>,
-    ) -> impl Fn(usize, bool) -> Candidate + use<'a> {
-        let (now, has_direct) = (moment(Instant::now()), OnceLock::new());
-        let look = move |index, lenient| self.get(index).standing.candidate(now, workload, lenient);
-        let is_direct = move |index| {
-            self.rank(index) == Rank::InSubset
-                && !self.get(index).is_relayed()
-                && is_healthy(look(index, false))
-        };
-        move |index, lenient| {
-            let any_direct = || match among {
-                Some(among) => among.iter().copied().any(is_direct),
-                None => (0..self.local.len() + self.remote.len()).any(is_direct),
-            };
-            let yields = self.get(index).is_relayed() && *has_direct.get_or_init(any_direct);
-            if yields { yielding(look(index, lenient)) } else { look(index, lenient) }
         }
     }
 }

@@ -6,11 +6,7 @@ use super::{
     steer::{Instances, Ranking},
 };
 use crate::registry::{Cause, Method};
-use p2p_core::{
-    MethodPath,
-    balancer::{Attempts, Condition},
-    policy::Route,
-};
+use p2p_core::{MethodPath, balancer::Condition, policy::Route};
 use p2p_proto::v1::{ExplainedEndpoint, ServiceState};
 
 /// How often the balancer is asked, since its choice is random among equals.
@@ -29,14 +25,7 @@ fn row(node: &str, instance: &str, chosen: bool, reason: String) -> ExplainedEnd
 /// The places of the endpoints that the balancer chooses for first attempts now.
 fn draw(method: &Method, endpoints: Endpoints<'_>) -> Vec<usize> {
     let once = |_| {
-        let (look, weight) = (endpoints.first_candidates(method.workload()), |at| endpoints.weight(at));
-        let at = Attempts::new(endpoints.tiers(), false).first_weighted(
-            endpoints.preferred,
-            look,
-            weight,
-            |_| false,
-            &mut rand::rng(),
-        )?;
+        let at = endpoints.pick(method, None)?;
         // The trial of an ejected one says nothing about its neighbours.
         endpoints.get(at).ejection().is_none().then(|| place(endpoints, at))
     };
@@ -115,7 +104,7 @@ impl Router {
                     Some(condition) => (!any_healthy, format!("{}; a last resort", condition.word())),
                     None if is_near => (true, format!("healthy, {place}{share}")),
                     None if drawn.iter().all(|place| *place > distance) && !plan.in_process => {
-                        (false, format!("{place}, but calls queue there"))
+                        (false, format!("{place}, but calls queue or fail there"))
                     }
                     None => (
                         false,

@@ -125,7 +125,7 @@ impl Collector for Circuits {
         let mut ejected = [("broken", 0), ("errors", 0)];
         for provider in self.0.table().endpoints() {
             if let Some(why) = provider.ejection() {
-                ejected[usize::from(why != Ejection::Broken)].1 += 1;
+                ejected[usize::from(matches!(why, Ejection::Errors(_)))].1 += 1;
             }
             conditions[provider.condition() as usize] += 1;
             match provider.snapshot().circuit {

@@ -20,7 +20,7 @@ use http::{Request, Response};
 use p2p_auth::auth::Caller;
 use p2p_core::{
     NodeId,
-    balancer::{ATTEMPTS_MAX, Attempts, Condition, Progress, RetryReason, Workload},
+    balancer::{ATTEMPTS_MAX, Attempts, Condition, Progress, RetryReason},
     method::StreamingKind,
 };
 use p2p_runtime::error::Fault;
@@ -53,22 +53,8 @@ pub(super) struct Call<'a> {
 
 impl Call<'_> {
     fn first(&self, attempts: &mut Attempts) -> Option<usize> {
-        let too_high = |cost| {
-            self.deadline.filter(|_| self.method.workload() != Workload::Stream).is_some_and(|deadline| {
-                self.method
-                    .metrics
-                    .baseline()
-                    .is_too_high(cost, || deadline.saturating_duration_since(Instant::now()))
-            })
-        };
-        let look = self.endpoints.first_candidates(self.method.workload());
-        attempts.first_weighted(
-            self.endpoints.preferred,
-            look,
-            |index| self.endpoints.weight(index),
-            too_high,
-            &mut rand::rng(),
-        )
+        let chosen = self.endpoints.pick(self.method, self.deadline.map(Instant::into_std))?;
+        Some(attempts.first_at(chosen))
     }
 
     /// Makes attempts until one has a final response. Returns it with the node that gave it.
@@ -176,7 +162,7 @@ impl Call<'_> {
         if late || (reason.is_possibly_processed() && !self.is_entry()) {
             return None;
         }
-        let look = self.endpoints.next_candidates(self.method.workload(), attempts.tried());
+        let look = self.endpoints.next_candidates(self.method, attempts.tried());
         let next = attempts.retry(failed, reason, look, &mut rand::rng())?;
         if reason.is_possibly_processed() && !router.budget().take(router.now()) {
             router.metrics.denied.inc();
@@ -198,7 +184,7 @@ impl Call<'_> {
         waited: Duration,
     ) -> Option<usize> {
         let (mut pending, mut reason, mut may_be_busy) = (Vec::new(), RetryReason::NotSent, false);
-        let overdue = self.method.metrics.baseline().is_overdue(waited);
+        let overdue = self.method.balancer().is_worth_hedging(waited);
         for (number, &endpoint) in
             attempts.tried().iter().enumerate().filter(|(number, _)| running[*number].is_some())
         {
@@ -221,7 +207,7 @@ impl Call<'_> {
             may_be_busy |= is_process && progress == Progress::Stalled;
             pending.push((endpoint, progress));
         }
-        let look = self.endpoints.next_candidates(self.method.workload(), attempts.tried());
+        let look = self.endpoints.next_candidates(self.method, attempts.tried());
         let mut hedged = attempts.clone();
         let next = hedged.hedge(&pending, reason, look, &mut rand::rng())?;
         if may_be_busy && !self.router.budget().take(self.router.now()) {

@@ -10,6 +10,7 @@ use crate::registry::{Endpoint, LocalServices, Method};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use p2p_core::{
     NodeId,
+    balancer::Rotation,
     gossip::View,
     policy::{Instance, Labels, Route, Subset, Subsets},
 };
@@ -47,6 +48,7 @@ pub(super) struct Ranking {
     /// The index of each among all endpoints of the method.
     origins: Vec<usize>,
     in_subset: Vec<usize>,
+    rotation: Rotation,
 }
 
 impl Ranking {
@@ -85,7 +87,14 @@ impl Ranking {
 
     pub(super) fn endpoints(&self) -> Endpoints<'_> {
         let Self { local, remote, near, steered, in_subset, .. } = self;
-        Endpoints { local, remote, near: *near, steered, preferred: Some(in_subset) }
+        Endpoints {
+            local,
+            remote,
+            near: *near,
+            steered,
+            preferred: Some(in_subset),
+            rotation: Some(&self.rotation),
+        }
     }
 }
 

@@ -58,7 +58,7 @@ impl Call<'_> {
         let (endpoint, unary) =
             (self.endpoints.get(index), self.method.info.streaming == StreamingKind::Unary);
         let span = self.span(endpoint, request.headers_mut());
-        let attempt = Attempt::start(endpoint, &self.method.metrics, self.method.workload(), self.key);
+        let attempt = Attempt::start(endpoint, self.method, self.key);
         if !self.endpoints.steered.is_empty() && !matches!(endpoint.transport, Transport::Peer) {
             request.headers_mut().remove(SUBSET);
         } else if self.endpoints.rank(index) == Rank::Eligible {

@@ -9,7 +9,7 @@ use super::{
 };
 use futures_util::FutureExt as _;
 use p2p_config::{SeedHost, UpstreamAddress};
-use p2p_core::instance::Check;
+use p2p_core::{balancer::Ejection, instance::Check};
 use p2p_proto::v1::ServiceState;
 use p2p_transport::liveness::beside;
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
@@ -54,6 +54,9 @@ impl Upstreams {
                     follow_host_name(upstream);
                 }
             }
+            if seen.is_ok() {
+                self.restore_if_reachable(upstream).await;
+            }
             let silent = seen.as_ref().is_err_and(|failure| failure.silent);
             let Some(pause) = self.note(upstream, seen) else {
                 return;
@@ -68,6 +71,20 @@ impl Upstreams {
                 () = tokio::time::sleep(pause) => {}
                 () = asked(upstream) => {}
             }
+        }
+    }
+
+    /// Ends an ejection for failed connections. The check alone may not have used the port that calls use.
+    async fn restore_if_reachable(&self, upstream: &Arc<Upstream>) {
+        let shown =
+            current(&mut self.services(), upstream).and_then(|it| Some(it.shown.as_ref()?.endpoint.clone()));
+        let Some(endpoint) = shown.filter(|it| it.ejection() == Some(Ejection::Unreachable)) else { return };
+        let connects = match upstream.is_tcp() {
+            true => upstream.channel.connector().knock().await.is_ok(),
+            false => upstream.channel.get(()).await.is_ok(),
+        };
+        if connects {
+            endpoint.reached();
         }
     }
 

@@ -84,6 +84,26 @@ async fn errors_of_all_instances_and_those_that_judge_the_request_eject_nobody()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_near_instance_costs_at_most_its_share_whatever_it_responds() {
+    for code in [Code::Unimplemented, Code::NotFound, Code::Cancelled, Code::DeadlineExceeded] {
+        let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+        let (c1, w1) = two_nodes(&certificates, "[]").await;
+        let client = certificates.client(&w1, "admin").await;
+        let _far = instance(&certificates.client(&c1, "admin").await, "blue2").await;
+        awaits_response_of(&client, "blue2").await;
+        let near = instance(&client, "blue1").await;
+        awaits_response_of(&client, "blue1").await;
+        near.fail_with(Some(code));
+        let mut failed = 0;
+        for _ in 0..100 {
+            failed += u32::from(client.hello("x").await.is_err());
+        }
+        assert!((1..=53).contains(&failed), "{failed} calls failed with {code:?}");
+        assert_eq!(sample(&client.metrics().await, "p2p_provider_ejections_total"), Some(0.0));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_users_of_an_instance_that_stops_stay_in_their_subset_while_it_has_another() {
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
     let (c1, w1) = two_nodes(&certificates, "[]").await;

@@ -328,8 +328,14 @@ async fn a_process_that_is_unavailable_is_asked_again_when_it_says_so_and_passed
     let g1 = certificates.config("g1").seeds(&[&c1.address.to_string()]);
     let _g1 = TestNode::start(Binary::Greeter, g1).await;
     client.awaits_provider(HELLO, "g1").await;
-    assert_eq!(client.hello("x").await.expect("elsewhere").node, "g1");
-    client.awaits_sample("p2p_retries_total{reason=\"pushback\"}", 2.0).await;
+    // After its error, the process gets only its turns.
+    crate::support::eventually("a second pushback", async || {
+        assert_eq!(client.hello("x").await.expect("elsewhere").node, "g1");
+        let retries =
+            crate::support::sample(&client.metrics().await, "p2p_retries_total{reason=\"pushback\"}");
+        if retries == Some(2.0) { Ok(()) } else { Err(format!("{retries:?}")) }
+    })
+    .await;
 
     // It has no health check, and its calls fail.
     register(&client, unasked(http2(unavailable).await)).await.expect("registered");

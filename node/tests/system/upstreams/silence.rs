@@ -51,6 +51,8 @@ async fn once(client: Client) -> Result<String, Status> {
 async fn idempotent_calls_leave_a_frozen_host_and_others_end_when_it_is_down() {
     let (cluster, _process, client) = zoned().await;
     let endless = RepeatRequest { name: "x".to_owned(), count: 1000, pause_ms: 500 };
+    let mut endless = tonic::Request::new(endless);
+    endless.metadata_mut().insert("p2p-target-node", "w1".parse().unwrap());
     let mut stream = client.greeter().repeat(endless).await.expect("begun").into_inner();
     assert_eq!(stream.message().await.expect("open").expect("a reply").node, "process");
 

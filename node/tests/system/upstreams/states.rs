@@ -105,7 +105,8 @@ async fn draining_loses_no_call_and_lasts_until_it_is_enabled() {
     // Callers at both nodes, and one in the middle of a bidirectional stream with the process.
     let callers = Callers::start(&[&far, &near, &far, &near]);
     let (asking, questions) = tokio::sync::mpsc::channel(1);
-    let questions = tokio_stream::wrappers::ReceiverStream::new(questions);
+    let mut questions = tonic::Request::new(tokio_stream::wrappers::ReceiverStream::new(questions));
+    questions.metadata_mut().insert("p2p-target-node", "w1".parse().unwrap());
     let mut chat = near.greeter().chat(questions).await.expect("begun").into_inner();
     eventually("calls to reach the process", async || {
         if process.calls() > 20 { Ok(()) } else { Err(format!("{} calls", process.calls())) }

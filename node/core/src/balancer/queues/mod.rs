@@ -1,17 +1,36 @@
 //! The balancer beside round robin and least-requests, on servers with queues.
 
+mod fault;
 mod scenario;
 mod world;
 
-use super::Ending;
+use crate::outcome::CallOutcome;
+use fault::Fault;
 use scenario::{Instance, Scenario};
 use world::{Policy, Run, run};
 
-/// `BALANCER_SEEDS=1000` runs more.
+/// `BALANCER_SEEDS=1000` runs more, and `BALANCER_FIRST_SEED` others.
+fn seeds(count: u64) -> std::ops::Range<u64> {
+    let read = |name, default| std::env::var(name).map_or(default, |number| number.parse().unwrap());
+    let first = read("BALANCER_FIRST_SEED", 0);
+    first..first + read("BALANCER_SEEDS", count)
+}
+
+#[test]
+fn any_fault_costs_at_most_3_points_more_than_under_round_robin() {
+    // In these, the others cannot take the load of an instance that resets its calls.
+    let overloaded = [1_000_572, 1_000_809, 1_000_859];
+    let lost = seeds(200).chain(overloaded).map(Scenario::with_any_fault).filter_map(|scenario| {
+        let [ours, turns] = [Policy::Ours, Policy::RoundRobin].map(|it| run(&scenario, it).failed());
+        (ours > turns + 0.03).then(|| format!("{ours:.3} against {turns:.3}: {scenario:?}"))
+    });
+    let lost: Vec<_> = lost.collect();
+    assert!(lost.is_empty(), "{} seeds:\n{}", lost.len(), lost.join("\n"));
+}
+
 #[test]
 fn it_fails_no_more_than_round_robin_and_is_about_as_fast_as_least_requests() {
-    let seeds = std::env::var("BALANCER_SEEDS").map_or(50, |seeds| seeds.parse().unwrap());
-    let lost = (0..seeds).map(Scenario::generate).filter_map(|scenario| {
+    let lost = seeds(50).map(Scenario::generate).filter_map(|scenario| {
         let [ours, turns, least] =
             [Policy::Ours, Policy::RoundRobin, Policy::LeastRequests].map(|it| run(&scenario, it));
         let (more, slower) =
@@ -36,7 +55,7 @@ fn an_instance_that_fails_at_once_is_out_within_5_s_and_back_within_30() {
     for nodes in [&[1, 2][..], &[1, 2, 3], &[1, 1], &[1, 1, 2], &[0, 0, 0], &[0, 1, 2]] {
         for (seed, run) in ours(|seed| {
             let mut instances = on(nodes);
-            instances[0].errors = (1.0, 10.0..100.0);
+            instances[0].fault = Fault::errors(1.0, 10.0..100.0);
             Scenario::plain(seed, instances, 20.0, 160.0)
         }) {
             let share = |during| run.share(during, |it| it.instance == 0);
@@ -57,7 +76,7 @@ fn the_instances_beside_one_that_fails_keep_their_calls() {
         for rate in [20.0, 200.0] {
             let runs = ours(|seed| {
                 let mut instances = on(nodes);
-                instances[0].errors = (errors, 10.0..40.0);
+                instances[0].fault = Fault::errors(errors, 10.0..40.0);
                 Scenario::plain(seed, instances, rate, 40.0)
             });
             let shares: Vec<_> = runs.map(|(_, run)| run.share(10.0..40.0, |it| it.instance == 1)).collect();
@@ -79,6 +98,35 @@ fn calls_stay_near_until_they_queue_there() {
                 near.contains(&stayed) && failed == 0.0,
                 "{rate} a second, seed {seed}: {stayed}, {failed}"
             );
+        }
+    }
+}
+
+#[test]
+fn calls_that_often_get_not_found_everywhere_stay_near() {
+    for bad_requests in [0.02, 0.1, 0.3, 0.5, 0.9, 1.0] {
+        let plain = |seed| Scenario::plain(seed, on(&[0, 1, 2]), 20.0, 50.0);
+        let runs =
+            ours(|seed| Scenario { bad_requests, bad_outcome: CallOutcome::ClientError, ..plain(seed) });
+        let near: Vec<_> = runs.map(|(_, run)| run.share(0.0..50.0, |it| it.instance == 0)).collect();
+        assert!(near.iter().sum::<f64>() / 20.0 > 0.8, "{bad_requests}: {near:?}");
+    }
+}
+
+#[test]
+fn servers_that_shed_load_recover_from_a_burst_as_under_round_robin() {
+    for outcome in
+        [CallOutcome::Overloaded, CallOutcome::ServerError("UNAVAILABLE"), CallOutcome::ClientError]
+    {
+        let fault = Fault { outcome, when_full: true, ..Fault::errors(1.0, 0.0..f64::MAX) };
+        let instances: Vec<_> =
+            (0..3).map(|node| Instance { fault: fault.clone(), ..Instance::on(node, 4) }).collect();
+        for seed in 0..20 {
+            let plain = Scenario::plain(seed, instances.clone(), 10.0, 30.0);
+            let scenario = Scenario { methods: vec![0.5], timeout: 5.0, burst_until: 5.0, ..plain };
+            let [ours, turns] = [Policy::Ours, Policy::RoundRobin]
+                .map(|it| run(&scenario, it).share(10.0..30.0, |it| it.failed));
+            assert!(ours <= turns + 0.03, "{outcome:?}, seed {seed}: {ours} against {turns}");
         }
     }
 }
@@ -107,7 +155,7 @@ fn all_share_the_calls_again_soon_after_all_have_failed() {
     for rate in [20.0, 200.0] {
         for (seed, run) in ours(|seed| {
             let mut instances = on(&[1, 2, 3]);
-            instances.iter_mut().for_each(|it| it.errors = (1.0, 10.0..10.2));
+            instances.iter_mut().for_each(|it| it.fault = Fault::errors(1.0, 10.0..10.2));
             Scenario::plain(seed, instances, rate, 30.0)
         }) {
             let shares = [0, 1, 2].map(|at| run.share(15.0..25.0, |it| it.instance == at));
@@ -151,10 +199,10 @@ fn bad_requests_short_deadlines_and_slow_methods_eject_nobody() {
 fn a_rare_call_is_not_always_the_trial_of_a_failing_instance() {
     for (seed, run) in ours(|seed| {
         let mut instances = on(&[0, 1]);
-        instances[0].errors = (1.0, 0.0..f64::MAX);
+        instances[0].fault = Fault::errors(1.0, 0.0..f64::MAX);
         Scenario::plain(seed, instances, 1.0 / 60.0, 60_000.0)
     }) {
-        let failed = run.share(0.0..f64::MAX, |it| it.ending != Ending::Succeeded);
+        let failed = run.failed();
         assert!(failed < 0.55, "seed {seed}: {failed}");
     }
 }

@@ -1,7 +1,8 @@
 //! Seeded clusters, faults and calls. Times are in seconds.
 
+use super::fault::Fault;
+use crate::outcome::CallOutcome;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
-use std::ops::Range;
 
 #[derive(Clone, Debug)]
 pub(super) struct Instance {
@@ -9,15 +10,14 @@ pub(super) struct Instance {
     pub workers: usize,
     /// The factor on the time of its calls.
     pub slowness: f64,
-    /// The share of its calls that fail at once, and when.
-    pub errors: (f64, Range<f64>),
+    pub fault: Fault,
     /// Until then, it is slower, at first five times.
     pub warm_at: f64,
 }
 
 impl Instance {
     pub(super) fn on(node: usize, workers: usize) -> Self {
-        Self { node, workers, slowness: 1.0, errors: (0.0, 0.0..0.0), warm_at: 0.0 }
+        Self { node, workers, slowness: 1.0, fault: Fault::errors(0.0, 0.0..0.0), warm_at: 0.0 }
     }
 }
 
@@ -44,6 +44,10 @@ pub(super) struct Scenario {
     /// The shares of calls that fail everywhere, and of streams that stay open.
     pub bad_requests: f64,
     pub streams: f64,
+    /// What those that fail everywhere get.
+    pub bad_outcome: CallOutcome,
+    /// Until then, calls arrive at four times the rate.
+    pub burst_until: f64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +79,8 @@ impl Scenario {
             seconds,
             bad_requests: 0.0,
             streams: 0.0,
+            bad_outcome: CallOutcome::ServerError("INTERNAL"),
+            burst_until: 0.0,
         }
     }
 
@@ -102,7 +108,7 @@ impl Scenario {
         let capacity: f64 = instances.iter().map(|it| it.workers as f64 / it.slowness / mean).sum();
         let load = if rng.random_ratio(1, 4) { 0.9 } else { rng.random_range(0.02..0.9) };
         let (rate, distance) = (load * capacity, 0.0005 * 40_f64.powf(rng.random()));
-        let seconds = (2.0 * rate).clamp(20_000.0, 100_000.0) / rate;
+        let seconds = ((2.0 * rate).clamp(20_000.0, 100_000.0) / rate).max(0.3);
         let mut scenario = Self {
             seed,
             instances,
@@ -117,8 +123,34 @@ impl Scenario {
             seconds,
             bad_requests: 0.0,
             streams: if rng.random_ratio(1, 4) { 0.01 } else { 0.0 },
+            bad_outcome: CallOutcome::ServerError("INTERNAL"),
+            burst_until: 0.0,
         };
         scenario.add_fault(rng);
+        scenario
+    }
+
+    /// A generated cluster at any rate of calls or streams, in which the instance beside the callers has any fault.
+    pub(super) fn with_any_fault(seed: u64) -> Self {
+        let mut scenario = Self::generate(seed);
+        let rng = &mut StdRng::seed_from_u64(seed.rotate_left(32) ^ 1);
+        if rng.random() {
+            scenario.rate *= 1e-5_f64.powf(rng.random());
+        }
+        scenario.seconds = scenario.rate.clamp(10_000.0, 100_000.0) / scenario.rate;
+        scenario.streams = [0.0, 0.0, 0.0, 0.3, 1.0][rng.random_range(0..5)];
+        scenario.bad_requests = if rng.random_ratio(1, 3) { rng.random_range(0.0..0.6) } else { 0.0 };
+        scenario.bad_outcome = CallOutcome::of_status(rng.random_range(1..17));
+        let fault = Fault::generate(rng, scenario.seconds, scenario.methods.len());
+        // Shedding load is what all instances of a release do.
+        let is_shared = fault.when_full && fault.delay == 0.0 && rng.random();
+        for (at, instance) in scenario.instances.iter_mut().enumerate() {
+            instance.fault = if at == 0 || is_shared { fault.clone() } else { Fault::errors(0.0, 0.0..0.0) };
+            instance.warm_at = 0.0;
+        }
+        if rng.random_ratio(3, 4) {
+            scenario.entries = vec![0];
+        }
         scenario
     }
 
@@ -127,9 +159,9 @@ impl Scenario {
         let during = from..from + rng.random_range(0.2..1.0) * self.seconds;
         let victim = rng.random_range(0..self.instances.len());
         match rng.random_range(0..8) {
-            0 | 1 => self.instances[victim].errors = (1.0, during),
-            2 => self.instances[victim].errors = (rng.random_range(0.01..0.6), during),
-            3 => self.instances.iter_mut().for_each(|it| it.errors = (1.0, from..from + 0.2)),
+            0 | 1 => self.instances[victim].fault = Fault::errors(1.0, during),
+            2 => self.instances[victim].fault = Fault::errors(rng.random_range(0.01..0.6), during),
+            3 => self.instances.iter_mut().for_each(|it| it.fault = Fault::errors(1.0, from..from + 0.2)),
             4 => self.bad_requests = rng.random_range(0.01..0.5),
             5 => self.instances[victim].warm_at = from,
             _ => {}
@@ -140,7 +172,8 @@ impl Scenario {
     pub(super) fn calls(&self) -> Vec<Call> {
         let (rng, mut at) = (&mut StdRng::seed_from_u64(!self.seed), 0.0);
         let next = || {
-            at -= (1.0 - rng.random::<f64>()).ln() / self.rate;
+            at -=
+                (1.0 - rng.random::<f64>()).ln() / self.rate / if at < self.burst_until { 4.0 } else { 1.0 };
             let method = rng.random_range(0..self.methods.len());
             let radius = (-2.0 * (1.0 - rng.random::<f64>()).ln()).sqrt();
             let normal = radius * (std::f64::consts::TAU * rng.random::<f64>()).cos();

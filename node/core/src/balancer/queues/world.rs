@@ -1,9 +1,9 @@
 //! Runs a scenario against servers with queues, in virtual time.
 
 use super::scenario::{Call, Scenario};
-use crate::{Moment, balancer::*};
+use crate::{Moment, balancer::*, outcome::CallOutcome};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use std::{cmp::Reverse, collections::BinaryHeap, rc::Rc, time::Duration};
+use std::{cmp::Reverse, collections::BinaryHeap, time::Duration};
 
 /// Calls arrive at their full rate from the first instant, when no far endpoint has responded yet. Their times are left out.
 const COLD_START: f64 = 0.2;
@@ -21,7 +21,9 @@ pub(super) enum Policy {
 pub(super) struct Served {
     pub call: Call,
     pub instance: usize,
-    pub ending: Ending,
+    /// What the nodes see first. A stream may fail after that.
+    pub outcome: CallOutcome,
+    pub failed: bool,
     pub took: f64,
 }
 
@@ -41,9 +43,10 @@ enum Target {
 struct Balancer {
     tiers: Tiers,
     targets: Vec<Target>,
-    standings: Vec<Rc<Standing>>,
+    states: Vec<EndpointState>,
     weights: Vec<f64>,
-    baselines: Vec<Baseline>,
+    /// The unary ones, then as many streaming ones.
+    methods: Vec<MethodState>,
 }
 
 fn moment(seconds: f64) -> Moment {
@@ -63,25 +66,28 @@ impl Balancer {
         targets.extend(near.into_iter().chain(far).map(Target::Node));
         Self {
             tiers,
-            standings: targets.iter().map(|_| Rc::default()).collect(),
+            states: targets.iter().map(|_| EndpointState::default()).collect(),
             weights: vec![1.0; targets.len()],
             targets,
-            baselines: scenario.methods.iter().map(|_| Baseline::default()).collect(),
+            methods: (0..2 * scenario.methods.len() as u64).map(MethodState::new).collect(),
         }
     }
 
+    fn method(&self, call: &Call) -> &MethodState {
+        &self.methods[call.method + usize::from(call.is_stream) * self.methods.len() / 2]
+    }
+
     fn choose(&self, tiers: Tiers, call: &Call, timeout: f64, rng: &mut StdRng) -> (usize, Ticket) {
-        let (now, workload) =
-            (moment(call.at), if call.is_stream { Workload::Stream } else { Workload::Unary });
-        let too_high = |cost| {
-            !call.is_stream
-                && self.baselines[call.method].is_too_high(cost, || Duration::from_secs_f64(timeout))
-        };
-        let look = |at: usize, lenient| self.standings[at].candidate(now, workload, lenient);
-        let at = Attempts::new(tiers, false)
-            .first_weighted(None, look, |at| self.weights[at], too_high, rng)
-            .unwrap();
-        (at, self.standings[at].begin(now, workload, None))
+        let method = self.method(call);
+        let workload = if call.is_stream { Workload::Stream } else { Workload::Unary };
+        let rotation =
+            if tiers.count() == tiers.local { &method.local_endpoints } else { &method.all_endpoints };
+        let picker =
+            Picker { method, workload, timeout: Some(Duration::from_secs_f64(timeout)), tiers, rotation };
+        let get =
+            |at: usize| Subchannel { state: &self.states[at], weight: self.weights[at], relayed: false };
+        let at = picker.pick(moment(call.at), get, rng).unwrap();
+        (at, self.states[at].begin(moment(call.at), method, workload, None))
     }
 }
 
@@ -130,11 +136,15 @@ impl World<'_> {
     fn serve(&mut self, call: Call, at: usize) -> Served {
         let (instance, timeout) = (&self.scenario.instances[at], self.scenario.timeout);
         let round_trip = self.scenario.round_trip(self.scenario.entries[call.entry], instance.node);
-        let (share, during) = &instance.errors;
-        let (ending, took) = if call.is_bad || (during.contains(&call.at) && call.luck < *share) {
-            (Ending::Erred("INTERNAL"), round_trip)
-        } else if call.is_stream {
-            (Ending::Succeeded, round_trip)
+        let fault = &instance.fault;
+        let strikes =
+            !call.is_bad && fault.strikes(&call, self.workers[at].iter().all(|free| *free > call.at));
+        let (outcome, took) = if call.is_bad {
+            (self.scenario.bad_outcome, round_trip)
+        } else if call.is_stream && (!strikes || fault.after_message) {
+            (CallOutcome::Success, round_trip)
+        } else if strikes {
+            (fault.outcome, round_trip + fault.delay * call.work)
         } else {
             let free = self.workers[at].iter_mut().min_by(|a, b| a.total_cmp(b)).unwrap();
             let start = free.max(call.at);
@@ -142,33 +152,29 @@ impl World<'_> {
                 let cold = if start < instance.warm_at { 5.0 - 4.0 * start / instance.warm_at } else { 1.0 };
                 *free = start + call.work * instance.slowness * cold;
             }
-            match *free - call.at + round_trip {
-                took if took < timeout => (Ending::Succeeded, took),
-                _ => (Ending::Abandoned, timeout),
-            }
+            (CallOutcome::Success, *free - call.at + round_trip)
         };
-        Served { call, instance: at, ending, took }
+        let outcome = if took < timeout { outcome } else { CallOutcome::Timeout };
+        let failed = outcome != CallOutcome::Success || (call.is_stream && strikes);
+        Served { call, instance: at, outcome, failed, took: took.min(timeout) }
     }
 
     fn end(&mut self, number: usize) {
-        let Served { call, instance, ending, took } = self.run.calls[number];
+        let Served { call, instance, outcome, took, .. } = self.run.calls[number];
         self.in_flight[call.entry][instance] -= usize::from(!call.is_stream);
         for (node, at, mut ticket) in std::mem::take(&mut self.tickets[number]) {
-            let Balancer { standings, baselines, .. } = &self.balancers[node];
+            let balancer = &self.balancers[node];
             // A provider's node does not see the time on the network.
-            ticket.began =
-                moment(call.at + self.scenario.round_trip(self.scenario.entries[call.entry], node));
-            let change = standings[at].settle(
+            let seen = took - self.scenario.round_trip(self.scenario.entries[call.entry], node);
+            let seen = (!call.is_stream).then(|| Duration::from_secs_f64(seen.max(0.0)));
+            let change = balancer.states[at].end(
                 moment(call.at + took),
-                &ticket,
-                ending,
-                &baselines[call.method],
-                standings,
+                balancer.method(&call),
+                &mut ticket,
+                outcome,
+                seen,
             );
             self.run.ejections += usize::from(matches!(change, Some(Change::Ejected { .. })));
-            if !call.is_stream || ending != Ending::Succeeded {
-                standings[at].release(&ticket);
-            }
             if change.is_some() {
                 self.publish_instances(moment(call.at + took));
             }
@@ -178,17 +184,16 @@ impl World<'_> {
     /// Tells every node how many healthy instances the others have, as gossip does.
     fn publish_instances(&mut self, now: Moment) {
         let healthy = |balancer: &Balancer| {
-            let own = balancer.standings[..balancer.tiers.local].iter();
+            let own = balancer.states[..balancer.tiers.local].iter();
             own.filter(|it| it.report(now).ejection.is_none()).count().max(1) as u32
         };
         let counts: Vec<u32> = self.balancers.iter().map(healthy).collect();
         let most = *counts.iter().max().unwrap();
         for balancer in &mut self.balancers {
             for (at, target) in balancer.targets.iter().enumerate() {
-                if let Target::Node(node) = *target {
-                    balancer.standings[at].set_instances(counts[node]);
-                    balancer.weights[at] = f64::from(counts[node]) / f64::from(most);
-                }
+                let instances = if let Target::Node(node) = *target { counts[node] } else { 1 };
+                balancer.states[at].set_instances(instances);
+                balancer.weights[at] = f64::from(instances) / f64::from(most);
             }
         }
     }
@@ -232,15 +237,14 @@ impl Run {
     }
 
     pub(super) fn failed(&self) -> f64 {
-        self.share(0.0..f64::MAX, |it| it.ending != Ending::Succeeded)
+        self.share(0.0..f64::MAX, |it| it.failed)
     }
 
     /// Of unary calls that could succeed somewhere. One that fails counts as timed out, or failing would be the fastest way.
     pub(super) fn p99(&self, timeout: f64) -> f64 {
         let calls =
             self.calls.iter().filter(|it| !it.call.is_stream && !it.call.is_bad && it.call.at > COLD_START);
-        let mut times: Vec<f64> =
-            calls.map(|it| if it.ending == Ending::Succeeded { it.took } else { timeout }).collect();
+        let mut times: Vec<f64> = calls.map(|it| if it.failed { timeout } else { it.took }).collect();
         let rank = times.len() * 99 / 100;
         *times.select_nth_unstable_by(rank, f64::total_cmp).1
     }

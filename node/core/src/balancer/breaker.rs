@@ -1,0 +1,117 @@
+//! Which outcomes open an endpoint's circuit.
+
+use super::{Circuit, CircuitState, Outcome, Ticket, method::Usual};
+use crate::{Moment, outcome::CallOutcome};
+use std::{fmt, time::Duration};
+
+/// Consecutive server errors eject once the method's usual error rate makes them less likely than this.
+const FALSE_EJECTION_RATE: f64 = 1e-7;
+
+/// Why an endpoint is ejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Ejection {
+    /// Connections to it fail.
+    Unreachable,
+    /// Its calls are reset.
+    Broken,
+    /// Its calls fail while they succeed elsewhere, lately with the status of this name.
+    Errors(&'static str),
+}
+
+impl fmt::Display for Ejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreachable | Self::Broken => f.write_str("connection failures or stream resets"),
+            Self::Errors(status) => write!(f, "calls fail with {status}, and succeed elsewhere"),
+        }
+    }
+}
+
+/// What the end of a call has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// The endpoint is ejected; `again` if it has failed a trial.
+    #[expect(missing_docs, reason = "described above")]
+    Ejected { why: Ejection, pause: Duration, again: bool },
+    /// It has passed a trial.
+    Restored,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Breaker {
+    pub(super) circuit: Circuit,
+    pub(super) ejection: Option<Ejection>,
+    consecutive_errors: i32,
+    /// When the last error or reset was counted. Calls that fail together count once.
+    failed_at: Moment,
+    /// Those of the last errors, which count once, too: one user's bad requests always reach the same endpoint.
+    keys: [Option<u64>; 4],
+}
+
+impl Breaker {
+    pub(super) fn record(
+        &mut self,
+        now: Moment,
+        ticket: &Ticket,
+        outcome: CallOutcome,
+        usual: &mut Usual,
+    ) -> Option<Change> {
+        use CallOutcome::*;
+        let (verdict, why) = match outcome {
+            Success | ClientError | Unimplemented => {
+                if std::mem::take(&mut self.consecutive_errors) == 0 {
+                    usual.count(false);
+                }
+                usual.responded_at = now;
+                (Outcome::Answered, None)
+            }
+            ServerError(status) => self.server_error(now, ticket, status, usual),
+            Overloaded => self.server_error(now, ticket, "RESOURCE_EXHAUSTED", usual),
+            ConnectFailure => (Outcome::Failed, Some(Ejection::Unreachable)),
+            Reset if ticket.began >= self.failed_at => {
+                self.failed_at = now;
+                (Outcome::Failed, Some(Ejection::Broken))
+            }
+            Reset | Cancelled | Timeout | Refused | Denied | Planned => (Outcome::Unknown, None),
+        };
+        let has_opened = match (why, self.ejection) {
+            (Some(Ejection::Errors(_)), None) => self.circuit.eject(now),
+            _ => self.circuit.ended(now, ticket.trial, verdict),
+        };
+        match (self.circuit.state(now), why.filter(|_| has_opened)) {
+            (CircuitState::Open { left }, Some(why)) => {
+                Some(Change::Ejected { why, pause: left, again: self.ejection.replace(why).is_some() })
+            }
+            (state, _) => self.ejection.take_if(|_| state == CircuitState::Closed).map(|_| Change::Restored),
+        }
+    }
+
+    /// An error counts only if the method has worked elsewhere since the last one.
+    fn server_error(
+        &mut self,
+        now: Moment,
+        ticket: &Ticket,
+        status: &'static str,
+        usual: &mut Usual,
+    ) -> (Outcome, Option<Ejection>) {
+        let is_new =
+            ticket.began >= self.failed_at && (ticket.key.is_none() || !self.keys.contains(&ticket.key));
+        let counts = is_new && usual.responded_at > self.failed_at;
+        if counts {
+            if self.consecutive_errors == 0 {
+                usual.count(true);
+            }
+            self.consecutive_errors = self.consecutive_errors.saturating_add(1);
+            self.failed_at = now;
+            self.keys.rotate_right(1);
+            self.keys[0] = ticket.key;
+        }
+        let is_ejected = matches!(self.ejection, Some(Ejection::Errors(_)));
+        if counts && (is_ejected || usual.error_rate(1.0).powi(self.consecutive_errors) < FALSE_EJECTION_RATE)
+        {
+            return (Outcome::Failed, Some(Ejection::Errors(status)));
+        }
+        (if is_ejected { Outcome::Unknown } else { Outcome::Answered }, None)
+    }
+}

@@ -1,0 +1,224 @@
+//! All that a node knows of one endpoint.
+
+use super::{
+    Candidate, Change, CircuitState, Condition, Ejection, Gate, MethodState, Workload, breaker::Breaker,
+    history::History, load::LoadModel, lock, method::Usual,
+};
+use crate::{Moment, outcome::CallOutcome};
+use std::{
+    collections::BTreeMap,
+    ops::Deref,
+    sync::{LazyLock, Mutex, MutexGuard, OnceLock},
+    time::Duration,
+};
+
+/// What an endpoint costs more while it fails or refuses calls.
+const PENALTY: f64 = 3.0;
+/// How long that lasts after a call that it did not take.
+const BACKOFF: Duration = Duration::from_secs(1);
+/// What it costs more behind a relay.
+pub(super) const RELAY_COST: f64 = 1.5;
+/// The most methods with a history at one endpoint.
+const METHODS_MAX: usize = 1024;
+/// How long a latency is shown.
+const SHOWN: Duration = Duration::from_secs(60);
+
+/// A call at an endpoint.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Ticket {
+    pub(super) began: Moment,
+    /// Whether it tests an ejected endpoint.
+    pub trial: bool,
+    /// The calls ahead of it at its instance.
+    pub(super) ahead: u32,
+    /// What tied it to this endpoint, if it was not balanced.
+    pub(super) key: Option<u64>,
+    /// Whether it counts as load.
+    pub is_busy: bool,
+    is_pending: bool,
+}
+
+/// The state of an endpoint, for display.
+#[derive(Clone, Copy, Debug)]
+pub struct Report {
+    /// That of its circuit breaker.
+    pub circuit: CircuitState,
+    /// Why that is not closed.
+    pub ejection: Option<Ejection>,
+    /// Whether it responds.
+    pub condition: Condition,
+    /// Its availability from both.
+    pub gate: Gate,
+    /// The average of its recent successful calls.
+    pub latency: Option<Duration>,
+}
+
+/// The state of an endpoint, for one choice.
+pub(super) struct Look {
+    pub(super) candidate: Candidate,
+    pub(super) history: History,
+    pub(super) is_failing: bool,
+    /// Whether it is ejected although it can be reached.
+    pub(super) is_outlier: bool,
+}
+
+/// One endpoint as seen from this node. It takes memory only once there is something to know: in a large cluster, a node never
+/// calls most.
+#[derive(Debug, Default)]
+pub struct EndpointState(OnceLock<Box<Mutex<State>>>);
+
+#[derive(Clone, Debug, Default)]
+struct State {
+    /// Healthy instances beyond the first.
+    more_instances: u32,
+    busy: u32,
+    load: LoadModel,
+    methods: BTreeMap<u64, History>,
+    breaker: Breaker,
+    condition: Condition,
+    backoff_until: Moment,
+    latency: Option<(Duration, Moment)>,
+}
+
+impl Clone for EndpointState {
+    fn clone(&self) -> Self {
+        Self(Box::new(Mutex::new(self.read().clone())).into())
+    }
+}
+
+impl State {
+    /// The calls at its least busy instance.
+    fn ahead(&self) -> u32 {
+        self.busy / (self.more_instances + 1)
+    }
+
+    fn gate(&self, now: Moment) -> Gate {
+        self.condition.gate(self.breaker.circuit.gate(now))
+    }
+
+    fn latency(&self, now: Moment) -> Option<Duration> {
+        self.latency.filter(|(_, at)| now.since(*at) < SHOWN).map(|(latency, _)| latency)
+    }
+}
+
+impl EndpointState {
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(self.0.get_or_init(Box::default))
+    }
+
+    fn read(&self) -> impl Deref<Target = State> {
+        static UNUSED: LazyLock<Mutex<State>> = LazyLock::new(Mutex::default);
+        lock(self.0.get().map_or(&*UNUSED, Box::as_ref))
+    }
+
+    /// Sets the number of its healthy instances.
+    pub fn set_instances(&self, instances: u32) {
+        if instances > 1 || self.0.get().is_some() {
+            self.state().more_instances = instances.saturating_sub(1);
+        }
+    }
+
+    /// Sets whether it responds, and returns the condition before.
+    pub fn set_condition(&self, condition: Condition) -> Condition {
+        if condition == Condition::default() && self.0.get().is_none() {
+            return condition;
+        }
+        std::mem::replace(&mut self.state().condition, condition)
+    }
+
+    /// Records that a connection to it works, which ends an ejection for being unreachable.
+    pub fn reached(&self) -> Option<Change> {
+        let mut state = self.state();
+        state.breaker.ejection.filter(|why| *why == Ejection::Unreachable)?;
+        state.breaker = Breaker::default();
+        state.methods.values_mut().for_each(History::forget_errors);
+        Some(Change::Restored)
+    }
+
+    /// Its availability, and the cost of a call of `method`.
+    pub fn candidate(&self, now: Moment, method: &MethodState, relayed: bool) -> Candidate {
+        let usual = *lock(&method.usual);
+        self.look(now, method, &usual, relayed).candidate
+    }
+
+    pub(super) fn look(&self, now: Moment, method: &MethodState, usual: &Usual, relayed: bool) -> Look {
+        let state = self.read();
+        let history = state.methods.get(&method.id).copied().unwrap_or_default();
+        // A node with several instances avoids the failing one itself.
+        let is_failing = now < state.backoff_until
+            || (history.is_failing(usual.error_rate(0.0)) && state.more_instances == 0);
+        let penalty = PENALTY * f64::from(is_failing) + RELAY_COST * f64::from(relayed);
+        let candidate =
+            Candidate { cost: state.load.cost(now, state.ahead().into()) + penalty, gate: state.gate(now) };
+        let responds = state.condition == Condition::Responsive;
+        let is_outlier =
+            responds && matches!(state.breaker.ejection, Some(Ejection::Errors(_) | Ejection::Broken));
+        Look { candidate, history, is_failing, is_outlier }
+    }
+
+    /// Records the start of a call, which must be followed by [`Self::end`].
+    pub fn begin(&self, now: Moment, method: &MethodState, workload: Workload, key: Option<u64>) -> Ticket {
+        let is_busy = workload == Workload::Unary
+            || (workload == Workload::Unknown && lock(&method.usual).latency.is_known());
+        let mut state = self.state();
+        let ahead = state.ahead();
+        state.busy += u32::from(is_busy);
+        if state.methods.len() > METHODS_MAX {
+            state.methods.pop_first();
+        }
+        state.methods.entry(method.id).or_default().begin(now);
+        Ticket { began: now, trial: state.breaker.circuit.begin(now), ahead, key, is_busy, is_pending: true }
+    }
+
+    /// Records that a call no longer loads the endpoint, though it may stay open.
+    pub fn release(&self, ticket: &mut Ticket) {
+        if std::mem::take(&mut ticket.is_busy) {
+            let mut state = self.state();
+            state.busy = state.busy.saturating_sub(1);
+        }
+    }
+
+    /// Records the outcome of a call, and the time that it `took` unless it was a stream. A stream may have a second outcome.
+    pub fn end(
+        &self,
+        now: Moment,
+        method: &MethodState,
+        ticket: &mut Ticket,
+        outcome: CallOutcome,
+        took: Option<Duration>,
+    ) -> Option<Change> {
+        let usual = &mut *lock(&method.usual);
+        let state = &mut *self.state();
+        state.busy = state.busy.saturating_sub(ticket.is_busy.into());
+        if let Some(history) = state.methods.get_mut(&method.id).filter(|_| ticket.is_pending) {
+            history.end(now, ticket, outcome);
+        }
+        match (outcome, took) {
+            (CallOutcome::Success, Some(took)) => {
+                state.load.observe(now, ticket.ahead.into(), took, &mut usual.latency);
+                state.latency =
+                    Some((state.latency(now).map_or(took, |before| (7 * before + took) / 8), now));
+            }
+            (CallOutcome::Timeout | CallOutcome::Cancelled, Some(waited)) => {
+                state.load.observe_timeout(now, ticket.ahead.into(), waited, &usual.latency);
+            }
+            (CallOutcome::Refused, _) => state.backoff_until = now + BACKOFF,
+            _ => {}
+        }
+        let change = state.breaker.record(now, ticket, outcome, usual);
+        *ticket = Ticket { began: ticket.began, ..Ticket::default() };
+        change
+    }
+
+    /// Its state.
+    pub fn report(&self, now: Moment) -> Report {
+        let state = self.read();
+        Report {
+            circuit: state.breaker.circuit.state(now),
+            ejection: state.breaker.ejection,
+            condition: state.condition,
+            gate: state.gate(now),
+            latency: state.latency(now),
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! How the recent calls of one method went at one endpoint. It counts calls, not time, so it holds at any rate.
+
+use super::Ticket;
+use crate::{Moment, outcome::CallOutcome};
+use std::time::Duration;
+
+/// The number of calls that the rates follow.
+pub(super) const WINDOW: f64 = 64.0;
+/// A difference in rates that is not worth a longer way: one failure in the window, but not two.
+const TOLERANCE: f64 = 1.5 / WINDOW;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct History {
+    samples: f64,
+    error_rate: f64,
+    client_error_rate: f64,
+    consecutive_errors: u8,
+    /// No probe follows an error sooner than that took, or one caller would do little but wait for probes.
+    pub(super) probe_at: Moment,
+    /// The most calls that were ahead of a successful one.
+    proven_load: Option<u32>,
+    /// Calls in flight, and those of them that began by `oldest_since`. That bounds the oldest one's age without a list.
+    pending: u32,
+    oldest: u32,
+    oldest_since: Moment,
+}
+
+impl History {
+    pub(super) fn begin(&mut self, now: Moment) {
+        if self.pending == 0 {
+            self.oldest_since = now;
+        }
+        self.pending += 1;
+        self.oldest += u32::from(now <= self.oldest_since);
+    }
+
+    pub(super) fn end(&mut self, now: Moment, ticket: &Ticket, outcome: CallOutcome) {
+        self.pending = self.pending.saturating_sub(1);
+        self.oldest =
+            self.oldest.saturating_sub(u32::from(ticket.began <= self.oldest_since)).min(self.pending);
+        if self.oldest == 0 {
+            self.oldest = self.pending;
+            self.oldest_since = self.oldest_since.max(now);
+        }
+        self.proven_load = self.proven_load.max((outcome == CallOutcome::Success).then_some(ticket.ahead));
+        let is_client_error = outcome == CallOutcome::ClientError;
+        // A server may shed load with any status, but rare successes say little about its limit.
+        let is_shed = is_client_error
+            && self.client_error_rate < 0.6
+            && self.proven_load.is_some_and(|load| ticket.ahead > load);
+        let is_error = outcome.class().endpoint_error || is_shed;
+        if is_error {
+            self.probe_at = now + now.since(ticket.began).min(super::circuit::SHORTEST);
+        }
+        if is_error || is_client_error || outcome == CallOutcome::Success {
+            self.samples = WINDOW.min(self.samples + 1.0);
+            self.error_rate += (f64::from(is_error) - self.error_rate) / self.samples;
+            self.client_error_rate += (f64::from(is_client_error) - self.client_error_rate) / self.samples;
+            self.consecutive_errors = if is_error { self.consecutive_errors.saturating_add(1) } else { 0 };
+        }
+    }
+
+    pub(super) fn forget_errors(&mut self) {
+        self.error_rate = 0.0;
+        self.consecutive_errors = 0;
+    }
+
+    pub(super) fn has_errors(&self) -> bool {
+        self.error_rate > TOLERANCE
+    }
+
+    pub(super) fn has_client_errors(&self) -> bool {
+        self.client_error_rate > TOLERANCE
+    }
+
+    /// Whether its last calls have failed. One is enough if clearly more of them do than the method's `usual` share.
+    pub(super) fn is_failing(&self, usual: f64) -> bool {
+        self.consecutive_errors >= if self.error_rate > TOLERANCE + 2.0 * usual { 1 } else { 3 }
+    }
+
+    /// Whether it may take the turn of `owner`: its calls end no worse, and none has been waiting for `overdue`.
+    pub(super) fn may_replace(&self, owner: &Self, now: Moment, overdue: Duration) -> bool {
+        let is_no_worse = |own: f64, theirs: f64| {
+            // The owner's first few calls may all have been bad requests.
+            let theirs = theirs * owner.samples / (owner.samples + 0.25);
+            let variance = (own * (1.0 - own)).min(theirs * (1.0 - theirs));
+            own <= theirs + TOLERANCE + (variance / WINDOW).sqrt()
+        };
+        (self.pending == 0 || now.since(self.oldest_since) < overdue)
+            && is_no_worse(self.error_rate, owner.error_rate)
+            && is_no_worse(self.client_error_rate, owner.client_error_rate)
+    }
+}

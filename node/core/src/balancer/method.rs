@@ -1,0 +1,74 @@
+//! What is usual for one method over all its endpoints, which are compared with that.
+
+use super::{Rotation, history::WINDOW, load::Baseline, lock};
+use crate::Moment;
+use std::{sync::Mutex, time::Duration};
+
+/// How long a call of a method that has never succeeded may take before it counts as overdue.
+const OVERDUE_UNMEASURED: Duration = Duration::from_secs(3);
+/// A busy host delays any call by this much.
+const OVERDUE_MIN: Duration = Duration::from_millis(50);
+
+/// How a call loads its endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Workload {
+    /// It occupies the endpoint until its response, and is timed.
+    Unary,
+    /// It may be idle for ever.
+    Stream,
+    /// Its method has no schema. It counts as unary once a call of that method has ended like one.
+    Unknown,
+}
+
+/// One method as seen from this node.
+#[derive(Debug, Default)]
+pub struct MethodState {
+    pub(super) id: u64,
+    pub(super) usual: Mutex<Usual>,
+    /// For calls that enter here.
+    pub all_endpoints: Rotation,
+    /// For calls that must stay at this node.
+    pub local_endpoints: Rotation,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usual {
+    pub(super) latency: Baseline,
+    /// The recent calls, and their server errors, at endpoints whose previous call had none.
+    calls: f64,
+    errors: f64,
+    /// When a server last responded without such an error.
+    pub(super) responded_at: Moment,
+}
+
+impl Usual {
+    pub(super) fn count(&mut self, is_server_error: bool) {
+        self.calls += 1.0 - self.calls / WINDOW;
+        self.errors += f64::from(is_server_error) - self.errors / WINDOW;
+    }
+
+    /// How often a working endpoint responds with a server error, as to bad requests, had there been `more`.
+    pub(super) fn error_rate(&self, more: f64) -> f64 {
+        (self.errors + more) / (self.calls + 1.0)
+    }
+
+    /// After how long a call is so late that its endpoint gets no further turns of others.
+    pub(super) fn overdue(&self, workload: Workload) -> Duration {
+        let unmeasured = if workload == Workload::Unary { OVERDUE_UNMEASURED } else { Duration::ZERO };
+        self.latency.above_mean(4.0).map_or(unmeasured, |rare| 4 * rare + OVERDUE_MIN)
+    }
+}
+
+impl MethodState {
+    /// `id` tells it from the other methods of its service.
+    pub fn new(id: u64) -> Self {
+        Self { id, ..Self::default() }
+    }
+
+    /// Whether a call has waited far longer than recent ones. Until then, a process that does not respond to probes may just be
+    /// busy with calls like it.
+    pub fn is_worth_hedging(&self, waited: Duration) -> bool {
+        let latency = lock(&self.usual).latency;
+        waited > latency.above_mean(0.0).map_or(OVERDUE_UNMEASURED, |mean| 3 * latency.peak.min(4 * mean))
+    }
+}
