@@ -2,6 +2,7 @@
 
 import json
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,7 +10,7 @@ from random import Random
 
 from company import BRIEF, CERTIFICATE_TTL, OFFICE, SCOPES, SERVICE_OF, STEADY, TOKEN_TTL, Company
 from expectations import expect
-from host import Host
+from host import HERE, Host
 from ledger import Request
 from nodes import wait_for
 
@@ -84,24 +85,42 @@ def refused_reload(company: Company, random: Random) -> None:
     config.write_text(good)
 
 
+def deploy(company: Company, host: Host, seconds_to_start: float = 0, fault: str = "") -> None:
+    reason = "drain --end-streams ends watches (services.md)"
+    with company.ledger.tolerating(reason, lambda it: it.kind == "watch" and it.provider == host.name):
+        # Exit code 8 says to run it again, as while a hung call waits for its deadline.
+        drain = "p2pctl services drain shop.Orders --wait 3s --end-streams"
+        wait_for(lambda: host.attempt(drain).returncode == 0, f"{host.name} drains")
+    host.stop("orders")
+    host.start("orders", f"orders_server.py {host.name} {seconds_to_start} {fault}", "shop")
+    host.run("p2pctl services enable shop.Orders --wait 30s")
+
+
 @operation
 def rolling_deploy(company: Company, random: Random) -> None:
-    def deploy(host: Host) -> None:
-        reason = "drain --end-streams ends watches (services.md)"
-        with company.ledger.tolerating(reason, lambda it: it.kind == "watch" and it.provider == host.name):
-            host.run("p2pctl services drain shop.Orders --wait 3s --end-streams")
-        host.stop("orders")
-        host.start("orders", f"orders_server.py {host.name} {random.uniform(0, 6)}", "shop")
-        host.run("p2pctl services enable shop.Orders --wait 30s")
-
     for host in company.providers["shop.Orders"]:
-        deploy(host)
+        deploy(company, host, random.uniform(0, 6))
+
+
+@operation
+def bad_release(company: Company, random: Random) -> None:
+    """On one of two hosts, with a client beside it, whose calls would all stay there."""
+    ledger = company.ledger
+    host = random.choice(company.providers["shop.Orders"])
+    fault = random.choice(["hang", "UNIMPLEMENTED", "INTERNAL", "NOT_FOUND", "RESOURCE_EXHAUSTED"])
+    ledger.note(f"  {fault} on {host.name}")
+    with ledger.tolerating("a bad release", lambda it: it.kind == "unary"):
+        deploy(company, host, fault=fault)
+        failed = int(host.run(f"{sys.executable} {HERE}/place_orders.py 200", "shop"))
+        ledger.note(f"  {failed} of 200 calls failed")
+        expect(0 < failed <= 106, True, "some calls fail, and at most 3 points more than under round robin")
+        deploy(company, host)
 
 
 def restart(company: Company, host: Host) -> None:
     def is_sole_provider(request: Request) -> bool:
         providers = [company.primary] if request.kind == "sql" else company.providers[SERVICE_OF[request.kind]]
-        return providers == [host]
+        return providers == [host] and not request.is_on_stream
 
     ledger = company.ledger
     ledger.note(f"  {host.name} restarts")

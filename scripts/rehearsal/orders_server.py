@@ -1,4 +1,7 @@
-"""shop.Orders in a stock grpcio server. Usage: orders_server.py HOST SECONDS_TO_START"""
+"""shop.Orders in a stock grpcio server. Usage: orders_server.py HOST SECONDS_TO_START [STATUS | hang]
+
+With the last argument, Place is broken in that way, while health checks pass.
+"""
 
 import signal
 import sys
@@ -17,7 +20,12 @@ class Orders:
     def Get(self, _order: Any, _context: Any) -> Any:
         return orders_pb2.Order(host=sys.argv[1])
 
-    Place = Get
+    def Place(self, order: Any, context: Any) -> Any:
+        for fault in sys.argv[3:]:
+            while fault == "hang" and context.is_active():
+                time.sleep(0.1)
+            context.abort(getattr(grpc.StatusCode, fault, grpc.StatusCode.CANCELLED), "a bad release")
+        return self.Get(order, context)
 
     def Watch(self, order: Any, context: Any) -> Iterator[Any]:
         while context.is_active():
