@@ -46,7 +46,10 @@ use std::{
     convert::Infallible,
     io,
     net::SocketAddr,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Instant, SystemTime},
 };
 use tokio::sync::watch;
@@ -131,6 +134,11 @@ impl NodeBuilder {
     ///
     /// Each error says what to do about it. Nothing is left running.
     pub async fn start(self) -> Result<Node, StartError> {
+        self.start_announcing(&AtomicBool::default()).await
+    }
+
+    /// Sets `is_visible` before other nodes can hear of this one. From then on, each wait is bounded.
+    pub(super) async fn start_announcing(self, is_visible: &AtomicBool) -> Result<Node, StartError> {
         let Self { mut config, mut services, join, accept_state_loss, reload_source } = self;
         let (started, started_at) = (SystemTime::now(), Instant::now());
 
@@ -189,6 +197,7 @@ impl NodeBuilder {
         let (unavailable, errors) = watch::channel(Vec::new());
         config.coordinator_addresses = seeds(&config, &state.tokens);
         let advertised = advertise::addresses(&config, listening).await;
+        is_visible.store(true, Ordering::Relaxed);
 
         // 4. Connections to other nodes, the registry, routing.
         let peers_max = config.peer_connections_max.get() as usize;

@@ -8,7 +8,13 @@ use crate::{
     telemetry::{self, LogFilter},
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use std::{io::Write as _, path::Path, pin::pin, process::ExitCode};
+use std::{
+    io::Write as _,
+    path::Path,
+    pin::pin,
+    process::ExitCode,
+    sync::atomic::{AtomicBool, Ordering},
+};
 use tokio::{
     runtime::{Builder, Runtime},
     signal::unix::{Signal, SignalKind, signal},
@@ -112,9 +118,14 @@ async fn serve(builder: NodeBuilder, file: &ConfigFile, log: &LogFilter) -> Resu
     let mut hangup = signal(SignalKind::hangup()).map_err(|error| StartError::Signals { error })?;
     let (source, mut requests) = ReloadSource::new(file.path());
     let builder = builder.reload_from(source);
+    let is_visible = AtomicBool::default();
+    let mut start = pin!(builder.start_announcing(&is_visible));
     let mut node = tokio::select! {
-        node = builder.start() => node?,
-        () = stop.received() => return Ok(()),
+        node = &mut start => node?,
+        () = stop.received() => {
+            // A member that exits without leaving looks as if it had crashed.
+            return if is_visible.load(Ordering::Relaxed) { shut_down(start, stop).await } else { Ok(()) };
+        }
     };
     systemd::ready(&node);
     let mut watchdog = systemd::Watchdog::from_environment();
@@ -142,10 +153,21 @@ async fn serve(builder: NodeBuilder, file: &ConfigFile, log: &LogFilter) -> Resu
             break;
         }
     }
+    shut_down(async { Ok(node) }, stop).await
+}
+
+async fn shut_down(
+    node: impl Future<Output = Result<Node, StartError>>,
+    mut stop: StopSignals,
+) -> Result<(), StartError> {
     systemd::stopping();
     tracing::info!("shutting down; a second signal ends the node at once");
+    let shutdown = async {
+        node.await?.shutdown().await;
+        Ok(())
+    };
     tokio::select! {
-        () = node.shutdown() => Ok(()),
+        result = shutdown => result,
         () = stop.received() => Err(StartError::Hurried),
     }
 }

@@ -195,6 +195,16 @@ impl TestNode {
         outcome(child, log).await
     }
 
+    /// Runs a node, and sends it SIGTERM after `event`, whether it has started by then or not.
+    pub async fn run_until<T>(config: &NodeConfig, event: impl Future<Output = T>) -> Outcome {
+        let home = tempfile::tempdir().expect("a temporary directory");
+        let (child, log) = spawn(Binary::Node, config, home.path(), reserve_port());
+        let _held = event.await;
+        let id = child.id().and_then(|id| rustix::process::Pid::from_raw(id.cast_signed())).expect("running");
+        rustix::process::kill_process(id, rustix::process::Signal::TERM).expect("signalled");
+        outcome(child, log).await
+    }
+
     /// Runs a node with the text `yaml` as its configuration file.
     pub async fn run_yaml(yaml: &str) -> Outcome {
         let home = tempfile::tempdir().expect("a temporary directory");

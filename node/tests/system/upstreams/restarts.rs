@@ -9,7 +9,7 @@ use super::{
 use crate::support::{Binary, Certificates, Client, TestNode, eventually};
 use p2p_proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
-    v1::{EventsRequest, ServiceState, cluster_service_client::ClusterServiceClient},
+    v1::{EventsRequest, MemberState, ServiceState, cluster_service_client::ClusterServiceClient},
 };
 use rustix::process::Signal;
 use tonic::{Code, Streaming};
@@ -99,4 +99,16 @@ async fn built_in_watches_end_with_unavailable_and_do_not_delay_a_shutdown() {
     assert_eq!(end(reflection.expect("open").into_inner()).await, Code::Unavailable);
     node.logs("stopped").await;
     assert!(!node.log().contains("did not finish"), "{}", node.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_stopped_while_it_starts_leaves_the_cluster() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let (c1, client) = node(&certificates).await;
+    // The start waits for this upstream's first check.
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let services = format!("[{{name: a.B, upstream: \"http://{}\"}}]", silent.local_addr().expect("bound"));
+    let outcome = TestNode::run_until(&worker(&certificates, &c1, &services), silent.accept()).await;
+    assert_eq!(outcome.code, Some(0), "{}", outcome.log);
+    client.awaits_state("w1", MemberState::Left).await;
 }
