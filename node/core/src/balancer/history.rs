@@ -78,6 +78,11 @@ impl History {
         self.consecutive_errors >= if self.error_rate > TOLERANCE + 2.0 * usual { 1 } else { 3 }
     }
 
+    /// How long its oldest call has been waiting, at least.
+    pub(super) fn waited(&self, now: Moment) -> Duration {
+        if self.pending == 0 { Duration::ZERO } else { now.since(self.oldest_since) }
+    }
+
     /// Whether it may take the turn of `owner`: its calls end no worse, and none has been waiting for `overdue`.
     pub(super) fn may_replace(&self, owner: &Self, now: Moment, overdue: Duration) -> bool {
         let is_no_worse = |own: f64, theirs: f64| {
@@ -86,7 +91,7 @@ impl History {
             let variance = (own * (1.0 - own)).min(theirs * (1.0 - theirs));
             own <= theirs + TOLERANCE + (variance / WINDOW).sqrt()
         };
-        (self.pending == 0 || now.since(self.oldest_since) < overdue)
+        (self.pending == 0 || self.waited(now) < overdue)
             && is_no_worse(self.error_rate, owner.error_rate)
             && is_no_worse(self.client_error_rate, owner.client_error_rate)
     }

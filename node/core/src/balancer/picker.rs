@@ -2,7 +2,8 @@
 
 use super::{
     CHOICES, Candidate, EndpointState, Gate, LOCALITY, MethodState, Tiers, WEIGHT_MIN, Workload,
-    endpoint::RELAY_COST, lock,
+    endpoint::{PENALTY, RELAY_COST},
+    lock,
 };
 use crate::Moment;
 use rand::{Rng, RngExt as _};
@@ -87,7 +88,7 @@ impl<'a> Picker<'a> {
             let is_skipped = it.is_failing && std::mem::take(&mut may_skip);
             it.candidate.gate == Gate::Trial || (it.candidate.gate == Gate::Free && !is_skipped)
         });
-        let Some((turn, owner)) = found else {
+        let Some((turn, mut owner)) = found else {
             return self.tiers.choose(&[], |index| look(index).candidate, rng);
         };
         // A stream that ends early looks like one that is complete, so no endpoint can earn another's.
@@ -101,7 +102,13 @@ impl<'a> Picker<'a> {
         }
 
         // 2. Has a nearer or cheaper endpoint earned it?
+        // A late call elsewhere is no reason to send more to an owner that hangs.
+        let is_timed = self.workload == Workload::Unary;
+        let waited = if is_timed { owner.history.waited(now) } else { Duration::ZERO };
         let overdue = usual.overdue(self.workload);
+        let penalty = PENALTY * f64::from(waited > overdue);
+        let overdue = overdue.max(waited);
+        owner.candidate.cost += penalty;
         let is_relayed = get(turn).relayed;
         let earned = |index| {
             let rival = look(index);
@@ -111,6 +118,7 @@ impl<'a> Picker<'a> {
             let discount = LOCALITY * f64::from(self.tiers.of(index) < self.tiers.of(turn))
                 + RELAY_COST * f64::from(is_relayed && !get(index).relayed);
             let cost = if rival.history.has_errors() { cost + discount } else { cost };
+            let cost = cost + penalty * f64::from(index == turn);
             (gate == Gate::Free && (may_replace || index == turn)).then_some(cost)
         };
         let (best, cost) =

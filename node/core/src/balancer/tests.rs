@@ -241,6 +241,17 @@ fn an_endpoint_behind_a_relay_gets_its_turns_only_once_the_near_one_has_errors()
 }
 
 #[test]
+fn an_endpoint_that_hangs_loses_its_turns_to_one_that_is_only_late() {
+    let mut service = Service::of(2);
+    service.call(0, 1, None, CallOutcome::Success);
+    for at in [0, 0, 0, 0, 1] {
+        service.endpoints[at].begin(service.now, &service.method, Workload::Unary, None);
+        service.now = service.now + milliseconds(300);
+    }
+    assert!((0..10).all(|_| service.pick(Workload::Unary).0 == 1));
+}
+
+#[test]
 fn watches_without_a_schema_take_turns_and_are_no_load() {
     let mut service = Service::of(3);
     let mut counts = [0; 3];
