@@ -7,6 +7,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`id`] [`spiffe`] [`method`] [`principal`] [`grant`] [`scope`] | shared types that only parse if valid |
+//! | [`Protocol`] | what a service speaks, and the rules that follow from it |
 //! | `tag` | fast maps keyed by node, and interning of values that are read often |
 //! | [`time`] | the clock that callers pass in |
 //! | [`membership`] | SWIM failure detection: foca plus our identities, guards and evidence |
@@ -42,6 +43,7 @@ pub mod outcome;
 #[doc(hidden)]
 pub mod policy;
 pub mod principal;
+mod protocol;
 mod queue;
 pub mod record;
 #[doc(hidden)]
@@ -65,6 +67,7 @@ pub use grant::Grant;
 pub use id::{ClusterId, Epoch, NodeId};
 pub use method::{MethodPath, ServiceName};
 pub use principal::{Principal, Subject, TokenHolder};
+pub use protocol::Protocol;
 pub use scope::Scope;
 pub use spiffe::{Role, SpiffeId};
 pub use time::Moment;

@@ -113,7 +113,9 @@ impl Session {
     fn services(&self) -> Vec<Arc<Method>> {
         let table = self.router.registry().table();
         let mut services = BTreeMap::<_, &Arc<Method>>::new();
-        for method in table.methods.values().filter(|method| method.is_provided() && !method.is_tcp()) {
+        for method in
+            table.methods.values().filter(|method| method.is_provided() && method.protocol().is_grpc())
+        {
             let path = &method.info.path;
             if table.name_in(self.namespace.as_ref(), path.service()).is_some()
                 && self.restricted.as_ref().is_none_or(|caller| may_see(&self.router, caller, method))

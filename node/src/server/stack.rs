@@ -87,7 +87,7 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
             }
             if let Some(tracked) = &exchange.tracked {
                 tracked.follow(request, deadline);
-                if method.is_tcp() {
+                if method.protocol().carries_connections() {
                     *request.body_mut() = tracked.count_bytes(std::mem::take(request.body_mut()), true);
                 }
             }

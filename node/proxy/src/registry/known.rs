@@ -193,7 +193,7 @@ impl Registry {
         };
         let found = tokio::time::timeout(MemberView::RESTART_TIMEOUT, wait).await.ok().flatten();
         // The call was admitted as one of this kind.
-        found.filter(|found| found.is_tcp() == method.is_tcp())
+        found.filter(|found| found.protocol() == method.protocol())
     }
 
     fn is_restarting(&self, path: &MethodPath) -> bool {

@@ -41,7 +41,9 @@ use crate::endpoint::Transport;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use metrics::RequestMetrics;
 use p2p_config::InstanceName;
-use p2p_core::{MethodPath, NodeId, ServiceName, gossip::View, method::MethodInfo, policy::Policy, suggest};
+use p2p_core::{
+    MethodPath, NodeId, Protocol, ServiceName, gossip::View, method::MethodInfo, policy::Policy, suggest,
+};
 use p2p_proto::v1::{Coverage, ServiceRecord};
 use p2p_runtime::{
     error::{Fault, Reason},
@@ -137,6 +139,7 @@ impl Registry {
             instance: InstanceName::default(),
             labels: service.labels.clone(),
             timeouts: Timeouts::default(),
+            protocol: Protocol::Grpc,
             namespaced: false,
             described: Arc::new([Described { name: name.clone(), schema, methods }]),
         };

@@ -5,7 +5,7 @@
 use super::{Endpoint, Handler, LocalService, LocalServices, precedence::specificity};
 use p2p_config::InstanceName;
 use p2p_core::{
-    ServiceName,
+    Protocol, ServiceName,
     balancer::Ejection,
     method::{Idempotency, MethodInfo},
 };
@@ -62,6 +62,7 @@ pub(crate) struct Offer {
     pub(crate) name: ServiceName,
     pub(crate) instance: InstanceName,
     pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) protocol: Protocol,
     pub(crate) timeouts: Timeouts,
     /// Whether `name` begins with a namespace.
     pub(crate) namespaced: bool,

@@ -8,11 +8,11 @@ use http_body::Body as HttpBody;
 use http_body_util::BodyExt as _;
 use p2p_config::Labels;
 use p2p_core::{
-    ServiceName,
+    Protocol, ServiceName,
     method::{InvalidName, MethodInfo},
     record::MAX_METHODS,
 };
-use p2p_proto::v1::{Coverage, ServiceInstance, ServiceMethod, ServiceRecord, ServiceState};
+use p2p_proto::v1::{Coverage, ServiceInstance, ServiceMethod, ServiceProtocol, ServiceRecord, ServiceState};
 use p2p_runtime::error::Fault;
 use p2p_runtime::error::{IDLE, LOST, UNPROCESSED};
 use p2p_schema::{Schema, SchemaError};
@@ -157,6 +157,16 @@ impl LocalService {
         self.is_serving() || self.state == ServiceState::Draining
     }
 
+    /// What the processes speak whose methods it lists. While they differ, as during a migration, that is gRPC.
+    pub(super) fn protocol(&self) -> Protocol {
+        let active = self.processes.iter().filter(|process| process.is_serving() == self.is_serving());
+        let described = active.map(|process| &process.offer).filter(|offer| !offer.described.is_empty());
+        let protocols = described.map(|offer| offer.protocol);
+        protocols.reduce(|one, other| if one == other { one } else { Protocol::Grpc }).unwrap_or_else(|| {
+            self.processes.first().map(|process| process.offer.protocol).unwrap_or_default()
+        })
+    }
+
     /// The record that the node publishes.
     pub fn record(&self) -> ServiceRecord {
         let offers = || self.processes.iter().map(|process| &process.offer);
@@ -193,6 +203,7 @@ impl LocalService {
             timeout_ms,
             stream_idle_timeout_ms,
             instances: instances.collect(),
+            protocol: ServiceProtocol::from(self.protocol()).into(),
             namespaced: offers().any(|offer| offer.namespaced),
         }
     }

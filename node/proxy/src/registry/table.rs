@@ -12,7 +12,7 @@ use super::{
 use crate::{endpoint::Transport, limit::RateClass, router::Layouts};
 use p2p_auth::auth::{Access, access_of};
 use p2p_core::{
-    MethodPath, NodeId, ServiceName,
+    MethodPath, NodeId, Protocol, ServiceName,
     balancer::{Condition, MethodState, Workload},
     gossip::MemberView,
     method::{Idempotency, MethodInfo, StreamingKind, is_reserved},
@@ -20,7 +20,6 @@ use p2p_core::{
     snapshots::Keyed,
 };
 use p2p_proto::v1::{MethodInfo as MethodRow, ServiceRecord, ServiceState};
-use p2p_transport::tcp;
 use std::{
     borrow::Borrow,
     cmp::Reverse,
@@ -58,6 +57,7 @@ pub struct Method {
     pub metrics: MethodMetrics,
     /// The processes behind `local` or `draining`.
     pub(crate) instances: Arc<Vec<Arc<Endpoint>>>,
+    pub(super) protocol: Protocol,
     pub(crate) timeouts: Timeouts,
     pub(crate) layouts: Arc<Layouts>,
     /// Looked up at the first call, so a template never has one.
@@ -93,6 +93,7 @@ impl Method {
             releases: Vec::new(),
             metrics,
             instances: Arc::default(),
+            protocol: Protocol::Grpc,
             timeouts: Timeouts::default(),
             layouts: Arc::default(),
             balancer: std::sync::OnceLock::new(),
@@ -118,12 +119,16 @@ impl Method {
         self.info.streaming != StreamingKind::Unspecified
     }
 
-    /// Whether its calls are connections of a TCP service, the only method that is listed without a schema.
+    /// What its service speaks.
+    pub fn protocol(&self) -> Protocol {
+        self.protocol
+    }
+
+    /// Whether its calls are connections of a TCP service.
+    #[deprecated(note = "use `protocol`")]
     #[doc(hidden)]
     pub fn is_tcp(&self) -> bool {
-        self.info.streaming == StreamingKind::Bidi
-            && self.descriptor_digest.is_none()
-            && self.info.path.method() == tcp::METHOD
+        self.protocol == Protocol::Tcp
     }
 
     pub(crate) fn balancer(&self) -> &Arc<MethodState> {
@@ -540,6 +545,7 @@ impl Table {
             self.services.entry(name.clone()).or_default().insert(node.clone(), provider.clone());
             provider
         });
+        let Some(protocol) = Protocol::of(service) else { return };
         for method in &service.methods {
             let Ok(path) = MethodPath::new(name, &method.name) else { continue };
             let info = MethodInfo {
@@ -547,7 +553,7 @@ impl Table {
                 idempotency: Idempotency::try_from(method.idempotency).unwrap_or(Idempotency::Unknown),
                 path,
             };
-            self.add_provider(info, provider.as_ref(), &service.descriptor_digest, basis);
+            self.add_provider(info, protocol, provider.as_ref(), &service.descriptor_digest, basis);
         }
     }
 
@@ -556,6 +562,7 @@ impl Table {
     fn add_provider(
         &mut self,
         info: MethodInfo,
+        protocol: Protocol,
         provider: Option<&Arc<Endpoint>>,
         digest: &[u8],
         basis: &Basis<'_>,
@@ -573,7 +580,11 @@ impl Table {
         let entry = self.methods.entry(path).or_insert_with(|| {
             let (access, metrics) =
                 (access(basis.before, &info.path), basis.metrics.of(&info).provided(false));
-            Arc::new(Method { descriptor_digest: digest, ..Method::new(info.clone(), access, metrics) })
+            Arc::new(Method {
+                descriptor_digest: digest,
+                protocol,
+                ..Method::new(info.clone(), access, metrics)
+            })
         });
         let Some(provider) = provider else { return };
         // Every provider must agree that a call may be repeated.
@@ -625,6 +636,7 @@ fn own_method(
     Arc::new(Method {
         local: in_node.then(|| LocalHandler { handler: service.handler.clone(), process: None }),
         providers: providers.clone(),
+        protocol: service.protocol(),
         descriptor_digest: service.digest().filter(|_| !service.name.is_reserved()),
         ..Method::new(info.clone(), access(before, &info.path), metrics.of(info).provided(true))
     })

@@ -17,7 +17,7 @@ use crate::{
 };
 use http::{HeaderMap, HeaderValue, Response, header};
 use p2p_auth::auth::SERVED_BY;
-use p2p_core::{NodeId, balancer::RetryReason, method::StreamingKind};
+use p2p_core::{NodeId, Protocol, balancer::RetryReason, method::StreamingKind};
 use p2p_peer::{StreamUnanswered, Way};
 use p2p_runtime::{
     error::{Fault, Reason},
@@ -66,7 +66,7 @@ impl Call<'_> {
         }
         let outcome = match &endpoint.transport {
             Transport::Peer => self.send_to_peer(endpoint, request, attempt, sent).await,
-            Transport::Upstream(upstream) if upstream.is_tcp() => {
+            Transport::Upstream(upstream) if upstream.protocol() == Protocol::Tcp => {
                 let response =
                     Box::pin(upstream.connect_tcp(self.method.info.path.method())).await.map(|serve| {
                         self.commit(request.headers_mut(), &Arc::default(), sent);

@@ -9,6 +9,7 @@ use p2p_config::{
     UpstreamAddress,
     service::{HealthUrl, UpstreamTarget},
 };
+use p2p_core::Protocol;
 use p2p_transport::{
     connection::Connection,
     liveness::{Liveness, beside},
@@ -50,6 +51,15 @@ pub(super) struct UpstreamConnector {
     probed: bool,
     /// The number of silent connections for which no replacement responds, either.
     silent: watch::Sender<usize>,
+}
+
+/// Checks that the port which calls use accepts connections.
+pub(super) async fn probe(channel: &Channel, protocol: Protocol) -> Result<(), Problem> {
+    match protocol.is_grpc() {
+        true => drop(channel.get(()).await?),
+        false => channel.connector().knock().await?,
+    }
+    Ok(())
 }
 
 impl UpstreamConnector {

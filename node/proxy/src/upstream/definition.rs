@@ -9,7 +9,7 @@ use p2p_config::{
     HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig, hardening,
     service::{HealthUrl, UpstreamTarget},
 };
-use p2p_core::{ServiceName, namespace::Namespace};
+use p2p_core::{Protocol, ServiceName, namespace::Namespace};
 use p2p_schema::compile::compile;
 use std::{
     fmt,
@@ -184,6 +184,10 @@ impl Definition {
 }
 
 impl Settings {
+    pub(super) fn protocol(&self) -> Protocol {
+        if self.tcp { Protocol::Tcp } else { Protocol::Grpc }
+    }
+
     /// Its address as users write it.
     pub(super) fn target(&self) -> UpstreamTarget {
         UpstreamTarget { address: self.address.clone(), tcp: self.tcp }

@@ -76,8 +76,11 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
             .unwrap_or_else(timeout);
     }
     let name = &settings.own_name(name);
-    let health =
-        if settings.tcp && settings.health == HealthCheck::Auto { HealthCheck::Tcp } else { settings.health };
+    let health = if !settings.protocol().is_grpc() && settings.health == HealthCheck::Auto {
+        HealthCheck::Tcp
+    } else {
+        settings.health
+    };
     if matches!(health, HealthCheck::Grpc | HealthCheck::Auto) {
         // Dials first: a dial has its own timeout, and a more precise error than a missing answer.
         channel.get(()).await.map_err(Problem::from)?;

@@ -70,9 +70,13 @@ pub(super) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
         name: id.name.clone(),
         instance: id.instance.clone(),
         labels: settings.labels.as_map().clone(),
+        protocol: settings.protocol(),
         // Connection pools keep connections idle for hours.
         timeouts: Timeouts {
-            stream_idle: settings.timeouts.stream_idle.or(settings.tcp.then_some(Duration::ZERO)),
+            stream_idle: settings
+                .timeouts
+                .stream_idle
+                .or(settings.protocol().carries_connections().then_some(Duration::ZERO)),
             ..settings.timeouts
         },
         namespaced: settings.namespace.is_some(),
@@ -143,7 +147,7 @@ impl Hosted {
         let old = &before.upstream.settings;
         let new = &self.upstream.settings;
         if old.address == new.address
-            && old.tcp == new.tcp
+            && old.protocol() == new.protocol()
             && old.health == new.health
             && old.health_url == new.health_url
         {

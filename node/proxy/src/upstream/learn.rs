@@ -16,7 +16,6 @@ use p2p_core::{
     suggest,
 };
 use p2p_schema::Schema;
-use p2p_transport::tcp;
 use std::{
     collections::BTreeSet,
     sync::Arc,
@@ -47,24 +46,26 @@ pub(super) async fn learn(
     channel: &Channel,
 ) -> Result<Learned, Problem> {
     let name = &settings.own_name(name);
-    let services: Vec<Described> = match &settings.descriptors {
-        _ if settings.tcp => {
-            let path =
-                MethodPath::new(name, tcp::METHOD).map_err(|error| Problem::Bounds(error.to_string()))?;
-            let methods =
-                vec![MethodInfo { path, streaming: StreamingKind::Bidi, idempotency: Idempotency::Unknown }];
+    let services: Vec<Described> = match (settings.protocol().fixed_methods(), &settings.descriptors) {
+        (Some(methods), _) => {
+            let info = |method: &&str| {
+                let path =
+                    MethodPath::new(name, method).map_err(|error| Problem::Bounds(error.to_string()))?;
+                Ok(MethodInfo { path, streaming: StreamingKind::Bidi, idempotency: Idempotency::Unknown })
+            };
+            let methods = methods.iter().map(info).collect::<Result<_, Problem>>()?;
             vec![Described { name: name.clone(), schema: Arc::new(Schema::built_in(&[])), methods }]
         }
-        Some(encoded) => {
+        (None, Some(encoded)) => {
             let schema = build(Files::of_set(encoded)?).await?;
             let names = included(name, services_in(&schema))?;
             names.into_iter().map(|name| described(name, schema.clone())).collect::<Result<_, _>>()?
         }
-        None if settings.reflection => match reflect_all(name, channel).await {
+        (None, None) if settings.reflection => match reflect_all(name, channel).await {
             Err(Problem::NoReflection) => Vec::new(),
             reflected => reflected?,
         },
-        None => Vec::new(),
+        (None, None) => Vec::new(),
     };
     let services =
         services.into_iter().map(|service| in_namespace(service, settings)).collect::<Result<_, _>>()?;

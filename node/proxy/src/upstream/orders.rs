@@ -177,10 +177,7 @@ impl Upstreams {
             |known: &Hosted| known.problem.is_none() && known.upstream.settings.address != settings.address;
         // A mistyped address must not replace one that works.
         if settings.health != HealthCheck::None && self.services().get(id).is_some_and(works_elsewhere) {
-            match settings.tcp {
-                true => channel.connector().knock().await?,
-                false => drop(channel.get(()).await?),
-            }
+            channel::probe(&channel, settings.protocol()).await?;
         }
         let learned = learn(&id.name, settings, &channel).await?;
         let health = health::check(&id.name, settings, &channel).await;

@@ -20,7 +20,7 @@ use futures_util::{
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::{Body as HttpBody, Frame};
 use p2p_config::{SeedHost, UpstreamAddress};
-use p2p_core::balancer::RetryReason;
+use p2p_core::{Protocol, balancer::RetryReason};
 use p2p_runtime::{
     error::{Fault, Reason, trailers_of},
     telemetry::trace::Span,
@@ -121,8 +121,8 @@ impl Upstream {
         Slot::take(self).map_err(|fault| self.refuse("busy", RetryReason::Refused, fault))
     }
 
-    pub(crate) fn is_tcp(&self) -> bool {
-        self.settings.tcp
+    pub(crate) fn protocol(&self) -> Protocol {
+        self.settings.protocol()
     }
 
     /// Dials a TCP service for a call of `method`. The result turns the request into the response.

@@ -79,11 +79,7 @@ impl Upstreams {
         let shown =
             current(&mut self.services(), upstream).and_then(|it| Some(it.shown.as_ref()?.endpoint.clone()));
         let Some(endpoint) = shown.filter(|it| it.ejection() == Some(Ejection::Unreachable)) else { return };
-        let connects = match upstream.is_tcp() {
-            true => upstream.channel.connector().knock().await.is_ok(),
-            false => upstream.channel.get(()).await.is_ok(),
-        };
-        if connects {
+        if super::channel::probe(&upstream.channel, upstream.protocol()).await.is_ok() {
             endpoint.reached();
         }
     }
@@ -109,7 +105,8 @@ impl Upstreams {
         channel.close_spare();
         health::check(&id.name, settings, channel).await?;
         // Another release of the process may answer over a new connection.
-        let reflected = !settings.tcp && settings.reflection && settings.descriptors.is_none();
+        let reflected =
+            settings.protocol().is_grpc() && settings.reflection && settings.descriptors.is_none();
         let same = |known: &Learned| !reflected || known.asked == channel.oldest();
         if let Some(known) = known.filter(same) {
             self.agrees(&offer(id, settings, Some(&known)))?;

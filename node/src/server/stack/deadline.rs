@@ -128,7 +128,7 @@ impl Ends {
             Some(Box::pin(drain::stream(shutdown.clone(), activity.clone()?, !method.is_described())))
         });
         let denied = (stream && !path.is_reserved())
-            .then(|| stack.router.auth().denied_later(caller, path, method.is_tcp()));
+            .then(|| stack.router.auth().denied_later(caller, path, method.protocol().carries_connections()));
         Self {
             cancellation: first(first(stack.auth().withdrawn(caller), denied), first(idle, draining)),
             activity,

@@ -181,7 +181,7 @@ impl<'a> Exchange<'a> {
     pub(super) fn finish(mut self, mut response: Response<AnswerBody>) -> Response<AnswerBody> {
         response.headers_mut().insert(CALL_ID, self.call_id);
         if let (Some(tracked), Target::Grpc(Some(method))) = (&self.tracked, &self.target)
-            && method.is_tcp()
+            && method.protocol().carries_connections()
             && !response.body().is_end_stream()
         {
             response = response.map(|body| body.map(|inner| tracked.count_bytes(inner, false)));

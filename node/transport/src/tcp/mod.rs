@@ -42,7 +42,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
 /// The only method of a TCP service.
-pub const METHOD: &str = "Connect";
+pub const METHOD: &str = p2p_core::Protocol::TCP_METHOD;
 
 /// Why a connection did not end cleanly.
 #[derive(Debug, thiserror::Error)]
