@@ -172,6 +172,11 @@ impl Connection {
         &self.0.wire.liveness
     }
 
+    /// A handle that tests it.
+    pub fn pinger(&self) -> flow::Pinger {
+        flow::Pinger(Arc::downgrade(&self.0.wire.flow))
+    }
+
     /// When it was opened.
     pub fn opened(&self) -> Instant {
         self.0.wire.opened

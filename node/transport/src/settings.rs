@@ -13,6 +13,10 @@ pub(crate) const SEND_BUFFER: usize = 32 * 1024;
 const FIRST_STREAMS: usize = 100;
 /// h2 would close a connection that holds many small frames. We merge them instead, and their window slows the sender.
 const SMALL_FRAMES: usize = usize::MAX;
+/// In seconds. TCP streams must survive an outage of 15 s, after which the next retransmission may take as long again.
+const PEER_PING_TIMEOUT: u64 = 35;
+/// The timeout of a ping to a peer that is probably gone.
+pub(crate) const LAST_PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Pings that detect a host that has vanished.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +47,7 @@ impl Outbound {
     pub(crate) fn keep_alive(self) -> Option<KeepAlive> {
         match self {
             Self::Entry => KeepAlive::seconds(15, 10),
-            Self::Peer => KeepAlive::seconds(30, 20),
+            Self::Peer => KeepAlive::seconds(40, PEER_PING_TIMEOUT),
             // gRPC servers close a connection that pings while it is quiet.
             Self::Upstream => None,
         }
@@ -83,7 +87,7 @@ impl Inbound {
         match self {
             Self::Client { .. } => KeepAlive::seconds(30, 20),
             // Nodes also ping from their side, and monitor each other.
-            Self::Peer => KeepAlive::seconds(120, 20),
+            Self::Peer => KeepAlive::seconds(120, PEER_PING_TIMEOUT),
         }
     }
 }

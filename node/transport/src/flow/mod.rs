@@ -41,10 +41,10 @@ use std::{
     collections::BTreeMap,
     pin::Pin,
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
-    task::{Context, Poll},
+    task::{Context, Poll, Waker},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -68,11 +68,34 @@ pub(crate) struct Shared {
     pub(crate) going_away: OnceLock<Instant>,
     /// Whether the connection has failed or was closed.
     pub(crate) ended: AtomicBool,
+    /// Set by a [`Pinger`], which then wakes the connection's `task`.
+    ping_requested: AtomicBool,
+    task: OnceLock<Waker>,
 }
 
 impl Shared {
     pub(crate) fn body(self: &Arc<Self>, stream: RecvStream) -> RecvBody {
         RecvBody::new(stream, self)
+    }
+}
+
+/// Tests a connection between nodes from outside its task, without keeping it open.
+#[derive(Clone, Debug)]
+pub struct Pinger(pub(crate) Weak<Shared>);
+
+impl Pinger {
+    /// Whether the connection, or a handle of it, still exists.
+    pub fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+
+    /// Sends a ping, and closes the connection unless something arrives within 3 s.
+    pub fn ping_or_close(&self) {
+        let Some(shared) = self.0.upgrade() else { return };
+        shared.ping_requested.store(true, Relaxed);
+        if let Some(task) = shared.task.get() {
+            task.wake_by_ref();
+        }
     }
 }
 
@@ -139,6 +162,8 @@ impl FlowControl {
             held: AtomicUsize::new(0),
             going_away: OnceLock::new(),
             ended: AtomicBool::new(false),
+            ping_requested: AtomicBool::new(false),
+            task: OnceLock::new(),
         };
         Self {
             shared: Arc::new(shared),
@@ -189,6 +214,11 @@ impl FlowControl {
         &self.shared
     }
 
+    /// A handle that tests this connection.
+    pub fn pinger(&self) -> Pinger {
+        Pinger(Arc::downgrade(&self.shared))
+    }
+
     /// The body that arrives on a stream of this connection.
     pub fn body(&self, stream: RecvStream) -> RecvBody {
         self.shared.body(stream)
@@ -198,6 +228,7 @@ impl FlowControl {
     pub fn poll(&mut self, context: &mut Context<'_>, http2: &mut impl Windows) -> Poll<()> {
         if !std::mem::replace(&mut self.subscribed, true) {
             self.shared.budget.subscribe(Arc::as_ptr(&self.shared).addr(), context.waker());
+            self.shared.task.get_or_init(|| context.waker().clone());
         }
         let (arrivals, streams) = lock(&self.shared.meter).take();
         if !streams.is_empty() {
@@ -254,6 +285,15 @@ impl FlowControl {
 
     /// Any byte counts as a response, because on a saturated link a ping queues behind other data.
     fn poll_vanished(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.shared.ping_requested.load(Relaxed)
+            && let Some((_, timer)) = &mut self.keep_alive
+        {
+            self.shared.ping_requested.store(false, Relaxed);
+            timer.as_mut().reset(Instant::now() + settings::LAST_PING_TIMEOUT);
+            self.pinged = true;
+            self.quiet = true;
+            self.ping();
+        }
         while let Some((keep_alive, timer)) = &mut self.keep_alive
             && timer.as_mut().poll(context).is_ready()
         {
