@@ -1,6 +1,6 @@
 //! The connector of one peer.
 
-use crate::{DialError, PeerConnection, PeerPool, Place};
+use crate::{DialError, Key, PeerConnection, PeerPool};
 use p2p_core::balancer::{SILENCE_TIMEOUT, TICK};
 use p2p_transport::{
     liveness::beside,
@@ -33,7 +33,7 @@ pub(crate) enum Paths {
 #[derive(Debug)]
 pub(crate) struct PeerConnector {
     peers: Arc<OnceLock<Weak<PeerPool>>>,
-    place: Place,
+    pub(crate) key: Key,
     /// In milliseconds since `peers` was created.
     pub(crate) last_used: AtomicU64,
     /// Whether calls have used it, and not only gossip.
@@ -41,10 +41,10 @@ pub(crate) struct PeerConnector {
 }
 
 impl PeerConnector {
-    pub(crate) fn new(peers: &PeerPool, place: Place) -> Self {
+    pub(crate) fn new(peers: &PeerPool, key: Key) -> Self {
         Self {
             peers: peers.this.clone(),
-            place,
+            key,
             last_used: AtomicU64::new(0),
             has_calls: AtomicBool::new(false),
         }
@@ -61,19 +61,28 @@ impl Connector for PeerConnector {
     type Options = Paths;
 
     async fn connect(&self, paths: Paths) -> Result<PeerConnection, DialError> {
-        let (node, address) = (&self.place.0, self.place.1);
+        let Key { place, class, .. } = &self.key;
+        let address = place.1;
         let stopped = || DialError::Network { address, error: io::Error::other("this node has stopped") };
         let peers = self.peers().ok_or_else(stopped)?;
         let overdue = async {
+            // A dial through new legs takes many round trips. An open connection tells better whether the peer responds.
+            if class.carries_tcp() && peers.is_connected(place) {
+                tokio::time::sleep(TICK).await;
+                peers.check_all(|other| other == place);
+                while peers.is_connected(place) {
+                    tokio::time::sleep(TICK).await;
+                }
+            }
             tokio::time::sleep(SILENCE_TIMEOUT).await;
             while !self.has_calls.load(Ordering::Relaxed) {
                 tokio::time::sleep(TICK).await;
             }
-            if peers.existing_slot(&self.place).is_none_or(|slot| slot.peek(|_| ()).is_none()) {
-                peers.reconnect(&self.place);
+            if peers.existing_slot(place).is_none_or(|slot| slot.peek(|_| ()).is_none()) {
+                peers.reconnect(place);
             }
         };
-        beside(overdue, peers.checked(address, peers.reach(&self.place, paths))).await?.expect(node)
+        beside(overdue, peers.checked(address, peers.reach(place, class, paths))).await?.expect(&place.0)
     }
 
     fn is_usable(&self, connection: &PeerConnection) -> bool {
@@ -95,7 +104,7 @@ impl Connector for PeerConnector {
 
     fn failed(slot: &Arc<Slot>) {
         if let Some(peers) = slot.connector().peers() {
-            peers.forget(&slot.connector().place, slot);
+            peers.forget(slot);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! A single connection to another node.
 
 use super::{
+    class::Traffic,
     reauth::{self, Validity},
     stream::Slot,
 };
@@ -36,6 +37,7 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::TlsConnector;
+use tokio_util::io::{InspectReader, InspectWriter};
 
 /// How long calls in flight may continue after the certificate of a peer that cannot [reauthenticate](reauth) has expired.
 pub const OVERTIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -137,6 +139,8 @@ pub struct PeerConnection {
     /// The peer stream over this connection.
     pub(super) stream: Arc<Slot>,
     via: Option<NodeId>,
+    pub(super) carries_tcp: bool,
+    pub(super) traffic: Arc<Traffic>,
 }
 
 impl PeerConnection {
@@ -195,6 +199,10 @@ impl PeerConnection {
         self.connection.is_shared() || self.stream.has_calls()
     }
 
+    pub(super) fn has_tcp_streams(&self) -> bool {
+        self.carries_tcp && self.is_held()
+    }
+
     /// Why the connection broke, if it did. With TLS 1.3, a client learns only from its first read that it was refused.
     pub fn why_broken(&self) -> Option<&str> {
         self.broken.get().map(String::as_str)
@@ -251,7 +259,7 @@ pub async fn dial(
     config: Arc<rustls::ClientConfig>,
     live: &Live,
 ) -> Result<PeerConnection, DialError> {
-    let dialled = handshake(false, address, connect(address).await?, config, live).await?;
+    let dialled = handshake(false, false, address, connect(address).await?, config, live).await?;
     let overtime = Duration::from_secs(dialled.expires.as_secs()).saturating_add(OVERTIME);
     dialled.close_at(schedule::reached(UnixTime::since_unix_epoch(overtime)));
     Ok(dialled)
@@ -269,12 +277,15 @@ pub(super) async fn connect(address: SocketAddr) -> Result<TcpStream, DialError>
 /// with [`PeerConnection::close_at`].
 pub(super) async fn handshake(
     gossip: bool,
+    carries_tcp: bool,
     address: SocketAddr,
     tcp: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     config: Arc<rustls::ClientConfig>,
     live: &Live,
 ) -> Result<PeerConnection, DialError> {
     let liveness = Arc::<Liveness>::default();
+    let traffic = Arc::<Traffic>::default();
+    let tcp = InspectReader::new(InspectWriter::new(tcp, traffic.counter()), traffic.counter());
     let tcp = Tap::through(tcp, Monitored(liveness.clone()));
     let tls_error = |why: String| DialError::Tls { address, why };
     // The verifier checks the SPIFFE id; the name would only be used for SNI.
@@ -318,5 +329,7 @@ pub(super) async fn handshake(
         caller,
         stream: Arc::default(),
         via: None,
+        carries_tcp,
+        traffic,
     })
 }

@@ -6,8 +6,12 @@
 //! `peer_connections_max` idle connections, the least recently used are dropped. A dropped connection closes once its last call
 //! has ended. One that falls silent is replaced (`liveness`, `recovery`). A peer that cannot be dialled is reached through a
 //! `relay`.
+//!
+//! TCP services have further connections (`class`), which silence does not end, but membership does (`departures`).
 
+mod class;
 mod connector;
+mod departures;
 mod dial;
 pub mod reauth;
 mod recovery;
@@ -24,6 +28,7 @@ pub use p2p_transport::{connection::address, error_chain};
 pub use send::{SendError, send};
 pub use stream::{PeerStream, Streams, Unanswered as StreamUnanswered, Way};
 
+use class::Class;
 use connector::{Paths, PeerConnector, Slot};
 use p2p_auth::revocation::Revocations;
 use p2p_core::{NodeId, gossip::View};
@@ -69,7 +74,23 @@ fn is_in_use(slot: &Slot) -> bool {
 
 /// A node and the address at which it is dialled.
 type Place = (NodeId, SocketAddr);
-type Slots = HashMap<(Place, Lane), Arc<Slot>>;
+type Slots = HashMap<Key, Arc<Slot>>;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Key {
+    place: Place,
+    lane: Lane,
+    class: Class,
+    /// Tells apart the connections of one class.
+    number: u64,
+}
+
+impl Key {
+    /// The current lane's connection for calls.
+    fn of_calls(place: &Place) -> Self {
+        Self { place: place.clone(), lane: Lane::current(), class: Class::Calls, number: 0 }
+    }
+}
 
 /// Open connections to other nodes.
 #[derive(Debug)]
@@ -83,6 +104,7 @@ pub struct PeerPool {
     /// By node and address, so that callers of a node that has moved neither wait for a dial of its old address nor share its
     /// error.
     slots: Mutex<Slots>,
+    tracked: Mutex<HashMap<NodeId, departures::Tracked>>,
     /// The lane that carries no calls, if there is one.
     gossip_lane: OnceLock<Lane>,
     /// When a lane that uses another one's stream may next dial, in milliseconds since the pool was created.
@@ -125,6 +147,7 @@ impl PeerPool {
             limit,
             start,
             slots,
+            tracked: Mutex::default(),
             gossip_lane,
             next_own_dial,
             streams,
@@ -168,7 +191,7 @@ impl PeerPool {
     }
 
     fn existing_slot(&self, place: &Place) -> Option<Arc<Slot>> {
-        self.slots().get(&(place.clone(), Lane::current())).cloned()
+        self.slots().get(&Key::of_calls(place)).cloned()
     }
 
     fn slots(&self) -> MutexGuard<'_, Slots> {
@@ -186,17 +209,11 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        self.get_by(node, address, Paths::Any).await
+        Self::get_from(self.slot_for(&(node.clone(), address), &Class::Calls), Paths::Any).await
     }
 
-    /// [`Self::get`]. A new connection takes one of `paths`.
-    async fn get_by(
-        self: &Arc<Self>,
-        node: &NodeId,
-        address: SocketAddr,
-        paths: Paths,
-    ) -> Result<PeerConnection, Arc<DialError>> {
-        let slot = self.slot_to_dial(&(node.clone(), address));
+    /// The connection of `slot`. A new one takes one of `paths`.
+    async fn get_from(slot: Arc<Slot>, paths: Paths) -> Result<PeerConnection, Arc<DialError>> {
         if let Some(open) = slot.peek(PeerConnection::clone) {
             return Ok(open);
         }
@@ -212,7 +229,9 @@ impl PeerPool {
     /// joins the pool.
     pub async fn get_any(&self, address: SocketAddr) -> Result<PeerConnection, DialError> {
         let dialled = self
-            .checked(address, async { self.handshake(address, dial::connect(address).await?).await })
+            .checked(address, async {
+                self.handshake(address, &Class::Calls, dial::connect(address).await?).await
+            })
             .await?;
         if dialled.node == self.identity.current().spiffe().name {
             return Ok(dialled);
@@ -248,25 +267,28 @@ impl PeerPool {
     /// Drops the connections to a node; calls in flight may finish.
     pub fn let_go(&self, node: &NodeId) {
         let mut slots = self.slots();
-        slots.retain(|((peer, _), _), _| peer != node);
+        slots.retain(|key, _| key.place.0 != *node);
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
     }
 
     async fn handshake(
         &self,
         address: SocketAddr,
+        class: &Class,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> Result<PeerConnection, DialError> {
         let present = self.identity.current();
-        let for_gossip = self.gossip_lane.get() == Some(&Lane::current());
+        let for_gossip = !class.carries_tcp() && self.gossip_lane.get() == Some(&Lane::current());
         let dialled = dial::handshake(
             for_gossip,
+            class.carries_tcp(),
             address,
             stream,
             present.peer_client_config(),
             self.revocations.live(),
         );
         let dialled = dialled.await?.until(present.not_after());
+        self.end_with_member(&dialled.node, dialled.as_ref().pinger());
         let reauthenticator = reauth::Reauthenticator::new(&dialled, self.identity.clone());
         dialled.close_at(reauthenticator.run(present, self.view.subscribe()));
         Ok(dialled)
@@ -293,21 +315,20 @@ impl PeerPool {
         result
     }
 
-    fn slot_to_dial(self: &Arc<Self>, place: &Place) -> Arc<Slot> {
-        self.this.get_or_init(|| Arc::downgrade(self));
-        self.slot(place)
+    /// The current lane's slot for calls to a node at an address, created if there is none.
+    fn slot(&self, place: &Place) -> Arc<Slot> {
+        self.slot_at(&mut self.slots(), Key::of_calls(place))
     }
 
-    /// The current lane's slot of a node at an address, created if there is none.
-    fn slot(&self, place: &Place) -> Arc<Slot> {
-        let (now, key) = (self.now(), (place.clone(), Lane::current()));
-        let mut slots = self.slots();
+    fn slot_at(&self, slots: &mut Slots, key: Key) -> Arc<Slot> {
         if !slots.contains_key(&key) && slots.len() >= self.limit {
-            self.make_room(&mut slots);
+            self.make_room(slots);
         }
-        let slot =
-            slots.entry(key).or_insert_with(|| Slot::new(PeerConnector::new(self, place.clone()))).clone();
-        slot.connector().last_used.store(now, Ordering::Relaxed);
+        let slot = slots
+            .entry(key)
+            .or_insert_with_key(|key| Slot::new(PeerConnector::new(self, key.clone())))
+            .clone();
+        slot.connector().last_used.store(self.now(), Ordering::Relaxed);
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
         slot
     }
@@ -327,13 +348,13 @@ impl PeerPool {
     }
 
     /// Drops the slot of a failed dial, unless somebody is waiting for another dial or has connected since.
-    fn forget(&self, place: &Place, slot: &Arc<Slot>) {
-        let key = (place.clone(), Lane::current());
+    fn forget(&self, slot: &Arc<Slot>) {
+        let key = &slot.connector().key;
         let mut slots = self.slots();
-        let ours = slots.get(&key).is_some_and(|kept| Arc::ptr_eq(kept, slot));
+        let ours = slots.get(key).is_some_and(|kept| Arc::ptr_eq(kept, slot));
         // Two references: the map's and ours. A caller waiting for a dial holds a third.
         if ours && Arc::strong_count(slot) <= 2 && !slot.has(|_| true) {
-            slots.remove(&key);
+            slots.remove(key);
         }
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
     }

@@ -1,6 +1,6 @@
 //! Peers that stop responding: they are reported as unreachable and dialled again, and their dead connections are closed.
 
-use crate::{DialError, PeerConnection, PeerPool, PeerStream, Place, Slot};
+use crate::{Class, DialError, Paths, PeerConnection, PeerPool, PeerStream, Place, Slot};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use p2p_core::{
     NodeId,
@@ -30,6 +30,23 @@ const CATCH_UP: Duration = Duration::from_millis(500);
 /// How long a silent connection may still recover after a new one has opened, on top of TCP's backoff.
 const RECOVERY_GRACE: Duration = Duration::from_secs(10);
 
+impl PeerPool {
+    /// A connection for one stream of the TCP service `service`. It carries no calls, and survives short outages. Hold it as long
+    /// as the stream.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::get`].
+    pub async fn connection_for_tcp(
+        self: &Arc<Self>,
+        node: &NodeId,
+        address: SocketAddr,
+        service: &str,
+    ) -> Result<PeerConnection, Arc<DialError>> {
+        self.monitored((node.clone(), address), Class::Tcp(service.into())).await
+    }
+}
+
 #[doc(hidden)]
 impl PeerPool {
     /// The members that do not respond to this node.
@@ -43,6 +60,7 @@ impl PeerPool {
         let before = self.view.send_replace(view.clone());
         self.streams.close_earlier(&before, view);
         self.follow_relays(view);
+        self.follow_departures(view);
         self.check_all(|(node, address)| {
             let (Some(known), Some(member)) = (before.members.get(node), view.members.get(node)) else {
                 return false;
@@ -68,11 +86,19 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        let place = (node.clone(), address);
+        self.monitored((node.clone(), address), Class::Calls).await
+    }
+
+    async fn monitored(
+        self: &Arc<Self>,
+        place: Place,
+        class: Class,
+    ) -> Result<PeerConnection, Arc<DialError>> {
         let mut first_failure = None;
         loop {
-            self.slot(&place).connector().has_calls.store(true, Ordering::Relaxed);
-            match self.get(node, address).await {
+            let slot = self.slot_for(&place, &class);
+            slot.connector().has_calls.store(true, Ordering::Relaxed);
+            match Self::get_from(slot, Paths::Any).await {
                 Err(_)
                     if self.awaits_relay(&place)
                         && first_failure.get_or_insert_with(Instant::now).elapsed()
@@ -85,7 +111,7 @@ impl PeerPool {
 
     /// Drops a connection that takes no more calls.
     pub fn discard(&self, connection: &PeerConnection) {
-        if let Some(slot) = self.existing_slot(&(connection.node.clone(), connection.address)) {
+        for (_, slot) in self.slots().iter().filter(|(key, _)| key.place.0 == connection.node) {
             slot.remove(connection.as_ref());
         }
     }
@@ -103,7 +129,7 @@ impl PeerPool {
                 None => {}
             }
             let shared = Arc::downgrade(&stream.0);
-            liveness.monitor(move || probe_stream(shared.clone()), self.replacer(place, liveness));
+            liveness.monitor(move || probe_stream(shared.clone()), self.replacer(place, liveness, false));
         }
         Some(stream)
     }
@@ -118,12 +144,20 @@ impl PeerPool {
         }
     }
 
-    /// Probes the connections of all lanes to the places that are `in_doubt`.
+    /// Whether any lane has a usable connection for calls or gossip to `place`.
+    pub(crate) fn is_connected(&self, place: &Place) -> bool {
+        self.slots().iter().any(|(key, slot)| {
+            key.place == *place && !key.class.carries_tcp() && slot.has(PeerConnection::is_usable)
+        })
+    }
+
+    /// Probes the connections of all lanes to the places that are `in_doubt`, except those with TCP streams: after a lost probe,
+    /// the kernel's backoff would stall an idle stream beyond the end of the outage.
     pub(crate) fn check_all(self: &Arc<Self>, in_doubt: impl Fn(&Place) -> bool) {
         let slots: Vec<_> = self
             .slots()
             .iter()
-            .filter(|((place, _), _)| in_doubt(place))
+            .filter(|(key, slot)| in_doubt(&key.place) && !slot.has(PeerConnection::has_tcp_streams))
             .map(|(_, slot)| slot.clone())
             .collect();
         slots.iter().for_each(|slot| self.check(slot));
@@ -139,7 +173,7 @@ impl PeerPool {
     pub(crate) fn monitor(self: &Arc<Self>, connection: &PeerConnection) {
         if !connection.liveness().is_monitored() {
             let place = (connection.node.clone(), connection.address);
-            connection.as_ref().monitor(self.replacer(place, connection.liveness()));
+            connection.as_ref().monitor(self.replacer(place, connection.liveness(), connection.carries_tcp));
         }
     }
 
@@ -147,9 +181,10 @@ impl PeerPool {
         self: &Arc<Self>,
         place: Place,
         liveness: &Arc<Liveness>,
+        carries_tcp: bool,
     ) -> impl Fn() -> BoxFuture<'static, ()> + use<> {
         let (pool, silent) = (Arc::downgrade(self), liveness.clone());
-        move || replace(pool.clone(), place.clone(), silent.clone()).boxed()
+        move || replace(pool.clone(), place.clone(), silent.clone(), carries_tcp).boxed()
     }
 
     /// Reports a peer as unreachable, and dials it until it responds or is gone.
@@ -162,7 +197,7 @@ impl PeerPool {
         self.relays.relink.send(place.0.clone()).ok();
         let (pool, place) = (self.clone(), place.clone());
         tokio::spawn(async move {
-            let slot = pool.slot_to_dial(&place);
+            let slot = pool.slot_for(&place, &Class::Calls);
             tokio::select! {
                 _ = Slot::restore(Arc::downgrade(&slot)) => {}
                 () = pool.gone(&place) => {}
@@ -192,7 +227,7 @@ async fn probe_stream(shared: Weak<crate::stream::Shared>) {
 }
 
 /// Runs while a connection is silent. Calls that cannot be repeated stay on it for as long as it may recover.
-async fn replace(pool: Weak<PeerPool>, place: Place, silent: Arc<Liveness>) {
+async fn replace(pool: Weak<PeerPool>, place: Place, silent: Arc<Liveness>, carries_tcp: bool) {
     let Some(pool) = pool.upgrade() else { return };
     let since = Instant::now();
     pool.reconnect(&place);
@@ -209,7 +244,7 @@ async fn replace(pool: Weak<PeerPool>, place: Place, silent: Arc<Liveness>) {
         () = replaced => {}
         () = pool.gone(&place) => {}
     }
-    if silent.is_silent() {
+    if silent.is_silent() && !carries_tcp {
         silent.closed.cancel();
     }
 }

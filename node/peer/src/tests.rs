@@ -68,7 +68,7 @@ impl PeerPool {
     /// Marks the connection to `address` as last used when the pool was `age` old.
     fn unused_since(&self, address: SocketAddr, age: Duration) {
         let slots = self.slots();
-        let (_, slot) = slots.iter().find(|(((_, at), _), _)| *at == address).unwrap();
+        let (_, slot) = slots.iter().find(|(key, _)| key.place.1 == address).unwrap();
         slot.connector().last_used.store(age.as_millis() as u64, Ordering::Relaxed);
     }
 }
@@ -92,8 +92,7 @@ async fn a_connection_that_nothing_has_used_for_long_is_closed() {
     }
     pool.close_idle();
     ends(ended).await;
-    let left =
-        pool.slots().keys().map(|((_, address), _)| *address).collect::<std::collections::HashSet<_>>();
+    let left = pool.slots().keys().map(|key| key.place.1).collect::<std::collections::HashSet<_>>();
     assert_eq!(left, [busy, recent].into());
     assert_eq!(pool.open.get(), 2);
 }
@@ -110,8 +109,7 @@ async fn beyond_the_limit_the_connection_unused_for_longest_is_let_go() {
     }
     drop(pool.get(&node, third).await.unwrap());
     ends(ended).await;
-    let left =
-        pool.slots().keys().map(|((_, address), _)| *address).collect::<std::collections::HashSet<_>>();
+    let left = pool.slots().keys().map(|key| key.place.1).collect::<std::collections::HashSet<_>>();
     assert_eq!(left, [first, third].into());
 }
 
@@ -175,8 +173,8 @@ async fn a_dial_that_failed_leaves_a_connection_alone_that_another_has_opened() 
     drop(pool.get(&node, address).await.unwrap());
     let place = (node, address);
     let slot = pool.slot(&place);
-    pool.forget(&place, &slot);
-    assert!(pool.slots().contains_key(&(place, Lane::current())));
+    pool.forget(&slot);
+    assert!(pool.slots().contains_key(&Key::of_calls(&place)));
 }
 
 /// Frame types (RFC 9113 § 6).

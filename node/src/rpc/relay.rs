@@ -1,7 +1,7 @@
 //! `p2p.v1.RelayService`: tunnels between members.
 
 use super::{Parts, calling_node};
-use crate::peer::relay::{TUNNEL_ID, TUNNEL_TO, received};
+use crate::peer::relay::{TUNNEL_ID, TUNNEL_TCP, TUNNEL_TO, received};
 use futures_util::{StreamExt as _, stream::BoxStream};
 use p2p_core::NodeId;
 use p2p_proto::v1::{
@@ -59,7 +59,10 @@ impl RelayService for Relay {
             (Some(to), _) if to == self.parts.facts.node => pool.deliver(node, received(messages))?,
             (Some(to), _) => {
                 self.check_enabled()?;
-                pool.forward(&node, &to, received(messages)).await?
+                match text(TUNNEL_TCP) {
+                    Some(_) => pool.forward_tcp(&node, &to, received(messages)).await?,
+                    None => pool.forward(&node, &to, received(messages)).await?,
+                }
             }
             (None, Some(id)) => pool.accept_tunnel(&node, id, received(messages))?,
             (None, None) => return Err(Status::invalid_argument("p2p-tunnel-to must be the id of a member")),

@@ -44,6 +44,9 @@ pub(super) async fn serve(
     let inbound = if connection.peer().is_some() { Inbound::Peer } else { Inbound::Client { streams } };
     // Boxed, so that the open connection does not keep the memory that only its handshake needs.
     let (mut http2, mut flow) = Box::pin(FlowControl::accept(stream, inbound, Budget::global())).await?;
+    if let Some(peer) = connection.peer() {
+        stack.gateway().pool().end_with_member(peer, flow.pinger());
+    }
     let mut is_draining = false;
     let mut idle = None;
     let is_tunnel = connection.address == p2p_core::relay::OUTBOUND_ONLY.ip();

@@ -4,7 +4,7 @@ use super::{
     Data, Tunnel, lock,
     tunnel::{self, holding, pipe},
 };
-use crate::PeerPool;
+use crate::{Class, PeerPool};
 use futures_util::{StreamExt as _, stream::BoxStream};
 use http::HeaderName;
 use p2p_core::{NodeId, relay::OUTBOUND_ONLY};
@@ -29,10 +29,12 @@ use tonic::Status;
 pub const TUNNEL_TO: HeaderName = HeaderName::from_static("p2p-tunnel-to");
 /// The incoming tunnel that an outbound-only node accepts.
 pub const TUNNEL_ID: HeaderName = HeaderName::from_static("p2p-tunnel-id");
+/// Marks a tunnel that carries TCP streams.
+pub const TUNNEL_TCP: HeaderName = HeaderName::from_static("p2p-tunnel-tcp");
 
-/// The maximum number of tunnels from one member to one other: one for each of its threads, and their successors. A further
-/// one replaces the oldest, which is most likely stale.
-const PER_PAIR: usize = 32;
+/// The maximum number of tunnels from one member to one other: those of its threads and TCP services, and their successors.
+/// A further one replaces the oldest, which is most likely stale.
+const PER_PAIR: usize = 64;
 /// The maximum number that one member has opened through this node. Each buffers at most the windows of its two legs.
 const PER_MEMBER: usize = 1024;
 /// The maximum number of all.
@@ -41,7 +43,7 @@ const TOTAL: usize = 16_384;
 const BACKLOG: usize = 256;
 /// How long the far end has to accept.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A tunnel without any bytes for so long is dead: the connection inside sends a PING every 30 s.
+/// A tunnel without any bytes for so long is dead: the connection inside sends a PING every 40 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The interval of messages by which TCP notices a listener that has vanished.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
@@ -49,7 +51,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// The tunnels and listeners at a relay.
 #[derive(Default)]
 pub(super) struct Forwarder {
-    listeners: HashMap<NodeId, mpsc::Sender<u64>>,
+    listeners: HashMap<NodeId, mpsc::Sender<IncomingTunnel>>,
     pending: HashMap<u64, Pending>,
     /// By the member that opened them, oldest first.
     open: HashMap<NodeId, Vec<Open>>,
@@ -123,6 +125,18 @@ impl Drop for Unaccepted<'_> {
     }
 }
 
+impl PeerPool {
+    /// Relays a tunnel that carries TCP streams, over a leg of its own, and returns its other direction.
+    pub async fn forward_tcp(
+        self: &Arc<Self>,
+        from: &NodeId,
+        to: &NodeId,
+        towards: Data,
+    ) -> Result<Data, Status> {
+        self.forward_over(&Class::TcpLeg, from, to, towards).await
+    }
+}
+
 #[doc(hidden)]
 impl PeerPool {
     /// Returns the tunnels that end at this node, each with its relay. Until this is called, none are accepted.
@@ -150,8 +164,18 @@ impl PeerPool {
         to: &NodeId,
         towards: Data,
     ) -> Result<Data, Status> {
+        self.forward_over(&Class::Calls, from, to, towards).await
+    }
+
+    async fn forward_over(
+        self: &Arc<Self>,
+        leg: &Class,
+        from: &NodeId,
+        to: &NodeId,
+        towards: Data,
+    ) -> Result<Data, Status> {
         let permit = self.permit(from, to)?;
-        let back = timeout(ACCEPT_TIMEOUT, self.far_leg(to, permit.watch(towards))).await;
+        let back = timeout(ACCEPT_TIMEOUT, self.far_leg(to, leg, permit.watch(towards))).await;
         let back =
             back.map_err(|_elapsed| Status::unavailable(format!("{to} does not respond to the relay")))??;
         let watched = Arc::downgrade(&permit);
@@ -205,12 +229,17 @@ impl PeerPool {
     }
 
     /// Opens the leg to `to`.
-    pub(super) async fn far_leg(self: &Arc<Self>, to: &NodeId, towards: Data) -> Result<Data, Status> {
+    pub(super) async fn far_leg(
+        self: &Arc<Self>,
+        to: &NodeId,
+        leg: &Class,
+        towards: Data,
+    ) -> Result<Data, Status> {
         // Why a dial failed stays here: a member chooses its own address, and could scan this node's network.
         let unreachable = || Status::unavailable(format!("the relay cannot reach {to}"));
         let address = self.view.borrow().members.get(to).and_then(|member| member.address);
         if address != Some(OUTBOUND_ONLY) {
-            let connection = self.direct(to).await.map_err(|_| unreachable())?;
+            let connection = self.direct(to, leg).await.map_err(|_| unreachable())?;
             return tunnel::open(connection, TUNNEL_TO, to.as_str(), towards)
                 .await
                 .map_err(|_| unreachable());
@@ -223,7 +252,8 @@ impl PeerPool {
             forwarder.pending.insert(id, Pending { to: to.clone(), towards, back });
             (forwarder.listeners.get(to).cloned(), Unaccepted(self, id))
         };
-        listener.and_then(|listener| listener.try_send(pending.1).ok()).ok_or_else(unreachable)?;
+        let incoming = IncomingTunnel { id: pending.1, tcp: leg.carries_tcp() };
+        listener.and_then(|listener| listener.try_send(incoming).ok()).ok_or_else(unreachable)?;
         accepted.await.map_err(|_| unreachable())
     }
 
@@ -240,16 +270,17 @@ impl PeerPool {
 
     /// Becomes a relay of the member `node`, until this node drains or `node` asks again.
     pub fn listener(&self, node: &NodeId, mut shutdown: ShutdownWatch) -> BoxStream<'static, IncomingTunnel> {
-        let (sender, ids) = mpsc::channel(BACKLOG);
-        sender.try_send(0).ok();
+        let (sender, tunnels) = mpsc::channel(BACKLOG);
+        sender.try_send(IncomingTunnel::default()).ok();
         let listeners = &mut lock(&self.relays.forwarder).listeners;
         listeners.retain(|_, listener| !listener.is_closed());
         listeners.insert(node.clone(), sender);
-        let next = |mut ids: mpsc::Receiver<u64>| async {
-            let id = timeout(KEEP_ALIVE, ids.recv()).await.unwrap_or(Some(0))?;
-            Some((IncomingTunnel { id }, ids))
+        let next = |mut tunnels: mpsc::Receiver<IncomingTunnel>| async {
+            let tunnel =
+                timeout(KEEP_ALIVE, tunnels.recv()).await.unwrap_or(Some(IncomingTunnel::default()))?;
+            Some((tunnel, tunnels))
         };
-        futures_util::stream::unfold(ids, next)
+        futures_util::stream::unfold(tunnels, next)
             .take_until(async move { shutdown.reached(Phase::Draining).await })
             .boxed()
     }

@@ -4,7 +4,7 @@ use super::{
     TUNNEL_ID, Tunnel,
     tunnel::{self, pipe},
 };
-use crate::{PeerConnection, PeerPool};
+use crate::{Class, PeerConnection, PeerPool};
 use futures_util::{
     StreamExt as _,
     stream::{FuturesUnordered, select_all},
@@ -66,7 +66,7 @@ impl PeerPool {
         relay: &NodeId,
     ) -> Result<(PeerConnection, Streaming<IncomingTunnel>), Status> {
         let listen = async {
-            let connection = self.direct(relay).await?;
+            let connection = self.direct(relay, &Class::Calls).await?;
             connection.liveness().expect();
             let incoming = tunnel::client(&connection).listen(ListenRequest {}).await?.into_inner();
             Ok::<_, Status>((connection, incoming))
@@ -95,7 +95,7 @@ impl PeerPool {
             tokio::select! {
                 // A relay cannot make this node hold more than so many.
                 message = incoming.next(), if accepting.len() < 256 => match message.transpose()? {
-                    Some(tunnel) => accepting.extend((tunnel.id != 0).then(|| self.accept(connection.clone(), tunnel.id))),
+                    Some(tunnel) => accepting.extend((tunnel.id != 0).then(|| self.accept(connection.clone(), tunnel))),
                     None => return Err(Status::unavailable("it is stopping")),
                 },
                 Some(()) = accepting.next() => {}
@@ -121,18 +121,21 @@ impl PeerPool {
         }
     }
 
-    async fn accept(&self, relay: PeerConnection, id: u64) {
-        let ((writer, outgoing), id) = (pipe(), id.to_string());
-        if let Ok(Ok(incoming)) =
-            timeout(REQUEST_TIMEOUT, tunnel::open(relay.clone(), TUNNEL_ID, &id, outgoing)).await
-        {
+    async fn accept(self: &Arc<Self>, relay: PeerConnection, offered: IncomingTunnel) {
+        let (writer, outgoing) = pipe();
+        let open = async {
+            let leg =
+                if offered.tcp { self.direct(&relay.node, &Class::TcpLeg).await? } else { relay.clone() };
+            tunnel::open(leg, TUNNEL_ID, &offered.id.to_string(), outgoing).await
+        };
+        if let Ok(Ok(incoming)) = timeout(REQUEST_TIMEOUT, open).await {
             self.serve(relay.node, Tunnel::new(incoming, writer)).ok();
         }
     }
 
     /// Whether this node reaches `node` directly.
     pub async fn dial_back(self: &Arc<Self>, node: &NodeId) -> bool {
-        let probe = async { Some(self.direct(node).await.ok()?.as_ref().probe().await) };
+        let probe = async { Some(self.direct(node, &Class::Calls).await.ok()?.as_ref().probe().await) };
         timeout(REQUEST_TIMEOUT, probe).await == Ok(Some(true))
     }
 
@@ -153,8 +156,9 @@ impl PeerPool {
             (others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), ASKED), None);
         drop(view);
         for node in asked {
-            let ask =
-                async { tunnel::client(&self.direct(&node).await?).dial_back(DialBackRequest {}).await };
+            let ask = async {
+                tunnel::client(&self.direct(&node, &Class::Calls).await?).dial_back(DialBackRequest {}).await
+            };
             let response = timeout(2 * REQUEST_TIMEOUT, ask).await.ok().and_then(Result::ok);
             reached = reached.max(response.map(|response| response.into_inner().reached));
             if reached == Some(true) {

@@ -20,7 +20,7 @@ mod home;
 mod path;
 mod tunnel;
 
-pub use forward::{TUNNEL_ID, TUNNEL_TO};
+pub use forward::{TUNNEL_ID, TUNNEL_TCP, TUNNEL_TO};
 pub use path::DetourCause;
 pub use tunnel::{DATA_MAX, Data, Tunnel, received};
 

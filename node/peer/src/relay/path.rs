@@ -4,7 +4,7 @@ use super::{
     Data, TUNNEL_TO, Tunnel, lock,
     tunnel::{self, holding, pipe},
 };
-use crate::{DialError, Paths, PeerConnection, PeerPool, Place, Slot, dial};
+use crate::{Class, DialError, Paths, PeerConnection, PeerPool, Place, Slot, dial};
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use p2p_core::{
     NodeId,
@@ -77,12 +77,13 @@ impl PeerPool {
     pub(crate) fn reach<'a>(
         self: &'a Arc<Self>,
         place: &'a Place,
+        class: &'a Class,
         paths: Paths,
     ) -> BoxFuture<'a, Result<PeerConnection, DialError>> {
         async move {
             let (node, address) = (&place.0, place.1);
             if address == OUTBOUND_ONLY {
-                return self.relayed(place).await;
+                return self.relayed(place, class).await;
             }
             let may_relay = paths == Paths::Any;
             let is_detoured = may_relay && self.relays.detours.borrow().contains_key(node);
@@ -94,14 +95,14 @@ impl PeerPool {
                         sleep(HANDSHAKE_HEAD_START).await;
                     }
                 }
-                self.relayed(place).await
+                self.relayed(place, class).await
             };
             let direct = async {
                 sleep(if is_detoured { HEAD_START } else { Duration::ZERO }).await;
                 let tcp = dial::connect(address).await?;
                 connected.store(true, Relaxed);
                 lock(&self.relays.refusing).remove(node);
-                let connection = self.handshake(address, tcp).await?;
+                let connection = self.handshake(address, class, tcp).await?;
                 let in_doubt = is_detoured || self.unreachable.borrow().contains(node);
                 Ok(if in_doubt { prove_path(connection).await } else { connection })
             };
@@ -109,7 +110,7 @@ impl PeerPool {
                 biased;
                 direct = direct => match direct {
                     Err(error) if may_relay && !connected.load(Relaxed) && self.is_cut_off(node, &error) => {
-                        self.relayed(place).await.or(Err(error))?
+                        self.relayed(place, class).await.or(Err(error))?
                     }
                     direct => return direct,
                 },
@@ -132,7 +133,7 @@ impl PeerPool {
                 >= REFUSING
     }
 
-    async fn relayed(self: &Arc<Self>, place: &Place) -> Result<PeerConnection, DialError> {
+    async fn relayed(self: &Arc<Self>, place: &Place, class: &Class) -> Result<PeerConnection, DialError> {
         let (own, view) = (self.identity.current().spiffe().name.clone(), self.view.borrow().clone());
         let usable = |node: &NodeId| {
             !self.unreachable.borrow().contains(node) && !self.relays.detours.borrow().contains_key(node)
@@ -145,7 +146,7 @@ impl PeerPool {
         let mut waiting = relays.into_iter();
         let (mut running, mut why) = (FuturesUnordered::new(), "no relay is connected to it".to_owned());
         loop {
-            running.extend(waiting.next().map(|relay| self.through(relay, &own, place)));
+            running.extend(waiting.next().map(|relay| self.through(relay, &own, place, class)));
             tokio::select! {
                 ended = running.next() => match ended {
                     Some(Ok(connection)) => return Ok(connection),
@@ -162,16 +163,19 @@ impl PeerPool {
         relay: NodeId,
         own: &NodeId,
         (node, address): &Place,
+        class: &Class,
     ) -> Result<PeerConnection, String> {
-        let opened = match self.open_tunnel(&relay, own, node).await {
+        let leg = class.of_legs();
+        let opened = match self.open_tunnel(&relay, own, node, &leg).await {
             // The pool dials anew now.
-            Err(silent) if silent.code() == Code::Aborted => self.open_tunnel(&relay, own, node).await,
+            Err(silent) if silent.code() == Code::Aborted => self.open_tunnel(&relay, own, node, &leg).await,
             opened => opened,
         };
         let (incoming, writer) = opened.map_err(|status| format!("via {relay}: {}", status.message()))?;
         let counted = Counted(self.relays.metrics.via.clone(), [("via", relay.to_string())]);
         counted.0.get_or_create(&counted.1).inc();
-        let connection = self.handshake(*address, Tunnel::new(holding(incoming, counted), writer).0).await;
+        let connection =
+            self.handshake(*address, class, Tunnel::new(holding(incoming, counted), writer).0).await;
         let connection = connection.and_then(|connection| connection.expect(node));
         connection
             .map(|connection| connection.through(relay.clone()))
@@ -183,23 +187,27 @@ impl PeerPool {
         relay: &NodeId,
         own: &NodeId,
         to: &NodeId,
+        leg: &Class,
     ) -> Result<(Data, DuplexStream), Status> {
         let (writer, outgoing) = pipe();
         let incoming = if relay == own {
-            self.far_leg(to, outgoing).await?
+            self.far_leg(to, leg, outgoing).await?
         } else {
-            tunnel::open(self.direct(relay).await?, TUNNEL_TO, to.as_str(), outgoing).await?
+            tunnel::open(self.direct(relay, leg).await?, TUNNEL_TO, to.as_str(), outgoing).await?
         };
         Ok((incoming, writer))
     }
 
     /// The monitored, direct connection to a member, for a leg of a tunnel.
-    pub(super) async fn direct(self: &Arc<Self>, node: &NodeId) -> Result<PeerConnection, Status> {
+    pub(super) async fn direct(
+        self: &Arc<Self>,
+        node: &NodeId,
+        class: &Class,
+    ) -> Result<PeerConnection, Status> {
         let address = self.view.borrow().members.get(node).and_then(|member| member.address);
         let address = address.filter(|address| *address != OUTBOUND_ONLY);
         let address = address.ok_or_else(|| Status::unavailable("it has no address"))?;
-        let connection = self
-            .get_by(node, address, Paths::Direct)
+        let connection = Self::get_from(self.slot_for(&(node.clone(), address), class), Paths::Direct)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         if connection.via().is_some() {
@@ -232,11 +240,12 @@ impl PeerPool {
             // Without a connection, the next dial finds out.
             loop {
                 sleep(DirectPath::PROBE_PAUSE).await;
-                if !self.slots().iter().any(|((other, _), slot)| is_relayed(other, slot)) {
+                if !self.slots().iter().any(|(key, slot)| is_relayed(&key.place, slot)) {
                     return;
                 }
                 let dial = async {
-                    let connection = self.handshake(place.1, dial::connect(place.1).await?).await?;
+                    let connection =
+                        self.handshake(place.1, &Class::Calls, dial::connect(place.1).await?).await?;
                     prove_path(connection).await.expect(&place.0)
                 };
                 if path.probed(matches!(timeout(DirectPath::PROBE_PAUSE, dial).await, Ok(Ok(_)))) {
@@ -252,9 +261,9 @@ impl PeerPool {
 
     /// Lets go of connections, which close when their calls have ended.
     fn retire(&self, which: impl Fn(&Place, &Slot) -> bool) {
-        let retired: Vec<_> = self.slots().extract_if(|(place, _), slot| which(place, slot)).collect();
-        for (((node, _), _), _) in retired {
-            self.relays.relink.send(node).ok();
+        let retired: Vec<_> = self.slots().extract_if(|key, slot| which(&key.place, slot)).collect();
+        for (key, _) in retired.into_iter().filter(|(key, _)| !key.class.carries_tcp()) {
+            self.relays.relink.send(key.place.0).ok();
         }
     }
 
@@ -291,6 +300,7 @@ impl PeerPool {
         lock(&self.relays.causes).retain(|node, _| view.members.contains_key(node));
         let identity = self.identity.current();
         self.retire(|_, slot| {
+            let has_tcp_streams = slot.has(PeerConnection::has_tcp_streams);
             let Some(connection) = slot.all().into_iter().find(|open| open.via().is_some()) else {
                 return false;
             };
@@ -302,6 +312,10 @@ impl PeerPool {
             }
             let is_leaving = relay.is_some_and(|relay| relay.records.node.leaving && !relay.evicted);
             if !is_leaving {
+                // The relay may be back soon. If not, the end of the leg ends them.
+                if has_tcp_streams {
+                    return false;
+                }
                 connection.liveness().closed.cancel();
             }
             true

@@ -6,7 +6,7 @@ use futures_util::{
     FutureExt as _, StreamExt as _,
     stream::{BoxStream, poll_fn},
 };
-use http::HeaderName;
+use http::{HeaderName, HeaderValue};
 use p2p_proto::v1::{TunnelData, relay_service_client::RelayServiceClient};
 use p2p_transport::connection::Connection;
 use std::{
@@ -104,6 +104,9 @@ pub(super) async fn open(
     let mut request = Request::new(Outgoing(outgoing));
     let value = value.parse().map_err(|_| Status::internal("not a header value"))?;
     request.metadata_mut().as_mut().insert(header, value);
+    if connection.carries_tcp {
+        request.metadata_mut().as_mut().insert(super::TUNNEL_TCP, HeaderValue::from_static("1"));
+    }
     // Only while it waits for the response, so that a leg that has died silently is noticed.
     let waiting = connection.liveness().wait();
     let mut client = client(&connection);

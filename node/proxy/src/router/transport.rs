@@ -169,7 +169,11 @@ impl Call<'_> {
         let (pool, node) = (&self.router.pool, &endpoint.node);
         let unprocessed =
             |reason, text| AttemptError::new(reason, Fault::new(Reason::ProviderUnreachable, text));
-        let connection = match pool.connection_for_call(node, endpoint.address).await {
+        let connection = match self.method.protocol() == Protocol::Tcp {
+            false => pool.connection_for_call(node, endpoint.address).await,
+            true => pool.connection_for_tcp(node, endpoint.address, self.method.info.path.service()).await,
+        };
+        let connection = match connection {
             Ok(connection) => connection,
             Err(error) => {
                 return attempt

@@ -168,7 +168,7 @@ async fn a_member_that_opens_tunnel_after_tunnel_loses_its_oldest() {
     awaits_relays(&client, "far", &["c1"]).await;
     client.awaits_state("r1", MemberState::Alive).await;
     let mut tunnels = Vec::new();
-    for _ in 0..40 {
+    for _ in 0..72 {
         let mut request = Request::new(tokio_stream::pending::<TunnelData>());
         request.metadata_mut().insert("p2p-tunnel-to", "far".parse().unwrap());
         tunnels.push(
@@ -178,5 +178,5 @@ async fn a_member_that_opens_tunnel_after_tunnel_loses_its_oldest() {
     for oldest in &mut tunnels[..8] {
         assert!(!matches!(oldest.message().await, Ok(Some(_))));
     }
-    assert!(futures_util::FutureExt::now_or_never(tunnels[39].message()).is_none(), "the newest is open");
+    assert!(futures_util::FutureExt::now_or_never(tunnels[71].message()).is_none(), "the newest is open");
 }

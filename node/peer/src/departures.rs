@@ -1,0 +1,64 @@
+//! Ends the connections, dialled or accepted, of members that have restarted or stay down.
+//!
+//! Each gets a last ping first. Gossip lags, so a connection may already belong to the new process, or work again.
+
+use crate::PeerPool;
+use p2p_core::{Epoch, NodeId, gossip::View};
+use p2p_proto::v1::MemberState;
+use p2p_transport::{flow::Pinger, lock};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio_util::task::AbortOnDropHandle;
+
+/// How long a member may be down without a break. The verdict takes about 9 s, so an outage of 15 s has time to heal, and the
+/// connections of a vanished node end within 30 s.
+const DOWN_TIMEOUT: Duration = Duration::from_secs(14);
+
+/// The connections with one member.
+#[derive(Debug, Default)]
+pub(crate) struct Tracked {
+    connections: Arc<Mutex<Vec<Pinger>>>,
+    epoch: Option<Epoch>,
+    /// Runs while the member is down.
+    timer: Option<AbortOnDropHandle<()>>,
+}
+
+impl Tracked {
+    /// Returns whether any connection is left.
+    fn update(&mut self, node: &NodeId, view: &View) -> bool {
+        let mut connections = lock(&self.connections);
+        connections.retain(Pinger::is_open);
+        let member = view.members.get(node);
+        if member.is_some_and(|it| self.epoch.replace(it.epoch).is_some_and(|known| known < it.epoch)) {
+            connections.iter().for_each(Pinger::ping_or_close);
+        }
+        if member.is_none_or(|it| !matches!(it.state, MemberState::Down | MemberState::Left)) {
+            self.timer = None;
+        } else if self.timer.is_none() {
+            let connections = self.connections.clone();
+            self.timer = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+                loop {
+                    tokio::time::sleep(DOWN_TIMEOUT).await;
+                    lock(&connections).iter().for_each(Pinger::ping_or_close);
+                }
+            })));
+        }
+        !connections.is_empty()
+    }
+}
+
+impl PeerPool {
+    /// Ends a connection with `node` when that has restarted or stays down, unless the connection still responds.
+    pub fn end_with_member(&self, node: &NodeId, connection: Pinger) {
+        let mut tracked = lock(&self.tracked);
+        let tracked = tracked.entry(node.clone()).or_default();
+        lock(&tracked.connections).push(connection);
+        tracked.update(node, &self.view.borrow());
+    }
+
+    pub(crate) fn follow_departures(&self, view: &View) {
+        lock(&self.tracked).retain(|node, tracked| tracked.update(node, view));
+    }
+}
