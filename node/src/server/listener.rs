@@ -2,7 +2,7 @@
 //!
 //! The kernel names the caller's user. Port forwarders run as root, so no user is an operator here, as root is on the socket.
 
-use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, local};
+use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, interface, local};
 use crate::{
     auth::{Connection, LocalUser},
     config::Listener,
@@ -22,6 +22,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -30,6 +31,9 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Code;
 
+const CLOSED_EARLY: &str = "the client closed its socket before its Unix user was known, so its data was dropped; \
+    give the listener a `workload`, or let the client half-close and wait (nc -N)";
+
 /// An open listener.
 #[derive(Debug)]
 struct Port {
@@ -37,6 +41,9 @@ struct Port {
     /// Ends it, with its connections: their rights came from its settings.
     closed: CancellationToken,
     failures: AtomicU64,
+    /// These are counted apart, so that other failures do not hide them in the log.
+    outsiders: AtomicU64,
+    early_closes: AtomicU64,
 }
 
 /// The listeners of a node, by address.
@@ -48,6 +55,12 @@ type Open = (Arc<TcpListener>, Arc<Port>, DropGuard);
 /// Listeners with their sockets, which accept nothing yet.
 #[derive(Debug)]
 pub(crate) struct Bound(Vec<(Listener, Arc<TcpListener>)>);
+
+impl Bound {
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.0.iter().map(|(config, _)| config.listen).collect()
+    }
+}
 
 impl Listeners {
     /// Binds those of `wanted` that are not open yet. Also returns the addresses that cannot be used.
@@ -86,7 +99,7 @@ impl Server {
                 tracing::info!(%address, service = config.service.as_ref().map(ServiceName::as_str), "a listener is open");
                 super::fdstore::store_tcp(address, &socket);
                 let closed = CancellationToken::new();
-                let port = Arc::new(Port { config: Arc::new(config), closed: closed.clone(), failures: AtomicU64::new(0) });
+                let port = Arc::new(Port::new(config, closed.clone()));
                 tokio::spawn(self.clone().accept_at(socket.clone(), port.clone()));
                 (socket, port, closed.drop_guard())
             });
@@ -123,11 +136,23 @@ impl Server {
         peer: SocketAddr,
         mut shutdown: ShutdownWatch,
     ) {
+        if !port.admits(peer) {
+            // A reset, like every other refusal.
+            rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO)).ok();
+            return;
+        }
         // At once, because a client that has closed its socket has no user any more.
-        let uid =
-            port.config.workload.is_none().then(|| tcp::owner(peer, port.config.listen)).and_then(|owner| {
-                owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?
-            });
+        let owner = port.config.workload.is_none().then(|| tcp::owner(peer, port.config.listen));
+        // A port check closes at once, too, but has sent nothing.
+        let closed_early =
+            matches!(owner, Some(Ok(None))) && stream.peek(&mut [0]).is_ok_and(|length| length > 0);
+        let uid = owner.and_then(|owner| {
+            owner
+                .inspect_err(|error| {
+                    port.report(&port.failures, &format!("its user cannot be found: {error}"))
+                })
+                .ok()?
+        });
         let (server, port) = (self.clone(), port.clone());
         if port.config.service.is_none() {
             return self.spawn(peer.ip(), true, peer, move |thread, ticket| async move {
@@ -145,11 +170,16 @@ impl Server {
             tokio::select! {
                 served = server.serve_tcp(&port, stream, peer, uid) => match served {
                     Err(Broken::Call(status)) if status.message() == super::drain::STREAM_ENDED => {}
+                    Err(Broken::Call(status))
+                        if closed_early && [Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
+                    {
+                        port.report(&port.early_closes, CLOSED_EARLY);
+                    }
                     // Denials are logged with their remedy, and resets are the business of both ends.
                     Err(Broken::Call(status))
                         if ![Code::PermissionDenied, Code::Unauthenticated, Code::Aborted, Code::Cancelled].contains(&status.code()) =>
                     {
-                        port.report(status.message());
+                        port.report(&port.failures, status.message());
                     }
                     Ok(()) | Err(Broken::Call(_) | Broken::Write(_)) => {}
                 },
@@ -184,16 +214,36 @@ impl Server {
         let path: MethodPath = format!("{service}/{}", tcp::METHOD).parse().map_err(io::Error::other)?;
         let connection = Arc::new(self.connection_at(port, peer, uid).await);
         let send = |request| self.stack.answer_native(connection, Box::new(request)).map(Ok);
-        tcp::call(&path, (socket.clone(), socket.clone()), send, AnswerBody::poll_overdue).await?;
-        socket.end_cleanly();
-        Ok(())
+        tcp::forward(&path, &socket, send, AnswerBody::poll_overdue).await
     }
 }
 
 impl Port {
+    fn new(config: Listener, closed: CancellationToken) -> Self {
+        Self {
+            config: Arc::new(config),
+            closed,
+            failures: AtomicU64::new(0),
+            outsiders: AtomicU64::new(0),
+            early_closes: AtomicU64::new(0),
+        }
+    }
+
+    fn admits(&self, peer: SocketAddr) -> bool {
+        let why = match interface::admits(self.config.listen, peer.ip()) {
+            Ok(true) => return true,
+            Ok(false) => {
+                format!("{peer} is not behind this listener's interface; each bridge needs its own listener")
+            }
+            Err(error) => format!("the route to {peer} cannot be found: {error}"),
+        };
+        self.report(&self.outsiders, &why);
+        false
+    }
+
     /// A client of a TCP service sees only a reset. The 1st, 2nd, 4th … failure is logged.
-    fn report(&self, why: &str) {
-        let count = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
+    fn report(&self, counter: &AtomicU64, why: &str) {
+        let count = counter.fetch_add(1, Ordering::Relaxed) + 1;
         if count.is_power_of_two() {
             tracing::warn!(listener = %self.config.listen, count, why, "a connection has failed");
         }

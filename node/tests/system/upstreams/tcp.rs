@@ -193,6 +193,21 @@ async fn idle_connections_stay_until_a_rule_or_a_lost_node_resets_them() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_half_closed_connection_ends_when_the_side_that_closed_is_gone() {
+    let (path, server) = Path::to_one_server().await;
+    for client_closes in [true, false] {
+        let (client, accepted) = connect(path.listener, &server).await;
+        let (mut closing, mut leaked) = if client_closes { (client, accepted) } else { (accepted, client) };
+        closing.write_u8(7).await.unwrap();
+        closing.shutdown().await.unwrap();
+        assert_eq!(rest(&mut leaked).await, (vec![7], None));
+        rustix::net::sockopt::set_socket_linger(&closing, Some(Duration::ZERO)).unwrap();
+        drop(closing);
+        path.admin.awaits_sample("p2p_tcp_connections", 0.0).await;
+    }
+}
+
 /// A database, which greets with its `name`, and its health URL, which passes while it is `primary`.
 async fn database(name: u8, primary: &Arc<AtomicBool>) -> String {
     let ((database, address), (health, health_address)) = (server().await, server().await);

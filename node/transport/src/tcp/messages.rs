@@ -15,6 +15,8 @@ const PREFIX: usize = 5;
 /// The largest message with its prefix.
 const MESSAGE_MAX: usize = 64 * 1024;
 
+pub(super) const EMPTY: &[u8] = &[0; PREFIX];
+
 pub(super) struct Encoder<R> {
     reader: R,
     ended: bool,
@@ -31,7 +33,7 @@ impl<R: AsyncRead + Unpin> Encoder<R> {
             return Poll::Ready(None);
         }
         let mut message = BytesMut::with_capacity(MESSAGE_MAX);
-        message.extend_from_slice(&[0; PREFIX]);
+        message.extend_from_slice(EMPTY);
         let read = ready!(poll_read_buf(Pin::new(&mut self.reader), context, &mut message));
         self.ended = !matches!(read, Ok(1..));
         let length = u32::try_from(read?).map_err(io::Error::other)?;

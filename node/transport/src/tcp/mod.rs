@@ -4,13 +4,20 @@
 //! the connection, and an empty one is the end of that direction. The status is OK once both have ended. Whatever else ends the
 //! call resets both sockets, so that nobody takes a part for the whole.
 //!
+//! If the client's socket fails after its end of input, the caller sends a second empty message. Cancelling the call instead
+//! would discard the bytes that a slow server has yet to read.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `mod` | both ends of the call |
 //! | `messages` | bytes to messages, and back |
 //! | `socket` | a socket that is reset unless it ends cleanly |
+//! | `keepalive` | detects a vanished host |
+//! | `diag` | asks the kernel about a socket |
 //! | `owner` | the Unix user at the other end of a loopback connection |
 
+mod diag;
+mod keepalive;
 mod messages;
 mod owner;
 mod socket;
@@ -21,7 +28,7 @@ pub use socket::{Socket, listen};
 
 use crate::status;
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use http::{HeaderValue, Method, Request, Response, Version, header};
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{BodyExt as _, StreamBody};
@@ -33,6 +40,7 @@ use std::{
     io,
     pin::Pin,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
@@ -43,6 +51,8 @@ use tonic::{Code, Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
 /// The only method of a TCP service.
 pub const METHOD: &str = p2p_core::Protocol::TCP_METHOD;
+/// How long the status waits for the request to end, once both directions have. Sent earlier, it costs a stream reset.
+const REQUEST_END_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a connection did not end cleanly.
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +84,11 @@ async fn copy<B: HttpBody<Data = Bytes, Error = Status> + Unpin>(
     while !decoder.has_ended() {
         let frame = body.frame().await.ok_or_else(|| early_end(None))?.map_err(Broken::Call)?;
         let mut data = frame.into_data().map_err(|frame| early_end(frame.trailers_ref()))?;
-        while let Some(bytes) = decoder.next(&mut data).map_err(Broken::Call)? {
+        while let Some(bytes) = decoder.next(&mut data).transpose() {
+            if decoder.has_ended() {
+                writer.shutdown().await?;
+            }
+            let bytes = bytes.map_err(Broken::Call)?;
             tokio::select! {
                 biased;
                 written = async { writer.write_all(&bytes).await.and(writer.flush().await) } => written?,
@@ -93,7 +107,44 @@ async fn copy<B: HttpBody<Data = Bytes, Error = Status> + Unpin>(
 /// For any other end.
 pub async fn call<B, F>(
     path: &MethodPath,
+    ends: (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Unpin),
+    send: impl FnOnce(Request<Body>) -> F,
+    overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<http::HeaderMap>,
+) -> Result<(), Broken>
+where
+    B: HttpBody<Data = Bytes, Error = Status> + Unpin,
+    F: Future<Output = Result<Response<B>, Status>>,
+{
+    carry(path, ends, None, send, overdue).await
+}
+
+/// [`call`] for a socket. It also ends if the client vanishes, or is gone after its end of input.
+///
+/// # Errors
+///
+/// For any end but a clean one of both directions.
+pub async fn forward<B, F>(
+    path: &MethodPath,
+    socket: &Socket,
+    send: impl FnOnce(Request<Body>) -> F,
+    overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<http::HeaderMap>,
+) -> Result<(), Broken>
+where
+    B: HttpBody<Data = Bytes, Error = Status> + Unpin,
+    F: Future<Output = Result<Response<B>, Status>>,
+{
+    tokio::select! {
+        ended = carry(path, (socket.clone(), socket.clone()), Some(socket.clone()), send, overdue) => ended?,
+        never = socket.watch() => match never {},
+    }
+    socket.end_cleanly();
+    Ok(())
+}
+
+async fn carry<B, F>(
+    path: &MethodPath,
     (reader, writer): (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Unpin),
+    watched: Option<Socket>,
     send: impl FnOnce(Request<Body>) -> F,
     overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<http::HeaderMap>,
 ) -> Result<(), Broken>
@@ -111,6 +162,16 @@ where
         }
         encoder.poll_message(context).map(|next| next.map(|it| it.map(Frame::data).map_err(|_| reset())))
     });
+    let (downloading, downloaded) = oneshot::channel::<()>();
+    let failure = async move {
+        let socket = watched?;
+        tokio::select! {
+            biased;
+            _ = downloaded => None,
+            () = socket.failed() => Some(Ok(Frame::data(Bytes::from_static(messages::EMPTY)))),
+        }
+    };
+    let messages = messages.chain(stream::once(failure).filter_map(std::future::ready));
     let mut request = Request::new(Body::new(StreamBody::new(messages)));
     *request.uri_mut() = path.as_wire().parse().expect("a method is a path");
     (*request.method_mut(), *request.version_mut()) = (Method::POST, Version::HTTP_2);
@@ -126,6 +187,7 @@ where
     };
     accept.send(()).ok();
     copy(&mut body, writer, overdue).await?;
+    drop(downloading);
     let last = body.frame().await.transpose().map_err(Broken::Call)?;
     let trailers = last.as_ref().and_then(Frame::trailers_ref);
     match trailers.and_then(status::read) {
@@ -144,11 +206,45 @@ pub fn counted(body: Body, count: impl Fn(usize) + Send + 'static) -> Body {
     }))
 }
 
+/// Writes `request` to `socket`, and then watches both until the other direction is `downloaded`.
+async fn upload(
+    mut request: Body,
+    socket: Socket,
+    mut downloaded: oneshot::Receiver<()>,
+) -> Result<(), Broken> {
+    let copied = async {
+        copy(&mut request, socket.clone(), |_, _| Poll::Pending).await?;
+        let mut rest = std::pin::pin!(async {
+            while let Some(frame) = request.frame().await {
+                if frame.map_err(Broken::Call)?.data_ref().is_some_and(|data| !data.is_empty()) {
+                    return Err(Broken::Call(reset()));
+                }
+            }
+            Ok(())
+        });
+        tokio::select! {
+            ended = &mut rest => {
+                ended?;
+                downloaded.await.ok();
+                Ok(())
+            }
+            _ = &mut downloaded => tokio::time::timeout(REQUEST_END_TIMEOUT, rest).await.unwrap_or(Ok(())),
+        }
+    };
+    tokio::select! {
+        biased;
+        ended = copied => ended,
+        () = socket.failed() => Err(Broken::Write(io::ErrorKind::ConnectionReset.into())),
+        never = socket.watch() => match never {},
+    }
+}
+
 /// The provider's end: the response to `request`, once it has dialled `socket`. `held` is dropped with the response.
-pub fn serve(socket: Socket, mut request: Body, held: impl Send + 'static) -> Response<Body> {
-    let writer = socket.clone();
+pub fn serve(socket: Socket, request: Body, held: impl Send + 'static) -> Response<Body> {
+    let (downloading, downloaded) = oneshot::channel();
+    let mut downloading = Some(downloading);
     // In a task of its own: a response that waits for window is not polled.
-    let upload = tokio::spawn(async move { copy(&mut request, writer, |_, _| Poll::Pending).await });
+    let upload = tokio::spawn(upload(request, socket.clone(), downloaded));
     let (mut upload, mut uploaded) = (AbortOnDropHandle::new(upload), None);
     let (mut encoder, mut ended) = (Encoder::new(socket.clone()), false);
     let frames = stream::poll_fn(move |context| {
@@ -169,7 +265,10 @@ pub fn serve(socket: Socket, mut request: Body, held: impl Send + 'static) -> Re
         };
         let status = match (next, &uploaded) {
             (Some(Ok(message)), _) => return Poll::Ready(Some(Ok::<_, Infallible>(Frame::data(message)))),
-            (None, None) => return Poll::Pending,
+            (None, None) => {
+                drop(downloading.take());
+                return Poll::Pending;
+            }
             (None, Some(Ok(()))) => {
                 socket.end_cleanly();
                 Status::ok("")

@@ -1,7 +1,9 @@
 //! A socket that is reset unless it ends cleanly, even if this process is killed.
 
+use super::keepalive;
 use rustix::net::{Shutdown, shutdown, sockopt::set_socket_linger};
 use std::{
+    convert::Infallible,
     io,
     net::SocketAddr,
     pin::Pin,
@@ -9,12 +11,15 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpSocket, TcpStream},
+    io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
+    net::{
+        TcpListener, TcpSocket, TcpStream,
+        tcp::{OwnedReadHalf, OwnedWriteHalf},
+    },
 };
 
 /// A connection pool may open all its connections at once.
@@ -46,9 +51,24 @@ pub struct Socket(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    stream: std::sync::Mutex<TcpStream>,
-    /// The system reports a reset once. If the writer gets it, the reader would see a clean end.
+    reader: std::sync::Mutex<OwnedReadHalf>,
+    writer: Option<OwnedWriteHalf>,
+    /// The system reports a reset or a timeout once. If the writer gets it, the reader would see a clean end.
     was_reset: AtomicBool,
+    /// The output is complete, but the connection has not ended cleanly.
+    is_half_closed: AtomicBool,
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        let Some(writer) = self.writer.take() else { return };
+        // A reset would discard the rest of a complete output, which a slow reader still needs.
+        if *self.is_half_closed.get_mut() && !keepalive::is_acknowledged(writer.as_ref()) {
+            set_socket_linger(writer.as_ref(), None).ok();
+        }
+        // Dropping it would send a FIN before the reset.
+        writer.forget();
+    }
 }
 
 impl Socket {
@@ -60,12 +80,38 @@ impl Socket {
     pub fn new(stream: TcpStream) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         set_socket_linger(&stream, Some(Duration::ZERO))?;
-        Ok(Self(Arc::new(Shared { stream: stream.into(), was_reset: AtomicBool::new(false) })))
+        keepalive::enable(&stream)?;
+        let (reader, writer) = stream.into_split();
+        Ok(Self(Arc::new(Shared {
+            reader: reader.into(),
+            writer: Some(writer),
+            was_reset: false.into(),
+            is_half_closed: false.into(),
+        })))
     }
 
     /// Lets what was written arrive after it is dropped.
     pub fn end_cleanly(&self) {
-        set_socket_linger(&*crate::lock(&self.0.stream), None).ok();
+        self.0.is_half_closed.store(false, Ordering::Relaxed);
+        set_socket_linger(self.stream(), None).ok();
+    }
+
+    fn stream(&self) -> &TcpStream {
+        self.0.writer.as_ref().expect("only taken on drop").as_ref()
+    }
+
+    /// Resolves at a reset or a timeout, which reads do not report after the end of input.
+    pub(super) async fn failed(&self) {
+        self.stream().ready(Interest::ERROR).await.ok();
+    }
+
+    /// Fails the socket if the other host stops acknowledging what is written.
+    pub(super) async fn watch(&self) -> Infallible {
+        keepalive::timed_out(self.stream()).await;
+        // Has the effect of a reset on all who use the socket.
+        #[cfg(target_os = "linux")]
+        rustix::net::connect_unspec(self.stream()).ok();
+        std::future::pending().await
     }
 }
 
@@ -75,8 +121,8 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (mut stream, before) = (crate::lock(&self.0.stream), buffer.filled().len());
-        std::task::ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
+        let (mut stream, before) = (crate::lock(&self.0.reader), buffer.filled().len());
+        ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
         let is_reset = buffer.filled().len() == before && self.0.was_reset.load(Ordering::Relaxed);
         Poll::Ready(if is_reset { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) })
     }
@@ -84,11 +130,20 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut stream = crate::lock(&self.0.stream);
-        Pin::new(&mut *stream).poll_write(context, bytes).map_err(|error| {
-            self.0.was_reset.fetch_or(error.kind() == io::ErrorKind::ConnectionReset, Ordering::Relaxed);
-            error
-        })
+        loop {
+            ready!(self.stream().poll_write_ready(context))?;
+            // No read may come between an error and the flag.
+            let _reader = crate::lock(&self.0.reader);
+            match self.stream().try_write(bytes) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                // A broken pipe follows a clean end of input, or an error that the reader has got.
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                    self.0.was_reset.store(true, Ordering::Relaxed);
+                    return Poll::Ready(Err(error));
+                }
+                written => return Poll::Ready(written),
+            }
+        }
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -97,7 +152,8 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         // Fails only if the other side has closed, which the reader learns.
-        shutdown(&*crate::lock(&self.0.stream), Shutdown::Write).ok();
+        shutdown(self.stream(), Shutdown::Write).ok();
+        self.0.is_half_closed.store(true, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }

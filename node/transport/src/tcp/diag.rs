@@ -1,0 +1,84 @@
+//! Asks the kernel about one TCP socket of this host (see sock_diag(7)).
+
+use std::{io, net::SocketAddr};
+
+/// The length of `inet_diag_msg`, and of the header of each attribute behind it.
+const MESSAGE: usize = 72;
+const ATTRIBUTE: usize = 4;
+/// `INET_DIAG_INFO`
+const INFO: u16 = 2;
+
+/// The `struct tcp_info` of the socket at `local` that is connected to `remote`. `getsockopt` has it only for unsafe code.
+pub(super) fn tcp_info(local: SocketAddr, remote: SocketAddr) -> Option<Vec<u8>> {
+    let message = lookup(local, remote).ok()??;
+    let mut attributes = message.get(MESSAGE..)?;
+    loop {
+        let length = usize::from(u16::from_ne_bytes(*attributes.first_chunk()?));
+        let value = attributes.get(ATTRIBUTE..length)?;
+        if attributes[2..ATTRIBUTE] == INFO.to_ne_bytes() {
+            return Some(value.to_vec());
+        }
+        attributes = attributes.get(length.next_multiple_of(ATTRIBUTE)..)?;
+    }
+}
+
+/// The whole `inet_diag_msg` and the attributes of the socket at `local` that is connected to `remote`, if there is one.
+#[cfg(target_os = "linux")]
+pub(super) fn lookup(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
+    use rustix::net::{
+        AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
+    };
+    use std::net::IpAddr;
+
+    const BY_FAMILY: u16 = 20;
+    const REQUEST: u16 = 1;
+    const ERROR: u16 = 2;
+    const TCP: u8 = 6;
+    /// The length of `nlmsghdr`.
+    const HEAD: usize = 16;
+    const PORTS: usize = HEAD + 4;
+
+    let address = |of: SocketAddr| match of.ip().to_canonical() {
+        IpAddr::V4(ip) => [&ip.octets()[..], &[0; 12]].concat(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    let family = if local.ip().to_canonical().is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let ports = [local.port().to_be_bytes(), remote.port().to_be_bytes()].concat();
+    let request = [
+        &72_u32.to_ne_bytes()[..],
+        &BY_FAMILY.to_ne_bytes(),
+        &REQUEST.to_ne_bytes(),
+        &[0; 8],
+        // inet_diag_req_v2: any state, any interface, no cookie.
+        &[u8::try_from(family.as_raw()).map_err(io::Error::other)?, TCP, 1 << (INFO - 1), 0],
+        &[0xff; 4],
+        &ports,
+        &address(local),
+        &address(remote),
+        &[0; 4],
+        &[0xff; 8],
+    ];
+    let socket = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        Some(netlink::SOCK_DIAG),
+    )?;
+    send(&socket, &request.concat(), SendFlags::empty())?;
+    // The kernel has responded by the time `send` returns.
+    let mut response = [0; 1024];
+    recv(&socket, &mut response, RecvFlags::DONTWAIT)?;
+    let word = |at: usize| [response[at], response[at + 1], response[at + 2], response[at + 3]];
+    if response[4..6] == ERROR.to_ne_bytes() {
+        let error = io::Error::from_raw_os_error(i32::from_ne_bytes(word(HEAD)).saturating_neg());
+        return if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) };
+    }
+    // Without a match, the kernel falls back to a socket that listens on the local port.
+    Ok((word(PORTS)[..] == ports).then(|| response[HEAD..].to_vec()))
+}
+
+/// Only Linux can tell.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn lookup(_local: SocketAddr, _remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
+    Err(io::ErrorKind::Unsupported.into())
+}

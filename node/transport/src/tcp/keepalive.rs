@@ -1,0 +1,72 @@
+//! Detects that the host at the other end of a socket has vanished.
+//!
+//! TCP keepalive covers an idle socket, but pauses while bytes are unacknowledged, and the kernel retransmits those for 15
+//! minutes. `TCP_USER_TIMEOUT` would shorten that, but also ends the connection of a healthy reader that pauses.
+
+use rustix::net::sockopt;
+use std::{io, time::Duration};
+use tokio::net::TcpStream;
+
+/// Before the first probe, and between probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const PROBES: u32 = 6;
+/// Outlasts an outage of 15 s: it may begin a probe interval into the silence, and retransmission backoff may double it.
+const SILENCE_MAX: Duration = Duration::from_secs(36);
+/// Probes of a closed window are up to two minutes apart, so a long silence alone means nothing.
+const WINDOW_PROBES: u8 = 3;
+const RECHECK: Duration = Duration::from_secs(2);
+
+pub(super) fn enable(stream: &TcpStream) -> io::Result<()> {
+    sockopt::set_tcp_keepidle(stream, PROBE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, PROBES)?;
+    Ok(sockopt::set_socket_keepalive(stream, true)?)
+}
+
+/// Resolves when what was written has gone unacknowledged for too long; never where the system cannot tell.
+pub(super) async fn timed_out(stream: &TcpStream) {
+    let mut silence = Duration::ZERO;
+    loop {
+        tokio::time::sleep(SILENCE_MAX.saturating_sub(silence).max(RECHECK)).await;
+        let state = SendState::of(stream).unwrap_or_default();
+        if state.is_unresponsive && state.silence >= SILENCE_MAX {
+            return;
+        }
+        silence = state.silence;
+    }
+}
+
+/// Whether the other host is known to have all that was written.
+pub(super) fn is_acknowledged(stream: &TcpStream) -> bool {
+    SendState::of(stream).is_some_and(|state| !state.has_queue)
+}
+
+#[derive(Debug, Default)]
+struct SendState {
+    /// Since the last segment from the other host.
+    silence: Duration,
+    is_unresponsive: bool,
+    has_queue: bool,
+}
+
+impl SendState {
+    fn of(stream: &TcpStream) -> Option<Self> {
+        // Offsets in Linux's `struct tcp_info`.
+        const RETRANSMITS: usize = 2;
+        const PROBES_OUT: usize = 3;
+        const UNACKED: usize = 24;
+        const LAST_DATA_RECV: usize = 52;
+        const LAST_ACK_RECV: usize = 56;
+        const NOTSENT_BYTES: usize = 144;
+        const SND_WND: usize = 228;
+
+        let info = super::diag::tcp_info(stream.local_addr().ok()?, stream.peer_addr().ok()?)?;
+        let word = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+        let is_retransmitting = *info.get(RETRANSMITS)? > 0 && word(SND_WND) != Some(0);
+        Some(Self {
+            silence: Duration::from_millis(word(LAST_DATA_RECV)?.min(word(LAST_ACK_RECV)?).into()),
+            is_unresponsive: is_retransmitting || *info.get(PROBES_OUT)? >= WINDOW_PROBES,
+            has_queue: word(UNACKED)? > 0 || word(NOTSENT_BYTES)? > 0,
+        })
+    }
+}
