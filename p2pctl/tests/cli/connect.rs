@@ -58,6 +58,21 @@ fn rest(stream: TcpStream) -> String {
 }
 
 #[test]
+fn a_failure_is_reported_before_standard_output_ends() {
+    let dev = cluster();
+    for _ in 0..5 {
+        let mut command = dev.worker_command(true, &["services", "connect", "db.unknown"]);
+        let command = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().expect("started");
+        // As ssh does with its ProxyCommand.
+        std::io::read_to_string(child.stdout.take().expect("piped")).expect("an end");
+        child.kill().expect("a process of ours");
+        let error = text(&child.wait_with_output().expect("ran").stderr);
+        assert!(error.contains("db.unknown"), "{error}");
+    }
+}
+
+#[test]
 fn a_tcp_service_is_reached_over_stdio_and_a_port_with_the_users_rights() {
     let dev = cluster();
     let over_stdio = |as_admin, name| {

@@ -24,13 +24,15 @@ use std::{
     convert::Infallible,
     fs::File,
     io::{self, Read as _},
+    mem::ManuallyDrop,
     net::SocketAddr,
     os::fd::AsFd as _,
-    task::Poll,
+    pin::Pin,
+    task::{Context, Poll},
     time::Duration,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::AsyncWrite,
     net::{TcpListener, TcpStream},
     sync::mpsc,
     task::JoinSet,
@@ -88,12 +90,32 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
     until_interrupted(port.serve(listener, address, output)).await
 }
 
-async fn carry(
-    path: &MethodPath,
-    channel: Channel,
-    ends: (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Unpin),
-) -> Result<(), Broken> {
-    tcp::call(path, ends, |request| channel.oneshot(request), |_, _| Poll::Pending).await
+/// Standard output, which closes at the end of the server's bytes. After a failure it stays open until the process exits: ssh
+/// kills its proxy as soon as the output ends, before that could say why.
+struct Stdout(Option<ManuallyDrop<tokio::fs::File>>);
+
+impl Stdout {
+    fn file(&mut self) -> io::Result<Pin<&mut tokio::fs::File>> {
+        self.0.as_deref_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl AsyncWrite for Stdout {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.file()?.poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.file()?.poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.file()?.poll_flush(context).map_ok(|()| drop(self.0.take().map(ManuallyDrop::into_inner)))
+    }
 }
 
 async fn over_stdio(path: &MethodPath, channel: Channel, session: &Session<'_>) -> Outcome {
@@ -113,7 +135,8 @@ async fn over_stdio(path: &MethodPath, channel: Channel, session: &Session<'_>) 
     let null = File::options().write(true).open("/dev/null").context("cannot open /dev/null")?;
     rustix::stdio::dup2_stdout(null).context("cannot use standard output")?;
     let reader = StreamReader::new(stream::poll_fn(move |context| input.poll_recv(context)).boxed());
-    match carry(path, channel, (reader, tokio::fs::File::from_std(stdout))).await {
+    let writer = Stdout(Some(ManuallyDrop::new(stdout.into())));
+    match tcp::call(path, (reader, writer), |request| channel.oneshot(request), |_, _| Poll::Pending).await {
         Ok(()) => Ok(Exit::Success),
         Err(Broken::Call(status)) => Err(session.call_failure(&CallError::from(status))),
         Err(Broken::Write(error)) => Err(Failure::other(format!("cannot write to standard output: {error}"))),
@@ -180,9 +203,8 @@ impl Port {
         };
         let socket = Socket::new(stream)?;
         // A connection of its own, since a node limits the streams of each.
-        carry(path, self.channel.separate(), (socket.clone(), socket.clone())).await?;
-        socket.end_cleanly();
-        Ok(())
+        let channel = self.channel.separate();
+        Ok(tcp::forward(path, &socket, |request| channel.oneshot(request), |_, _| Poll::Pending).await?)
     }
 
     async fn forward(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
