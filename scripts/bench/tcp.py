@@ -131,7 +131,9 @@ def main() -> None:
     servers.install_redis()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     folder = arguments.binaries or binaries(True)
-    with Cluster(folder, ["entry", "provider"]) as cluster, socket.create_server(("127.0.0.1", 0)) as server:
+    # One client gets only a share of the limit.
+    settings = {"connections_max": max(10_000, 2 * arguments.idle)}
+    with Cluster(folder, ["entry", "provider"], settings) as cluster, socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(10)
         targets = {"bytes": server.getsockname()[1], "redis": free_ports(1)[0]}
         options = ["--port", str(targets["redis"]), "--bind", "127.0.0.1", "--save", "", "--dir", cluster.directory]

@@ -32,6 +32,8 @@ const ADMINS_PART: usize = 16;
 /// Maximum number of vital calls per client, far more than anybody needs. They do not count as calls either, and nodes
 /// have no stream limit.
 const VITAL_PER_CLIENT: usize = 1024;
+/// The fraction (1/n) of the TCP connections that a node or a client leaves to others. Small, since one pool may be the only user.
+const TCP_RESERVE_PART: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Labels {
@@ -68,7 +70,9 @@ pub(super) struct Calls {
     calls: Count,
     watches: Count,
     vital: Count,
+    /// By the node at which they entered.
     tcp: Count,
+    tcp_clients: Count,
     tcp_max: AtomicUsize,
     tcp_open: Gauge,
     watching: Gauge,
@@ -139,6 +143,7 @@ impl Calls {
             watches: Count::default(),
             vital: Count::default(),
             tcp: Count::default(),
+            tcp_clients: Count::default(),
             tcp_max: AtomicUsize::new(0),
             tcp_open,
             watching,
@@ -213,14 +218,29 @@ impl Calls {
         self.tcp_max.store(files.unwrap_or(usize::MAX).min(most.get() as usize), Ordering::Relaxed);
     }
 
-    pub(super) fn enter_tcp(self: &Arc<Self>) -> Result<Slot, Fault> {
+    /// Counts a connection of `client` that has entered the cluster at `node`. A node leaves room for other nodes, and a client
+    /// for the other clients of its node.
+    pub(super) fn enter_tcp(self: &Arc<Self>, node: impl Hash, client: impl Hash) -> Result<Slot, Fault> {
         let most = self.tcp_max.load(Ordering::Relaxed);
-        let key = self.tcp.enter((), most, usize::MAX).map_err(|_| {
-            let why = format!("this node has {most} TCP connections, its maximum (connections_max, or half its limit of open files)");
+        let reserve = most.div_ceil(TCP_RESERVE_PART);
+        let node_max = most.saturating_sub(reserve).max(1);
+        let client_max = node_max.saturating_sub(reserve).max(1);
+        let refuse = |what: String| {
+            let why = format!("this node has {what} (connections_max, or half its limit of open files)");
             self.refuse("tcp", Reason::Overloaded, why)
+        };
+        let client = self.tcp_clients.enter((&node, client), usize::MAX, client_max).map_err(|_| {
+            refuse(format!("{client_max} TCP connections of this client, its share of {most}"))
+        })?;
+        let key = self.tcp.enter(node, most, node_max).map_err(|full| {
+            self.tcp_clients.leave(client);
+            refuse(match full {
+                Full::Client => format!("{node_max} TCP connections from one node, its share of {most}"),
+                Full::All => format!("{most} TCP connections, its maximum"),
+            })
         })?;
         self.tcp_open.inc();
-        Ok(Slot { calls: self.clone(), kind: Kind::Tcp, key })
+        Ok(Slot { calls: self.clone(), kind: Kind::Tcp { client }, key })
     }
 
     fn watch(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
@@ -274,7 +294,7 @@ enum Kind {
     Call,
     Watch,
     Vital,
-    Tcp,
+    Tcp { client: Key },
 }
 
 /// A call in progress, until this is dropped.
@@ -299,7 +319,8 @@ impl Drop for Slot {
                 calls.watches.leave(key);
             }
             Kind::Vital => calls.vital.leave(key),
-            Kind::Tcp => {
+            Kind::Tcp { client } => {
+                calls.tcp_clients.leave(client);
                 calls.tcp_open.dec();
                 calls.tcp.leave(key);
             }
@@ -369,6 +390,17 @@ mod tests {
         slots.push(enter(Weight::Vital, "n"));
         drop(slots);
         assert!(calls.calls.is_empty(), "nothing is kept of calls that have ended");
+    }
+
+    #[test]
+    fn no_client_or_node_takes_all_tcp_connections() {
+        let calls = calls(1, 1);
+        calls.limit_tcp_to(NonZeroU32::new(32).unwrap());
+        let fill = |(node, client)| Vec::from_iter(std::iter::from_fn(|| calls.enter_tcp(node, client).ok()));
+        let slots = [("n", "a"), ("n", "b"), ("m", "a"), ("o", "c")].map(fill);
+        assert_eq!(slots.each_ref().map(Vec::len), [28, 2, 2, 0]);
+        drop(slots);
+        assert!(calls.tcp.is_empty() && calls.tcp_clients.is_empty());
     }
 
     #[test]

@@ -264,9 +264,19 @@ impl<C: Clock + Clone> Limits<C> {
     }
 
     /// Counts a connection of a TCP service. Pools keep many open, so they have a limit of their own.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::Overloaded`] at that limit, or at the share of the caller or its node.
+    pub fn enter_connection(&self, caller: &Caller) -> Result<Slot, Fault> {
+        self.calls.enter_tcp(caller.connection.peer(), Client::of(caller))
+    }
+
+    /// Counts a connection of an unknown caller.
+    #[deprecated(note = "use `enter_connection`")]
     #[doc(hidden)]
     pub fn enter_tcp(&self) -> Result<Slot, Fault> {
-        self.calls.enter_tcp()
+        self.calls.enter_tcp((), ())
     }
 
     /// Records that a client had too many calls on one connection.

@@ -140,7 +140,9 @@ pub(super) fn admit<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authentica
         return Ok(Authenticated { exchange, caller });
     }
     let slot = match &exchange.target {
-        Target::Grpc(Some(method)) if method.protocol().carries_connections() => limits.enter_tcp(),
+        Target::Grpc(Some(method)) if method.protocol().carries_connections() => {
+            limits.enter_connection(&caller)
+        }
         Target::Grpc(_) | Target::Unlisted(_) | Target::Http(_) => {
             limits.enter(asked.weight, asked.class, &caller)
         }
