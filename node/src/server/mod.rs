@@ -10,7 +10,7 @@
 //! | `drain` `fdstore` | restarts: what a stopping node waits for; the sockets that outlive it |
 //! | `expiry` | closing connections whose certificate has expired |
 //! | [`local`] `authority` | the Unix socket for users of this host; how gRPC's C core names it |
-//! | `listener` `namespace` | ports without TLS for programs on this host; the namespace of a request |
+//! | `listener` `interface` `namespace` | ports without TLS for programs on this host; where their clients may be; the namespace of a request |
 //! | `host` | checks of the host that a request names, against DNS rebinding among others |
 //! | `preface` `unparsed` | the deadline for the head of a request; the answer to one that cannot be parsed |
 //! | [`stack`] `traced` | the layers that each request passes; the same within a span |
@@ -39,6 +39,7 @@ pub mod fuzz;
 mod host;
 mod http2;
 mod idle;
+mod interface;
 mod kind;
 pub(crate) mod listener;
 pub mod local;
