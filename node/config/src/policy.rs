@@ -68,8 +68,10 @@ fn not_missing<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct WorkloadEntry {
-    nodes: Vec<Text>,
-    user: Text,
+    nodes: Spanned<Vec<Text>>,
+    // A bare `user:` is a slip.
+    #[serde(default, deserialize_with = "not_missing")]
+    user: Option<Text>,
 }
 
 #[derive(Deserialize)]
@@ -299,22 +301,33 @@ impl Reader {
     }
 
     fn workload(&mut self, name: &str, entry: WorkloadEntry) {
-        let (at, nodes) = (line(&entry.user), self.nodes(&entry.nodes));
-        let user = entry.user.value;
-        if user.is_empty() || user.contains(|c: char| c.is_whitespace() || c == ':') || entry.nodes.is_empty()
+        let at = entry.user.as_ref().map_or(line(&entry.nodes), line);
+        let nodes = self.nodes(&entry.nodes.value);
+        let user = entry.user.map(|user| user.value);
+        if entry.nodes.value.is_empty() {
+            self.mistakes.push((at, format!("workload {name:?} needs nodes")));
+        }
+        if user
+            .as_ref()
+            .is_some_and(|user| user.is_empty() || user.contains(|c: char| c.is_whitespace() || c == ':'))
         {
             self.mistakes
-                .push((at, format!("workload {name:?} needs nodes, and the name or id of a Unix user")));
+                .push((at, format!("workload {name:?} needs the name or id of a Unix user, or no `user`")));
         }
         let overlaps =
             |other: &Workload| other.nodes.iter().any(|a| nodes.iter().any(|b| a.covers(b) || b.covers(a)));
-        if let Some((other, _)) =
-            self.document.policy.workloads.iter().find(|(_, other)| other.user == user && overlaps(other))
+        if let Some((other, _)) = self
+            .document
+            .policy
+            .workloads
+            .iter()
+            .find(|(_, other)| Some(&other.user) == user.as_ref() && overlaps(other))
         {
             self.mistakes
                 .push((at, format!("workloads {name} and {other} have the same user on the same nodes")));
         }
-        self.document.mentions.push((at, Mention::User(user.clone())));
+        self.document.mentions.extend(user.clone().map(|user| (at, Mention::User(user))));
+        let user = user.unwrap_or_default();
         match name.parse() {
             Ok(id) => {
                 drop(self.document.policy.workloads.insert(name.into(), Workload { name: id, nodes, user }))
@@ -401,9 +414,9 @@ impl Reader {
             let is_own = name.starts_with("p2p-") || name.starts_with("grpc-") || name == "authorization";
             self.checked(
                 &text,
-                (is_key && !is_own)
+                (name == Route::ENTRY_NODE || (is_key && !is_own))
                     .then_some(name)
-                    .ok_or("expected a metadata key of your own, such as x-user-id"),
+                    .ok_or("expected a metadata key of your own, such as x-user-id, or p2p-entry-node"),
             )
         });
         if let Some(methods) = self.methods(&entry.methods) {
@@ -480,7 +493,7 @@ impl Reader {
 mod tests {
     use super::*;
 
-    use p2p_core::policy::{FEATURE, PROVIDERS_FEATURE};
+    use p2p_core::policy::{FEATURE, LISTENERS_FEATURE, PROVIDERS_FEATURE};
 
     const EXAMPLE: &str = include_str!("../../core/fuzz/corpus/policy/00");
 
@@ -561,6 +574,12 @@ mod tests {
         let test = "tests: [{node: a, provides: a.B, expect: allow}]";
         for text in ["default: deny\nproviders:", "providers: []", test] {
             assert_eq!(review(text).unwrap().policy.feature(), PROVIDERS_FEATURE, "{text}");
+        }
+        for text in [
+            "workloads: {a: {nodes: [n]}, b: {nodes: [n]}}\nproviders:",
+            "routes: [{methods: [a.*], hash_on: P2P-Entry-Node}]",
+        ] {
+            assert_eq!(review(text).unwrap().policy.feature(), LISTENERS_FEATURE, "{text}");
         }
         assert_eq!(review(EXAMPLE).unwrap().policy.feature(), FEATURE);
     }

@@ -141,6 +141,7 @@ impl Publisher {
             features: [
                 policy::FEATURE,
                 policy::PROVIDERS_FEATURE,
+                policy::LISTENERS_FEATURE,
                 policy::AWAIT_FEATURE,
                 relay::TUNNEL,
                 reauth::FEATURE,

@@ -9,6 +9,9 @@ use std::sync::Arc;
 /// Set by callers: the namespace of the method. For user services, nodes turn it into a prefix of the path.
 pub const NAMESPACE: HeaderName = HeaderName::from_static("p2p-namespace");
 
+/// Set by callers that use a full name: the namespace that it begins with. Unlike [`NAMESPACE`], any release may ignore it.
+pub const EXPECTED_NAMESPACE: HeaderName = HeaderName::from_static("p2p-expected-namespace");
+
 pub(super) fn workload_header(cluster: &ClusterId, workload: &NodeId) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("spiffe://{cluster}/workload/{workload}")).ok()
 }
@@ -28,18 +31,19 @@ pub(super) fn lines_to_allow(caller: &Caller, node: &NodeId, path: &str) -> Opti
     // The log would escape double quotes.
     let rule =
         |who: &str| format!("access: [{{methods: ['{service}/*'], allow: ['{}']}}]", who.replace('\'', "''"));
-    let declared = |name: &str, user: &str| {
-        format!(
-            "workloads: {{{name}: {{nodes: [{node}], user: {user}}}}}, {}",
-            rule(&format!("workload:{name}"))
-        )
+    let declared = |name: &str, user: Option<&str>| {
+        let user = user.map(|user| format!(", user: {user}")).unwrap_or_default();
+        format!("workloads: {{{name}: {{nodes: [{node}]{user}}}}}, {}", rule(&format!("workload:{name}")))
     };
     let keys = match (caller.workload(), caller.user(), &caller.principal) {
         (Some(_), Some(_), _) | (_, _, Principal::Token(_)) => Some(rule(&caller.name())),
-        (Some(name), None, _) => Some(declared(name.as_str(), "nobody")),
+        (Some(name), None, _) => Some(declared(name.as_str(), None)),
         (None, Some(user), _) => {
             let name = caller.connection.user_name().filter(|name| name.parse::<NodeId>().is_ok());
-            Some(name.map_or_else(|| declared("app", &user.uid.to_string()), |name| declared(name, name)))
+            Some(name.map_or_else(
+                || declared("app", Some(&user.uid.to_string())),
+                |name| declared(name, Some(name)),
+            ))
         }
         (None, None, _) => None,
     };

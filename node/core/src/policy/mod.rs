@@ -33,6 +33,8 @@ use std::collections::BTreeMap;
 pub const FEATURE: &str = "policy";
 /// The same for documents with `providers`.
 pub const PROVIDERS_FEATURE: &str = "policy-providers";
+/// The same for documents with a workload without a user, or a route that hashes on the entry node. It implies the others.
+pub const LISTENERS_FEATURE: &str = "policy-listeners";
 /// The feature of nodes that ask each other which version they enforce, and do not look for it in records.
 pub const AWAIT_FEATURE: &str = "policy-await";
 
@@ -55,14 +57,14 @@ pub struct Policy {
     pub routes: Rules<Route>,
 }
 
-/// The processes of one Unix user on some nodes.
+/// The processes of one Unix user, or the callers of a listener, on some nodes.
 #[derive(Clone, Debug)]
 pub struct Workload {
     /// Its name, which has the form of a node id.
     pub name: NodeId,
     /// The nodes that may speak for it.
     pub nodes: Vec<NameGlob>,
-    /// The user's name or id.
+    /// The user's name or id; empty if only listeners use it.
     pub user: String,
 }
 
@@ -74,7 +76,7 @@ impl Workload {
 
     /// Whether it runs as this user.
     pub fn runs_as(&self, uid: u32, name: Option<&str>) -> bool {
-        self.user.parse().map_or(name == Some(&self.user), |own: u32| own == uid)
+        !self.user.is_empty() && self.user.parse().map_or(name == Some(&self.user), |own: u32| own == uid)
     }
 }
 
@@ -105,7 +107,14 @@ fn any_matches(globs: &[NameGlob], node: &NodeId) -> bool {
 impl Policy {
     /// The feature that a node needs to read it.
     pub fn feature(&self) -> &'static str {
-        if self.names_providers { PROVIDERS_FEATURE } else { FEATURE }
+        let lacks_user = self.workloads.values().any(|workload| workload.user.is_empty());
+        if lacks_user || self.routes.entries().iter().any(Route::hashes_on_entry_node) {
+            LISTENERS_FEATURE
+        } else if self.names_providers {
+            PROVIDERS_FEATURE
+        } else {
+            FEATURE
+        }
     }
 
     /// The entry of `providers` for `service`, which may be a pattern: then that for its services without a narrower one.

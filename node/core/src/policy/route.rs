@@ -78,6 +78,14 @@ impl Subset {
 }
 
 impl Route {
+    /// The value of `hash_on` that stands for the node where a call has entered.
+    pub const ENTRY_NODE: &str = "p2p-entry-node";
+
+    /// Whether the calls of one entry node stay together.
+    pub fn hashes_on_entry_node(&self) -> bool {
+        self.hash_on.as_deref() == Some(Self::ENTRY_NODE)
+    }
+
     /// Whether it has a say in the choice of the instance.
     pub fn steers(&self) -> bool {
         !self.split.is_empty() || self.hash_on.is_some()

@@ -178,7 +178,8 @@ impl Router {
             let drawn = drawn.and_then(|subset| subset.to_str().ok()?.parse().ok());
             // A caller that names a node has overruled the route.
             if route.steers() && target.is_none() && forwarded == drawn.is_some() {
-                plan = Some(self.plan(route, method, drawn, request.headers_mut())?);
+                let entry_node = caller.forwarded_by.as_ref().unwrap_or(here);
+                plan = Some(self.plan(route, method, drawn, entry_node, request.headers_mut())?);
             }
         }
         // A service inside this node cannot fail apart from it, so there is nothing to balance or to keep for a retry.

@@ -271,12 +271,16 @@ impl Router {
         route: &Route,
         method: &Method,
         drawn: Option<usize>,
+        entry_node: &NodeId,
         headers: &mut HeaderMap,
     ) -> Result<Plan, Fault> {
         let (layout, now) = (self.layout(route, method, drawn.is_some()), Instant::now());
         let endpoints = Endpoints::of(method, layout.forwarded);
         let healthy = |at: usize| is_healthy(layout.places[at], endpoints, now);
-        let key = route.hash_on.as_ref().and_then(|name| headers.get(name)).map(HeaderValue::as_bytes);
+        let key = match route.hashes_on_entry_node() {
+            true => Some(entry_node.as_str().as_bytes()),
+            false => route.hash_on.as_ref().and_then(|name| headers.get(name)).map(HeaderValue::as_bytes),
+        };
         let Some(subset) = route.draw(&layout.subsets, healthy, key, drawn, &mut rand::rng()) else {
             let path = &method.info.path;
             return Err(match (drawn, layout.places.is_empty()) {
@@ -303,7 +307,10 @@ impl Router {
         let plan = Plan {
             in_process: keyed.map_or(ranking.in_process, |place| place.is_none()),
             keyed: keyed.flatten().and_then(|at| ranking.origins.binary_search(&at).ok()).map(|at| [at]),
-            key: key.map(|key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key)),
+            // One key for all calls of this node would pass any number of errors off as one bad request.
+            key: key
+                .filter(|_| !route.hashes_on_entry_node())
+                .map(|key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key)),
             ranking,
         };
         if !plan.in_process && !plan.ranking.remote.is_empty() {

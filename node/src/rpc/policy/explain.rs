@@ -66,7 +66,10 @@ async fn local_user(parts: &Parts, who: &Allow) -> Result<Option<Caller>, Fault>
     let auth = parts.router.auth();
     let workload =
         who.workload().and_then(|name| auth.cluster_policy().policy()?.workloads.get(name).cloned());
-    let uid = match (who, workload.filter(|workload| workload.runs_on(&parts.facts.node))) {
+    let uid = match (
+        who,
+        workload.filter(|workload| !workload.user.is_empty() && workload.runs_on(&parts.facts.node)),
+    ) {
         (Allow::User(uid), _) => Some(*uid),
         (_, Some(workload)) => local::uid_of(workload.user).await,
         (_, None) => None,

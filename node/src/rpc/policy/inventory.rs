@@ -38,8 +38,10 @@ pub(super) async fn of(parts: &Parts, policy: &Policy) -> Inventory {
         }
     }
     let users_at = |node: &NodeId| -> Vec<String> {
-        let placed =
-            policy.workloads.values().filter(|it| it.runs_on(node) && it.user.parse::<u32>().is_err());
+        let placed = policy
+            .workloads
+            .values()
+            .filter(|it| it.runs_on(node) && !it.user.is_empty() && it.user.parse::<u32>().is_err());
         placed.map(|workload| workload.user.clone()).collect()
     };
     let here = &parts.facts.node;
