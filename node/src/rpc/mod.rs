@@ -204,6 +204,13 @@ fn coordinator_only(parts: &Parts) -> Result<(), Fault> {
     Err(not_coordinator(&own, "", &parts.gossip.view().borrow()))
 }
 
+/// Refuses unless other members accept this node in [`from_root_coordinator`].
+fn root_coordinator_only(parts: &Parts) -> Result<(), Fault> {
+    let identity = parts.gossip.pool().identity().current();
+    crate::auth::check_acts_for_admins(identity.spiffe(), &parts.gossip.view().borrow())?;
+    coordinator_only(parts)
+}
+
 /// Begins an audit log entry if a generic call of the method `path` by `caller` is an audited act. Begin it before the call,
 /// because the caller may not wait for the end. The stack records calls that are not generic.
 pub(crate) fn generic_act(parts: &Parts, path: &str, caller: &Caller) -> Option<Act> {
@@ -254,6 +261,17 @@ fn from_coordinator(extensions: &Extensions) -> Result<(), Status> {
     match calling_peer(extensions)?.role == Role::Coordinator {
         true => Ok(()),
         false => Err(Fault::new(Reason::Denied, "only a coordinator may call this").to_status()),
+    }
+}
+
+/// Also refuses a coordinator that has joined. It cannot make an admin, so its word that one has asked counts for nothing.
+fn from_root_coordinator(extensions: &Extensions) -> Result<(), Status> {
+    from_coordinator(extensions)?;
+    match caller(extensions)?.connection.certificate.as_deref().is_some_and(crate::auth::has_joined) {
+        true => {
+            Err(Fault::new(Reason::Denied, "a coordinator that has joined may not call this").to_status())
+        }
+        false => Ok(()),
     }
 }
 

@@ -1,6 +1,9 @@
 //! `p2p.v1.RegistryService`: methods and schemas. What it does with services is in `services`.
 
-use super::{Parts, caller, coordinator_only, from_coordinator, note, reflection::may_see, services};
+use super::{
+    Parts, caller, coordinator_only, from_root_coordinator, note, reflection::may_see, root_coordinator_only,
+    services,
+};
 use crate::{
     auth::{Access, Caller},
     error::{Fault, Reason},
@@ -113,14 +116,17 @@ impl RegistryService for Methods {
         request: Request<ControlServiceRequest>,
     ) -> Result<Response<ControlServiceResponse>, Status> {
         note(request.extensions(), || controlled(request.get_ref()));
-        coordinator_only(&self.0).map_err(|fault| fault.to_status())?;
         let request = request.into_inner();
+        let is_own =
+            self.0.facts.role == p2p_core::Role::Coordinator && request.node_id == self.0.facts.node.as_str();
+        let allowed = if is_own { coordinator_only(&self.0) } else { root_coordinator_only(&self.0) };
+        allowed.map_err(|fault| fault.to_status())?;
         let is_member = |node: &p2p_core::NodeId| self.0.gossip.view().borrow().members.contains_key(node);
         let Some(node) = request.node_id.parse().ok().filter(is_member) else {
             let text = "no member has that id; `p2pctl cluster nodes` lists them";
             return Err(Fault::new(Reason::NotFound, text).to_status());
         };
-        if node == self.0.facts.node {
+        if is_own {
             return services::control(&self.0, request)
                 .await
                 .map(Response::new)
@@ -135,7 +141,7 @@ impl RegistryService for Methods {
         request: Request<ControlServiceRequest>,
     ) -> Result<Response<ControlServiceResponse>, Status> {
         note(request.extensions(), || controlled(request.get_ref()));
-        from_coordinator(request.extensions())?;
+        from_root_coordinator(request.extensions())?;
         services::control(&self.0, request.into_inner())
             .await
             .map(Response::new)

@@ -2,7 +2,7 @@
 //!
 //! | user | counts as |
 //! |---|---|
-//! | root, or the user that the node runs as, at a coordinator | an admin of the cluster: it could read the CA's key anyway |
+//! | root, or the user that the node runs as, at a coordinator | an admin at this node: it could read the keys that the node acts with |
 //! | the same at a worker | the node itself, which may also register services there: it could read the node's key anyway |
 //! | anybody else | anonymous, except for `access` rules that name `uid:N` |
 //!

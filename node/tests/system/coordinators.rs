@@ -3,10 +3,13 @@
 use crate::support::{Binary, Certificates, Client, NodeConfig, TestNode, eventually};
 use p2p_node::identity::{JoinToken, UnixTime, Validity, verify};
 use p2p_proto::v1::{
-    CreateJoinTokenRequest, EvictRequest, MemberState, RenewRequest,
-    cluster_service_client::ClusterServiceClient, enrollment_service_client::EnrollmentServiceClient,
+    ControlServiceRequest, CreateJoinTokenRequest, EvictRequest, MemberState, ReissueCaRequest, RenewRequest,
+    TapRequest, cluster_service_client::ClusterServiceClient,
+    enrollment_service_client::EnrollmentServiceClient, insight_service_client::InsightServiceClient,
+    registry_service_client::RegistryServiceClient,
 };
 use rcgen::{CertificateParams, KeyPair};
+use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use std::fs;
 use tonic::Code;
 
@@ -205,5 +208,39 @@ async fn a_token_of_the_wrong_role_ends_the_start_with_one_sentence() {
         let outcome = TestNode::run(&NodeConfig::joining(name, &file)).await;
         assert_eq!(outcome.code, Some(1));
         assert!(outcome.log.contains(says), "{}", outcome.log);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_coordinator_that_joined_neither_taps_nor_drains_other_members() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let c1 = TestNode::start(Binary::Node, certificates.config("c1")).await;
+    let c2 = join(&certificates, &certificates.client(&c1, "admin").await, "c2", "coordinator").await;
+    let admin = certificates.client(&c2, "admin").await;
+    admin.awaits_state("c1", MemberState::Alive).await;
+    let mut drain = ControlServiceRequest::default();
+    drain.node_id = "c1".to_owned();
+    for refusal in [
+        InsightServiceClient::new(admin.channel.clone()).tap(TapRequest::default()).await.unwrap_err(),
+        RegistryServiceClient::new(admin.channel.clone()).control_service(drain.clone()).await.unwrap_err(),
+    ] {
+        assert!(refusal.message().contains("ask a coordinator: c1"), "{refusal}");
+    }
+
+    let pair = ["node_cert.pem", "node_key.pem"].map(|file| fs::read_to_string(c2.file(file)).unwrap());
+    let as_c2 =
+        Client::connect(c1.address, &certificates.read("ca_cert.pem"), Some(pair.into())).await.channel;
+    // The root has issued its first certificate, which therefore proves nothing about its CA.
+    let proof = ["node_cert.pem", "ca_issuer_cert.pem"]
+        .map(|file| CertificateDer::from_pem_file(c2.file(file)).unwrap().to_vec().into());
+    for refusal in [
+        InsightServiceClient::new(as_c2.clone()).tap_node(TapRequest::default()).await.unwrap_err(),
+        RegistryServiceClient::new(as_c2.clone()).control_node_service(drain).await.unwrap_err(),
+        EnrollmentServiceClient::new(as_c2)
+            .reissue_ca(ReissueCaRequest { proof: proof.into() })
+            .await
+            .unwrap_err(),
+    ] {
+        assert_eq!(refusal.code(), Code::PermissionDenied, "{refusal}");
     }
 }

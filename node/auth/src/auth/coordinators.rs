@@ -1,6 +1,10 @@
 //! The response of a node that is asked for what only coordinators do.
 
-use p2p_core::{Role, SpiffeId, gossip::View};
+use p2p_core::{
+    Role, SpiffeId,
+    gossip::{MemberView, View},
+};
+use p2p_identity::PeerCertificate;
 use p2p_proto::v1::MemberState;
 use p2p_runtime::error::{Fault, Reason};
 use std::fmt::Display;
@@ -12,11 +16,42 @@ pub fn not_coordinator(own: &SpiffeId, why: impl Display, view: &View) -> Fault 
         Role::Coordinator => format!("coordinator {} cannot issue certificates: {why}", own.name),
         Role::Worker | Role::Admin | Role::TokenSigner => format!("{} is not a coordinator", own.name),
     };
+    refer(own, &here, view, |_| true)
+}
+
+/// Refuses to act on other members for an admin if `own` is a worker or has joined: they would refuse it.
+///
+/// # Errors
+///
+/// As [`not_coordinator`], with the coordinators that may.
+pub fn check_acts_for_admins(own: &SpiffeId, view: &View) -> Result<(), Fault> {
+    let may = |member: &MemberView| {
+        !PeerCertificate::parse_chain(&member.records.node.certificate_chain).is_ok_and(|it| has_joined(&it))
+    };
+    if own.role != Role::Coordinator {
+        return Err(refer(own, &format!("{} is not a coordinator", own.name), view, may));
+    }
+    if view.members.get(&own.name).is_none_or(|member| may(member)) {
+        return Ok(());
+    }
+    let here = format!(
+        "{} has joined the cluster, and only a coordinator certified by the root acts on other members",
+        own.name
+    );
+    Err(refer(own, &here, view, may))
+}
+
+/// Whether the coordinator with this certificate has a CA of its own, which may not vouch for admins.
+pub fn has_joined(coordinator: &PeerCertificate) -> bool {
+    !coordinator.vouchers.is_empty()
+}
+
+fn refer(own: &SpiffeId, here: &str, view: &View, is_able: impl Fn(&MemberView) -> bool) -> Fault {
     let others = view
         .members
         .iter()
         .filter(|(node, member)| **node != own.name && member.role() == Role::Coordinator)
-        .filter(|(_, member)| member.state == MemberState::Alive)
+        .filter(|(_, member)| member.state == MemberState::Alive && is_able(member))
         .filter_map(|(node, member)| Some((node, member.records.node.addresses.first()?)));
     let (names, addresses): (Vec<String>, Vec<&str>) =
         others.map(|(node, address)| (format!("{node} at {address}"), address.as_str())).unzip();

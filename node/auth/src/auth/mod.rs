@@ -35,10 +35,11 @@ pub mod session;
 mod tests;
 
 pub use act::{audit_entry, is_audited};
-pub use coordinators::not_coordinator;
+pub use coordinators::{check_acts_for_admins, has_joined, not_coordinator};
 pub use evidence::{
     CALL_ID, Caller, Connection, ENTRY_NODE, HOP, LocalUser, PRINCIPAL, SERVED_BY, TARGET_NODE,
 };
+pub use listener::EXPECTED_NAMESPACE;
 pub use policy::{Access, access_of};
 #[doc(hidden)]
 pub use {callers::CallerCounts, enforce::PolicyState, listener::NAMESPACE};

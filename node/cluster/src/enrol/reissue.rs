@@ -8,7 +8,7 @@
 use super::{CaMetrics, Enrolment, coordinator::blocking};
 use p2p_core::{NodeId, Role, SpiffeId, gossip::View};
 use p2p_identity::{
-    Anchors, Ca, CaError, IdentityStore, Reloaded, UnixTime,
+    Anchors, Ca, CaError, IdentityStore, PeerCertificate, Reloaded, UnixTime,
     authority::{self, OwnCa},
     ca_key_of, coordinator_of,
     rotation::reissue_own,
@@ -76,8 +76,9 @@ impl Enrolment {
         }
         let own = proof.get(1).filter(|der| coordinator_of(der).as_ref() == Some(&coordinator.name));
         let key = own.and_then(|der| ca_key_of(der));
-        // Whether the verified path leads through this CA.
-        let proven = peer.vouchers.contains(&coordinator.name);
+        // Whether the verified path leads through this CA. A voucher that the leaf itself names does not show that.
+        let proven = peer.vouchers.contains(&coordinator.name)
+            && PeerCertificate::parse(proof[0].as_ref()).is_ok_and(|leaf| leaf.vouchers.is_empty());
         let key =
             key.filter(|_| proven && peer.spiffe == *coordinator && coordinator.role == Role::Coordinator);
         let key =

@@ -5,7 +5,7 @@ mod tap;
 
 pub(crate) use stats::of_cluster;
 
-use super::{Parts, coordinator_only, from_coordinator};
+use super::{Parts, from_root_coordinator, root_coordinator_only};
 use futures_util::stream::BoxStream;
 use p2p_proto::v1::{
     GetNodeStatsRequest, GetStatsRequest, Stats, TapRequest, TapResponse,
@@ -39,14 +39,14 @@ impl InsightService for Insights {
     type TapStream = Responses;
 
     async fn tap(&self, request: Request<TapRequest>) -> Result<Response<Responses>, Status> {
-        coordinator_only(&self.0).map_err(|fault| fault.to_status())?;
+        root_coordinator_only(&self.0).map_err(|fault| fault.to_status())?;
         tap::of_cluster(&self.0, request.into_inner()).await.map(Response::new)
     }
 
     type TapNodeStream = Responses;
 
     async fn tap_node(&self, request: Request<TapRequest>) -> Result<Response<Responses>, Status> {
-        from_coordinator(request.extensions())?;
+        from_root_coordinator(request.extensions())?;
         tap::of_node(&self.0, request.into_inner()).map(Response::new)
     }
 }

@@ -252,7 +252,9 @@ impl Enrolment {
         let validity = Validity::lasting(now, self.policy.ttl);
         let held_since = self.held_since(&proven.node, hands_over, now);
         let held_since = Some(held_since).filter(|since| *since > validity.not_before);
-        let request = LeafRequest { spiffe, sans, grant, vouchers: Vec::new(), validity };
+        // As in the certificates that it will issue to itself: members can tell that it holds no root.
+        let vouchers = Vec::from_iter((token.role == Role::Coordinator).then(|| proven.node.clone()));
+        let request = LeafRequest { spiffe, sans, grant, vouchers, validity };
         let (certificate, said) = certify(&ca, &request, held_since, &proven.public_key)?;
         let own_ca = proven.ca_key.as_deref();
         let own_ca = own_ca.map(|key| self.certify_coordinator(&ca, &proven.node, key, now));
