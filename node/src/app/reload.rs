@@ -159,6 +159,7 @@ impl Live {
     pub(super) async fn start(&self, mut prepared: Prepared) -> Result<Bound, JoinError> {
         let log = self.open_log(&mut prepared).await?;
         let listeners = self.bind(&mut prepared);
+        self.never_dial(&listeners);
         self.apply(&prepared, log).await;
         *self.applied.lock().await = self.record(prepared);
         Ok(listeners)
@@ -193,7 +194,9 @@ impl Live {
         if !Arc::ptr_eq(&applied, &before) {
             return Ok(());
         }
-        self.parts.server.open_listeners(self.bind(&mut prepared));
+        let listeners = self.bind(&mut prepared);
+        self.never_dial(&listeners);
+        self.parts.server.open_listeners(listeners);
         if prepared.issues.len() < before.unavailable.len() {
             self.apply(&prepared, log).await;
             tracing::info!(
@@ -257,6 +260,7 @@ impl Live {
         let certificates = in_time(self.parts.publisher.reload()).await??;
 
         // 2. From here on nothing can fail.
+        self.never_dial(&listeners);
         prepared.log_warnings();
         let mut report = report(&self.config().differences(&prepared.config), certificates);
         // The services may differ even if their key does not: a file that they name may have changed.
@@ -283,6 +287,12 @@ impl Live {
         let (bound, failed) = self.parts.server.listeners().bind(&prepared.config.listeners);
         prepared.issues.extend(failed.iter().map(|(address, error)| Issue::listener(*address, error)));
         bound
+    }
+
+    fn never_dial(&self, listeners: &Bound) {
+        self.parts
+            .upstreams
+            .set_own_addresses(listeners.addresses(), self.config.borrow().listen_socket.clone());
     }
 
     /// Applies `prepared` to every part, with the access log if it was opened. Returns whether the services have changed.

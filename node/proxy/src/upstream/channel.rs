@@ -3,6 +3,7 @@
 use super::{
     Settings,
     dial::{DialError, Dialler},
+    own::OwnAddresses,
     problem::Problem,
 };
 use p2p_config::{
@@ -28,14 +29,14 @@ const SECOND_OPINION: Duration = Duration::from_millis(200);
 pub(super) type Channel = Arc<Pool<UpstreamConnector>>;
 
 /// The channel to the process of `settings`, without any connection yet.
-pub(super) fn open(settings: &Settings) -> Result<Channel, Problem> {
+pub(super) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Channel, Problem> {
     let probed = settings.health != p2p_config::HealthCheck::None;
     let health_url = settings.health_url.clone().map(|url| {
         let server = UpstreamTarget { address: UpstreamAddress::Tcp(url.server.clone()), tcp: false };
         (url, Dialler::at(server, None))
     });
     Ok(Pool::new(UpstreamConnector {
-        dialler: Dialler::new(settings)?,
+        dialler: Dialler::new(settings, own.clone())?,
         health_url,
         probed,
         silent: watch::Sender::default(),
@@ -94,6 +95,7 @@ impl Connector for UpstreamConnector {
     }
 
     fn added(channel: &Channel, connection: &Connection) {
+        channel.retain(|open| !open.is_exhausted());
         if channel.connector().probed {
             let (pool, silent) = (Arc::downgrade(channel), connection.liveness().clone());
             connection.monitor(move || replace(pool.clone(), silent.clone()));

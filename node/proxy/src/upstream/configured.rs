@@ -14,6 +14,8 @@ use p2p_config::service::MAX_SERVICES;
 use p2p_proto::v1::ServiceState;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    path::PathBuf,
     sync::{Arc, PoisonError, atomic::Ordering},
     time::Duration,
 };
@@ -30,6 +32,11 @@ impl Upstreams {
     /// Sets whether registrations may name other hosts. If not, existing registrations that do are no longer served.
     pub fn allow_remote(&self, allow: bool) {
         self.allow_remote.store(allow, Ordering::Relaxed);
+    }
+
+    /// Sets the node's open listeners and its socket, at which no upstream is dialled.
+    pub fn set_own_addresses(&self, listeners: Vec<SocketAddr>, socket: Option<PathBuf>) {
+        self.own.set(listeners, socket);
     }
 
     /// Whether the first check of every upstream has ended.
@@ -90,7 +97,7 @@ impl Upstreams {
     /// serving. If it is not, its predecessor goes all the same: the old methods must not be provided in its name.
     async fn run(self: &Arc<Self>, id: UpstreamId, wanted: Wanted) {
         let Wanted { settings, registered, asked } = wanted;
-        let channel = match channel::open(&settings) {
+        let channel = match channel::open(&settings, &self.own) {
             Ok(channel) => channel,
             Err(problem) => {
                 self.remove(&id);

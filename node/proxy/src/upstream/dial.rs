@@ -1,7 +1,8 @@
 //! Connecting to a process: DNS, TCP or a Unix socket, TLS, and the start of HTTP/2.
 
 use super::{
-    Settings, client_certificate::ClientCertificate, preface::Looking, problem::Problem, trust::Trust,
+    Settings, client_certificate::ClientCertificate, own::OwnAddresses, preface::Looking, problem::Problem,
+    trust::Trust,
 };
 use http::uri::Scheme;
 use p2p_config::{SeedHost, UpstreamAddress, hardening, service::UpstreamTarget};
@@ -83,16 +84,23 @@ pub(super) struct Dialler {
     host: Host,
     tls: Option<Trust>,
     certificate: ClientCertificate,
+    own: Arc<OwnAddresses>,
 }
 
 impl Dialler {
-    pub(super) fn new(settings: &Settings) -> Result<Self, Problem> {
+    pub(super) fn new(settings: &Settings, own: Arc<OwnAddresses>) -> Result<Self, Problem> {
         let certificate = ClientCertificate::new(settings.client_certificate.clone());
-        Ok(Self { certificate, ..Self::at(settings.target(), Trust::of(settings)?) })
+        Ok(Self { certificate, own, ..Self::at(settings.target(), Trust::of(settings)?) })
     }
 
     pub(super) fn at(url: UpstreamTarget, tls: Option<Trust>) -> Self {
-        Self { host: Host::new(authority(&url.address)), url, tls, certificate: ClientCertificate::default() }
+        Self {
+            host: Host::new(authority(&url.address)),
+            url,
+            tls,
+            certificate: ClientCertificate::default(),
+            own: Arc::default(),
+        }
     }
 
     /// Opens a connection.
@@ -127,6 +135,10 @@ impl Dialler {
     where
         F: Future<Output = io::Result<TcpStream>> + Send,
     {
+        let open = |address| async move {
+            self.own.check_port(address)?;
+            open(address).await
+        };
         self.host.connect(open).await.map_err(|error| match error {
             HostError::Unresolved(_) => DialError::Name(self.url.clone()),
             HostError::Connect(error) => self.failed(error),
@@ -134,6 +146,7 @@ impl Dialler {
     }
 
     async fn connect_unix(&self, path: &Path) -> Result<UnixStream, DialError> {
+        self.own.check_socket(&self.url.address).map_err(|error| self.failed(error))?;
         UnixStream::connect(path).await.map_err(|error| self.failed(hardening::explain(error, path)))
     }
 

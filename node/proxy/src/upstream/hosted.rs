@@ -2,8 +2,8 @@
 
 use super::{
     Definition, Settings, UpstreamId, channel::Channel, health::Failure, learn::Learned,
-    metrics::UpstreamMetrics, problem::Problem, records, relay::Upstream, state::ServiceFile,
-    traffic::TrafficById,
+    metrics::UpstreamMetrics, own::OwnAddresses, problem::Problem, records, relay::Upstream,
+    state::ServiceFile, traffic::TrafficById,
 };
 use crate::{
     endpoint::Transport,
@@ -211,6 +211,7 @@ pub struct Upstreams {
     pub(super) registry: Arc<Registry>,
     identity: Arc<IdentityStore>,
     pub(super) allow_remote: AtomicBool,
+    pub(super) own: Arc<OwnAddresses>,
     pub(super) metrics: UpstreamMetrics,
     services: Mutex<Hosting>,
     traffic: TrafficById,
@@ -237,6 +238,7 @@ impl Upstreams {
             registry,
             identity,
             allow_remote: allow_remote.into(),
+            own: Arc::default(),
             metrics: metrics.register(UpstreamMetrics::register),
             services: Mutex::default(),
             traffic: TrafficById::default(),

@@ -27,7 +27,7 @@ impl Upstreams {
     /// Lists the services once for each connection, because another release may answer over a new one.
     async fn follow(self: Arc<Self>, settings: Settings) {
         // The settings were checked when they were loaded.
-        let Ok(channel) = channel::open(&settings) else { return };
+        let Ok(channel) = channel::open(&settings, &self.own) else { return };
         let (mut listed_over, mut failure) = (None, None);
         loop {
             let look = async {

@@ -6,6 +6,7 @@
 //! | `spec` | the released API, as adapters |
 //! | `channel` | its pool of connections, and who is blamed for their silence |
 //! | `dial` `trust` `client_certificate` | connecting: TCP, TLS and HTTP/2; whom this node trusts, and what it presents if asked |
+//! | `own` | the node's own addresses, which it never dials |
 //! | `preface` | detection of the protocol by the first bytes received |
 //! | `relay` `status` | a call to the process; its status if the process sent none |
 //! | `traffic` | the open calls of an instance, which outlive its definitions |
@@ -41,6 +42,7 @@ mod learn;
 mod listing;
 mod metrics;
 mod orders;
+mod own;
 mod preface;
 mod problem;
 mod records;

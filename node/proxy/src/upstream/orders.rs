@@ -134,7 +134,7 @@ impl Upstreams {
             Some(name) => vec![name.clone()],
             None => {
                 self.may_dial(settings).map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
-                let listed = async { list(settings, &channel::open(settings)?).await };
+                let listed = async { list(settings, &channel::open(settings, &self.own)?).await };
                 listed.await.map_err(|problem| self.refusal(None, settings, &problem))?
             }
         };
@@ -172,7 +172,7 @@ impl Upstreams {
     }
 
     async fn examine(&self, id: &UpstreamId, settings: &Settings) -> Result<Candidate, Problem> {
-        let channel = channel::open(settings)?;
+        let channel = channel::open(settings, &self.own)?;
         let works_elsewhere =
             |known: &Hosted| known.problem.is_none() && known.upstream.settings.address != settings.address;
         // A mistyped address must not replace one that works.
@@ -439,7 +439,7 @@ pub(super) mod tests {
 
     /// Hosts [`stock`] as registered by `registered_by`, or as configured.
     fn run(upstreams: &Arc<Upstreams>, registered_by: Option<&str>) -> Arc<Upstream> {
-        let channel = channel::open(&stock()).unwrap();
+        let channel = channel::open(&stock(), &Arc::default()).unwrap();
         let upstream = upstreams.upstream(UpstreamId::parse("shop.Stock").unwrap(), stock(), channel);
         let registered = registered_by.map(|by| (by.to_owned(), None));
         upstreams.insert(Hosted::new(upstream.clone(), registered, ServiceState::Serving), None);

@@ -195,7 +195,7 @@ mod tests {
         let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
         let spec = Settings { address, ..stock() };
-        let channel = channel::open(&spec).unwrap();
+        let channel = channel::open(&spec, &Arc::default()).unwrap();
         let upstream = upstreams.upstream(UpstreamId::parse("shop.Stock").unwrap(), spec, channel);
         // Learned over a connection that no longer exists.
         let known = Learned { services: Arc::default(), asked: Some(std::time::Instant::now()) };
@@ -215,7 +215,8 @@ mod tests {
         const DAY: Duration = Duration::from_secs(86_400);
         let home = tempfile::tempdir().unwrap();
         let id = UpstreamId::parse("shop.Stock").unwrap();
-        let upstream = upstreams(home.path()).upstream(id, stock(), channel::open(&stock()).unwrap());
+        let upstream =
+            upstreams(home.path()).upstream(id, stock(), channel::open(&stock(), &Arc::default()).unwrap());
         let mut hosted = Hosted::new(upstream, Some(("admin".to_owned(), Some(DAY))), ServiceState::Disabled);
         for (pause, silent) in [(2 * DAY, true), (DAY, true), (DAY, false), (2 * DAY, true), (DAY, true)] {
             tokio::time::advance(pause).await;

@@ -89,7 +89,7 @@ fn request(method: &str) -> (oneshot::Sender<()>, Box<Request<Body>>) {
 #[tokio::test]
 async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
     let (spec, metrics) = (process().await, Metrics::default());
-    let channel = crate::upstream::channel::open(&spec).expect("without TLS");
+    let channel = crate::upstream::channel::open(&spec, &Arc::default()).expect("without TLS");
     let upstreams = metrics.register(UpstreamMetrics::register);
     let upstream = Upstream::new(
         UpstreamId::parse("shop.Stock").expect("a name"),
