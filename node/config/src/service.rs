@@ -578,7 +578,11 @@ impl Setting for Services {
         let mut seen = BTreeSet::new();
         for entry in &entries {
             let what = entry.name.as_ref().map_or_else(|| entry.upstream.to_string(), ToString::to_string);
-            if !seen.insert((what.clone(), &entry.instance, &entry.namespace)) {
+            let full = entry
+                .namespace
+                .as_ref()
+                .map_or_else(|| what.clone(), |namespace| format!("{namespace}.{what}"));
+            if !seen.insert((full, &entry.instance)) {
                 return Err(Wrong::because(
                     value,
                     format!("{what} is listed twice; give each its own instance or namespace"),

@@ -34,10 +34,28 @@ fn overruled(parts: &Parts) -> Vec<Finding> {
     all.into_iter().filter_map(report).take(PROVIDERS_MAX).collect()
 }
 
+/// A worker reports only those that it is part of.
+fn namespace_clashes(parts: &Parts) -> impl Iterator<Item = Finding> {
+    let mut all = parts.router.registry().namespace_clashes();
+    all.retain(|(_, inside, outside)| {
+        parts.facts.role == Role::Coordinator || [inside, outside].contains(&&parts.facts.node)
+    });
+    all.into_iter().take(PROVIDERS_MAX).map(|(name, inside, outside)| Finding {
+        subject: inside.to_string(),
+        ..finding(
+            "provider",
+            format!("its {name} is in a namespace, and clashes with {name} of {outside}, which is in none"),
+            "the one without a namespace gets all calls of that name, and callers in the namespace are refused",
+            "give one of them another name or namespace".to_owned(),
+        )
+    })
+}
+
 /// What is wrong with the policy at this node. What concerns the whole cluster, only coordinators report.
 pub(crate) fn findings(parts: &Parts) -> Vec<Finding> {
     let (held, view) = (parts.gossip.policy().borrow().0.clone(), parts.gossip.view().borrow().clone());
     let mut findings = overruled(parts);
+    findings.extend(namespace_clashes(parts));
     let mut report = |what, why, fix: &str| {
         findings.push(Finding {
             subject: parts.facts.node.to_string(),

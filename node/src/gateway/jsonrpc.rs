@@ -10,6 +10,7 @@ use crate::{
     registry::code_word,
     router::{AnswerLimit, Inherited, Target, UnaryCall, within},
     rpc::{CALL, Parts, generic_act},
+    server::namespace,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
@@ -207,10 +208,11 @@ impl Batch<'_> {
     /// The method's response as JSON.
     async fn perform(&self, call: &Call<'_>) -> Result<String, Failure> {
         let router = &self.parts.router;
-        let path: MethodPath =
-            crate::server::namespace::method(self.headers, &call.method).map_err(|error| {
-                (METHOD_NOT_FOUND, format!("{:?}: {error}", call.method), json!({"reason": "UNKNOWN_METHOD"}))
-            })?;
+        let path: MethodPath = namespace::method(self.headers, &call.method).map_err(|error| {
+            (METHOD_NOT_FOUND, format!("{:?}: {error}", call.method), json!({"reason": "UNKNOWN_METHOD"}))
+        })?;
+        namespace::confine(router.registry(), namespace::of(self.headers).as_ref(), path.service())
+            .map_err(|fault| from_fault(&fault))?;
         let method = router.registry().resolve(path.as_wire()).map_err(|fault| from_fault(&fault))?;
         let charged = self.parts.limits.charge_target(path.as_str(), CALL, self.caller);
         charged.map_err(|fault| from_fault(&fault))?;

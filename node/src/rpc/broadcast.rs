@@ -100,7 +100,7 @@ pub(super) async fn broadcast(parts: &Parts, request: Request<BroadcastRequest>)
     let BroadcastRequest { method, payload, role, labels } = request.into_inner();
     let filter = Filter::new(&role, labels)?;
     let router = &parts.router;
-    let method = router.registry().resolve(method_path(&headers, &method)?.as_wire())?;
+    let method = router.registry().resolve(method_path(parts, &headers, &method)?.as_wire())?;
     router.check_generic(&method, &caller)?;
     parts.limits.charge_target(method.info.path.as_str(), BROADCAST, &caller)?;
     let mut act = generic_act(parts, method.info.path.as_str(), &caller);

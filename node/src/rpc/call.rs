@@ -6,6 +6,7 @@ use crate::{
     error::{Fault, Reason},
     registry::code_word,
     router::{Inherited, Target, UnaryCall},
+    server::namespace,
 };
 use bytes::Bytes;
 use p2p_core::{MethodPath, NodeId, method::StreamingKind};
@@ -42,7 +43,7 @@ impl CallService {
         let headers = request.metadata().clone().into_headers();
         let CallRequest { method, node, payload } = request.into_inner();
         let invalid = |what: String| Fault::new(Reason::InvalidArgument, what);
-        let path = method_path(&headers, &method)?;
+        let path = method_path(&self.0, &headers, &method)?;
         let node: Option<NodeId> = match node.as_str() {
             "" => None,
             id => Some(id.parse().map_err(|error| invalid(format!("node {id:?}: {error}")))?),
@@ -87,9 +88,11 @@ impl CallService {
 }
 
 /// Parses the method that a request names.
-pub(super) fn method_path(headers: &http::HeaderMap, text: &str) -> Result<MethodPath, Fault> {
-    crate::server::namespace::method(headers, text)
-        .map_err(|error| Fault::new(Reason::InvalidArgument, format!("{text:?}: {error}")))
+pub(super) fn method_path(parts: &Parts, headers: &http::HeaderMap, text: &str) -> Result<MethodPath, Fault> {
+    let path = namespace::method(headers, text)
+        .map_err(|error| Fault::new(Reason::InvalidArgument, format!("{text:?}: {error}")))?;
+    namespace::confine(parts.router.registry(), namespace::of(headers).as_ref(), path.service())?;
+    Ok(path)
 }
 
 pub(super) fn error(status: &Status) -> CallError {

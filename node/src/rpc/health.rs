@@ -6,6 +6,7 @@ use crate::{
     server::namespace,
     shutdown::Phase,
 };
+use p2p_core::namespace::Namespace;
 use p2p_proto::health::{
     HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
     health_check_response::ServingStatus, health_server,
@@ -55,6 +56,11 @@ fn answer(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
+fn serving_in(parts: &Parts, namespace: Option<&Namespace>, service: &str) -> Option<ServingStatus> {
+    namespace::confine(parts.router.registry(), namespace, service).ok()?;
+    serving(parts, service)
+}
+
 #[tonic::async_trait]
 impl health_server::Health for Health {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
@@ -64,7 +70,7 @@ impl health_server::Health for Health {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
-        match serving(&self.0, &service) {
+        match serving_in(&self.0, namespace::of(request.metadata().as_ref()).as_ref(), &service) {
             Some(status) => Ok(Response::new(answer(status))),
             None => Err(Status::not_found(format!("no node of this cluster provides {service:?}"))),
         }
@@ -83,6 +89,7 @@ impl health_server::Health for Health {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
+        let namespace = namespace::of(request.metadata().as_ref());
         let parts = self.0.clone();
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -90,7 +97,8 @@ impl health_server::Health for Health {
             let mut shutdown = parts.shutdown.clone();
             let mut last = None;
             loop {
-                let status = serving(&parts, &service).unwrap_or(ServingStatus::ServiceUnknown);
+                let status =
+                    serving_in(&parts, namespace.as_ref(), &service).unwrap_or(ServingStatus::ServiceUnknown);
                 if last.replace(status) != Some(status) && sender.send(Ok(answer(status))).await.is_err() {
                     return;
                 }

@@ -46,6 +46,12 @@ impl RegistryService for Methods {
         let caller = caller(request.extensions())?;
         let forwarded = caller.forwarded_by.is_some();
         let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
+        namespace::confine(
+            self.0.router.registry(),
+            namespace::of(request.metadata().as_ref()).as_ref(),
+            &service,
+        )
+        .map_err(|fault| fault.to_status())?;
         let method = request.into_inner().method;
         self.may_read(&caller, &service).map_err(|fault| fault.to_status())?;
         let method = method_of(self.0.router.registry(), &service, &method);

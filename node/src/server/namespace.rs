@@ -1,8 +1,9 @@
 //! The namespace of a request: that of its listener, or of its `p2p-namespace`.
 
 use crate::{
-    auth::{Connection, NAMESPACE},
+    auth::{Connection, EXPECTED_NAMESPACE, NAMESPACE},
     error::{Fault, Reason},
+    registry::Registry,
 };
 use http::{HeaderMap, HeaderValue, Request};
 use p2p_core::{MethodPath, ServiceName, namespace::Namespace};
@@ -15,10 +16,16 @@ fn invalid(why: impl Display) -> Fault {
 /// Gives the path of a call of a user service its full name. Other requests keep the namespace as a header, for the names in
 /// their messages.
 pub(super) fn enter<B>(
+    registry: &Registry,
     connection: &Connection,
     request: &mut Request<B>,
     is_grpc: bool,
 ) -> Result<(), Fault> {
+    if let Some(value) = request.headers_mut().remove(EXPECTED_NAMESPACE) {
+        let expected: Namespace = value.to_str().unwrap_or_default().parse().map_err(invalid)?;
+        let path: MethodPath = request.uri().path().parse().map_err(invalid)?;
+        confine(registry, Some(&expected), path.service())?;
+    }
     let mut namespace = connection.listener().and_then(|listener| listener.namespace.clone());
     for value in request.headers().get_all(NAMESPACE) {
         let named: Namespace = value.to_str().unwrap_or_default().parse().map_err(invalid)?;
@@ -31,8 +38,9 @@ pub(super) fn enter<B>(
     let Some(namespace) = namespace else { return Ok(()) };
     match request.uri().path().parse::<MethodPath>().ok().filter(|path| is_grpc && !path.is_reserved()) {
         Some(path) => {
-            *request.uri_mut() =
-                namespace.method(&path).map_err(invalid)?.as_wire().parse().map_err(invalid)?;
+            let full = namespace.method(&path).map_err(invalid)?;
+            confine(registry, Some(&namespace), full.service())?;
+            *request.uri_mut() = full.as_wire().parse().map_err(invalid)?;
             request.headers_mut().remove(NAMESPACE);
         }
         None => drop(
@@ -42,6 +50,21 @@ pub(super) fn enter<B>(
         ),
     }
     Ok(())
+}
+
+/// Keeps a caller in `namespace` from a `service` whose package merely has the same name.
+pub(crate) fn confine(
+    registry: &Registry,
+    namespace: Option<&Namespace>,
+    service: &str,
+) -> Result<(), Fault> {
+    match namespace.filter(|_| registry.table().is_outside_namespaces(service)) {
+        Some(namespace) => Err(Fault::new(
+            Reason::Unknown,
+            format!("{service} is not in the namespace {namespace}, but in a package of that name"),
+        )),
+        None => Ok(()),
+    }
 }
 
 /// The namespace of a request to the node itself.

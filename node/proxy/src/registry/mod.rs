@@ -8,6 +8,7 @@
 //! `precedence` says which providers count, by the policy and if names and patterns overlap; `overruled` reports the others.
 
 mod ages;
+mod clash;
 mod kinds;
 mod known;
 mod metrics;

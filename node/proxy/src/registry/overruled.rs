@@ -2,7 +2,7 @@
 
 use super::{
     Registry,
-    precedence::{Precedence, Published, registered_as},
+    precedence::{Precedence, Published, registered_as, specificity},
 };
 use p2p_core::{NodeId, gossip::View, policy::Policy};
 use p2p_proto::v1::ServiceRecord;
@@ -87,7 +87,7 @@ impl Registry {
                         winners.first().filter(|_| winners.iter().all(|(it, _)| *it != node))?;
                     let permitted = policy.is_some_and(|policy| policy.providers_of(&name).is_some());
                     let name = registered_as(winner).to_owned();
-                    (name != registered_as(record)).then(|| Cause::Outranked {
+                    (specificity(&name) > specificity(registered_as(record))).then(|| Cause::Outranked {
                         by: (*by).clone(),
                         name,
                         permitted,
@@ -111,7 +111,7 @@ impl Registry {
 }
 
 /// The `own` records of `node`, and those of the others. The records of evicted nodes are kept for a day, but no longer count.
-fn published<'a>(
+pub(super) fn published<'a>(
     node: &'a NodeId,
     own: &'a [ServiceRecord],
     view: &'a View,

@@ -78,6 +78,15 @@ impl<'a> Precedence<'a> {
         let is_permitted = |node| policy.is_none_or(|policy| policy.excludes(node, name).is_none());
         let mut found: Vec<_> = self.candidates(name).filter(|(node, _)| is_permitted(node)).collect();
         let best = found.iter().map(|(_, record)| rank(record)).max();
+        // A namespace and a package of one name never share calls. The package wins, because its callers could not tell the
+        // difference, while those in the namespace are refused.
+        let claims = |record: &ServiceRecord| {
+            record.name == name || (Some(rank(record)) == best && record.coverage() == Coverage::All)
+        };
+        if found.iter().any(|(_, record)| !record.namespaced && claims(record)) {
+            found.retain(|(_, record)| !record.namespaced);
+        }
+        let best = found.iter().map(|(_, record)| rank(record)).max();
         found.retain(|(_, record)| Some(rank(record)) == best);
         if found.iter().any(|(_, record)| record.name == name) {
             found.retain(|(_, record)| record.name == name || record.coverage() == Coverage::All);

@@ -135,6 +135,10 @@ pub(super) fn combine(processes: &[Arc<Process>]) -> LocalServices {
 
 /// `processes` is not empty.
 fn service(name: &ServiceName, mut processes: Vec<Arc<Process>>) -> LocalService {
+    // As between nodes, in `precedence`.
+    if processes.iter().any(|process| !process.offer.namespaced) {
+        processes.retain(|process| !process.offer.namespaced);
+    }
     let rank = |process: &Arc<Process>| specificity(process.offer.name.as_str());
     let best = processes.iter().map(rank).max();
     processes.retain(|process| Some(rank(process)) == best);

@@ -4,7 +4,7 @@ use super::{
     Endpoint, Handler, LocalService, MethodMetrics,
     kinds::{Agreed, agreed, is_serving, kind},
     metrics::RequestMetrics,
-    precedence::Precedence,
+    precedence::{Precedence, packages},
     process::{Process, Timeouts},
     undescribed::Undescribed,
     upkeep::Inputs,
@@ -223,8 +223,8 @@ pub struct Table {
     /// The processes behind this node that are serving.
     instances: HashMap<ServiceName, Vec<Arc<Endpoint>>>,
     pub(super) undescribed: Undescribed,
-    /// The services whose name begins with a namespace.
-    namespaced: HashSet<Box<str>>,
+    /// For each service and pattern with providers, whether its name begins with a namespace.
+    namespaced: HashMap<Box<str>, bool>,
     /// Nodes in this node's zone, if it has one.
     pub(super) near: HashSet<NodeId>,
     /// Services whose providers publish different descriptors.
@@ -311,8 +311,7 @@ impl Keyed for Table {
         copy_value(&mut self.services, &other.services, name);
         copy_value(&mut self.instances, &other.instances, name);
         self.undescribed.copy_entry(&other.undescribed, name);
-        self.namespaced.remove(name.as_str());
-        self.namespaced.extend(other.namespaced.get(name.as_str()).cloned());
+        copy_value(&mut self.namespaced, &other.namespaced, name.as_str());
         self.disputed.remove(name);
         self.disputed.extend(other.disputed.get(name).cloned());
         self.conflicting.retain(|path, _| path.service() != name.as_str());
@@ -347,11 +346,18 @@ impl Table {
     /// The name that callers in `namespace` use for the described `service`, if it is in it.
     #[doc(hidden)]
     pub fn name_in<'a>(&self, namespace: Option<&Namespace>, service: &'a str) -> Option<&'a str> {
-        match (namespace, self.namespaced.contains(service)) {
+        match (namespace, self.namespaced.get(service) == Some(&true)) {
             (Some(namespace), true) => namespace.strip(service),
             (Some(_), false) => is_reserved(service).then_some(service),
             (None, namespaced) => (!namespaced).then_some(service),
         }
+    }
+
+    /// Whether the calls of the user service `service` go to providers without a namespace.
+    pub fn is_outside_namespaces(&self, service: &str) -> bool {
+        let of_package = |package| self.namespaced.get(format!("{package}.*").as_str());
+        !is_reserved(service)
+            && self.namespaced.get(service).or_else(|| packages(service).find_map(of_package)) == Some(&false)
     }
 
     /// The method that determines the descriptors of `service`.
@@ -430,9 +436,10 @@ impl Table {
         }
         table.add_undescribed(&precedence, basis);
         table.share_providers();
-        let namespaced =
-            precedence.providers().filter(|(_, all)| all.iter().any(|(_, record)| record.namespaced));
-        table.namespaced = namespaced.map(|(name, _)| name.into()).collect();
+        table.namespaced = precedence
+            .providers()
+            .filter_map(|(name, all)| Some((name.into(), all.first()?.1.namespaced)))
+            .collect();
         table.tell_releases_apart(&inputs.view);
         table.tell_of_conflicts(before);
         table.describe_endpoints(&serving, inputs);

@@ -450,6 +450,8 @@ impl Upstreams {
             return Err(Problem::Conflict(format!("this node implements {} itself", offer.name)));
         }
         let conflict = offer.described.iter().find_map(|service| self.registry.conflict(&service.methods));
-        conflict.map_or(Ok(()), |conflict| Err(Problem::Conflict(conflict)))
+        conflict
+            .or_else(|| self.registry.clash(offer))
+            .map_or(Ok(()), |conflict| Err(Problem::Conflict(conflict)))
     }
 }

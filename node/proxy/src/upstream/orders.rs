@@ -98,7 +98,9 @@ impl Upstreams {
             this.has_room(&ids)?;
             let offers: Vec<_> =
                 candidates.iter().map(|it| offer(&it.id, &settings, Some(&it.learned))).collect();
-            this.fits(&this.services(), &offers)
+            let clash = offers.iter().find_map(|offer| this.registry.possible_clash(offer));
+            clash
+                .map_or_else(|| this.fits(&this.services(), &offers), |why| Err(Problem::Conflict(why)))
                 .map_err(|problem| this.refusal(ids.first(), &settings, &problem))?;
             let stored = StoredRegistration::new(&settings, by.clone(), lease);
             this.save(move |kept| {

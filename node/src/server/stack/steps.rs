@@ -43,7 +43,12 @@ pub(super) struct Authorized<'a, 's> {
 pub(super) fn resolve<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchange<'s> {
     let request = &mut exchange.request;
     let is_grpc = is_grpc(request);
-    exchange.mistake = namespace::enter(&exchange.connection, request, is_grpc).err().map(Box::new);
+    if exchange.connection.listener().is_some() && crate::server::may_come_from_a_page(request) {
+        exchange.connection = Arc::new(exchange.connection.anonymous());
+    }
+    exchange.mistake = namespace::enter(exchange.stack.registry(), &exchange.connection, request, is_grpc)
+        .err()
+        .map(Box::new);
     exchange.target = match is_grpc {
         true if exchange.mistake.is_some() => Target::Grpc(None),
         true => {
@@ -203,7 +208,7 @@ fn authorize_http(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Calle
     }
     let endpoint = endpoint_of(request)?;
     host::check(&caller.connection, request)?;
-    if caller.connection.listener().is_some() && crate::server::may_come_from_a_page(request) {
+    if caller.connection.listener().is_some() && crate::server::web::may_come_from_another_site(request) {
         return Err(Fault::new(
             Reason::Denied,
             "web pages of other sites may not use the endpoints of a listener",

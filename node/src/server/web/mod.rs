@@ -181,6 +181,13 @@ fn split_at_padding(body: Body) -> Body {
 
 /// Whether a web page may have caused `request`, which arrived without TLS.
 pub fn may_come_from_a_page(request: &Request<Body>) -> bool {
+    // "The same origin" proves nothing there: a local network can point a name without dots at this host.
+    request.headers().contains_key(header::ORIGIN)
+        || request.headers().contains_key("sec-fetch-site")
+        || may_come_from_another_site(request)
+}
+
+pub(super) fn may_come_from_another_site(request: &Request<Body>) -> bool {
     origin::is_of_another_site(request) || (!is_grpc(request) && host::site(request).is_some())
 }
 

@@ -1,5 +1,7 @@
 //! Listeners for gRPC, and namespaces.
 
+mod raw;
+
 use super::{
     calls::{HELLO, two_nodes},
     policy::{apply, hello},
@@ -81,7 +83,7 @@ async fn a_caller_is_the_workload_of_its_user_and_never_an_operator_or_a_web_pag
     for address in [of_users, of_shop] {
         assert_eq!(seen(address, &[]).await, Err(Code::PermissionDenied));
     }
-    c1.logs("workloads: {shop: {nodes: [c1]").await;
+    c1.logs("workloads: {shop: {nodes: [c1]}}").await;
     let config = SystemServiceClient::new(plain(of_users)).get_config(GetConfigRequest {}).await;
     assert_eq!(config.unwrap_err().code(), Code::Unauthenticated, "although it is the node's own user");
     let token = format!("Bearer {}", admin.issue("ci", &["demo.*"]).await.unwrap());
@@ -98,7 +100,7 @@ async fn a_caller_is_the_workload_of_its_user_and_never_an_operator_or_a_web_pag
     let user = nix::unistd::geteuid();
     apply(
         &admin,
-        &format!("workloads: {{app: {{nodes: [c1], user: {user}}}, shop: {{nodes: [c1], user: 61001}}}}"),
+        &format!("workloads: {{app: {{nodes: [c1], user: {user}}}, shop: {{nodes: [c1]}}, billing: {{nodes: [c1]}}}}"),
     )
     .await;
     for (address, name) in
@@ -107,7 +109,15 @@ async fn a_caller_is_the_workload_of_its_user_and_never_an_operator_or_a_web_pag
         let forged = [("p2p-hop", "1"), ("p2p-principal", "spiffe://test/admin/admin")];
         assert_eq!(seen(address, &forged).await.unwrap(), name);
         assert_eq!(post(&admin, address, HELLO, &[], &json!({"name": "x"})).await["caller"], name);
-        for page in [("origin", "https://example.com"), ("host", "rebound.example.com")] {
+        let own_origin = format!("http://{address}");
+        assert_eq!(seen(address, &[("origin", &own_origin)]).await, Err(Code::Unauthenticated));
+        for page in [
+            ("origin", own_origin.as_str()),
+            ("sec-fetch-site", "same-origin"),
+            ("sec-fetch-site", "none"),
+            ("origin", "https://example.com"),
+            ("host", "rebound.example.com"),
+        ] {
             assert_eq!(
                 post(&admin, address, HELLO, &[page], &json!({"name": "x"})).await["code"],
                 "unauthenticated"
@@ -184,4 +194,36 @@ async fn services_in_different_namespaces_never_share_calls() {
         warnings[0].starts_with("demo.* is also provided by c1, so its calls will be shared"),
         "{warnings:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_package_is_no_namespace_and_the_second_of_one_full_name_is_refused() {
+    let process = Process::start("plain", Kind::default()).await;
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let (mut c1, w1) = two_nodes(&certificates, "[]").await;
+    let admin = certificates.client(&c1, "admin").await;
+    let at_w1 = certificates.client(&w1, "admin").await;
+    register(&at_w1, "demo.*", "", &process).await;
+    admin.awaits_provider(HELLO, "w1").await;
+    apply(&admin, "workloads: {app: {nodes: [c1]}}").await;
+    let [inside, outside] = listen(&mut c1, [", namespace: demo, workload: app", ", workload: app"]).await;
+    let short = HELLO.strip_prefix("demo.").unwrap();
+    let call = json!({"jsonrpc": "2.0", "id": 1, "method": short, "params": {"name": "x"}});
+    let refusal = post(&admin, inside, "rpc", &[], &call).await.to_string();
+    assert!(refusal.contains("is not in the namespace demo"), "{refusal}");
+    let refusal = hello(&plain(inside), &[]).await.unwrap_err();
+    assert!(refusal.message().contains("is not in the namespace demo"), "below the pattern: {refusal}");
+    let refusal = hello(&plain(outside), &[("p2p-expected-namespace", "demo")]).await.unwrap_err();
+    assert_eq!(refusal.code(), Code::Unimplemented);
+
+    for client in [&admin, &at_w1] {
+        let mut service = named(GREETER.strip_prefix("demo.").unwrap(), &process);
+        service.upstream = service.upstream.replace("http:", "tcp:");
+        let mut request = RegisterUpstreamRequest::default();
+        request.service = Some(service);
+        request.namespace = "demo".to_owned();
+        let refusal =
+            RegistryServiceClient::new(client.channel.clone()).register_upstream(request).await.unwrap_err();
+        assert!(refusal.message().contains("without a namespace"), "{refusal}");
+    }
 }

@@ -18,7 +18,10 @@ use hyper_util::{
 };
 use p2p_client::{CallError, Channel};
 use p2p_core::{MethodPath, ServiceName, namespace::Namespace};
-use p2p_node::{auth::NAMESPACE, server::may_come_from_a_page};
+use p2p_node::{
+    auth::{EXPECTED_NAMESPACE, NAMESPACE},
+    server::may_come_from_a_page,
+};
 use p2p_transport::tcp::{self, Broken, Socket};
 use std::{
     convert::Infallible,
@@ -81,7 +84,7 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
     let channel = session.connect().await?.channel();
     let address = match (args.listen, &path) {
         (Some(address), _) => address,
-        (None, Some(path)) => return over_stdio(path, channel, session).await,
+        (None, Some(path)) => return over_stdio(path, args.namespace.as_ref(), channel, session).await,
         (None, None) => return Err(Failure::usage("name a service, or pass --listen")),
     };
     let listener = tcp::listen(address).with_context(|| format!("cannot listen on {address}"))?;
@@ -118,7 +121,19 @@ impl AsyncWrite for Stdout {
     }
 }
 
-async fn over_stdio(path: &MethodPath, channel: Channel, session: &Session<'_>) -> Outcome {
+/// Keeps the full name in `request` from reaching a package that is named like `namespace`.
+fn confined<B>(mut request: Request<B>, namespace: Option<&Namespace>) -> Request<B> {
+    let value = namespace.and_then(|namespace| HeaderValue::from_str(namespace.as_str()).ok());
+    request.headers_mut().extend(value.map(|value| (EXPECTED_NAMESPACE, value)));
+    request
+}
+
+async fn over_stdio(
+    path: &MethodPath,
+    namespace: Option<&Namespace>,
+    channel: Channel,
+    session: &Session<'_>,
+) -> Outcome {
     let (sender, mut input) = mpsc::channel(1);
     // A detached thread, because stdin may never end.
     std::thread::spawn(move || {
@@ -136,7 +151,8 @@ async fn over_stdio(path: &MethodPath, channel: Channel, session: &Session<'_>) 
     rustix::stdio::dup2_stdout(null).context("cannot use standard output")?;
     let reader = StreamReader::new(stream::poll_fn(move |context| input.poll_recv(context)).boxed());
     let writer = Stdout(Some(ManuallyDrop::new(stdout.into())));
-    match tcp::call(path, (reader, writer), |request| channel.oneshot(request), |_, _| Poll::Pending).await {
+    let send = |request| channel.oneshot(confined(request, namespace));
+    match tcp::call(path, (reader, writer), send, |_, _| Poll::Pending).await {
         Ok(()) => Ok(Exit::Success),
         Err(Broken::Call(status)) => Err(session.call_failure(&CallError::from(status))),
         Err(Broken::Write(error)) => Err(Failure::other(format!("cannot write to standard output: {error}"))),
@@ -185,7 +201,7 @@ impl Port {
             };
             match is_own {
                 true => drop(connections.spawn(self.clone().serve_one(stream))),
-                false => output.note("A connection was refused: it did not come from your Unix user."),
+                false => output.note("A connection was refused: it did not come from your Unix user, or closed too early to tell."),
             }
         }
     }
@@ -204,7 +220,8 @@ impl Port {
         let socket = Socket::new(stream)?;
         // A connection of its own, since a node limits the streams of each.
         let channel = self.channel.separate();
-        Ok(tcp::forward(path, &socket, |request| channel.oneshot(request), |_, _| Poll::Pending).await?)
+        let send = |request| channel.oneshot(confined(request, self.namespace.as_ref()));
+        Ok(tcp::forward(path, &socket, send, |_, _| Poll::Pending).await?)
     }
 
     async fn forward(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
