@@ -166,10 +166,13 @@ async fn call(pool: Arc<Pool<Entries>>, mut request: Request<Body>) -> Result<Re
         if let Some(answer) = over_stream(entries, &open, call.small()).await {
             return answer;
         }
-        let request = match call.small() {
+        let mut request = match call.small() {
             Some(request) => OutboundRequest::Complete(Box::new(request.clone())),
             None => OutboundRequest::Streaming(call.take()),
         };
+        open.connection
+            .check_headers(&mut request)
+            .map_err(|excess| Status::resource_exhausted(format!("the node {excess}")))?;
         let (error, unprocessed) = match open.connection.send(request) {
             Ok(response) => match response.await {
                 Ok(response) => {

@@ -1,9 +1,14 @@
 //! Response bodies: enforce the deadline, and account for the call when they end.
 
-use super::{admission::Begun, boundary::Boundary, idle::Activity, kind::is_stream};
+use super::{
+    admission::Begun,
+    boundary::Boundary,
+    idle::Activity,
+    kind::{grpc_media_type, is_stream},
+};
 use crate::{
     audit::Act,
-    auth::Withdrawn,
+    auth::{CALL_ID, Withdrawn},
     error::{Fault, Reason},
     limit::Slot,
     registry::{Begun as Counted, Method, Part, code_word},
@@ -16,6 +21,7 @@ use http::{HeaderMap, Response, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::{BodyExt as _, StreamBody};
 use p2p_proxy::insight::Tracked;
+use p2p_transport::head::{self, TooLarge};
 use std::{
     fmt,
     future::poll_fn,
@@ -107,6 +113,8 @@ pub struct AnswerBody {
     slot: Option<Slot>,
     /// Counts the call on its connection.
     begun: Option<Begun>,
+    /// The size of trailers that the client accepts.
+    header_limit: u32,
 }
 
 impl fmt::Debug for AnswerBody {
@@ -135,6 +143,7 @@ impl AnswerBody {
             activity: None,
             slot: None,
             begun: None,
+            header_limit: u32::MAX,
         }
     }
 
@@ -285,11 +294,33 @@ fn is_success<E>(frame: &Result<Frame<Bytes>, E>) -> bool {
 }
 
 /// In a stream that has begun, a message over the size limit shows in the trailers.
-fn refuse_oversized(frame: Frame<Bytes>) -> Frame<Bytes> {
-    match frame.trailers_ref().and_then(oversized) {
+fn refuse_oversized(frame: Frame<Bytes>, header_limit: u32) -> Frame<Bytes> {
+    let Some(trailers) = frame.trailers_ref() else { return frame };
+    match oversized(trailers)
+        .or_else(|| head::check(&[], trailers, header_limit as usize).err().map(too_large))
+    {
         Some(fault) => Frame::trailers(fault.to_trailers()),
         None => frame,
     }
+}
+
+fn too_large(excess: TooLarge) -> Fault {
+    Fault::new(Reason::HeadersTooLarge, format!("the response was dropped: the client {excess}"))
+}
+
+/// Fails a response whose headers or trailers exceed the `limit` of its client, which might close the connection otherwise.
+pub(super) fn limit_headers(mut response: Response<AnswerBody>, limit: usize) -> Response<AnswerBody> {
+    response.body_mut().header_limit = u32::try_from(limit).unwrap_or(u32::MAX);
+    let Err(excess) = head::check(&[(":status", response.status().as_str())], response.headers(), limit)
+    else {
+        return response;
+    };
+    let fault = too_large(excess);
+    response.body_mut().end(&fault);
+    let is_grpc = grpc_media_type(response.headers()).is_some();
+    let mut refusal = if is_grpc { fault.into_grpc() } else { fault.into_http() };
+    refusal.headers_mut().extend(response.headers_mut().remove(CALL_ID).map(|id| (CALL_ID, id)));
+    refusal.map(|body| AnswerBody::new(body, None, None))
 }
 
 impl HttpBody for AnswerBody {
@@ -325,7 +356,9 @@ impl HttpBody for AnswerBody {
                     activity.note();
                 }
                 let frame = frame.map(|frame| frame.map(|it| it.map_data(|data| this.pass(data))));
-                let frame = frame.map(|frame| frame.map(refuse_oversized).map(|it| this.hands_over(it)));
+                let frame = frame.map(|frame| {
+                    frame.map(|it| refuse_oversized(it, this.header_limit)).map(|it| this.hands_over(it))
+                });
                 let ended = match &frame {
                     Some(Ok(frame)) => match (frame.trailers_ref(), &mut this.call) {
                         (Some(trailers), Some(call)) => {

@@ -3,7 +3,7 @@
 mod request;
 mod response;
 
-use super::{Stack, admission::Activity};
+use super::{Stack, admission::Activity, answer::limit_headers};
 use crate::{auth::Connection, cork::Cork, shutdown::ShutdownWatch};
 use p2p_transport::{
     flow::{Budget, FlowControl},
@@ -70,8 +70,10 @@ pub(super) async fn serve(
             }
             let (stack, connection, begun) = (stack.clone(), connection.clone(), activity.begin());
             let request = RequestBody::wrap(request.map(|stream| flow.body(stream)), activity.clone());
+            let header_limit = flow.header_limit();
             tokio::spawn(respond(responder, move || async move {
-                stack.answer(connection, request).await.map(|body| body.of_connection(begun))
+                limit_headers(stack.answer(connection, request).await, header_limit)
+                    .map(|body| body.of_connection(begun))
             }));
         }
         if is_draining && !http2.has_streams() {

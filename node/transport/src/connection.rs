@@ -3,7 +3,9 @@
 use crate::{
     cork::Cork,
     flow::{self, BodySender, FlowControl, RecvBody},
+    head::{self, TooLarge},
     liveness::{Liveness, probe_request},
+    lock,
     settings::Outbound,
     status::{Readable, readable},
 };
@@ -35,6 +37,8 @@ use tonic::body::Body;
 
 /// Streams that calls leave to health checks and probes, which must not wait for long calls.
 const SPARE_STREAMS: usize = 1;
+/// How many reset streams a server keeps without harm, however low its limit of concurrent streams.
+const RESETS_TOLERATED: usize = 50;
 /// How long an upload waits for window before it counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_millis(100);
 
@@ -219,9 +223,41 @@ impl Connection {
         self.0.reserved.load(Relaxed) > 0
     }
 
-    /// Whether an upload waits for the server to read, and may have used up the window of the whole connection.
+    /// Whether new calls should avoid it: an upload that the server does not read may have used up the window of the whole
+    /// connection, or streams that the server has reset its limit of streams.
     pub(crate) fn is_congested(&self) -> bool {
-        Arc::strong_count(&self.0.stalled) > 1
+        Arc::strong_count(&self.0.stalled) > 1 || self.has_many_resets()
+    }
+
+    fn has_many_resets(&self) -> bool {
+        let resets = lock(&self.0.wire.flow.resets).count();
+        resets >= RESETS_TOLERATED && resets >= self.0.wire.sender.current_max_send_streams()
+    }
+
+    /// Whether it carries no call, and the server has reset so many streams that it may refuse new ones.
+    pub fn is_exhausted(&self) -> bool {
+        !self.has_reservations() && self.has_many_resets()
+    }
+
+    /// Checks the headers of `request`, as [`Self::send`] would send them, against the limit that the server has announced.
+    ///
+    /// # Errors
+    ///
+    /// They exceed it. Sending them may fail all calls on the connection.
+    pub fn check_headers(&self, request: &mut OutboundRequest) -> Result<(), TooLarge> {
+        remove_hop_headers(request.headers_mut());
+        let (method, uri, headers) = match request {
+            OutboundRequest::Complete(request) => (request.method(), request.uri(), request.headers()),
+            OutboundRequest::Streaming(request) => (request.method(), request.uri(), request.headers()),
+        };
+        let wire = &self.0.wire;
+        let pseudo = [
+            (":method", method.as_str()),
+            (":scheme", wire.scheme.as_str()),
+            (":authority", wire.authority.as_str()),
+            (":path", uri.path_and_query().map_or("/", uri::PathAndQuery::as_str)),
+        ];
+        head::check(&pseudo, headers, wire.flow.header_limit.load(Relaxed))
     }
 
     /// Sends a request; only the path of its URI is used. Dropping the future or the response cancels the call.
@@ -252,7 +288,9 @@ impl Connection {
             OutboundRequest::Streaming(request) => {
                 let (head, body) = request.into_parts();
                 let (response, stream) = open(head)?;
-                let task = tokio::spawn(upload(body, BodySender::new(stream), Arc::downgrade(stalled)));
+                let sender =
+                    BodySender::new(stream).with_trailers_limit(wire.flow.header_limit.load(Relaxed));
+                let task = tokio::spawn(upload(body, sender, Arc::downgrade(stalled)));
                 (response, Some(AbortOnDropHandle::new(task)))
             }
         };

@@ -10,6 +10,8 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 pub const HEAD_MAX: usize = 64 * 1024;
 /// The limit of connections, which leaves room for headers that nodes add.
 pub const HEAD_TAKEN: u32 = 128 * 1024;
+/// The limit of connections to services. Many servers ignore it, and may quote a whole request in an error.
+pub(crate) const HEAD_TAKEN_FROM_SERVICES: u32 = 4 << 20;
 /// The overhead of a header beyond its name and value, as HTTP/2 counts it (RFC 9113 § 6.5.2).
 pub(crate) const OVERHEAD: usize = 32;
 
@@ -17,4 +19,28 @@ pub(crate) const OVERHEAD: usize = 32;
 pub fn size(headers: &HeaderMap) -> usize {
     let size = |(name, value): (&HeaderName, &HeaderValue)| name.as_str().len() + value.len() + OVERHEAD;
     headers.iter().map(size).sum()
+}
+
+/// Headers or trailers exceed their receiver's `SETTINGS_MAX_HEADER_LIST_SIZE`. It might close the connection if it got them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TooLarge {
+    size: usize,
+    limit: usize,
+}
+
+impl std::fmt::Display for TooLarge {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "accepts {} bytes of metadata, and this call has {}", self.limit, self.size)
+    }
+}
+
+/// Checks `headers`, together with the names and values of `pseudo` headers, against `limit`.
+///
+/// # Errors
+///
+/// They are larger.
+pub fn check(pseudo: &[(&str, &str)], headers: &HeaderMap, limit: usize) -> Result<(), TooLarge> {
+    let pseudo: usize = pseudo.iter().map(|(name, value)| name.len() + value.len() + OVERHEAD).sum();
+    let size = pseudo + size(headers);
+    if size > limit { Err(TooLarge { size, limit }) } else { Ok(()) }
 }

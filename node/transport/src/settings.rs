@@ -1,6 +1,6 @@
 //! Every HTTP/2 setting, of both directions. Windows only start here; [`crate::flow`] changes them.
 
-use crate::head::HEAD_TAKEN;
+use crate::head::{HEAD_TAKEN, HEAD_TAKEN_FROM_SERVICES};
 use p2p_core::flow::connection_window;
 use std::time::Duration;
 
@@ -55,11 +55,15 @@ impl Outbound {
 }
 
 /// The settings of a client connection whose streams start with `window`.
-pub(crate) fn client(window: u32) -> h2::client::Builder {
+pub(crate) fn client(outbound: Outbound, window: u32) -> h2::client::Builder {
     let mut builder = h2::client::Builder::new();
     builder
         .enable_push(false)
-        .max_header_list_size(HEAD_TAKEN)
+        .max_header_list_size(if outbound == Outbound::Upstream {
+            HEAD_TAKEN_FROM_SERVICES
+        } else {
+            HEAD_TAKEN
+        })
         .initial_window_size(window)
         .initial_connection_window_size(connection_window(window))
         .max_send_buffer_size(SEND_BUFFER)

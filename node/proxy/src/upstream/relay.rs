@@ -297,6 +297,9 @@ impl CallPermit {
             let own = namespace.strip(uri.path().trim_start_matches('/')).map(|path| format!("/{path}"));
             *uri = own.and_then(|path| path.parse().ok()).unwrap_or_default();
         }
+        if let Err(excess) = connection.check_headers(&mut request) {
+            return Ok(upstream.fault(Reason::HeadersTooLarge, &excess.to_string()).to_status().into_http());
+        }
         let unprocessed = |error: h2::Error| {
             upstream.channel.remove(connection);
             upstream.refuse("closed", RetryReason::Closed, upstream.unreachable(&error.to_string()))
@@ -307,7 +310,8 @@ impl CallPermit {
             Err(error) => return Ok(upstream.broken(&error).into_http()),
         };
         strip(&mut head.headers);
-        head.headers.reserve(ADDED);
+        // Fails only for headers that the router refuses as too large.
+        head.headers.try_reserve(ADDED).ok();
         let has_status = p2p_transport::status::code(&head.headers).is_some();
         match not_grpc(head.status, &head.headers) {
             // A gRPC status takes precedence over that of HTTP.

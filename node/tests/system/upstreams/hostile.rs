@@ -216,7 +216,7 @@ async fn an_answer_that_is_no_grpc_is_a_precise_status_and_counted() {
         (http2(without_anything).await, Code::Internal, "UPSTREAM_INVALID", "no_status"),
         (http2(other_trailers).await, Code::Internal, "UPSTREAM_INVALID", "no_status"),
         (http2(reset).await, Code::Internal, "PROVIDER_LOST", "lost"),
-        (http2(header_bomb).await, Code::Unavailable, "PROVIDER_LOST", "lost"),
+        (http2(header_bomb).await, Code::ResourceExhausted, "HEADERS_TOO_LARGE", ""),
         (http1.await, Code::Unavailable, "PROVIDER_", ""),
         (garbage.await, Code::Unavailable, "PROVIDER_", ""),
         (hangs_up.await, Code::Unavailable, "PROVIDER_", ""),

@@ -71,6 +71,11 @@ impl Budget {
         charge
     }
 
+    /// Counts `bytes` of optional buffering as held, unless more than a quarter of the budget would be in use.
+    pub fn try_charge(&'static self, bytes: usize) -> Option<Charge> {
+        (self.held().saturating_add(bytes) <= self.size() / 4).then(|| self.charge(bytes))
+    }
+
     /// A loan of nothing yet.
     pub(crate) fn loan(&'static self) -> Loan {
         Loan { budget: self, bytes: 0 }
@@ -99,7 +104,7 @@ impl Budget {
 
 /// Bytes that count as held.
 #[derive(Debug)]
-pub(crate) struct Charge {
+pub struct Charge {
     budget: &'static Budget,
     bytes: usize,
 }

@@ -6,7 +6,7 @@ use p2p_core::calls::PART_MIN;
 use std::{
     io,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
 };
 use tokio::{
@@ -17,9 +17,13 @@ use tokio::{
 const HEAD: usize = 9;
 /// Frame types, and a flag.
 const DATA: u8 = 0;
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 const ACK: u8 = 1;
+/// The length of a setting, and the id of one (RFC 9113 § 6.5).
+const SETTING: usize = 6;
+const MAX_HEADER_LIST_SIZE: u8 = 6;
 
 /// How much data may arrive before its streams are counted against the budget, in bytes. Small calls have ended by then.
 const UNCOUNTED_MAX: usize = 32 * 1024;
@@ -47,6 +51,11 @@ pub(super) struct Meter {
     rest: usize,
     /// The stream of the current frame, if that has data.
     current: Option<u32>,
+    /// The last bytes of the current frame, if that has settings.
+    setting: Option<[u8; SETTING]>,
+    header_limit: Option<u32>,
+    /// The RST_STREAM frames that were not reported yet.
+    resets: usize,
     going_away: bool,
     arrivals: Arrivals,
     /// The streams with data that was not counted yet, and what that costs.
@@ -65,6 +74,7 @@ impl Meter {
         while !bytes.is_empty() {
             if self.rest > 0 {
                 let length = self.rest.min(bytes.len());
+                self.settings(&bytes[..length]);
                 (self.rest, bytes) = (self.rest - length, &bytes[length..]);
                 self.payload(length);
             } else if let (0, Some((head, rest))) = (self.known, bytes.split_first_chunk()) {
@@ -85,6 +95,21 @@ impl Meter {
         self.current = (kind == DATA).then(|| u32::from_be_bytes(stream) & (u32::MAX >> 1));
         self.arrivals.acknowledged |= kind == SETTINGS && flags & ACK != 0;
         self.going_away |= kind == GOAWAY;
+        self.setting = (kind == SETTINGS).then_some([0; SETTING]);
+        self.resets += usize::from(kind == RST_STREAM);
+    }
+
+    fn settings(&mut self, payload: &[u8]) {
+        let Some(setting) = &mut self.setting else { return };
+        for (byte, following) in payload.iter().zip((0..self.rest).rev()) {
+            setting.rotate_left(1);
+            setting[SETTING - 1] = *byte;
+            if let [0, MAX_HEADER_LIST_SIZE, value @ ..] = *setting
+                && following.is_multiple_of(SETTING)
+            {
+                self.header_limit = Some(u32::from_be_bytes(value));
+            }
+        }
     }
 
     fn payload(&mut self, length: usize) {
@@ -126,6 +151,12 @@ impl Reading for Metered {
         let before = buffer.filled().len();
         ready!(stream.poll_read(context, buffer))?;
         meter.read(&buffer.filled()[before..]);
+        if let Some(limit) = meter.header_limit.take() {
+            self.0.header_limit.store(limit as usize, Relaxed);
+        }
+        if meter.resets > 0 {
+            lock(&self.0.resets).add(std::mem::take(&mut meter.resets));
+        }
         if meter.going_away {
             self.0.going_away.get_or_init(Instant::now);
         }
@@ -139,7 +170,7 @@ pub fn fuzz_meter(bytes: &[u8]) {
         let mut meter = Meter::default();
         meter.read(&bytes[..at]);
         meter.read(&bytes[at..]);
-        (meter.arrivals, meter.streams, meter.going_away)
+        (meter.arrivals, meter.streams, meter.going_away, meter.header_limit, meter.resets)
     };
     assert_eq!(read(0), read(bytes.len() / 2));
 }
@@ -150,6 +181,20 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     proptest! {
+        #[test]
+        fn the_last_announced_header_limit_counts(settings in vec((4..8_u8, 0..8_u32), 0..8), piece in 1..40_usize) {
+            let mut bytes = vec![0, 0, u8::try_from(settings.len() * SETTING).unwrap(), SETTINGS, 0, 0, 0, 0, 0];
+            for &(id, value) in &settings {
+                bytes.extend([0, id]);
+                bytes.extend(value.to_be_bytes());
+            }
+            bytes.extend([0, 0, 6, DATA, 0, 0, 0, 0, 1, 0, MAX_HEADER_LIST_SIZE, 0, 0, 0, 99]);
+            let mut meter = Meter::default();
+            bytes.chunks(piece).for_each(|piece| meter.read(piece));
+            let last = settings.iter().rfind(|(id, _)| *id == MAX_HEADER_LIST_SIZE);
+            prop_assert_eq!(meter.header_limit, last.map(|(_, value)| *value));
+        }
+
         #[test]
         fn frames_are_followed_however_they_are_cut(
             frames in vec((0..9_u8, 0..2_u8, 1..4_u8, 0..=255_u8), 0..20),

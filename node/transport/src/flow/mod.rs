@@ -6,25 +6,27 @@
 //! | file | contents |
 //! |---|---|
 //! | `mod` | what a connection's task does after each poll of h2: count, ping, resize |
-//! | `meter` | what has arrived |
+//! | `meter` `resets` | what has arrived; streams that the other side has reset |
 //! | `budget` | the memory that waiting data may take |
 //! | `receive` `send` | the two halves of a stream |
 
 mod budget;
 mod meter;
 mod receive;
+mod resets;
 mod send;
 #[cfg(test)]
 mod tests;
 
-pub use budget::Budget;
-pub(crate) use budget::{Charge, Loan};
+pub(crate) use budget::Loan;
+pub use budget::{Budget, Charge};
 pub use meter::{Metered, fuzz_meter};
 pub(crate) use receive::MERGED_BELOW;
 pub use receive::RecvBody;
 pub use send::BodySender;
 
 use crate::{
+    head::HEAD_TAKEN,
     lock,
     settings::{self, Inbound, KeepAlive, Outbound},
     tap::Tap,
@@ -37,6 +39,7 @@ use p2p_core::{
     flow::{WINDOW_BASE, WindowEstimator, connection_window},
 };
 use receive::Inbox;
+use resets::RecentResets;
 use std::{
     collections::BTreeMap,
     pin::Pin,
@@ -64,6 +67,9 @@ pub(crate) struct Shared {
     inboxes: Mutex<BTreeMap<u32, Arc<Mutex<Inbox>>>>,
     /// The bytes that its streams hold.
     held: AtomicUsize,
+    /// The size of headers that the other side accepts; that of nodes unless it has announced one.
+    pub(crate) header_limit: AtomicUsize,
+    pub(crate) resets: Mutex<RecentResets>,
     /// When the other side sent GOAWAY.
     pub(crate) going_away: OnceLock<Instant>,
     /// Whether the connection has failed or was closed.
@@ -160,6 +166,8 @@ impl FlowControl {
             meter: Mutex::new(Meter::after(preface)),
             inboxes: Mutex::default(),
             held: AtomicUsize::new(0),
+            header_limit: AtomicUsize::new(HEAD_TAKEN as usize),
+            resets: Mutex::default(),
             going_away: OnceLock::new(),
             ended: AtomicBool::new(false),
             ping_requested: AtomicBool::new(false),
@@ -205,7 +213,7 @@ impl FlowControl {
     {
         let mut flow = Self::new(Budget::global(), 0, outbound.keep_alive());
         let stream = Tap::through(stream, Metered(flow.shared.clone()));
-        let (sender, mut http2) = settings::client(flow.stream_window).handshake(stream).await?;
+        let (sender, mut http2) = settings::client(outbound, flow.stream_window).handshake(stream).await?;
         flow.pings = http2.ping_pong();
         Ok((sender, http2, flow))
     }
@@ -217,6 +225,11 @@ impl FlowControl {
     /// A handle that tests this connection.
     pub fn pinger(&self) -> Pinger {
         Pinger(Arc::downgrade(&self.shared))
+    }
+
+    /// The size of headers or trailers that the other side accepts, in bytes.
+    pub fn header_limit(&self) -> usize {
+        self.shared.header_limit.load(Relaxed)
     }
 
     /// The body that arrives on a stream of this connection.

@@ -1,7 +1,7 @@
 //! The sending half of a stream.
 
 use super::{Budget, budget::Charge};
-use crate::settings::SEND_BUFFER;
+use crate::{head, settings::SEND_BUFFER};
 use bytes::Bytes;
 use h2::{Reason, SendStream};
 use http::HeaderMap;
@@ -24,12 +24,19 @@ pub struct BodySender {
     blocked: Option<Charge>,
     sent: usize,
     complete: bool,
+    trailers_limit: Option<usize>,
 }
 
 impl BodySender {
     /// A sender that has sent nothing yet.
     pub fn new(stream: SendStream<Bytes>) -> Self {
-        Self { stream, waiting: Bytes::new(), blocked: None, sent: 0, complete: false }
+        Self { stream, waiting: Bytes::new(), blocked: None, sent: 0, complete: false, trailers_limit: None }
+    }
+
+    /// Makes trailers of more than `limit` bytes fail the stream.
+    pub(crate) fn with_trailers_limit(mut self, limit: usize) -> Self {
+        self.trailers_limit = Some(limit);
+        self
     }
 
     /// Sends as much of `body` as possible.
@@ -102,6 +109,9 @@ impl BodySender {
     ///
     /// The stream was reset.
     pub fn end(&mut self, trailers: HeaderMap) -> Result<(), h2::Error> {
+        if self.trailers_limit.is_some_and(|limit| head::size(&trailers) > limit) {
+            return Err(Reason::CANCEL.into());
+        }
         self.stream.send_trailers(trailers)?;
         self.complete = true;
         Ok(())

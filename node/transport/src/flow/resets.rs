@@ -1,0 +1,58 @@
+//! Streams that a server has reset, and may still count.
+//!
+//! ASP.NET Core keeps a stream that it ended before the request for 5 s, and refuses new ones while a connection has twice its
+//! limit of concurrent streams. h2 cannot release it sooner, since it sends nothing on a stream that was reset.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Those 5 s, the server's timer resolution, and a margin.
+const PERIOD: Duration = Duration::from_secs(7);
+
+/// Counts each reset for at least [`PERIOD`].
+#[derive(Debug, Default)]
+pub(crate) struct RecentResets {
+    /// When the current period began; `None` while nothing is counted.
+    since: Option<Instant>,
+    current: usize,
+    previous: usize,
+}
+
+impl RecentResets {
+    pub(super) fn add(&mut self, resets: usize) {
+        self.expire();
+        self.since.get_or_insert_with(Instant::now);
+        self.current += resets;
+    }
+
+    pub(crate) fn count(&mut self) -> usize {
+        self.expire();
+        self.current + self.previous
+    }
+
+    fn expire(&mut self) {
+        while let Some(since) = self.since.filter(|since| since.elapsed() >= PERIOD) {
+            self.previous = std::mem::take(&mut self.current);
+            self.since = (self.previous > 0).then_some(since + PERIOD);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::advance;
+
+    #[tokio::test(start_paused = true)]
+    async fn resets_count_for_one_to_two_periods() {
+        let mut resets = RecentResets::default();
+        resets.add(3);
+        advance(PERIOD).await;
+        resets.add(1);
+        assert_eq!(resets.count(), 4);
+        advance(PERIOD).await;
+        assert_eq!(resets.count(), 1);
+        advance(PERIOD).await;
+        assert_eq!(resets.count(), 0);
+    }
+}
