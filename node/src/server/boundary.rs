@@ -16,6 +16,11 @@ impl Boundary {
         self.prefix > 0
     }
 
+    /// How many bytes the current message lacks, once its prefix has passed.
+    pub(super) fn missing(&self) -> Option<usize> {
+        (self.prefix == PREFIX).then_some(self.left as usize)
+    }
+
     /// Passes `data` up to the end of the current message, and returns how many bytes that were.
     pub(super) fn advance(&mut self, data: &[u8]) -> usize {
         let head = data.len().min(usize::from(PREFIX - self.prefix));

@@ -17,6 +17,7 @@
 //! | `web` | gRPC-Web, Connect and CORS, in front of the stack |
 //! | `kind` | classification of requests |
 //! | `answer` `boundary` `unread` | response bodies: deadline and accounting; where messages end; clients that do not read them |
+//! | `messages` | holds back partial response messages |
 //! | `whole` `ask` `idle` | request bodies: aborted and unread ones; those of streams; idle streams |
 //! | `unseen` | requests that the HTTP/2 library refuses itself |
 //! | `fuzz` | fuzz targets for the private parsers here |
@@ -43,6 +44,7 @@ mod interface;
 mod kind;
 pub(crate) mod listener;
 pub mod local;
+mod messages;
 mod metrics;
 pub(crate) mod namespace;
 mod preface;

@@ -8,6 +8,7 @@ mod steps;
 use super::{
     answer::AnswerBody,
     faults::Faults,
+    messages::WholeMessages,
     unseen::Unseen,
     web::{self, Dialect, Origins},
 };
@@ -97,7 +98,10 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
             }
             let routed =
                 stack.router.dispatch(method, &caller, deadline, Box::new(std::mem::take(request)))?;
-            Ok(routed.await?.0)
+            let response = routed.await?.0;
+            let is_for_grpc_client =
+                exchange.connection.peer().is_none() && method.protocol() == p2p_core::Protocol::Grpc;
+            Ok(if is_for_grpc_client { response.map(WholeMessages::wrap) } else { response })
         }
         // Boxed, since it is larger than a call.
         Route::Gateway(endpoint) => Box::pin(stack.gateway.answer(*endpoint, &caller, request)).await,
