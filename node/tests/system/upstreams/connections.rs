@@ -1,5 +1,7 @@
 //! Connections to processes: another one is opened when one is full, and dead ones are replaced.
 
+mod limits;
+
 use super::{
     hostile::raw,
     process::{GREETER, Kind, Process},
