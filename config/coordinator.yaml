@@ -189,7 +189,7 @@ rate_limit_default_burst: 30
 #   - {methods: ["shop.Search/*"], clients: [anonymous], requests: 30, burst: 5}
 #   - {methods: ["shop.Report/Make"], requests: 60, burst: 5, shared: true}
 
-# The number of invalid tokens and certificates per minute after which an address is refused unchecked. 0: no limit. [reload]
+# The number of invalid tokens and certificates per minute after which an address is slowed down. 0: no limit. [reload]
 # authentication_failures_max: 60
 
 # Proxies whose X-Forwarded-For header is trusted: addresses or networks. [reload]

@@ -186,8 +186,8 @@ settings! {
     rate_limit_overrides: LimitRules = "[]", at reload;
 
     /// The maximum number of invalid tokens and certificates per address and minute; 0 for no limit. Beyond
-    /// it, the node refuses tokens from that address that it does not know yet, and new connections unless
-    /// they come from this host, without checking them. That limits the work of verification.
+    /// it, invalid tokens get 429 and handshakes are slowed down. Valid credentials still pass, except during
+    /// a flood from their address.
     authentication_failures_max: u32 = "60", at reload;
 
     /// Proxies whose X-Forwarded-For header is trusted: addresses, or networks such as 10.0.0.0/8. Anonymous

@@ -129,13 +129,8 @@ pub(super) async fn serve(
             serve_plain(server, tcp, Connection::new(peer.ip(), principal.clone()), ticket, shutdown).await
         }
         Security::Tls(identity) => {
-            let failures = server.stack.limits().failures();
-            // Other hosts may share a member's address; what they do must not keep the member out.
-            if !exempt && failures.check(peer.ip()).is_err() && !server.is_home_of_member(peer.ip()) {
-                return Err(Refusal::Blocked);
-            }
             // Boxed, so that the open connection does not keep the memory that only its handshake needs.
-            let proof = Box::pin(prove(server, identity, tcp, peer, &ticket));
+            let proof = Box::pin(prove(server, identity, tcp, peer, exempt, &ticket));
             // A connection still in its handshake when the node drains has nothing in flight.
             let proven = tokio::select! {
                 proven = proof => proven?,
@@ -194,9 +189,17 @@ async fn prove(
     identity: &IdentityStore,
     mut tcp: TcpStream,
     peer: SocketAddr,
+    exempt: bool,
     ticket: &Ticket,
 ) -> Result<Proven<Box<TlsStream<TcpStream>>>, Refusal> {
     let failures = server.stack.limits().failures();
+    match (!exempt).then(|| failures.admit_handshake(peer.ip())) {
+        None | Some(Ok(Duration::ZERO)) => {}
+        // Other hosts may share a member's address; what they do must not keep the member out.
+        Some(_) if server.is_home_of_member(peer.ip()) => {}
+        Some(Ok(delay)) => tokio::time::sleep(delay).await,
+        Some(Err(_)) => return Err(Refusal::Blocked),
+    }
     let acceptor = TlsAcceptor::from(identity.listener_config());
     let handshake = tokio::time::timeout(server.admission.limits().handshake, async {
         expect_tls(&mut tcp).await?;
@@ -204,7 +207,7 @@ async fn prove(
             Ok(tls) => Ok(Box::new(tls)),
             Err((error, mut tcp)) => {
                 if shows_bad_evidence(&error) {
-                    failures.note(peer.ip());
+                    failures.note_handshake(peer.ip());
                 }
                 // The alert says why; a connection reset could discard it.
                 tcp.shutdown().await?;
@@ -214,7 +217,7 @@ async fn prove(
         }
     });
     let tls = handshake.await.map_err(|_elapsed| Refusal::Timeout)??;
-    let connection = connection_of(&tls, peer).inspect_err(|_| failures.note(peer.ip()))?;
+    let connection = connection_of(&tls, peer).inspect_err(|_| failures.note_handshake(peer.ip()))?;
     register(server, identity, tls, connection, ticket)
 }
 

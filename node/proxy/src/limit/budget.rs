@@ -101,6 +101,15 @@ impl Spacing {
         Self { apart: apart.into(), longest: longest.into(), number }
     }
 
+    /// How long `client` must still rest.
+    pub(super) fn rest<C: Clock>(&self, client: impl Hash, ledger: &Ledger<C>) -> Duration {
+        let key = ledger.maker.key((self.number, client));
+        let keys = SharedKeys::new(ledger.keys.clone(), Nanos::default());
+        // An error leaves the table unchanged.
+        let Err(until) = keys.measure_and_replace(&key, Err::<(std::convert::Infallible, Nanos), _>);
+        until.unwrap_or_default().saturating_sub(ledger.clock.now().duration_since(ledger.origin)).into()
+    }
+
     /// Counts an event of `client`. Returns how long it must rest to keep to the rate.
     pub(super) fn note<C: Clock>(&self, client: impl Hash, ledger: &Ledger<C>) -> Duration {
         let key = ledger.maker.key((self.number, client));

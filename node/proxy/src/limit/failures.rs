@@ -1,7 +1,10 @@
 //! Limits on failed authentications per address.
+//!
+//! Many clients may share an address, so credentials are still verified beyond its budget, and valid ones cost it nothing.
+//! Only failures are kept to a rate. An address that exceeds even that is refused without verification.
 
 use super::{
-    budget::{Budget, Ledger},
+    budget::{Budget, Ledger, Spacing},
     client_address,
     keys::Keys,
 };
@@ -21,12 +24,22 @@ use std::{
 
 /// Maximum number of addresses tracked at a time.
 const ADDRESSES_MAX: usize = 65_536;
+/// Failed handshakes per second of an address that is over its budget.
+const HANDSHAKES_PER_SECOND: u32 = 100;
+/// The same for tokens. It is above the rate to which delayed refusals slow down a client.
+const TOKENS_PER_SECOND: u32 = 2 * super::LATE_PER_SECOND;
+/// How far failures may be ahead of these rates before nothing is verified.
+const BACKLOG_TOLERATED: Duration = Duration::from_secs(2);
+/// How far ahead they are counted, which bounds the recovery from a flood.
+const BACKLOG_MAX: Duration = Duration::from_secs(10);
 
 /// Addresses with too many failed authentications, and until when they are blocked.
 pub struct Failures<C: Clock> {
     per_minute: AtomicU32,
     budget: ArcSwapOption<Budget<C>>,
     ledger: Ledger<C>,
+    handshakes: Spacing,
+    tokens: Spacing,
     blocked: Mutex<HashMap<IpAddr, C::Instant>>,
     /// Their number, so that the common case takes no lock.
     count: AtomicUsize,
@@ -48,12 +61,12 @@ impl<C: Clock + Clone> Failures<C> {
         metrics.register(|registry| {
             registry.register(
                 "authentication_blocked",
-                "Requests and connections refused without verification after too many failures of their address",
+                "Requests and connections refused after too many failed authentications from their address",
                 refused.clone(),
             );
             registry.register(
                 "authentication_blocked_addresses",
-                "Addresses whose new tokens and connections are refused without verification",
+                "Addresses that exceed authentication_failures_max",
                 gauge.clone(),
             );
             registry.register(
@@ -62,10 +75,13 @@ impl<C: Clock + Clone> Failures<C> {
                 limit.clone(),
             );
         });
+        let ledger = Ledger::new(Keys::with_capacity(ADDRESSES_MAX), clock);
         Self {
             per_minute: AtomicU32::new(0),
             budget: ArcSwapOption::empty(),
-            ledger: Ledger::new(Keys::with_capacity(ADDRESSES_MAX), clock),
+            handshakes: Spacing::new(HANDSHAKES_PER_SECOND, BACKLOG_MAX, &ledger),
+            tokens: Spacing::new(TOKENS_PER_SECOND, BACKLOG_MAX, &ledger),
+            ledger,
             blocked: Mutex::default(),
             count: AtomicUsize::new(0),
             refused,
@@ -87,11 +103,21 @@ impl<C: Clock + Clone> Failures<C> {
         self.count.load(Ordering::Relaxed) > 0
     }
 
-    /// Records a failed authentication from `address`.
+    /// Records an invalid token from `address`.
     pub fn note(&self, address: IpAddr) {
+        self.record(address, &self.tokens);
+    }
+
+    /// Records an invalid certificate from `address`.
+    pub fn note_handshake(&self, address: IpAddr) {
+        self.record(address, &self.handshakes);
+    }
+
+    fn record(&self, address: IpAddr, rate: &Spacing) {
         let Some(budget) = &*self.budget.load() else { return };
         let address = client_address(address);
         let Err(pause) = budget.take(address, &self.ledger) else { return };
+        rate.note(address, &self.ledger);
         let until = self.ledger.clock().now() + pause.into();
         let mut blocked = self.locked();
         if blocked.len() < ADDRESSES_MAX {
@@ -100,21 +126,43 @@ impl<C: Clock + Clone> Failures<C> {
         }
     }
 
-    /// Refuses a request that needs verification if `address` is blocked.
+    /// How long a TLS handshake from `address` must wait.
+    ///
+    /// # Errors
+    ///
+    /// `RATE_LIMITED`: the address floods this node with invalid certificates.
+    pub fn admit_handshake(&self, address: IpAddr) -> Result<Duration, Fault> {
+        self.backlog(address, &self.handshakes)
+    }
+
+    /// Decides whether a new token from `address` is verified.
+    ///
+    /// # Errors
+    ///
+    /// `RATE_LIMITED`: the address floods this node with invalid tokens.
+    pub fn admit_token(&self, address: IpAddr) -> Result<(), Fault> {
+        self.backlog(address, &self.tokens).map(drop)
+    }
+
+    fn backlog(&self, address: IpAddr, rate: &Spacing) -> Result<Duration, Fault> {
+        let backlog = rate.rest(client_address(address), &self.ledger);
+        if backlog > BACKLOG_TOLERATED { Err(self.refuse(backlog)) } else { Ok(backlog) }
+    }
+
+    /// Checks whether `address` is within its budget.
     ///
     /// # Errors
     ///
     /// `RATE_LIMITED`, with the exact pause.
     pub fn check(&self, address: IpAddr) -> Result<(), Fault> {
-        match self.pause(address) {
-            None => Ok(()),
-            Some(pause) => {
-                self.refused.inc();
-                let most = self.per_minute.load(Ordering::Relaxed);
-                let what = format!("{most} failed authentications in a minute came from this address");
-                Err(super::limited(&what, "authentication_failures_max", pause))
-            }
-        }
+        self.pause(address).map_or(Ok(()), |pause| Err(self.refuse(pause)))
+    }
+
+    fn refuse(&self, pause: Duration) -> Fault {
+        self.refused.inc();
+        let most = self.per_minute.load(Ordering::Relaxed);
+        let what = format!("{most} failed authentications in a minute came from this address");
+        super::limited(&what, "authentication_failures_max", pause)
     }
 
     fn pause(&self, address: IpAddr) -> Option<Duration> {
@@ -148,5 +196,50 @@ impl<C: Clock + Clone> Failures<C> {
 
     fn locked(&self) -> MutexGuard<'_, HashMap<IpAddr, C::Instant>> {
         self.blocked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use governor::clock::FakeRelativeClock;
+
+    const SHARED: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+
+    fn failures(clock: &FakeRelativeClock) -> Failures<FakeRelativeClock> {
+        let failures = Failures::new(&Metrics::default(), clock.clone());
+        failures.limit_to(60);
+        failures
+    }
+
+    #[test]
+    fn a_client_that_retries_at_once_is_slowed_down_and_locks_nobody_out() {
+        let clock = FakeRelativeClock::default();
+        let failures = failures(&clock);
+        (0..60).for_each(|_| failures.note_handshake(SHARED));
+        assert_eq!(failures.admit_handshake(SHARED).unwrap(), Duration::ZERO);
+        let mut waited = Duration::ZERO;
+        for _ in 0..1000 {
+            failures.note_handshake(SHARED);
+            let delay = failures.admit_handshake(SHARED).unwrap();
+            assert!(delay <= Duration::from_millis(10));
+            clock.advance(delay);
+            waited += delay;
+        }
+        assert_eq!(waited.as_secs(), 9);
+    }
+
+    #[test]
+    fn a_flood_is_not_verified_until_it_ends() {
+        let clock = FakeRelativeClock::default();
+        let failures = failures(&clock);
+        (0..5000).for_each(|_| failures.note_handshake(SHARED));
+        assert!(failures.admit_handshake(SHARED).is_err());
+        assert!(failures.admit_handshake([192, 0, 2, 2].into()).is_ok());
+        assert!(failures.admit_token(SHARED).is_ok());
+        (0..5000).for_each(|_| failures.note(SHARED));
+        assert!(failures.admit_token(SHARED).is_err());
+        clock.advance(BACKLOG_MAX);
+        assert!(failures.admit_handshake(SHARED).is_ok() && failures.admit_token(SHARED).is_ok());
     }
 }

@@ -110,15 +110,18 @@ pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Aut
     // Credentials in forwarded calls are not the node's own, so bad ones do not count against it.
     let of_client = connection.peer().is_none();
     let method = target.user_method();
-    if of_client && failures.is_watchful() && auth.must_verify_for(method, connection, request.headers()) {
-        let refused =
-            |fault| stack.limits.refused(&Client::at(origin), connection.used_only_by(origin), fault);
-        failures.check(origin).map_err(refused)?;
+    let is_limited =
+        of_client && failures.is_watchful() && auth.must_verify_for(method, connection, request.headers());
+    let refused = |fault| stack.limits.refused(&Client::at(origin), connection.used_only_by(origin), fault);
+    if is_limited {
+        failures.admit_token(origin).map_err(refused)?;
     }
-    let caller = auth.authenticate_for(method, connection, request.headers_mut()).inspect_err(|_| {
+    let caller = auth.authenticate_for(method, connection, request.headers_mut()).map_err(|invalid| {
+        let over_budget = if is_limited { failures.check(origin).err() } else { None };
         if of_client {
             failures.note(origin);
         }
+        over_budget.map_or(invalid, refused)
     })?;
     let caller = Arc::new(caller);
     request.extensions_mut().insert(caller.clone());

@@ -176,7 +176,7 @@ async fn strangers_who_watch_health_without_end_leave_room_for_all_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_guesses_tokens_is_soon_not_looked_at_any_more() {
+async fn a_client_that_guesses_tokens_is_rate_limited() {
     let (certificates, node) = start(&[("authentication_failures_max", "3")]).await;
     let stranger = certificates.stranger(&node).await;
     let http = stranger.http(true);
@@ -213,5 +213,20 @@ async fn who_floods_with_invalid_tokens_is_refused_late_and_read_slowly() {
     tokio::select! {
         () = flood => {}
         () = seen => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_valid_token_passes_beside_invalid_ones_from_its_address() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let node =
+        TestNode::start(Binary::Node, certificates.config("c1").set("authentication_failures_max", "1"))
+            .await;
+    let token = certificates.client(&node, "admin").await.issue("app", &["*"]).await.unwrap();
+    let client = certificates.stranger(&node).await;
+    let http = client.http(true);
+    for (token, status) in [("a.b.c", 401), ("a.b.c", 401), ("a.b.c", 429), (&token, 200), ("a.b.c", 429)] {
+        let response = http.get(client.url("/livez")).bearer_auth(token).send().await.unwrap();
+        assert_eq!(response.status(), status);
     }
 }
