@@ -4,8 +4,8 @@
 //! the connection, and an empty one is the end of that direction. The status is OK once both have ended. Whatever else ends the
 //! call resets both sockets, so that nobody takes a part for the whole.
 //!
-//! If the client's socket fails after its end of input, the caller sends a second empty message. Cancelling the call instead
-//! would discard the bytes that a slow server has yet to read.
+//! If the client's socket fails, the caller ends the request without the empty message, or sends a second one if it has sent that
+//! already. Cancelling the call instead would discard the bytes that the server has yet to read.
 //!
 //! | file | contents |
 //! |---|---|
@@ -160,7 +160,7 @@ where
             accepted = None;
             result.map_err(|_| reset())?;
         }
-        encoder.poll_message(context).map(|next| next.map(|it| it.map(Frame::data).map_err(|_| reset())))
+        encoder.poll_message(context).map(|next| next.map(|it| Ok::<_, Status>(it.ok())))
     });
     let (downloading, downloaded) = oneshot::channel::<()>();
     let failure = async move {
@@ -168,11 +168,14 @@ where
         tokio::select! {
             biased;
             _ = downloaded => None,
-            () = socket.failed() => Some(Ok(Frame::data(Bytes::from_static(messages::EMPTY)))),
+            () = socket.failed() => Some(Ok(Some(Bytes::from_static(messages::EMPTY)))),
         }
     };
     let messages = messages.chain(stream::once(failure).filter_map(std::future::ready));
-    let mut request = Request::new(Body::new(StreamBody::new(messages)));
+    // A failed read ends the request here: the empty message of `failure` would pass for a clean end.
+    let messages =
+        tokio_stream::StreamExt::map_while(messages, |next| Some(next.transpose()?.map(Frame::data)));
+    let mut request = Request::new(Body::new(StreamBody::new(messages.fuse())));
     *request.uri_mut() = path.as_wire().parse().expect("a method is a path");
     (*request.method_mut(), *request.version_mut()) = (Method::POST, Version::HTTP_2);
     request.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
