@@ -32,8 +32,10 @@ const ADMINS_PART: usize = 16;
 /// Maximum number of vital calls per client, far more than anybody needs. They do not count as calls either, and nodes
 /// have no stream limit.
 const VITAL_PER_CLIENT: usize = 1024;
-/// The fraction (1/n) of the TCP connections that a node or a client leaves to others. Small, since one pool may be the only user.
+/// A node leaves one place free for others per this many of its own TCP connections, up to a maximum; a client twice that. A fixed
+/// share would not do: one pool may be the only user, or others may hold the rest already.
 const TCP_RESERVE_PART: usize = 16;
+const TCP_RESERVE_MAX: usize = 96;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Labels {
@@ -222,22 +224,23 @@ impl Calls {
     /// for the other clients of its node.
     pub(super) fn enter_tcp(self: &Arc<Self>, node: impl Hash, client: impl Hash) -> Result<Slot, Fault> {
         let most = self.tcp_max.load(Ordering::Relaxed);
-        let reserve = most.div_ceil(TCP_RESERVE_PART);
-        let node_max = most.saturating_sub(reserve).max(1);
-        let client_max = node_max.saturating_sub(reserve).max(1);
-        let refuse = |what: String| {
-            let why = format!("this node has {what} (connections_max, or half its limit of open files)");
+        let reserve =
+            |own: usize, times: usize| (times * own).div_ceil(TCP_RESERVE_PART).min(times * TCP_RESERVE_MAX);
+        let refuse = |full, others: &str| {
+            let limit = "its maximum (connections_max, or half its limit of open files)";
+            let why = match full {
+                Full::Client => format!(
+                    "this node is near {most} TCP connections, {limit}, and keeps the rest for other {others}"
+                ),
+                Full::All => format!("this node has {most} TCP connections, {limit}"),
+            };
             self.refuse("tcp", Reason::Overloaded, why)
         };
-        let client = self.tcp_clients.enter((&node, client), usize::MAX, client_max).map_err(|_| {
-            refuse(format!("{client_max} TCP connections of this client, its share of {most}"))
-        })?;
-        let key = self.tcp.enter(node, most, node_max).map_err(|full| {
+        let client = self.tcp_clients.enter_leaving((&node, client), most, |own| reserve(own, 2));
+        let client = client.map_err(|full| refuse(full, "clients"))?;
+        let key = self.tcp.enter_leaving(node, most, |own| reserve(own, 1)).map_err(|full| {
             self.tcp_clients.leave(client);
-            refuse(match full {
-                Full::Client => format!("{node_max} TCP connections from one node, its share of {most}"),
-                Full::All => format!("{most} TCP connections, its maximum"),
-            })
+            refuse(full, "nodes")
         })?;
         self.tcp_open.inc();
         Ok(Slot { calls: self.clone(), kind: Kind::Tcp { client }, key })
@@ -398,8 +401,12 @@ mod tests {
         calls.limit_tcp_to(NonZeroU32::new(32).unwrap());
         let fill = |(node, client)| Vec::from_iter(std::iter::from_fn(|| calls.enter_tcp(node, client).ok()));
         let slots = [("n", "a"), ("n", "b"), ("m", "a"), ("o", "c")].map(fill);
-        assert_eq!(slots.each_ref().map(Vec::len), [28, 2, 2, 0]);
+        assert_eq!(slots.each_ref().map(Vec::len), [28, 2, 1, 1]);
+        assert_eq!(reason(calls.enter_tcp("p", "d")), Reason::Overloaded);
         drop(slots);
+        let pool = [(); 14].map(|()| calls.enter_tcp("m", "a").unwrap());
+        assert_eq!(fill(("n", "a")).len(), 16);
+        drop(pool);
         assert!(calls.tcp.is_empty() && calls.tcp_clients.is_empty());
     }
 

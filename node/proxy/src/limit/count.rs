@@ -35,10 +35,33 @@ impl Count {
     ///
     /// The limit that was reached; the client's is checked first.
     pub(super) fn enter(&self, client: impl Hash, all_max: usize, client_max: usize) -> Result<Key, Full> {
+        self.enter_if(client, all_max, |own| own < client_max)
+    }
+
+    /// Like [`Self::enter`], but a client must leave `reserve(own)` places free for others, however many these hold already.
+    pub(super) fn enter_leaving(
+        &self,
+        client: impl Hash,
+        all_max: usize,
+        reserve: impl FnOnce(usize) -> usize,
+    ) -> Result<Key, Full> {
+        self.enter_if(client, all_max, |own| {
+            let free = all_max.saturating_sub(self.all.load(Ordering::Relaxed));
+            // With none free, the total is what refuses it.
+            free == 0 || free > reserve(own)
+        })
+    }
+
+    fn enter_if(
+        &self,
+        client: impl Hash,
+        all_max: usize,
+        may_add: impl FnOnce(usize) -> bool,
+    ) -> Result<Key, Full> {
         let key = self.keys.key(client);
         let mut clients = self.shard(&key);
         let count = clients.entry(key).or_default();
-        if *count >= client_max {
+        if !may_add(*count) {
             return Err(Full::Client);
         }
         *count += 1;
