@@ -8,17 +8,23 @@ Each seed makes a scenario of message sizes, round trips, stalls, slow readers, 
 It runs on both paths. Statuses, messages, metadata, what the server saw, and the fate of other calls on the channel
 must be equal; times never count.
 
+Each seed also makes a TCP conversation of writes, pauses, half-closes, resets and outages, beside a bystander. These
+mostly wait, so they run meanwhile, in a network namespace (needs nft). Every second hundred also cuts the nodes apart.
+
 Exit code 1 if they differ. Listens on loopback only, and installs grpcio in target/released.
 """
 
 import argparse
 import os
+import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import network
+import parity_tcp
 import released
 from nodes import ROOT, Trouble, main_with
 
@@ -61,11 +67,18 @@ def compare(binaries: Path, seeds: range) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--binaries", type=Path, metavar="DIR", help="p2p-node and p2pctl (default: build them)")
+    parser.add_argument("--only", choices=["grpc", "tcp"], help="default: both")
+    # network.enter adds it.
+    parser.add_argument("--no-build", action="store_true", help=argparse.SUPPRESS)
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--seeds", type=seed_range, default="0..40", metavar="FIRST..END", help="default: %(default)s")
     mode.add_argument("--times", action="store_true", help="instead, print times through nodes beside direct ones")
     mode.add_argument("--stalled", type=int, metavar="N", help="instead, print the memory that N unread streams take")
     arguments = parser.parse_args()
+    if arguments.only == "tcp" and arguments.binaries:
+        if not network.enter():
+            raise Trouble("cannot create a network namespace")
+        return 0 if parity_tcp.compare(arguments.binaries.resolve(), arguments.seeds) else 1
     released.enter_grpc_environment()
     binaries = arguments.binaries.resolve() if arguments.binaries else released.build(Path(ROOT))
     if not (binaries / "p2p-node").exists():
@@ -79,7 +92,11 @@ def main() -> int:
         return 0
     if arguments.stalled is not None:
         return 0 if print_stalled(binaries, arguments.stalled) else 1
-    return 0 if compare(binaries, arguments.seeds) else 1
+    if arguments.only == "grpc":
+        return 0 if compare(binaries, arguments.seeds) else 1
+    with subprocess.Popen([sys.executable, *sys.argv, "--only=tcp", f"--binaries={binaries}"]) as tcp:
+        is_same = arguments.only == "tcp" or compare(binaries, arguments.seeds)
+    return 0 if is_same and tcp.returncode == 0 else 1
 
 
 if __name__ == "__main__":
