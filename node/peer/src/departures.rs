@@ -15,6 +15,8 @@ use tokio_util::task::AbortOnDropHandle;
 /// How long a member may be down without a break. The verdict takes about 9 s, so an outage of 15 s has time to heal, and the
 /// connections of a vanished node end within 30 s.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(14);
+/// How long a member may be unreachable without a verdict, which a node that is cut off itself withholds.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(23);
 
 /// The connections with one member.
 #[derive(Debug, Default)]
@@ -56,6 +58,14 @@ impl PeerPool {
         let tracked = tracked.entry(node.clone()).or_default();
         lock(&tracked.connections).push(connection);
         tracked.update(node, &self.view.borrow());
+    }
+
+    /// Runs while `node` is unreachable, and ends its connections if that lasts.
+    pub(crate) async fn expire_unreachable(&self, node: &NodeId) {
+        tokio::time::sleep(UNREACHABLE_TIMEOUT).await;
+        if let Some(tracked) = lock(&self.tracked).get(node) {
+            lock(&tracked.connections).iter().for_each(Pinger::ping_or_close);
+        }
     }
 
     pub(crate) fn follow_departures(&self, view: &View) {

@@ -8,7 +8,7 @@ use p2p_core::{
 };
 use p2p_proto::v1::MemberState;
 use p2p_runtime::lane::Lane;
-use p2p_transport::liveness::{Liveness, probe_request};
+use p2p_transport::liveness::{Liveness, beside, probe_request};
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
@@ -199,7 +199,7 @@ impl PeerPool {
         tokio::spawn(async move {
             let slot = pool.slot_for(&place, &Class::Calls);
             tokio::select! {
-                _ = Slot::restore(Arc::downgrade(&slot)) => {}
+                _ = beside(pool.expire_unreachable(&place.0), Slot::restore(Arc::downgrade(&slot))) => {}
                 () = pool.gone(&place) => {}
             }
             pool.unreachable.send_if_modified(|nodes| nodes.remove(&place.0));
