@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -101,6 +102,12 @@ class Host:
     def power_off(self) -> None:
         for name in reversed(list(self.processes)):
             self.stop(name, signal.SIGKILL)
+
+    def go_offline(self, seconds: float) -> None:
+        port = f"to-{'nat-' * self.behind_nat}{self.name}"
+        run("ip", "link", "set", port, "nomaster")
+        time.sleep(seconds)
+        run("ip", "link", "set", port, "master", "internet")
 
     def configure(self, **settings: object) -> None:
         for key, value in settings.items():

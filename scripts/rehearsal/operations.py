@@ -265,3 +265,26 @@ def lose_coordinator(company: Company, random: Random) -> None:
     company.ledger.note(f"  {host.name} returns")
     host.start_node()
     company.nodes[host.name] = host
+
+
+@operation
+def short_outage(company: Company, random: Random) -> None:
+    """An entry node loses its network. Its open TCP connections, direct and relayed, must survive."""
+    host = company.nodes[f"web-{random.randint(1, 2)}"]
+
+    def may_fail(request: Request) -> bool:
+        is_open_tcp = request.host == host.name and request.kind in ("sql", "cache") and request.is_on_stream
+        # The Redis client gives up by itself, as it would on a direct connection.
+        return company.entry_of(request) == host.name and (not is_open_tcp or "TimeoutError" in request.error)
+
+    # No connection outlasts its certificates, which are short here. A renewal proves those of both ends anew.
+    await_renewal(host)
+    peers = [company.primary, company.standby, *company.coordinators]
+    expiries = [it.certificate_expiry() - time.time() for it in peers]
+    is_near_renewal = any(not 25 < left < CERTIFICATE_TTL - 3 for left in expiries if left <= CERTIFICATE_TTL)
+    seconds = 5 if is_near_renewal else 11
+    time.sleep(1)
+    company.ledger.note(f"  {host.name} is offline for {seconds} s")
+    with company.ledger.tolerating("the network is down", may_fail):
+        host.go_offline(seconds)
+        company.settle()

@@ -36,6 +36,7 @@ mod insight;
 mod instances;
 mod liars;
 mod listeners;
+mod outages;
 mod policy;
 mod process;
 mod providers;
