@@ -1,6 +1,7 @@
 """Samples each node, to see that its resources level off and that its credentials really run out."""
 
 import json
+import os
 import statistics
 import threading
 import time
@@ -14,19 +15,25 @@ from host import Host
 from nodes import Trouble
 
 INTERVAL = 10
-# How far the lowest of the last samples may exceed the usual one of the second quarter. A leak of one file, task or
-# connection per node pair and renewal exceeds it. Series appear with each first error, and revocations are stored.
+# How far the lowest of the last samples may exceed the usual one of the second quarter. A leak of one file or task
+# per node pair and renewal exceeds it. Series appear with each first error, and revocations are stored.
 TOLERANCES = {
     "process_open_fds": 8,
-    "p2p_connections": 6,
-    "p2p_peer_connections": 6,
-    "p2p_relay_tunnels": 6,
     "p2p_runtime_tasks": 30,
     "process_resident_memory_bytes": 12 << 20,
     "series": 100,
     "disk_bytes": 32 << 10,
     "disk_files": 4,
 }
+# Pools fill on demand and empty when idle, so connections may grow at any time. Each adds this much to a tolerance.
+CONNECTIONS = ["p2p_connections", "p2p_peer_connections", "p2p_relay_tunnels"]
+CONNECTION_COSTS = {"process_open_fds": 1, "p2p_runtime_tasks": 6}
+# A leaked connection is open at one node and in no pool of another, so only the sums over all nodes show it.
+CLUSTER = "the cluster"
+CLUSTER_TOLERANCES = {"connections outside pools": 24, "tunnels without a connection": 6}
+# A pool's limits for one peer: a connection per call thread and one for gossip; those for TCP services, or for legs.
+CALL_CONNECTIONS = min(len(os.sched_getaffinity(0)), 8) + 1
+TCP_CONNECTIONS = 12
 # The longest average time between two expiries: a dozen in ten minutes. A CA must outlast three signers.
 PERIODS = {"certificate": 50, "token signer": 50, "CA": 150}
 
@@ -45,13 +52,36 @@ class Levels:
 
     def keep_sampling(self) -> None:
         while True:
+            sampled: list[dict[str, float]] = []
             for group, hosts in self.groups.items():
                 # A node may be down.
                 with suppress(OSError, HTTPException, Trouble):
                     samples = [self.sample(host) for host in hosts]
-                    for name in TOLERANCES:
+                    sampled += samples
+                    for name in *TOLERANCES, *CONNECTIONS:
                         self.samples[group, name].append(statistics.mean(it[name] for it in samples))
+            if len(sampled) == sum(map(len, self.groups.values())):
+                self.sample_cluster(sampled)
             time.sleep(INTERVAL)
+
+    def sample_cluster(self, nodes: list[dict[str, float]]) -> None:
+        def total(name: str) -> float:
+            return sum(value for it in nodes for series, value in it.items() if series.partition("{")[0] == name)
+
+        unpooled = total("p2p_connections") - total("p2p_peer_connections")
+        self.samples[CLUSTER, "connections outside pools"].append(unpooled)
+        unused = total("p2p_relay_tunnels") - total("p2p_peer_connections_relayed")
+        self.samples[CLUSTER, "tunnels without a connection"].append(max(unused, 0))
+
+    def pool_limit(self) -> int:
+        tcp_peers = {*self.company.providers["db.orders"], *self.company.coordinators}
+        return len(self.company.nodes) * CALL_CONNECTIONS + len(tcp_peers) * TCP_CONNECTIONS
+
+    def tolerances(self, group: str) -> dict[str, float]:
+        if group == CLUSTER:
+            return dict(CLUSTER_TOLERANCES)
+        added = sum(max(self.growth(group, name), 0) for name in CONNECTIONS)
+        return {name: base + added * CONNECTION_COSTS.get(name, 0) for name, base in TOLERANCES.items()}
 
     def sample(self, host: Host) -> dict[str, float]:
         metrics = host.metrics()
@@ -76,7 +106,10 @@ class Levels:
             yield "sampling has failed"
             return
         for group in self.groups:
-            for name, tolerance in TOLERANCES.items():
+            if (most := max(self.samples[group, "p2p_peer_connections"])) > self.pool_limit():
+                yield f"the pool of {group} had {most} connections, above its limit of {self.pool_limit()}"
+        for group in *self.groups, CLUSTER:
+            for name, tolerance in self.tolerances(group).items():
                 if self.growth(group, name) > tolerance:
                     yield f"{name} of {group} keeps growing: {self.samples[group, name][::2]}"
         for (node, kind), seen in self.credentials.items():
@@ -86,3 +119,5 @@ class Levels:
     def summary(self) -> Iterator[str]:
         for name in TOLERANCES:
             yield f"{max(self.growth(it, name) for it in self.groups):+9.0f} {name}, at the node where it grew most"
+        for name in CLUSTER_TOLERANCES:
+            yield f"{self.growth(CLUSTER, name):+9.0f} {name}"
