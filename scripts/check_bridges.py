@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A listener on a bridge admits its containers and the host, but no other machine, also if the bridge comes later or anew.
+"""A listener on a bridge admits its containers and the host, but no other machine, whenever the bridge is created.
 
 Runs in network namespaces of its own. Needs unshare, nsenter and iproute2.
 """

@@ -51,11 +51,24 @@ fn namespace_clashes(parts: &Parts) -> impl Iterator<Item = Finding> {
     })
 }
 
+/// Other nodes may not know of these, since a refused service is not published.
+fn conflicts(parts: &Parts) -> impl Iterator<Item = Finding> {
+    parts.upstreams.conflicts().into_iter().take(PROVIDERS_MAX).map(|(name, why)| Finding {
+        subject: parts.facts.node.to_string(),
+        ..finding(
+            "provider",
+            format!("its {name} is refused: {why}"),
+            "it gets no calls",
+            "change or remove one of the two services".to_owned(),
+        )
+    })
+}
+
 /// What is wrong with the policy at this node. What concerns the whole cluster, only coordinators report.
 pub(crate) fn findings(parts: &Parts) -> Vec<Finding> {
     let (held, view) = (parts.gossip.policy().borrow().0.clone(), parts.gossip.view().borrow().clone());
     let mut findings = overruled(parts);
-    findings.extend(namespace_clashes(parts));
+    findings.extend(namespace_clashes(parts).chain(conflicts(parts)));
     let mut report = |what, why, fix: &str| {
         findings.push(Finding {
             subject: parts.facts.node.to_string(),

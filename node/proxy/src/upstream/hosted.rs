@@ -272,6 +272,15 @@ impl Upstreams {
         all
     }
 
+    /// The upstreams that are not served because they conflict with another service, each with the reason.
+    pub fn conflicts(&self) -> Vec<(ServiceName, String)> {
+        let conflict = |(id, hosted): (&UpstreamId, &Hosted)| {
+            let Some(Problem::Conflict(why)) = &hosted.problem else { return None };
+            Some((id.name.clone(), why.clone()))
+        };
+        self.services().iter().filter_map(conflict).collect()
+    }
+
     /// A definition of the instance `id`, which shares the open calls of earlier ones.
     pub(super) fn upstream(&self, id: UpstreamId, settings: Settings, channel: Channel) -> Arc<Upstream> {
         let traffic = self.traffic.of(&id);

@@ -133,3 +133,21 @@ async fn a_namespace_and_a_package_that_clash_share_no_connection_and_are_report
     let findings = format!("{:?}", admin.system().examine(ExamineRequest {}).await.unwrap());
     assert!(findings.contains("clashes with db.orders of c1"), "{findings}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reload_that_adds_a_clashing_service_takes_no_connections_and_is_reported() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let inside = format!("[{}]", service("name: orders, namespace: db", 1).await);
+    let (mut c1, _w1) = two_nodes(&certificates, &inside).await;
+    let admin = certificates.client(&c1, "admin").await;
+    admin.awaits_provider("db.orders/Connect", "w1").await;
+    apply(&admin, POLICY).await;
+    let listener = reserve_address();
+    listen(&mut c1, listener, "service: orders, namespace: db, workload: app").await;
+    let outside = format!("[{}]", service("name: db.orders", 2).await);
+    let refusal = "w1 provides db.orders in the namespace db";
+    c1.reloads(|config| config.set("services", &outside), refusal).await;
+    assert_eq!(tags(listener).await, [Some(1)]);
+    let findings = format!("{:?}", admin.system().examine(ExamineRequest {}).await.unwrap());
+    assert!(findings.contains(refusal), "{findings}");
+}
