@@ -29,7 +29,7 @@ pub use socket::{Socket, listen};
 use crate::status;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use http::{HeaderValue, Method, Request, Response, Version, header};
+use http::{HeaderName, HeaderValue, Method, Request, Response, Version, header};
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{BodyExt as _, StreamBody};
 use messages::{Decoder, Encoder};
@@ -51,6 +51,8 @@ use tonic::{Code, Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
 /// The only method of a TCP service.
 pub const METHOD: &str = p2p_core::Protocol::TCP_METHOD;
+/// Says that a provider understands a second empty message. One of release 0.2 might reset before its server has read the rest.
+const ACCEPTS_ABORT: HeaderName = HeaderName::from_static("p2p-tcp-abort");
 /// How long the status waits for the request to end, once both directions have. Sent earlier, it costs a stream reset.
 const REQUEST_END_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -163,8 +165,9 @@ where
         encoder.poll_message(context).map(|next| next.map(|it| Ok::<_, Status>(it.ok())))
     });
     let (downloading, downloaded) = oneshot::channel::<()>();
+    let (watch, to_watch) = oneshot::channel::<Option<Socket>>();
     let failure = async move {
-        let socket = watched?;
+        let socket = to_watch.await.ok()??;
         tokio::select! {
             biased;
             _ = downloaded => None,
@@ -186,6 +189,7 @@ where
         if head.headers.contains_key(Status::GRPC_STATUS) {
             return Err(early_end(Some(&head.headers)));
         }
+        watch.send(watched.filter(|_| head.headers.contains_key(ACCEPTS_ABORT))).ok();
         body
     };
     accept.send(()).ok();
@@ -285,5 +289,6 @@ pub fn serve(socket: Socket, request: Body, held: impl Send + 'static) -> Respon
     });
     let mut response = Response::new(Body::new(StreamBody::new(frames)));
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response.headers_mut().insert(ACCEPTS_ABORT, HeaderValue::from_static("1"));
     response
 }
