@@ -12,7 +12,7 @@ use std::{io::Write as _, process::ExitCode};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = Arguments::try_parse().unwrap_or_else(|error| app::redact_usage_error(error).exit());
     let file = ConfigFile::new(arguments.config, arguments.sets);
     if arguments.check {
         return check(&file);

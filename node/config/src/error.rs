@@ -1,5 +1,6 @@
 //! Errors in a configuration, each with its location and a remedy.
 
+use p2p_core::redact::{self, Redacted};
 use std::{fmt, sync::Arc};
 
 /// Where a value was given. Ordered like the sources: the file by line, the environment, `--set`.
@@ -132,6 +133,13 @@ pub struct ConfigErrors {
 
 impl ConfigErrors {
     pub(super) fn new(mut errors: Vec<ConfigError>) -> Self {
+        for error in &mut errors {
+            // A stray value is read as a key.
+            error.key = error.key.take().map(|key| Redacted::new(key).to_string());
+            if let Problem::Syntax(text) | Problem::Rule(text) = &mut error.problem {
+                *text = redact::message(text);
+            }
+        }
         errors.sort_by(|a, b| a.origin.cmp(&b.origin));
         Self { errors }
     }

@@ -12,7 +12,7 @@ use super::{
     name::Labels,
     setting::{Setting, Wrong, list, show_fields, show_list, text},
 };
-use p2p_core::{ServiceName, namespace::Namespace, suggest::nearest};
+use p2p_core::{ServiceName, namespace::Namespace, redact::Redacted, suggest::nearest};
 use serde_yaml::{Mapping, Value};
 use std::{
     collections::BTreeSet,
@@ -165,8 +165,8 @@ impl fmt::Display for UpstreamTarget {
     }
 }
 
-/// An HTTP endpoint that says whether an upstream may get calls.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An HTTP endpoint that says whether an upstream may get calls. `Display` and `Debug` omit its query.
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HealthUrl {
     /// Its server.
@@ -195,9 +195,22 @@ impl FromStr for HealthUrl {
     }
 }
 
+impl HealthUrl {
+    /// The whole URL, to store or register. Its query may hold a key.
+    pub fn expose(&self) -> String {
+        format!("{}{}", self.server, self.path)
+    }
+}
+
+impl fmt::Debug for HealthUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
 impl fmt::Display for HealthUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.server, self.path)
+        write!(f, "{}{}", self.server, Redacted::new(&self.path))
     }
 }
 
@@ -515,7 +528,7 @@ impl Setting for UpstreamConfig {
             ("import_paths", paths(&self.import_paths)),
             ("reflection", (!self.reflection).then_some(false).show()),
             ("health", Value::from(self.health.word())),
-            ("health_url", self.health_url.as_ref().map(ToString::to_string).show()),
+            ("health_url", self.health_url.as_ref().map(HealthUrl::expose).show()),
             ("health_interval", self.health_interval.show()),
             ("max_concurrent", self.max_concurrent.show()),
             ("tls_ca", self.tls_ca.show()),

@@ -6,7 +6,10 @@ use super::{
     duration::{format_duration, parse_duration},
     name::{FileName, Labels, LogFormat},
 };
-use p2p_core::{ClusterId, NodeId};
+use p2p_core::{
+    ClusterId, NodeId,
+    redact::{self, Redacted},
+};
 use serde_yaml::Value;
 use std::{
     collections::BTreeMap,
@@ -39,7 +42,7 @@ impl Wrong {
     }
 
     pub(super) fn because(value: &Value, why: impl Display) -> Self {
-        Self { found: in_short(value), why: Some(why.to_string()) }
+        Self { found: in_short(value), why: Some(redact::message(&why.to_string())) }
     }
 }
 
@@ -261,10 +264,12 @@ fn in_short(value: &Value) -> String {
         Value::Null => "nothing".to_owned(),
         Value::Bool(value) => value.to_string(),
         Value::Number(value) => value.to_string(),
-        Value::String(text) if text.chars().count() > MAX_SHOWN => {
-            format!("{:?}...", text.chars().take(MAX_SHOWN).collect::<String>())
+        Value::String(text) => {
+            // Before it is shortened, which could cut off the `@` after a password.
+            let text = Redacted::new(text).to_string();
+            let more = if text.chars().count() > MAX_SHOWN { "..." } else { "" };
+            format!("{:?}{more}", text.chars().take(MAX_SHOWN).collect::<String>())
         }
-        Value::String(text) => format!("{text:?}"),
         Value::Sequence(_) => "a list".to_owned(),
         Value::Mapping(_) => "a mapping".to_owned(),
         Value::Tagged(_) => "a value with a tag".to_owned(),

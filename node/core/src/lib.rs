@@ -22,6 +22,7 @@
 //! | `relay` | choice of relays |
 //! | [`calls`] | bookkeeping for a peer stream: calls in flight and their credit |
 //! | `flow` | the windows of connections, and their limit under a memory budget |
+//! | [`redact`] | text without its keys and passwords |
 //! | [`suggest`] | "did you mean": the nearest known name |
 //!
 //! Data flows one way: frame → [`wire::open`] → [`gossip::Engine`] → [`membership`] / [`record`] /
@@ -46,6 +47,7 @@ pub mod principal;
 mod protocol;
 mod queue;
 pub mod record;
+pub mod redact;
 #[doc(hidden)]
 pub mod relay;
 pub mod retry;

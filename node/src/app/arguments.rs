@@ -2,7 +2,8 @@
 //! page.
 
 use crate::enrol::JoinSource;
-use clap::Parser;
+use clap::{Parser, error::ContextValue};
+use p2p_core::redact::{self, Redacted};
 use std::{convert::Infallible, path::PathBuf};
 
 /// A node of a P2P Core cluster: gossip, RPC routing and an HTTP gateway on one TLS port.
@@ -52,4 +53,20 @@ pub struct Arguments {
 
 fn source(argument: &str) -> Result<JoinSource, Infallible> {
     Ok(JoinSource::from_argument(argument))
+}
+
+/// Removes keys and passwords from the arguments that a usage error quotes.
+pub fn redact_usage_error(error: clap::Error) -> clap::Error {
+    let original = error.render().to_string();
+    let mut text = original.clone();
+    for (_, value) in error.context() {
+        if let ContextValue::String(value) = value {
+            text = text.replace(value, &Redacted::new(value).to_string());
+        }
+    }
+    if text == original {
+        return error;
+    }
+    // The value's parser may have quoted a part of it.
+    clap::Error::raw(error.kind(), redact::message(text.trim_start_matches("error: ")))
 }

@@ -34,7 +34,7 @@ mod state;
 mod systemd;
 mod upkeep;
 
-pub use arguments::Arguments;
+pub use arguments::{Arguments, redact_usage_error};
 pub use builder::NodeBuilder;
 pub use error::StartError;
 pub use node::Node;

@@ -227,8 +227,12 @@ impl Output {
 
     /// Prints a failure to stderr, and returns its exit code.
     pub(crate) fn failure(&self, failure: &Failure) -> ExitCode {
-        let body = ErrorBody { code: failure.code, message: &failure.message };
-        self.tell("Error", &body, &format!("error: {}", failure.message.trim_end()));
+        // A service's own error is its response, and stays as it is.
+        let is_response = matches!(failure.exit, Exit::Answered(_));
+        let message =
+            if is_response { failure.message.clone() } else { p2p_core::redact::message(&failure.message) };
+        let body = ErrorBody { code: failure.code, message: &message };
+        self.tell("Error", &body, &format!("error: {}", message.trim_end()));
         failure.exit.into()
     }
 

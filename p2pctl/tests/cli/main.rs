@@ -22,6 +22,7 @@ mod policy;
 mod released;
 mod reload;
 mod rpc;
+mod secrets;
 mod services;
 mod support;
 mod tokens;

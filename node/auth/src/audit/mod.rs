@@ -75,7 +75,8 @@ pub struct Note(Arc<OnceLock<String>>);
 
 impl Note {
     /// Sets the note. Only the first call counts.
-    pub fn set(&self, mut text: String) {
+    pub fn set(&self, text: String) {
+        let mut text = p2p_core::redact::message(&text);
         let end = (0..=NOTE_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
         text.truncate(end.unwrap_or_default());
         self.0.get_or_init(|| text);

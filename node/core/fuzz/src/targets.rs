@@ -105,7 +105,10 @@ fn names(bytes: &[u8]) {
         read::<p2p_core::SpiffeId>(text);
         read::<p2p_core::Subject>(text);
         read::<p2p_core::namespace::Namespace>(text);
-        read::<p2p_config::service::HealthUrl>(text);
+        if let Ok(url) = text.parse::<p2p_config::service::HealthUrl>() {
+            assert_eq!(url.expose().parse(), Ok(url));
+        }
+        drop(p2p_core::redact::message(text));
         read::<p2p_config::service::UpstreamTarget>(text);
         read::<p2p_core::policy::Allow>(text);
         read::<p2p_core::policy::NameGlob>(text);

@@ -10,7 +10,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use p2p_config::{
     FileName, HealthCheck, Labels,
-    service::{HEALTH_INTERVAL, HEALTH_INTERVALS, UpstreamTarget},
+    service::{HEALTH_INTERVAL, HEALTH_INTERVALS, HealthUrl, UpstreamTarget},
 };
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::ServiceState;
@@ -106,7 +106,7 @@ impl StoredRegistration {
         Self {
             upstream: format!("{}{}", if is_restricted { RESTRICTED } else { "" }, spec.target()),
             namespace: spec.namespace.as_ref().map(ToString::to_string),
-            health_url: spec.health_url.as_ref().map(ToString::to_string),
+            health_url: spec.health_url.as_ref().map(HealthUrl::expose),
             registered_by,
             lease_seconds: lease.map_or(0, |lease| lease.as_secs()),
             health: spec.health.word().to_owned(),
@@ -211,7 +211,7 @@ mod tests {
         Settings {
             tcp: false,
             namespace: None,
-            health_url: None,
+            health_url: Some("http://localhost:8008/up?key=k".parse().expect("a URL")),
             reflection: false,
             timeouts: Timeouts::from_millis(Some(0), Some(9)),
             address: "https://localhost:8443".parse().expect("a URL"),
@@ -255,6 +255,7 @@ mod tests {
         let registration = service.registration.as_ref().expect("registered");
         let read = registration.settings().expect("whole");
         assert_eq!(format!("{read:?}"), format!("{:?}", spec()));
+        assert_eq!(read.health_url, spec().health_url, "with its key");
         assert_eq!((registration.lease_seconds, registration.registered_by.as_str()), (9, "admin"));
         again.change(|_| {}).expect("kept");
         assert!(fs::read_to_string(&path).expect("there").contains("\"weight\": 3"));
@@ -262,7 +263,7 @@ mod tests {
 
     #[test]
     fn a_namespace_reads_back_but_is_unreadable_for_releases_that_would_ignore_it() {
-        let spec = Settings { namespace: "staging".parse().ok(), ..spec() };
+        let spec = Settings { namespace: "staging".parse().ok(), health_url: None, ..spec() };
         let registration = StoredRegistration::new(&spec, String::new(), None);
         assert!(registration.upstream.parse::<p2p_config::UpstreamAddress>().is_err());
         assert_eq!(format!("{:?}", registration.settings()), format!("{:?}", Some(spec)));

@@ -50,17 +50,24 @@ impl Proxy {
         let mut refusal = None;
         let tunnelled = async {
             let named =
-                |why| io::Error::other(refusal.insert(format!("the proxy {}: {why}", proxy.uri())).clone());
+                |why| io::Error::other(refusal.insert(format!("the proxy {}: {why}", name(&proxy))).clone());
             tunnel(&proxy, target).await.map_err(named)
         };
         let either = first_of(vec![TcpStream::connect(address).boxed(), tunnelled.boxed()], HEAD_START);
         // A firewall that drops the direct attempt must not hide what the proxy has said.
         let connected = tokio::time::timeout(TIMEOUT, either).await.ok().and_then(Result::ok);
         connected.ok_or_else(|| {
-            let why = refusal.unwrap_or_else(|| format!("the proxy {} does not respond", proxy.uri()));
+            let why = refusal.unwrap_or_else(|| format!("the proxy {} does not respond", name(&proxy)));
             io::Error::other(format!("no direct connection, and {why}"))
         })
     }
+}
+
+/// The authority as a whole may hold part of a password that was not percent-encoded.
+fn name(proxy: &Intercept) -> String {
+    let uri = proxy.uri();
+    let port = uri.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
+    format!("{}://{}{port}/", uri.scheme_str().unwrap_or("http"), uri.host().unwrap_or_default())
 }
 
 async fn tunnel(proxy: &Intercept, target: Uri) -> Result<TcpStream, String> {

@@ -50,7 +50,7 @@ pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output)
         let (_, value) = entries.iter().find(|(name, value)| name == key.name && !value.is_null())?;
         let default = default_of(key);
         let same = *value == default || is_same_time(key, value, &default);
-        (!same).then(|| Difference { key: key.name, value: value.clone(), default })
+        (!same).then(|| Difference { key: key.name, value: render::redacted(value), default })
     };
     let differences: Vec<Difference> = config::keys().iter().filter_map(difference).collect();
     output.list("ConfigDifferenceList", &differences, |_| {
@@ -62,6 +62,7 @@ pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output)
         table
     })?;
     for (name, _) in entries.iter().filter(|(name, _)| config::keys().iter().all(|key| key.name != name)) {
+        let name = p2p_core::redact::Redacted::new(name);
         output.note(&format!(
             "{name} is not a key, so the node rejects the file: remove it with `p2pctl config unset {name} --file {}`.",
             file.name()

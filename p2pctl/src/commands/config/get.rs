@@ -56,7 +56,10 @@ pub(super) fn run(args: &GetArgs, output: &Output) -> Outcome {
             if value.is_null() { "\n".to_owned() } else { render::shown(&value) + "\n" }
         })?,
         None => {
-            let settings: Vec<Setting> = config::keys().iter().map(setting).filter(|it| it.set).collect();
+            // Only here: scripts edit the value of a single key and write it back.
+            let redacted = |it: Setting| Setting { value: render::redacted(&it.value), ..it };
+            let settings: Vec<Setting> =
+                config::keys().iter().map(setting).filter(|it| it.set).map(redacted).collect();
             output.list("SettingList", &settings, |_| {
                 let mut table = Table::new(&["KEY", "VALUE"]);
                 for setting in &settings {

@@ -1,6 +1,7 @@
 //! Renders values as YAML, on one line or as a block.
 
 use granit_parser::ScalarStyle;
+use p2p_core::redact::Redacted;
 use p2p_node::config::{parse_duration, raw};
 use serde_yaml::Value;
 
@@ -23,6 +24,19 @@ impl Quotes {
             ScalarStyle::DoubleQuoted => Self::Double,
             ScalarStyle::Plain | ScalarStyle::Literal | ScalarStyle::Folded => Self::Needed,
         }
+    }
+}
+
+/// `value` without keys and passwords, for output.
+pub(super) fn redacted(value: &Value) -> Value {
+    match value {
+        Value::Null | Value::Bool(_) | Value::Number(_) => value.clone(),
+        Value::String(text) => Redacted::new(text).to_string().into(),
+        Value::Sequence(items) => items.iter().map(redacted).collect(),
+        Value::Mapping(fields) => {
+            Value::Mapping(fields.iter().map(|(key, value)| (redacted(key), redacted(value))).collect())
+        }
+        Value::Tagged(tagged) => redacted(&tagged.value),
     }
 }
 

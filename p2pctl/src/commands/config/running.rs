@@ -56,7 +56,7 @@ fn differences(file: &Config, running: &GetConfigResponse) -> Vec<Difference> {
         let Some(in_force) = in_force else {
             return given.then(|| Difference {
                 key: key.name.to_owned(),
-                file: value,
+                file: render::redacted(&value),
                 running: Value::Null,
                 given_by: String::new(),
                 takes_effect: effect::word(key.takes_effect),
@@ -68,8 +68,8 @@ fn differences(file: &Config, running: &GetConfigResponse) -> Vec<Difference> {
         let running = raw::value(&in_force.value, key.name).unwrap_or_default();
         (!both_default && running != value).then(|| Difference {
             key: key.name.to_owned(),
-            file: value,
-            running,
+            file: render::redacted(&value),
+            running: render::redacted(&running),
             given_by: in_force.given_by.clone(),
             takes_effect: effect::word(key.takes_effect),
             why: why(in_force, key.takes_effect),

@@ -76,7 +76,7 @@ struct Change<'a> {
     file: String,
     key: &'a str,
     before: Option<Value>,
-    after: Option<&'a Value>,
+    after: Option<Value>,
     changed: bool,
     written: bool,
     takes_effect: &'static str,
@@ -95,7 +95,7 @@ struct Change<'a> {
 struct Setting<'a> {
     key: &'a str,
     before: Option<Value>,
-    after: Option<&'a Value>,
+    after: Option<Value>,
     changed: bool,
 }
 
@@ -210,8 +210,13 @@ fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<(Change<'a>, Str
             return Err(Failure::usage(format!("{key} is given more than once")).hint("Nothing was written"));
         }
         let splice = edit(&text, key, value.as_ref()).map_err(|error| refused(file, key, &error))?;
-        let before = entries.iter().find(|(name, _)| name == key).map(|(_, value)| value.clone());
-        settings.push(Setting { key, before, after: value.as_ref(), changed: splice.is_some() });
+        let before = entries.iter().find(|(name, _)| name == key).map(|(_, value)| render::redacted(value));
+        settings.push(Setting {
+            key,
+            before,
+            after: value.as_ref().map(render::redacted),
+            changed: splice.is_some(),
+        });
         if let Some(splice) = splice {
             text = splice.apply(&text);
         }
@@ -224,11 +229,11 @@ fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<(Change<'a>, Str
         file: file.name(),
         key: settings[0].key,
         before: settings[0].before.clone(),
-        after: settings[0].after,
+        after: settings[0].after.clone(),
         changed,
         written: false,
         takes_effect: effect::word(effect),
-        diff: if changed { file.patch(&text) } else { String::new() },
+        diff: if changed { p2p_core::redact::message(&file.patch(&text)) } else { String::new() },
         reload: None,
         rolled_back: false,
         settings,
@@ -263,7 +268,7 @@ impl Change<'_> {
         }
         let reloaded = self.reload.as_ref().map(Reload::text).unwrap_or_default();
         let kept = self.settings.iter().filter(|_| !self.rolled_back);
-        kept.map(|it| sentence(it.key, it.before.as_ref(), it.after, it.changed)).collect::<String>()
+        kept.map(|it| sentence(it.key, it.before.as_ref(), it.after.as_ref(), it.changed)).collect::<String>()
             + &reloaded
     }
 

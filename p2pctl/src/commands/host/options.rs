@@ -45,7 +45,8 @@ impl FromStr for Upstream {
             text.split_once('=').ok_or("expected NAME=URL, as in shop.Orders=http://127.0.0.1:50051")?;
         let name = ServiceName::or_pattern(name)
             .map_err(|_| "a name is package.Service or package.*, as in shop.Orders")?;
-        let url: UpstreamAddress = url.parse().map_err(|why| format!("{url}: {why}"))?;
+        let url: UpstreamAddress =
+            url.parse().map_err(|why| format!("{}: {why}", p2p_core::redact::Redacted::new(url)))?;
         match url.is_tls() {
             true => {
                 Err("an https upstream needs its CA: add it to `services` in the configuration".to_owned())

@@ -64,7 +64,7 @@ struct Credentials {
 }
 
 fn credentials(settings: &Settings) -> Result<Credentials, BoxError> {
-    let tls = settings.endpoint.url.starts_with("https:");
+    let tls = settings.endpoint.url.expose().starts_with("https:");
     let read = |path: &Option<_>, variable| {
         path.as_deref().filter(|_| tls).map(|path| pem(path, variable)).transpose()
     };
@@ -91,7 +91,7 @@ fn exporter(
     settings: &Settings,
     Credentials { ca, identity }: Credentials,
 ) -> Result<SpanExporter, BoxError> {
-    let tls = settings.endpoint.url.starts_with("https:");
+    let tls = settings.endpoint.url.expose().starts_with("https:");
     let retries = RetryPolicy::recommended()
         .with_max_retries(4)
         .with_initial_delay(Duration::from_secs(1))
@@ -99,7 +99,7 @@ fn exporter(
         .with_max_jitter(Duration::from_secs(1));
     let exporter = match settings.endpoint.protocol {
         Protocol::Grpc => {
-            let mut endpoint = Endpoint::from_shared(settings.endpoint.url.clone())?;
+            let mut endpoint = Endpoint::from_shared(settings.endpoint.url.expose().to_owned())?;
             if tls {
                 let mut config = match ca {
                     Some(ca) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)),
@@ -131,7 +131,7 @@ fn exporter(
                 .with_http()
                 .with_http_client(client.build()?)
                 .with_protocol(opentelemetry_otlp::Protocol::HttpBinary)
-                .with_endpoint(&settings.endpoint.url)
+                .with_endpoint(settings.endpoint.url.expose())
                 .with_retry_policy(retries)
                 .with_timeout(RETRY_TIMEOUT)
                 .build()?

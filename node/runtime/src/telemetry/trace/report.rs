@@ -65,7 +65,7 @@ impl Visit for Report {
 
     fn record_str(&mut self, field: &Field, value: &str) {
         if matches!(field.name(), "error" | "error_message" | "message") {
-            self.cause = Some(value.chars().take(500).collect());
+            self.cause = Some(p2p_core::redact::message(value).chars().take(500).collect());
         }
     }
 

@@ -3,6 +3,7 @@
 
 use super::sampler::Sampler;
 use http::Uri;
+use p2p_core::redact::{self, Redacted};
 use percent_encoding::percent_decode_str;
 use std::{path::PathBuf, time::Duration};
 
@@ -29,7 +30,7 @@ pub(super) enum Protocol {
 pub(super) struct Endpoint {
     pub(super) protocol: Protocol,
     /// For OTLP over HTTP, with its path.
-    pub(super) url: String,
+    pub(super) url: Redacted<String>,
 }
 
 /// The settings of tracing.
@@ -53,6 +54,7 @@ impl Settings {
     pub fn from_environment() -> Option<Self> {
         let (settings, mistakes) = Self::read(|name| std::env::var(name).ok());
         for mistake in mistakes {
+            let mistake = redact::message(&mistake);
             crate::warn!(mistake, "tracing: ignoring an invalid environment variable");
         }
         settings
@@ -182,6 +184,7 @@ impl Endpoint {
     /// A `whole` URL includes the path; to others it is appended.
     fn parse(url: &str, whole: bool, protocol: Option<Protocol>) -> Result<Self, String> {
         let mistake = || {
+            let url = Redacted::new(url);
             format!(
                 "OTEL_EXPORTER_OTLP_ENDPOINT {url:?} is not a URL such as http://localhost:{GRPC_PORT}; nothing is traced"
             )
@@ -199,7 +202,7 @@ impl Endpoint {
             Protocol::Http if whole => uri.path().to_owned(),
             Protocol::Http => format!("{}/v1/traces", uri.path().trim_end_matches('/')),
         };
-        Ok(Self { protocol, url: format!("{scheme}://{authority}{path}") })
+        Ok(Self { protocol, url: Redacted::new(format!("{scheme}://{authority}{path}")) })
     }
 }
 
@@ -255,7 +258,10 @@ mod tests {
             ),
             (&[("OTEL_TRACES_EXPORTER", "OTLP")], Protocol::Http, "http://localhost:4318/v1/traces"),
         ] {
-            assert_eq!(settings(variables).endpoint, Endpoint { protocol, url: url.to_owned() });
+            assert_eq!(
+                settings(variables).endpoint,
+                Endpoint { protocol, url: Redacted::new(url.to_owned()) }
+            );
         }
     }
 

@@ -1,0 +1,122 @@
+//! Prints text without the keys and passwords in it.
+//!
+//! No URL parser can do this: what errors quote is mostly invalid, such as a password with an unescaped `/`.
+
+use std::fmt;
+
+/// No URL may contain `<`, so redacted output is refused as input.
+const MARK: &str = "<redacted>";
+/// What precedes a secret in a connection string.
+const KEYWORDS: [&str; 6] = ["password=", "pwd=", "secret=", "token=", "apikey=", "api_key="];
+/// How join tokens and access tokens begin.
+const TOKEN_PREFIXES: [&str; 2] = ["p2pjoin", "eyJ"];
+/// Every token is longer.
+const TOKEN_MIN: usize = 40;
+
+/// A URL or other value that may hold a secret. `Display` and `Debug` omit user information, queries and tokens.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Redacted<T>(T);
+
+impl<T: AsRef<str>> Redacted<T> {
+    /// Wraps one value, which need not be valid.
+    pub fn new(value: T) -> Self {
+        Self(value)
+    }
+
+    /// The whole value, to use or store.
+    pub fn expose(&self) -> &str {
+        self.0.as_ref()
+    }
+}
+
+impl<T: AsRef<str>> fmt::Display for Redacted<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = self.expose();
+        let end = secret_tail(text).unwrap_or(text.len());
+        let tail = if end < text.len() { MARK } else { "" };
+        match user_info(text) {
+            // A password with `?` looks like a query with `@`, so neither side is safe.
+            Some(user) if end <= user.end => write!(f, "{}{MARK}", &text[..user.start.min(end)]),
+            Some(user) => write!(f, "{}{MARK}{}{tail}", &text[..user.start], &text[user.end..end]),
+            None => write!(f, "{}{tail}", &text[..end]),
+        }
+    }
+}
+
+impl<T: AsRef<str>> fmt::Debug for Redacted<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.to_string())
+    }
+}
+
+fn user_info(text: &str) -> Option<std::ops::Range<usize>> {
+    let (before, host) = text.rsplit_once('@')?;
+    let start = match before.split_once("://") {
+        Some((_, path)) if path.starts_with('/') => return None,
+        Some((scheme, _)) => scheme.len() + "://".len(),
+        // Unlike an instance, a mail address or the path of a socket.
+        None if before.contains(':') && host.contains([':', '/']) && !before.contains("unix:") => 0,
+        None => return None,
+    };
+    Some(start..before.len())
+}
+
+/// The offset from which everything may be secret.
+fn secret_tail(text: &str) -> Option<usize> {
+    let query = text.find([':', '/']).and_then(|url| Some(url + text[url..].find(['?', '#', ';'])? + 1));
+    let lower = text.to_ascii_lowercase();
+    let keywords = KEYWORDS.iter().filter_map(|keyword| Some(lower.find(keyword)? + keyword.len()));
+    let is_token = |start: &usize| {
+        let encoded = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
+        text[*start..].bytes().take_while(encoded).count() >= TOKEN_MIN
+    };
+    let tokens = TOKEN_PREFIXES.iter().filter_map(|prefix| text.find(prefix)).filter(is_token);
+    keywords.chain(tokens).chain(query).min()
+}
+
+/// Redacts each word of a finished message, such as a library's error. A URL in quotes counts as one word.
+pub fn message(text: &str) -> String {
+    let mut redacted = String::new();
+    let mut rest = text;
+    while let Some(word) = rest.split_inclusive(char::is_whitespace).next() {
+        let quote = word.chars().next().filter(|first| matches!(first, '"' | '\'') && word.contains("://"));
+        let closing = quote.and_then(|quote| Some(rest[1..].find([quote, '\n'])? + 1));
+        let (word, after) = rest.split_at(closing.unwrap_or(0).max(word.len()));
+        let value = word.trim_end().trim_end_matches(['"', '\'', '`', ')', ']', '}', ',', '.', ':', ';']);
+        redacted += &Redacted(value).to_string();
+        redacted += &word[value.len()..];
+        rest = after;
+    }
+    redacted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn a_message_keeps_all_but_its_secrets() {
+        let plain = "write http://HOST:PORT; is it a.B@blue, token:ada@example.com or unix:/run/user@1/s?\n";
+        assert_eq!(message(plain), plain);
+        let redacted = message("no response (http://ada:pw@db:1/up?k=v), retrying");
+        assert_eq!(redacted, "no response (http://<redacted>@db:1/up?<redacted>), retrying");
+        assert_eq!(message(&redacted), redacted);
+        assert_eq!(message(&format!("found 'p2pjoin1.{}'", "A".repeat(TOKEN_MIN))), "found '<redacted>'");
+    }
+
+    proptest! {
+        #[test]
+        fn no_part_of_a_secret_is_printed(secret in "Z[Z@/?#:;=&'é ]{0,8}Z") {
+            for value in [
+                format!("postgres://ada:{secret}@db/orders?key={secret}"),
+                format!("https://{secret}@db"),
+                format!("db:80/up?{secret}"),
+                format!("host=db Password={secret}"),
+            ] {
+                let printed = format!("{0} {0:?}", Redacted::new(&value));
+                prop_assert!(!printed.contains('Z'), "{} as {}", value, printed);
+            }
+        }
+    }
+}
