@@ -44,7 +44,7 @@ pub(super) async fn evict(
             format!("{} cannot evict {node}: it is evicted itself", parts.facts.node),
         ));
     }
-    tracing::warn!(member = %node, %by, enforced = receipt.enforced, nodes = receipt.nodes, "node evicted");
+    tracing::info!(member = %node, %by, enforced = receipt.enforced, nodes = receipt.nodes, "node evicted");
     Ok(EvictResponse {
         nodes: receipt.nodes,
         enforced: receipt.enforced,
@@ -95,7 +95,7 @@ pub(super) async fn readmit(
             format!("{} cannot readmit {node}: it is evicted itself", parts.facts.node),
         ));
     }
-    tracing::warn!(member = %node, %by, "node readmitted");
+    tracing::info!(member = %node, %by, "node readmitted");
     Ok(ReadmitResponse { nodes: receipt.nodes, enforced: receipt.enforced, missing: names(&receipt.missing) })
 }
 

@@ -34,7 +34,7 @@ pub(super) async fn revoke(
     let entry = entry(parts, request, UnixTime::now())?;
     let info = info(&entry);
     parts.gossip.revoke(Revoke::Entry(entry)).await?;
-    tracing::warn!(kind = info.kind, name = info.name, %by, "revoked");
+    tracing::info!(kind = info.kind, name = info.name, %by, "revoked");
     Ok(RevokeTokenResponse { revocation: Some(info) })
 }
 

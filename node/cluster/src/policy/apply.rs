@@ -136,7 +136,7 @@ impl PolicyKeeper {
         if let Ok(revision) =
             self.sign(current.signed.content.clone(), unix_ms().max(current.stamp.signed_at_ms + 1))
         {
-            p2p_runtime::warn!(version = current.content.version, %reason, "signed the policy again");
+            p2p_runtime::info!(version = current.content.version, %reason, "signed the policy again");
             self.gossip.adopt_policy(revision).await;
         }
     }

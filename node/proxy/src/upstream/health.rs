@@ -103,6 +103,11 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
     tokio::time::timeout(CHECK_TIMEOUT, asked).await.unwrap_or_else(timeout)
 }
 
+/// Whether a health URL has responded with 503, as that of a standby does. Other statuses suggest a wrong URL or a fault.
+pub(super) fn is_standby(problem: &Problem) -> bool {
+    matches!(problem, Problem::Unhealthy(response) if response.starts_with("HTTP 503 "))
+}
+
 /// Any 2xx passes.
 async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> Result<(), Failure> {
     let failed = |error: &dyn std::error::Error| Failure {

@@ -136,18 +136,21 @@ impl Upstreams {
         let first = matches!(hosted.problem, Some(Problem::Starting));
         // It is out of service, or starting after that.
         let is_planned = hosted.asked != ServiceState::Serving || (first && hosted.learned.is_some());
+        let was_standby = hosted.problem.as_ref().is_some_and(health::is_standby);
         let result = seen.map(|learned| hosted.learned = learned.or(hosted.learned.take()));
         hosted.record(result);
         let healthy = hosted.problem.is_none();
+        let is_standby = hosted.problem.as_ref().is_some_and(health::is_standby);
+        let has_changed = was_healthy || first || is_standby != was_standby;
         match (&hosted.problem, was_healthy) {
             (None, false) => {
                 p2p_runtime::info!(service = %upstream.name(), upstream = %upstream.settings.target(), "upstream is serving")
             }
-            (Some(problem), _) if is_planned && (was_healthy || first) => {
+            (Some(problem), _) if has_changed && (is_planned || is_standby) => {
                 p2p_runtime::info!(service = %upstream.name(), %problem, "upstream is not serving")
             }
             // A mistake in the configuration shows at the first check.
-            (Some(problem), _) if was_healthy || first => {
+            (Some(problem), _) if has_changed => {
                 p2p_runtime::warn!(service = %upstream.name(), %problem, "upstream is not serving")
             }
             (None, true) | (Some(_), _) => {}
