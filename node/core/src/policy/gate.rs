@@ -231,6 +231,8 @@ pub struct Decision {
     pub identity: Identity,
     verdict: Verdict,
     own: OwnRule,
+    /// Whether only a raw listener refuses the call.
+    needs_rule: bool,
 }
 
 impl Gate<'_> {
@@ -261,7 +263,7 @@ impl Gate<'_> {
             (OwnRule::Lists(_), _) | (OwnRule::None, Verdict::Allowed(_)) => true,
             (OwnRule::None, _) => requester.is(&Allow::Authenticated),
         };
-        Decision { allowed, audited, identity, verdict, own }
+        Decision { allowed, audited, identity, verdict, own, needs_rule: false }
     }
 
     fn own_rule(&self, requester: &Requester<'_>, path: &str) -> OwnRule {
@@ -280,8 +282,21 @@ impl Decision {
         matches!(self.verdict, Verdict::Allowed(_)) || matches!(self.own, OwnRule::Lists(_))
     }
 
+    /// The decision for a connection to a listener with `service`, where no default admits a caller: any web page can send
+    /// bytes to a local port, in the name of the browser's user.
+    pub fn at_raw_listener(self) -> Self {
+        if self.allowed && !self.is_by_rule() {
+            Self { allowed: false, needs_rule: true, ..self }
+        } else {
+            self
+        }
+    }
+
     /// The deciding rule, in words.
     pub fn reason(&self, requester: &Requester<'_>) -> String {
+        if self.needs_rule {
+            return "a listener with `service` admits only callers that a rule names".to_owned();
+        }
         let is_token = matches!(requester.principal, Principal::Token(_));
         if is_token && !requester.in_scope && !self.allowed {
             return "this token's scope does not include the method".to_owned();

@@ -2,6 +2,7 @@
 
 use crate::{
     auth::{Access, Caller},
+    config::Listener,
     error::{Fault, Reason},
     rpc::{Parts, members},
     server::local,
@@ -48,17 +49,36 @@ pub(super) async fn at_entry(
     let path = user_method(&request.method)?;
     if request.principal.is_empty() {
         let requester = Requester { forwarded_by: None, ..caller.requester(path.as_str()) };
-        return Ok(ExplainResponse { principal: caller.name(), ..explain(parts, requester, &path).await });
+        return Ok(ExplainResponse {
+            principal: caller.name(),
+            ..explain(parts, requester, &path, false).await
+        });
     }
     let who: Allow = request.principal.parse().map_err(|error| invalid("principal", error))?;
-    let response = match local_user(parts, &who).await? {
-        Some(user) => explain(parts, user.requester(path.as_str()), &path).await,
-        None => {
-            let principal = who.example(parts.gossip.cluster());
-            explain(parts, Requester { workload: who.workload(), ..Requester::of(&principal) }, &path).await
-        }
+    let user = local_user(parts, &who).await?;
+    let principal = who.example(parts.gossip.cluster());
+    let mut requester = match &user {
+        Some(user) => user.requester(path.as_str()),
+        None => Requester { workload: who.workload(), ..Requester::of(&principal) },
     };
+    let is_raw = parts.running.in_force().listeners.iter().any(|it| is_raw_entry(it, &requester, &path));
+    if is_raw {
+        // Root is an operator only on the socket.
+        requester.principal = &Principal::Anonymous;
+    }
+    let response = explain(parts, requester, &path, is_raw).await;
     Ok(ExplainResponse { principal: who.to_string(), ..response })
+}
+
+/// Whether `listener` turns connections into calls of `path` by `requester`.
+fn is_raw_entry(listener: &Listener, requester: &Requester<'_>, path: &MethodPath) -> bool {
+    let is_caller = match &listener.workload {
+        Some(workload) => requester.workload == Some(workload.as_str()),
+        None => requester.uid.is_some() || requester.workload.is_some(),
+    };
+    let prefix = listener.namespace.as_ref().map(|namespace| format!("{namespace}.")).unwrap_or_default();
+    is_caller
+        && listener.service.as_ref().is_some_and(|service| format!("{prefix}{service}") == path.service())
 }
 
 /// The caller that `who` is on the socket, if it names a user of this host, or the workload of one.
@@ -79,10 +99,16 @@ async fn local_user(parts: &Parts, who: &Allow) -> Result<Option<Caller>, Fault>
     auth.authenticate(&Arc::new(connection), &mut http::HeaderMap::new()).map(Some)
 }
 
-async fn explain(parts: &Parts, requester: Requester<'_>, path: &MethodPath) -> ExplainResponse {
+async fn explain(
+    parts: &Parts,
+    requester: Requester<'_>,
+    path: &MethodPath,
+    is_raw: bool,
+) -> ExplainResponse {
     let (here, state) = (&parts.facts.node, Arc::clone(&parts.router.auth().cluster_policy()));
     let route = state.route(Access::Authenticated, path.as_str());
     let decision = parts.router.auth().decide(&requester, path.as_str());
+    let decision = if is_raw { decision.map(Decision::at_raw_listener) } else { decision };
     let mut explained = ExplainResponse {
         node_id: here.to_string(),
         route: route.map(ToString::to_string).unwrap_or_default(),
@@ -90,6 +116,12 @@ async fn explain(parts: &Parts, requester: Requester<'_>, path: &MethodPath) -> 
         ..response(&decision, &requester)
     };
     let Some(decision) = decision.ok().filter(|decision| decision.allowed) else { return explained };
+    let is_tcp =
+        parts.router.registry().find(path.as_wire()).is_some_and(|it| it.protocol().carries_connections());
+    let at_listener = decision.at_raw_listener();
+    if is_tcp && !at_listener.allowed {
+        explained.reason = format!("{}; but {}", explained.reason, at_listener.reason(&requester));
+    }
     let entry = SpiffeId::new(parts.gossip.cluster().clone(), parts.facts.role, here.clone());
     let forwarded = requester.presented(decision.identity).forwarded(&entry);
     let chosen = explained.endpoints.iter().filter(|it| it.chosen).filter_map(|it| it.node_id.parse().ok());

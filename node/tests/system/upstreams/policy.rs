@@ -23,7 +23,7 @@ use tonic::{Code, Request, Status, transport::Channel};
 
 const HELLO: &str = "demo.v1.Greeter/SayHello";
 
-fn policies(client: &Client) -> PolicyServiceClient<Channel> {
+pub(super) fn policies(client: &Client) -> PolicyServiceClient<Channel> {
     PolicyServiceClient::new(client.channel.clone())
 }
 

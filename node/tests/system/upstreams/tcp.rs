@@ -234,7 +234,7 @@ async fn database(name: u8, primary: &Arc<AtomicBool>) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_follow_the_primary_and_never_reach_a_replica() {
     let primary = [true, false].map(|it| Arc::new(AtomicBool::new(it)));
-    let path =
+    let mut path =
         Path::start(&format!("[{}, {}]", database(0, &primary[0]).await, database(1, &primary[1]).await))
             .await;
     let greeted = async || greeting(path.listener).await.map_err(|error| error.to_string());
@@ -251,6 +251,26 @@ async fn connections_follow_the_primary_and_never_reach_a_replica() {
     assert!(greeted().await.is_err(), "no last resort");
     primary[1].store(true, Ordering::Relaxed);
     eventually("the new primary", async || greeted().await.map(|(name, _)| assert_eq!(name, 1))).await;
+    path.provider.logs("HTTP 503").await;
+    let log = path.provider.log();
+    assert!(!log.lines().any(|line| line.contains("WARN") && line.contains("HTTP 503")), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_agrees_with_a_raw_listener() {
+    use p2p_proto::v1::ExplainRequest;
+    let (path, _server) = Path::to_one_server().await;
+    let explain = async |principal: &str| {
+        let request =
+            ExplainRequest { method: "db.orders/Connect".to_owned(), principal: principal.to_owned() };
+        super::policy::policies(&path.admin).explain(request).await.expect("a response").into_inner()
+    };
+    assert!(explain("workload:app").await.allowed);
+    apply(&path.admin, &policy("'workload:app'").replace("db.*", "other.*")).await;
+    assert!(greeting(path.listener).await.is_err());
+    let explained = explain("workload:app").await;
+    assert!(!explained.allowed && explained.reason.contains("that a rule names"), "{explained:?}");
+    assert!(explain("admin").await.allowed, "it needs no listener");
 }
 
 /// A health URL whose checks the test serves one by one.
