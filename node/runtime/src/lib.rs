@@ -5,7 +5,7 @@
 //! | [`error`](mod@error) | faults, and the one table that turns them into gRPC and HTTP responses |
 //! | [`shutdown`] | the stop signal |
 //! | [`telemetry`] | log output, metrics and traces |
-//! | [`log`] | the logging macros of all layers |
+//! | [`log`] | the logging macros of all layers, and the throttle for repeated lines |
 //! | [`pace`] | slowed reads |
 
 pub mod error;

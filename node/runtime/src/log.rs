@@ -3,6 +3,9 @@
 //! Operators filter by target (`log_level: p2p_node::gossip=debug`) and search for it in JSON logs, so it must not follow the
 //! layout of the workspace. The layers have no dependency on `tracing`, so they cannot log under another target by mistake.
 
+mod throttle;
+
+pub use throttle::Throttle;
 #[doc(hidden)]
 pub use {const_format::concatcp, tracing};
 

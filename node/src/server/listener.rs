@@ -10,6 +10,7 @@ use crate::{
 };
 use futures_util::FutureExt as _;
 use p2p_core::{MethodPath, Principal, ServiceName};
+use p2p_runtime::log::Throttle;
 use p2p_transport::{
     lock,
     tcp::{self, Broken, Socket},
@@ -18,10 +19,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::SocketAddr,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex},
     time::Duration,
 };
 use tokio::{
@@ -40,10 +38,7 @@ struct Port {
     config: Arc<Listener>,
     /// Ends it, with its connections: their rights came from its settings.
     closed: CancellationToken,
-    failures: AtomicU64,
-    /// These are counted apart, so that other failures do not hide them in the log.
-    outsiders: AtomicU64,
-    early_closes: AtomicU64,
+    warnings: Throttle,
 }
 
 /// The listeners of a node, by address.
@@ -147,11 +142,7 @@ impl Server {
         let closed_early =
             matches!(owner, Some(Ok(None))) && stream.peek(&mut [0]).is_ok_and(|length| length > 0);
         let uid = owner.and_then(|owner| {
-            owner
-                .inspect_err(|error| {
-                    port.report(&port.failures, &format!("its user cannot be found: {error}"))
-                })
-                .ok()?
+            owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?
         });
         let (server, port) = (self.clone(), port.clone());
         if port.config.service.is_none() {
@@ -173,13 +164,13 @@ impl Server {
                     Err(Broken::Call(status))
                         if closed_early && [Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
                     {
-                        port.report(&port.early_closes, CLOSED_EARLY);
+                        port.report(CLOSED_EARLY);
                     }
                     // Denials are logged with their remedy, and resets are the business of both ends.
                     Err(Broken::Call(status))
                         if ![Code::PermissionDenied, Code::Unauthenticated, Code::Aborted, Code::Cancelled].contains(&status.code()) =>
                     {
-                        port.report(&port.failures, status.message());
+                        port.report(status.message());
                     }
                     Ok(()) | Err(Broken::Call(_) | Broken::Write(_)) => {}
                 },
@@ -220,13 +211,7 @@ impl Server {
 
 impl Port {
     fn new(config: Listener, closed: CancellationToken) -> Self {
-        Self {
-            config: Arc::new(config),
-            closed,
-            failures: AtomicU64::new(0),
-            outsiders: AtomicU64::new(0),
-            early_closes: AtomicU64::new(0),
-        }
+        Self { config: Arc::new(config), closed, warnings: Throttle::new() }
     }
 
     fn admits(&self, peer: SocketAddr) -> bool {
@@ -237,14 +222,18 @@ impl Port {
             }
             Err(error) => format!("the route to {peer} cannot be found: {error}"),
         };
-        self.report(&self.outsiders, &why);
+        self.report(&why);
         false
     }
 
-    /// A client of a TCP service sees only a reset. The 1st, 2nd, 4th … failure is logged.
-    fn report(&self, counter: &AtomicU64, why: &str) {
-        let count = counter.fetch_add(1, Ordering::Relaxed) + 1;
-        if count.is_power_of_two() {
+    /// A client of a TCP service sees only a reset.
+    fn report(&self, why: &str) {
+        // Another address, port or duration is not another cause.
+        let cause: Vec<_> = why
+            .split(' ')
+            .filter(|word| !word.starts_with(|c: char| c.is_ascii_digit() || c == '['))
+            .collect();
+        if let Some(count) = self.warnings.admit(cause) {
             tracing::warn!(listener = %self.config.listen, count, why, "a connection has failed");
         }
     }

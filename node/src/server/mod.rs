@@ -250,7 +250,10 @@ impl Server {
 
     fn not_accepted(&self, error: &std::io::Error) {
         self.metrics.refused("accept");
-        tracing::warn!(%error, "connection not accepted; is the limit of open files too low?");
+        static WARNINGS: p2p_runtime::log::Throttle = p2p_runtime::log::Throttle::new();
+        if let Some(count) = WARNINGS.admit(error.raw_os_error()) {
+            tracing::warn!(%error, count, "connection not accepted; is the limit of open files too low?");
+        }
     }
 
     fn admit(self: &Arc<Self>, stream: std::net::TcpStream, peer: SocketAddr, shutdown: ShutdownWatch) {

@@ -1,6 +1,7 @@
 //! Who calls which user service at this node. Callers are too many, and too easily made up, to be labels of metrics.
 
 use super::Caller;
+use p2p_runtime::log::Throttle;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
@@ -42,6 +43,7 @@ pub(super) struct Callers {
     pairs: Cache<u64, Arc<CallerCounts>>,
     hasher: RandomState,
     totals: [Counter; 3],
+    pub(super) warnings: Throttle,
 }
 
 impl Callers {
@@ -54,10 +56,10 @@ impl Callers {
             "Calls of user services by decision; audited ones a policy would deny",
             family,
         );
-        Self { pairs: Cache::new(PAIRS_MAX), hasher: RandomState::new(), totals }
+        Self { pairs: Cache::new(PAIRS_MAX), hasher: RandomState::new(), totals, warnings: Throttle::new() }
     }
 
-    /// Counts a call of `path`, and returns how many of this caller to this service have had that outcome.
+    /// Counts a call of `path`, and returns the key of its caller and service.
     pub(super) fn count(&self, caller: &Caller, path: &str, outcome: Outcome) -> u64 {
         let service = path.split_once('/').map_or(path, |(service, _)| service);
         let key = self.hasher.hash_one((
@@ -76,7 +78,8 @@ impl Callers {
             pair
         });
         self.totals[outcome as usize].inc();
-        [&pair.allowed, &pair.audited, &pair.denied][outcome as usize].fetch_add(1, Ordering::Relaxed) + 1
+        [&pair.allowed, &pair.audited, &pair.denied][outcome as usize].fetch_add(1, Ordering::Relaxed);
+        key
     }
 
     /// All pairs, by service and caller.

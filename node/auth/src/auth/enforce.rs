@@ -126,12 +126,8 @@ impl Auth {
     pub(super) fn check_user_call(&self, caller: &Caller, path: &str) -> Result<Option<String>, Fault> {
         let requester = caller.requester(path);
         let decision = self.decide(&requester, path)?;
-        // Any web page can send bytes to a local port, in the name of the browser's user.
         let is_raw = caller.connection.listener().is_some_and(|listener| listener.service.is_some());
-        if decision.allowed && is_raw && !decision.is_by_rule() {
-            let why = "a listener with `service` admits only callers that a rule names";
-            return Err(Fault::new(Reason::Denied, format!("{requester} may not call {path}: {why}")));
-        }
+        let decision = if is_raw { decision.at_raw_listener() } else { decision };
         if decision.allowed {
             return Ok(decision.audited.then(|| decision.reason(&requester)));
         }
@@ -160,14 +156,17 @@ impl Auth {
             Err(fault) if fault.reason == Reason::NotProvided => return checked.map(drop),
             Err(_) => Outcome::Denied,
         };
-        let count = self.callers.count(caller, path, outcome);
-        // The 1st, 2nd, 4th … call of each caller and service, so that the log stays readable.
-        if let (Err(fault), Some(via), true) = (&checked, &caller.connection.via, count.is_power_of_two()) {
+        let pair = self.callers.count(caller, path, outcome);
+        if let (Err(fault), Some(via)) = (&checked, &caller.connection.via)
+            && let Some(count) = self.callers.warnings.admit((pair, fault.to_string()))
+        {
             let allow = lines_to_allow(caller, &via.node, path);
             let listener = via.listener.listen;
             p2p_runtime::warn!(%listener, count, reason = %fault, allow, "refused a caller; `allow` has the lines for the policy");
         }
-        if let Some(reason) = checked?.filter(|_| count.is_power_of_two()) {
+        if let Some(reason) = checked?
+            && let Some(count) = self.callers.warnings.admit((pair, &reason))
+        {
             p2p_runtime::warn!(
                 caller = caller.name(),
                 method = path,

@@ -1,9 +1,26 @@
 //! Logging of engine events.
 
-use p2p_core::gossip::Event;
+use p2p_core::{
+    NodeId,
+    gossip::{Event, MemberView},
+    record::Refusal,
+};
 use p2p_proto::v1::MemberState;
+use p2p_runtime::log::Throttle;
+use std::{collections::BTreeMap, sync::Arc};
 
-pub(super) fn log(event: &Event) {
+type Members = BTreeMap<NodeId, Arc<MemberView>>;
+
+/// Peers keep passing on the records of a member that has gone, also after its certificate or its CA has ended.
+fn is_of_former_member(refusal: &Refusal, from: &NodeId, members: &Members) -> bool {
+    let (Refusal::Untrusted { owner, .. } | Refusal::Evicted { owner }) = refusal else { return false };
+    let is_gone = |member: &Arc<MemberView>| {
+        member.evicted || matches!(member.state, MemberState::Down | MemberState::Left)
+    };
+    owner != from && members.get(owner).is_none_or(is_gone)
+}
+
+pub(super) fn log(event: &Event, members: &Members, throttle: &Throttle) {
     match event {
         Event::Member { node, from, to } => {
             let from = from.map_or("unknown", MemberState::word);
@@ -22,13 +39,21 @@ pub(super) fn log(event: &Event) {
             }
         }
         Event::Refused { from, refusal, again: false } => {
-            p2p_runtime::warn!(peer.id = %from, error = %refusal, "records refused");
+            let is_expected = is_of_former_member(refusal, from, members);
+            let Some(count) = throttle.admit((from, refusal.reason(), is_expected)) else { return };
+            if is_expected {
+                p2p_runtime::info!(peer.id = %from, reason = %refusal, count, "ignored the records of an absent member");
+            } else {
+                p2p_runtime::warn!(peer.id = %from, error = %refusal, count, "records refused");
+            }
         }
         Event::Refused { from, refusal, again: true } => {
             p2p_runtime::debug!(peer.id = %from, error = %refusal, "records refused again");
         }
         Event::RevocationsRefused { from, refusal } => {
-            p2p_runtime::warn!(peer.id = %from, error = %refusal, "revocations refused");
+            if let Some(count) = throttle.admit((from, refusal.reason())) {
+                p2p_runtime::warn!(peer.id = %from, error = %refusal, count, "revocations refused");
+            }
         }
         Event::RevocationsReissued => p2p_runtime::warn!(
             "other nodes hold revocations by this coordinator that it does not know: its state was restored from an \
@@ -37,7 +62,7 @@ pub(super) fn log(event: &Event) {
         Event::Evicted => p2p_runtime::error!(
             "this node is evicted: other nodes refuse it until an admin runs `p2pctl cluster readmit` for it"
         ),
-        Event::Readmitted => p2p_runtime::warn!("this node is no longer evicted"),
+        Event::Readmitted => p2p_runtime::info!("this node is no longer evicted"),
         Event::NotGranted { owner, services } => {
             p2p_runtime::warn!(member = %owner, ?services, "services hidden: the owner's certificate does not grant them");
         }

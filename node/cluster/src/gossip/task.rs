@@ -55,8 +55,6 @@ const BACKLOG_HOLD: Duration = Duration::from_millis(200);
 const BATCH: usize = COMMANDS;
 /// Evidence that may wait for a subscriber; a slower one is told how much it missed.
 const EVIDENCE_QUEUE: usize = 1024;
-/// Pause between warnings about refused frames.
-const WARNING_PAUSE: Duration = Duration::from_secs(1);
 
 /// What gossip needs to start.
 #[derive(Debug)]
@@ -150,7 +148,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         taking_bundle: false,
         bundle_refused: None,
         repair_at: Instant::now(),
-        warned_at: None,
+        warnings: p2p_runtime::log::Throttle::new(),
         evidence: broadcast::Sender::new(EVIDENCE_QUEUE),
         metrics,
         setup,
@@ -200,8 +198,7 @@ struct Task {
     /// Why the last one was refused, if it was.
     bundle_refused: Option<String>,
     repair_at: Instant,
-    /// When a refused frame was last warned about.
-    warned_at: Option<Moment>,
+    warnings: p2p_runtime::log::Throttle,
     /// For subscribers to the evidence about members.
     evidence: broadcast::Sender<Arc<Evidence>>,
     metrics: GossipMetrics,
@@ -300,7 +297,7 @@ impl Task {
         self.redial_coordinators();
         while let Some(event) = self.engine.next_event() {
             self.metrics.event(&event);
-            log(&event);
+            log(&event, self.engine.members(), &self.warnings);
             if event == Event::DuplicateNode {
                 self.twin.send_replace(Some(SystemTime::now()));
             }
@@ -425,12 +422,13 @@ impl Task {
     /// Reports a refused frame of `peer`. Every one is counted, but warnings are rate-limited so that no peer can fill the log.
     fn refused(&mut self, peer: &NodeId, error: &FrameError) {
         self.metrics.refused(error.reason());
-        let now = self.now();
-        if self.warned_at.is_some_and(|at| now.since(at) < WARNING_PAUSE) {
-            p2p_runtime::debug!(peer.id = %peer, %error, "gossip frame refused");
+        // Frames are still in flight when a member is evicted.
+        if !matches!(error, FrameError::Evicted(_))
+            && let Some(count) = self.warnings.admit((peer, std::mem::discriminant(error)))
+        {
+            p2p_runtime::warn!(peer.id = %peer, %error, count, "gossip frame refused");
         } else {
-            self.warned_at = Some(now);
-            p2p_runtime::warn!(peer.id = %peer, %error, "gossip frame refused");
+            p2p_runtime::debug!(peer.id = %peer, %error, "gossip frame refused");
         }
     }
 

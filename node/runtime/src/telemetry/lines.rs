@@ -1,5 +1,6 @@
 //! A log with a thread of its own, so that a slow disk or a stalled reader delays nobody. What it cannot take is counted.
 
+use crate::log::Throttle;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
@@ -13,7 +14,7 @@ use std::{
         Arc, Condvar, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 /// The maximum size of the lines that wait, in bytes.
@@ -21,8 +22,6 @@ const PENDING_MAX: usize = 4 * 1024 * 1024;
 /// How long a flush waits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const PROMPT_TIMEOUT: Duration = Duration::from_millis(2);
-/// Pause between errors about lost lines.
-const ERROR_PAUSE: Duration = Duration::from_secs(60);
 
 /// How many lines of a log were written, and how many are missing.
 #[derive(Clone, Debug)]
@@ -54,7 +53,6 @@ struct Queue {
     lines: u64,
     writing: bool,
     closed: bool,
-    complained: Option<Instant>,
 }
 
 impl Queue {
@@ -72,6 +70,7 @@ struct Shared {
     counts: LineCounts,
     /// Whether lines were lost since the last write that succeeded.
     has_lost: AtomicBool,
+    errors: Throttle,
 }
 
 /// The end that takes lines. Its thread ends after it, once they are written.
@@ -94,7 +93,8 @@ impl LineWriter {
         write: impl FnMut(&str) -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
         let (queue, filled, written, has_lost) = Default::default();
-        let shared = Arc::new(Shared { what, queue, filled, written, counts, has_lost });
+        let shared =
+            Arc::new(Shared { what, queue, filled, written, counts, has_lost, errors: Throttle::new() });
         let writer = Self(shared.clone());
         std::thread::Builder::new().name("log".to_owned()).spawn(move || shared.run(write))?;
         Ok(writer)
@@ -174,10 +174,7 @@ impl Shared {
     fn lose(&self, lines: u64, error: &dyn std::fmt::Display) {
         self.counts.missing.inc_by(lines);
         self.has_lost.store(true, Ordering::Relaxed);
-        let mut queue = self.lock();
-        if queue.complained.is_none_or(|at| at.elapsed() >= ERROR_PAUSE) {
-            queue.complained = Some(Instant::now());
-            drop(queue);
+        if self.errors.admit(error.to_string()).is_some() {
             crate::error!(%error, "{} cannot be written; lines are lost until it can be again", self.what);
         }
     }

@@ -6,9 +6,10 @@ use super::{
     metrics::{Outcome, SpanMetrics},
     report::Reporter,
 };
+use crate::log::Throttle;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter as _};
 use std::time::Duration;
-use tokio::{sync::mpsc, time::Instant};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{Dispatch, instrument::WithSubscriber as _};
 
@@ -21,8 +22,6 @@ const BATCH: usize = 512;
 const GATHER: Duration = Duration::from_secs(5);
 /// How long a node that stops waits for a batch to be accepted.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum interval between warnings that spans are not accepted.
-const COMPLAIN: Duration = Duration::from_secs(60);
 
 /// Sends spans to the collector.
 #[derive(Debug)]
@@ -37,8 +36,9 @@ pub(super) struct Exporter {
     pub(super) metrics: SpanMetrics,
     /// Cancelled when the node stops: queued spans are then sent at once.
     pub(super) closing: CancellationToken,
-    /// Time of the last warning; `None` once the collector accepts spans again.
-    pub(super) complained: Option<Instant>,
+    /// Whether a warning is the last that the log says about the collector.
+    pub(super) warned: bool,
+    pub(super) warnings: Throttle,
 }
 
 impl Exporter {
@@ -106,7 +106,7 @@ impl Exporter {
         self.metrics.count(Outcome::Refused, rejected);
         if rejected > 0 {
             self.complain(&report.cause.unwrap_or_default());
-        } else if self.complained.take().is_some() {
+        } else if std::mem::take(&mut self.warned) {
             crate::info!("the collector accepts spans again");
         }
     }
@@ -120,10 +120,10 @@ impl Exporter {
     }
 
     fn complain(&mut self, why: &str) {
-        if self.complained.is_none_or(|at| at.elapsed() >= COMPLAIN) {
-            self.complained = Some(Instant::now());
+        if self.warnings.admit(why).is_some() {
+            self.warned = true;
             crate::warn!(
-                error = why,
+                error = p2p_core::redact::message(why),
                 "the collector does not accept spans; calls continue, and p2p_trace_spans_total counts lost spans"
             );
         }

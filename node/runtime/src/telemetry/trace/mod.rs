@@ -90,7 +90,7 @@ impl Tracer {
             Err(error) => {
                 let causes = std::iter::successors(Some(&*error as &dyn Error), |error| (*error).source());
                 let error = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
-                crate::error!(error, "nothing is traced");
+                crate::error!(error = p2p_core::redact::message(&error), "nothing is traced");
                 return Self(None);
             }
         };
@@ -108,7 +108,8 @@ impl Tracer {
             subscriber,
             metrics: metrics_too,
             closing: closing_too,
-            complained: None,
+            warned: false,
+            warnings: crate::log::Throttle::new(),
         };
         exporter.spawn(task.run());
         exporter.close();
