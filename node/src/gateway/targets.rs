@@ -6,9 +6,14 @@
 use p2p_core::ClusterId;
 use p2p_proto::v1::{MemberState, NodeInfo};
 use serde_json::{Value, json};
+use std::collections::HashMap;
 
 /// One group for each node: its preferred address, and labels that tell its series from those of others.
 pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
+    let mut claims = HashMap::<&String, usize>::new();
+    for address in nodes.iter().filter(|node| is_target(node)).flat_map(|node| &node.addresses) {
+        *claims.entry(address).or_default() += 1;
+    }
     let group = |node: &NodeInfo| {
         let address = if node.outbound_only { relay_of(node, nodes)? } else { node.addresses.first()? };
         let mut labels = json!({
@@ -20,6 +25,11 @@ pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
         if node.outbound_only {
             // Its series stay the same whichever node is asked for them.
             labels["instance"] = json!(node.node_id);
+        }
+        // Another node may have taken over the address, and must not respond with its own metrics.
+        let may_be_reused =
+            node.state() == MemberState::Down || claims.get(address).is_some_and(|count| *count > 1);
+        if node.outbound_only || may_be_reused {
             labels["__param_node"] = json!(node.node_id);
         }
         is_target(node).then(|| json!({"targets": [address], "labels": labels}))
@@ -65,6 +75,15 @@ mod tests {
         let labels = json!({"cluster_id": "shop", "node_id": "a", "role": "worker", "zone": "z1"});
         let expected = json!([{"targets": ["10.0.0.1:8001"], "labels": labels}]);
         assert_eq!(targets(&[node("a", MemberState::Alive, &["10.0.0.1:8001", "[::1]:8001"])]), expected);
+    }
+
+    #[test]
+    fn nodes_that_claim_one_address_are_scraped_by_name() {
+        for state in [MemberState::Alive, MemberState::Suspect, MemberState::Down] {
+            let groups = targets(&[node("old", state, &["h:1"]), node("new", MemberState::Alive, &["h:1"])]);
+            assert_eq!(groups[0]["labels"]["__param_node"], "old");
+            assert_eq!(groups[1]["labels"]["__param_node"], "new");
+        }
     }
 
     #[test]
