@@ -241,11 +241,16 @@ impl OwnCa {
 
     /// Whether two thirds of its validity have passed.
     pub fn is_old(&self, now: UnixTime) -> bool {
+        self.renewal_time() < now
+    }
+
+    /// When it is due to be reissued.
+    pub fn renewal_time(&self) -> UnixTime {
         let not_after = self.ca.not_after().as_secs();
         let certificate = self.ca.chain().first().and_then(|der| parse_x509(der).ok());
         let not_before = certificate.map_or(0, |x509| x509.validity().not_before.timestamp().unsigned_abs());
         let life = not_after.saturating_sub(not_before + ca::BACKDATE.as_secs());
-        not_after < now.as_secs().saturating_add(life / 3)
+        UnixTime::since_unix_epoch(Duration::from_secs(not_after - life / 3))
     }
 
     /// Whether it is below a root other than the issuing one.

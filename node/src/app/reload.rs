@@ -24,7 +24,7 @@ use crate::{
 use p2p_proxy::insight::AccessLog;
 use prometheus_client::{
     encoding::EncodeLabelSet,
-    metrics::{counter::Counter, family::Family},
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -131,6 +131,7 @@ pub(super) struct Live {
     applied: Arc<Mutex<Arc<Applied>>>,
     parts: LiveParts,
     reloads: Family<Labels, Counter>,
+    last_refused: Gauge,
 }
 
 impl Live {
@@ -144,10 +145,16 @@ impl Live {
         for result in ["applied", "refused"] {
             drop(reloads.get_or_create(&Labels { result }));
         }
+        let last_refused = Gauge::default();
         metrics.register(|registry| {
+            registry.register(
+                "config_reload_refused",
+                "1 if the latest reload was refused",
+                last_refused.clone(),
+            );
             registry.register("config_reloads", "Reloads of the configuration by result", reloads.clone());
         });
-        Self { config, errors, applied: Arc::default(), parts, reloads }
+        Self { config, errors, applied: Arc::default(), parts, reloads, last_refused }
     }
 
     /// The configuration in force: that of the start, with the changes made by reloads.
@@ -215,6 +222,7 @@ impl Live {
         let outcome = self.take_over(load).await;
         let result = if outcome.is_ok() { "applied" } else { "refused" };
         self.reloads.get_or_create(&Labels { result }).inc();
+        self.last_refused.set(outcome.is_err().into());
         outcome
     }
 

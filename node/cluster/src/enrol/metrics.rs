@@ -49,7 +49,10 @@ impl EnrolMetrics {
 
 /// The expiry of a coordinator's own CA.
 #[derive(Clone, Debug, Default)]
-pub struct CaMetrics(Gauge);
+pub struct CaMetrics {
+    expiry: Gauge,
+    renewal: Gauge,
+}
 
 impl CaMetrics {
     /// Registers the metric.
@@ -58,14 +61,27 @@ impl CaMetrics {
         registry.register(
             "coordinator_ca_certificate_expiry_timestamp_seconds",
             "Expiry of this coordinator's own CA, as Unix time; 0 on workers and on the holder of the root's key",
-            metrics.0.clone(),
+            metrics.expiry.clone(),
+        );
+        registry.register(
+            "coordinator_ca_certificate_renewal_timestamp_seconds",
+            "Time at which this coordinator's own CA is due for renewal, as Unix time",
+            metrics.renewal.clone(),
         );
         metrics
     }
 
     pub(super) fn expires(&self, at: Option<UnixTime>) {
-        self.0.set(at.map_or(0, |at| i64::try_from(at.as_secs()).unwrap_or(i64::MAX)));
+        self.expiry.set(timestamp(at));
     }
+
+    pub(super) fn renews(&self, at: Option<UnixTime>) {
+        self.renewal.set(timestamp(at));
+    }
+}
+
+fn timestamp(at: Option<UnixTime>) -> i64 {
+    at.map_or(0, |at| i64::try_from(at.as_secs()).unwrap_or(i64::MAX))
 }
 
 /// Attempts to renew this node's certificate, by outcome.

@@ -163,6 +163,7 @@ impl CaKeeper {
         let identity = self.identity.current();
         let own =
             OwnCa::load(self.identity.files(), identity.spiffe(), now).map_err(|error| error.to_string())?;
+        self.metrics.renews(own.as_ref().map(OwnCa::renewal_time));
         Ok(own.filter(|own| {
             own.is_old(now) || self.anchors.bundle().is_some_and(|bundle| own.is_below_another(&bundle, now))
         }))
