@@ -96,7 +96,7 @@ DASHBOARDS = {
     ]),
     "service": ("P2P Core: services", [NODE, METHOD], [
         graph("Calls", (f"method:p2p_requests:rate5m{{{M}}}", "{{method}}"), unit="reqps", what="Each call counts once, where it entered the cluster."),
-        graph("Faults", (f"method:p2p_request_faults:ratio5m{{{M}}}", "{{method}}"), unit="percentunit", what="The share of responses with UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE or DATA_LOSS."),
+        graph("Faults", (f"method:p2p_request_faults:ratio5m{{{M}}}", "{{method}}"), unit="percentunit", what="The share of calls that failed through neither their caller nor planned work."),
         graph("Responses by code", (f"sum by (code) (rate(p2p_requests_total{{{N},method=~\"$method\"}}[$__rate_interval]))", "{{code}}"), unit="reqps", stack=True),
         graph("Latency, p50", (f"method:p2p_request_duration_seconds:p50_5m{{{M}}}", "{{method}}"), unit="s"),
         graph("Latency, p99", (f"method:p2p_request_duration_seconds:p99_5m{{{M}}}", "{{method}}"), unit="s"),

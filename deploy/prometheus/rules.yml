@@ -8,11 +8,11 @@ groups:
     rules:
       # Responses that mean that something is broken, rather than that the caller made a mistake. A series for a code appears only
       # with the first such response, and rate() ignores a series' first value. Faults therefore have a counter of their own,
-      # which exists from the start.
+      # which exists from the start, and is the lower bound of all requests.
       - record: method:p2p_request_faults:rate5m
         expr: sum by (cluster_id, method) (rate(p2p_requests_failed_total[5m]))
       - record: method:p2p_requests:rate5m
-        expr: sum by (cluster_id, method) (rate(p2p_requests_total{at="entry",code!~"UNKNOWN|DEADLINE_EXCEEDED|INTERNAL|UNAVAILABLE|DATA_LOSS"}[5m])) + method:p2p_request_faults:rate5m
+        expr: sum by (cluster_id, method) (rate(p2p_requests_total{at="entry"}[5m])) >= method:p2p_request_faults:rate5m or method:p2p_request_faults:rate5m
       - record: method:p2p_request_faults:ratio5m
         expr: method:p2p_request_faults:rate5m / (method:p2p_requests:rate5m > 0)
       - record: method_le:p2p_request_duration_seconds_bucket:rate5m
@@ -41,7 +41,8 @@ groups:
       - record: node:p2p_certificate_remaining:seconds
         expr: p2p_certificate_expiry_timestamp_seconds - time()
       # The fraction of the time between renewal date and expiry that has passed: negative until the renewal is due, 1 at expiry.
+      # As of the scrape, since a short-lived certificate may have been renewed after it.
       - record: node:p2p_certificate_late:ratio
-        expr: (time() - p2p_certificate_renewal_timestamp_seconds) / (p2p_certificate_expiry_timestamp_seconds - p2p_certificate_renewal_timestamp_seconds)
+        expr: (timestamp(p2p_certificate_renewal_timestamp_seconds) - p2p_certificate_renewal_timestamp_seconds) / (p2p_certificate_expiry_timestamp_seconds - p2p_certificate_renewal_timestamp_seconds)
       - record: node:p2p_ca_certificate_remaining:seconds
         expr: (p2p_ca_certificate_expiry_timestamp_seconds > 0) - time()

@@ -1,5 +1,22 @@
 //! How a call ended, and the one table of what metrics, statistics, traces and the balancer make of that.
 
+use std::time::Duration;
+
+/// A healthy service may miss a shorter timeout: one new connection or a pause of the scheduler takes as long.
+const MIN_TIMEOUT: Duration = Duration::from_millis(80);
+
+/// gRPC libraries reject an oversized or undecodable request with the status of a failure. Only these messages tell them apart.
+const BAD_REQUESTS: [&str; 8] = [
+    "received message larger than max",     // C, Go, Node.js
+    "received message exceeds the maximum", // .NET
+    "grpc message exceeds maximum size",    // Java
+    "metadata size exceeds",                // C
+    "deserializing request",                // Python, Node.js
+    "error unmarshalling request",          // Go
+    "invalid protobuf byte sequence",       // Java
+    "failed to decode protobuf message",    // tonic
+];
+
 /// gRPC's statuses by number, and what each means if a server sends it.
 static STATUSES: [(&str, CallOutcome); 17] = [
     ("OK", CallOutcome::Success),
@@ -45,9 +62,9 @@ pub enum CallOutcome {
     Reset,
     /// The provider's node did not process it, so another may.
     Refused,
-    /// A node's policy or limits kept it from every endpoint.
+    /// A node rejected it: for its policy, the caller's limits, or a malformed request.
     Denied,
-    /// It ended as planned, as by an idle timeout or a graceful close.
+    /// It ended as planned, as by a drain, a shutdown, an idle timeout or a graceful close.
     Planned,
 }
 
@@ -55,10 +72,8 @@ pub enum CallOutcome {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Class {
-    /// Statistics count it as failed, and an upstream's metrics name its status.
+    /// Statistics, `p2p_requests_failed_total` and client spans count it as failed.
     pub failed: bool,
-    /// `p2p_requests_failed_total` and the alerts count it.
-    pub fault: bool,
     /// A server span is an error, as OpenTelemetry's conventions say.
     pub span_error: bool,
     /// The balancer counts it against the endpoint. A caller may have cancelled because the endpoint hangs.
@@ -77,18 +92,35 @@ impl CallOutcome {
         known.map_or(Self::ServerError("UNKNOWN"), |(_, outcome)| *outcome)
     }
 
+    /// Takes the percent-encoded `message` of a server's status into account.
+    #[must_use]
+    pub fn with_message(self, message: &str) -> Self {
+        if !matches!(self, Self::Overloaded | Self::ServerError("INTERNAL")) {
+            return self;
+        }
+        let message = message.replace("%20", " ").to_ascii_lowercase();
+        if BAD_REQUESTS.iter().any(|text| message.contains(text)) { Self::ClientError } else { self }
+    }
+
+    /// Takes the call's `timeout` into account. A deadline is how many callers end their streams.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Option<Duration>, is_stream: bool) -> Self {
+        let is_callers_choice = is_stream || timeout.is_some_and(|timeout| timeout < MIN_TIMEOUT);
+        if self == Self::Timeout && is_callers_choice { Self::Cancelled } else { self }
+    }
+
     /// Its row of the table.
     pub fn class(self) -> Class {
-        let [failed, fault, span_error, endpoint_error] = match self {
-            Self::Success | Self::ClientError | Self::Denied | Self::Planned => [false; 4],
-            Self::Cancelled => [false, false, false, true],
-            Self::Unimplemented => [false, false, true, true],
-            Self::Overloaded => [true, false, false, true],
-            Self::Timeout | Self::ServerError(_) | Self::Reset => [true; 4],
+        let [failed, span_error, endpoint_error] = match self {
+            Self::Success | Self::ClientError | Self::Denied | Self::Planned => [false; 3],
+            Self::Cancelled => [false, false, true],
+            Self::Unimplemented => [false, true, true],
+            Self::Overloaded => [true, false, true],
+            Self::Timeout | Self::ServerError(_) | Self::Reset => [true; 3],
             // Harmless while another endpoint takes the call.
-            Self::ConnectFailure | Self::Refused => [true, true, true, false],
+            Self::ConnectFailure | Self::Refused => [true, true, false],
         };
-        Class { failed, fault, span_error, endpoint_error }
+        Class { failed, span_error, endpoint_error }
     }
 }
 
@@ -97,10 +129,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_recording_rules_count_the_same_statuses_as_faults() {
-        let faults = CallOutcome::statuses().filter(|(_, outcome)| outcome.class().fault);
-        let names: Vec<_> = faults.map(|(name, _)| name).collect();
-        let rules = include_str!("../../../deploy/prometheus/rules.yml");
-        assert!(rules.contains(&format!("code!~\"{}\"", names.join("|"))), "{names:?}");
+    fn a_timeout_is_a_failure_only_if_a_unary_call_had_enough_time() {
+        let fails = |outcome: CallOutcome, millis: Option<u64>, is_stream| {
+            outcome.with_timeout(millis.map(Duration::from_millis), is_stream).class().failed
+        };
+        assert!(fails(CallOutcome::Timeout, Some(100), false));
+        assert!(fails(CallOutcome::Timeout, None, false));
+        assert!(!fails(CallOutcome::Timeout, Some(50), false));
+        assert!(!fails(CallOutcome::Timeout, Some(60_000), true));
+        assert!(fails(CallOutcome::Reset, Some(1), true));
+    }
+
+    #[test]
+    fn an_oversized_request_is_not_overload() {
+        let fails = |message| CallOutcome::Overloaded.with_message(message).class().failed;
+        assert!(!fails("SERVER: Received message larger than max (5000000 vs. 4194304)"));
+        assert!(!fails("Received%20message%20larger%20than%20max"));
+        assert!(fails("Sent message larger than max (5000000 vs. 4194304)"));
+        assert!(fails(""));
     }
 }

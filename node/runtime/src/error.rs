@@ -3,11 +3,14 @@
 //! A [`Fault`] has a [`Reason`], and one table ([`Reason::row`]) gives each reason its gRPC status, HTTP status, source and
 //! retry advice, so the two protocols always agree.
 
+mod outcome;
 mod reason;
 
+pub use outcome::{attempt_outcome, call_outcome, remove_marks};
 pub use reason::{Reason, Retry, Row, Source};
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
+use p2p_core::outcome::CallOutcome;
 use serde_json::json;
 use std::{collections::HashMap, time::Duration};
 use tonic::{Code, Status, body::Body};
@@ -23,9 +26,18 @@ pub const UNPROCESSED: HeaderName = HeaderName::from_static("p2p-unprocessed");
 /// retried only if it is idempotent. Only nodes set it.
 pub const LOST: HeaderName = HeaderName::from_static("p2p-lost");
 
-/// Trailer: a node ended the stream because it was idle. Its UNAVAILABLE says nothing against the provider.
+/// Trailer: a node ended the stream as planned: idle, drained or shut down. Its UNAVAILABLE says nothing against the provider.
 #[doc(hidden)]
 pub const IDLE: HeaderName = HeaderName::from_static("p2p-idle");
+
+/// Response header: a node rejected the request, with a status that would otherwise count as a failure.
+const REJECTED: HeaderName = HeaderName::from_static("p2p-rejected");
+
+/// The key of the fact that names the planned work which ended a stream.
+const PLANNED: &str = "planned";
+
+/// The key of the fact that a limit was exceeded by the response, not by the request.
+const OVERSIZED: &str = "oversized";
 
 /// The key of the fact that names the setting by which an idle stream was ended.
 const IDLE_TIMEOUT: &str = "idle_timeout";
@@ -93,15 +105,34 @@ impl Fault {
         }
     }
 
+    /// Marks the end of a stream as caused by planned `work`, so that no node counts it as a failure.
+    #[must_use]
+    pub fn planned(self, work: &str) -> Self {
+        Self { metadata: Some(Box::new((PLANNED, work.to_owned()))), ..self }
+    }
+
+    /// Marks a size limit as exceeded by the service's response, so that it counts as a failure.
+    #[must_use]
+    pub fn in_response(self) -> Self {
+        Self { metadata: Some(Box::new((OVERSIZED, "response".to_owned()))), ..self }
+    }
+
+    fn has_fact(&self, key: &str) -> bool {
+        self.metadata.as_ref().is_some_and(|fact| fact.0 == key)
+    }
+
     /// Converts to a gRPC status with `google.rpc` details and, if `retry_after` is known, retry pushback.
     pub fn to_status(&self) -> Status {
-        if self.metadata.as_ref().is_some_and(|fact| fact.0 == IDLE_TIMEOUT) {
+        if self.has_fact(IDLE_TIMEOUT) || self.has_fact(PLANNED) {
             let mut status = self.to_status_with(Code::Unavailable);
             status.metadata_mut().as_mut().insert(IDLE, HeaderValue::from_static("1"));
             return status;
         }
-        let is_unnamed = self.metadata.as_ref().is_some_and(|fact| fact.0 == MISSING_HEADER);
-        self.to_status_with(if is_unnamed { Code::Internal } else { self.reason.row().code })
+        self.to_status_with(if self.has_fact(MISSING_HEADER) {
+            Code::Internal
+        } else {
+            self.reason.row().code
+        })
     }
 
     /// [`Self::to_status`], where gRPC's specification prescribes another `code` than that of the reason.
@@ -120,6 +151,11 @@ impl Fault {
             status.metadata_mut().as_mut().insert(UNPROCESSED, set);
         } else if self.reason == Reason::ProviderLost {
             status.metadata_mut().as_mut().insert(LOST, set);
+        } else if row.source == Source::Caller
+            && CallOutcome::of_status(code).class().failed
+            && !self.has_fact(OVERSIZED)
+        {
+            status.metadata_mut().as_mut().insert(REJECTED, set);
         }
         if let Some(pause) = self.retry_after {
             let millis = u64::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);

@@ -20,7 +20,9 @@ use futures_util::stream;
 use http::{HeaderMap, Response, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::{BodyExt as _, StreamBody};
+use p2p_core::{method::StreamingKind, outcome::CallOutcome};
 use p2p_proxy::insight::Tracked;
+use p2p_runtime::error::call_outcome;
 use p2p_transport::head::{self, TooLarge};
 use std::{
     fmt,
@@ -46,17 +48,33 @@ pub(super) struct Call {
     counted: Counted,
     started: Instant,
     code: Option<Code>,
+    outcome: CallOutcome,
+    timeout: Option<Duration>,
     act: Option<Box<Act>>,
     /// The call's span, if it is traced.
     span: Option<Box<Span>>,
-    tracked: Option<Tracked>,
+    tracked: Option<Arc<Tracked>>,
 }
 
 impl Call {
     pub(super) fn start(method: Arc<Method>, part: Part) -> Self {
         let started = Instant::now();
         let counted = method.metrics.begin(part, started.into_std());
-        Self { method, counted, started, code: None, act: None, span: None, tracked: None }
+        Self {
+            method,
+            counted,
+            started,
+            code: None,
+            outcome: CallOutcome::Cancelled,
+            timeout: None,
+            act: None,
+            span: None,
+            tracked: None,
+        }
+    }
+
+    pub(super) fn set_deadline(&mut self, deadline: Option<Instant>) {
+        self.timeout = deadline.map(|deadline| deadline - self.started);
     }
 
     /// Attaches an audited act, which is logged when the call ends, however it does.
@@ -65,7 +83,7 @@ impl Call {
     }
 
     /// Keeps `tracked` until the call ends.
-    pub(super) fn keep(&mut self, tracked: Option<Tracked>) {
+    pub(super) fn keep(&mut self, tracked: Option<Arc<Tracked>>) {
         self.tracked = tracked;
     }
 
@@ -73,6 +91,7 @@ impl Call {
     pub(super) fn note(&mut self, headers: &HeaderMap) {
         if let Some(status) = p2p_transport::status::code(headers) {
             self.code = Some(Code::from_bytes(status.as_bytes()));
+            self.outcome = call_outcome(headers).unwrap_or(self.outcome);
             if let Some(tracked) = &self.tracked {
                 tracked.note(headers);
             }
@@ -86,10 +105,16 @@ impl Drop for Call {
         if let Some(act) = &mut self.act {
             act.ended(code_word(code));
         }
+        let is_stream =
+            !matches!(self.method.info.streaming, StreamingKind::Unary | StreamingKind::Unspecified);
+        let outcome = self
+            .tracked
+            .as_deref()
+            .map_or(self.outcome.with_timeout(self.timeout, is_stream), Tracked::outcome);
         if let Some(span) = &mut self.span {
-            span.answered(code);
+            span.finish(code, outcome);
         }
-        self.method.metrics.ended(&self.counted, code, self.started.elapsed());
+        self.method.metrics.finish(&self.counted, code, outcome, self.started.elapsed());
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) async fn stream(mut shutdown: ShutdownWatch, activity: Activity, may_
     // Boxed, so that an open stream does not keep the memory that only its end needs.
     Box::pin(quiet).await;
     // Not `ShuttingDown`, which would tell the entry node that the call was not processed.
-    Fault::new(Reason::NoProvider, STREAM_ENDED)
+    Fault::new(Reason::NoProvider, STREAM_ENDED).planned("shutdown")
 }
 
 /// Serves a tunnel with a signal that also drains it when its `relay` leaves, which cannot tell calls from streams inside.

@@ -65,6 +65,11 @@ impl MethodState {
         Self { id, ..Self::default() }
     }
 
+    /// Whether calls of this method usually take longer than `waited`.
+    pub fn is_early(&self, waited: Duration) -> bool {
+        lock(&self.usual).latency.above_mean(0.0).is_some_and(|mean| waited < mean)
+    }
+
     /// Whether a call has waited far longer than recent ones. Until then, a process that does not respond to probes may just be
     /// busy with calls like it.
     pub fn is_worth_hedging(&self, waited: Duration) -> bool {

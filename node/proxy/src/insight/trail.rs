@@ -12,7 +12,7 @@ use p2p_core::{
 };
 use p2p_proto::v1::{CallRecord, StatsRow};
 use p2p_runtime::{
-    error::{ERROR_DOMAIN, Fault, Reason},
+    error::{ERROR_DOMAIN, Fault, Reason, call_outcome},
     telemetry::code_word,
 };
 use p2p_transport::{lock, status, tcp};
@@ -97,23 +97,20 @@ impl Trail {
         !matches!(self.streaming, StreamingKind::Unary | StreamingKind::Unspecified)
     }
 
-    /// Its status at `now`, and whether that is no fault of the caller.
-    fn outcome(&self, now: Instant) -> (Code, bool) {
+    /// Its status and outcome if it ends at `now`.
+    fn outcome(&self, now: Instant) -> (Code, CallOutcome) {
         let known = lock(&self.known);
         let is_due = |deadline| now + EARLY + (now - self.began) / 50 >= deadline;
         let cancelled =
             || if known.deadline.is_some_and(is_due) { Code::DeadlineExceeded } else { Code::Cancelled };
         let code = known.code.unwrap_or_else(cancelled);
-        let outcome = match (code, known.outcome.unwrap_or(CallOutcome::of_status(code))) {
-            // That is how many watches end.
-            (Code::DeadlineExceeded, _) if self.is_stream() => CallOutcome::Planned,
+        let outcome = match code {
             // The caller's own limit, or its malformed request.
-            (Code::ResourceExhausted | Code::Internal, _) if known.attempts == 0 => CallOutcome::Denied,
-            // No other endpoint has taken it, so the reason of the refusal counts.
-            (_, CallOutcome::Refused) => CallOutcome::of_status(code),
-            (_, outcome) => outcome,
+            Code::ResourceExhausted | Code::Internal if known.attempts == 0 => CallOutcome::Denied,
+            _ => known.outcome.unwrap_or(CallOutcome::of_status(code)),
         };
-        (code, outcome.class().failed)
+        let timeout = known.deadline.map(|deadline| deadline - self.began);
+        (code, outcome.with_timeout(timeout, self.is_stream()))
     }
 
     fn record(&self, entry: &NodeId, code: Code, duration: Duration) -> CallRecord {
@@ -195,9 +192,14 @@ impl Tracked {
         let mut known = lock(&self.trail.known);
         known.code = Some(code);
         if code != Code::Ok {
-            known.outcome = crate::router::call_outcome(headers);
+            known.outcome = call_outcome(headers);
             known.reason = reason_in(headers).map(|reason| reason.row().word);
         }
+    }
+
+    /// Its outcome if it ends now.
+    pub fn outcome(&self) -> CallOutcome {
+        self.trail.outcome(Instant::now()).1
     }
 
     /// Notes that this node has ended the call.
@@ -210,7 +212,9 @@ impl Drop for Tracked {
     fn drop(&mut self) {
         let Self { insight, trail, shard, place } = &*self;
         let now = Instant::now();
-        let ((code, failed), duration) = (trail.outcome(now), now - trail.began);
+        let (code, outcome) = trail.outcome(now);
+        let failed = outcome.class().failed;
+        let duration = now - trail.began;
         let bucket = (!trail.is_stream()).then(|| durations::bucket(duration) as u32);
         let mut shard = lock(&insight.shards[*shard]);
         shard.in_flight.remove(*place);

@@ -97,6 +97,8 @@ pub struct MethodMetrics(Arc<Counts>);
 #[derive(Debug)]
 struct Counts {
     of: [OfPart; PARTS.len()],
+    /// Requests that entered here and failed.
+    failed: AtomicU64,
     /// Whether this node provides the method, so that other nodes may forward requests here.
     provided: AtomicBool,
     streaming: StreamingKind,
@@ -110,14 +112,6 @@ struct Counts {
 struct OfPart {
     codes: [AtomicU64; CODES],
     durations: Durations,
-}
-
-impl OfPart {
-    fn faults(&self) -> u64 {
-        let faults =
-            CallOutcome::statuses().zip(&self.codes).filter(|((_, outcome), _)| outcome.class().fault);
-        faults.map(|(_, count)| count.load(Ordering::Relaxed)).sum()
-    }
 }
 
 /// A request that has begun.
@@ -137,6 +131,7 @@ impl MethodMetrics {
         let of = std::array::from_fn(of_part);
         Self(Arc::new(Counts {
             of,
+            failed: AtomicU64::new(0),
             provided: AtomicBool::new(false),
             streaming,
             traffic,
@@ -176,6 +171,14 @@ impl MethodMetrics {
 
     /// Counts a request that has ended.
     pub fn ended(&self, begun: &Begun, code: Code, duration: Duration) {
+        self.finish(begun, code, CallOutcome::of_status(code), duration);
+    }
+
+    /// [`Self::ended`], where more than the status is known.
+    pub fn finish(&self, begun: &Begun, code: Code, outcome: CallOutcome, duration: Duration) {
+        if begun.part == Part::Entry && outcome.class().failed {
+            self.0.failed.fetch_add(1, Ordering::Relaxed);
+        }
         let UnderWay { unary, streams } = &*self.0.under_way;
         match begun.place {
             Some(place) => unary.end(place),
@@ -315,14 +318,13 @@ fn encode_requests(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Re
     Ok(())
 }
 
-/// Encodes one series per method for all codes of [`FAULTS`], which exists from the start. The series of a code appears only with
+/// Encodes one series per method for all failures, which exists from the start. The series of a code appears only with
 /// its first request, and `rate()` ignores a series' initial value. A series for each code would be too many.
 fn encode_faults(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-    let help = "Requests that entered here and failed through no fault of their caller: with UNKNOWN, DEADLINE_EXCEEDED, \
-                INTERNAL, UNAVAILABLE or DATA_LOSS.";
+    let help = "Requests that entered here and failed through neither their caller nor planned work.";
     let mut family = encoder.encode_descriptor("requests_failed", help, None, MetricType::Counter)?;
     for (name, counts) in methods {
-        let failed = counts.0.of[Part::Entry as usize].faults();
+        let failed = counts.0.failed.load(Ordering::Relaxed);
         let labels = [("method", &**name)];
         ConstCounter::<u64>::new(failed).encode(family.encode_family(&labels)?)?;
     }

@@ -14,7 +14,7 @@ use p2p_core::{
 };
 use p2p_proto::v1::{Coverage, ServiceInstance, ServiceMethod, ServiceProtocol, ServiceRecord, ServiceState};
 use p2p_runtime::error::Fault;
-use p2p_runtime::error::{IDLE, LOST, UNPROCESSED};
+use p2p_runtime::error::remove_marks;
 use p2p_schema::{Schema, SchemaError};
 use std::{collections::BTreeMap, convert::Infallible, fmt, sync::Arc};
 use tonic::{body::Body, server::NamedService};
@@ -221,16 +221,11 @@ fn without_node_marks<B>(mut response: Response<B>) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
 {
-    fn unmark(headers: &mut HeaderMap) {
-        for mark in [UNPROCESSED, LOST, IDLE] {
-            headers.remove(mark);
-        }
-    }
-    unmark(response.headers_mut());
+    remove_marks(response.headers_mut());
     response.map(|body| {
         Body::new(body.map_frame(|mut frame| {
             if let Some(trailers) = frame.trailers_mut() {
-                unmark(trailers);
+                remove_marks(trailers);
             }
             frame
         }))

@@ -2,7 +2,7 @@
 
 use super::{
     forwarded::Forwarded,
-    outcome::{self, AttemptError, call_outcome},
+    outcome::{self, AttemptError},
 };
 use crate::{
     endpoint::moment,
@@ -16,6 +16,7 @@ use p2p_core::{
     outcome::CallOutcome,
 };
 use p2p_peer::PeerConnection;
+use p2p_runtime::error::attempt_outcome;
 use p2p_transport::replay::is_reset_here;
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -37,7 +38,7 @@ pub(super) struct Attempt {
     /// When the headers of the response arrived. The rest also depends on how fast the caller reads.
     answered: Option<Moment>,
     settled: bool,
-    /// Its status so far.
+    /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure.
     code: Code,
     connection: Option<Box<PeerConnection>>,
 }
@@ -96,7 +97,7 @@ impl Attempt {
     fn head<B>(&mut self, response: &Response<B>) {
         self.answered = Some(now());
         self.note(response.headers());
-        if let Some(outcome) = call_outcome(response.headers()) {
+        if let Some(outcome) = attempt_outcome(response.headers()) {
             self.settle(outcome);
         } else if response.status() != http::StatusCode::OK {
             // Nodes answer gRPC calls with 200, unless the request's headers are too large for them.
@@ -116,12 +117,16 @@ impl Attempt {
     /// Records the end of the response.
     pub(super) fn trailers(&mut self, trailers: &HeaderMap) {
         self.note(trailers);
-        self.settle(call_outcome(trailers).unwrap_or(CallOutcome::of_status(Code::Unknown)));
+        self.settle(attempt_outcome(trailers).unwrap_or(CallOutcome::of_status(Code::Unknown)));
     }
 
     fn note(&mut self, headers: &HeaderMap) {
         if let Some(status) = self.provider.upstream().and_then(|_| p2p_transport::status::code(headers)) {
-            self.code = Code::from_bytes(status.as_bytes());
+            let is_excused =
+                |outcome: CallOutcome| outcome != CallOutcome::Success && !outcome.class().failed;
+            if !attempt_outcome(headers).is_some_and(is_excused) {
+                self.code = Code::from_bytes(status.as_bytes());
+            }
         }
     }
 
@@ -142,6 +147,11 @@ impl Attempt {
         let is_stream = has_lasted || self.workload == Workload::Stream;
         let is_unremarkable = has_lasted && !matches!(outcome, CallOutcome::Reset | CallOutcome::Success);
         let outcome = if is_unremarkable { CallOutcome::ClientError } else { outcome };
+        // A caller that gives up before a response is due says nothing about the endpoint.
+        let is_early = outcome == CallOutcome::Cancelled
+            && self.answered.is_none()
+            && self.method.is_early(now.since(self.began));
+        let outcome = if is_early { CallOutcome::Planned } else { outcome };
         let took = (!is_stream).then(|| answered.since(self.began));
         self.provider.end(now, &self.method, &mut self.ticket, outcome, took);
     }

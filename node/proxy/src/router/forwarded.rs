@@ -6,7 +6,8 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use p2p_peer::error_chain;
-use p2p_runtime::error::{Fault, Reason};
+use p2p_runtime::error::{Fault, Reason, trailers_of};
+use p2p_transport::replay::is_reset_here;
 use std::{
     error::Error,
     pin::Pin,
@@ -70,7 +71,15 @@ impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for Forwarded<B> {
     }
 }
 
+/// The status of a call that this node has reset, because its caller is gone or has lost its access.
+pub(super) fn request_cut_off() -> tonic::Status {
+    tonic::Status::cancelled("the request was cut off")
+}
+
 fn lost(provider: &Endpoint, error: &(dyn Error + 'static)) -> HeaderMap {
+    if is_reset_here(error) {
+        return trailers_of(request_cut_off());
+    }
     let why = error_chain(error);
     let message = format!("the answer of node {} was cut off: {why}", provider.node);
     Fault::new(Reason::ProviderLost, message).to_trailers()

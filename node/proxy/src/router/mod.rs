@@ -17,8 +17,6 @@
 //! | `deadline` `timeout` | `grpc-timeout`; the limits of calls without one |
 //! | `metrics` `overhead` | metrics; the time that a hop adds |
 
-pub(crate) use outcome::call_outcome;
-
 use crate::{
     insight::{Insight, Trail},
     registry::{Endpoint, LocalHandler, Method, Registry},
@@ -286,7 +284,7 @@ pub fn oversized(headers: &HeaderMap) -> Option<Fault> {
         let code = headers.get(tonic::Status::GRPC_STATUS);
         let code = code.map_or("an answer", |code| code_word(tonic::Code::from_bytes(code.as_bytes())));
         let text = format!("the service gave {code} with {size} bytes of headers; {HEAD_MAX} are allowed");
-        return Some(Fault::new(Reason::HeadersTooLarge, text));
+        return Some(Fault::new(Reason::HeadersTooLarge, text).in_response());
     }
     p2p_transport::status::code(headers).filter(|code| code.as_bytes() == b"11")?;
     let status = p2p_transport::status::read(headers)?;

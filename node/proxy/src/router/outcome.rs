@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, HeaderName, Response};
 use p2p_core::{balancer::RetryReason, outcome::CallOutcome};
-use p2p_runtime::error::{Fault, IDLE, LOST, UNPROCESSED};
+use p2p_runtime::error::{Fault, attempt_outcome};
 use std::time::Duration;
 use tonic::{Code, body::Body};
 
@@ -43,7 +43,7 @@ pub(super) fn classify(response: Response<Body>) -> Outcome {
 /// Why a call may be retried after a response with these headers or trailers; `None` if the response is final.
 pub(super) fn retry_reason(headers: &HeaderMap) -> Option<RetryReason> {
     let pushback = || Some(Duration::from_millis(headers.get(PUSHBACK)?.to_str().ok()?.parse().ok()?));
-    match call_outcome(headers) {
+    match attempt_outcome(headers) {
         Some(CallOutcome::Refused) => Some(RetryReason::Refused),
         Some(CallOutcome::Reset) => Some(RetryReason::Lost),
         outcome if outcome == Some(CallOutcome::of_status(Code::Unavailable)) => {
@@ -51,18 +51,6 @@ pub(super) fn retry_reason(headers: &HeaderMap) -> Option<RetryReason> {
         }
         Some(_) | None => None,
     }
-}
-
-/// The outcome in headers or trailers, from their status and the marks that only nodes set.
-pub(crate) fn call_outcome(headers: &HeaderMap) -> Option<CallOutcome> {
-    let code = Code::from_bytes(p2p_transport::status::code(headers)?.as_bytes());
-    if code == Code::Ok {
-        return Some(CallOutcome::Success);
-    }
-    let marks =
-        [(UNPROCESSED, CallOutcome::Refused), (LOST, CallOutcome::Reset), (IDLE, CallOutcome::Planned)];
-    let marked = marks.into_iter().find(|(mark, _)| headers.contains_key(mark));
-    Some(marked.map_or(CallOutcome::of_status(code), |(_, outcome)| outcome))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use super::{
     attempt::Attempt,
     buffer::hold,
     endpoints::Rank,
+    forwarded::request_cut_off,
     outcome::{AttemptError, Outcome, classify},
     retry::Call,
     steer::{ANY_SUBSET, SUBSET},
@@ -28,6 +29,7 @@ use p2p_transport::{
     error_chain,
     liveness::{Liveness, Waiting},
     replay::is_refusal,
+    replay::is_reset_here,
     stream::Packed,
 };
 use std::sync::{Arc, Mutex, PoisonError};
@@ -194,6 +196,7 @@ impl Call<'_> {
                 Err(error) if is_refusal(&error) => {
                     closed(format!("node {node} is stopping and has not processed the call"))
                 }
+                Err(error) if is_reset_here(&error) => return Ok(request_cut_off().into_http()),
                 Err(error) => {
                     attempt.broke(&error);
                     return Err(lost(node, &error));

@@ -108,8 +108,10 @@ impl Upstream {
     fn stream_end(self: &Arc<Self>) -> StreamEnd {
         let upstream = self.clone();
         let ended = self.traffic.clone().stream_end();
-        let ended = ended
-            .map(move |why| upstream.fault(Reason::NoProvider, &format!("{why}; open the stream again")));
+        let ended = ended.map(move |is_fenced| match is_fenced {
+            true => upstream.fault(Reason::NoProvider, "fails its health check; open the stream again"),
+            false => upstream.fault(Reason::NoProvider, "is drained; open the stream again").planned("drain"),
+        });
         StreamEnd(ended.boxed().shared())
     }
 

@@ -34,15 +34,15 @@ impl Traffic {
         }
     }
 
-    /// Resolves, with the reason, when a stream that opens now must end.
-    pub(super) fn stream_end(self: Arc<Self>) -> impl Future<Output = &'static str> {
+    /// Resolves when a stream that opens now must end, with whether the instance is fenced rather than drained.
+    pub(super) fn stream_end(self: Arc<Self>) -> impl Future<Output = bool> {
         let mut signal = self.end_streams.subscribe();
         async move {
             if !self.fenced.load(Ordering::SeqCst) {
                 // Its sender lives as long as `self`.
                 signal.changed().await.ok();
             }
-            if self.fenced.load(Ordering::SeqCst) { "fails its health check" } else { "is drained" }
+            self.fenced.load(Ordering::SeqCst)
         }
     }
 }

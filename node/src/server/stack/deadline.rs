@@ -54,6 +54,9 @@ where
             Route::Method(method) => {
                 let source;
                 (*deadline, source) = deadline_of(stack, method, caller, request.headers());
+                if let Some(call) = &mut exchange.call {
+                    call.set_deadline(*deadline);
+                }
                 // A tunnel has a signal of its own.
                 let shutdown = request.extensions().get().unwrap_or(&stack.shutdown);
                 ends = Ends { deadline: *deadline, source, ..Ends::of_call(stack, method, caller, shutdown) };
@@ -121,7 +124,7 @@ impl Ends {
             let mut shutdown = shutdown.clone();
             Box::pin(async move {
                 shutdown.reached(Phase::Draining).await;
-                Fault::new(Reason::ShuttingDown, "this node is shutting down")
+                Fault::new(Reason::ShuttingDown, "this node is shutting down").planned("shutdown")
             })
         });
         let draining = draining.or_else(|| {

@@ -64,7 +64,7 @@ pub(super) struct Exchange<'a> {
     /// Records the metrics of a gRPC call.
     pub(super) call: Option<Call>,
     /// Set for a call of a user service that enters the cluster here.
-    pub(super) tracked: Option<Tracked>,
+    pub(super) tracked: Option<Arc<Tracked>>,
     /// Counts the request as in flight, once it is admitted.
     pub(super) slot: Option<Slot>,
 }
@@ -187,10 +187,7 @@ impl<'a> Exchange<'a> {
             response = response.map(|body| body.map(|inner| tracked.count_bytes(inner, false)));
         }
         match (&mut self.call, self.tracked) {
-            (Some(call), tracked) => {
-                call.keep(tracked);
-                call.note(response.headers());
-            }
+            (Some(call), _) => call.note(response.headers()),
             (None, Some(tracked)) => tracked.note(response.headers()),
             (None, None) => {}
         }

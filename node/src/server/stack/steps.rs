@@ -95,7 +95,11 @@ pub(super) fn observe<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchang
     };
     let is_forwarded = exchange.connection.peer().is_some() && exchange.request.headers().contains_key(HOP);
     if let Some((path, streaming)) = called.filter(|_| !is_forwarded) {
-        exchange.tracked = exchange.stack.router.insight().track(path, streaming, Some(&exchange.call_id));
+        exchange.tracked =
+            exchange.stack.router.insight().track(path, streaming, Some(&exchange.call_id)).map(Arc::new);
+        if let Some(call) = &mut exchange.call {
+            call.keep(exchange.tracked.clone());
+        }
     }
     exchange
 }

@@ -37,6 +37,7 @@ mod instances;
 mod liars;
 mod listeners;
 mod outages;
+mod outcomes;
 mod policy;
 mod process;
 mod providers;

@@ -1,13 +1,14 @@
 //! A span: the record of one request in one process.
 
 use super::{Recorder, context::TraceContext, metrics::Outcome};
-use crate::telemetry::code_word;
+use crate::{error::call_outcome, telemetry::code_word};
 use http::{HeaderMap, Method};
 use opentelemetry::{
     InstrumentationScope, KeyValue, Value,
     trace::{self, SpanContext, SpanKind, TraceFlags},
 };
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
+use p2p_core::outcome::CallOutcome;
 use std::{
     mem::take,
     sync::Arc,
@@ -97,12 +98,17 @@ impl Span {
 
     /// Records the gRPC status of the response.
     pub fn answered(&mut self, code: Code) {
+        self.finish(code, CallOutcome::of_status(code));
+    }
+
+    /// [`Self::answered`], where more than the status is known.
+    pub fn finish(&mut self, code: Code, outcome: CallOutcome) {
         let word = code_word(code);
         self.attributes.push(KeyValue::new("rpc.response.status_code", word));
-        let failed = match self.kind == SpanKind::Client {
-            true => code != Code::Ok,
-            false => p2p_core::outcome::CallOutcome::of_status(code).class().span_error,
-        };
+        let class = outcome.class();
+        // By OpenTelemetry's conventions, any error that a server returns is one of the client span.
+        let is_client_span_error = class.failed || outcome == CallOutcome::ClientError;
+        let failed = class.span_error || (is_client_span_error && self.kind == SpanKind::Client);
         self.settle(failed.then_some(word), "");
     }
 
@@ -119,8 +125,12 @@ impl Span {
 
     /// Records the status, if these headers or trailers contain one.
     pub fn note(&mut self, headers: &HeaderMap) {
-        if let Some(status) = headers.get(Status::GRPC_STATUS).filter(|_| !self.settled) {
-            self.answered(Code::from_bytes(status.as_bytes()));
+        if let Some(status) = headers.get(Status::GRPC_STATUS).filter(|_| !self.settled)
+            && let Some(outcome) = call_outcome(headers)
+        {
+            // An attempt does not know the caller's timeout. The server span above it does.
+            let outcome = outcome.with_timeout(Some(self.started.elapsed()), false);
+            self.finish(Code::from_bytes(status.as_bytes()), outcome);
         }
     }
 
