@@ -37,6 +37,8 @@ impl PartialEq for HeldPolicy {
 #[derive(Debug, Default)]
 pub(super) struct Replica {
     held: HeldPolicy,
+    /// When this node, in contact with a peer, first knew of the discarded version, in Unix milliseconds.
+    conflict_noticed_ms: Option<u64>,
     sent: BTreeMap<NodeId, Moment>,
     refused: BTreeMap<NodeId, Moment>,
     pub(super) wanted: Wanted<(), PolicyStamp>,
@@ -57,7 +59,13 @@ impl Engine {
         }
         let held = &mut self.policy.held;
         if let Some(old) = held.current.take().filter(|old| old.stamp.digest != new.stamp.digest) {
-            held.discarded = new.conflicts_with(&old).then_some(old);
+            let noticed = &mut self.policy.conflict_noticed_ms;
+            // A version from before the conflict was known has merely arrived late, and cannot have resolved it.
+            if noticed.is_none_or(|noticed| new.content.applied_at_ms >= noticed) || new.conflicts_with(&old)
+            {
+                held.discarded = new.conflicts_with(&old).then_some(old);
+                *noticed = None;
+            }
         }
         (held.current, held.refusal) = (Some(new), None);
         self.policy.sent.clear();
@@ -143,6 +151,9 @@ impl Engine {
                     }
                 }
             }
+        }
+        if self.policy.held.discarded.is_some() {
+            self.policy.conflict_noticed_ms.get_or_insert(unix_ms);
         }
     }
 }

@@ -120,3 +120,25 @@ fn only_a_coordinator_that_is_not_evicted_can_sign() {
     let by_evicted = next(&net, 1, "coordinator", "open");
     assert!(offer(&mut net, by_evicted).orphaned);
 }
+
+#[test]
+fn the_loser_is_kept_if_the_winning_versions_arrive_one_by_one() {
+    let mut net = Net::joined(2, 1);
+    net.processes[1].island = 1;
+    apply(&mut net, 0, "lost");
+    let winners = ["one", "two"].map(|text| {
+        net.run(secs(1));
+        apply(&mut net, 1, text);
+        net.processes[1].engine.policy().current.clone().unwrap()
+    });
+    net.run(secs(1));
+    for winner in winners {
+        let offer = PolicyOffer { stamp: Some(winner.stamp.clone()), policy: Some(winner.signed.clone()) };
+        net.with(0, |engine, now, unix_ms| engine.receive(now, unix_ms, &node("n1"), Kind::Policy(offer)))
+            .unwrap();
+    }
+    assert_eq!(document(&net, 0), Some("two"));
+    assert_eq!(net.processes[0].engine.policy().discarded.as_ref().unwrap().content.document, "lost");
+    apply(&mut net, 0, "merged");
+    assert!(net.processes[0].engine.policy().discarded.is_none());
+}
