@@ -28,9 +28,11 @@ function drawNode() {
     table(made, [[title, "", ({ label }) => label], ["Limit", ".n", ({ allowed }) => allowed], ["Refused", ".n", refused]], rows);
     return made;
   };
+  const byLimit = ({ reason }) => ["limit", "address_limit", "opening_limit", "accept"].includes(reason);
   const all = limits("In total",
     limit("Calls in progress", used("p2p_calls_under_way", "p2p_calls_limit"), "p2p_calls_refused_total"),
-    limit("Connections", used("p2p_connections", "p2p_connections_limit"), "p2p_connections_refused_total"),
+    limit("Connections", used("p2p_connections", "p2p_connections_limit"), "p2p_connections_refused_total", byLimit),
+    limit("Failed handshakes", "–", "p2p_connections_refused_total", (labels) => !byLimit(labels)),
     limit("Open files", used("process_open_fds", "process_max_fds")),
   );
   const each = limits("Per client",
