@@ -142,11 +142,12 @@ impl Page<'_> {
             let widest = rows.iter().map(|row| row.name.len()).max().unwrap_or(0).clamp(12, 32);
             let mut columns =
                 vec![Column::text(by.to_uppercase(), u16::try_from(widest).unwrap_or(u16::MAX))];
-            columns.extend(services::figure_columns());
+            let has_tcp = rows.iter().any(|row| row.tcp);
+            columns.extend(services::figure_columns(has_tcp));
             columns.push(Column::text("PROBLEM", self.area.width));
             let cells = rows.iter().map(|row| {
                 let mut cells = vec![Cell::plain(row.name.as_str())];
-                cells.extend(services::figures(row));
+                cells.extend(services::figures(row, has_tcp));
                 cells.push(match row.problem.as_str() {
                     "" => Cell(
                         if row.state == "serving" { String::new() } else { row.state.clone() },

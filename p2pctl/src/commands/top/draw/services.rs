@@ -21,18 +21,24 @@ const NAME_LEAST: u16 = 12;
 const NAME_MOST: u16 = 40;
 
 /// The columns of [`figures`].
-pub(super) fn figure_columns() -> [Column; 4] {
+pub(super) fn figure_columns(has_tcp: bool) -> impl Iterator<Item = Column> {
     [("CALLS/S", 7), ("ERRORS", 6), ("P99", 6), ("IN-FLIGHT", 9)]
+        .into_iter()
+        .chain(has_tcp.then_some(("BYTES/MIN", 9)))
         .map(|(title, width)| Column::figures(title, width))
 }
 
-pub(super) fn figures(row: &StatsRow) -> [Cell; 4] {
+pub(super) fn figures(row: &StatsRow, has_tcp: bool) -> impl Iterator<Item = Cell> {
+    // A pool's connections last, so only their bytes show that a TCP service is busy.
+    let bytes = row.tcp.then_some(row.request_bytes as f64 + row.response_bytes as f64);
     [
         Cell::plain(units::rate(Some(row.calls_per_second))),
         Cell(stats::percent(stats::error_share(row)), if row.failed > 0 { Tone::Bad } else { Tone::Plain }),
         Cell::plain(units::seconds(row.p99_seconds)),
         Cell::plain(row.in_flight.to_string()),
     ]
+    .into_iter()
+    .chain(has_tcp.then(|| Cell::plain(units::bytes(bytes))))
 }
 
 pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View, setting: &Setting) {
@@ -40,7 +46,8 @@ pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View,
     let title = title("SERVICES", services.len(), model.services.len());
     let widest = services.iter().map(|service| service.name.len()).max().unwrap_or(0).max(title.len());
     let mut columns = vec![Column::text("STATE", 11)];
-    columns.extend(figure_columns());
+    let has_tcp = model.calls_by("service").any(|row| row.tcp);
+    columns.extend(figure_columns(has_tcp));
     columns.push(Column::figures("SERVING", 7));
     let room =
         list.area.width.saturating_sub(columns.iter().map(|column| column.width + GAP).sum::<u16>() + GAP);
@@ -57,7 +64,8 @@ pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View,
         };
         let mut cells = vec![Cell::plain(service.name.as_str()), state];
         cells.extend(
-            figures(calls).map(|cell| if model.stats.is_some() { cell } else { Cell::plain(NOTHING) }),
+            figures(calls, has_tcp)
+                .map(|cell| if model.stats.is_some() { cell } else { Cell::plain(NOTHING) }),
         );
         cells.extend([serving(service), Cell::plain(providers(service, model))]);
         cells
