@@ -353,6 +353,7 @@ impl NodeBuilder {
         services.extend(rpc::built_in(&parts)?);
         services.push(rpc::policy::service(&parts, policy.clone())?);
         registry.install(services)?;
+        let export_findings = rpc::insight::export_findings(parts.clone(), &metrics);
         let gateway = Gateway::new(parts, metrics.clone(), config.metrics_require_auth);
         let stack = Arc::new(Stack::new(
             router,
@@ -456,6 +457,7 @@ impl NodeBuilder {
         node.follow_policy(policy, wait).await;
         server.set_ready();
         server.open_listeners(listeners);
+        tokio::spawn(export_findings);
         tokio::spawn(live.retry_unavailable(watch));
         tracing::info!(
             node = %own_id.name,

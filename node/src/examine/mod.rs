@@ -86,7 +86,7 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
 
 /// A finding about this node.
 fn finding(check: &str, what: String, why: &str, fix: String) -> Finding {
-    Finding { check: check.to_owned(), subject: String::new(), what, why: why.to_owned(), fix }
+    Finding { check: check.to_owned(), what, why: why.to_owned(), fix, ..Finding::default() }
 }
 
 /// A listener, log or service that the node could not open.

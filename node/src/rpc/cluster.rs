@@ -5,6 +5,7 @@ use p2p_core::{
     NodeId, Role,
     gossip::{MemberView, View},
     grant::Grant,
+    stats::findings,
 };
 use p2p_proto::{
     Timestamp,
@@ -143,6 +144,13 @@ pub fn status(parts: &Parts) -> ClusterStatus {
 }
 
 fn problems(parts: &Parts, view: &View) -> Vec<String> {
+    let members = view.members.iter().filter(|(_, member)| !member.evicted);
+    let members = members.filter_map(|(node, member)| findings::of_member(node.as_str(), member.state));
+    own_problems(parts, view).into_iter().chain(members.map(|found| found.summary)).collect()
+}
+
+/// What this node lacks.
+pub(super) fn own_problems(parts: &Parts, view: &View) -> Vec<String> {
     let mut problems = Vec::new();
     if parts.facts.seeds > 0 && view.members.len() <= 1 {
         problems.push(
@@ -173,15 +181,6 @@ fn problems(parts: &Parts, view: &View) -> Vec<String> {
         problems.push(format!(
             "other nodes cannot connect to this one at {address}; open the port, or set advertise_addresses or outbound_only"
         ));
-    }
-    for (node, member) in &view.members {
-        match member.state {
-            MemberState::Suspect => problems.push(format!("{node} is suspect: it does not answer probes")),
-            // Expected after an eviction.
-            MemberState::Down if member.evicted => {}
-            MemberState::Down => problems.push(format!("{node} is down")),
-            MemberState::Alive | MemberState::Left | MemberState::Unspecified => {}
-        }
     }
     problems
 }

@@ -59,7 +59,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ),
     ("Limits", &["calls_", "buffered_", "stream_window_", "rate_limit", "health_watches"]),
     ("Processes behind the node", &["upstream_"]),
-    ("Members and gossip", &["member", "gossip_", "zone_", "build_", "clock_"]),
+    ("Members and gossip", &["member", "gossip_", "zone_", "build_", "clock_", "findings"]),
     ("Certificates and joining", &["certificate_", "ca_", "coordinator_ca_", "enrolments", "join_"]),
     (
         "Authentication and revocation",

@@ -292,14 +292,7 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
 /// The placeholder for an empty cell.
 pub(crate) const NOTHING: &str = "-";
 
-/// Quotes a word for the shell, if necessary.
-pub(crate) fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
+pub(crate) use p2p_core::stats::findings::quoted;
 
 #[cfg(test)]
 mod tests {

@@ -12,7 +12,7 @@ use std::{
     hash::{BuildHasher as _, RandomState},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -35,6 +35,16 @@ pub struct CallerCounts {
     allowed: AtomicU64,
     audited: AtomicU64,
     denied: AtomicU64,
+    /// Whether the rules in force have admitted a call.
+    #[serde(skip)]
+    admitted: AtomicBool,
+}
+
+impl CallerCounts {
+    /// The service, if the rules in force have admitted this caller to it.
+    pub fn admitted_to(&self) -> Option<&str> {
+        self.admitted.load(Ordering::Relaxed).then_some(&self.service)
+    }
 }
 
 #[derive(Debug)]
@@ -77,9 +87,16 @@ impl Callers {
             self.pairs.insert(key, pair.clone());
             pair
         });
+        if !matches!(outcome, Outcome::Denied) {
+            pair.admitted.store(true, Ordering::Relaxed);
+        }
         self.totals[outcome as usize].inc();
         [&pair.allowed, &pair.audited, &pair.denied][outcome as usize].fetch_add(1, Ordering::Relaxed);
         key
+    }
+
+    pub(super) fn rules_changed(&self) {
+        self.pairs.iter().for_each(|(_, pair)| pair.admitted.store(false, Ordering::Relaxed));
     }
 
     /// All pairs, by service and caller.

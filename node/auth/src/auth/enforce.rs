@@ -98,6 +98,7 @@ impl Auth {
     #[doc(hidden)]
     pub fn set_cluster_policy(&self, state: PolicyState) {
         self.cluster_policy.store(Arc::new(state));
+        self.callers.rules_changed();
         self.policy_changed.notify_waiters();
     }
 

@@ -132,6 +132,7 @@ impl Auth {
     /// requests come from.
     pub fn reconfigure(&self, rules: AccessRules, proxies: Vec<Network>) {
         if self.policy.load().rules != rules {
+            self.callers.rules_changed();
             for (index, rule) in rules.iter().enumerate().filter(|(_, rule)| rule.widens()) {
                 p2p_runtime::warn!(
                     rule = index + 1,

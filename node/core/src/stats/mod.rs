@@ -4,9 +4,11 @@
 //! |---|---|
 //! | `mod` | a bounded table of rows, and the tables of the last minute |
 //! | [`durations`] | their histogram |
+//! | [`findings`] | what is wrong with the cluster |
 //! | `verdict` | which rows show a problem, and their order |
 
 pub mod durations;
+pub mod findings;
 #[cfg(test)]
 mod tests;
 mod verdict;
@@ -30,6 +32,8 @@ const TEXT_MAX: usize = 300;
 const ERRORS_MAX: usize = 16;
 const SLOT: Duration = Duration::from_secs(10);
 const SLOTS: usize = 6;
+/// The newest slots, which show whether a problem is over.
+const RECENT_SLOTS: u64 = 2;
 /// The limit of rows in each slot of a window.
 const SLOT_ROWS_MAX: usize = 512;
 
@@ -121,6 +125,8 @@ fn add(to: &mut StatsRow, from: &StatsRow) {
     let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
     add(&mut to.calls, from.calls);
     add(&mut to.failed, from.failed);
+    add(&mut to.earlier_calls, from.earlier_calls);
+    add(&mut to.earlier_failed, from.earlier_failed);
     add(&mut to.in_flight, from.in_flight);
     add(&mut to.request_bytes, from.request_bytes);
     add(&mut to.response_bytes, from.response_bytes);
@@ -128,9 +134,11 @@ fn add(to: &mut StatsRow, from: &StatsRow) {
         to.calls_per_second += from.calls_per_second;
     }
     to.tcp |= from.tcp;
-    for (status, count) in from.errors.iter().filter(|(status, _)| status.len() <= TEXT_MAX) {
-        if to.errors.len() < ERRORS_MAX || to.errors.contains_key(status) {
-            add(to.errors.entry(status.clone()).or_default(), *count);
+    for (to, from) in [(&mut to.errors, &from.errors), (&mut to.earlier_errors, &from.earlier_errors)] {
+        for (status, count) in from.iter().filter(|(status, _)| status.len() <= TEXT_MAX) {
+            if to.len() < ERRORS_MAX || to.contains_key(status) {
+                add(to.entry(status.clone()).or_default(), *count);
+            }
         }
     }
     for (bucket, count) in from.durations.range(..durations::BUCKETS as u32) {
@@ -171,8 +179,17 @@ impl Window {
         let began = Moment::at(Duration::from_secs(first * SLOT.as_secs()));
         let seconds = now.since(began).as_secs_f64().max(1.0);
         let slots = self.slots.iter().flatten().filter(|(number, _)| *number >= first);
-        let tables: Vec<Table> = slots.map(|(_, table)| table.clone()).collect();
-        let rows = tables.into_iter().flat_map(Table::into_rows);
+        let tables: Vec<_> = slots.cloned().collect();
+        let rows = tables.into_iter().flat_map(move |(number, table)| {
+            table.into_rows().map(move |mut row| {
+                if number + RECENT_SLOTS <= slot_at(now) {
+                    row.earlier_calls = row.calls;
+                    row.earlier_failed = row.failed;
+                    row.earlier_errors = row.errors.clone();
+                }
+                row
+            })
+        });
         rows.map(move |row| StatsRow { calls_per_second: row.calls as f64 / seconds, ..row })
     }
 }

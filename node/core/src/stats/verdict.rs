@@ -1,4 +1,4 @@
-//! Which rows show a problem. `doctor`, `top`, `/ui` and `services stats` all show this one verdict.
+//! Which rows show a problem. The findings about calls follow from this verdict.
 
 use super::{NOWHERE, OTHERS, durations::quantile};
 use crate::outcome::CallOutcome;
@@ -17,7 +17,10 @@ const DEGRADED: &str = "degraded";
 pub const SLOW: &str = "slow";
 
 /// Fewer calls prove nothing.
-const CALLS_MIN: u64 = 3;
+pub(crate) const CALLS_MIN: u64 = 3;
+/// That many calls of missing methods, and no others, are more than somebody trying out a name.
+const UNIMPLEMENTED_MIN: u64 = 10;
+const UNIMPLEMENTED: &str = "UNIMPLEMENTED";
 const FAILING_SHARE: f64 = 0.05;
 const SLOW_FACTOR: f64 = 10.0;
 /// Distance alone can explain less, in seconds.
@@ -27,16 +30,59 @@ fn share(part: u64, row: &StatsRow) -> f64 {
     part as f64 / row.calls.max(1) as f64
 }
 
-fn failure(row: &StatsRow) -> Option<(&'static str, String)> {
-    let failed = share(row.failed, row);
-    if row.failed < CALLS_MIN || failed < FAILING_SHARE {
-        return None;
+pub(crate) fn count(row: &StatsRow, status: &str) -> u64 {
+    row.errors.get(status).copied().unwrap_or_default()
+}
+
+fn recent_count(row: &StatsRow, status: &str) -> u64 {
+    count(row, status).saturating_sub(row.earlier_errors.get(status).copied().unwrap_or_default())
+}
+
+/// What all rows of a service say about the failures in one of them.
+pub(crate) struct Context {
+    /// It has enough recent calls to show that a failure is over.
+    is_busy: bool,
+    /// UNIMPLEMENTED is a release's fault, and not a caller's: the same method also works, or none does.
+    lacks_methods: bool,
+}
+
+impl Context {
+    pub(crate) fn of(rows: &[&StatsRow]) -> Self {
+        let any = |by: &str, test: fn(&StatsRow) -> bool| rows.iter().any(|row| row.by == by && test(row));
+        let has_none = any("service", |row| count(row, UNIMPLEMENTED) >= row.calls.max(UNIMPLEMENTED_MIN))
+            && any("instance", |row| row.name != NOWHERE && row.calls > 0);
+        let has_lost_one = any("method", |row| {
+            row.name != OTHERS && count(row, UNIMPLEMENTED) >= CALLS_MIN && errors(row) < row.calls
+        });
+        Self {
+            is_busy: any("service", |row| row.calls.saturating_sub(row.earlier_calls) >= CALLS_MIN),
+            lacks_methods: has_none || has_lost_one,
+        }
     }
-    let faults = CallOutcome::statuses().filter(|(_, outcome)| outcome.class().failed);
-    let (status, outcome) = faults.max_by_key(|(status, _)| row.errors.get(*status))?;
-    let is_load = matches!(outcome, CallOutcome::Timeout | CallOutcome::Overloaded) && row.by == "instance";
-    let why = format!("{:.0}% of {} calls failed, most with {status}", failed * 100.0, row.calls);
-    Some((if is_load { OVERLOADED } else { FAILING }, why))
+
+    /// The problem that the failed calls of `row` show, and the evidence.
+    pub(crate) fn failure(&self, row: &StatsRow) -> Option<(&'static str, String)> {
+        let mut failed = row.failed;
+        let mut is_recent = row.failed > row.earlier_failed;
+        if self.lacks_methods {
+            failed = failed.saturating_add(count(row, UNIMPLEMENTED)).min(row.calls);
+            is_recent |= recent_count(row, UNIMPLEMENTED) > 0;
+        }
+        // An ejected instance gets no calls that could fail.
+        let is_over = self.is_busy && !is_recent && row.problem != EJECTED;
+        if failed < CALLS_MIN || share(failed, row) < FAILING_SHARE || is_over {
+            return None;
+        }
+        let faults = CallOutcome::statuses().filter(|(_, outcome)| {
+            outcome.class().failed || (self.lacks_methods && *outcome == CallOutcome::Unimplemented)
+        });
+        let (status, outcome) = faults.max_by_key(|(status, _)| row.errors.get(*status))?;
+        let is_load =
+            matches!(outcome, CallOutcome::Timeout | CallOutcome::Overloaded) && row.by == "instance";
+        let why =
+            format!("{:.0}% of {} calls failed, most with {status}", share(failed, row) * 100.0, row.calls);
+        Some((if is_load { OVERLOADED } else { FAILING }, why))
+    }
 }
 
 /// The median of `row`, if it has enough calls.
@@ -74,6 +120,7 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
     };
     let slow_callers = rows.iter().filter(|row| row.by == "caller" && slowness(row, &caller).is_some());
     let of_slow_callers = slow_callers.fold(0, |sum: u64, row| sum.saturating_add(row.calls));
+    let context = Context::of(&Vec::from_iter(&rows));
     for row in &mut rows {
         let slowness = || match row.by.as_str() {
             "caller" => slowness(row, &caller),
@@ -82,7 +129,9 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
             _ => None,
         };
         // Its node may have reported one already.
-        if let Some((problem, why)) = failure(row).or_else(|| slowness().filter(|_| row.problem.is_empty())) {
+        if let Some((problem, why)) =
+            context.failure(row).or_else(|| slowness().filter(|_| row.problem.is_empty()))
+        {
             let ejected = if row.problem == EJECTED { "; it is ejected" } else { "" };
             (row.problem, row.why) = (problem.to_owned(), why + ejected);
         }

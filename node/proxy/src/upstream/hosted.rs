@@ -196,6 +196,9 @@ impl Hosted {
             lease_expires_at: expires.map(timestamp),
             lease_renewed: expires.is_some() && !self.silent,
             checked: self.checked.is_some(),
+            standby: spec.health_url.is_some()
+                && !self.silent
+                && matches!(self.problem, Some(Problem::Unhealthy(_))),
         }
     }
 }

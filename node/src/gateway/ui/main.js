@@ -97,11 +97,10 @@ function show(found, health, metrics, newest, told) {
 }
 
 function drawHead({ status, cluster, reasons = [] }) {
-  reasons = [...serviceProblems(), ...reasons];
+  reasons = stats?.findings.map((finding) => finding.summary) ?? reasons;
   if (status === "healthy" && reasons.length) status = "degraded";
-  const unwell = nodes.filter((node) => ["suspect", "down"].includes(node.state) && !node.evicted).length;
   const title = cluster?.cluster_id ?? "P2P Core";
-  document.title = `${unwell ? `(${unwell}) ` : ""}${title}`;
+  document.title = `${reasons.length ? `(${reasons.length}) ` : ""}${title}`;
   $("cluster").textContent = title;
   $("health").className = $("health").textContent = status ?? "";
   $("seen").textContent = `as ${by} sees it, at ${new Date().toLocaleTimeString()}`;

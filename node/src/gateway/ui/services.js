@@ -15,7 +15,7 @@ const rowsBy = (by, service) => (stats?.rows ?? []).filter((row) => row.by === b
 const errorShare = (row) => Object.values(row.errors).reduce((all, many) => all + many, 0) / (row.calls || 1);
 const percent = (share) => (share > 0 && share < 0.01 ? "< 1 %" : `${Math.round(share * 100)} %`);
 const problem = (row, text = row.problem) => state(row.problem === "slow" ? "suspect" : "down", text);
-const serviceProblems = () => rowsBy("service").filter((row) => row.problem).map((row) => `${row.service} is ${row.problem}: ${row.why}`);
+const findingOf = (service) => stats?.findings.find((finding) => finding.subject === service);
 
 // Columns for whatever has a row; `of` finds it.
 function figures(of) {
@@ -25,7 +25,8 @@ function figures(of) {
     column("Calls/s", ".n.w1", (row) => short(row.calls_per_second)),
     column("Errors", ".n", (row) => el(row.failed ? "b.bad" : "span", { title: statuses(row) }, percent(errorShare(row)))),
     column("p50", ".n.w2", (row) => duration(row.p50_seconds)),
-    column("p99", ".n", (row) => (row.tcp ? `${short(row.request_bytes + row.response_bytes)}B` : duration(row.p99_seconds))),
+    column("p99", ".n", (row) => duration(row.p99_seconds)),
+    ...(stats?.rows.some((row) => row.tcp) ? [column("Bytes/min", ".n.w1", (row) => (row.tcp ? `${short(row.request_bytes + row.response_bytes)}B` : "–"))] : []),
     column("In flight", ".n.w2", (row) => count(row.in_flight)),
   ];
 }
@@ -41,7 +42,7 @@ function allServices() {
       found.get(service).instances.push(...(own || [{ name: node.node_id, state: serves(node, service) }]));
     }
   }
-  const rank = ({ row }) => (row?.problem ? 0 : 1);
+  const rank = ({ service }) => (findingOf(service) ? 0 : 1);
   return [...found.values()].sort((a, b) => rank(a) - rank(b) || (rank(a) && byName(a.service, b.service)));
 }
 
@@ -56,9 +57,10 @@ function drawServices() {
   }
   const isWell = (row) => row.state === "serving" && !row.problem;
   const instance = (row) => el("span.provider", {}, row.name, isWell(row) ? undefined : row.problem ? problem(row) : state(row.state, row.state.replace("_", " ")));
-  const serving = ({ instances }) => {
+  const serving = ({ service, instances }) => {
     const well = instances.filter(isWell).length;
-    return instances.length ? state(well === instances.length ? "alive" : well ? "suspect" : "down", `${well} of ${instances.length}`) : "–";
+    const tone = { critical: "down", warning: "suspect" }[findingOf(service)?.severity] ?? (well ? "alive" : "down");
+    return instances.length ? state(tone, `${well} of ${instances.length}`) : "–";
   };
   table($("services"), [
     ["Service", ".id", ({ service }) => el("button.link", { "data-service": service }, service)],

@@ -1,8 +1,10 @@
-//! `p2p.v1.InsightService`: the statistics and the calls of the whole cluster.
+//! `p2p.v1.InsightService`: the findings, statistics and calls of the whole cluster.
 
+mod gauge;
 mod stats;
 mod tap;
 
+pub(crate) use gauge::export_findings;
 pub(crate) use stats::of_cluster;
 
 use super::{Parts, from_root_coordinator, root_coordinator_only};
@@ -33,7 +35,7 @@ impl InsightService for Insights {
         &self,
         _request: Request<GetNodeStatsRequest>,
     ) -> Result<Response<Stats>, Status> {
-        Ok(Response::new(Stats { rows: stats::of_node(&self.0), ..Stats::default() }))
+        Ok(Response::new(stats::of_node(&self.0)))
     }
 
     type TapStream = Responses;

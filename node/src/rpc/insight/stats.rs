@@ -1,18 +1,29 @@
-//! Gathers the statistics of all members.
+//! Gathers the statistics and findings of all members.
 
 use super::why;
 use crate::rpc::{Parts, cluster, members, services};
-use p2p_core::stats::{EJECTED, FAILING, OVERLOADED, Table};
+use p2p_core::{
+    NodeId,
+    stats::{
+        EJECTED, FAILING, OVERLOADED, Table,
+        findings::{self, Kind},
+    },
+};
 use p2p_proto::v1::{
-    GetNodeStatsRequest, MemberState, ServiceInfo, ServiceProvider, ServiceState, Stats, StatsRow,
+    Finding, GetNodeStatsRequest, MemberState, ServiceInfo, ServiceProvider, ServiceState, Stats, StatsRow,
     insight_service_client::InsightServiceClient,
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, SystemTime},
+};
 
 /// How long members have to respond.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 /// The limit of rows in the cluster's statistics.
 const ROWS_MAX: usize = 8192;
+/// The limit of services that one member reports as admitting calls.
+const ADMITTED_MAX: usize = 1024;
 
 fn row_of(service: &ServiceInfo, provider: &ServiceProvider) -> StatsRow {
     let name = match provider.instance.as_str() {
@@ -30,6 +41,7 @@ fn problem(here: &str, service: &ServiceInfo, provider: &ServiceProvider) -> Opt
     // This node ejects another as a whole, which proves nothing against each of its instances.
     let is_sole = || service.providers.iter().filter(|other| other.node_id == provider.node_id).count() == 1;
     match own {
+        Some(upstream) if upstream.standby && service.state() == ServiceState::Serving => None,
         Some(upstream) if !upstream.healthy => Some((FAILING, upstream.problem.clone())),
         _ if !provider.ejection.is_empty() && (own.is_some() || is_sole()) => {
             Some((EJECTED, provider.ejection.clone()))
@@ -44,8 +56,28 @@ fn problem(here: &str, service: &ServiceInfo, provider: &ServiceProvider) -> Opt
     }
 }
 
+/// What only this node knows to be wrong with it.
+fn own_findings(parts: &Parts) -> Vec<Finding> {
+    let here = parts.facts.node.as_str();
+    let view = parts.gossip.view().borrow().clone();
+    let impaired = |what| {
+        let fix = "`journalctl -u p2p-node -p warning` on its host has the details".to_owned();
+        Kind::NodeImpaired.finding(here, what, "calls that enter or end there may fail", fix)
+    };
+    let mut found: Vec<_> = cluster::own_problems(parts, &view).into_iter().map(impaired).collect();
+    found.extend(crate::examine::policy::findings(parts));
+    let members = view.members.values().filter(|member| !member.evicted);
+    let known = members.flat_map(|member| member.records.services.keys()).map(p2p_core::ServiceName::as_str);
+    found.extend(parts.running.in_force().listeners.iter().filter_map(|listener| {
+        let name = listener.service.as_ref()?;
+        let name = listener.namespace.as_ref().map_or(Ok(name.clone()), |it| it.service(name)).ok()?;
+        findings::of_listener(here, listener.listen, name.as_str(), known.clone())
+    }));
+    findings::reported_by(here, &found)
+}
+
 /// The calls that have entered here, this node's instances, and those that it avoids.
-pub(super) fn of_node(parts: &Parts) -> Vec<StatsRow> {
+pub(super) fn of_node(parts: &Parts) -> Stats {
     let (mut table, here) = (parts.router.insight().stats(), parts.facts.node.as_str());
     for service in &services::list(parts) {
         for provider in &service.providers {
@@ -55,7 +87,36 @@ pub(super) fn of_node(parts: &Parts) -> Vec<StatsRow> {
             }
         }
     }
-    table.into_rows().collect()
+    let callers = parts.router.auth().callers();
+    let admitted: BTreeSet<_> = callers.iter().filter_map(|pair| pair.admitted_to()).collect();
+    Stats {
+        rows: table.into_rows().collect(),
+        findings: own_findings(parts),
+        has_findings: true,
+        admitted: admitted.into_iter().map(str::to_owned).collect(),
+        ..Stats::default()
+    }
+}
+
+/// The sum of the members' responses.
+struct Gathered {
+    table: Table,
+    admitted: BTreeSet<String>,
+    reported: Vec<Finding>,
+}
+
+impl Gathered {
+    fn add(&mut self, node: &NodeId, stats: &Stats) {
+        stats.rows.iter().for_each(|row| self.table.add(row));
+        let of_old_node = findings::admitted_in(&stats.rows).filter(|_| !stats.has_findings);
+        let names = stats
+            .admitted
+            .iter()
+            .chain(of_old_node)
+            .filter(|it| p2p_core::ServiceName::or_pattern(it).is_ok());
+        self.admitted.extend(names.take(ADMITTED_MAX).cloned());
+        self.reported.extend(findings::reported_by(node.as_str(), &stats.findings));
+    }
 }
 
 /// The statistics of all members, judged.
@@ -67,33 +128,35 @@ pub(crate) async fn of_cluster(parts: &Parts) -> Stats {
             table.add(&StatsRow { state: provider.state().word().to_owned(), ..row_of(service, provider) });
         }
     }
-    of_node(parts).iter().for_each(|row| table.add(row));
-    for member in cluster::members(parts)
-        .into_iter()
-        .filter(|it| !it.evicted && it.node_id != parts.facts.node.as_str())
-    {
+    let mut gathered = Gathered { table, admitted: BTreeSet::new(), reported: Vec::new() };
+    gathered.add(&parts.facts.node, &of_node(parts));
+    let nodes = cluster::members(parts);
+    for member in nodes.iter().filter(|it| !it.evicted && it.node_id != parts.facts.node.as_str()) {
         match member.state() {
             MemberState::Alive | MemberState::Suspect => asked.extend(member.node_id.parse().ok()),
-            MemberState::Down => drop(missing.insert(member.node_id, "it is down".to_owned())),
+            MemberState::Down => drop(missing.insert(member.node_id.clone(), "it is down".to_owned())),
             MemberState::Left | MemberState::Unspecified => {}
         }
     }
     // Each response is added as it arrives, so that they are not all held at once.
-    let table = std::sync::Mutex::new(table);
-    let ask = |_: &_, connection| async {
-        let response =
-            InsightServiceClient::new(connection).get_node_stats(GetNodeStatsRequest::default()).await?;
-        Ok(response.map(|stats| {
-            let mut table = p2p_transport::lock(&table);
-            stats.rows.iter().for_each(|row| table.add(row));
-        }))
+    let gathered = std::sync::Mutex::new(gathered);
+    let ask = |node: &NodeId, connection| {
+        let node = node.clone();
+        let gathered = &gathered;
+        async move {
+            let response =
+                InsightServiceClient::new(connection).get_node_stats(GetNodeStatsRequest::default()).await?;
+            Ok(response.map(|stats| p2p_transport::lock(gathered).add(&node, &stats)))
+        }
     };
     let responses = members::ask(parts, asked, TIMEOUT, ask).await;
     missing.extend(
         responses.iter().filter_map(|(node, result)| Some((node.to_string(), why(result.as_ref().err()?)))),
     );
-    Stats {
-        rows: table.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner).into_report(),
-        missing,
-    }
+    let Gathered { table, admitted, reported } =
+        gathered.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let rows = table.into_report();
+    let now = p2p_proto::Timestamp::from(SystemTime::now()).seconds;
+    let findings = findings::of_cluster(&nodes, &rows, &admitted, reported, now);
+    Stats { rows, missing, findings, has_findings: true, ..Stats::default() }
 }

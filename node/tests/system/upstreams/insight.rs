@@ -1,10 +1,11 @@
-//! Statistics, taps and the access log, and what only coordinators may ask of a member.
+//! Findings, statistics, taps and the access log, and what only coordinators may ask of a member.
 
 use super::{
     calls::{HELLO, two_nodes},
+    policy::apply,
     process::{GREETER, Kind, Process},
 };
-use crate::support::{Certificates, Client, PATIENCE, TestNode, eventually};
+use crate::support::{Certificates, Client, PATIENCE, TestNode, eventually, reserve_address};
 use p2p_proto::v1::{
     CallRecord, CallRequest, ControlServiceRequest, GetStatsRequest, ServiceState, StatsRow, TapRequest,
     TapResponse, call_request::Payload, insight_service_client::InsightServiceClient,
@@ -12,7 +13,14 @@ use p2p_proto::v1::{
     tap_response::Event,
 };
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::{Code, Streaming};
 
 pub(super) async fn rows(client: &Client, by: &str) -> BTreeMap<String, StatsRow> {
@@ -168,4 +176,63 @@ async fn the_access_log_follows_reloads_and_rotation() {
     std::fs::rename(&path, directory.path().join("old")).unwrap();
     c1.reloads(|config| config.set("access_log_errors_only", "true"), "access_log_errors_only").await;
     has_statuses(&["NOT_FOUND"]).await;
+}
+
+/// Waits until each finding has one of these texts, in order.
+async fn awaits_findings(client: &Client, texts: &[&str]) {
+    eventually("the findings", async || {
+        let stats =
+            InsightServiceClient::new(client.channel.clone()).get_stats(GetStatsRequest::default()).await;
+        let found = stats.expect("statistics").into_inner().findings;
+        let fits =
+            found.len() == texts.len() && found.iter().zip(texts).all(|(it, text)| it.summary.contains(text));
+        if fits { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_policy_that_admits_nobody_is_a_finding_and_a_metric_until_somebody_is_served() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let (_process, [c1, _w1], [admin, at_worker]) = blue(&certificates).await;
+    admin.hello("x").await.unwrap();
+    apply(&admin, "access: [{methods: ['demo.*'], allow: [node]}]").await;
+    for _ in 0..3 {
+        assert_eq!(admin.hello("x").await.unwrap_err().code(), Code::PermissionDenied);
+    }
+    awaits_findings(&at_worker, &["demo.v1.Greeter admits nobody"]).await;
+    admin.awaits_sample(&format!("p2p_findings{{kind=\"all_denied\",service=\"{GREETER}\"}}"), 1.0).await;
+    certificates.client(&c1, "c1").await.hello("x").await.unwrap();
+    admin.hello("x").await.unwrap_err();
+    awaits_findings(&at_worker, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_misspelled_listener_and_a_missing_primary_are_findings_but_a_standby_is_not() {
+    let address = reserve_address();
+    let agent = tokio::net::TcpListener::bind(address).await.unwrap();
+    let has_primary = Arc::new(AtomicBool::new(false));
+    let promoted = has_primary.clone();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = agent.accept().await {
+            let mut request = [0; 1024];
+            let length = stream.read(&mut request).await.unwrap_or_default();
+            let passes = request[..length].starts_with(b"GET /a") && promoted.load(Ordering::Relaxed);
+            let status = if passes { "200 OK" } else { "503 No" };
+            stream.write_all(format!("HTTP/1.0 {status}\r\n\r\n").as_bytes()).await.ok();
+        }
+    });
+    let [a, b] = ["a", "b"].map(|name| {
+        let health = format!("health_url: 'http://{address}/{name}', health_interval: 100ms");
+        format!("{{name: db.orders, instance: {name}, upstream: 'tcp://{address}', {health}}}")
+    });
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let (c1, mut w1) = two_nodes(&certificates, &format!("[{a}, {b}]")).await;
+    let admin = certificates.client(&c1, "admin").await;
+    awaits_findings(&admin, &["db.orders has no provider: w1 fails", "503", "503"]).await;
+    has_primary.store(true, Ordering::Relaxed);
+    awaits_findings(&admin, &[]).await;
+    let listeners = format!("[{{listen: '{}', service: db.order}}]", reserve_address());
+    w1.reloads(|config| config.set("listeners", &listeners), "a listener is open").await;
+    awaits_findings(&admin, &["db.order, which does not exist; did you mean db.orders?"]).await;
 }

@@ -1,7 +1,10 @@
 //! `p2pctl cluster status`
 
 use crate::{
-    commands::watch::{WatchArgs, Watched, watch},
+    commands::{
+        services::stats,
+        watch::{WatchArgs, Watched, watch},
+    },
     error::{Exit, Failure, Outcome},
     output::{
         Output,
@@ -11,15 +14,16 @@ use crate::{
 };
 use clap::Args;
 use p2p_client::{CallError, Connection};
-use p2p_proto::v1::ClusterStatus;
+use p2p_proto::v1::{ClusterStatus, Finding};
+use serde::Serialize;
 
 /// The `kind` of the structured output.
 const KIND: &str = "ClusterStatus";
 
 /// Summarizes the cluster: members by state, coordinators, services and problems
 ///
-/// Use it in cron jobs and dashboards: exit code 0 means no problems, 6 that some are listed. With --watch, p2pctl continues with
-/// another node if the answering one stops.
+/// Use it in cron jobs and dashboards: exit code 0 means no problems, 6 that some are listed. Other findings, as about services, do
+/// not change it. With --watch, p2pctl continues with another node if the answering one stops.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -31,23 +35,37 @@ pub(crate) struct StatusArgs {
     watch: WatchArgs,
 }
 
+#[derive(Clone, PartialEq, Serialize)]
+struct Report {
+    #[serde(flatten)]
+    status: ClusterStatus,
+    findings: Vec<Finding>,
+}
+
 /// Runs the verb.
 pub(crate) async fn run(args: &StatusArgs, session: &Session<'_>, output: &Output) -> Outcome {
     if args.watch.watch {
-        return watch::<ClusterStatus>(session, output).await;
+        return watch::<Report>(session, output).await;
     }
     let connection = session.connect().await?;
-    let status = session.answer(connection.cluster_status()).await?;
-    output.object(KIND, &status, |output| output.render(&table(&status)))?;
-    Ok(exit(&status))
+    let report = session.answer(Report::ask(&connection)).await?;
+    output.object(KIND, &report, |output| output.render(&table(&report)))?;
+    Ok(exit(&report.status))
 }
 
-impl Watched for ClusterStatus {
+impl Watched for Report {
     async fn ask(connection: &Connection) -> Result<Self, CallError> {
-        connection.cluster_status().await
+        let status = connection.cluster_status().await?;
+        // The node may be too old for statistics, or the caller's token may not cover them.
+        let findings = stats::findings(&connection.stats("").await.unwrap_or_default());
+        Ok(Self { status, findings })
     }
 
-    fn lasting(self) -> Self {
+    fn lasting(mut self) -> Self {
+        for found in &mut self.findings {
+            found.what.clear();
+            found.summary.clear();
+        }
         self
     }
 
@@ -60,10 +78,13 @@ fn exit(status: &ClusterStatus) -> Exit {
     if status.problems.is_empty() { Exit::Success } else { Exit::Degraded }
 }
 
-fn table(status: &ClusterStatus) -> Table {
+fn table(Report { status, findings }: &Report) -> Table {
     let mut lines = Table::lines("");
-    let (word, tone) =
-        if status.problems.is_empty() { ("healthy", Tone::Good) } else { ("degraded", Tone::Warn) };
+    let (word, tone) = if status.problems.is_empty() && findings.is_empty() {
+        ("healthy", Tone::Good)
+    } else {
+        ("degraded", Tone::Warn)
+    };
     let ClusterStatus { alive, suspect, down, left, .. } = status;
     lines.row(vec!["cluster".into(), status.cluster_id.as_str().into()]);
     lines.row(vec!["status".into(), Cell::new(word, tone)]);
@@ -76,6 +97,12 @@ fn table(status: &ClusterStatus) -> Table {
     lines.row(vec!["seen by".into(), status.node_id.as_str().into()]);
     for problem in &status.problems {
         lines.row(vec!["problem".into(), Cell::new(problem.as_str(), Tone::Warn)]);
+    }
+    for found in findings {
+        let is_own_problem = found.subject == status.node_id && status.problems.contains(&found.what);
+        if !is_own_problem && !status.problems.contains(&found.summary) {
+            lines.row(vec!["finding".into(), Cell::new(found.summary.as_str(), Tone::Warn)]);
+        }
     }
     lines
 }
@@ -97,8 +124,10 @@ mod tests {
         assert_eq!(exit(&status), Exit::Success);
         status.problems.push("worker-2 is down".into());
         assert_eq!(exit(&status), Exit::Degraded);
+        let findings = ["shop.Stock has no provider", "worker-2 is down"]
+            .map(|summary| Finding { summary: summary.into(), ..Finding::default() });
         assert_eq!(
-            table(&status).render(false),
+            table(&Report { status, findings: findings.into() }).render(false),
             "\
 cluster       p2p-dev
 status        degraded
@@ -107,6 +136,7 @@ coordinators  1
 services      2
 seen by       coordinator-1
 problem       worker-2 is down
+finding       shop.Stock has no provider
 "
         );
     }

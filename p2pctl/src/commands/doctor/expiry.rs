@@ -25,10 +25,12 @@ fn ends(whose: &str, end: &Timestamp, now: i64) -> String {
     format!("{whose} {word} {} ({end})", relative(Some(end), now))
 }
 
-/// Reports the nodes whose certificate expires within the given time, except those that have left.
+/// Reports the nodes whose certificate expires within the given time, except those that have left or were evicted.
 pub(super) fn of_nodes(nodes: &[NodeInfo], within: Duration, now: i64) -> Vec<Finding> {
     let present = nodes.iter().filter(|node| match node.state() {
-        MemberState::Alive | MemberState::Suspect | MemberState::Down | MemberState::Unspecified => true,
+        MemberState::Alive | MemberState::Suspect | MemberState::Down | MemberState::Unspecified => {
+            !node.evicted
+        }
         MemberState::Left => false,
     });
     let found = present.filter_map(|node| {

@@ -3,7 +3,6 @@
 //! | file | purpose |
 //! |---|---|
 //! | `expiry` | certificates that expire soon: those of the nodes, and the given local files |
-//! | `calls` | failing, overloaded, ejected and slow instances, and slow callers |
 //! | `leases` | registrations that will end because their process does not respond |
 //! | `local` | files of the caller |
 //! | `versions` | nodes that run different releases |
@@ -11,9 +10,8 @@
 //! | `clocks` `legs` | problems that only show by comparing the answers of all nodes |
 //!
 //! Each check is a function from answers to findings, which [`run`] lists. A node's own findings come from its
-//! `SystemService/Examine`.
+//! `SystemService/Examine`, and the cluster's from `InsightService/GetStats`.
 
-mod calls;
 mod clocks;
 mod expiry;
 mod leases;
@@ -23,6 +21,7 @@ mod survey;
 mod versions;
 
 use crate::{
+    commands::services::stats,
     error::{Exit, Failure, Outcome},
     output::{
         Output,
@@ -33,6 +32,7 @@ use crate::{
     session::Session,
 };
 use clap::Args;
+use p2p_core::stats::findings::severity;
 use p2p_proto::v1::NodeInfo;
 use serde::Serialize;
 use std::{borrow::Cow, time::Duration};
@@ -86,6 +86,14 @@ struct Finding {
     fix: String,
 }
 
+/// A finding in structured output.
+#[derive(Serialize)]
+struct Rated<'a> {
+    #[serde(flatten)]
+    finding: &'a Finding,
+    severity: &'static str,
+}
+
 impl From<&p2p_proto::v1::Finding> for Finding {
     fn from(found: &p2p_proto::v1::Finding) -> Self {
         Self {
@@ -127,7 +135,8 @@ async fn of_cluster(
     let nodes: Vec<NodeInfo> = session.answer(entry.list_nodes()).await?;
     let stats = waiting("asking for the statistics of calls", entry.stats("")).await;
     let stats = stats.inspect_err(|error| output.note(&format!("Calls were not examined: {error}")));
-    let mut findings = calls::troubled(&stats.unwrap_or_default().rows);
+    let mut findings: Vec<_> =
+        stats::findings(&stats.unwrap_or_default()).iter().map(Finding::from).collect();
     match waiting("asking for leases", leases::ending(&entry, output, now)).await {
         Ok(ending) => findings.extend(ending),
         Err(error) => output.note(&format!("Leases were not examined: {error}")),
@@ -175,7 +184,8 @@ fn exit(findings: &[Finding]) -> Exit {
 
 fn print(findings: &[Finding], examined: &[String], output: &Output) -> Outcome {
     if output.format().is_structured() {
-        output.list("Findings", findings, |_| Table::default())?;
+        let rated = findings.iter().map(|finding| Rated { finding, severity: severity(&finding.check) });
+        output.list("Findings", &rated.collect::<Vec<_>>(), |_| Table::default())?;
     } else {
         output.data(&text(findings, examined, output))?;
     }

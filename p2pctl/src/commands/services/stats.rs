@@ -11,7 +11,7 @@ use crate::{
 };
 use clap::{Args, ValueEnum};
 use p2p_core::ServiceName;
-use p2p_proto::v1::StatsRow;
+use p2p_proto::v1::{Finding, Stats, StatsRow};
 use serde::Serialize;
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -68,6 +68,15 @@ pub(crate) async fn run(args: &StatsArgs, session: &Session<'_>, output: &Output
         output.note(&printable(&format!("The calls that entered at {node} are missing: {why}")));
     }
     Ok(Exit::Success)
+}
+
+/// The node's findings. For one before 0.3.0, those that follow from its statistics.
+pub(crate) fn findings(stats: &Stats) -> Vec<Finding> {
+    if stats.has_findings {
+        stats.findings.clone()
+    } else {
+        p2p_core::stats::findings::of_calls(&stats.rows, &[])
+    }
 }
 
 /// The share of the calls whose status is not OK.

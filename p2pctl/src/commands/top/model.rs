@@ -179,11 +179,14 @@ impl Model {
         self.stats.iter().flat_map(|stats| &stats.rows).filter(move |row| row.by == by)
     }
 
-    /// What is wrong with services, then with the cluster.
+    /// The node's findings, a line each.
     pub(super) fn problems(&self) -> Vec<String> {
-        let services = self.calls_by("service").filter(|row| !row.problem.is_empty());
-        let services = services.map(|row| format!("{} is {}: {}", row.service, row.problem, row.why));
-        services.chain(self.status.problems.iter().cloned()).collect()
+        let mut lines: Vec<_> =
+            self.stats.iter().flat_map(stats::findings).map(|found| found.summary).collect();
+        if !self.stats.as_ref().is_some_and(|stats| stats.has_findings) {
+            lines.extend(self.status.problems.iter().cloned());
+        }
+        lines
     }
 
     fn happen(&mut self, what: Occurrence) {

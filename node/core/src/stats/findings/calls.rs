@@ -1,0 +1,103 @@
+//! What the statistics of calls show.
+
+use super::{Kind, members::is_running, quoted};
+use crate::stats::{
+    EJECTED, FAILING, NOWHERE, OVERLOADED, SLOW,
+    verdict::{CALLS_MIN, Context, count},
+};
+use p2p_proto::v1::{Finding, NodeInfo, StatsRow};
+use std::collections::{BTreeMap, BTreeSet};
+
+const DENIED: &str = "PERMISSION_DENIED";
+
+fn by_service(rows: &[StatsRow]) -> BTreeMap<&str, Vec<&StatsRow>> {
+    let mut services = BTreeMap::<_, Vec<_>>::new();
+    for row in rows {
+        services.entry(row.service.as_str()).or_default().push(row);
+    }
+    services
+}
+
+fn is_instance(row: &StatsRow) -> bool {
+    row.by == "instance" && row.name != NOWHERE
+}
+
+/// The failing services, troubled instances and slow callers in judged `rows`.
+pub fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> {
+    let gone: BTreeSet<_> =
+        members.iter().filter(|it| !is_running(it)).map(|it| it.node_id.as_str()).collect();
+    let is_in_use = |row: &StatsRow| {
+        !super::members::is_withdrawn(&row.state)
+            && !row.name.split('/').next().is_some_and(|node| gone.contains(node))
+    };
+    let mut findings = Vec::new();
+    for rows in by_service(rows).values() {
+        for row in rows {
+            let kind = match (row.by.as_str(), row.problem.as_str()) {
+                // Its problem may be only that of an instance which callers no longer reach.
+                ("service", FAILING) if Context::of(rows).failure(row).is_some() => Kind::ServiceFailing,
+                ("caller", SLOW) => Kind::CallerSlow,
+                _ if !is_instance(row) || !is_in_use(row) => continue,
+                (_, FAILING) => Kind::InstanceFailing,
+                (_, OVERLOADED) => Kind::InstanceOverloaded,
+                (_, EJECTED) => Kind::InstanceEjected,
+                (_, SLOW) => Kind::InstanceSlow,
+                _ => continue,
+            };
+            findings.push(finding(kind, row));
+        }
+    }
+    findings
+}
+
+fn finding(kind: Kind, row: &StatsRow) -> Finding {
+    let StatsRow { by, name, problem, why, .. } = row;
+    let service = quoted(&row.service);
+    let subject = if kind == Kind::ServiceFailing { "it".to_owned() } else { format!("the {by} {name}") };
+    let dimension = if kind == Kind::ServiceFailing { "method" } else { by };
+    let filter = match (kind == Kind::CallerSlow, problem == SLOW) {
+        (true, _) => format!("--caller {}", quoted(name)),
+        (false, true) => "--slower-than 400ms".to_owned(),
+        (false, false) => "--errors".to_owned(),
+    };
+    let matters = match problem.as_str() {
+        SLOW => "these calls take far longer than the same ones beside them",
+        EJECTED | OVERLOADED => "its calls go to other instances, or fail if there are none",
+        _ => "callers get errors, or will once no other instance is left",
+    };
+    let fix = format!(
+        "`p2pctl services stats {service} --by {dimension}` compares; `p2pctl rpc tap {service} {filter}` shows the calls"
+    );
+    kind.of_service(&row.service, format!("{subject} is {problem}: {why}"), matters, fix)
+}
+
+/// The services with admitted calls in the `rows` of a node that is too old to list them.
+pub fn admitted_in(rows: &[StatsRow]) -> impl Iterator<Item = &String> {
+    rows.iter().filter(|row| is_instance(row) && row.calls > 0).map(|row| &row.service)
+}
+
+/// A denied caller beside an admitted one is the rules at work.
+pub(super) fn all_denied(rows: &[StatsRow], admitted: &BTreeSet<String>) -> Vec<Finding> {
+    let names = rows.iter().filter(|row| is_instance(row)).map(|row| row.service.as_str());
+    let provided: BTreeSet<_> = names.filter_map(|name| crate::ServiceName::or_pattern(name).ok()).collect();
+    let locked = |(service, rows): (&str, Vec<&StatsRow>)| {
+        let denied = count(rows.iter().find(|row| row.by == "instance" && row.name == NOWHERE)?, DENIED);
+        let is_used =
+            admitted.contains(service) || rows.iter().any(|row| is_instance(row) && row.in_flight > 0);
+        // Callers can make up names.
+        let exists = || provided.iter().any(|name| name.includes(service));
+        (denied >= CALLS_MIN && !is_used && exists()).then(|| {
+            Kind::AllDenied.of_service(
+                service,
+                format!("it admits nobody: {denied} calls were denied in the last minute"),
+                "the access rules in force lock out all of its callers",
+                format!(
+                    "`p2pctl services stats {} --by caller` names them, and `p2pctl rpc explain` the rule; `p2pctl policy \
+                     rollback` restores the previous policy",
+                    quoted(service)
+                ),
+            )
+        })
+    };
+    by_service(rows).into_iter().filter_map(locked).collect()
+}

@@ -1,0 +1,118 @@
+//! Members that are down, and services and listeners without a provider.
+
+use super::{Kind, quoted};
+use crate::{ServiceName, suggest::nearest};
+use p2p_proto::v1::{Finding, MemberState, NodeInfo, ServiceState};
+use std::{collections::BTreeMap, net::SocketAddr};
+
+/// How long a host that has left is taken to be restarting.
+const RESTART_SECONDS: i64 = 10;
+/// The limit of hosts that a finding names.
+const NAMED_MAX: usize = 5;
+
+pub(super) fn is_running(member: &NodeInfo) -> bool {
+    !member.evicted && matches!(member.state(), MemberState::Alive | MemberState::Suspect)
+}
+
+/// Whether an operator has taken an instance in this state out of service.
+pub(super) fn is_withdrawn(state: &str) -> bool {
+    [ServiceState::Draining, ServiceState::Disabled].iter().any(|it| it.word() == state)
+}
+
+/// The finding about a member in `state`, if that is one.
+pub fn of_member(node: &str, state: MemberState) -> Option<Finding> {
+    let (kind, what) = match state {
+        MemberState::Suspect => (Kind::NodeSuspect, "it is suspect: it does not answer probes"),
+        MemberState::Down => (Kind::NodeDown, "it is down"),
+        MemberState::Alive | MemberState::Left | MemberState::Unspecified => return None,
+    };
+    let fix = format!(
+        "`p2pctl cluster why {node}` has the evidence; if it is gone for good, `p2pctl cluster evict {node}`"
+    );
+    Some(kind.finding(
+        node,
+        what.to_owned(),
+        "its services get no calls, and its clients may reach none",
+        fix,
+    ))
+}
+
+/// What a member that publishes a service does for it.
+#[derive(Clone, Copy, PartialEq)]
+enum Provision {
+    /// It serves, or will after its restart.
+    Serving,
+    Withdrawn,
+    Left,
+    Broken(&'static str),
+}
+
+fn provision(member: &NodeInfo, service: &str, unix_seconds: i64) -> Provision {
+    let is_fresh =
+        member.last_change.is_some_and(|at| unix_seconds.saturating_sub(at.seconds) < RESTART_SECONDS);
+    match (member.state(), member.service_states.get(service)) {
+        (_, Some(state)) if is_withdrawn(state) && is_running(member) => Provision::Withdrawn,
+        (MemberState::Left, _) if is_fresh => Provision::Serving,
+        (MemberState::Left, _) => Provision::Left,
+        (MemberState::Down | MemberState::Unspecified, _) => Provision::Broken("is down"),
+        (MemberState::Alive | MemberState::Suspect, Some(_)) => Provision::Broken("fails the health check"),
+        (MemberState::Alive | MemberState::Suspect, None) => Provision::Serving,
+    }
+}
+
+pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<Finding> {
+    let mut services = BTreeMap::<&str, Vec<_>>::new();
+    for member in members.iter().filter(|it| !it.evicted) {
+        for service in &member.services {
+            services
+                .entry(service)
+                .or_default()
+                .push((&member.node_id, provision(member, service, unix_seconds)));
+        }
+    }
+    let (served, unserved): (Vec<_>, Vec<_>) =
+        services.into_iter().partition(|(_, hosts)| hosts.iter().any(|(_, it)| *it == Provision::Serving));
+    let served = served.iter().filter_map(|(name, _)| ServiceName::or_pattern(name).ok());
+    let patterns: Vec<_> = served.filter(|name| name.package_pattern().is_some()).collect();
+    let mut findings = Vec::new();
+    for (service, hosts) in unserved {
+        let is_withdrawn = hosts.iter().any(|(_, it)| *it == Provision::Withdrawn);
+        let reasons = hosts.iter().filter_map(|(node, provision)| match provision {
+            Provision::Broken(why) => Some(format!("{node} {why}")),
+            Provision::Left if !is_withdrawn => Some(format!("{node} has left")),
+            Provision::Left | Provision::Withdrawn | Provision::Serving => None,
+        });
+        let reasons: Vec<_> = reasons.take(NAMED_MAX).collect();
+        if reasons.is_empty() || patterns.iter().any(|pattern| pattern.includes(service)) {
+            continue;
+        }
+        let fix = format!(
+            "start its process or host; if it is retired, `p2pctl services deregister {}` there, or `p2pctl cluster evict` a host \
+             that is gone",
+            quoted(service)
+        );
+        let what = format!("it has no provider: {}", reasons.join(", "));
+        findings.push(Kind::NoProvider.of_service(service, what, "all of its calls fail", fix));
+    }
+    findings
+}
+
+/// The finding about a listener of `node`, unless its `service` is among the `known`.
+pub fn of_listener<'a>(
+    node: &str,
+    listen: SocketAddr,
+    service: &str,
+    known: impl Iterator<Item = &'a str> + Clone,
+) -> Option<Finding> {
+    if known.clone().any(|name| name == service) {
+        return None;
+    }
+    let hint = nearest(service, known).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+    let found = Kind::ListenerWithoutService.finding(
+        node,
+        format!("its listener {listen} names {service}, which does not exist{hint}"),
+        "it closes every connection",
+        "register the service; or correct `listeners` on its host, then `p2pctl config reload`".to_owned(),
+    );
+    Some(Finding { service: service.to_owned(), ..found })
+}

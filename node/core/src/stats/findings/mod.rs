@@ -1,0 +1,181 @@
+//! What is wrong with the cluster. Nodes make this one list; commands, the web page and alerts only show it.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `mod` | the kinds, their severity, and the list |
+//! | `calls` | what the statistics of calls show |
+//! | `members` | members that are down, and services and listeners without a provider |
+
+mod calls;
+mod members;
+#[cfg(test)]
+mod tests;
+
+pub use calls::{admitted_in, of_calls};
+pub use members::{of_listener, of_member};
+
+use crate::ServiceName;
+use p2p_proto::v1::{Finding, NodeInfo, StatsRow};
+use std::collections::BTreeSet;
+
+const FINDINGS_MAX: usize = 256;
+/// The limit of findings that one node reports about itself.
+const REPORTED_MAX: usize = 16;
+/// The maximum length of a text in them, in bytes.
+const TEXT_MAX: usize = 600;
+
+/// The kind of a finding, the most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Kind {
+    /// No instance of a service serves.
+    NoProvider,
+    /// The access rules admit none of the callers of a service.
+    AllDenied,
+    /// Many calls of a service fail.
+    ServiceFailing,
+    /// An instance fails its health check, or many calls.
+    InstanceFailing,
+    /// An instance sheds calls, or lets them time out.
+    InstanceOverloaded,
+    /// Nodes avoid an instance.
+    InstanceEjected,
+    /// An instance is far slower than another.
+    InstanceSlow,
+    /// A caller's calls are far slower than another's.
+    CallerSlow,
+    /// A member is down, and has neither left nor been evicted.
+    NodeDown,
+    /// A member misses probes.
+    NodeSuspect,
+    /// A node lacks something that it needs, such as a relay.
+    NodeImpaired,
+    /// The service of a listener does not exist.
+    ListenerWithoutService,
+    /// A policy is missing, discarded, or too new for a member.
+    Policy,
+    /// A provider is refused or overruled.
+    Provider,
+}
+
+impl Kind {
+    /// All kinds.
+    pub const ALL: &[Self] = &[
+        Self::NoProvider,
+        Self::AllDenied,
+        Self::ServiceFailing,
+        Self::InstanceFailing,
+        Self::InstanceOverloaded,
+        Self::InstanceEjected,
+        Self::InstanceSlow,
+        Self::CallerSlow,
+        Self::NodeDown,
+        Self::NodeSuspect,
+        Self::NodeImpaired,
+        Self::ListenerWithoutService,
+        Self::Policy,
+        Self::Provider,
+    ];
+
+    /// Its name in [`Finding::check`] and in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NoProvider => "no_provider",
+            Self::AllDenied => "all_denied",
+            Self::ServiceFailing => "service_failing",
+            Self::InstanceFailing => "instance_failing",
+            Self::InstanceOverloaded => "instance_overloaded",
+            Self::InstanceEjected => "instance_ejected",
+            Self::InstanceSlow => "instance_slow",
+            Self::CallerSlow => "caller_slow",
+            Self::NodeDown => "node_down",
+            Self::NodeSuspect => "node_suspect",
+            Self::NodeImpaired => "node_impaired",
+            Self::ListenerWithoutService => "listener_without_service",
+            Self::Policy => "policy",
+            Self::Provider => "provider",
+        }
+    }
+
+    /// The kind of that name.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.name() == name)
+    }
+
+    /// A finding of this kind about a node.
+    pub fn finding(self, subject: &str, what: String, why: &str, fix: String) -> Finding {
+        let summary = match what.strip_prefix("it ") {
+            Some(predicate) => format!("{subject} {predicate}"),
+            None => format!("{subject}: {what}"),
+        };
+        Finding {
+            check: self.name().to_owned(),
+            severity: severity(self.name()).to_owned(),
+            subject: subject.to_owned(),
+            service: String::new(),
+            summary,
+            what,
+            why: why.to_owned(),
+            fix,
+        }
+    }
+
+    fn of_service(self, service: &str, what: String, why: &str, fix: String) -> Finding {
+        Finding { service: service.to_owned(), ..self.finding(service, what, why, fix) }
+    }
+}
+
+/// "critical" if a finding of this `check` means that callers are hurt, otherwise "warning".
+pub fn severity(check: &str) -> &'static str {
+    match matches!(Kind::named(check), Some(Kind::NoProvider | Kind::AllDenied | Kind::ServiceFailing)) {
+        true => "critical",
+        false => "warning",
+    }
+}
+
+/// `word` as one argument of a command that is suggested to the user.
+pub fn quoted(word: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%".contains(c);
+    if !word.is_empty() && word.chars().all(plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// The credible part of what `node` reports: a few warnings about itself.
+pub fn reported_by(node: &str, findings: &[Finding]) -> Vec<Finding> {
+    let cut = |text: &str| text[..text.floor_char_boundary(TEXT_MAX)].replace(char::is_control, " ");
+    let credible = findings.iter().filter(|it| it.subject == node).filter_map(|it| {
+        let kind = Kind::named(&it.check).filter(|kind| {
+            matches!(kind, Kind::NodeImpaired | Kind::ListenerWithoutService | Kind::Policy | Kind::Provider)
+        })?;
+        let service = ServiceName::or_pattern(&it.service).map(|name| name.to_string()).unwrap_or_default();
+        Some(Finding { service, ..kind.finding(node, cut(&it.what), &cut(&it.why), cut(&it.fix)) })
+    });
+    credible.take(REPORTED_MAX).collect()
+}
+
+/// The list, the most urgent first. `rows` are the cluster's judged statistics, `admitted` the services to which the access rules
+/// in force have admitted a call, and `reported` is what [`reported_by`] returned for each node.
+pub fn of_cluster(
+    members: &[NodeInfo],
+    rows: &[StatsRow],
+    admitted: &BTreeSet<String>,
+    reported: Vec<Finding>,
+    unix_seconds: i64,
+) -> Vec<Finding> {
+    let mut findings = members::without_provider(members, unix_seconds);
+    let mut of_calls = of_calls(rows, members);
+    of_calls.retain(|it| {
+        Kind::named(&it.check) != Some(Kind::ServiceFailing)
+            || findings.iter().all(|lost| lost.service != it.service)
+    });
+    findings.extend(of_calls);
+    findings.extend(calls::all_denied(rows, admitted));
+    findings
+        .extend(members.iter().filter(|it| !it.evicted).filter_map(|it| of_member(&it.node_id, it.state())));
+    findings.extend(reported);
+    findings.sort_by_cached_key(|it| (Kind::named(&it.check), it.subject.clone()));
+    findings.truncate(FINDINGS_MAX);
+    findings
+}

@@ -1,0 +1,115 @@
+use super::*;
+use crate::{
+    Moment,
+    outcome::CallOutcome,
+    stats::{Key, NOWHERE, Table, Window},
+};
+use p2p_proto::{Timestamp, v1::MemberState};
+use proptest::{prelude::*, sample::select, test_runner::RngSeed};
+use std::time::Duration;
+
+const SERVICE: &str = "shop.Stock";
+const NONE: [&str; 0] = [];
+
+/// Method, instance, caller and status.
+type Call = [&'static str; 4];
+const SERVED: Call = ["Get", "w1", "web", "OK"];
+
+fn host(state: MemberState, service_state: Option<&str>) -> NodeInfo {
+    NodeInfo {
+        node_id: "w1".to_owned(),
+        state: state.into(),
+        services: vec![SERVICE.to_owned()],
+        service_states: service_state.map(|it| (SERVICE.to_owned(), it.to_owned())).into_iter().collect(),
+        last_change: Some(Timestamp::default()),
+        ..NodeInfo::default()
+    }
+}
+
+/// The statistics after `phases`, each with its seconds and the calls of each second.
+fn rows(phases: &[(u64, &[Call])]) -> Vec<StatsRow> {
+    let mut window = Window::default();
+    let mut now = Duration::ZERO;
+    for calls in phases.iter().flat_map(|(seconds, calls)| (0..*seconds).map(move |_| *calls)) {
+        now += Duration::from_secs(1);
+        for [names @ .., status] in calls {
+            let (_, outcome) = CallOutcome::statuses().find(|(name, _)| name == status).unwrap();
+            window.at(Moment::at(now)).update(Key { service: SERVICE, names: *names }, |row| {
+                row.calls += 1;
+                row.failed += u64::from(outcome.class().failed);
+                if outcome != CallOutcome::Success {
+                    *row.errors.entry((*status).to_owned()).or_default() += 1;
+                }
+            });
+        }
+    }
+    let mut table = Table::new(9);
+    window.rows(Moment::at(now)).for_each(|row| table.add(&row));
+    table.into_report()
+}
+
+fn kinds(members: &[NodeInfo], rows: &[StatsRow], now: i64) -> Vec<String> {
+    of_cluster(members, rows, &[SERVICE.to_owned()].into(), Vec::new(), now)
+        .into_iter()
+        .map(|it| it.check)
+        .collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_bad_release_is_found_within_5_seconds_and_cleared_within_20(
+        before in 1..90_u64,
+        during in 5..90_u64,
+        status in select(&["INTERNAL", "UNIMPLEMENTED", "RESOURCE_EXHAUSTED", "DEADLINE_EXCEEDED"][..]),
+    ) {
+        let phases: [(u64, &[Call]); 3] = [(before, &[SERVED]), (during, &[["Get", "w1", "web", status]]), (20, &[SERVED])];
+        let found = kinds(&[], &rows(&phases[..2]), 0);
+        prop_assert!(found[0] == "service_failing" && found[1].starts_with("instance_"), "{found:?}");
+        prop_assert_eq!(kinds(&[], &rows(&phases), 0), NONE);
+    }
+}
+
+#[test]
+fn what_a_caller_does_by_itself_is_no_finding() {
+    for stray in [
+        ["Get", NOWHERE, "stray", "PERMISSION_DENIED"],
+        ["Gte", "w1", "stray", "UNIMPLEMENTED"],
+        ["Get", "w1", "stray", "CANCELLED"],
+        ["Get", "w1", "stray", "NOT_FOUND"],
+    ] {
+        assert_eq!(kinds(&[], &rows(&[(30, &[SERVED, stray, stray])]), 0), NONE, "{stray:?}");
+    }
+}
+
+#[test]
+fn a_service_lacks_a_provider_unless_that_is_planned() {
+    let left = host(MemberState::Left, None);
+    let down = host(MemberState::Down, None);
+    let standby = host(MemberState::Alive, Some("not_serving"));
+    let serving = host(MemberState::Alive, None);
+    let found =
+        |members: &[&NodeInfo], now| kinds(&Vec::from_iter(members.iter().copied().cloned()), &[], now);
+    assert_eq!(found(&[&left], 9), NONE);
+    assert_eq!(found(&[&left], 10), ["no_provider"]);
+    assert_eq!(found(&[&standby], 0), ["no_provider"]);
+    assert_eq!(found(&[&down], 0), ["no_provider", "node_down"]);
+    assert_eq!(found(&[&left, &standby, &serving], 99), NONE);
+    assert_eq!(found(&[&left, &host(MemberState::Alive, Some("draining"))], 99), NONE);
+    assert_eq!(found(&[&left, &NodeInfo { services: vec!["shop.*".to_owned()], ..serving }], 99), NONE);
+    assert_eq!(found(&[&NodeInfo { evicted: true, ..down }], 99), NONE);
+}
+
+#[test]
+fn a_member_reports_only_a_few_warnings_about_itself() {
+    let claim = |kind: Kind, subject| Finding {
+        service: "\"} 1".to_owned(),
+        severity: "critical".to_owned(),
+        ..kind.finding(subject, "€".repeat(999), "", String::new())
+    };
+    assert_eq!(reported_by("w1", &[claim(Kind::Policy, "w2"), claim(Kind::NoProvider, "w1")]), []);
+    let kept = reported_by("w1", &vec![claim(Kind::Policy, "w1"); 99]);
+    assert_eq!((kept.len(), kept[0].what.len()), (REPORTED_MAX, TEXT_MAX));
+    assert_eq!([&kept[0].service, &kept[0].severity], ["", "warning"]);
+}

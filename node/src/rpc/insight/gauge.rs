@@ -1,0 +1,75 @@
+//! `p2p_findings`: the findings as a metric, so that alerts agree with them.
+
+use crate::{rpc::Parts, shutdown::Phase, telemetry::Metrics};
+use p2p_core::{Role, ServiceName, stats::findings::Kind};
+use p2p_proto::v1::Finding;
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, EncodeMetric as _},
+    metrics::{MetricType, gauge::ConstGauge},
+};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use tokio::sync::{Notify, watch};
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Each refresh asks all members, so a large cluster gets fewer.
+const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
+
+#[derive(Debug)]
+struct FindingsGauge {
+    findings: watch::Receiver<Vec<Finding>>,
+    scraped: Arc<Notify>,
+}
+
+impl Collector for FindingsGauge {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        self.scraped.notify_one();
+        let findings = self.findings.borrow();
+        let mut counts: BTreeMap<_, i64> = Kind::ALL.iter().map(|kind| ((kind.name(), ""), 0)).collect();
+        for Finding { check, service, .. } in findings.iter() {
+            // A member's statistics may name anything, and the encoder escapes nothing.
+            let service = if ServiceName::or_pattern(service).is_ok() { service.as_str() } else { "" };
+            *counts.entry((check.as_str(), service)).or_default() += 1;
+        }
+        let help =
+            "Findings about the whole cluster. Coordinators report them, or one worker if none is alive.";
+        let mut family = encoder.encode_descriptor("findings", help, None, MetricType::Gauge)?;
+        for ((kind, service), count) in counts {
+            ConstGauge::new(count).encode(family.encode_family(&[("kind", kind), ("service", service)])?)?;
+        }
+        Ok(())
+    }
+}
+
+/// If all nodes reported, each would ask every other.
+fn is_reporter(parts: &Parts) -> bool {
+    let view = parts.gossip.view().borrow().clone();
+    let live = view.members.iter().filter(|(_, member)| member.may_serve());
+    let first = live.min_by_key(|(_, it)| (it.role() != Role::Coordinator, it.records.node.outbound_only));
+    parts.facts.role == Role::Coordinator || first.is_some_and(|(node, _)| *node == parts.facts.node)
+}
+
+/// Registers the gauge. The result refreshes it from the first scrape until the node stops, so no scrape waits for a member.
+pub(crate) fn export_findings(parts: Parts, metrics: &Metrics) -> impl Future<Output = ()> + use<> {
+    let (sender, findings) = watch::channel(Vec::new());
+    let scraped = Arc::new(Notify::new());
+    let gauge = FindingsGauge { findings, scraped: scraped.clone() };
+    metrics.register(|registry| registry.register_collector(Box::new(gauge)));
+    async move {
+        let mut shutdown = parts.shutdown.clone();
+        let refresh = async {
+            scraped.notified().await;
+            loop {
+                let members = u32::try_from(parts.gossip.view().borrow().members.len()).unwrap_or(u32::MAX);
+                tokio::time::sleep(REFRESH_INTERVAL.max(INTERVAL_PER_MEMBER * members)).await;
+                let found =
+                    if is_reporter(&parts) { super::of_cluster(&parts).await.findings } else { Vec::new() };
+                sender.send_replace(found);
+            }
+        };
+        tokio::select! {
+            () = shutdown.reached(Phase::Leaving) => {}
+            () = refresh => {}
+        }
+    }
+}
