@@ -105,7 +105,7 @@ function drawHead({ status, cluster, reasons = [] }) {
   $("health").className = $("health").textContent = status ?? "";
   $("seen").textContent = `as ${by} sees it, at ${new Date().toLocaleTimeString()}`;
   for (const where of document.querySelectorAll(".by")) where.textContent = by;
-  const shown = reasons.slice(0, 3);
+  const shown = reasons.slice(0, 8);
   if (reasons.length > shown.length) shown.push(`and ${count(reasons.length - shown.length)} more`);
   $("problems").hidden = !reasons.length;
   put($("problems"), ...shown.map((reason) => el("li", {}, reason)));

@@ -56,7 +56,8 @@ function drawServices() {
     return put($("services"), el("caption", {}, "None yet. ", el("code", {}, how), " adds one."));
   }
   const isWell = (row) => row.state === "serving" && !row.problem;
-  const instance = (row) => el("span.provider", {}, row.name, isWell(row) ? undefined : row.problem ? problem(row) : state(row.state, row.state.replace("_", " ")));
+  // An instance without a problem in the statistics is a standby, or drained.
+  const instance = (row) => el("span.provider", {}, row.name, isWell(row) ? undefined : row.problem ? problem(row) : state(row.by ? "left" : row.state, row.state.replace("_", " ")));
   const serving = ({ service, instances }) => {
     const well = instances.filter(isWell).length;
     const tone = { critical: "down", warning: "suspect" }[findingOf(service)?.severity] ?? (well ? "alive" : "down");
