@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Checks that dashboards, rules and alerts query only metrics that exist: every metric, label and value of a closed label in
 deploy/grafana and deploy/prometheus must be in docs/metrics.md (which a test compares with a node) or be recorded by a rule.
-Also checks that the dashboards match make_dashboards.py, and that each alert has a severity, a summary, an action and a test.
+Also checks that the dashboards match make_dashboards.py, and that each alert has a severity, a summary, an action, a test,
+and a link to its entry in docs/troubleshooting.md.
 Needs only python3. Prints what is wrong and exits with 1 if anything is."""
 
 import json
@@ -22,11 +23,12 @@ OF_PROMETHEUS = {
 }
 # Words in expressions that are not metrics.
 WORDS = set(
-    "abs sum min max count avg by without on ignoring and or unless rate increase changes absent round time vector "
+    "abs sum min max count avg by without on ignoring and or unless rate increase changes absent round time timestamp vector "
     "histogram_quantile label_values bool offset group_left group_right".split()
 )
 SERIES = re.compile(r"(?<![\w:.$])([a-zA-Z_:][\w:]*)\s*(?:\{([^{}]*)\})?")
 MATCHER = re.compile(r'(\w+)\s*(=~|!~|!=|=)\s*"((?:[^"\\]|\\.)*)"')
+RUNBOOK = "file:///usr/share/doc/p2p-node/docs/troubleshooting.md"
 FINDINGS = []
 
 
@@ -86,10 +88,24 @@ def expressions_of(dashboard):
             yield f"${variable['name']}", variable["query"]["query"]
 
 
+def check_runbook(alerts: str) -> None:
+    """Checks that alerts and their entries match one to one, and that each entry has something to run or look at."""
+    page = read("docs", "troubleshooting.md")
+    entries = dict(re.findall(r"^### (P2p\w+)\n(.*?)(?=^#|\Z)", page, re.MULTILINE | re.DOTALL))
+    for alert in alerts.split("- alert: ")[1:]:
+        name = alert.split()[0]
+        if f"runbook_url: {RUNBOOK}#{name.lower()}\n" not in alert:
+            FINDINGS.append(f"alerts.yml: {name} does not link to its entry in docs/troubleshooting.md")
+        if "`" not in entries.pop(name, ""):
+            FINDINGS.append(f"docs/troubleshooting.md: no entry says what to run for {name}")
+    FINDINGS.extend(f"docs/troubleshooting.md: there is no alert {name}" for name in entries)
+
+
 def main():
     known = metrics()
     rules, alerts, tests = (read(PROMETHEUS, f"{name}.yml") for name in ("rules", "alerts", "alerts_test"))
     recorded = set(re.findall(r"record: (\S+)", rules))
+    check_runbook(alerts)
     count = 0
     for file, text in (("rules.yml", rules), ("alerts.yml", alerts)):
         entries = re.split(r"^ *- (?=record|alert)", text, flags=re.MULTILINE)[1:]

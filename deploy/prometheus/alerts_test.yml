@@ -4,7 +4,7 @@
 rule_files: [rules.yml, alerts.yml]
 evaluation_interval: 1m
 # Otherwise, alerts may see values that were recorded a minute earlier.
-group_eval_order: [p2p-recorded-calls, p2p-recorded-cluster, p2p-fleet, p2p-gossip, p2p-calls, p2p-limits, p2p-trust]
+group_eval_order: [p2p-recorded-calls, p2p-recorded-cluster, p2p-findings, p2p-fleet, p2p-gossip, p2p-calls, p2p-limits, p2p-trust]
 
 tests:
   - name: a healthy cluster raises no alert
@@ -152,13 +152,127 @@ tests:
         eval_time: 12m
         exp_samples: [{ labels: 'method:p2p_request_faults:ratio5m{cluster_id="shop",method="shop.Orders/Get"}', value: 1 }]
 
+  - name: each finding raises one alert, which clears with it
+    interval: 1m
+    input_series:
+      - { series: 'up{cluster_id="shop",node_id="c1",job="p2p",role="coordinator"}', values: "1x60" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="no_provider",service="db.orders"}', values: "1x20 stale" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c2",kind="no_provider",service="db.orders"}', values: "1x20 stale" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="service_failing",service="db.orders"}', values: "1x20 stale" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="all_denied",service="db.orders"}', values: "1x20 stale" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="instance_failing",service="db.orders"}', values: "1x20 stale" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="instance_slow",service="db.orders"}', values: "1x20 stale" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="listener_without_service",service="db.orders"}', values: "1x20 stale" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="policy",service=""}', values: "1x20 0" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="node_impaired",service=""}', values: "1x20 0" }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 22m, exp_samples: [] }
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: P2pNoProvider
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, service: db.orders, severity: critical }
+            exp_annotations:
+              summary: "No instance of db.orders in shop serves"
+              action: "Start an instance, or promote a standby. `p2pctl doctor` says what became of each."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnoprovider
+      - eval_time: 1m
+        alertname: P2pServiceFails
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, service: db.orders, severity: critical }
+            exp_annotations:
+              summary: "Calls of db.orders in shop fail, time out or are shed"
+              action: "Run `p2pctl services stats db.orders --by instance`."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pservicefails
+      - eval_time: 1m
+        alertname: P2pAllCallsDenied
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, service: db.orders, severity: critical }
+            exp_annotations:
+              summary: "The policy of shop denies all calls of db.orders"
+              action: "Correct the policy, or run `p2pctl policy rollback`."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pallcallsdenied
+      - eval_time: 5m
+        alertname: P2pServiceUnhealthy
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, service: db.orders, severity: warning }
+            exp_annotations:
+              summary: "An instance of db.orders in shop fails or is overloaded"
+              action: "Run `p2pctl doctor` to see which. Calls go to other instances meanwhile."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pserviceunhealthy
+      - eval_time: 15m
+        alertname: P2pServiceSlow
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, service: db.orders, severity: info }
+            exp_annotations:
+              summary: "An instance or caller of db.orders in shop is much slower than the others"
+              action: "Run `p2pctl doctor` to see which."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pserviceslow
+      - eval_time: 15m
+        alertname: P2pListenerWithoutService
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, service: db.orders, severity: warning }
+            exp_annotations:
+              summary: "A listener in shop names db.orders, which does not exist"
+              action: "Register the service, or correct the name. `p2pctl doctor` names the node."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2plistenerwithoutservice
+      - eval_time: 5m
+        alertname: P2pPolicyProblem
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, severity: warning }
+            exp_annotations:
+              summary: "A policy of shop was discarded, is missing at a node, or refuses a provider"
+              action: "Run `p2pctl doctor`, and compare `p2pctl policy history` with what you have applied."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2ppolicyproblem
+      - eval_time: 5m
+        alertname: P2pNodeImpaired
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, severity: warning }
+            exp_annotations:
+              summary: "A node of shop reports a problem of its own"
+              action: "Run `p2pctl doctor` to see which, and why."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodeimpaired
+
+  - name: planned work fires no alert, and leaves none pending
+    interval: 1m
+    input_series:
+      - { series: 'up{cluster_id="shop",node_id="c1",job="p2p",role="coordinator"}', values: "1x60" }
+      # A standby, a switchover, a stray caller, restarts, and a mistake that is corrected.
+      - { series: 'p2p_upstream_healthy{cluster_id="shop",node_id="c1",service="db.orders"}', values: "0x60" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="no_provider",service="db.orders"}', values: "_x5 1 stale" }
+      - { series: 'p2p_access_decisions_total{cluster_id="shop",node_id="c1",result="denied"}', values: "0+60x60" }
+      - { series: 'process_start_time_seconds{cluster_id="shop",node_id="c1",job="p2p"}', values: "0+60x5 300x55" }
+      - { series: 'p2p_config_reloads_total{cluster_id="shop",node_id="c1",result="refused"}', values: "0x5 1x55" }
+      - { series: 'p2p_config_reload_refused{cluster_id="shop",node_id="c1"}', values: "0x5 1x3 0x50" }
+      # Short-lived certificates and CAs, whose renewals failed while a coordinator restarted.
+      - { series: 'p2p_certificate_expiry_timestamp_seconds{cluster_id="shop",node_id="c1"}', values: "30+60x60" }
+      - { series: 'p2p_certificate_renewal_timestamp_seconds{cluster_id="shop",node_id="c1"}', values: "10+60x60" }
+      - { series: 'p2p_coordinator_ca_certificate_expiry_timestamp_seconds{cluster_id="shop",node_id="c1"}', values: "70+60x60" }
+      - { series: 'p2p_coordinator_ca_certificate_renewal_timestamp_seconds{cluster_id="shop",node_id="c1"}', values: "10+60x60" }
+      - { series: 'p2p_certificate_renewals_total{cluster_id="shop",node_id="c1",result="unreachable"}', values: "0x5 9x55" }
+    promql_expr_test:
+      - { expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 50m, exp_samples: [] }
+      - { expr: ALERTS, eval_time: 20m, exp_samples: [] }
+
+  - name: a short-lived CA is not reissued
+    interval: 1m
+    input_series:
+      - { series: 'up{cluster_id="shop",node_id="c1",job="p2p",role="coordinator"}', values: "1x60" }
+      - { series: 'p2p_coordinator_ca_certificate_expiry_timestamp_seconds{cluster_id="shop",node_id="c1"}', values: "3600x60" }
+      - { series: 'p2p_coordinator_ca_certificate_renewal_timestamp_seconds{cluster_id="shop",node_id="c1"}', values: "2400x60" }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 49m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 52m
+        exp_samples: [{ labels: '{alertname="P2pCoordinatorCaExpires"}', value: 1 }]
+
   - name: no node is known
     interval: 1m
     input_series: []
     promql_expr_test:
       - expr: ALERTS{alertname="P2pNoTargets"}
         eval_time: 10m
-        exp_samples: [{ labels: 'ALERTS{alertname="P2pNoTargets",alertstate="firing",job="p2p",severity="critical"}', value: 1 }]
+        exp_samples: [{ labels: 'ALERTS{alertname="P2pNoTargets",alertstate="firing",job="p2p",severity="warning"}', value: 1 }]
 
   - name: an upgrade that was not finished
     interval: 4m
@@ -173,6 +287,7 @@ tests:
             exp_annotations:
               summary: "Nodes of shop have run 2 different releases for a day"
               action: "Finish the upgrade; `p2pctl cluster nodes -o wide` shows each node's release."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pversionsmixed
 
   # The only coordinator of shop is shut down gracefully, and is no target from then on. In depot, another one remains.
   - name: the last coordinator has left
@@ -192,6 +307,7 @@ tests:
             exp_annotations:
               summary: "No coordinator of shop answers"
               action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md)."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnocoordinator
 
   - name: every alert fires for a node with every problem
     interval: 1m
@@ -217,7 +333,6 @@ tests:
       - { series: 'p2p_requests_total{cluster_id="shop",node_id="c1",at="entry",method="shop.Orders/Get",code="OK"}', values: "0+54x200" }
       - { series: 'p2p_requests_total{cluster_id="shop",node_id="c1",at="entry",method="shop.Orders/Get",code="UNAVAILABLE"}', values: "0+6x200" }
       - { series: 'p2p_requests_failed_total{cluster_id="shop",node_id="c1",method="shop.Orders/Get"}', values: "0+6x200" }
-      - { series: 'p2p_upstream_healthy{cluster_id="shop",node_id="c1",service="shop.Orders"}', values: "0x200" }
       - { series: 'p2p_circuits{cluster_id="shop",node_id="c1",state="open"}', values: "2x200" }
       - { series: 'p2p_retries_denied_total{cluster_id="shop",node_id="c1"}', values: "0+1x200" }
       - { series: 'p2p_services_disputed{cluster_id="shop",node_id="c1"}', values: "2x200" }
@@ -249,6 +364,7 @@ tests:
             exp_annotations:
               summary: "Prometheus cannot fetch the list of nodes, so new ones are not scraped"
               action: "Its log shows the URL and the response. 401 means that the token has expired; write a new one to the same file. Add a second node to http_sd_configs in case one is down."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pdiscoveryfails
       - eval_time: 2h
         alertname: P2pNodeDown
         exp_alerts:
@@ -256,6 +372,7 @@ tests:
             exp_annotations:
               summary: "Node c1 of shop does not answer at h:1"
               action: "Run `p2pctl cluster why c1` on another node, and `systemctl status p2p-node` on its host. If it is gone for good, run `p2pctl cluster evict c1`."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodedown
       - eval_time: 2h
         alertname: P2pNoCoordinator
         exp_alerts:
@@ -263,6 +380,7 @@ tests:
             exp_annotations:
               summary: "No coordinator of shop answers"
               action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md)."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnocoordinator
       - eval_time: 2h
         alertname: P2pNodeRestarts
         exp_alerts:
@@ -270,6 +388,7 @@ tests:
             exp_annotations:
               summary: "Node c1 started 15 times within 15 minutes"
               action: "Look at the last log lines before each start (`journalctl -u p2p-node`)."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnoderestarts
       - eval_time: 2h
         alertname: P2pTaskPanicked
         exp_alerts:
@@ -277,6 +396,7 @@ tests:
             exp_annotations:
               summary: "A task of node c1 panicked"
               action: "This is a bug in P2P Core. Report it with the lines around \"a task panicked\" in the node's log. The node keeps running; restart it if something no longer works."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2ptaskpanicked
       - eval_time: 2h
         alertname: P2pReloadRefused
         exp_alerts:
@@ -284,6 +404,7 @@ tests:
             exp_annotations:
               summary: "Node c1 refused to reload its configuration"
               action: "It keeps its previous settings, but might not start again. Its log says what is wrong; correct that, and run `p2pctl config reload`."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2preloadrefused
       - eval_time: 2h
         alertname: P2pStateNotKept
         exp_alerts:
@@ -291,6 +412,7 @@ tests:
             exp_annotations:
               summary: "Node c1 cannot write to its state_directory"
               action: "Check whether the disk is full or read-only. The node still serves calls, but refuses revocations, join tokens and registrations, and could not start again."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pstatenotkept
       - eval_time: 2h
         alertname: P2pFilesNearLimit
         exp_alerts:
@@ -298,6 +420,7 @@ tests:
             exp_annotations:
               summary: "Node c1 has 90% of its file descriptors open"
               action: "Raise LimitNOFILE in its unit to more than twice connections_max, or lower connections_max."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pfilesnearlimit
       - eval_time: 2h
         alertname: P2pNodesDisagree
         exp_alerts:
@@ -305,6 +428,7 @@ tests:
             exp_annotations:
               summary: "Nodes of shop disagree about who is alive; their counts differ by 2"
               action: "The network between some of them is down, or a port is blocked in one direction. Compare `p2pctl cluster nodes` on the nodes with the most and the fewest members, and run `p2pctl cluster why NODE` for those that differ."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodesdisagree
       - eval_time: 2h
         alertname: P2pMembersFlap
         exp_alerts:
@@ -312,6 +436,7 @@ tests:
             exp_annotations:
               summary: "Members of shop are repeatedly suspected of being down"
               action: "`p2pctl cluster events` shows who suspects whom. If it is always the same member, check that host (stalls, CPU, swap); if one node suspects many, check that node; if everybody suspects everybody, the network."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmembersflap
       - eval_time: 2h
         alertname: P2pNodeDoubtsItself
         exp_alerts:
@@ -319,6 +444,7 @@ tests:
             exp_annotations:
               summary: "Node c1 misses most answers of other nodes, or wakes up late (local health 7; 0 is healthy, 8 the worst)"
               action: "The cause is that host or its network, not the members that it suspects. Check CPU, swap and packet loss there, and whether a firewall blocks its connections."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodedoubtsitself
       - eval_time: 2h
         alertname: P2pDeclaredDownWhileAlive
         exp_alerts:
@@ -326,6 +452,7 @@ tests:
             exp_annotations:
               summary: "Node c1 was declared down while it was running, 60 times within an hour"
               action: "It stalls for many seconds, or the network loses its packets. Check CPU, swap and pauses of the virtual machine on that host."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pdeclareddownwhilealive
       - eval_time: 2h
         alertname: P2pDuplicateIdentity
         exp_alerts:
@@ -333,6 +460,7 @@ tests:
             exp_annotations:
               summary: "Another process uses the identity of node c1"
               action: "Two processes share one certificate. Find the second (a cloned machine, a restored backup), and give it a certificate of its own. If the key was stolen, run `p2pctl cluster evict c1`."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pduplicateidentity
       - eval_time: 2h
         alertname: P2pNewsDoesNotArrive
         exp_alerts:
@@ -340,6 +468,7 @@ tests:
             exp_annotations:
               summary: "The records of node c1 have differed from all others' for 10m 0s"
               action: "It refuses records that others accept, or cannot get them. Check its log and p2p_gossip_refused_total by reason; untrusted and epoch_ahead name the cause."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnewsdoesnotarrive
       - eval_time: 2h
         alertname: P2pClockWrong
         exp_alerts:
@@ -347,6 +476,7 @@ tests:
             exp_annotations:
               summary: "The clock of node c1 differs from the others' by 2m 0s"
               action: "Fix time synchronisation on that host (`timedatectl`, chrony). Beyond a minute, the node refuses new tokens or accepts expired ones."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pclockwrong
       - eval_time: 2h
         alertname: P2pGossipDropsFrames
         exp_alerts:
@@ -354,6 +484,7 @@ tests:
             exp_annotations:
               summary: "Node c1 drops gossip because a queue is full"
               action: "A peer reads too slowly, or this node is short of CPU. Nothing is lost for good, since nodes regularly compare their records, but news is delayed."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pgossipdropsframes
       - eval_time: 2h
         alertname: P2pGossipRefused
         exp_alerts:
@@ -361,6 +492,7 @@ tests:
             exp_annotations:
               summary: "Node c1 refuses gossip from other nodes (untrusted)"
               action: "Its log names the peer. docs/troubleshooting.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pgossiprefused
       - eval_time: 2h
         alertname: P2pMethodFails
         exp_alerts:
@@ -368,13 +500,7 @@ tests:
             exp_annotations:
               summary: "10% of calls to shop.Orders/Get in shop fail"
               action: "Check the state of its providers with `p2pctl services list -o wide`, and the service's own log. If no provider is available, the entry node answers UNAVAILABLE, with a message that says so."
-      - eval_time: 2h
-        alertname: P2pServiceUnhealthy
-        exp_alerts:
-          - exp_labels: { cluster_id: shop, node_id: c1, service: shop.Orders, severity: warning }
-            exp_annotations:
-              summary: "Service shop.Orders behind node c1 fails its health check"
-              action: "Run `p2pctl services list -o wide` on that node to see why. Calls go to other providers meanwhile."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmethodfails
       - eval_time: 2h
         alertname: P2pCircuitsOpen
         exp_alerts:
@@ -382,6 +508,7 @@ tests:
             exp_annotations:
               summary: "Node c1 sends no calls to 2 providers because they failed"
               action: "Its log names them. Check whether the node can reach them, and whether their processes respond."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcircuitsopen
       - eval_time: 2h
         alertname: P2pRetriesDenied
         exp_alerts:
@@ -389,6 +516,7 @@ tests:
             exp_annotations:
               summary: "Node c1 has used up its retry budget"
               action: "A fifth of all calls are already retries, so the failure is widespread. Check p2p_retries_total by reason, and the providers."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pretriesdenied
       - eval_time: 2h
         alertname: P2pServicesDisputed
         exp_alerts:
@@ -396,6 +524,7 @@ tests:
             exp_annotations:
               summary: "Providers of 2 services in shop publish different descriptors"
               action: "Expected while a service is being upgraded. Otherwise, two teams use the same name; `p2pctl services list -o wide` shows the providers."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pservicesdisputed
       - eval_time: 2h
         alertname: P2pMethodsConflicting
         exp_alerts:
@@ -403,6 +532,7 @@ tests:
             exp_annotations:
               summary: "Providers of 2 methods in shop disagree on whether these stream"
               action: "Providers that differ from the majority get no calls. Logs say \"provider left out\" with the method and the node; upgrade that one, or rename its service."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmethodsconflicting
       - eval_time: 2h
         alertname: P2pMethodsUnnamed
         exp_alerts:
@@ -410,6 +540,7 @@ tests:
             exp_annotations:
               summary: "2 methods in shop have no metrics of their own"
               action: "There are more methods than p2p_methods_limit. The calls of those beyond it count as method `other`, and P2pMethodFails does not name them. Deregister services that nobody uses, or move some to another cluster."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmethodsunnamed
       - eval_time: 2h
         alertname: P2pCallsNearLimit
         exp_alerts:
@@ -417,6 +548,7 @@ tests:
             exp_annotations:
               summary: "Node c1 is at 90% of its limit on concurrent calls"
               action: "A service has become slow, or load has grown. Add entry nodes or providers, or raise calls_max."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcallsnearlimit
       - eval_time: 2h
         alertname: P2pConnectionsNearLimit
         exp_alerts:
@@ -424,6 +556,7 @@ tests:
             exp_annotations:
               summary: "Node c1 is at 90% of its connection limit"
               action: "Have each client keep a single connection, spread clients over more nodes, or raise connections_max and LimitNOFILE."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pconnectionsnearlimit
       - eval_time: 2h
         alertname: P2pCallsRefused
         exp_alerts:
@@ -431,6 +564,7 @@ tests:
             exp_annotations:
               summary: "Node c1 refuses calls because too many are in progress (client)"
               action: "For `client`, find the client that has so many calls open, or raise calls_per_client_max; for `node`, see P2pCallsNearLimit."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcallsrefused
       - eval_time: 2h
         alertname: P2pRateLimited
         exp_alerts:
@@ -438,10 +572,12 @@ tests:
             exp_annotations:
               summary: "Rate limits of class rpc refuse 2 requests per second in shop"
               action: "If the client is legitimate, raise rate_limit_rpc_requests, or add a rule for it to rate_limit_overrides."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pratelimited
           - exp_labels: { cluster_id: shop, class: shared, severity: info }
             exp_annotations:
               summary: "Rate limits of class shared refuse 3 requests per second in shop"
               action: "If the client is legitimate, raise the limit of the rule in rate_limit_overrides that refuses it."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pratelimited
       - eval_time: 2h
         alertname: P2pCertificateExpires
         exp_alerts:
@@ -449,6 +585,7 @@ tests:
             exp_annotations:
               summary: "The certificate of node c1 expires in 5m 0s"
               action: "Its renewal is long overdue; the node's log says why it fails. Check that the node reaches a coordinator with the CA's key."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcertificateexpires
       - eval_time: 2h
         alertname: P2pCertificateExpiresNow
         exp_alerts:
@@ -456,6 +593,7 @@ tests:
             exp_annotations:
               summary: "The certificate of node c1 expires within a day"
               action: "As for P2pCertificateExpires, but now. Once the certificate has expired, no other node accepts it."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcertificateexpiresnow
       - eval_time: 2h
         alertname: P2pCaExpires
         exp_alerts:
@@ -463,6 +601,7 @@ tests:
             exp_annotations:
               summary: "A root certificate of shop expires in 29d 22h 0m 0s"
               action: "Rotate the root with `p2pctl ca rotate` (docs/certificates.md). Once it has expired, nodes trust nobody."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcaexpires
       - eval_time: 2h
         alertname: P2pCoordinatorCaExpires
         exp_alerts:
@@ -470,6 +609,7 @@ tests:
             exp_annotations:
               summary: "The own CA of coordinator c1 expires in 29d 22h 0m 0s"
               action: "Make sure that the coordinator reaches the one with the root's key, which reissues the CA; its log says why that fails. The certificates that this CA issued expire with it. Once it has expired, the coordinator has to join again."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcoordinatorcaexpires
       - eval_time: 2h
         alertname: P2pRenewalFails
         exp_alerts:
@@ -477,6 +617,7 @@ tests:
             exp_annotations:
               summary: "Node c1 cannot renew its certificate (unreachable)"
               action: "The node keeps trying. `unreachable` means that no coordinator answers, `refused` that one declined; the node's log has the message."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2prenewalfails
       - eval_time: 2h
         alertname: P2pRevocationsIncomplete
         exp_alerts:
@@ -484,17 +625,20 @@ tests:
             exp_annotations:
               summary: "Node c1 has lost revocations and accepts no access token"
               action: "It gets them back from the first node that it reaches; find out why it reaches none. If it is the only node, start it with --accept-state-loss, knowing that revoked tokens may work again."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2prevocationsincomplete
       - eval_time: 2h
         alertname: P2pAuditLinesMissing
         exp_alerts:
-          - exp_labels: { cluster_id: shop, node_id: c1, result: missing, severity: critical }
+          - exp_labels: { cluster_id: shop, node_id: c1, result: missing, severity: warning }
             exp_annotations:
               summary: "Node c1 could not write lines to its audit log"
               action: "Check whether the disk of audit_log is full or read-only. The missing lines are lost for good."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pauditlinesmissing
       - eval_time: 2h
         alertname: P2pAuthenticationAttacked
         exp_alerts:
           - exp_labels: { cluster_id: shop, node_id: c1, severity: warning }
             exp_annotations:
-              summary: "Node c1 blocks 3 addresses that repeatedly present invalid credentials"
+              summary: "Node c1 slows down 3 addresses that repeatedly present invalid credentials"
               action: "Often a client that retries with an expired token. p2p_authentication_failures_total by reason shows what is wrong, the node's log where it comes from."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pauthenticationattacked
