@@ -12,8 +12,6 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-/// The message of a planned end, which is no cause for a warning.
-pub(super) const STREAM_ENDED: &str = "a node that carries this stream is shutting down";
 /// A connection or stream on which nothing happens for so long is not in the middle of an exchange.
 const QUIET: Duration = Duration::from_millis(250);
 /// How long a stream has to fall quiet.
@@ -48,7 +46,7 @@ pub(super) async fn stream(mut shutdown: ShutdownWatch, activity: Activity, may_
     // Boxed, so that an open stream does not keep the memory that only its end needs.
     Box::pin(quiet).await;
     // Not `ShuttingDown`, which would tell the entry node that the call was not processed.
-    Fault::new(Reason::NoProvider, STREAM_ENDED).planned("shutdown")
+    Fault::new(Reason::NoProvider, "a node that carries this stream is shutting down").planned("shutdown")
 }
 
 /// Serves a tunnel with a signal that also drains it when its `relay` leaves, which cannot tell calls from streams inside.

@@ -10,7 +10,7 @@ use crate::{
 };
 use futures_util::FutureExt as _;
 use p2p_core::{MethodPath, Principal, ServiceName};
-use p2p_runtime::log::Throttle;
+use p2p_runtime::{error::IDLE, log::Throttle};
 use p2p_transport::{
     lock,
     tcp::{self, Broken, Socket},
@@ -160,7 +160,7 @@ impl Server {
             let _thread = thread;
             tokio::select! {
                 served = server.serve_tcp(&port, stream, peer, uid) => match served {
-                    Err(Broken::Call(status)) if status.message() == super::drain::STREAM_ENDED => {}
+                    Err(Broken::Call(status)) if status.metadata().contains_key(IDLE.as_str()) => {}
                     Err(Broken::Call(status))
                         if closed_early && [Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
                     {
