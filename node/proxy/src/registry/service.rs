@@ -3,7 +3,7 @@
 use super::process::{Process, Timeouts};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
-use http::{HeaderMap, Request, Response};
+use http::{Request, Response};
 use http_body::Body as HttpBody;
 use http_body_util::BodyExt as _;
 use p2p_config::Labels;
