@@ -5,13 +5,14 @@ use super::{
     policy::apply,
     process::{GREETER, Kind, Process},
 };
-use crate::support::{Certificates, Client, PATIENCE, TestNode, eventually, reserve_address};
+use crate::support::{Certificates, Client, PATIENCE, TestNode, eventually};
 use p2p_proto::v1::{
     CallRecord, CallRequest, ControlServiceRequest, GetStatsRequest, ServiceState, StatsRow, TapRequest,
     TapResponse, call_request::Payload, insight_service_client::InsightServiceClient,
     registry_service_client::RegistryServiceClient, rpc_service_client::RpcServiceClient,
     tap_response::Event,
 };
+use p2p_testkit::reserve_address;
 use serde_json::Value;
 use std::{
     collections::BTreeMap,
