@@ -103,9 +103,11 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
     tokio::time::timeout(CHECK_TIMEOUT, asked).await.unwrap_or_else(timeout)
 }
 
-/// Whether a health URL has responded with 503, as that of a standby does. Other statuses suggest a wrong URL or a fault.
+/// Whether a health URL has declined on purpose, as Patroni's does with 503 and Vault's with 429. A 404 suggests a wrong URL, and
+/// a 500 a fault.
 pub(super) fn is_standby(problem: &Problem) -> bool {
-    matches!(problem, Problem::Unhealthy(response) if response.starts_with("HTTP 503 "))
+    let Problem::Unhealthy(response) = problem else { return false };
+    response.strip_prefix("HTTP ").is_some_and(|status| !matches!(status.get(..3), Some("404" | "500")))
 }
 
 /// Any 2xx passes.

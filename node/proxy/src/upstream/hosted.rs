@@ -196,9 +196,7 @@ impl Hosted {
             lease_expires_at: expires.map(timestamp),
             lease_renewed: expires.is_some() && !self.silent,
             checked: self.checked.is_some(),
-            standby: spec.health_url.is_some()
-                && !self.silent
-                && matches!(self.problem, Some(Problem::Unhealthy(_))),
+            standby: self.problem.as_ref().is_some_and(super::health::is_standby),
         }
     }
 }
