@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from alarms import Alarms
 from host import Host
 from ledger import Ledger, Request, Window
 from nodes import ROOT, Trouble
@@ -33,9 +34,10 @@ LISTENERS = [
     {"listen": "127.0.0.1:15432", "service": "db.orders"},
     {"listen": "127.0.0.1:16379", "service": "db.cache"},
 ]
+SECRET = "Planted4711"
 REGISTRATIONS = {
     "shop.Orders": "--upstream http://127.0.0.1:50051",
-    "db.orders": "--upstream tcp://127.0.0.1:5432 --health-url http://127.0.0.1:8008/primary",
+    "db.orders": f"--upstream tcp://127.0.0.1:5432 --health-url http://127.0.0.1:8008/primary?key={SECRET}",
     "db.cache": "--upstream tcp://127.0.0.1:6379",
 }
 SERVICE_OF = {"unary": "shop.Orders", "watch": "shop.Orders", "sql": "db.orders", "cache": "db.cache"}
@@ -75,6 +77,7 @@ class Company:
         self.laptop = self.new_host("laptop")
         self.primary = self.new_host("app-1")
         self.standby = self.new_host("app-2", behind_nat=True)
+        self.alarms = Alarms(ledger, self.coordinators, self.office)
         ledger.forbid("no rule names the intern", lambda it: it.user == "intern")
         self.report_denied = self.deny_report()
         outlived = Window("a stream outlives its token by ten minutes (tokens.md)", self.has_outlived_token)
@@ -102,6 +105,7 @@ class Company:
         self.start_clients(batch, "shop", RARE)
         self.start_clients(self.office, "shop", OFFICE)
         self.settle()
+        self.alarms.start()
 
     def new_host(self, name: str, behind_nat: bool = False) -> Host:
         return Host(name, next(self.numbers), behind_nat)

@@ -70,7 +70,11 @@ class Host:
 
     def attempt(self, line: str, user: str = "root") -> subprocess.CompletedProcess[str]:
         command = [*self.as_user(user), "timeout", "90", *shlex.split(line)]
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+        if line.startswith("p2pctl"):
+            with (self.folder / "p2pctl.log").open("a") as log:
+                log.write(done.stdout + done.stderr)
+        return done
 
     def run(self, line: str, user: str = "root") -> str:
         done = self.attempt(line, user)

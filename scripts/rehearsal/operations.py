@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
 
-from company import BRIEF, CERTIFICATE_TTL, OFFICE, SCOPES, SERVICE_OF, STEADY, TOKEN_TTL, Company
+from company import BRIEF, CERTIFICATE_TTL, OFFICE, POLICY, SCOPES, SECRET, SERVICE_OF, STEADY, TOKEN_TTL, Company
 from expectations import expect
 from host import HERE, Host
 from ledger import Request
@@ -32,7 +32,10 @@ def operation(function: Operation) -> Operation:
 @contextmanager
 def crash_of(company: Company, host: Host) -> Iterator[None]:
     company.ledger.note(f"  {host.name} crashes")
-    with company.ledger.tolerating("a node on the way has crashed", lambda it: company.may_pass(it, host)):
+    with (
+        company.ledger.tolerating("a node on the way has crashed", lambda it: company.may_pass(it, host)),
+        company.alarms.fault(host.name, *company.providers),
+    ):
         yield
         company.settle()
 
@@ -66,6 +69,21 @@ def apply_and_roll_back_policy(company: Company, random: Random) -> None:
 
 
 @operation
+def mistype_policy(company: Company, random: Random) -> None:
+    """It locks all callers out of the databases."""
+    host = random.choice(company.coordinators)
+    (host.folder / "policy.yaml").write_text((POLICY % "").replace('"db.*"', '"bd.*"', 1))
+    with (
+        company.ledger.tolerating("the policy has a typo", lambda it: it.kind in ("sql", "cache")),
+        company.alarms.fault("db.orders", "db.cache"),
+    ):
+        host.run("p2pctl policy apply policy.yaml")
+        company.alarms.await_finding("db.orders", "all_denied")
+        host.run("p2pctl policy rollback")
+        company.settle()
+
+
+@operation
 def reload(company: Company, random: Random) -> None:
     for host in company.nodes.values():
         host.run(f"p2pctl config set labels '{{rack: r{random.randrange(1000)}}}' --reload")
@@ -80,9 +98,11 @@ def refused_reload(company: Company, random: Random) -> None:
     for mistake in "access_log /etc/access.log", """listeners '[{listen: "127.0.0.1:8001"}]'""":
         expect(host.attempt(f"p2pctl config set {mistake} --reload").returncode != 0, True, f"{mistake} is refused")
         expect(config.read_text(), good, "the file after a refusal")
-    config.write_text(f"{good}prot: 8001\n")
-    expect(host.attempt("p2pctl config reload").returncode != 0, True, "an unknown key is refused")
+    for mistake in "prot: 8001", f'services: [{{name: db.new, upstream: "postgres://shop:{SECRET}@127.0.0.1"}}]':
+        config.write_text(f"{good}{mistake}\n")
+        expect(host.attempt("p2pctl config reload").returncode != 0, True, f"{mistake} is refused")
     config.write_text(good)
+    host.run("p2pctl config reload")
 
 
 def deploy(company: Company, host: Host, seconds_to_start: float = 0, fault: str = "") -> None:
@@ -109,11 +129,16 @@ def bad_release(company: Company, random: Random) -> None:
     host = random.choice(company.providers["shop.Orders"])
     fault = random.choice(["hang", "UNIMPLEMENTED", "INTERNAL", "NOT_FOUND", "RESOURCE_EXHAUSTED"])
     ledger.note(f"  {fault} on {host.name}")
-    with ledger.tolerating("a bad release", lambda it: it.kind == "unary"):
+    with ledger.tolerating("a bad release", lambda it: it.kind == "unary"), company.alarms.fault("shop.Orders"):
         deploy(company, host, fault=fault)
         failed = int(host.run(f"{sys.executable} {HERE}/place_orders.py 200", "shop"))
         ledger.note(f"  {failed} of 200 calls failed")
         expect(0 < failed <= 106, True, "some calls fail, and at most 3 points more than under round robin")
+        # NOT_FOUND is a valid response, which no node can tell from a fault.
+        if fault != "NOT_FOUND":
+            company.alarms.await_finding(
+                "shop.Orders", "service_failing", "instance_failing", "instance_ejected", "instance_overloaded"
+            )
         deploy(company, host)
 
 
@@ -245,8 +270,12 @@ def restore_coordinator(company: Company, random: Random) -> None:
 
 @operation
 def promote_standby(company: Company, _random: Random) -> None:
-    with company.ledger.tolerating("the database has no primary", lambda it: it.kind == "sql"):
+    with (
+        company.ledger.tolerating("the database has no primary", lambda it: it.kind == "sql"),
+        company.alarms.fault("db.orders"),
+    ):
         company.primary.stop("postgresql", signal.SIGINT)
+        company.alarms.await_finding("db.orders", "no_provider")
         company.standby.run("pg_ctl promote -D dba/data", "dba")
         company.primary, company.standby = company.standby, company.primary
         company.standby.run("touch dba/data/standby.signal", "dba")
@@ -257,13 +286,15 @@ def promote_standby(company: Company, _random: Random) -> None:
 @operation
 def lose_coordinator(company: Company, random: Random) -> None:
     host = random.choice(company.coordinators)
-    with crash_of(company, host):
-        del company.nodes[host.name]
-        host.stop("node", signal.SIGKILL)
-    # Long enough for renewals to fall due, and short of the third of their lifetime that other CAs have left.
-    time.sleep(CERTIFICATE_TTL / 4)
-    company.ledger.note(f"  {host.name} returns")
-    host.start_node()
+    with company.alarms.fault(host.name):
+        with crash_of(company, host):
+            del company.nodes[host.name]
+            host.stop("node", signal.SIGKILL)
+        # Long enough for renewals to fall due, and short of the third of their lifetime that other CAs have left.
+        time.sleep(CERTIFICATE_TTL / 4)
+        company.alarms.await_finding(host.name, "node_down")
+        company.ledger.note(f"  {host.name} returns")
+        host.start_node()
     company.nodes[host.name] = host
 
 
@@ -285,6 +316,9 @@ def short_outage(company: Company, random: Random) -> None:
     seconds = 5 if is_near_renewal else 11
     time.sleep(1)
     company.ledger.note(f"  {host.name} is offline for {seconds} s")
-    with company.ledger.tolerating("the network is down", may_fail):
+    with (
+        company.ledger.tolerating("the network is down", may_fail),
+        company.alarms.fault(host.name, *company.providers),
+    ):
         host.go_offline(seconds)
         company.settle()

@@ -4,6 +4,8 @@
   - What is planned fails no call and cuts no connection, and faults heal without a hand (ledger.py).
   - Callers who are denied or revoked never get through.
   - Files, connections, tasks, metric series, state on disk and memory level off (levels.py).
+  - Findings and alerts name each lasting fault, and nothing else (alarms.py).
+  - No secret appears in a log, metric or output (leaks.py).
 
 Runs in namespaces of its own, as root, because its hosts have several users. Needs util-linux, iproute2, nftables,
 faketime and curl; installs PostgreSQL, Redis, Prometheus and their clients in the target directory if they are missing.
@@ -21,6 +23,7 @@ from pathlib import Path
 from random import Random
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
+import leaks
 import released
 import servers
 from company import Company
@@ -63,7 +66,7 @@ def rehearse(arguments: argparse.Namespace) -> int:
         company.set_up()
         levels = Levels(company)
         operate(company, arguments.only, Random(arguments.seed), 60 * arguments.minutes)
-        violations = list(levels.violations())
+        violations = [*levels.violations(), *company.alarms.violations(), *leaks.violations(company)]
         print(*levels.summary(), sep="\n")
     except (Trouble, OSError) as trouble:
         violations = [str(trouble)]
