@@ -104,10 +104,12 @@ impl Trail {
         let cancelled =
             || if known.deadline.is_some_and(is_due) { Code::DeadlineExceeded } else { Code::Cancelled };
         let code = known.code.unwrap_or_else(cancelled);
-        let outcome = match code {
-            // The caller's own limit, or its malformed request.
-            Code::ResourceExhausted | Code::Internal if known.attempts == 0 => CallOutcome::Denied,
-            _ => known.outcome.unwrap_or(CallOutcome::of_status(code)),
+        // The caller's own limit, or its malformed request.
+        let is_rejected = known.attempts == 0 && matches!(code, Code::ResourceExhausted | Code::Internal);
+        let outcome = if is_rejected {
+            CallOutcome::Denied
+        } else {
+            known.outcome.unwrap_or(CallOutcome::of_status(code))
         };
         let timeout = known.deadline.map(|deadline| deadline - self.began);
         (code, outcome.with_timeout(timeout, self.is_stream()))

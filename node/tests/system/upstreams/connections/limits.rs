@@ -21,7 +21,7 @@ const EMPTY_MESSAGE: &[u8] = &[0; 5];
 /// Two nodes, and a client of the one that does not have `process`.
 async fn behind_a_peer(certificates: &Certificates, process: SocketAddr) -> ([TestNode; 2], Client) {
     let (provider, entry) = two_nodes_with(certificates, "[]", |config| config).await;
-    register(&certificates.client(&provider, "admin").await, unasked(process)).await.unwrap();
+    register(&certificates.client(&provider, "admin").await, unasked(process)).await.expect("valid");
     let client = certificates.client(&entry, "admin").await;
     client.awaits_provider(HELLO, "c1").await;
     ([provider, entry], client)
@@ -30,7 +30,7 @@ async fn behind_a_peer(certificates: &Certificates, process: SocketAddr) -> ([Te
 /// A process that returns NOT_FOUND without waiting for the request, and refuses streams after `calls` on a connection.
 async fn limited_process(calls: usize) -> SocketAddr {
     raw(move |socket| async move {
-        socket.set_nodelay(true).unwrap();
+        socket.set_nodelay(true).expect("valid");
         let mut builder = h2::server::Builder::new();
         builder.max_header_list_size(2048).max_concurrent_streams(50);
         let Ok(mut connection) = builder.handshake::<_, Bytes>(socket).await else { return };
