@@ -282,7 +282,10 @@ fn trouble_of_our_own_comes_before_that_of_the_cluster() {
         let shown = text(&drawn(&mut terminal(80, 24), model, &mut view(), &setting()));
         shown.lines().nth(2).expect("a third line").to_owned()
     };
-    assert_eq!(line(&model), "(1 of 3) shop.Stock is failing: calls failed, most with INTERNAL");
+    assert_eq!(
+        line(&model),
+        "(1 of 4) shop.Stock: the instance worker-2 is failing: calls failed, most with ~"
+    );
     model.update(Update::Trouble(Question::Cluster, Some("10.0.0.1:8001 refuses connections".to_owned())));
     assert_eq!(line(&model), "Not up to date: 10.0.0.1:8001 refuses connections");
 }
