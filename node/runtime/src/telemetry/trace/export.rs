@@ -120,7 +120,8 @@ impl Exporter {
     }
 
     fn complain(&mut self, why: &str) {
-        if self.warnings.admit(why).is_some() {
+        // Exports that time out are too far apart for the throttle to see one outage.
+        if !self.warned && self.warnings.admit(why).is_some() {
             self.warned = true;
             crate::warn!(
                 error = p2p_core::redact::message(why),
