@@ -16,7 +16,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    task::Poll,
+    task::{Context, Poll, Waker},
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -57,6 +57,11 @@ pub(super) async fn serve(
         }
         while let Poll::Ready(accepted) = http2.poll_accept(context)? {
             let Some((mut request, mut responder)) = accepted else { return Poll::Ready(Ok(())) };
+            // Counted here: by the time its task runs, a busy node would take the reset for a late one.
+            if responder.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
+                activity.broke_off(activity.now());
+                continue;
+            }
             if is_tunnel {
                 request.extensions_mut().insert(shutdown.clone());
             }

@@ -37,13 +37,13 @@ async fn calls_that_are_taken_back_without_end_cost_their_connection_and_nobody_
     let (admin, observer) = (certificates.client(&node, "admin").await, certificates.observer(&node).await);
     let mut raw = Raw::connect(&certificates, node.address, HELLO, &bearer(&token)).await;
     let mut begun = 0;
-    // A few at a time, so that no frame limit of the libraries applies. One by one would be too slow for a flood on a busy host.
+    // Below the frame limits of the libraries, but enough that the last calls of a round wait for the node.
     loop {
-        let frames: Vec<u8> = (0..10).flat_map(|nth| begin_and_take_back(&mut raw, nth % 2 == 0)).collect();
+        let frames: Vec<u8> = (0..100).flat_map(|nth| begin_and_take_back(&mut raw, nth % 2 == 0)).collect();
         if raw.send(&frames).await.is_err() {
             break;
         }
-        begun += 10;
+        begun += 100;
         assert!(begun < 20_000, "it is never cut off");
         if begun % 500 == 0 {
             admin.hello("you").await.expect("greeted");
