@@ -1,7 +1,7 @@
 //! TCP services, through a listener of another node. `scripts/check_listeners.py` tries stock clients and servers.
 
 use super::{calls::two_nodes_with, policy::apply};
-use crate::support::{Certificates, Client, NodeConfig, PATIENCE, TestNode, eventually};
+use crate::support::{Certificates, Client, NodeConfig, PATIENCE, TestNode, eventually, sample};
 use p2p_testkit::reserve_address;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use std::{
@@ -204,7 +204,11 @@ async fn a_half_closed_connection_ends_when_the_side_that_closed_is_gone() {
         assert_eq!(rest(&mut leaked).await, (vec![7], None));
         rustix::net::sockopt::set_socket_linger(&closing, Some(Duration::ZERO)).unwrap();
         drop(closing);
-        path.admin.awaits_sample("p2p_tcp_connections", 0.0).await;
+        eventually("no connection is left", async || {
+            let open = sample(&path.admin.metrics().await, "p2p_tcp_connections");
+            if open == Some(0.0) { Ok(()) } else { Err(format!("{open:?}")) }
+        })
+        .await;
     }
 }
 
