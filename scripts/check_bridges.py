@@ -7,6 +7,7 @@ Runs in network namespaces of its own. Needs unshare, nsenter and iproute2.
 import argparse
 import subprocess
 import sys
+import time
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +17,8 @@ from expectations import expect, has_printed
 from nodes import Cluster, Trouble, main_with, wait_for
 from released import run
 
+# A node logs one cause again only after 10 s without it.
+LOG_PAUSE = 11
 LISTENERS = {"172.17.0.1:8000": "10.0.0.1", "[fd00:17::1]:8000": "fd00:10::1"}
 
 
@@ -54,7 +57,8 @@ def main() -> None:
         container = attach(cluster, "box", "172.17.0.", "fd00:17::")
         neighbour = attach(cluster, "lan", "10.0.0.", "fd00:10::")
         run("sh", "-ec", configure("lan", "10.0.0.1", "fd00:10::1"))
-        for _ in range(2):
+        for pause in 0, LOG_PAUSE:
+            time.sleep(pause)
             run("sh", "-ec", "ip link add br0 type bridge; ip link set box master br0")
             run("sh", "-ec", configure("br0", "172.17.0.1", "fd00:17::1"))
             run(*container, "ip", "neighbour", "flush", "all")
