@@ -165,7 +165,7 @@ impl fmt::Display for UpstreamTarget {
     }
 }
 
-/// An HTTP endpoint that says whether an upstream may get calls. `Display` and `Debug` omit its query.
+/// An HTTP endpoint that says whether an upstream may get calls. Its query may hold a key, so messages use [`Self::redacted`].
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HealthUrl {
@@ -196,21 +196,21 @@ impl FromStr for HealthUrl {
 }
 
 impl HealthUrl {
-    /// The whole URL, to store or register. Its query may hold a key.
-    pub fn expose(&self) -> String {
-        format!("{}{}", self.server, self.path)
+    /// The URL without its query.
+    pub fn redacted(&self) -> String {
+        format!("{}{}", self.server, Redacted::new(&self.path))
     }
 }
 
 impl fmt::Debug for HealthUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        f.write_str(&self.redacted())
     }
 }
 
 impl fmt::Display for HealthUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.server, Redacted::new(&self.path))
+        write!(f, "{}{}", self.server, self.path)
     }
 }
 
@@ -528,7 +528,7 @@ impl Setting for UpstreamConfig {
             ("import_paths", paths(&self.import_paths)),
             ("reflection", (!self.reflection).then_some(false).show()),
             ("health", Value::from(self.health.word())),
-            ("health_url", self.health_url.as_ref().map(HealthUrl::expose).show()),
+            ("health_url", self.health_url.as_ref().map(ToString::to_string).show()),
             ("health_interval", self.health_interval.show()),
             ("max_concurrent", self.max_concurrent.show()),
             ("tls_ca", self.tls_ca.show()),

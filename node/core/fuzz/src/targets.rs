@@ -105,9 +105,7 @@ fn names(bytes: &[u8]) {
         read::<p2p_core::SpiffeId>(text);
         read::<p2p_core::Subject>(text);
         read::<p2p_core::namespace::Namespace>(text);
-        if let Ok(url) = text.parse::<p2p_config::service::HealthUrl>() {
-            assert_eq!(url.expose().parse(), Ok(url));
-        }
+        read::<p2p_config::service::HealthUrl>(text);
         drop(p2p_core::redact::message(text));
         read::<p2p_config::service::UpstreamTarget>(text);
         read::<p2p_core::policy::Allow>(text);

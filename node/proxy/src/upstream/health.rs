@@ -113,7 +113,7 @@ pub(super) fn is_standby(problem: &Problem) -> bool {
 /// Any 2xx passes.
 async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> Result<(), Failure> {
     let failed = |error: &dyn std::error::Error| Failure {
-        problem: Problem::Unhealthy(format!("nothing at {url}: {}", short(&error.to_string()))),
+        problem: Problem::Unhealthy(format!("nothing at {}: {}", url.redacted(), short(&error.to_string()))),
         silent: true,
         check: Check::NoResult,
     };
@@ -138,7 +138,7 @@ async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> R
         if status.is_success() {
             Ok(())
         } else {
-            Err(Problem::Unhealthy(format!("HTTP {} at {url}", status.as_u16())).into())
+            Err(Problem::Unhealthy(format!("HTTP {} at {}", status.as_u16(), url.redacted())).into())
         }
     };
     let drive = async {

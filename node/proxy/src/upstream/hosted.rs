@@ -9,6 +9,7 @@ use crate::{
     endpoint::Transport,
     registry::{Offer, Process, Registry, Timeouts},
 };
+use p2p_config::service::HealthUrl;
 use p2p_core::{
     ServiceName,
     balancer::Condition,
@@ -190,7 +191,7 @@ impl Hosted {
             health: spec
                 .health_url
                 .as_ref()
-                .map_or_else(|| spec.health.word().to_owned(), ToString::to_string),
+                .map_or_else(|| spec.health.word().to_owned(), HealthUrl::redacted),
             in_flight: self.upstream.in_flight(),
             max_concurrent: spec.max_concurrent.map_or(0, std::num::NonZeroU32::get),
             lease_expires_at: expires.map(timestamp),
@@ -434,7 +435,7 @@ impl Upstreams {
     /// Whether a registration may name this address.
     pub(super) fn may_dial(&self, settings: &Settings) -> Result<(), Problem> {
         let health_url =
-            settings.health_url.as_ref().filter(|url| !url.server.is_loopback()).map(ToString::to_string);
+            settings.health_url.as_ref().filter(|url| !url.server.is_loopback()).map(HealthUrl::redacted);
         let remote = (!settings.address.is_local()).then(|| settings.target().to_string()).or(health_url);
         let Some(remote) = remote.filter(|_| !self.allow_remote.load(Ordering::Relaxed)) else {
             return Ok(());

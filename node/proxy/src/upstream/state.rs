@@ -10,7 +10,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use p2p_config::{
     FileName, HealthCheck, Labels,
-    service::{HEALTH_INTERVAL, HEALTH_INTERVALS, HealthUrl, UpstreamTarget},
+    service::{HEALTH_INTERVAL, HEALTH_INTERVALS, UpstreamTarget},
 };
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::ServiceState;
@@ -106,7 +106,7 @@ impl StoredRegistration {
         Self {
             upstream: format!("{}{}", if is_restricted { RESTRICTED } else { "" }, spec.target()),
             namespace: spec.namespace.as_ref().map(ToString::to_string),
-            health_url: spec.health_url.as_ref().map(HealthUrl::expose),
+            health_url: spec.health_url.as_ref().map(ToString::to_string),
             registered_by,
             lease_seconds: lease.map_or(0, |lease| lease.as_secs()),
             health: spec.health.word().to_owned(),

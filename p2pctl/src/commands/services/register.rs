@@ -121,7 +121,7 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     extended.tls_cert_file = args.tls_cert.as_deref().map(absolute).transpose()?.unwrap_or_default();
     extended.tls_key_file = args.tls_key.as_deref().map(absolute).transpose()?.unwrap_or_default();
     extended.namespace = args.namespace.as_ref().map(ToString::to_string).unwrap_or_default();
-    extended.health_url = args.health_url.as_ref().map(HealthUrl::expose).unwrap_or_default();
+    extended.health_url = args.health_url.as_ref().map(ToString::to_string).unwrap_or_default();
     // Older nodes know only the first method.
     let response = if extended == RegisterUpstreamRequest::default() {
         session.answer(connection.register_services(request)).await?
