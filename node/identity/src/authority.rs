@@ -58,6 +58,19 @@ pub fn issuer_not_after(ca_key: &Path) -> Option<UnixTime> {
     end_of(chain.first()?)
 }
 
+/// When that CA is due to be reissued.
+pub fn issuer_renewal_time(ca_key: &Path) -> Option<UnixTime> {
+    let chain = pem::read_certificates(&issuer_cert_path(ca_key)).ok()?;
+    Some(renewal_time(&chain, end_of(chain.first()?)?))
+}
+
+fn renewal_time(chain: &[CertificateDer<'_>], not_after: UnixTime) -> UnixTime {
+    let certificate = chain.first().and_then(|der| parse_x509(der).ok());
+    let not_before = certificate.map_or(0, |x509| x509.validity().not_before.timestamp().unsigned_abs());
+    let life = not_after.as_secs().saturating_sub(not_before + ca::BACKDATE.as_secs());
+    UnixTime::since_unix_epoch(Duration::from_secs(not_after.as_secs() - life / 3))
+}
+
 /// Decodes the extension that names a CA's coordinator.
 pub(super) fn coordinator_from_der(der: &[u8]) -> Result<NodeId, InvalidCertificate> {
     let (rest, text) = Utf8String::from_der(der).map_err(|_| InvalidCertificate::Coordinator)?;
@@ -246,11 +259,7 @@ impl OwnCa {
 
     /// When it is due to be reissued.
     pub fn renewal_time(&self) -> UnixTime {
-        let not_after = self.ca.not_after().as_secs();
-        let certificate = self.ca.chain().first().and_then(|der| parse_x509(der).ok());
-        let not_before = certificate.map_or(0, |x509| x509.validity().not_before.timestamp().unsigned_abs());
-        let life = not_after.saturating_sub(not_before + ca::BACKDATE.as_secs());
-        UnixTime::since_unix_epoch(Duration::from_secs(not_after - life / 3))
+        renewal_time(self.ca.chain(), self.ca.not_after())
     }
 
     /// Whether it is below a root other than the issuing one.

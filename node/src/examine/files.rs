@@ -4,7 +4,7 @@ use super::finding;
 use crate::{
     config::Config,
     identity::{
-        authority::{issuer_cert_path, issuer_not_after},
+        authority::{issuer_cert_path, issuer_not_after, issuer_renewal_time},
         backup, rfc3339,
         schedule::left,
     },
@@ -157,7 +157,9 @@ fn ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
 /// A coordinator's own CA that was not reissued in time.
 fn own_ca(key: &Path, now: UnixTime) -> Option<Finding> {
     let end = issuer_not_after(key)?;
-    (left(end, now) < OWN_CA_LEFT_MIN).then(|| {
+    // A short-lived CA is always in its last month. It is late once a tenth of the time for its renewal has passed.
+    let renewal_period = left(end, issuer_renewal_time(key)?);
+    (left(end, now) < OWN_CA_LEFT_MIN.min(renewal_period * 9 / 10)).then(|| {
         finding(
             "certificate_renewal",
             format!("its own CA was not reissued in time, and expires on {}", rfc3339(end)),
@@ -238,10 +240,11 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let (key, now) = (directory.path().join("ca_key.pem"), UnixTime::now());
         assert!(own_ca(&key, now).is_none(), "the holder of the root's key has none");
-        let validity = Validity::days(now, 100).expect("valid");
-        let ca = Ca::generate(&"shop".parse().expect("a cluster id"), validity).expect("a CA");
-        fs::write(issuer_cert_path(&key), ca.cert_pem()).expect("written");
-        for (day, found) in [(0, false), (69, false), (71, true), (101, true)] {
+        let long = [(100, 0, false), (100, 69, false), (100, 71, true), (100, 101, true)];
+        for (life, day, found) in long.into_iter().chain([(9, 0, false), (9, 6, false), (9, 7, true)]) {
+            let validity = Validity::days(now, life).expect("valid");
+            let ca = Ca::generate(&"shop".parse().expect("a cluster id"), validity).expect("a CA");
+            fs::write(issuer_cert_path(&key), ca.cert_pem()).expect("written");
             let then = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() + day * 86_400));
             assert_eq!(own_ca(&key, then).is_some(), found, "after {day} days");
         }
