@@ -63,24 +63,30 @@ impl Context {
     /// The problem that the failed calls of `row` show, and the evidence.
     pub(crate) fn failure(&self, row: &StatsRow) -> Option<(&'static str, String)> {
         let mut failed = row.failed;
-        let mut is_recent = row.failed > row.earlier_failed;
+        let mut recently_failed = row.failed.saturating_sub(row.earlier_failed);
         if self.lacks_methods {
             failed = failed.saturating_add(count(row, UNIMPLEMENTED)).min(row.calls);
-            is_recent |= recent_count(row, UNIMPLEMENTED) > 0;
+            recently_failed = recently_failed.saturating_add(recent_count(row, UNIMPLEMENTED));
         }
         // An ejected instance gets no calls that could fail.
-        let is_over = self.is_busy && !is_recent && row.problem != EJECTED;
-        if failed < CALLS_MIN || share(failed, row) < FAILING_SHARE || is_over {
+        let is_over = self.is_busy && recently_failed == 0 && row.problem != EJECTED;
+        if failed < CALLS_MIN || is_over {
             return None;
         }
+        // A broken instance is avoided, so its earlier successes would outweigh its few failures for a minute.
+        let recent =
+            (row.by == "instance").then_some((recently_failed, row.calls.saturating_sub(row.earlier_calls)));
+        let (share, calls) = std::iter::once((failed, row.calls))
+            .chain(recent)
+            .map(|(failed, calls)| (failed.min(calls) as f64 / calls.max(1) as f64, calls))
+            .find(|(share, _)| *share >= FAILING_SHARE)?;
         let faults = CallOutcome::statuses().filter(|(_, outcome)| {
             outcome.class().failed || (self.lacks_methods && *outcome == CallOutcome::Unimplemented)
         });
         let (status, outcome) = faults.max_by_key(|(status, _)| row.errors.get(*status))?;
         let is_load =
             matches!(outcome, CallOutcome::Timeout | CallOutcome::Overloaded) && row.by == "instance";
-        let why =
-            format!("{:.0}% of {} calls failed, most with {status}", share(failed, row) * 100.0, row.calls);
+        let why = format!("{:.0}% of {calls} calls failed, most with {status}", share * 100.0);
         Some((if is_load { OVERLOADED } else { FAILING }, why))
     }
 }

@@ -113,3 +113,13 @@ fn a_member_reports_only_a_few_warnings_about_itself() {
     assert_eq!((kept.len(), kept[0].what.len()), (REPORTED_MAX, TEXT_MAX));
     assert_eq!([&kept[0].service, &kept[0].severity], ["", "warning"]);
 }
+
+#[test]
+fn a_broken_instance_is_found_although_it_is_avoided() {
+    let elsewhere = [["Get", "w2", "web", "OK"]; 20];
+    let probe: (u64, &[Call]) = (1, &[["Get", "w1", "web", "INTERNAL"]]);
+    for before in 30..40 {
+        let phases = [(before, &[SERVED; 20][..]), probe, (9, &elsewhere), probe, (9, &elsewhere), probe];
+        assert_eq!(kinds(&[], &rows(&phases), 0), ["instance_failing"], "{before}");
+    }
+}
