@@ -94,8 +94,13 @@ async fn the_near_instance_costs_at_most_its_share_whatever_it_responds() {
         let near = instance(&client, "blue1").await;
         awaits_response_of(&client, "blue1").await;
         near.fail_with(Some(code));
-        let mut failed = 0;
-        for _ in 0..100 {
+        // If its first call was slow, it gets none for some seconds.
+        eventually("a first failure", async || {
+            client.hello("x").await.err().map(drop).ok_or_else(String::new)
+        })
+        .await;
+        let mut failed = 1;
+        for _ in 1..100 {
             failed += u32::from(client.hello("x").await.is_err());
         }
         assert!((1..=53).contains(&failed), "{failed} calls failed with {code:?}");
