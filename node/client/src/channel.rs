@@ -28,6 +28,7 @@ use p2p_transport::{
     replay::is_refusal,
     status::readable,
     stream::{Excess, Unanswered},
+    tcp::IsConnection,
 };
 use std::{
     error::Error,
@@ -156,6 +157,7 @@ async fn call(pool: Arc<Pool<Entries>>, mut request: Request<Body>) -> Result<Re
     if let Some(token) = &entries.options.token {
         request.headers_mut().entry(AUTHORIZATION).or_insert_with(|| token.header().clone());
     }
+    let is_tcp = request.extensions().get::<IsConnection>().is_some();
     let mut call = Outgoing::of(Box::new(request), Ahead::AsItIs).await;
     let mut endpoint = &entries.options.endpoint;
     // Each node once, plus one attempt because the first may have closed an idle connection.
@@ -163,6 +165,9 @@ async fn call(pool: Arc<Pool<Entries>>, mut request: Request<Body>) -> Result<Re
         let open = pool.get(()).await.map_err(|error| not_connected(&error))?;
         Entries::note_call(&pool, call.uri().path());
         endpoint = entries.endpoint(&open);
+        if is_tcp {
+            open.connection.pinger().tolerate_outages();
+        }
         if let Some(answer) = over_stream(entries, &open, call.small()).await {
             return answer;
         }

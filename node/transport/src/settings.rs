@@ -27,6 +27,10 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
+    /// Outlasts an outage of 15 s and the wait for the next retransmission, yet finds a vanished host within 40 s.
+    pub(crate) const OUTAGE_TOLERANT: Self =
+        Self { interval: Duration::from_secs(11), timeout: Duration::from_secs(28) };
+
     const fn seconds(interval: u64, timeout: u64) -> Option<Self> {
         Some(Self { interval: Duration::from_secs(interval), timeout: Duration::from_secs(timeout) })
     }
@@ -46,7 +50,7 @@ pub enum Outbound {
 impl Outbound {
     pub(crate) fn keep_alive(self) -> Option<KeepAlive> {
         match self {
-            Self::Entry => KeepAlive::seconds(15, 10),
+            Self::Entry => KeepAlive::seconds(11, 10),
             Self::Peer => KeepAlive::seconds(40, PEER_PING_TIMEOUT),
             // gRPC servers close a connection that pings while it is quiet.
             Self::Upstream => None,
@@ -89,7 +93,7 @@ pub enum Inbound {
 impl Inbound {
     pub(crate) fn keep_alive(self) -> Option<KeepAlive> {
         match self {
-            Self::Client { .. } => KeepAlive::seconds(30, 20),
+            Self::Client { .. } => Some(KeepAlive::OUTAGE_TOLERANT),
             // Nodes also ping from their side, and monitor each other.
             Self::Peer => KeepAlive::seconds(120, PEER_PING_TIMEOUT),
         }

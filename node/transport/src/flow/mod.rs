@@ -76,6 +76,7 @@ pub(crate) struct Shared {
     pub(crate) ended: AtomicBool,
     /// Set by a [`Pinger`], which then wakes the connection's `task`.
     ping_requested: AtomicBool,
+    tolerates_outages: AtomicBool,
     task: OnceLock<Waker>,
 }
 
@@ -93,6 +94,13 @@ impl Pinger {
     /// Whether the connection, or a handle of it, still exists.
     pub fn is_open(&self) -> bool {
         self.0.strong_count() > 0
+    }
+
+    /// Keeps the connection through a short outage, for streams that cannot be repeated elsewhere.
+    pub fn tolerate_outages(&self) {
+        if let Some(shared) = self.0.upgrade() {
+            shared.tolerates_outages.store(true, Relaxed);
+        }
     }
 
     /// Sends a ping, and closes the connection unless something arrives within 3 s.
@@ -153,9 +161,9 @@ pub struct FlowControl {
     subscribed: bool,
     pings: Option<PingPong>,
     keep_alive: Option<(KeepAlive, Pin<Box<Sleep>>)>,
-    /// Whether that timer runs for the timeout of a ping, and whether nothing has arrived since.
-    pinged: bool,
-    quiet: bool,
+    next_ping: Instant,
+    /// Set while nothing has arrived since a ping.
+    ping_deadline: Option<Instant>,
 }
 
 impl FlowControl {
@@ -171,6 +179,7 @@ impl FlowControl {
             going_away: OnceLock::new(),
             ended: AtomicBool::new(false),
             ping_requested: AtomicBool::new(false),
+            tolerates_outages: AtomicBool::new(false),
             task: OnceLock::new(),
         };
         Self {
@@ -183,8 +192,8 @@ impl FlowControl {
             subscribed: false,
             pings: None,
             keep_alive: keep_alive.map(|keep_alive| (keep_alive, Box::pin(sleep(keep_alive.interval)))),
-            pinged: false,
-            quiet: false,
+            next_ping: Instant::now(),
+            ping_deadline: None,
         }
     }
 
@@ -258,7 +267,7 @@ impl FlowControl {
         if self.estimator.received(arrivals.data, || Moment::at(began.elapsed())) {
             self.ping();
         }
-        self.quiet &= !arrivals.any;
+        self.ping_deadline.take_if(|_| arrivals.any);
         if self.poll_vanished(context).is_ready() {
             return Poll::Ready(());
         }
@@ -303,23 +312,26 @@ impl FlowControl {
         {
             self.shared.ping_requested.store(false, Relaxed);
             timer.as_mut().reset(Instant::now() + settings::LAST_PING_TIMEOUT);
-            self.pinged = true;
-            self.quiet = true;
+            self.ping_deadline = Some(timer.deadline());
             self.ping();
         }
         while let Some((keep_alive, timer)) = &mut self.keep_alive
             && timer.as_mut().poll(context).is_ready()
         {
-            if self.quiet {
+            let now = Instant::now();
+            if self.ping_deadline.is_some_and(|deadline| deadline <= now) {
                 return Poll::Ready(());
             }
-            // The timer alternates between the ping and its timeout.
-            self.pinged = !self.pinged;
-            let next =
-                if self.pinged { keep_alive.timeout } else { keep_alive.interval - keep_alive.timeout };
-            timer.as_mut().reset(Instant::now() + next);
-            if self.pinged {
-                self.quiet = true;
+            if self.shared.tolerates_outages.load(Relaxed) {
+                *keep_alive = KeepAlive::OUTAGE_TOLERANT;
+            }
+            let is_due = self.next_ping <= now;
+            if is_due {
+                self.next_ping = now + keep_alive.interval;
+                self.ping_deadline.get_or_insert(now + keep_alive.timeout);
+            }
+            timer.as_mut().reset(self.ping_deadline.map_or(self.next_ping, |at| at.min(self.next_ping)));
+            if is_due {
                 self.ping();
             }
         }

@@ -225,3 +225,25 @@ async fn an_inbound_peer_is_kept_until_it_misses_a_ping() {
     vanished.await.unwrap();
     assert_eq!(start.elapsed(), interval * 4 + ping_timeout);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_with_a_tcp_stream_outlasts_an_outage_but_not_a_vanished_host() {
+    // After an outage of 15 s, Linux retransmits at about 26 s.
+    let outage = Duration::from_secs(27);
+    for phase in 1..30 {
+        let (near, mut near_inside) = tokio::io::duplex(1 << 16);
+        let (far, mut far_inside) = tokio::io::duplex(1 << 16);
+        // The link works only while it is polled.
+        let mut link = std::pin::pin!(tokio::io::copy_bidirectional(&mut near_inside, &mut far_inside));
+        let server = Server::start(far, 256 << 20);
+        let origin = (uri::Scheme::HTTP, uri::Authority::from_static("test"));
+        let client = Connection::open(near, Outbound::Entry, origin, Arc::default()).await.unwrap();
+        client.pinger().tolerate_outages();
+        timeout(Duration::from_secs(phase), &mut link).await.unwrap_err();
+        sleep(outage).await;
+        timeout(Duration::from_secs(60), &mut link).await.unwrap_err();
+        assert!(!client.is_closed() && !server.task.is_finished(), "phase {phase}");
+        sleep(Duration::from_secs(40)).await;
+        assert!(client.is_closed() && server.task.is_finished(), "phase {phase}");
+    }
+}

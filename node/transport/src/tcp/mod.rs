@@ -56,6 +56,10 @@ const ACCEPTS_ABORT: HeaderName = HeaderName::from_static("p2p-tcp-abort");
 /// How long the status waits for the request to end, once both directions have. Sent earlier, it costs a stream reset.
 const REQUEST_END_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Marks the request of a TCP connection, as an extension.
+#[derive(Clone, Copy, Debug)]
+pub struct IsConnection;
+
 /// Why a connection did not end cleanly.
 #[derive(Debug, thiserror::Error)]
 pub enum Broken {
@@ -183,6 +187,7 @@ where
     (*request.method_mut(), *request.version_mut()) = (Method::POST, Version::HTTP_2);
     request.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
     request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
+    request.extensions_mut().insert(IsConnection);
     let mut body = {
         // Boxed, so that an open connection does not keep the memory that only its start needs.
         let (head, body) = Box::pin(send(request)).await.map_err(Broken::Call)?.into_parts();
@@ -291,4 +296,45 @@ pub fn serve(socket: Socket, request: Body, held: impl Send + 'static) -> Respon
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response.headers_mut().insert(ACCEPTS_ABORT, HeaderValue::from_static("1"));
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::TcpStream;
+
+    /// The request of a client that half-closes and is then reset, to a provider with these response headers.
+    async fn request_of_a_reset_client(headers: http::HeaderMap) -> Bytes {
+        let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let socket = Socket::new(listener.accept().await.unwrap().0).unwrap();
+        let (sent, request) = oneshot::channel();
+        let send = |request: Request<Body>| async {
+            sent.send(request.into_body()).unwrap();
+            let mut response =
+                Response::new(StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>()));
+            *response.headers_mut() = headers;
+            Ok(response)
+        };
+        let provider = async {
+            let mut request = request.await.unwrap();
+            client.shutdown().await.unwrap();
+            let end = request.frame().await.unwrap().unwrap().into_data().unwrap();
+            client.set_zero_linger().unwrap();
+            drop(client);
+            [end, request.collect().await.unwrap().to_bytes()].concat().into()
+        };
+        let path = MethodPath::new(&"db.main".parse().unwrap(), METHOD).unwrap();
+        tokio::select! {
+            ended = forward(&path, &socket, send, |_, _| Poll::Pending) => panic!("{ended:?}"),
+            request = provider => request,
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_provider_that_announces_it_gets_an_abort() {
+        assert_eq!(request_of_a_reset_client(http::HeaderMap::new()).await, messages::EMPTY);
+        let announced = [(ACCEPTS_ABORT, HeaderValue::from_static("1"))].into_iter().collect();
+        assert_eq!(request_of_a_reset_client(announced).await, messages::EMPTY.repeat(2));
+    }
 }
