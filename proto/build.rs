@@ -132,6 +132,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("p2p.v1.StatsRow", json)
         .type_attribute("p2p.v1.Finding", json)
         .field_attribute("p2p.v1.UpstreamInfo.standby", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.starting", "#[serde(skip)]")
         .field_attribute("p2p.v1.Stats.has_findings", "#[serde(skip)]")
         .field_attribute("p2p.v1.Stats.admitted", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_calls", "#[serde(skip)]")

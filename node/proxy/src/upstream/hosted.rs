@@ -36,6 +36,9 @@ use tokio::{
     time::Instant,
 };
 
+/// How long a deployed process may take to start before that is a finding.
+const START_GRACE: Duration = Duration::from_secs(60);
+
 /// The upstreams of a node, by id.
 pub(super) type Hosting = BTreeMap<UpstreamId, Hosted>;
 
@@ -52,6 +55,8 @@ pub(super) struct Hosted {
     pub(super) asked: ServiceState,
     pub(super) learned: Option<Learned>,
     health: Health,
+    /// When it was enabled, until it passes a check.
+    starting_since: Option<Instant>,
     /// When its last check ended; `None` if none has since it was added or enabled.
     pub(super) checked: Option<Instant>,
     /// Why it is not healthy; `None` if it is.
@@ -97,6 +102,7 @@ impl Hosted {
             asked,
             learned: None,
             health: Health::default(),
+            starting_since: None,
             checked: None,
             problem: Some(Problem::Starting),
             renewed: (Instant::now(), SystemTime::now()),
@@ -135,6 +141,7 @@ impl Hosted {
         let check = result.as_ref().map_or_else(|failure| failure.check, |()| Check::Passed);
         self.health.record(check, self.checked.map_or(Duration::ZERO, |at| at.elapsed()), rules);
         self.checked = Some(Instant::now());
+        self.starting_since.take_if(|_| check == Check::Passed);
         match result.err().filter(|_| self.health.state() != State::Up).map(|failure| failure.problem) {
             // The negative response still explains its state.
             Some(Problem::Timeout(_)) if matches!(self.problem, Some(Problem::Unhealthy(_))) => {}
@@ -153,6 +160,7 @@ impl Hosted {
             && old.health_url == new.health_url
         {
             self.health = before.health;
+            self.starting_since = before.starting_since;
             self.checked = before.checked;
             self.problem.clone_from(&before.problem);
         }
@@ -161,6 +169,7 @@ impl Hosted {
     /// Forgets what was known of the process, because another may have taken its place.
     pub(super) fn expect_new_process(&mut self) {
         self.health = Health::default();
+        self.starting_since = Some(Instant::now());
         self.problem = Some(Problem::Starting);
         // The old process may still respond on these connections. Calls in flight finish.
         self.upstream.channel.retain(|_| false);
@@ -198,6 +207,7 @@ impl Hosted {
             lease_renewed: expires.is_some() && !self.silent,
             checked: self.checked.is_some(),
             standby: self.problem.as_ref().is_some_and(super::health::is_standby),
+            starting: self.starting_since.is_some_and(|since| since.elapsed() < START_GRACE),
         }
     }
 }

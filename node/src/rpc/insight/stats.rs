@@ -33,15 +33,28 @@ fn row_of(service: &ServiceInfo, provider: &ServiceProvider) -> StatsRow {
     StatsRow { service: service.name.clone(), by: "instance".to_owned(), name, ..StatsRow::default() }
 }
 
-/// What the node `here` finds wrong with an instance, apart from the results of calls.
-fn problem(here: &str, service: &ServiceInfo, provider: &ServiceProvider) -> Option<(&'static str, String)> {
+fn unix_seconds() -> i64 {
+    p2p_proto::Timestamp::from(SystemTime::now()).seconds
+}
+
+/// What this node finds wrong with an instance, apart from the results of calls.
+fn problem(
+    parts: &Parts,
+    service: &ServiceInfo,
+    provider: &ServiceProvider,
+) -> Option<(&'static str, String)> {
+    let here = parts.facts.node.as_str();
     let own =
         service.upstreams.iter().find(|it| provider.node_id == here && it.instance == provider.instance);
     let own = own.filter(|upstream| upstream.state() == ServiceState::Serving);
     // This node ejects another as a whole, which proves nothing against each of its instances.
     let is_sole = || service.providers.iter().filter(|other| other.node_id == provider.node_id).count() == 1;
+    let has_provider = || {
+        service.state() == ServiceState::Serving
+            || findings::has_provider(&cluster::members(parts), &service.name, unix_seconds())
+    };
     match own {
-        Some(upstream) if upstream.standby && service.state() == ServiceState::Serving => None,
+        Some(upstream) if (upstream.standby || upstream.starting) && has_provider() => None,
         Some(upstream) if !upstream.healthy => Some((FAILING, upstream.problem.clone())),
         _ if !provider.ejection.is_empty() && (own.is_some() || is_sole()) => {
             Some((EJECTED, provider.ejection.clone()))
@@ -78,10 +91,10 @@ fn own_findings(parts: &Parts) -> Vec<Finding> {
 
 /// The calls that have entered here, this node's instances, and those that it avoids.
 pub(super) fn of_node(parts: &Parts) -> Stats {
-    let (mut table, here) = (parts.router.insight().stats(), parts.facts.node.as_str());
+    let mut table = parts.router.insight().stats();
     for service in &services::list(parts) {
         for provider in &service.providers {
-            let (problem, why) = problem(here, service, provider).unwrap_or_default();
+            let (problem, why) = problem(parts, service, provider).unwrap_or_default();
             if !problem.is_empty() {
                 table.add(&StatsRow { problem: problem.to_owned(), why, ..row_of(service, provider) });
             }
@@ -156,7 +169,6 @@ pub(crate) async fn of_cluster(parts: &Parts) -> Stats {
     let Gathered { table, admitted, reported } =
         gathered.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     let rows = table.into_report();
-    let now = p2p_proto::Timestamp::from(SystemTime::now()).seconds;
-    let findings = findings::of_cluster(&nodes, &rows, &admitted, reported, now);
+    let findings = findings::of_cluster(&nodes, &rows, &admitted, reported, unix_seconds());
     Stats { rows, missing, findings, has_findings: true, ..Stats::default() }
 }

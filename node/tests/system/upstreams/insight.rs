@@ -7,8 +7,8 @@ use super::{
 };
 use crate::support::{Certificates, Client, PATIENCE, TestNode, eventually};
 use p2p_proto::v1::{
-    CallRecord, CallRequest, ControlServiceRequest, GetStatsRequest, ServiceState, StatsRow, TapRequest,
-    TapResponse, call_request::Payload, insight_service_client::InsightServiceClient,
+    CallRecord, CallRequest, ControlServiceRequest, GetStatsRequest, ServiceState, SetServiceStateRequest,
+    StatsRow, TapRequest, TapResponse, call_request::Payload, insight_service_client::InsightServiceClient,
     registry_service_client::RegistryServiceClient, rpc_service_client::RpcServiceClient,
     tap_response::Event,
 };
@@ -236,4 +236,28 @@ async fn a_misspelled_listener_and_a_missing_primary_are_findings_but_a_standby_
     let listeners = format!("[{{listen: '{}', service: db.order}}]", reserve_address());
     w1.reloads(|config| config.set("listeners", &listeners), "a listener is open").await;
     awaits_findings(&admin, &["db.order, which does not exist; did you mean db.orders?"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deployed_server_is_no_finding_while_it_starts_but_is_once_it_has_served() {
+    let addresses = [reserve_address(), reserve_address()];
+    let _serving = std::net::TcpListener::bind(addresses[0]).unwrap();
+    let [a, b] = [("a", addresses[0], "1h"), ("b", addresses[1], "100ms")].map(|(name, address, interval)| {
+        format!("{{name: db.orders, instance: {name}, upstream: 'tcp://{address}', health_interval: {interval}}}")
+    });
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let (_c1, w1) = two_nodes(&certificates, &format!("[{a}, {b}]")).await;
+    let admin = certificates.client(&w1, "admin").await;
+    awaits_findings(&admin, &["w1/b is failing"]).await;
+    for state in [ServiceState::Draining, ServiceState::Serving] {
+        let request = SetServiceStateRequest { name: "db.orders@b".to_owned(), state: state.into() };
+        RegistryServiceClient::new(admin.channel.clone()).set_service_state(request).await.unwrap();
+    }
+    awaits_findings(&admin, &[]).await;
+    let started = tokio::net::TcpListener::bind(addresses[1]).await.unwrap();
+    for _check in 0..3 {
+        started.accept().await.unwrap();
+    }
+    drop(started);
+    awaits_findings(&admin, &["w1/b is failing"]).await;
 }

@@ -60,6 +60,12 @@ fn provision(member: &NodeInfo, service: &str, unix_seconds: i64) -> Provision {
     }
 }
 
+/// Whether a member serves `service`, or will after its restart.
+pub fn has_provider(members: &[NodeInfo], service: &str, unix_seconds: i64) -> bool {
+    let mut hosts = members.iter().filter(|it| !it.evicted && it.services.iter().any(|name| name == service));
+    hosts.any(|member| provision(member, service, unix_seconds) == Provision::Serving)
+}
+
 pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<Finding> {
     let mut services = BTreeMap::<&str, Vec<_>>::new();
     for member in members.iter().filter(|it| !it.evicted) {

@@ -12,7 +12,7 @@ mod members;
 mod tests;
 
 pub use calls::{admitted_in, of_calls};
-pub use members::{of_listener, of_member};
+pub use members::{has_provider, of_listener, of_member};
 
 use crate::ServiceName;
 use p2p_proto::v1::{Finding, NodeInfo, StatsRow};

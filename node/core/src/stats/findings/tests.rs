@@ -123,3 +123,11 @@ fn a_broken_instance_is_found_although_it_is_avoided() {
         assert_eq!(kinds(&[], &rows(&phases), 0), ["instance_failing"], "{before}");
     }
 }
+
+#[test]
+fn a_primary_whose_node_restarts_still_counts_as_the_provider() {
+    let members = [host(MemberState::Left, None), host(MemberState::Alive, Some("not_serving"))];
+    assert!(has_provider(&members, SERVICE, 5));
+    assert!(!has_provider(&members, SERVICE, 15));
+    assert!(!has_provider(&members, "shop.Other", 5));
+}
