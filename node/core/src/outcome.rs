@@ -38,6 +38,36 @@ static STATUSES: [(&str, CallOutcome); 17] = [
     ("UNAUTHENTICATED", CallOutcome::ClientError),
 ];
 
+/// The HTTP errors that statistics count apart. The others share a name per class, so that rows stay small.
+static HTTP_ERRORS: [(u16, &str); 13] = [
+    (400, "HTTP 400"),
+    (401, "HTTP 401"),
+    (403, "HTTP 403"),
+    (404, "HTTP 404"),
+    (405, "HTTP 405"),
+    (409, "HTTP 409"),
+    (413, "HTTP 413"),
+    (422, "HTTP 422"),
+    (429, "HTTP 429"),
+    (500, "HTTP 500"),
+    (502, "HTTP 502"),
+    (503, "HTTP 503"),
+    (504, "HTTP 504"),
+];
+const OTHER_4XX: &str = "HTTP 4xx";
+const OTHER_5XX: &str = "HTTP 5xx";
+
+/// The name under which statistics count an HTTP status; `None` if it is no error.
+pub fn http_error_name(status: u16) -> Option<&'static str> {
+    let class = match status {
+        ..400 => return None,
+        400..500 => OTHER_4XX,
+        // RFC 9110 § 15: an invalid status is processed as a 5xx.
+        500.. => OTHER_5XX,
+    };
+    Some(HTTP_ERRORS.iter().find(|(known, _)| *known == status).map_or(class, |(_, name)| name))
+}
+
 /// How a call, or one attempt of it, ended. The variants are ordered by cause: caller, server, network, and the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -92,6 +122,22 @@ impl CallOutcome {
         known.map_or(Self::ServerError("UNKNOWN"), |(_, outcome)| *outcome)
     }
 
+    /// The outcome of a complete response of an HTTP server. A 429 is the caller's: servers mostly limit each user apart.
+    pub fn of_http(status: u16) -> Self {
+        match http_error_name(status) {
+            None => Self::Success,
+            Some(_) if status < 500 => Self::ClientError,
+            Some(name) => Self::ServerError(name),
+        }
+    }
+
+    /// [`Self::statuses`], and the names of HTTP errors.
+    pub(crate) fn named() -> impl Iterator<Item = (&'static str, Self)> {
+        let http = HTTP_ERRORS.iter().map(|(status, name)| (*name, Self::of_http(*status)));
+        let others = [(OTHER_4XX, Self::ClientError), (OTHER_5XX, Self::ServerError(OTHER_5XX))];
+        http.chain(others).chain(Self::statuses())
+    }
+
     /// Takes the percent-encoded `message` of a server's status into account.
     #[must_use]
     pub fn with_message(self, message: &str) -> Self {
@@ -138,6 +184,16 @@ mod tests {
         assert!(!fails(CallOutcome::Timeout, Some(50), false));
         assert!(!fails(CallOutcome::Timeout, Some(60_000), true));
         assert!(fails(CallOutcome::Reset, Some(1), true));
+    }
+
+    #[test]
+    fn every_http_error_has_a_known_name_and_only_a_5xx_is_a_failure() {
+        for status in 100..1000 {
+            let outcome = CallOutcome::of_http(status);
+            assert_eq!(outcome.class().failed, status >= 500);
+            let named = CallOutcome::named().find(|(name, _)| Some(*name) == http_error_name(status));
+            assert_eq!(named.map(|it| it.1), (status >= 400).then_some(outcome));
+        }
     }
 
     #[test]

@@ -28,8 +28,8 @@ pub const NOWHERE: &str = "(none)";
 
 /// The maximum length of a text in a row, in bytes.
 const TEXT_MAX: usize = 300;
-/// gRPC has that many statuses besides OK.
-const ERRORS_MAX: usize = 16;
+/// Room for the names of all errors of gRPC and HTTP.
+const ERRORS_MAX: usize = 32;
 const SLOT: Duration = Duration::from_secs(10);
 const SLOTS: usize = 6;
 /// The newest slots, which show whether a problem is over.

@@ -80,7 +80,7 @@ impl Context {
             .chain(recent)
             .map(|(failed, calls)| (failed.min(calls) as f64 / calls.max(1) as f64, calls))
             .find(|(share, _)| *share >= FAILING_SHARE)?;
-        let faults = CallOutcome::statuses().filter(|(_, outcome)| {
+        let faults = CallOutcome::named().filter(|(_, outcome)| {
             outcome.class().failed || (self.lacks_methods && *outcome == CallOutcome::Unimplemented)
         });
         let (status, outcome) = faults.max_by_key(|(status, _)| row.errors.get(*status))?;
