@@ -141,6 +141,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.StatsRow.durations", "#[serde(skip)]")
         .type_attribute("p2p.v1.CallRecord", json)
         .field_attribute("p2p.v1.CallRecord.time", "#[serde(with = \"crate::json::timestamp\")]")
+        .field_attribute(
+            "p2p.v1.CallRecord.http_status",
+            "#[serde(skip_serializing_if = \"crate::json::is_zero\")]",
+        )
+        .field_attribute(
+            "p2p.v1.CallRecord.http_path",
+            "#[serde(skip_serializing_if = \"String::is_empty\")]",
+        )
+        .field_attribute(
+            "p2p.v1.ServiceInfo.protocol",
+            "#[serde(skip_serializing_if = \"String::is_empty\")]",
+        )
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -3,6 +3,10 @@
 
 use crate::v1::{CircuitState, Idempotency, JoinTokenState, MemberState, ServiceState, StreamingKind};
 
+pub(crate) fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
+}
+
 impl MemberState {
     /// `alive`, `suspect`, `down` or `left`.
     pub fn word(self) -> &'static str {

@@ -50,7 +50,8 @@ settings! {
 
     /// Ports without TLS, through which programs on this host call services: a list such as [{listen: "127.0.0.1:8000"},
     /// {listen: "127.0.0.1:15432", service: db.orders}]. Without `service` a port speaks gRPC, Connect and gRPC-Web, in its
-    /// `namespace` if it has one; with it, any protocol over TCP. The caller is the workload of the connecting Unix user.
+    /// `namespace` if it has one; it also reaches HTTP services as NAME.localhost. With `service` it carries TCP, or HTTP with
+    /// `protocol: http`. `hosts` lists further names to accept in Host. The caller is the workload of the connecting Unix user.
     /// With `workload`, all callers are that one, and the address may be another than loopback, as for containers.
     listeners: Vec<super::Listener> = "[]", at reload;
 
@@ -355,7 +356,8 @@ settings! {
     /// shop.Orders, upstream: "http://127.0.0.1:50051"}. `name` may be a pattern such as shop.*; without it,
     /// all services of the process are provided. `instance` tells apart several processes of a service.
     /// `upstream` may also be unix:PATH, or https:// with `tls_ca`, and with `tls_cert` and `tls_key` if it demands a
-    /// client certificate; tcp://HOST:PORT is for any protocol but gRPC. `namespace` keeps it apart from services of the same
+    /// client certificate; `protocol: http` is for REST APIs, whose `health_url` may be a path, and tcp://HOST:PORT for any other
+    /// protocol but gRPC. `namespace` keeps it apart from services of the same
     /// name. A schema is optional: it comes from gRPC
     /// `reflection`, from `descriptors`, or from `proto` files with `import_paths`. `health` is auto, grpc,
     /// tcp or none, checked every `health_interval` (5s); or give a `health_url`. Further fields: `max_concurrent`, `timeout`,

@@ -2,14 +2,17 @@
 
 use super::{
     SeedHost, UpstreamAddress,
-    service::{known_fields, parsed},
+    service::{known_fields, parsed, show_protocol},
     setting::{Setting, Wrong, list, show_fields, show_list},
 };
-use p2p_core::{NodeId, ServiceName, namespace::Namespace};
+use p2p_core::{NodeId, Protocol, ServiceName, namespace::Namespace};
 use serde_yaml::Value;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 
 const MAX_LISTENERS: usize = 256;
+const MAX_HOSTS: usize = 64;
+/// The longest name in DNS.
+const MAX_HOST_LEN: usize = 253;
 
 /// One listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,8 +22,12 @@ pub struct Listener {
     pub listen: SocketAddr,
     /// The namespace of the services that it reaches.
     pub namespace: Option<Namespace>,
-    /// The TCP service that all its connections go to; without one, it speaks gRPC, Connect and gRPC-Web.
+    /// The only service that it reaches; without one, it speaks gRPC, Connect and gRPC-Web, and reaches HTTP services by name.
     pub service: Option<ServiceName>,
+    /// What `service` speaks: TCP or HTTP. Without one, gRPC.
+    pub protocol: Protocol,
+    /// Further names that it accepts in `Host`: in lower case, without a port, IPv6 addresses in brackets.
+    pub hosts: Vec<String>,
     /// The workload that all its callers are; without one, their Unix user decides.
     pub workload: Option<NodeId>,
 }
@@ -52,23 +59,63 @@ impl Listener {
                 self.service.as_ref().is_some_and(ServiceName::is_reserved),
                 "the package p2p, health and reflection are the node's own",
             ),
+            (
+                self.service.is_none() && !self.protocol.is_grpc(),
+                "this protocol needs a service; without both, a listener reaches every HTTP service as NAME.localhost",
+            ),
+            (
+                self.service.is_some() && self.protocol.is_grpc(),
+                "with a service, protocol is tcp or http; without both, a listener reaches every gRPC service",
+            ),
+            (
+                self.protocol == Protocol::Tcp && !self.hosts.is_empty(),
+                "hosts is for HTTP; add `protocol: http`",
+            ),
         ];
         rules.into_iter().find_map(|(broken, why)| broken.then_some(why))
     }
 }
 
+fn hosts(value: &Value) -> Result<Vec<String>, Wrong> {
+    if !value.is_sequence() {
+        return Err(Wrong::because(value, "hosts is a list, such as [shop.example]"));
+    }
+    let names: Vec<String> = list(value, MAX_HOSTS)?;
+    let why = "a host is a name such as shop.example, in ASCII, without scheme, port or wildcard";
+    names.iter().map(|name| host(name).ok_or_else(|| Wrong::because(&name.as_str().into(), why))).collect()
+}
+
+fn host(text: &str) -> Option<String> {
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    if let Ok(ip) = bare.parse::<Ipv6Addr>() {
+        return Some(format!("[{ip}]"));
+    }
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let is_label = |label: &str| {
+        !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    (name.len() <= MAX_HOST_LEN && name.split('.').all(is_label)).then(|| name.to_ascii_lowercase())
+}
+
 impl Setting for Listener {
     const EXPECTED: &'static str = "a mapping such as {listen: \"127.0.0.1:8000\"}";
     fn read(value: &Value) -> Result<Self, Wrong> {
-        let mapping = known_fields(value, "a listener", &["listen", "namespace", "service", "workload"])?;
+        let mapping = known_fields(
+            value,
+            "a listener",
+            &["listen", "namespace", "service", "protocol", "hosts", "workload"],
+        )?;
         let listen = mapping.get("listen").ok_or_else(|| Wrong::because(value, "listen is missing"))?;
         let address = listen.as_str().and_then(|text| text.parse().ok());
         let service = parsed::<String>(mapping.get("service"))?.map(|name| name.parse()).transpose();
+        let implied = if mapping.contains_key("service") { Protocol::Tcp } else { Protocol::Grpc };
         let listener = Self {
             listen: address
                 .ok_or_else(|| Wrong::because(listen, "listen is IP:PORT, as in 127.0.0.1:8000"))?,
             namespace: parsed(mapping.get("namespace"))?,
             service: service.map_err(|_| Wrong::because(value, "service is one name, such as db.orders"))?,
+            protocol: parsed(mapping.get("protocol"))?.unwrap_or(implied),
+            hosts: mapping.get("hosts").map(hosts).transpose()?.unwrap_or_default(),
             workload: parsed(mapping.get("workload"))?,
         };
         listener.contradiction().map_or(Ok(listener), |why| Err(Wrong::because(value, why)))
@@ -78,6 +125,8 @@ impl Setting for Listener {
             ("listen", self.listen.to_string().into()),
             ("namespace", self.namespace.as_ref().map(ToString::to_string).show()),
             ("service", self.service.as_ref().map(ToString::to_string).show()),
+            ("protocol", show_protocol(self.protocol)),
+            ("hosts", if self.hosts.is_empty() { Value::Null } else { show_list(&self.hosts) }),
             ("workload", self.workload.show()),
         ])
     }

@@ -12,7 +12,9 @@ use super::{
     name::Labels,
     setting::{Setting, Wrong, list, show_fields, show_list, text},
 };
-use p2p_core::{ServiceName, namespace::Namespace, redact::Redacted, suggest::nearest};
+use p2p_core::{
+    Protocol, ServiceName, method::is_hyphenated, namespace::Namespace, redact::Redacted, suggest::nearest,
+};
 use serde_yaml::{Mapping, Value};
 use std::{
     collections::BTreeSet,
@@ -146,6 +148,72 @@ pub struct UpstreamTarget {
     pub tcp: bool,
 }
 
+impl UpstreamTarget {
+    /// Marks an HTTP service in requests and stored registrations. Nodes up to 0.2.0 refuse it; a field they would ignore.
+    const HTTP_PREFIX: &str = "http1+";
+
+    /// What it speaks, given the `declared` protocol.
+    ///
+    /// # Errors
+    ///
+    /// If that contradicts the scheme.
+    pub fn protocol(&self, declared: Option<Protocol>) -> Result<Protocol, &'static str> {
+        let protocol = declared.unwrap_or(if self.tcp { Protocol::Tcp } else { Protocol::Grpc });
+        match (self.tcp, protocol == Protocol::Tcp) {
+            (true, false) => {
+                Err("a tcp:// upstream has protocol tcp; for http or grpc, write http://HOST:PORT")
+            }
+            (false, true) => Err("protocol tcp needs an upstream tcp://HOST:PORT"),
+            (true, true) | (false, false) => Ok(protocol),
+        }
+    }
+
+    /// Its text in a registration.
+    pub fn encode(&self, protocol: Protocol) -> String {
+        format!("{}{self}", if protocol == Protocol::Http { Self::HTTP_PREFIX } else { "" })
+    }
+
+    /// The reverse of [`Self::encode`].
+    ///
+    /// # Errors
+    ///
+    /// If the address is invalid.
+    pub fn decode(text: &str) -> Result<(UpstreamAddress, Protocol), InvalidUpstream> {
+        if let Some(address) = text.strip_prefix(Self::HTTP_PREFIX) {
+            return Ok((address.parse()?, Protocol::Http));
+        }
+        let Self { address, tcp } = text.parse()?;
+        Ok((address, if tcp { Protocol::Tcp } else { Protocol::Grpc }))
+    }
+}
+
+/// Why a configured or registered service cannot speak `protocol`. `uses_grpc`: it has a schema or gRPC health checks.
+pub fn protocol_conflict(
+    protocol: Protocol,
+    name: Option<&ServiceName>,
+    uses_grpc: bool,
+    health_url: Option<&HealthUrl>,
+) -> Option<&'static str> {
+    let is_tcp = protocol == Protocol::Tcp;
+    let is_http = protocol == Protocol::Http;
+    let lacks_name = name.is_none_or(|name| name.package_pattern().is_some());
+    let rules = [
+        (is_tcp && lacks_name, "a tcp:// upstream needs one name, such as db.orders"),
+        (is_tcp && uses_grpc, "a tcp:// upstream has neither a schema nor gRPC health checks"),
+        (is_http && lacks_name, "an HTTP service needs one name, such as shop-api"),
+        (is_http && uses_grpc, "an HTTP service has neither a schema nor gRPC health checks"),
+        (
+            protocol.is_grpc() && name.is_some_and(|name| is_hyphenated(name.as_str())),
+            "the name of a gRPC service has no hyphens; for an HTTP service, add --protocol http, or `protocol: http` in a file",
+        ),
+        (
+            !is_http && health_url.is_some_and(HealthUrl::is_relative),
+            "health_url is http://HOST:PORT/PATH; a path alone needs --protocol http, or `protocol: http` in a file",
+        ),
+    ];
+    rules.into_iter().find_map(|(broken, why)| broken.then_some(why))
+}
+
 impl FromStr for UpstreamTarget {
     type Err = InvalidUpstream;
     fn from_str(text: &str) -> Result<Self, InvalidUpstream> {
@@ -169,20 +237,24 @@ impl fmt::Display for UpstreamTarget {
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HealthUrl {
-    /// Its server.
+    /// Its server, unless it [is relative](Self::is_relative).
     pub server: UpstreamUrl,
     /// The path, with the query.
     pub path: String,
+    relative: bool,
 }
 
 /// A text that is no [`HealthUrl`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("health_url is http://HOST:PORT/PATH, in ASCII without spaces")]
+#[error("health_url is http://HOST:PORT/PATH, or /PATH for an HTTP service, in ASCII without spaces")]
 pub struct InvalidHealthUrl;
 
 impl FromStr for HealthUrl {
     type Err = InvalidHealthUrl;
     fn from_str(text: &str) -> Result<Self, InvalidHealthUrl> {
+        if text.starts_with('/') && !text.starts_with("//") {
+            return Ok(Self { relative: true, ..format!("http://localhost{text}").parse()? });
+        }
         let rest = text.strip_prefix("http://").ok_or(InvalidHealthUrl)?;
         let (server, path) = rest.find('/').map_or((rest, "/"), |slash| rest.split_at(slash));
         let server = format!("http://{server}").parse().or_else(|_| format!("http://{server}:80").parse());
@@ -190,15 +262,24 @@ impl FromStr for HealthUrl {
         server
             .ok()
             .filter(|_| is_plain)
-            .map(|server| Self { server, path: path.to_owned() })
+            .map(|server| Self { server, path: path.to_owned(), relative: false })
             .ok_or(InvalidHealthUrl)
     }
 }
 
 impl HealthUrl {
+    /// Whether it is only a path, which is requested from the upstream itself.
+    pub fn is_relative(&self) -> bool {
+        self.relative
+    }
+
+    fn origin(&self) -> String {
+        if self.relative { String::new() } else { self.server.to_string() }
+    }
+
     /// The URL without its query.
     pub fn redacted(&self) -> String {
-        format!("{}{}", self.server, Redacted::new(&self.path))
+        format!("{}{}", self.origin(), Redacted::new(&self.path))
     }
 }
 
@@ -210,7 +291,7 @@ impl fmt::Debug for HealthUrl {
 
 impl fmt::Display for HealthUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.server, self.path)
+        write!(f, "{}{}", self.origin(), self.path)
     }
 }
 
@@ -324,7 +405,9 @@ pub struct UpstreamConfig {
     pub upstream: UpstreamAddress,
     /// Whether that was given as `tcp://`: it speaks any protocol but gRPC.
     pub tcp: bool,
-    /// Replaces the check that `health` names. If it fails, the process gets no call at all, and its streams end.
+    /// What it speaks.
+    pub protocol: Protocol,
+    /// Replaces the check that `health` names. If it fails, the process gets no call at all, and its gRPC and TCP streams end.
     pub health_url: Option<HealthUrl>,
     /// A file with its `FileDescriptorSet`.
     pub descriptors: Option<PathBuf>,
@@ -359,8 +442,9 @@ impl UpstreamConfig {
         let Self {
             name, upstream, descriptors, health, health_interval, max_concurrent, tls_ca, labels, ..
         } = self.clone();
-        let name =
-            name.filter(|name| name.package_pattern().is_none() && !self.tcp && self.namespace.is_none())?;
+        let name = name.filter(|name| {
+            name.package_pattern().is_none() && self.protocol.is_grpc() && self.namespace.is_none()
+        })?;
         let UpstreamAddress::Tcp(upstream) = upstream else { return None };
         Some(ServiceConfig {
             name,
@@ -387,14 +471,6 @@ impl UpstreamConfig {
             (self.tls_cert.is_some() != self.tls_key.is_some(), "give both tls_cert and tls_key, or neither"),
             (!self.upstream.is_tls() && self.tls_cert.is_some(), "tls_cert is for https upstreams"),
             (
-                self.tcp && self.name.as_ref().is_none_or(|it| it.package_pattern().is_some()),
-                "a tcp:// upstream needs one name, such as db.orders",
-            ),
-            (
-                self.tcp && (has_proto || has_descriptors || self.health == HealthCheck::Grpc),
-                "a tcp:// upstream has neither a schema nor gRPC health checks",
-            ),
-            (
                 self.health_url.is_some() && self.health != HealthCheck::Auto,
                 "give either health or health_url",
             ),
@@ -405,7 +481,9 @@ impl UpstreamConfig {
                 "name is missing, and without reflection nothing lists the services",
             ),
         ];
-        rules.into_iter().find_map(|(broken, why)| broken.then_some(why))
+        let uses_grpc = has_proto || has_descriptors || self.health == HealthCheck::Grpc;
+        protocol_conflict(self.protocol, self.name.as_ref(), uses_grpc, self.health_url.as_ref())
+            .or_else(|| rules.into_iter().find_map(|(broken, why)| broken.then_some(why)))
     }
 }
 
@@ -417,6 +495,7 @@ impl From<ServiceConfig> for UpstreamConfig {
             namespace: None,
             upstream: UpstreamAddress::Tcp(service.upstream),
             tcp: false,
+            protocol: Protocol::Grpc,
             health_url: None,
             descriptors: service.descriptors,
             proto: Vec::new(),
@@ -462,11 +541,12 @@ impl fmt::Display for Services {
     }
 }
 
-const FIELDS: [&str; 18] = [
+const FIELDS: [&str; 19] = [
     "name",
     "instance",
     "namespace",
     "upstream",
+    "protocol",
     "descriptors",
     "proto",
     "import_paths",
@@ -491,14 +571,16 @@ impl Setting for UpstreamConfig {
     fn read(value: &Value) -> Result<Self, Wrong> {
         let mapping = known_fields(value, "a service", &FIELDS)?;
         let upstream = parsed(mapping.get("upstream"))?;
-        let UpstreamTarget { address, tcp } =
-            upstream.ok_or_else(|| Wrong::because(value, "upstream is missing"))?;
+        let target: UpstreamTarget = upstream.ok_or_else(|| Wrong::because(value, "upstream is missing"))?;
         let entry = Self {
             name: mapping.get("name").map(service_name).transpose()?,
             instance: parsed(mapping.get("instance"))?.unwrap_or_default(),
             namespace: parsed(mapping.get("namespace"))?,
-            upstream: address,
-            tcp,
+            protocol: target
+                .protocol(parsed(mapping.get("protocol"))?)
+                .map_err(|why| Wrong::because(value, why))?,
+            upstream: target.address,
+            tcp: target.tcp,
             health_url: parsed(mapping.get("health_url"))?,
             descriptors: field(mapping.get("descriptors"))?,
             proto: paths(mapping.get("proto"))?,
@@ -523,6 +605,7 @@ impl Setting for UpstreamConfig {
             ("instance", Some(self.instance.0.clone()).filter(|name| !name.is_empty()).show()),
             ("namespace", self.namespace.as_ref().map(ToString::to_string).show()),
             ("upstream", UpstreamTarget { address: self.upstream.clone(), tcp: self.tcp }.to_string().into()),
+            ("protocol", show_protocol(self.protocol)),
             ("descriptors", self.descriptors.show()),
             ("proto", paths(&self.proto)),
             ("import_paths", paths(&self.import_paths)),
@@ -539,6 +622,11 @@ impl Setting for UpstreamConfig {
             ("stream_idle_timeout", self.stream_idle_timeout.show()),
         ])
     }
+}
+
+/// Only HTTP is shown: the other fields imply the rest.
+pub(super) fn show_protocol(protocol: Protocol) -> Value {
+    if protocol == Protocol::Http { protocol.word().into() } else { Value::Null }
 }
 
 /// `value` as a mapping that has no other `fields`.
@@ -563,7 +651,10 @@ fn service_name(value: &Value) -> Result<ServiceName, Wrong> {
             Err(Wrong::because(value, "the package p2p, health and reflection are the node's own"))
         }
         Ok(name) => Ok(name),
-        Err(_) => Err(Wrong::because(value, "a name is package.Service or package.*, as in shop.Orders")),
+        Err(_) => Err(Wrong::because(
+            value,
+            "a name is package.Service or package.*, as in shop.Orders; for HTTP and TCP also one like shop-api",
+        )),
     }
 }
 

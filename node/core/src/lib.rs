@@ -7,6 +7,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`id`] [`spiffe`] [`method`] [`principal`] [`grant`] [`scope`] | shared types that only parse if valid |
+//! | [`portable`] | globs with hyphens, as older nodes can parse them |
 //! | [`Protocol`] | what a service speaks, and the rules that follow from it |
 //! | `tag` | fast maps keyed by node, and interning of values that are read often |
 //! | [`time`] | the clock that callers pass in |
@@ -43,6 +44,7 @@ pub mod namespace;
 pub mod outcome;
 #[doc(hidden)]
 pub mod policy;
+pub mod portable;
 pub mod principal;
 mod protocol;
 mod queue;
@@ -69,7 +71,7 @@ pub use grant::Grant;
 pub use id::{ClusterId, Epoch, NodeId};
 pub use method::{MethodPath, ServiceName};
 pub use principal::{Principal, Subject, TokenHolder};
-pub use protocol::Protocol;
+pub use protocol::{Protocol, UnknownProtocol};
 pub use scope::Scope;
 pub use spiffe::{Role, SpiffeId};
 pub use time::Moment;

@@ -24,7 +24,25 @@ pub(crate) fn is_identifier(text: &str) -> bool {
         && chars.all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// A fully qualified gRPC service name, such as `p2p.v1.SystemService`. A provider may also publish a
+/// An identifier that may have hyphens inside, as a label of a host name may.
+fn is_label(text: &str) -> bool {
+    let mut bytes = text.bytes();
+    bytes.next().is_some_and(|byte| byte.is_ascii_alphabetic() || byte == b'_')
+        && bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-')
+        && !text.ends_with('-')
+}
+
+/// An identifier, or an HTTP verb such as `M-SEARCH`.
+pub(crate) fn is_method_name(text: &str) -> bool {
+    is_identifier(text) || (is_label(text) && !text.bytes().any(|byte| byte.is_ascii_lowercase()))
+}
+
+/// Whether a name, path or glob has a hyphen, which gRPC does not allow and nodes up to 0.2.0 cannot parse.
+pub fn is_hyphenated(name: &str) -> bool {
+    name.contains('-')
+}
+
+/// A full service name, such as `p2p.v1.SystemService` or `shop-api`. A provider may also publish a
 /// [package pattern](Self::or_pattern) in place of one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceName(Arc<str>);
@@ -101,7 +119,7 @@ impl FromStr for ServiceName {
         if text.len() > MAX_PATH_LEN {
             return Err(InvalidName::TooLong(text.len()));
         }
-        if !text.split('.').all(is_identifier) {
+        if !text.split('.').all(is_label) {
             return Err(InvalidName::Form);
         }
         Ok(Self(text.into()))
@@ -169,7 +187,7 @@ impl FromStr for MethodPath {
             return Err(InvalidName::TooLong(bare.len()));
         }
         let (service, method) = bare.split_once('/').ok_or(InvalidName::Form)?;
-        if !service.split('.').all(is_identifier) || !is_identifier(method) {
+        if !service.split('.').all(is_label) || !is_method_name(method) {
             return Err(InvalidName::Form);
         }
         Ok(Self { path: format!("/{bare}").into(), slash: service.len() + 1 })
@@ -202,6 +220,16 @@ pub struct MethodInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hyphens_stand_only_inside_the_parts_of_a_name() {
+        for name in ["shop-api", "eu-1.db--2"] {
+            assert!(name.parse::<ServiceName>().is_ok(), "{name}");
+        }
+        for name in ["-", "-a", "a-", "a-.b", "a.-b"] {
+            assert!(name.parse::<ServiceName>().is_err(), "{name}");
+        }
+    }
 
     #[test]
     fn a_path_reads_with_and_without_its_slash() {

@@ -15,7 +15,10 @@
 //! of 2.25, its numbers fit into 64 bits, as DER libraries expect. Without the extension, a certificate may provide
 //! everything except the reserved `p2p.` and `grpc.` names, which no glob ever grants.
 
-use p2p_core::grant::{Grant, InvalidGrant};
+use p2p_core::{
+    grant::{Grant, InvalidGrant},
+    portable,
+};
 use x509_parser::asn1_rs::{FromDer, ToDer, Utf8String};
 
 /// The arc of our private X.509 OIDs: `.1` the grant, `.2` the key purpose of token signers, `.3` the coordinator that
@@ -57,7 +60,7 @@ pub(super) const TOKEN_SIGNING_OID_DER: &[u8] = &[
 
 /// Encodes the extension's value.
 pub(super) fn to_der(grant: &Grant) -> Result<Vec<u8>, InvalidGrant> {
-    let globs = grant.globs();
+    let globs: Vec<String> = grant.globs().iter().map(|glob| portable::escape(glob)).collect();
     let strings: Vec<Utf8String<'_>> = globs.iter().map(|glob| Utf8String::from(glob.as_str())).collect();
     strings.to_der_vec().map_err(|_| InvalidGrant::Encoding)
 }
@@ -69,7 +72,7 @@ pub(super) fn from_der(der: &[u8]) -> Result<Grant, InvalidGrant> {
     if !rest.is_empty() {
         return Err(InvalidGrant::Encoding);
     }
-    let globs: Vec<String> = strings.iter().map(Utf8String::string).collect();
+    let globs: Vec<String> = strings.iter().map(|glob| portable::unescape(&glob.string())).collect();
     Grant::parse(&globs)
 }
 

@@ -142,6 +142,7 @@ impl Publisher {
                 policy::FEATURE,
                 policy::PROVIDERS_FEATURE,
                 policy::LISTENERS_FEATURE,
+                policy::HYPHENS_FEATURE,
                 policy::AWAIT_FEATURE,
                 relay::TUNNEL,
                 reauth::FEATURE,

@@ -5,13 +5,13 @@ use crate::{
     config::{
         HealthCheck, InstanceName, Labels, UpstreamAddress,
         service::HEALTH_INTERVAL,
-        service::{HEALTH_INTERVALS, UpstreamTarget},
+        service::{HEALTH_INTERVALS, UpstreamTarget, protocol_conflict},
     },
     error::{Fault, Reason},
     registry::{Provider, Snapshot, Timeouts},
     upstream::{ClientCertificateFiles, Definition, Selector, Settings},
 };
-use p2p_core::{NodeId, ServiceName, balancer};
+use p2p_core::{NodeId, Protocol, ServiceName, balancer};
 use p2p_proto::v1::{
     CircuitState, ControlServiceRequest, ControlServiceResponse, RegisterServiceRequest,
     RegisterServiceResponse, RegisterUpstreamRequest, ServiceInfo, ServiceInstance, ServiceProvider,
@@ -32,6 +32,8 @@ pub(super) fn list(parts: &Parts) -> Vec<ServiceInfo> {
             .entry(record.name.clone())
             .or_insert_with(|| ServiceInfo { name: record.name.clone(), ..ServiceInfo::default() });
         if service.methods.is_empty() {
+            let protocol = Protocol::of(record).filter(|protocol| !protocol.is_grpc());
+            service.protocol = protocol.map(Protocol::word).unwrap_or_default().into();
             service.methods = record.methods.iter().map(|method| method.name.clone()).collect();
         }
         let sole = [ServiceInstance {
@@ -146,6 +148,15 @@ pub(super) async fn register(
     settings.namespace = (!namespace.is_empty()).then(|| namespace.parse()).transpose().map_err(invalid)?;
     settings.health_url =
         (!health_url.is_empty()).then(|| health_url.parse()).transpose().map_err(invalid)?;
+    let uses_grpc = settings.health == HealthCheck::Grpc || settings.descriptors.is_some();
+    if let Some(why) = protocol_conflict(
+        settings.protocol,
+        definition.name.as_ref(),
+        uses_grpc,
+        settings.health_url.as_ref(),
+    ) {
+        return Err(invalid(why));
+    }
     if settings.health_url.is_some() && settings.health != HealthCheck::Auto {
         return Err(invalid("give either a health check or a health URL"));
     }
@@ -196,7 +207,7 @@ async fn usable(
 fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
     let (text, instance) = with_instance(&request.name)?;
     let name = (!text.is_empty()).then(|| name(text)).transpose()?;
-    let UpstreamTarget { address, tcp } = request.upstream.parse().map_err(invalid)?;
+    let (address, protocol) = UpstreamTarget::decode(&request.upstream).map_err(invalid)?;
     let health = match request.health.as_str() {
         "" => HealthCheck::default(),
         word => word.parse().map_err(invalid)?,
@@ -208,12 +219,6 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
     if !HEALTH_INTERVALS.contains(&health_interval) {
         return Err(invalid("the health interval is 100ms to 1h"));
     }
-    if tcp && name.as_ref().is_none_or(|name| name.package_pattern().is_some()) {
-        return Err(invalid("a tcp:// upstream needs one name, such as db.orders"));
-    }
-    if tcp && (health == HealthCheck::Grpc || !request.file_descriptor_set.is_empty()) {
-        return Err(invalid("a tcp:// upstream has neither a schema nor gRPC health checks"));
-    }
     let some = |bytes: bytes::Bytes| Some(bytes).filter(|bytes| !bytes.is_empty());
     let ca_pem = some(request.ca_pem);
     if address.is_tls() != ca_pem.is_some() {
@@ -221,7 +226,7 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
     }
     let settings = Settings {
         address,
-        tcp,
+        protocol,
         namespace: None,
         health_url: None,
         descriptors: some(request.file_descriptor_set),

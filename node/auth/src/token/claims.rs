@@ -111,3 +111,8 @@ fn refusal(error: &serde_json::Error, otherwise: &'static str) -> TokenRefusal {
         None => TokenRefusal::Malformed(otherwise),
     }
 }
+
+/// A scope's text with each of its globs converted.
+pub(super) fn map_globs(scope: &str, convert: fn(&str) -> String) -> String {
+    scope.split(' ').map(convert).collect::<Vec<_>>().join(" ")
+}

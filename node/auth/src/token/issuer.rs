@@ -409,7 +409,7 @@ impl Issuer {
             nbf: None,
             exp: Some(expires_at),
             jti: Some(jti.as_str().into()),
-            scope: Some(new.scope.to_string().into()),
+            scope: Some(super::claims::map_globs(&new.scope.to_string(), p2p_core::portable::escape).into()),
             minters: new.minters.iter().map(Into::into).collect(),
             may_issue: delegation.may_issue.iter().map(ToString::to_string).collect(),
             vouched: delegation.vouched,

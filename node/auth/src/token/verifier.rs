@@ -245,7 +245,9 @@ impl Verifier {
             holder,
             issued_at,
             expires_at,
-            scope: scope.parse().map_err(TokenRefusal::Scope)?,
+            scope: super::claims::map_globs(&scope, p2p_core::portable::unescape)
+                .parse()
+                .map_err(TokenRefusal::Scope)?,
             signer: signer.issuer.name.clone(),
             kid: signer.key.kid().into(),
             minters: claims.minters.into_iter().map(minter).collect::<Result<_, _>>()?,

@@ -2,7 +2,7 @@
 
 use super::{Document, by_line};
 use p2p_core::{
-    NodeId, Scope, ServiceName,
+    NodeId, Protocol, Scope, ServiceName,
     policy::{Labels, NameGlob},
     suggest::nearest,
 };
@@ -128,6 +128,17 @@ impl Inventory {
         let Some(Offered { methods, schemaless, .. }) = self.services.get(service) else {
             return unknown_service(service, "", Some(self));
         };
+        // An HTTP service accepts more verbs than it lists.
+        if Protocol::Http.fixed_methods().is_some_and(|verbs| methods.iter().eq(verbs)) {
+            let upper = method.to_ascii_uppercase();
+            let meant = nearest(&upper, methods.iter().map(String::as_str)).filter(|verb| *verb != method);
+            return (method != "*" && (upper != method || meant.is_some())).then(|| {
+                format!(
+                    "the methods of {service} are HTTP verbs, and {method} is no common one{}",
+                    did_you_mean(meant)
+                )
+            });
+        }
         let is_known = method == "*" || *schemaless || methods.is_empty() || methods.contains(method);
         let meant = || nearest(method, methods.iter().map(String::as_str));
         (!is_known).then(|| format!("{service} has no method {method}{}", did_you_mean(meant())))

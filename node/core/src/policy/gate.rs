@@ -295,7 +295,7 @@ impl Decision {
     /// The deciding rule, in words.
     pub fn reason(&self, requester: &Requester<'_>) -> String {
         if self.needs_rule {
-            return "a listener with `service` admits only callers that a rule names".to_owned();
+            return "for TCP and HTTP services, a listener admits only callers that a rule names".to_owned();
         }
         let is_token = matches!(requester.principal, Principal::Token(_));
         if is_token && !requester.in_scope && !self.allowed {

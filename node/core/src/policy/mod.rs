@@ -33,8 +33,10 @@ use std::collections::BTreeMap;
 pub const FEATURE: &str = "policy";
 /// The same for documents with `providers`.
 pub const PROVIDERS_FEATURE: &str = "policy-providers";
-/// The same for documents with a workload without a user, or a route that hashes on the entry node. It implies the others.
+/// The same for documents with a workload without a user, or a route that hashes on the entry node. It implies those above.
 pub const LISTENERS_FEATURE: &str = "policy-listeners";
+/// The same for documents with a hyphen in the name of a service or method. It implies those above.
+pub const HYPHENS_FEATURE: &str = "policy-hyphens";
 /// The feature of nodes that ask each other which version they enforce, and do not look for it in records.
 pub const AWAIT_FEATURE: &str = "policy-await";
 
@@ -108,7 +110,9 @@ impl Policy {
     /// The feature that a node needs to read it.
     pub fn feature(&self) -> &'static str {
         let lacks_user = self.workloads.values().any(|workload| workload.user.is_empty());
-        if lacks_user || self.routes.entries().iter().any(Route::hashes_on_entry_node) {
+        if self.access.has_hyphens() || self.providers.has_hyphens() || self.routes.has_hyphens() {
+            HYPHENS_FEATURE
+        } else if lacks_user || self.routes.entries().iter().any(Route::hashes_on_entry_node) {
             LISTENERS_FEATURE
         } else if self.names_providers {
             PROVIDERS_FEATURE

@@ -88,6 +88,10 @@ impl<T> Rules<T> {
         })
     }
 
+    pub(super) fn has_hyphens(&self) -> bool {
+        self.index.keys().any(|start| crate::method::is_hyphenated(start))
+    }
+
     /// All entries, in order.
     pub fn entries(&self) -> &[T] {
         &self.entries

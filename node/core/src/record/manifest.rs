@@ -3,7 +3,7 @@
 use super::{
     Keyring, MAX_METHODS, MAX_OWNER_BYTES, MAX_RECORD_BYTES, MAX_RECORDS, SIGNATURE_CONTEXT, Signer,
 };
-use crate::{ClusterId, Epoch, NodeId, ServiceName, grant::may_provide};
+use crate::{ClusterId, Epoch, NodeId, Protocol, ServiceName, grant::may_provide, method::is_hyphenated};
 use bytes::Bytes;
 use p2p_proto::v1::{self, NodeRecord, OwnerState, Record, RecordKind, ServiceRecord};
 use prost::Message;
@@ -166,7 +166,7 @@ impl OwnRecords {
             body: self.node.encode_to_vec().into(),
         }];
         records.extend(self.services.iter().map(|service| Record {
-            kind: kind_of(&service.name).into(),
+            kind: kind_of(service),
             name: service.name.clone(),
             body: service.encode_to_vec().into(),
         }));
@@ -191,8 +191,23 @@ impl OwnRecords {
     }
 }
 
-fn kind_of(name: &str) -> RecordKind {
-    if name.ends_with(".*") { RecordKind::Pattern } else { RecordKind::Service }
+/// The kind of the services that nodes up to 0.2.0 must skip. They would refuse the owner's whole state for a hyphen, and take an
+/// HTTP service for gRPC.
+const EXTENDED_SERVICE: i32 = 4;
+
+fn kind_of(service: &ServiceRecord) -> i32 {
+    if is_hyphenated(&service.name) || Protocol::of(service) == Some(Protocol::Http) {
+        EXTENDED_SERVICE
+    } else if service.name.ends_with(".*") {
+        RecordKind::Pattern.into()
+    } else {
+        RecordKind::Service.into()
+    }
+}
+
+/// Whether its body is a [`ServiceRecord`].
+pub(super) fn is_service(record: &Record) -> bool {
+    record.kind == EXTENDED_SERVICE || matches!(record.kind(), RecordKind::Service | RecordKind::Pattern)
 }
 
 fn signed_bytes(manifest: &[u8]) -> Vec<u8> {
@@ -282,32 +297,32 @@ impl Heading {
         let mut node = None;
         let mut services = BTreeMap::new();
         for record in &state.records {
-            match RecordKind::try_from(record.kind) {
-                Ok(RecordKind::Node) => {
-                    // From `Bytes`, so that its certificates are not copied.
-                    let mut body = NodeRecord::decode(record.body.clone())
-                        .map_err(|_| Refusal::Malformed("node record"))?;
-                    body.certificate_chain.shrink_to_fit();
-                    body.addresses.shrink_to_fit();
-                    body.features.shrink_to_fit();
-                    if record.name != self.owner.as_str() || node.replace(body).is_some() {
-                        return Err(Refusal::Malformed("node record"));
-                    }
+            if record.kind() == RecordKind::Node {
+                // From `Bytes`, so that its certificates are not copied.
+                let mut body =
+                    NodeRecord::decode(record.body.clone()).map_err(|_| Refusal::Malformed("node record"))?;
+                body.certificate_chain.shrink_to_fit();
+                body.addresses.shrink_to_fit();
+                body.features.shrink_to_fit();
+                if record.name != self.owner.as_str() || node.replace(body).is_some() {
+                    return Err(Refusal::Malformed("node record"));
                 }
-                Ok(kind @ (RecordKind::Service | RecordKind::Pattern)) => {
-                    let body = ServiceRecord::decode(&*record.body)
-                        .map_err(|_| Refusal::Malformed("service record"))?;
-                    if body.methods.len() > MAX_METHODS {
-                        return Err(self.too_large("methods of one service"));
-                    }
-                    let name =
-                        ServiceName::or_pattern(&record.name).ok().filter(|_| kind == kind_of(&record.name));
-                    let name = name.ok_or(Refusal::Malformed("service name"))?;
-                    if body.name != record.name || services.insert(name, body).is_some() {
-                        return Err(Refusal::Malformed("service record"));
-                    }
+            } else if is_service(record) {
+                let body =
+                    ServiceRecord::decode(&*record.body).map_err(|_| Refusal::Malformed("service record"))?;
+                if body.methods.len() > MAX_METHODS {
+                    return Err(self.too_large("methods of one service"));
                 }
-                Ok(RecordKind::Unspecified) | Err(_) => {}
+                let name =
+                    ServiceName::or_pattern(&record.name).ok().filter(|_| record.kind == kind_of(&body));
+                // A later release may use this kind for further names and protocols.
+                if record.kind == EXTENDED_SERVICE && (name.is_none() || Protocol::of(&body).is_none()) {
+                    continue;
+                }
+                let name = name.ok_or(Refusal::Malformed("service name"))?;
+                if body.name != record.name || services.insert(name, body).is_some() {
+                    return Err(Refusal::Malformed("service record"));
+                }
             }
         }
         Ok((node.ok_or(Refusal::Malformed("no node record"))?, services))

@@ -3,7 +3,7 @@
 use super::RecordView;
 use crate::ServiceName;
 use bytes::Bytes;
-use p2p_proto::v1::{OwnerState, RecordKind, ServiceRecord};
+use p2p_proto::v1::{OwnerState, ServiceRecord};
 use std::{
     collections::HashMap,
     sync::{Arc, Weak},
@@ -26,7 +26,7 @@ impl SharedServices {
     /// Replaces the services of a verified `state`, and of its `view`, with known copies.
     pub(super) fn share(&mut self, state: &mut OwnerState, view: &mut RecordView) {
         for record in &mut state.records {
-            let is_service = matches!(record.kind(), RecordKind::Service | RecordKind::Pattern);
+            let is_service = super::manifest::is_service(record);
             let shown = view.services.get_key_value(record.name.as_str()).filter(|_| is_service);
             let Some((name, decoded)) = shown else { continue };
             if let Some((body, (name, known))) = self.records.get_key_value(&record.body)

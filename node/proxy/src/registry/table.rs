@@ -560,7 +560,13 @@ impl Table {
                 idempotency: Idempotency::try_from(method.idempotency).unwrap_or(Idempotency::Unknown),
                 path,
             };
-            self.add_provider(info, protocol, provider.as_ref(), &service.descriptor_digest, basis);
+            self.add_provider(
+                info,
+                protocol.of_listed(&method.name),
+                provider.as_ref(),
+                &service.descriptor_digest,
+                basis,
+            );
         }
     }
 
@@ -643,7 +649,7 @@ fn own_method(
     Arc::new(Method {
         local: in_node.then(|| LocalHandler { handler: service.handler.clone(), process: None }),
         providers: providers.clone(),
-        protocol: service.protocol(),
+        protocol: service.protocol().of_listed(info.path.method()),
         descriptor_digest: service.digest().filter(|_| !service.name.is_reserved()),
         ..Method::new(info.clone(), access(before, &info.path), metrics.of(info).provided(true))
     })

@@ -11,7 +11,7 @@ use super::{
 };
 use p2p_auth::auth::Access;
 use p2p_core::{
-    MethodPath, NodeId, ServiceName,
+    MethodPath, NodeId, Protocol, ServiceName,
     method::{Idempotency, MethodInfo, StreamingKind},
 };
 use p2p_proto::v1::Coverage;
@@ -56,6 +56,7 @@ impl Undescribed {
     pub(super) fn method(&self, path: &str) -> Option<Arc<Method>> {
         let path = path.parse::<MethodPath>().ok().filter(|path| !path.is_reserved())?;
         let mut method = self.of(path.service())?.clone();
+        method.info.idempotency = method.protocol.idempotency(path.method());
         method.info.path = path;
         Some(Arc::new(method))
     }
@@ -70,7 +71,9 @@ impl Undescribed {
 struct Providers<'a> {
     processes: Vec<&'a Arc<Process>>,
     /// The other nodes that are serving, and accept more than they list.
-    remote: Vec<(Coverage, Arc<Endpoint>)>,
+    remote: Vec<(Coverage, Protocol, Arc<Endpoint>)>,
+    /// That of the methods that none lists.
+    protocol: Protocol,
     /// The widest of all providers, serving or not.
     coverage: Coverage,
     timeouts: Timeouts,
@@ -81,10 +84,19 @@ impl Providers<'_> {
     fn add_to(&self, method: &mut Method, near: &HashSet<NodeId>) {
         let described = method.is_described().then(|| method.info.clone());
         method.timeouts = self.timeouts;
-        method.serve_by(self.processes.iter().copied().filter(|process| process.accepts(described.as_ref())));
-        let accepting =
-            self.remote.iter().filter(|(coverage, _)| described.is_none() || *coverage == Coverage::All);
-        let mut accepting = accepting.map(|(_, endpoint)| endpoint.clone()).peekable();
+        // HTTP requests and other calls never share a provider, even under one name.
+        let is_http = method.protocol == Protocol::Http;
+        let fits = |protocol| is_http == (protocol == Protocol::Http);
+        method.serve_by(
+            self.processes
+                .iter()
+                .copied()
+                .filter(|process| fits(process.offer.protocol) && process.accepts(described.as_ref())),
+        );
+        let accepting = self.remote.iter().filter(|(coverage, protocol, _)| {
+            fits(*protocol) && (described.is_none() || *coverage == Coverage::All)
+        });
+        let mut accepting = accepting.map(|(.., endpoint)| endpoint.clone()).peekable();
         if accepting.peek().is_some() {
             let providers = Arc::make_mut(&mut method.providers);
             providers.extend(accepting);
@@ -112,10 +124,11 @@ impl Table {
             let template = (providers.coverage != Coverage::Listed).then(|| {
                 let label = match package {
                     Some(_) => (*name).to_owned(),
-                    None if described.contains(name) => UNLISTED.to_owned(),
+                    None if described.contains(name) && providers.protocol.is_grpc() => UNLISTED.to_owned(),
                     None => format!("{name}/*"),
                 };
                 let mut template = template(&label, basis.metrics);
+                template.protocol = providers.protocol;
                 providers.add_to(&mut template, &basis.before.near);
                 template
             });
@@ -129,7 +142,12 @@ impl Table {
     fn providers<'a>(&self, published: &[Published<'_>], basis: &Basis<'a>) -> Providers<'a> {
         let (here, local) = (basis.here, &basis.inputs.local);
         let mut providers = Providers::default();
+        let speaks = |protocol| published.iter().any(|(_, record)| Protocol::of(record) == Some(protocol));
+        if speaks(Protocol::Http) && !speaks(Protocol::Grpc) {
+            providers.protocol = Protocol::Http;
+        }
         for (node, record) in published {
+            let Some(protocol) = Protocol::of(record) else { continue };
             let (name, coverage) = (record.name.as_str(), record.coverage());
             providers.coverage = providers.coverage.max(coverage);
             providers.timeouts = providers.timeouts.or_longer(Timeouts::of(record));
@@ -139,7 +157,7 @@ impl Table {
                     .extend(local.get(name).into_iter().flat_map(|service| &service.processes));
             } else if coverage != Coverage::Listed {
                 let endpoint = self.services.get(name).and_then(|nodes| nodes.get(*node));
-                providers.remote.extend(endpoint.map(|endpoint| (coverage, endpoint.clone())));
+                providers.remote.extend(endpoint.map(|endpoint| (coverage, protocol, endpoint.clone())));
             }
         }
         // A process with a schema is in its pattern, and in each service that it describes.

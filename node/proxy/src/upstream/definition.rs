@@ -88,8 +88,8 @@ pub struct Definition {
 pub struct Settings {
     /// Where it listens.
     pub address: UpstreamAddress,
-    /// Whether it is a TCP service, and speaks no gRPC.
-    pub tcp: bool,
+    /// What it speaks.
+    pub protocol: Protocol,
     /// The prefix of its services' names in the cluster.
     pub namespace: Option<Namespace>,
     /// Replaces the check that `health` names.
@@ -147,7 +147,7 @@ impl Definition {
         };
         let settings = Settings {
             address: config.upstream.clone(),
-            tcp: config.tcp,
+            protocol: if config.tcp { Protocol::Tcp } else { config.protocol },
             namespace: config.namespace.clone(),
             health_url: config.health_url.clone(),
             descriptors,
@@ -185,12 +185,12 @@ impl Definition {
 
 impl Settings {
     pub(super) fn protocol(&self) -> Protocol {
-        if self.tcp { Protocol::Tcp } else { Protocol::Grpc }
+        self.protocol
     }
 
     /// Its address as users write it.
     pub(super) fn target(&self) -> UpstreamTarget {
-        UpstreamTarget { address: self.address.clone(), tcp: self.tcp }
+        UpstreamTarget { address: self.address.clone(), tcp: self.protocol == Protocol::Tcp }
     }
 
     /// The name in the cluster of a service that the process knows as `name`.

@@ -10,11 +10,7 @@ use super::{
 };
 use crate::registry::Described;
 use p2p_config::service::MAX_SERVICES;
-use p2p_core::{
-    MethodPath, ServiceName,
-    method::{Idempotency, MethodInfo, StreamingKind},
-    suggest,
-};
+use p2p_core::{MethodPath, ServiceName, method::MethodInfo, suggest};
 use p2p_schema::Schema;
 use std::{
     collections::BTreeSet,
@@ -51,7 +47,11 @@ pub(super) async fn learn(
             let info = |method: &&str| {
                 let path =
                     MethodPath::new(name, method).map_err(|error| Problem::Bounds(error.to_string()))?;
-                Ok(MethodInfo { path, streaming: StreamingKind::Bidi, idempotency: Idempotency::Unknown })
+                Ok(MethodInfo {
+                    path,
+                    streaming: settings.protocol.streaming(),
+                    idempotency: settings.protocol.idempotency(method),
+                })
             };
             let methods = methods.iter().map(info).collect::<Result<_, Problem>>()?;
             vec![Described { name: name.clone(), schema: Arc::new(Schema::built_in(&[])), methods }]

@@ -421,7 +421,7 @@ pub(super) mod tests {
     /// A service without a running process and without a health check.
     pub(in crate::upstream) fn stock() -> Settings {
         Settings {
-            tcp: false,
+            protocol: p2p_core::Protocol::Grpc,
             namespace: None,
             health_url: None,
             reflection: true,

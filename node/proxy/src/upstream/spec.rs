@@ -50,7 +50,7 @@ impl From<Spec> for Definition {
         let Spec { name, url, descriptors, health, health_interval, max_concurrent, ca_pem, labels } = spec;
         let settings = Settings {
             address: UpstreamAddress::Tcp(url),
-            tcp: false,
+            protocol: p2p_core::Protocol::Grpc,
             namespace: None,
             health_url: None,
             descriptors,

@@ -104,7 +104,11 @@ impl StoredRegistration {
         let (timeout_ms, stream_idle_timeout_ms) = spec.timeouts.to_millis();
         let is_restricted = spec.namespace.is_some() || spec.health_url.is_some();
         Self {
-            upstream: format!("{}{}", if is_restricted { RESTRICTED } else { "" }, spec.target()),
+            upstream: format!(
+                "{}{}",
+                if is_restricted { RESTRICTED } else { "" },
+                spec.target().encode(spec.protocol)
+            ),
             namespace: spec.namespace.as_ref().map(ToString::to_string),
             health_url: spec.health_url.as_ref().map(ToString::to_string),
             registered_by,
@@ -134,11 +138,11 @@ impl StoredRegistration {
                 .map(|bytes| Some(Bytes::from(bytes))),
         };
         let interval = Duration::from_millis(self.health_interval_ms);
-        let UpstreamTarget { address, tcp } =
-            self.upstream.strip_prefix(RESTRICTED).unwrap_or(&self.upstream).parse().ok()?;
+        let (address, protocol) =
+            UpstreamTarget::decode(self.upstream.strip_prefix(RESTRICTED).unwrap_or(&self.upstream)).ok()?;
         Some(Settings {
             address,
-            tcp,
+            protocol,
             namespace: self.namespace.as_deref().map(str::parse).transpose().ok()?,
             health_url: self.health_url.as_deref().map(str::parse).transpose().ok()?,
             reflection: !self.no_reflection,
@@ -209,7 +213,7 @@ mod tests {
 
     fn spec() -> Settings {
         Settings {
-            tcp: false,
+            protocol: p2p_core::Protocol::Grpc,
             namespace: None,
             health_url: Some("http://localhost:8008/up?key=k".parse().expect("a URL")),
             reflection: false,

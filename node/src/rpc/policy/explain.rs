@@ -116,10 +116,10 @@ async fn explain(
         ..response(&decision, &requester)
     };
     let Some(decision) = decision.ok().filter(|decision| decision.allowed) else { return explained };
-    let is_tcp =
-        parts.router.registry().find(path.as_wire()).is_some_and(|it| it.protocol().carries_connections());
+    let needs_rule =
+        parts.router.registry().find(path.as_wire()).is_some_and(|it| it.protocol().needs_rule());
     let at_listener = decision.at_raw_listener();
-    if is_tcp && !at_listener.allowed {
+    if needs_rule && !at_listener.allowed {
         explained.reason = format!("{}; but {}", explained.reason, at_listener.reason(&requester));
     }
     let entry = SpiffeId::new(parts.gossip.cluster().clone(), parts.facts.role, here.clone());

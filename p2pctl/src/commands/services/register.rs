@@ -9,7 +9,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use clap::Args;
-use p2p_core::{ServiceName, namespace::Namespace};
+use p2p_core::{Protocol, ServiceName, namespace::Namespace};
 use p2p_node::{
     config::{
         HealthCheck, InstanceName, UpstreamAddress,
@@ -36,7 +36,7 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 /// Registers a process with the connected node, as a provider of a service
 ///
 /// The node connects to the process and publishes the service; from then on, every node of the cluster routes calls to
-/// it. Use it for any gRPC or TCP server that runs next to a node; list permanent services under `services:` in the node's
+/// it. Use it for any gRPC, HTTP or TCP server that runs next to a node; list permanent services under `services:` in the node's
 /// configuration instead. A schema is needed only for JSON calls and reflection, and is read from the process if that
 /// has reflection. The registration survives restarts of the node. Registering a name and instance again replaces the
 /// earlier registration; a drained or disabled one stays so until `enable`.
@@ -57,9 +57,12 @@ pub(crate) struct RegisterArgs {
     /// schema lists
     #[arg(value_parser = super::name)]
     name: Option<ServiceName>,
-    /// Where the node reaches the process: http://HOST:PORT, https:// for TLS, or unix:PATH; tcp://HOST:PORT if it is not gRPC
+    /// Where the node reaches the process: http://HOST:PORT, https:// for TLS, or unix:PATH; tcp://HOST:PORT for plain TCP
     #[arg(long, value_name = "URL")]
     upstream: UpstreamTarget,
+    /// What it speaks: grpc, http (REST APIs, WebSockets) or tcp; by default grpc, or tcp for tcp://
+    #[arg(long, value_name = "NAME")]
+    protocol: Option<Protocol>,
     /// Keeps it apart from services of the same name; its full name is then NAMESPACE.NAME
     #[arg(long, value_name = "NAME")]
     namespace: Option<Namespace>,
@@ -87,7 +90,8 @@ pub(crate) struct RegisterArgs {
     /// Health check: auto (grpc.health.v1 if the process supports it), grpc, tcp or none
     #[arg(long, value_name = "HOW", default_value = "auto")]
     health: HealthCheck,
-    /// An http:// URL that must answer with 2xx; otherwise the process gets no call, and its streams and connections end
+    /// An http:// URL that must answer with 2xx; otherwise the process gets no call, and its streams and connections end.
+    /// For an HTTP service it may be a path, and running requests finish
     #[arg(long, value_name = "URL", conflicts_with = "health")]
     health_url: Option<HealthUrl>,
     /// Time between health checks
@@ -155,6 +159,7 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
 }
 
 fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {
+    let protocol = args.upstream.protocol(args.protocol).map_err(Failure::usage)?;
     let lease_seconds = match args.lease {
         lease if lease.is_zero() => 0,
         // 0 would mean for ever.
@@ -174,7 +179,7 @@ fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Ok(RegisterServiceRequest {
         name: with_instance(args.name.as_ref().map_or("", ServiceName::as_str), args.instance.as_str()),
-        upstream: UpstreamTarget { address: upstream, tcp: args.upstream.tcp }.to_string(),
+        upstream: UpstreamTarget { address: upstream, tcp: args.upstream.tcp }.encode(protocol),
         file_descriptor_set: descriptors.into(),
         no_reflection: args.no_reflection,
         timeout_ms: args.call_timeout.map(millis),
@@ -221,6 +226,12 @@ fn hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String
         if !here.problem.is_empty() {
             return format!("Registered, but not serving until its health check passes: {}", here.problem);
         }
+    }
+    if service.protocol == Protocol::Http.word() {
+        let name = &service.name;
+        return format!(
+            "Allow its callers in a rule for {name}/*, and reach it through a listener: curl http://{name}.localhost:PORT/"
+        );
     }
     if upstreams(service).iter().any(|upstream| upstream.url.starts_with("tcp:")) {
         let name = &service.name;

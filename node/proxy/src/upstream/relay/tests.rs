@@ -56,7 +56,7 @@ async fn process() -> Settings {
         builder.serve_connection(TokioIo::new(tcp), service).await.ok();
     });
     Settings {
-        tcp: false,
+        protocol: p2p_core::Protocol::Grpc,
         namespace: None,
         health_url: None,
         reflection: true,

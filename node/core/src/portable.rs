@@ -1,0 +1,37 @@
+//! Globs in certificates and tokens, in a form that nodes up to 0.2.0 can parse.
+//!
+//! Those refuse a whole credential if one of its globs has a hyphen. Escaped, the glob names a service that does not exist for them,
+//! and an older coordinator keeps it when it renews the certificate.
+
+use crate::method::is_hyphenated;
+
+const PACKAGE: &str = "_hyphenated.";
+
+/// `glob` without hyphens; unchanged if it has none.
+pub fn escape(glob: &str) -> String {
+    if is_hyphenated(glob) {
+        format!("{PACKAGE}{}", glob.replace('_', "_u").replace('-', "_h"))
+    } else {
+        glob.to_owned()
+    }
+}
+
+/// The reverse of [`escape`].
+pub fn unescape(glob: &str) -> String {
+    let plain = glob.strip_prefix(PACKAGE).map(|rest| rest.replace("_h", "-").replace("_u", "_"));
+    plain.filter(|plain| is_hyphenated(plain)).unwrap_or_else(|| glob.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn an_escaped_glob_has_no_hyphen_and_reads_back(glob in "[hu_][hu_-]{0,8}[hu_]/([*]|M-SEARCH)") {
+            let escaped = escape(&glob);
+            assert!(!is_hyphenated(&escaped) && escaped.parse::<crate::Scope>().is_ok());
+            assert_eq!(unescape(&escaped), glob);
+        }
+    }
+}
