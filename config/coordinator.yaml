@@ -76,7 +76,7 @@ coordinator_addresses: []
 # listen_socket: "/run/p2p/node.sock"
 
 # Ports without TLS, through which programs on this host call services as the workload of their Unix user. With service, a
-# port carries raw TCP to that service. [reload]
+# port carries raw TCP to that service, or HTTP with protocol: http; hosts lists further names to accept. [reload]
 # listeners: [{listen: "127.0.0.1:8000"}, {listen: "127.0.0.1:15432", service: db.orders}]
 
 # The maximum number of open connections on the port, up to 40 KiB each. Beyond it, those without a certificate are
@@ -226,7 +226,7 @@ rate_limit_default_burst: 30
 # Processes, in any language, that provide services through this node (docs/services.md has all fields). name is
 # package.Service or a pattern, package.*; without it, all that reflection lists. upstream is http://HOST:PORT, unix:PATH,
 # or https://HOST:PORT with tls_ca, the CA (PEM) to verify it against, and tls_cert and tls_key if it demands a client
-# certificate. instance tells apart several processes of a service.
+# certificate. instance tells apart several processes of a service. protocol: http is for REST APIs.
 # A schema is optional: it comes from gRPC reflection, or from the files in `proto`. health is auto (grpc.health.v1 if the
 # process implements it), grpc, tcp or none. At most 128; `p2pctl services register` adds others while the node runs.
 # [reload]
