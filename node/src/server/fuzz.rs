@@ -20,6 +20,7 @@ const MESSAGE_MAX: usize = 2000;
 /// The start of an HTTP/2 connection. A byte may only be blanked or lose its Huffman flag, in the same way however they arrive.
 pub fn connection(bytes: &[u8]) {
     p2p_transport::tcp::fuzz_decoder(bytes);
+    p2p_transport::http_call::fuzz_call(bytes);
     p2p_transport::flow::fuzz_meter(bytes.get(24..).unwrap_or_default());
     let mended = |size: usize| {
         let (mut bytes, mut authority) = (bytes.to_vec(), Authority::new(true));

@@ -12,7 +12,7 @@
 //! | [`flow`] | windows that follow the link, under one memory budget; bodies in both directions |
 //! | [`connect`] | TCP with last known addresses, and HTTP proxies |
 //! | [`stream`] | the caller's half of the peer stream |
-//! | [`tcp`] | a TCP connection as a call |
+//! | [`tcp`] [`http_call`] | a TCP connection as a call; an HTTP request as one |
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
 //! | [`head`] [`status`] | limits of headers; statuses of servers that do not follow the specification |
 //! | [`cork`] [`tap`] [`lane`] | byte streams that batch writes or inspect reads; the runtime of a connection |
@@ -26,6 +26,7 @@ pub mod connection;
 pub mod cork;
 pub mod flow;
 pub mod head;
+pub mod http_call;
 pub mod lane;
 pub mod liveness;
 pub mod outgoing;

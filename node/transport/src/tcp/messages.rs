@@ -11,24 +11,24 @@ use tokio_util::io::poll_read_buf;
 use tonic::Status;
 
 /// A flag for compression, and the length.
-const PREFIX: usize = 5;
+pub(crate) const PREFIX: usize = 5;
 /// The largest message with its prefix.
-const MESSAGE_MAX: usize = 64 * 1024;
+pub(crate) const MESSAGE_MAX: usize = 64 * 1024;
 
-pub(super) const EMPTY: &[u8] = &[0; PREFIX];
+pub(crate) const EMPTY: &[u8] = &[0; PREFIX];
 
-pub(super) struct Encoder<R> {
+pub(crate) struct Encoder<R> {
     reader: R,
     ended: bool,
 }
 
 impl<R: AsyncRead + Unpin> Encoder<R> {
-    pub(super) fn new(reader: R) -> Self {
+    pub(crate) fn new(reader: R) -> Self {
         Self { reader, ended: false }
     }
 
     /// What has arrived, as one message. The last is empty, or an error.
-    pub(super) fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
+    pub(crate) fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         if self.ended {
             return Poll::Ready(None);
         }
@@ -45,7 +45,7 @@ impl<R: AsyncRead + Unpin> Encoder<R> {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Decoder {
+pub(crate) struct Decoder {
     prefix: [u8; PREFIX],
     known: usize,
     /// The bytes that are left of the current message.
@@ -55,12 +55,12 @@ pub(super) struct Decoder {
 
 impl Decoder {
     /// Whether the empty message has come.
-    pub(super) fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.ended
     }
 
     /// Takes the next bytes of the connection from `data`, if it has any.
-    pub(super) fn next(&mut self, data: &mut Bytes) -> Result<Option<Bytes>, Status> {
+    pub(crate) fn next(&mut self, data: &mut Bytes) -> Result<Option<Bytes>, Status> {
         while self.rest == 0 && !data.is_empty() {
             if self.ended {
                 return Err(Status::invalid_argument("a message follows the end of the connection"));

@@ -18,7 +18,7 @@
 
 mod diag;
 mod keepalive;
-mod messages;
+pub(crate) mod messages;
 mod owner;
 mod socket;
 
@@ -81,7 +81,7 @@ fn early_end(trailers: Option<&http::HeaderMap>) -> Broken {
 }
 
 /// Writes the messages of `body` to `writer` until the empty one. While that waits, `overdue` may end the call with trailers.
-async fn copy<B: HttpBody<Data = Bytes, Error = Status> + Unpin>(
+pub(crate) async fn copy<B: HttpBody<Data = Bytes, Error = Status> + Unpin>(
     body: &mut B,
     mut writer: impl AsyncWrite + Unpin,
     mut overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<http::HeaderMap>,
@@ -200,6 +200,13 @@ where
     accept.send(()).ok();
     copy(&mut body, writer, overdue).await?;
     drop(downloading);
+    final_status(body).await
+}
+
+/// Reads the status that follows the empty message.
+pub(crate) async fn final_status(
+    mut body: impl HttpBody<Data = Bytes, Error = Status> + Unpin,
+) -> Result<(), Broken> {
     let last = body.frame().await.transpose().map_err(Broken::Call)?;
     let trailers = last.as_ref().and_then(Frame::trailers_ref);
     match trailers.and_then(status::read) {
@@ -218,49 +225,65 @@ pub fn counted(body: Body, count: impl Fn(usize) + Send + 'static) -> Body {
     }))
 }
 
-/// Writes `request` to `socket`, and then watches both until the other direction is `downloaded`.
-async fn upload(
+/// Writes `request` to `writer`, and then watches it until the other direction is `downloaded`.
+pub(crate) async fn upload(
     mut request: Body,
-    socket: Socket,
+    writer: impl AsyncWrite + Unpin,
     mut downloaded: oneshot::Receiver<()>,
 ) -> Result<(), Broken> {
-    let copied = async {
-        copy(&mut request, socket.clone(), |_, _| Poll::Pending).await?;
-        let mut rest = std::pin::pin!(async {
-            while let Some(frame) = request.frame().await {
-                if frame.map_err(Broken::Call)?.data_ref().is_some_and(|data| !data.is_empty()) {
-                    return Err(Broken::Call(reset()));
-                }
+    copy(&mut request, writer, |_, _| Poll::Pending).await?;
+    let mut rest = std::pin::pin!(async {
+        while let Some(frame) = request.frame().await {
+            if frame.map_err(Broken::Call)?.data_ref().is_some_and(|data| !data.is_empty()) {
+                return Err(Broken::Call(reset()));
             }
-            Ok(())
-        });
-        tokio::select! {
-            ended = &mut rest => {
-                ended?;
-                downloaded.await.ok();
-                Ok(())
-            }
-            _ = &mut downloaded => tokio::time::timeout(REQUEST_END_TIMEOUT, rest).await.unwrap_or(Ok(())),
         }
-    };
+        Ok(())
+    });
     tokio::select! {
-        biased;
-        ended = copied => ended,
-        () = socket.failed() => Err(Broken::Write(io::ErrorKind::ConnectionReset.into())),
-        never = socket.watch() => match never {},
+        ended = &mut rest => {
+            ended?;
+            downloaded.await.ok();
+            Ok(())
+        }
+        _ = &mut downloaded => tokio::time::timeout(REQUEST_END_TIMEOUT, rest).await.unwrap_or(Ok(())),
     }
 }
 
 /// The provider's end: the response to `request`, once it has dialled `socket`. `held` is dropped with the response.
 pub fn serve(socket: Socket, request: Body, held: impl Send + 'static) -> Response<Body> {
+    let watched = socket.clone();
+    let watched_upload = move |downloaded| async move {
+        tokio::select! {
+            biased;
+            ended = upload(request, watched.clone(), downloaded) => ended,
+            () = watched.failed() => Err(Broken::Write(io::ErrorKind::ConnectionReset.into())),
+            never = watched.watch() => match never {},
+        }
+    };
+    let body = respond(socket.clone(), watched_upload, move || {
+        let _held = &held;
+        socket.end_cleanly();
+    });
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response.headers_mut().insert(ACCEPTS_ABORT, HeaderValue::from_static("1"));
+    response
+}
+
+/// The bytes of `reader` as the body of a response, whose status waits for `upload`.
+pub(crate) fn respond<F: Future<Output = Result<(), Broken>> + Send + 'static>(
+    reader: impl AsyncRead + Send + Unpin + 'static,
+    upload: impl FnOnce(oneshot::Receiver<()>) -> F,
+    on_clean_end: impl Fn() + Send + 'static,
+) -> Body {
     let (downloading, downloaded) = oneshot::channel();
     let mut downloading = Some(downloading);
     // In a task of its own: a response that waits for window is not polled.
-    let upload = tokio::spawn(upload(request, socket.clone(), downloaded));
+    let upload = tokio::spawn(upload(downloaded));
     let (mut upload, mut uploaded) = (AbortOnDropHandle::new(upload), None);
-    let (mut encoder, mut ended) = (Encoder::new(socket.clone()), false);
+    let (mut encoder, mut ended) = (Encoder::new(reader), false);
     let frames = stream::poll_fn(move |context| {
-        let _held = &held;
         if ended {
             return Poll::Ready(None);
         }
@@ -282,7 +305,7 @@ pub fn serve(socket: Socket, request: Body, held: impl Send + 'static) -> Respon
                 return Poll::Pending;
             }
             (None, Some(Ok(()))) => {
-                socket.end_cleanly();
+                on_clean_end();
                 Status::ok("")
             }
             (Some(Err(_)), _) | (None, Some(Err(_))) => reset(),
@@ -292,10 +315,7 @@ pub fn serve(socket: Socket, request: Body, held: impl Send + 'static) -> Respon
         status.add_header(&mut trailers).ok();
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     });
-    let mut response = Response::new(Body::new(StreamBody::new(frames)));
-    response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    response.headers_mut().insert(ACCEPTS_ABORT, HeaderValue::from_static("1"));
-    response
+    Body::new(StreamBody::new(frames))
 }
 
 #[cfg(test)]

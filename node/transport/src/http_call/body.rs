@@ -1,0 +1,194 @@
+//! The body of an HTTP message as the messages of a call.
+
+use super::{
+    STATUS,
+    headers::{Framing, from_metadata, to_metadata},
+};
+use crate::{
+    status,
+    tcp::messages::{Decoder, EMPTY, MESSAGE_MAX, PREFIX},
+};
+use bytes::{BufMut as _, Bytes};
+use http::{HeaderMap, HeaderValue, StatusCode};
+use http_body::{Body, Frame, SizeHint};
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+use tonic::Status;
+
+type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
+
+pub(super) struct Encoded<B, F> {
+    body: B,
+    /// Set for a response.
+    status: Option<StatusCode>,
+    /// Ends the call if the body fails. `None` once the body has ended.
+    cut: Option<F>,
+    unsent: Bytes,
+    /// Those of a request follow its empty message.
+    trailers: Option<HeaderMap>,
+}
+
+impl<B: Body, F: FnOnce(B::Error) -> Result<HeaderMap, Status>> Encoded<B, F> {
+    pub(super) fn new(body: B, status: Option<StatusCode>, cut: F) -> Self {
+        Self { body, status, cut: Some(cut), unsent: Bytes::new(), trailers: None }
+    }
+
+    fn message(&mut self) -> Frame<Bytes> {
+        let data = self.unsent.split_to(self.unsent.len().min(MESSAGE_MAX - PREFIX));
+        let mut message = Vec::with_capacity(data.len() + 2 * PREFIX);
+        message.put_uint(data.len() as u64, PREFIX);
+        message.extend_from_slice(&data);
+        if self.status.is_none() && self.unsent.is_empty() && self.body.is_end_stream() {
+            message.extend_from_slice(EMPTY);
+            self.cut = None;
+        }
+        Frame::data(message.into())
+    }
+
+    fn end(&mut self, trailers: Option<&HeaderMap>) -> Frame<Bytes> {
+        self.cut = None;
+        self.trailers = trailers.map(|trailers| to_metadata(trailers, &[]));
+        let Some(status) = self.status else { return Frame::data(Bytes::from_static(EMPTY)) };
+        let mut trailers = self.trailers.take().unwrap_or_default();
+        trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+        if status >= StatusCode::BAD_REQUEST {
+            trailers.insert(STATUS, status.as_u16().into());
+        }
+        Frame::trailers(trailers)
+    }
+}
+
+impl<B, F> Body for Encoded<B, F>
+where
+    B: Body<Data = Bytes> + Unpin,
+    F: FnOnce(B::Error) -> Result<HeaderMap, Status> + Unpin,
+{
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled {
+        let this = self.get_mut();
+        if this.cut.is_none() {
+            return Poll::Ready(this.trailers.take().map(Frame::trailers).map(Ok));
+        }
+        while this.unsent.is_empty() {
+            let frame = match this.body.is_end_stream() {
+                true => None,
+                false => ready!(Pin::new(&mut this.body).poll_frame(context)),
+            };
+            match frame.map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(data))) => this.unsent = data,
+                Some(Ok(Err(last))) => return Poll::Ready(Some(Ok(this.end(last.trailers_ref())))),
+                None => return Poll::Ready(Some(Ok(this.end(None)))),
+                Some(Err(error)) => {
+                    return Poll::Ready(this.cut.take().map(|cut| cut(error).map(Frame::trailers)));
+                }
+            }
+        }
+        Poll::Ready(Some(Ok(this.message())))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.cut.is_none() && self.trailers.is_none()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Direction {
+    Request,
+    Response,
+}
+
+pub(super) struct Decoded<B> {
+    /// `None` once they have ended.
+    messages: Option<B>,
+    direction: Direction,
+    /// With the number of bytes that are still to come.
+    framing: Framing,
+    decoder: Decoder,
+    unread: Bytes,
+    /// The bytes that complete a known length wait for the end of the call, since hyper reads no further.
+    last: Option<Bytes>,
+    failure: Option<Status>,
+}
+
+impl<B: Body<Data = Bytes, Error = Status> + Unpin> Decoded<B> {
+    pub(super) fn new(messages: B, direction: Direction, framing: Framing) -> Self {
+        Self {
+            messages: Some(messages),
+            direction,
+            framing,
+            decoder: Decoder::default(),
+            unread: Bytes::new(),
+            last: None,
+            failure: None,
+        }
+    }
+
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Polled {
+        while let Some(messages) = &mut self.messages {
+            let Some(data) = self.decoder.next(&mut self.unread)? else {
+                match ready!(Pin::new(messages).poll_frame(context)).transpose()?.map(Frame::into_data) {
+                    Some(Ok(data)) => self.unread = data,
+                    Some(Err(last)) => return Poll::Ready(self.end(last.trailers_ref())),
+                    None => return Poll::Ready(self.end(None)),
+                }
+                continue;
+            };
+            if let Framing::Length(rest) = &mut self.framing {
+                *rest = rest
+                    .checked_sub(data.len() as u64)
+                    .ok_or_else(|| Status::invalid_argument("the body exceeds its Content-Length"))?;
+            }
+            if self.framing != Framing::Length(0) {
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
+            self.last = Some(data);
+        }
+        Poll::Ready(self.failure.take().map(Err))
+    }
+
+    fn end(&mut self, trailers: Option<&HeaderMap>) -> Option<Result<Frame<Bytes>, Status>> {
+        self.messages = None;
+        let is_whole = match (self.framing, self.direction) {
+            (Framing::Length(0), _) => return self.last.take().map(Frame::data).map(Ok),
+            (Framing::Length(_), _) => false,
+            (Framing::Streamed, Direction::Request) => self.decoder.has_ended(),
+            (Framing::Streamed, Direction::Response) => {
+                trailers.and_then(status::code).is_some_and(|code| code == "0")
+            }
+        };
+        if !is_whole {
+            return Some(Err(Status::cancelled("the body was cut off")));
+        }
+        let trailers = from_metadata(trailers?, &[]);
+        (!trailers.is_empty()).then(|| Ok(Frame::trailers(trailers)))
+    }
+}
+
+impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for Decoded<B> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled {
+        let this = self.get_mut();
+        let defers_failure = this.direction == Direction::Response && this.messages.is_some();
+        match ready!(this.poll_next(context)) {
+            // At an error, hyper drops what it has not flushed, which may include the head.
+            Some(Err(failure)) if defers_failure => {
+                this.messages = None;
+                this.failure = Some(failure);
+                context.waker().wake_by_ref();
+                Poll::Pending
+            }
+            next => Poll::Ready(next),
+        }
+    }
+
+    /// Unknown, so that hyper keeps the server's Content-Length even where no body follows.
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::default()
+    }
+}

@@ -1,0 +1,141 @@
+//! The headers of an HTTP message as the metadata of a call.
+
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use tonic::Status;
+
+/// Precedes the name of a header that gRPC or a node would otherwise read, change or remove.
+const ESCAPE: &str = "p2p-h-";
+pub(super) const CONTENT_TYPE: HeaderName = HeaderName::from_static("p2p-h-content-type");
+pub(super) const UPGRADE: HeaderName = HeaderName::from_static("p2p-h-upgrade");
+const CONTENT_LENGTH: HeaderName = HeaderName::from_static("p2p-h-content-length");
+const HOST: HeaderName = HeaderName::from_static("p2p-h-host");
+/// Room for the metadata that nodes add.
+const ADDED: usize = 6;
+
+fn collides(name: &str) -> bool {
+    matches!(
+        name,
+        "authorization"
+            | "content-length"
+            | "content-type"
+            | "host"
+            | "origin"
+            | "sec-fetch-site"
+            | "te"
+            | "transfer-encoding"
+            | "upgrade"
+    ) || name.starts_with("grpc-")
+}
+
+fn is_hop_by_hop(name: &str) -> bool {
+    matches!(name, "connection" | "http2-settings" | "keep-alive" | "proxy-connection" | "upgrade")
+}
+
+/// CGI and its heirs take `p2p_principal` and `p2p.principal` for `p2p-principal`.
+fn is_reserved(name: &str) -> bool {
+    matches!(name.as_bytes(), [b'p', b'2', b'p', next, ..] if !next.is_ascii_alphanumeric())
+}
+
+/// The name under which the header `name` travels in a call.
+pub fn metadata_name(name: &HeaderName) -> HeaderName {
+    match name.as_str() {
+        "host" => HOST,
+        "content-type" => CONTENT_TYPE,
+        "content-length" => CONTENT_LENGTH,
+        text if collides(text) => [ESCAPE, text].concat().parse().unwrap_or_else(|_too_long| name.clone()),
+        _ => name.clone(),
+    }
+}
+
+fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
+    let values = headers.get_all(name).into_iter();
+    values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+}
+
+pub(super) fn connection_options(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    list(headers, header::CONNECTION)
+}
+
+/// The protocols in `Upgrade`, unless one of them would carry further requests past the rules.
+pub(super) fn offered_upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
+    let offer = headers.get(header::UPGRADE)?;
+    let text = offer.to_str().ok()?.to_ascii_lowercase();
+    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric());
+    (!words.any(|word| matches!(word, "h2" | "h2c" | "http" | "tls"))).then(|| offer.clone())
+}
+
+/// The end-to-end `headers` as metadata. Of the reserved ones, only the `allowed` pass.
+pub(super) fn to_metadata(headers: &HeaderMap, allowed: &[&str]) -> HeaderMap {
+    let options: Vec<_> = connection_options(headers).collect();
+    let mut metadata = HeaderMap::with_capacity(headers.len() + ADDED);
+    for (name, value) in headers {
+        let text = name.as_str();
+        let is_option = options.iter().any(|option| option.eq_ignore_ascii_case(text.as_bytes()))
+            && !matches!(text, "content-length" | "host" | "transfer-encoding");
+        if is_option || is_hop_by_hop(text) || (is_reserved(text) && !allowed.contains(&text)) {
+            continue;
+        }
+        let mut value = value.clone();
+        // Callers share a connection's compression table (RFC 7541 § 7.1).
+        value.set_sensitive(name == header::AUTHORIZATION);
+        metadata.append(metadata_name(name), value);
+    }
+    metadata
+}
+
+/// The reverse of [`to_metadata`].
+pub(super) fn from_metadata(metadata: &HeaderMap, allowed: &[&str]) -> HeaderMap {
+    let mut headers = HeaderMap::with_capacity(metadata.len());
+    for (name, value) in metadata {
+        let text = name.as_str();
+        let name = match text.strip_prefix(ESCAPE) {
+            Some(original) if collides(original) => original.parse::<HeaderName>().ok(),
+            _ if is_reserved(text) => allowed.contains(&text).then(|| name.clone()),
+            _ => (!collides(text) && !is_hop_by_hop(text)).then(|| name.clone()),
+        };
+        if let Some(name) = name {
+            headers.append(name, value.clone());
+        }
+    }
+    headers
+}
+
+/// How the end of a body is known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Framing {
+    Length(u64),
+    Streamed,
+}
+
+fn parse_length(digits: &[u8]) -> Option<u64> {
+    str::from_utf8(digits).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
+}
+
+impl Framing {
+    /// Refuses whatever two servers might read differently.
+    pub(super) fn of_request(headers: &HeaderMap) -> Result<Self, Status> {
+        let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter().map(HeaderValue::as_bytes);
+        let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter().map(HeaderValue::as_bytes);
+        let framing = match (lengths.next(), codings.next()) {
+            (None, None) => Some(Self::Length(0)),
+            (Some(length), None) => parse_length(length).map(Self::Length),
+            (None, Some(coding)) => coding.eq_ignore_ascii_case(b"chunked").then_some(Self::Streamed),
+            (Some(_), Some(_)) => None,
+        };
+        framing.filter(|_| lengths.next().or(codings.next()).is_none()).ok_or_else(|| {
+            Status::invalid_argument("a body needs either one Content-Length or `Transfer-Encoding: chunked`")
+        })
+    }
+
+    /// Removes a length that does not count (RFC 9112 § 6.3).
+    pub(super) fn of_response(headers: &mut HeaderMap) -> Self {
+        let length = headers.get(header::CONTENT_LENGTH).and_then(|length| parse_length(length.as_bytes()));
+        match length.filter(|_| !headers.contains_key(header::TRANSFER_ENCODING)) {
+            Some(length) => Self::Length(length),
+            None => {
+                headers.remove(header::CONTENT_LENGTH);
+                Self::Streamed
+            }
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! An HTTP request as one call, `NAME/VERB`.
+//!
+//! The target, the status and the headers that mean something to gRPC or to nodes travel in reserved metadata; other headers
+//! travel as they are. Bodies are messages as in [`crate::tcp`]. The body of a request is whole if it ends with an empty message,
+//! that of a response if the call's status is OK. After a 101, the call is a TCP connection.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `mod` | both ends of the call |
+//! | `headers` | headers to metadata, and back |
+//! | `body` | bodies to messages, and back |
+//! | `upgrade` | both ends after a 101 |
+
+mod body;
+mod headers;
+#[cfg(test)]
+mod tests;
+mod upgrade;
+
+pub use headers::metadata_name;
+pub use upgrade::{ClientUpgrade, Upgrade};
+
+use body::{Decoded, Direction, Encoded};
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use headers::{CONTENT_TYPE, Framing, UPGRADE};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header,
+    response::Parts, uri::PathAndQuery,
+};
+use http_body::Body as HttpBody;
+use http_body_util::{BodyExt as _, Full};
+use hyper::ext::ReasonPhrase;
+use p2p_core::Protocol;
+use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
+
+/// The server's status, in the headers of a response. From 400 on, its trailers repeat it.
+pub const STATUS: HeaderName = HeaderName::from_static("p2p-http-status");
+/// The server's reason phrase, if it is not the usual one.
+const REASON: HeaderName = HeaderName::from_static("p2p-http-reason");
+/// The verb, if it is not the name of the method.
+const VERB: HeaderName = HeaderName::from_static("p2p-http-verb");
+/// The path and query.
+const TARGET: HeaderName = HeaderName::from_static("p2p-http-target");
+
+/// The reserved headers that a client may send to the node.
+const FROM_CLIENT: &[&str] = &["p2p-authorization", "p2p-namespace", "p2p-target-node"];
+/// Those that a server gets from the node.
+const TO_SERVER: &[&str] = &["p2p-principal", "p2p-entry-node", "p2p-call-id"];
+/// Those that a client gets from the node.
+const TO_CLIENT: &[&str] = &["p2p-served-by", "p2p-call-id"];
+
+/// The server's status in the metadata of a response.
+pub fn status(metadata: &HeaderMap) -> Option<StatusCode> {
+    StatusCode::from_bytes(metadata.get(STATUS)?.as_bytes()).ok()
+}
+
+/// The target in the metadata of a request, without its query.
+pub fn path(metadata: &HeaderMap) -> Option<&str> {
+    str::from_utf8(metadata.get(TARGET)?.as_bytes()).ok()?.split('?').next()
+}
+
+/// Whether a request with this metadata asks for another protocol.
+pub fn is_upgrade(metadata: &HeaderMap) -> bool {
+    metadata.contains_key(UPGRADE)
+}
+
+/// Whether a response with this metadata has no end of its own: an upgraded connection, or server-sent events.
+pub fn is_endless(metadata: &HeaderMap) -> bool {
+    status(metadata) == Some(StatusCode::SWITCHING_PROTOCOLS)
+        || metadata.get(CONTENT_TYPE).is_some_and(|media| media.as_bytes().starts_with(b"text/event-stream"))
+}
+
+/// A tunnel would bypass the rules for verbs, and so would `delete` at a server that takes it for `DELETE`.
+fn check_verb(verb: &Method) -> Result<(), Status> {
+    if verb == Method::CONNECT || verb.as_str().bytes().any(|byte| byte.is_ascii_lowercase()) {
+        return Err(Status::permission_denied("CONNECT and verbs in lower case are not forwarded"));
+    }
+    Ok(())
+}
+
+/// The caller's end: the call of `service` for an HTTP/1 `request`.
+///
+/// # Errors
+///
+/// Its verb, target or framing is not forwarded.
+pub fn to_call(
+    service: &str,
+    request: Request<Body>,
+) -> Result<(Request<Body>, Option<ClientUpgrade>), Status> {
+    let (mut head, body) = request.into_parts();
+    check_verb(&head.method)?;
+    let has_body = Framing::of_request(&head.headers)? != Framing::Length(0);
+    // An absolute target overrules Host (RFC 9112 § 3.2.2).
+    if let Some(Ok(host)) = head.uri.authority().map(|host| HeaderValue::from_str(host.as_str())) {
+        head.headers.insert(header::HOST, host);
+    }
+    let target = head.uri.path_and_query().and_then(|it| HeaderValue::from_str(it.as_str()).ok());
+    let mut target = target.ok_or_else(|| Status::invalid_argument("the target has no path"))?;
+    target.set_sensitive(true);
+    let protocols = headers::offered_upgrade(&head.headers).filter(|_| {
+        !has_body && headers::connection_options(&head.headers).any(|it| it.eq_ignore_ascii_case(b"upgrade"))
+    });
+    let offer = protocols.zip(head.extensions.remove());
+    let mut metadata = headers::to_metadata(&head.headers, FROM_CLIENT);
+    metadata.insert(TARGET, target);
+    metadata.insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    let (body, upgrade) = match offer {
+        Some((protocols, connection)) => {
+            metadata.insert(UPGRADE, protocols);
+            let (body, upgrade) = ClientUpgrade::new(connection);
+            (body, Some(upgrade))
+        }
+        None if has_body => (Body::new(Encoded::new(body, None, Err)), None),
+        None => (Body::empty(), None),
+    };
+    let mut call = Request::new(body);
+    let method = Protocol::http_method(head.method.as_str());
+    if method != head.method.as_str() {
+        metadata.extend(head.method.as_str().parse().ok().map(|verb: HeaderValue| (VERB, verb)));
+    }
+    *call.uri_mut() = Uri::try_from(["/", service, "/", method].concat())
+        .map_err(|_| Status::unimplemented("no service has such a name"))?;
+    *call.method_mut() = Method::POST;
+    *call.version_mut() = Version::HTTP_2;
+    *call.headers_mut() = metadata;
+    Ok((call, upgrade))
+}
+
+/// The provider's end: the HTTP/1.1 request in `call`. Any caller can write such a call, so every check is made again.
+///
+/// # Errors
+///
+/// It is not one that [`to_call`] makes.
+pub fn from_call(call: Request<Body>) -> Result<(Request<Body>, Option<Upgrade>), Status> {
+    let (head, messages) = call.into_parts();
+    let malformed =
+        || Status::invalid_argument("this is an HTTP service; use a listener or `p2pctl services connect`");
+    let method = head.uri.path().rsplit('/').next().unwrap_or_default();
+    let verb = Method::from_bytes(head.headers.get(VERB).map_or(method.as_bytes(), HeaderValue::as_bytes));
+    let verb =
+        verb.ok().filter(|verb| Protocol::http_method(verb.as_str()) == method).ok_or_else(malformed)?;
+    check_verb(&verb)?;
+    let target = head.headers.get(TARGET).map(HeaderValue::as_bytes);
+    let target = target.filter(|target| target.starts_with(b"/") || *target == b"*");
+    let target = target.and_then(|target| PathAndQuery::try_from(target).ok()).ok_or_else(malformed)?;
+    let mut headers = headers::from_metadata(&head.headers, TO_SERVER);
+    let framing = Framing::of_request(&headers)?;
+    let (body, upgrade) = if headers.contains_key(header::UPGRADE) {
+        let protocols = headers::offered_upgrade(&headers).filter(|_| framing == Framing::Length(0));
+        headers.insert(header::UPGRADE, protocols.ok_or_else(malformed)?);
+        headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+        (Body::empty(), Some(Upgrade(messages)))
+    } else if framing == Framing::Length(0) {
+        (Body::empty(), None)
+    } else {
+        // A server that expects no body here might read it as the next request.
+        if verb.is_safe() {
+            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        (Body::new(Decoded::new(messages, Direction::Request, framing)), None)
+    };
+    let mut request = Request::new(body);
+    *request.method_mut() = verb;
+    *request.uri_mut() = target.into();
+    *request.headers_mut() = headers;
+    Ok((request, upgrade))
+}
+
+/// The provider's end: the server's `response` as that of the call. If its body fails, `cut` makes the trailers.
+pub fn to_call_response<B>(
+    response: Response<B>,
+    cut: impl FnOnce(B::Error) -> HeaderMap + Send + Unpin + 'static,
+) -> Response<Body>
+where
+    B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
+{
+    let (head, body) = response.into_parts();
+    call_response(&head, Body::new(Encoded::new(body, Some(head.status), |error| Ok(cut(error)))))
+}
+
+fn call_response(head: &Parts, body: Body) -> Response<Body> {
+    let mut metadata = headers::to_metadata(&head.headers, &[]);
+    metadata.insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    metadata.insert(STATUS, head.status.as_u16().into());
+    let reason = head.extensions.get::<ReasonPhrase>();
+    if let Some(Ok(reason)) = reason.map(|reason| HeaderValue::from_bytes(reason.as_bytes())) {
+        metadata.insert(REASON, reason);
+    }
+    if [StatusCode::SWITCHING_PROTOCOLS, StatusCode::UPGRADE_REQUIRED].contains(&head.status) {
+        metadata.extend(head.headers.get_all(header::UPGRADE).iter().map(|it| (UPGRADE, it.clone())));
+    }
+    let mut response = Response::new(body);
+    *response.headers_mut() = metadata;
+    response
+}
+
+/// The caller's end: the head of the server's response. Its body is for [`decode_body`], or after a 101 for [`ClientUpgrade`].
+///
+/// # Errors
+///
+/// The call has failed without a response of the server.
+pub fn from_call_response<B>(mut response: Response<B>) -> Result<Response<B>, Status> {
+    let metadata = std::mem::take(response.headers_mut());
+    if let Some(failure) = crate::status::read(&metadata) {
+        return Err(failure);
+    }
+    *response.status_mut() =
+        status(&metadata).ok_or_else(|| Status::internal("it is not an HTTP service"))?;
+    *response.version_mut() = Version::HTTP_11;
+    *response.headers_mut() = headers::from_metadata(&metadata, TO_CLIENT);
+    if is_upgrade(&metadata) {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    }
+    if let Some(Ok(reason)) = metadata.get(REASON).map(|reason| ReasonPhrase::try_from(reason.as_bytes())) {
+        response.extensions_mut().insert(reason);
+    }
+    Ok(response)
+}
+
+/// Decodes the body of a `response` to `verb`. It fails unless it is whole.
+pub async fn decode_body<B>(verb: &Method, mut response: Response<B>) -> Response<Body>
+where
+    B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
+{
+    let mut framing = Framing::of_response(response.headers_mut());
+    if verb == Method::HEAD || [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&response.status())
+    {
+        framing = Framing::Length(0);
+    }
+    let mut response = response.map(|body| Body::new(Decoded::new(body, Direction::Response, framing)));
+    if framing == Framing::Length(0) {
+        // Nobody else reads such a body, and a call counts as cancelled unless its status is read.
+        drop(response.body_mut().frame().await);
+    }
+    response
+}
+
+/// Reads `bytes` as lines of metadata, an empty line, and messages. What a server gets must be unambiguous. For the fuzz targets.
+pub fn fuzz_call(bytes: &[u8]) {
+    let end = bytes.windows(2).position(|pair| pair == b"\n\n").map_or(bytes.len(), |at| at + 2);
+    let mut call = Request::new(Body::new(Full::new(Bytes::copy_from_slice(&bytes[end..]))));
+    *call.uri_mut() = Uri::from_static("/shop/POST");
+    for line in bytes[..end].split(|byte| *byte == b'\n').take(100) {
+        let mut parts = line.splitn(2, |byte| *byte == b':');
+        if let Some(Ok(name)) = parts.next().map(HeaderName::from_bytes)
+            && let Some(Ok(value)) = parts.next().map(HeaderValue::from_bytes)
+        {
+            call.headers_mut().append(name, value);
+        }
+    }
+    call.headers_mut().entry(TARGET).or_insert(HeaderValue::from_static("/"));
+    let principal = call.headers().get("p2p-principal").cloned();
+    let Ok((request, _)) = from_call(call) else { return };
+    assert_eq!(request.headers().get("p2p-principal"), principal.as_ref());
+    let framing = Framing::of_request(request.headers()).expect("it was accepted");
+    if let Framing::Length(length) = framing
+        && let Some(Ok(body)) = request.into_body().collect().now_or_never()
+    {
+        assert_eq!(body.to_bytes().len() as u64, length);
+    }
+}
