@@ -25,8 +25,11 @@ impl Stack {
         request: Box<Request<Body>>,
     ) -> Response<AnswerBody> {
         let (log, grpc) = (trace.log(), is_grpc(&request));
-        let span = self.span(trace, &request);
+        let mut span = self.span(trace, &request);
         let mut answer = self.answer_any(connection, request).instrument(log.clone()).await;
+        if let Some(span) = &mut span {
+            span.note_http(answer.headers());
+        }
         // HTTP requests, and calls of unknown methods, have no `Call` that could end the span; they are answered by now.
         match span.and_then(|span| answer.body_mut().end_with(span)) {
             Some(mut span) if grpc => span.note(answer.headers()),
@@ -48,9 +51,10 @@ impl Stack {
             return None;
         }
         let span = trace.record(request.headers())?;
-        Some(match grpc {
-            true => span.of_method(known.as_ref().map(|method| method.info.path.as_str())),
-            false => span.of_endpoint(request.method(), endpoint.map_or("other", Endpoint::path)),
+        Some(match known {
+            Some(method) => span.of_call(method.protocol(), &method.info.path, request.headers()),
+            None if grpc => span.of_method(None),
+            None => span.of_endpoint(request.method(), endpoint.map_or("other", Endpoint::path)),
         })
     }
 }

@@ -3,6 +3,7 @@
 use super::{IDLE, LOST, REJECTED, UNPROCESSED};
 use http::{HeaderMap, HeaderName};
 use p2p_core::outcome::CallOutcome;
+use p2p_transport::{http_call, status};
 use tonic::{Code, Status};
 
 static MARKS: [(HeaderName, CallOutcome); 3] =
@@ -10,9 +11,11 @@ static MARKS: [(HeaderName, CallOutcome); 3] =
 
 /// The outcome of a call that ends with `headers`; `None` if they have no status.
 pub fn call_outcome(headers: &HeaderMap) -> Option<CallOutcome> {
-    let code = Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes());
+    let code = Code::from_bytes(status::code(headers)?.as_bytes());
     if code == Code::Ok {
-        return Some(CallOutcome::Success);
+        // The trailers of a complete HTTP response repeat its status if that is an error.
+        let http = if headers.len() > 1 { http_call::status(headers) } else { None };
+        return Some(http.map_or(CallOutcome::Success, |status| CallOutcome::of_http(status.as_u16())));
     }
     if let Some((_, outcome)) = MARKS.iter().find(|(mark, _)| headers.contains_key(mark)) {
         return Some(*outcome);

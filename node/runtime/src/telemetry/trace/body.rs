@@ -22,6 +22,7 @@ struct Traced {
 impl Span {
     /// Ends the span with `answer`, and records its status.
     pub fn follow(mut self, answer: Response<Body>) -> Response<Body> {
+        self.note_http(answer.headers());
         self.note(answer.headers());
         if answer.body().is_end_stream() {
             return answer;

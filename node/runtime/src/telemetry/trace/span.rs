@@ -8,7 +8,8 @@ use opentelemetry::{
     trace::{self, SpanContext, SpanKind, TraceFlags},
 };
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
-use p2p_core::outcome::CallOutcome;
+use p2p_core::{MethodPath, Protocol, outcome::CallOutcome};
+use p2p_transport::http_call;
 use std::{
     mem::take,
     sync::Arc,
@@ -19,6 +20,8 @@ use tonic::{Code, Status};
 /// Maximum length of a recorded `tracestate`, in bytes: what everybody should at least propagate (W3C Trace Context § 3.3.1.5).
 /// Callers may send longer ones, and many spans may be waiting for the collector.
 const STATE_MAX: usize = 512;
+/// The same for the path of an HTTP request.
+const PATH_MAX: usize = 512;
 
 /// A span that is being recorded. When it is dropped it ends, and is queued for the collector. Attributes follow
 /// OpenTelemetry's semantic conventions for RPC (<https://opentelemetry.io/docs/specs/semconv/rpc/>).
@@ -36,6 +39,8 @@ pub struct Span {
     status: trace::Status,
     /// Whether the outcome has been recorded.
     settled: bool,
+    /// Whether it is of a request to an HTTP service, whose gRPC status is internal.
+    is_http: bool,
 }
 
 impl Span {
@@ -60,6 +65,7 @@ impl Span {
             attributes: Vec::new(),
             status: trace::Status::Unset,
             settled: false,
+            is_http: false,
         }
     }
 
@@ -67,6 +73,20 @@ impl Span {
     pub fn of_method(mut self, path: Option<&str>) -> Self {
         self.name = path.unwrap_or("grpc").to_owned();
         self.with("rpc.system.name", "grpc").with("rpc.method", path.unwrap_or("_OTHER"))
+    }
+
+    /// Names it after the method `path` of a service that speaks `protocol`, which is called with `headers`.
+    pub fn of_call(mut self, protocol: Protocol, path: &MethodPath, headers: &HeaderMap) -> Self {
+        if protocol != Protocol::Http {
+            return self.of_method(Some(path.as_str()));
+        }
+        let verb = Some(path.method()).filter(|verb| verb.parse().is_ok_and(|verb| known(&verb)));
+        let verb = verb.unwrap_or("_OTHER");
+        let target = http_call::path(headers).unwrap_or_default();
+        self.name = format!("{}/{verb}", path.service());
+        self.is_http = true;
+        self.with("http.request.method", verb)
+            .with("url.path", &target[..target.floor_char_boundary(PATH_MAX)])
     }
 
     /// Names it after the HTTP endpoint at `route`.
@@ -104,7 +124,12 @@ impl Span {
     /// [`Self::answered`], where more than the status is known.
     pub fn finish(&mut self, code: Code, outcome: CallOutcome) {
         let word = code_word(code);
-        self.attributes.push(KeyValue::new("rpc.response.status_code", word));
+        if !self.is_http {
+            self.attributes.push(KeyValue::new("rpc.response.status_code", word));
+        } else if self.status != trace::Status::Unset {
+            // The HTTP status was an error already.
+            return;
+        }
         let class = outcome.class();
         // By OpenTelemetry's conventions, any error that a server returns is one of the client span.
         let is_client_span_error = class.failed || outcome == CallOutcome::ClientError;
@@ -116,6 +141,16 @@ impl Span {
     pub fn answered_http(&mut self, status: http::StatusCode) {
         self.attributes.push(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
         self.settle(status.is_server_error().then_some(status.as_str()), "");
+    }
+
+    /// Records the status of an HTTP service, if the `headers` of a response have one. Its body may still fail.
+    pub fn note_http(&mut self, headers: &HeaderMap) {
+        let Some(status) = http_call::status(headers).filter(|_| self.is_http) else { return };
+        self.attributes.push(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
+        let is_client_span_error = status.is_client_error() && self.kind == SpanKind::Client;
+        if is_client_span_error || CallOutcome::of_http(status.as_u16()).class().span_error {
+            self.settle(Some(status.as_str()), "");
+        }
     }
 
     /// Records that there was no response. `error` is one of a small set of values, `message` a sentence.
