@@ -18,6 +18,7 @@ use http::HeaderValue;
 use p2p_core::{
     MethodPath, Moment, NodeId,
     method::StreamingKind,
+    outcome::CallOutcome,
     stats::{Table, Window},
 };
 use p2p_runtime::telemetry::Metrics;
@@ -31,6 +32,7 @@ use std::{
     },
     time::Instant,
 };
+use tonic::Code;
 
 /// Threads count apart, so that they seldom wait for each other.
 const SHARDS: usize = 4;
@@ -50,6 +52,15 @@ pub struct Insight {
     started: Instant,
     shards: [Mutex<Shard>; SHARDS],
     records: Records,
+}
+
+/// The code under which metrics count a call. An HTTP error travels in a call that is OK, and must not count as that.
+pub(crate) fn counted_code(code: Code, outcome: CallOutcome) -> Code {
+    match (code, outcome) {
+        (Code::Ok, CallOutcome::ClientError) => Code::FailedPrecondition,
+        (Code::Ok, CallOutcome::ServerError(_)) => Code::Internal,
+        _ => code,
+    }
 }
 
 fn own_shard() -> usize {

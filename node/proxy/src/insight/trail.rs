@@ -7,7 +7,7 @@ use p2p_config::InstanceName;
 use p2p_core::{
     MethodPath, NodeId,
     method::StreamingKind,
-    outcome::CallOutcome,
+    outcome::{CallOutcome, http_error_name},
     stats::{Key, NOWHERE, Table, durations},
 };
 use p2p_proto::v1::{CallRecord, StatsRow};
@@ -15,7 +15,7 @@ use p2p_runtime::{
     error::{ERROR_DOMAIN, Fault, Reason, call_outcome},
     telemetry::code_word,
 };
-use p2p_transport::{lock, status, tcp};
+use p2p_transport::{http_call, lock, status, tcp};
 use std::{
     sync::{Arc, Mutex},
     time::{Duration, Instant, SystemTime},
@@ -30,6 +30,8 @@ pub const INSTANCE: HeaderName = HeaderName::from_static("p2p-instance");
 const UNKNOWN_CALLER: &str = "(unauthenticated)";
 /// A client's own timer may cancel a call this much before the node's, plus a fiftieth for rounding.
 const EARLY: Duration = Duration::from_millis(10);
+/// The maximum length of a recorded HTTP path, in bytes.
+const PATH_MAX: usize = 512;
 
 #[derive(Debug)]
 pub(crate) struct Trail {
@@ -53,9 +55,35 @@ struct Known {
     /// Why a node has ended the call, if one has.
     reason: Option<&'static str>,
     outcome: Option<CallOutcome>,
+    http: Option<Box<Http>>,
+}
+
+/// What is known of a request to an HTTP service.
+#[derive(Debug, Default)]
+struct Http {
+    /// Without the query, which may hold secrets.
+    path: String,
+    status: Option<u16>,
+    /// A WebSocket, or server-sent events.
+    is_stream: bool,
+}
+
+/// How a call has ended.
+struct End {
+    code: Code,
+    outcome: CallOutcome,
+    /// The name of its status, unless that is a success.
+    error: Option<&'static str>,
+    is_stream: bool,
 }
 
 impl Known {
+    /// The status of an HTTP server, unless a node has cut its response. A client need not read all of it.
+    fn http_status(&self) -> Option<u16> {
+        let status = self.http.as_ref()?.status?;
+        matches!(self.code, None | Some(Code::Ok | Code::Cancelled | Code::Aborted)).then_some(status)
+    }
+
     fn name_instance(&mut self, name: Option<&HeaderValue>) {
         let name = name.and_then(|name| name.to_str().ok()?.parse::<InstanceName>().ok());
         self.instance =
@@ -80,6 +108,10 @@ impl Trail {
         let mut known = lock(&self.known);
         known.node = Some(node.clone());
         known.name_instance(headers.get(INSTANCE));
+        if let Some(http) = &mut known.http {
+            http.status = http_call::status(headers).map(|status| status.as_u16());
+            http.is_stream = http_call::is_endless(headers);
+        }
     }
 
     pub(super) fn count(&self, table: &mut Table, change: impl Fn(&mut StatsRow)) {
@@ -93,13 +125,21 @@ impl Trail {
         });
     }
 
-    fn is_stream(&self) -> bool {
-        !matches!(self.streaming, StreamingKind::Unary | StreamingKind::Unspecified)
-    }
-
     /// Its status and outcome if it ends at `now`.
-    fn outcome(&self, now: Instant) -> (Code, CallOutcome) {
+    fn end(&self, now: Instant) -> End {
         let known = lock(&self.known);
+        let is_stream = match &known.http {
+            Some(http) => http.is_stream,
+            None => !matches!(self.streaming, StreamingKind::Unary | StreamingKind::Unspecified),
+        };
+        if let Some(status) = known.http_status() {
+            return End {
+                code: Code::Ok,
+                outcome: CallOutcome::of_http(status),
+                error: http_error_name(status),
+                is_stream,
+            };
+        }
         let is_due = |deadline| now + EARLY + (now - self.began) / 50 >= deadline;
         let cancelled =
             || if known.deadline.is_some_and(is_due) { Code::DeadlineExceeded } else { Code::Cancelled };
@@ -112,12 +152,14 @@ impl Trail {
             known.outcome.unwrap_or(CallOutcome::of_status(code))
         };
         let timeout = known.deadline.map(|deadline| deadline - self.began);
-        (code, outcome.with_timeout(timeout, self.is_stream()))
+        let error = (code != Code::Ok).then(|| code_word(code));
+        End { code, outcome: outcome.with_timeout(timeout, is_stream), error, is_stream }
     }
 
     fn record(&self, entry: &NodeId, code: Code, duration: Duration) -> CallRecord {
         let known = lock(&self.known);
         let source = match (known.code, &known.reason) {
+            _ if known.http_status().is_some() => "service",
             (None, _) => "caller",
             (Some(_), Some(_)) => "node",
             (Some(_), None) => "service",
@@ -134,7 +176,9 @@ impl Trail {
                 .and_then(|it| it.split('/').nth(1))
                 .unwrap_or_default()
                 .to_owned(),
-            status: code_word(code).to_owned(),
+            status: known.http_status().map_or_else(|| code_word(code).to_owned(), |it| format!("HTTP {it}")),
+            http_status: known.http.as_ref().and_then(|http| http.status).unwrap_or_default().into(),
+            http_path: known.http.as_ref().map(|http| http.path.clone()).unwrap_or_default(),
             source: source.to_owned(),
             reason: known.reason.unwrap_or_default().to_owned(),
             duration_seconds: duration.as_micros() as f64 / 1e6,
@@ -169,6 +213,13 @@ impl Tracked {
         lock(&self.trail.known).caller = Some(caller.name());
     }
 
+    /// Notes that the call with `headers` is a request to an HTTP service.
+    pub fn note_http_request(&self, headers: &HeaderMap) {
+        let path = http_call::path(headers).unwrap_or_default();
+        let path = path[..path.floor_char_boundary(PATH_MAX)].to_owned();
+        lock(&self.trail.known).http = Some(Box::new(Http { path, ..Http::default() }));
+    }
+
     /// Lets the router note its attempts for `request`.
     pub fn follow(&self, request: &mut http::Request<Body>, deadline: Option<tokio::time::Instant>) {
         lock(&self.trail.known).deadline = deadline.map(tokio::time::Instant::into_std);
@@ -201,7 +252,7 @@ impl Tracked {
 
     /// Its outcome if it ends now.
     pub fn outcome(&self) -> CallOutcome {
-        self.trail.outcome(Instant::now()).1
+        self.trail.end(Instant::now()).outcome
     }
 
     /// Notes that this node has ended the call.
@@ -214,23 +265,23 @@ impl Drop for Tracked {
     fn drop(&mut self) {
         let Self { insight, trail, shard, place } = &*self;
         let now = Instant::now();
-        let (code, outcome) = trail.outcome(now);
+        let End { code, outcome, error, is_stream } = trail.end(now);
         let failed = outcome.class().failed;
         let duration = now - trail.began;
-        let bucket = (!trail.is_stream()).then(|| durations::bucket(duration) as u32);
+        let bucket = (!is_stream).then(|| durations::bucket(duration) as u32);
         let mut shard = lock(&insight.shards[*shard]);
         shard.in_flight.remove(*place);
         trail.count(shard.ended.at(insight.moment(now)), |row| {
             row.calls += 1;
             row.failed += u64::from(failed);
-            if code != Code::Ok {
-                *row.errors.entry(code_word(code).to_owned()).or_default() += 1;
+            if let Some(error) = error {
+                *row.errors.entry(error.to_owned()).or_default() += 1;
             }
             if let Some(bucket) = bucket {
                 *row.durations.entry(bucket).or_default() += 1;
             }
         });
         drop(shard);
-        insight.records.offer(code == Code::Ok, || trail.record(&insight.node, code, duration));
+        insight.records.offer(error.is_none(), || trail.record(&insight.node, code, duration));
     }
 }

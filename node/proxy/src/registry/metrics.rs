@@ -176,6 +176,7 @@ impl MethodMetrics {
 
     /// [`Self::ended`], where more than the status is known.
     pub fn finish(&self, begun: &Begun, code: Code, outcome: CallOutcome, duration: Duration) {
+        let code = crate::insight::counted_code(code, outcome);
         if begun.part == Part::Entry && outcome.class().failed {
             self.0.failed.fetch_add(1, Ordering::Relaxed);
         }

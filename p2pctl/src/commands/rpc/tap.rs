@@ -103,6 +103,7 @@ fn line(call: &CallRecord) -> Table {
     };
     let reason = if call.reason.is_empty() { String::new() } else { format!(" ({})", call.reason) };
     let status = format!("{} by {}{reason}", call.status, call.source);
+    let is_ok = call.status == "OK" || (call.status.starts_with("HTTP") && call.http_status < 400);
     let mut table = Table::lines("");
     table.row(vec![
         format!(
@@ -113,9 +114,9 @@ fn line(call: &CallRecord) -> Table {
             nanos / 1_000_000
         )
         .into(),
-        Cell::new(format!("{status:<19}"), if call.status == "OK" { Tone::Good } else { Tone::Bad }),
+        Cell::new(format!("{status:<19}"), if is_ok { Tone::Good } else { Tone::Bad }),
         format!("{:>6}", units::seconds(Some(call.duration_seconds))).into(),
-        call.method.as_str().into(),
+        format!("{} {}", call.method, call.http_path).trim_end().into(),
         format!("{} > {} > {instance}", call.caller, call.entry_node).into(),
         format!("attempts={} id={}", call.attempts, call.call_id).into(),
     ]);
