@@ -6,18 +6,19 @@ use super::{
 };
 use crate::{
     endpoint::moment,
+    insight::counted_code,
     registry::{Endpoint, Method},
 };
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 use p2p_core::{
-    Moment,
+    Moment, Protocol,
     balancer::{MethodState, RetryReason, Ticket, Workload},
     outcome::CallOutcome,
 };
 use p2p_peer::PeerConnection;
 use p2p_runtime::error::attempt_outcome;
-use p2p_transport::replay::is_reset_here;
+use p2p_transport::{http_call, replay::is_reset_here};
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
@@ -33,6 +34,7 @@ pub(super) struct Attempt {
     provider: Arc<Endpoint>,
     method: Arc<MethodState>,
     workload: Workload,
+    is_http: bool,
     began: Moment,
     ticket: Ticket,
     /// When the headers of the response arrived. The rest also depends on how fast the caller reads.
@@ -56,6 +58,7 @@ impl Attempt {
             provider: provider.clone(),
             method: method.balancer().clone(),
             workload: method.workload(),
+            is_http: method.protocol() == Protocol::Http,
             ticket: provider.state.begin(began, method.balancer(), method.workload(), key),
             began,
             answered: None,
@@ -102,6 +105,15 @@ impl Attempt {
         } else if response.status() != http::StatusCode::OK {
             // Nodes answer gRPC calls with 200, unless the request's headers are too large for them.
             self.settle(CallOutcome::Denied);
+        } else if self.is_http
+            && let Some(status) = http_call::status(response.headers())
+        {
+            let outcome = CallOutcome::of_http(status.as_u16());
+            // Clients often leave the body of an error unread, and an upgraded connection may never end.
+            if outcome != CallOutcome::Success || status.is_informational() {
+                self.code = counted_code(Code::Ok, outcome);
+                self.settle(outcome);
+            }
         }
     }
 
@@ -124,8 +136,8 @@ impl Attempt {
         if let Some(status) = self.provider.upstream().and_then(|_| p2p_transport::status::code(headers)) {
             let is_excused =
                 |outcome: CallOutcome| outcome != CallOutcome::Success && !outcome.class().failed;
-            if !attempt_outcome(headers).is_some_and(is_excused) {
-                self.code = Code::from_bytes(status.as_bytes());
+            if let Some(outcome) = attempt_outcome(headers).filter(|outcome| !is_excused(*outcome)) {
+                self.code = counted_code(Code::from_bytes(status.as_bytes()), outcome);
             }
         }
     }

@@ -72,7 +72,7 @@ impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for Forwarded<B> {
 }
 
 /// The status of a call that this node has reset, because its caller is gone or has lost its access.
-pub(super) fn request_cut_off() -> tonic::Status {
+pub(crate) fn request_cut_off() -> tonic::Status {
     tonic::Status::cancelled("the request was cut off")
 }
 

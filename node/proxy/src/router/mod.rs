@@ -24,7 +24,7 @@ use crate::{
 use futures_util::{FutureExt as _, future::Either};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use p2p_auth::auth::{Auth, Caller, SERVED_BY, TARGET_NODE};
-use p2p_core::{Moment, NodeId, retry::RetryBudget, suggest};
+use p2p_core::{Moment, NodeId, Protocol, retry::RetryBudget, suggest};
 use p2p_peer::PeerPool;
 use p2p_runtime::{
     error::{Fault, Reason},
@@ -61,9 +61,13 @@ use deadline::timed_out;
 use endpoints::Endpoints;
 use generic::Generic;
 use metrics::RouterMetrics;
-use p2p_transport::head::{self, HEAD_MAX};
+use p2p_transport::{
+    head::{self, HEAD_MAX},
+    http_call,
+};
 use retry::Call;
 
+pub(crate) use forwarded::request_cut_off;
 pub(crate) use outcome::AttemptError;
 pub(crate) use steer::Layouts;
 
@@ -267,6 +271,12 @@ impl Router {
     fn now(&self) -> Moment {
         Moment::at(self.started.elapsed())
     }
+}
+
+/// Whether a call with `headers` stands for a whole connection: of a TCP service, or a WebSocket.
+fn is_connection(method: &Method, headers: &HeaderMap) -> bool {
+    method.protocol().carries_connections()
+        || (method.protocol() == Protocol::Http && http_call::is_upgrade(headers))
 }
 
 /// Removes and returns the node by which the caller wants to be served.

@@ -9,14 +9,14 @@ use super::{
 use crate::registry::{Endpoint, LocalServices, Method};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use p2p_core::{
-    NodeId,
+    NodeId, Protocol,
     balancer::Rotation,
     gossip::View,
     policy::{Instance, Labels, Route, Subset, Subsets},
 };
 use p2p_proto::v1::ServiceState;
 use p2p_runtime::error::{Fault, Reason};
-use p2p_transport::lock;
+use p2p_transport::{http_call, lock};
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     sync::{
@@ -277,9 +277,13 @@ impl Router {
         let (layout, now) = (self.layout(route, method, drawn.is_some()), Instant::now());
         let endpoints = Endpoints::of(method, layout.forwarded);
         let healthy = |at: usize| is_healthy(layout.places[at], endpoints, now);
+        let header = |name: &String| match method.protocol() == Protocol::Http {
+            true => headers.get(http_call::metadata_name(&name.parse().ok()?)),
+            false => headers.get(name),
+        };
         let key = match route.hashes_on_entry_node() {
             true => Some(entry_node.as_str().as_bytes()),
-            false => route.hash_on.as_ref().and_then(|name| headers.get(name)).map(HeaderValue::as_bytes),
+            false => route.hash_on.as_ref().and_then(header).map(HeaderValue::as_bytes),
         };
         let Some(subset) = route.draw(&layout.subsets, healthy, key, drawn, &mut rand::rng()) else {
             let path = &method.info.path;

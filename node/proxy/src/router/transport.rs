@@ -6,6 +6,7 @@ use super::{
     buffer::hold,
     endpoints::Rank,
     forwarded::request_cut_off,
+    is_connection,
     outcome::{AttemptError, Outcome, classify},
     retry::Call,
     steer::{ANY_SUBSET, SUBSET},
@@ -74,6 +75,13 @@ impl Call<'_> {
                         self.commit(request.headers_mut(), &Arc::default(), sent);
                         serve(request.into_streaming().into_body())
                     });
+                attempt.track(response).map(|response| self.router.served_here(response))
+            }
+            Transport::Upstream(upstream) if upstream.protocol() == Protocol::Http => {
+                self.caller.identify(request.headers_mut(), &self.router.entry_node);
+                // The pool dials and sends in one step, so the request may be on its way from here on.
+                sent.set(Some(&Arc::default()));
+                let response = Box::pin(upstream.send_http(request.into_streaming())).await;
                 attempt.track(response).map(|response| self.router.served_here(response))
             }
             Transport::Upstream(upstream) => {
@@ -171,7 +179,7 @@ impl Call<'_> {
         let (pool, node) = (&self.router.pool, &endpoint.node);
         let unprocessed =
             |reason, text| AttemptError::new(reason, Fault::new(Reason::ProviderUnreachable, text));
-        let connection = match self.method.protocol() == Protocol::Tcp {
+        let connection = match is_connection(self.method, request.headers_mut()) {
             false => pool.connection_for_call(node, endpoint.address).await,
             true => pool.connection_for_tcp(node, endpoint.address, self.method.info.path.service()).await,
         };
@@ -209,7 +217,11 @@ impl Call<'_> {
 
     /// The attempt's span, the parent of the endpoint's, if the call is traced.
     fn span(&self, endpoint: &Endpoint, headers: &mut HeaderMap) -> Option<Box<Span>> {
-        let span = self.router.tracer.call(headers)?.of_method(Some(self.method.info.path.as_str()));
+        let span = self.router.tracer.call(headers)?.of_call(
+            self.method.protocol(),
+            &self.method.info.path,
+            headers,
+        );
         Some(Box::new(match &endpoint.transport {
             Transport::Handler(_) => span,
             Transport::Upstream(upstream) => upstream.describe(span),

@@ -3,6 +3,7 @@
 use super::{
     Settings,
     dial::{DialError, Dialler},
+    http_client::HttpClient,
     own::OwnAddresses,
     problem::Problem,
 };
@@ -21,22 +22,34 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::{net::TcpStream, sync::watch, time::sleep};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    sync::watch,
+    time::sleep,
+};
 
 /// How long a second connection may take to respond before the process is blamed for the silence of the first.
 const SECOND_OPINION: Duration = Duration::from_millis(200);
+/// How long a probe waits for the server to close its side.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub(super) type Channel = Arc<Pool<UpstreamConnector>>;
 
 /// The channel to the process of `settings`, without any connection yet.
 pub(super) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Channel, Problem> {
     let probed = settings.health != p2p_config::HealthCheck::None;
+    let dialler = Arc::new(Dialler::new(settings, own.clone())?);
     let health_url = settings.health_url.clone().map(|url| {
+        if url.is_relative() {
+            return (url, dialler.clone());
+        }
         let server = UpstreamTarget { address: UpstreamAddress::Tcp(url.server.clone()), tcp: false };
-        (url, Dialler::at(server, None))
+        (url, Arc::new(Dialler::at(server, None)))
     });
     Ok(Pool::new(UpstreamConnector {
-        dialler: Dialler::new(settings, own.clone())?,
+        http: HttpClient::new(dialler.clone()),
+        dialler,
         health_url,
         probed,
         silent: watch::Sender::default(),
@@ -45,9 +58,11 @@ pub(super) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Chann
 
 #[derive(Debug)]
 pub(super) struct UpstreamConnector {
-    dialler: Dialler,
+    dialler: Arc<Dialler>,
+    /// Has the connections of an HTTP service.
+    pub(super) http: HttpClient,
     /// Its dialler keeps the last known addresses, so that an outage of DNS fails no check.
-    pub(super) health_url: Option<(HealthUrl, Dialler)>,
+    pub(super) health_url: Option<(HealthUrl, Arc<Dialler>)>,
     /// Whether the process may be sent probes.
     probed: bool,
     /// The number of silent connections for which no replacement responds, either.
@@ -58,9 +73,25 @@ pub(super) struct UpstreamConnector {
 pub(super) async fn probe(channel: &Channel, protocol: Protocol) -> Result<(), Problem> {
     match protocol.is_grpc() {
         true => drop(channel.get(()).await?),
+        // Only a handshake shows a wrong CA or an expired certificate.
+        false if channel.connector().url().address.is_tls() => {
+            let mut stream = channel.connector().dialler.dial_http().await.map_err(Arc::new)?;
+            let close = async {
+                stream.shutdown().await?;
+                // Unread session tickets would reset the connection, which servers log.
+                stream.read_u8().await
+            };
+            tokio::time::timeout(CLOSE_TIMEOUT, close).await.ok();
+        }
         false => channel.connector().knock().await?,
     }
     Ok(())
+}
+
+/// Makes the next calls dial. Those in flight finish.
+pub(super) fn reconnect(channel: &Channel) {
+    channel.retain(|_| false);
+    channel.connector().http.clear();
 }
 
 impl UpstreamConnector {

@@ -18,13 +18,18 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpSocket, TcpStream, UnixStream},
 };
-use tokio_rustls::TlsConnector;
+use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// Timeout of a dial: DNS, TCP, TLS and the start of HTTP/2.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same for a connection of a TCP service. It outlasts three repetitions of a SYN that a full backlog has dropped.
+/// The same for a connection of a TCP or HTTP service. It outlasts three repetitions of a SYN that a full backlog has dropped.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A connection to a process: TCP, with or without TLS, or a Unix socket.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// Why a dial failed. Nothing was sent.
 #[derive(Debug, thiserror::Error)]
@@ -122,6 +127,17 @@ impl Dialler {
         tokio::time::timeout(TCP_TIMEOUT, self.connect()).await.unwrap_or_else(timeout)
     }
 
+    /// Opens a connection for HTTP/1.1.
+    pub(super) async fn dial_http(&self) -> Result<Box<dyn Stream>, DialError> {
+        let timeout = |_elapsed| Err(DialError::Timeout(self.url.clone()));
+        tokio::time::timeout(TCP_TIMEOUT, self.open_http()).await.unwrap_or_else(timeout)
+    }
+
+    /// The host and port of the process, as a `Host` header has them.
+    pub(super) fn authority(&self) -> String {
+        authority(&self.url.address)
+    }
+
     async fn in_time<T>(&self, dialling: impl Future<Output = Result<T, DialError>>) -> Result<T, DialError> {
         let timeout = |_elapsed| Err(DialError::Timeout(self.url.clone()));
         tokio::time::timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(timeout)
@@ -171,8 +187,38 @@ impl Dialler {
         };
         let tcp = self.connect().await?;
         let Some(trust) = &self.tls else { return self.handshake(tcp).await };
+        self.secure(tcp, trust, &address.host, b"h2", |tls| async move {
+            if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
+                let why = "the process does not speak HTTP/2 (no ALPN h2); for HTTP/1, add --protocol http";
+                return Err(DialError::Tls { url: self.url.clone(), why: why.to_owned() });
+            }
+            self.handshake(tls).await
+        })
+        .await
+    }
+
+    async fn open_http(&self) -> Result<Box<dyn Stream>, DialError> {
+        let host = match &self.url.address {
+            UpstreamAddress::Tcp(url) => &url.address.host,
+            UpstreamAddress::Unix(path) => return Ok(Box::new(self.connect_unix(path).await?)),
+        };
+        let tcp = self.connect().await?;
+        let Some(trust) = &self.tls else { return Ok(Box::new(tcp)) };
+        let tls = self.secure(tcp, trust, host, b"http/1.1", |tls| std::future::ready(Ok(tls))).await?;
+        Ok(Box::new(tls))
+    }
+
+    /// Starts TLS, and then the protocol `alpn` with `start`, where TLS 1.3 reports a refused client certificate.
+    async fn secure<T, F: Future<Output = Result<T, DialError>>>(
+        &self,
+        tcp: TcpStream,
+        trust: &Trust,
+        host: &SeedHost,
+        alpn: &[u8],
+        start: impl FnOnce(TlsStream<TcpStream>) -> F,
+    ) -> Result<T, DialError> {
         let tls_error = |why: String| DialError::Tls { url: self.url.clone(), why };
-        let name = match &address.host {
+        let name = match host {
             SeedHost::Ip(ip) => ServerName::IpAddress((*ip).into()),
             SeedHost::Name(name) => {
                 ServerName::try_from(name.clone()).map_err(|error| tls_error(error.to_string()))?
@@ -180,6 +226,7 @@ impl Dialler {
         };
         let offer = self.certificate.offer().await.map_err(tls_error)?;
         let mut config = trust.config().await;
+        config.alpn_protocols = vec![alpn.to_vec()];
         config.client_auth_cert_resolver = offer.clone();
         let opened = async {
             let tls = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
@@ -188,10 +235,7 @@ impl Dialler {
                 // No response, as from a port forwarder whose process is gone.
                 false => self.failed(io::Error::other(format!("no TLS connection: {error}"))),
             })?;
-            if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
-                return Err(tls_error("the process does not speak HTTP/2 (no ALPN h2)".to_owned()));
-            }
-            self.handshake(tls).await
+            start(tls).await
         };
         opened.await.map_err(|error| match (offer.refusal(), error) {
             (Some(refusal), DialError::Network { .. }) => tls_error(refusal.to_owned()),

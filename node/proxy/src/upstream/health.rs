@@ -2,8 +2,8 @@
 
 use super::{
     Settings,
-    channel::Channel,
-    dial::{DialError, Dialler},
+    channel::{Channel, probe},
+    dial::{DialError, Dialler, Stream},
     problem::Problem,
 };
 use http::{Request, header};
@@ -17,10 +17,7 @@ use p2p_proto::health::{
 };
 use p2p_transport::liveness::beside;
 use std::{future::pending, time::Duration};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
-    net::TcpStream,
-};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tonic::{Code, codec::CompressionEncoding};
 
 /// Timeout of a health check.
@@ -76,12 +73,9 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
             .unwrap_or_else(timeout);
     }
     let name = &settings.own_name(name);
-    let health = if !settings.protocol().is_grpc() && settings.health == HealthCheck::Auto {
-        HealthCheck::Tcp
-    } else {
-        settings.health
-    };
-    if matches!(health, HealthCheck::Grpc | HealthCheck::Auto) {
+    let health = settings.health;
+    let protocol = settings.protocol();
+    if protocol.is_grpc() && matches!(health, HealthCheck::Grpc | HealthCheck::Auto) {
         // Dials first: a dial has its own timeout, and a more precise error than a missing answer.
         channel.get(()).await.map_err(Problem::from)?;
     }
@@ -90,6 +84,7 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
         match health {
             HealthCheck::None => Ok(()),
             HealthCheck::Tcp => Ok(channel.connector().knock().await.map_err(Problem::from)?),
+            HealthCheck::Auto if !protocol.is_grpc() => Ok(probe(channel, protocol).await?),
             HealthCheck::Grpc => ask(name, channel).await.unwrap_or_else(|status| Err(failed(&status))),
             HealthCheck::Auto => ask(name, channel).await.unwrap_or_else(|status| {
                 // The process has responded. It has no health service, no status in it, or shows that only to its own users.
@@ -117,15 +112,16 @@ async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> R
         silent: true,
         check: Check::NoResult,
     };
-    let is_own_port = matches!(process, UpstreamAddress::Tcp(own) if own.address == url.server.address);
-    let stream = dialler.dial_tcp().await.map_err(|error| {
+    let is_own_port = url.is_relative()
+        || matches!(process, UpstreamAddress::Tcp(own) if own.address == url.server.address);
+    let stream = dialler.dial_http().await.map_err(|error| {
         let is_stopping = is_own_port && matches!(error, DialError::Refused(_));
         Failure { check: if is_stopping { Check::Unavailable } else { Check::NoResult }, ..failed(&error) }
     })?;
     let (client, pipe) = tokio::io::duplex(ANSWER_MAX);
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(client)).await.map_err(|error| failed(&error))?;
-    let request = Request::get(&url.path).header(header::HOST, url.server.address.to_string());
+    let request = Request::get(&url.path).header(header::HOST, dialler.authority());
     let request =
         request.header(header::CONNECTION, "close").body(String::new()).map_err(|error| failed(&error))?;
     let exchange = async {
@@ -150,13 +146,13 @@ async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> R
 }
 
 /// Passes on a request without a body, and only then the response. Scripts respond before they read, which hyper rejects.
-async fn request_first(mut client: DuplexStream, mut server: TcpStream) -> std::io::Result<()> {
+async fn request_first(mut client: DuplexStream, mut server: Box<dyn Stream>) -> std::io::Result<()> {
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
         request.push(client.read_u8().await?);
     }
     // The server may have responded and closed already.
-    server.write_all(&request).await.ok();
+    server.write_all(&request).await.and(server.flush().await).ok();
     tokio::io::copy(&mut server, &mut client).await.map(drop)
 }
 

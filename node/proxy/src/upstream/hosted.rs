@@ -77,12 +77,12 @@ pub(super) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
         instance: id.instance.clone(),
         labels: settings.labels.as_map().clone(),
         protocol: settings.protocol(),
-        // Connection pools keep connections idle for hours.
+        // Connection pools keep connections idle for hours, and so do WebSockets.
         timeouts: Timeouts {
             stream_idle: settings
                 .timeouts
                 .stream_idle
-                .or(settings.protocol().carries_connections().then_some(Duration::ZERO)),
+                .or((!settings.protocol().is_grpc()).then_some(Duration::ZERO)),
             ..settings.timeouts
         },
         namespaced: settings.namespace.is_some(),
@@ -172,7 +172,7 @@ impl Hosted {
         self.starting_since = Some(Instant::now());
         self.problem = Some(Problem::Starting);
         // The old process may still respond on these connections. Calls in flight finish.
-        self.upstream.channel.retain(|_| false);
+        super::channel::reconnect(&self.upstream.channel);
     }
 
     /// Whether only timeouts speak against the process. They may mean that it is busy, so it remains a last resort.
@@ -373,7 +373,9 @@ impl Upstreams {
         let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_unresponsive());
         let is_barred = hosted.problem.is_some() && upstream.settings.health_url.is_some();
         upstream.traffic.barred.store(is_barred, Ordering::SeqCst);
-        upstream.traffic.set_fenced(hosted.health.state() == State::Fenced);
+        // An HTTP server fails its check in order to finish its requests before it stops.
+        let ends_streams = upstream.protocol() != p2p_core::Protocol::Http;
+        upstream.traffic.set_fenced(ends_streams && hosted.health.state() == State::Fenced);
         let is_current = |shown: &Arc<Process>| {
             let same_schema =
                 hosted.learned.as_ref().is_none_or(|it| Arc::ptr_eq(&it.services, &shown.offer.described));

@@ -5,6 +5,7 @@
 //! | `definition` | an upstream, configured or registered |
 //! | `spec` | the released API, as adapters |
 //! | `channel` | its pool of connections, and who is blamed for their silence |
+//! | `http_client` | the pool of an HTTP service |
 //! | `dial` `trust` `client_certificate` | connecting: TCP, TLS and HTTP/2; whom this node trusts, and what it presents if asked |
 //! | `own` | the node's own addresses, which it never dials |
 //! | `preface` | detection of the protocol by the first bytes received |
@@ -38,6 +39,7 @@ mod descriptors;
 mod dial;
 mod health;
 mod hosted;
+mod http_client;
 mod learn;
 mod listing;
 mod metrics;

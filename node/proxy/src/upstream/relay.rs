@@ -1,6 +1,8 @@
 //! Relays calls to an upstream, and its answers back. Bodies are passed on as bytes, never decoded; the only check is that the
 //! answer is gRPC at all.
 
+mod http1;
+
 use super::{
     Settings, UpstreamId,
     channel::Channel,
@@ -10,7 +12,7 @@ use super::{
 };
 use crate::{
     registry::{Handler, Refused},
-    router::AttemptError,
+    router::{AttemptError, request_cut_off},
 };
 use bytes::Bytes;
 use futures_util::{
@@ -220,7 +222,7 @@ impl Upstream {
     fn broken(&self, error: &h2::Error) -> Status {
         if error.is_reset() && !error.is_remote() && !error.is_library() {
             // Its caller is gone, or has lost its access. That is not the process's fault.
-            return Status::cancelled("the request was cut off");
+            return request_cut_off();
         }
         let reset = error.reason().filter(|_| error.is_reset() && error.is_remote());
         let code = reset.map_or(Code::Unavailable, status::of_reset);
@@ -231,11 +233,14 @@ impl Upstream {
                 self.name()
             ));
         }
+        self.lost(error).to_status_with(code)
+    }
+
+    fn lost(&self, error: &dyn std::error::Error) -> Fault {
         self.gone.notify_one();
         self.metrics.call_failed("lost");
         p2p_runtime::debug!(service = %self.name(), upstream = %self.channel.connector().url(), why = error_chain(error), "upstream lost");
         self.fault(Reason::ProviderLost, "failed during the call, which may have been processed")
-            .to_status_with(code)
     }
 
     /// The status of a call whose response is `what` instead of gRPC.

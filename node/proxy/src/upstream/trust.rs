@@ -62,11 +62,9 @@ fn client_config(pem: &[u8]) -> Result<ClientConfig, Problem> {
     if roots.is_empty() {
         return Err(unusable("no certificate in it".to_owned()));
     }
-    let mut config = ClientConfig::builder_with_provider(provider())
+    Ok(ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13, &TLS12])
         .map_err(|error| unusable(error.to_string()))?
         .with_root_certificates(roots)
-        .with_no_client_auth();
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(config)
+        .with_no_client_auth())
 }

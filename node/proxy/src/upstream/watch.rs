@@ -172,7 +172,7 @@ fn current<'a>(services: &'a mut Hosting, upstream: &Upstream) -> Option<&'a mut
 fn follow_host_name(upstream: &Upstream) {
     if matches!(&upstream.settings.address, UpstreamAddress::Tcp(url) if matches!(url.address.host, SeedHost::Name(_)))
     {
-        upstream.channel.retain(|_| false);
+        super::channel::reconnect(&upstream.channel);
     }
 }
 
