@@ -35,7 +35,7 @@ async fn next(tap: &mut Streaming<TapResponse>) -> Event {
     response.and_then(|response| response.event).expect("an event")
 }
 
-async fn next_call(tap: &mut Streaming<TapResponse>) -> CallRecord {
+pub(super) async fn next_call(tap: &mut Streaming<TapResponse>) -> CallRecord {
     match next(tap).await {
         Event::Call(call) => call,
         other @ (Event::Missed(_) | Event::Notice(_)) => panic!("{other:?}"),
