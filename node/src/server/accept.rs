@@ -1,12 +1,13 @@
 //! The life of a connection.
 
 use super::{
-    AnswerBody, Security, Server,
+    AnswerBody, Security, Server, Stack,
     admission::Ticket,
     authority::Authority,
     drain,
     ends::{Ends, Offence},
     expiry::Expiry,
+    http_service::{Adapter, Hosts, Ingress},
     http2::{self, Requests},
     local::{self, Reread},
     preface::{Missed, Waiting},
@@ -23,8 +24,8 @@ use crate::{
     shutdown::{Phase, ShutdownWatch},
     tap::Tap,
 };
-use futures_util::future::BoxFuture;
-use http::{HeaderValue, Request, Response, header};
+use futures_util::{FutureExt as _, future::BoxFuture};
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use p2p_core::{NodeId, Principal, Role};
@@ -35,6 +36,7 @@ use std::{
     io,
     net::SocketAddr,
     os::fd::AsFd as _,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -104,11 +106,13 @@ struct Proven<S> {
     connection: Arc<Connection>,
     /// Closes the connection when its credentials are revoked.
     live: LiveConnection,
+    /// Set for HTTP/1 at a listener.
+    ingress: Option<Arc<Ingress>>,
 }
 
 impl<S> Proven<S> {
     fn new(stream: S, http2: bool, connection: Connection, live: LiveConnection) -> Self {
-        Self { stream, http2, connection: Arc::new(connection.closed_by(live.clone())), live }
+        Self { stream, http2, connection: Arc::new(connection.closed_by(live.clone())), live, ingress: None }
     }
 }
 
@@ -126,7 +130,8 @@ pub(super) async fn serve(
     tcp.set_nodelay(true)?;
     match &server.security {
         Security::Plain(principal) => {
-            serve_plain(server, tcp, Connection::new(peer.ip(), principal.clone()), ticket, shutdown).await
+            serve_plain(server, tcp, Connection::new(peer.ip(), principal.clone()), None, ticket, shutdown)
+                .await
         }
         Security::Tls(identity) => {
             // Boxed, so that the open connection does not keep the memory that only its handshake needs.
@@ -149,11 +154,12 @@ pub(super) async fn serve(
     }
 }
 
-/// Serves a connection without TLS.
+/// Serves a connection without TLS. That of a listener has its `hosts`.
 pub(super) async fn serve_plain(
     server: &Arc<Server>,
     tcp: TcpStream,
     connection: Connection,
+    hosts: Option<Hosts>,
     ticket: Arc<Ticket>,
     mut shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
@@ -165,9 +171,13 @@ pub(super) async fn serve_plain(
         read = wait => read.map_err(|_elapsed| Refusal::Timeout)??,
         () = drain::connection(&mut shutdown) => return Ok(()),
     };
-    let http2 = first[..read] == *b"PRI";
+    let http2 = first[..read] == *b"PRI" && connection.listener().is_none_or(|it| it.service.is_none());
     let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
-    speak_http(server, Proven::new(tcp, http2, connection, live), ticket, shutdown).await
+    let (adapter, stream) = Adapter::new(tcp);
+    let mut proven = Proven::new(stream, http2, connection, live);
+    proven.ingress =
+        hosts.filter(|_| !http2).map(|hosts| Arc::new(Ingress::new(adapter, &proven.connection, hosts)));
+    speak_http(server, proven, ticket, shutdown).await
 }
 
 /// Serves a connection whose handshake another runtime has made.
@@ -372,7 +382,7 @@ fn connection_of<S>(tls: &TlsStream<S>, peer: SocketAddr) -> Result<Connection, 
 /// Serves HTTP until the client is done, the node drains, or the client's certificate has expired.
 async fn speak_http<S>(
     server: &Arc<Server>,
-    Proven { stream, http2, connection, live }: Proven<S>,
+    Proven { stream, http2, connection, live, ingress }: Proven<S>,
     ticket: Arc<Ticket>,
     shutdown: ShutdownWatch,
 ) -> Result<(), Refusal>
@@ -405,15 +415,22 @@ where
         // The builder has its own block, so that the open connection does not keep its memory.
         let mut serving = Box::pin({
             let heads = heads.clone();
+            let ingress = ingress.clone();
+            let stream = Explained::new(stream, ingress.as_ref().map(|it| it.has_forwarded.clone()));
             let service = service_fn(move |request| {
                 heads.ended();
-                answer_http1(&requests, request)
+                answer_http1(&requests, ingress.as_ref(), request)
             });
             let mut builder = http1::Builder::new();
             builder.header_read_timeout(None).max_buf_size(HEAD_MAX);
-            builder.serve_connection(TokioIo::new(Explained::new(stream)), service)
+            builder.serve_connection(TokioIo::new(stream), service).with_upgrades()
         });
         let result = ends.serve(serving.as_mut(), |serving| serving.graceful_shutdown()).await;
+        drop(serving);
+        if let Some(upgraded) = ingress.and_then(|ingress| ingress.adapter.take_upgraded()) {
+            // Its call ends when the node drains.
+            let Ok(()) = ends.serve(pin!(upgraded.never_error()), |_| ()).await;
+        }
         result.map_err(|error| (Offence::of_http1(&error), peer::error_chain(&error)))
     };
     let offence = match heads.missed() {
@@ -433,6 +450,7 @@ where
 /// Boxed, because hyper moves the future several times before running it.
 fn answer_http1(
     Requests { stack, connection, activity }: &Requests,
+    ingress: Option<&Arc<Ingress>>,
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<AnswerBody>, Infallible>> {
     let (stack, connection, begun) = (stack.clone(), connection.clone(), activity.begin());
@@ -440,12 +458,23 @@ fn answer_http1(
     if connection.user.is_some() && connection.listener().is_none() {
         super::host::replace_path(request.headers_mut());
     }
+    if let Some(ingress) = ingress.cloned()
+        && let Some(service) = ingress.service(&stack, &request)
+    {
+        return Box::pin(async move {
+            Ok(announce_close(&stack, ingress.answer(&stack, service, request, begun).await))
+        });
+    }
     Box::pin(async move {
-        let mut response = stack.answer(connection, request).await;
-        // HTTP/1.1 has no GOAWAY: a connection that closes unannounced fails the request that is on its way.
-        if stack.is_stopping() {
-            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-        }
-        Ok(response.map(|body| body.of_connection(begun)))
+        let response = stack.answer(connection, request).await;
+        Ok(announce_close(&stack, response.map(|body| body.of_connection(begun))))
     })
+}
+
+/// HTTP/1.1 has no GOAWAY: a connection that closes unannounced fails the request that is on its way.
+fn announce_close(stack: &Stack, mut response: Response<AnswerBody>) -> Response<AnswerBody> {
+    if stack.is_stopping() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }

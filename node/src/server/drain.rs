@@ -1,4 +1,5 @@
-//! What a stopping node waits for. Its ports are closed meanwhile, so only unary calls get the whole `shutdown_grace`.
+//! What a stopping node waits for. Its ports are closed meanwhile, so only unary calls and finite HTTP responses get the
+//! whole `shutdown_grace`.
 
 use super::idle::Activity;
 use crate::{
@@ -38,7 +39,7 @@ pub(super) async fn idle(mut shutdown: ShutdownWatch) {
 pub(super) async fn stream(mut shutdown: ShutdownWatch, activity: Activity, may_be_unary: bool) -> Fault {
     shutdown.reached(Phase::Draining).await;
     let quiet = async {
-        while may_be_unary && !activity.has_responded() {
+        while activity.is_finite() || (may_be_unary && !activity.has_responded()) {
             sleep(QUIET).await;
         }
         timeout(STREAM_GRACE, activity.pauses(QUIET)).await.ok();

@@ -71,7 +71,7 @@ pub(super) fn site<T>(request: &Request<T>) -> Option<String> {
     named.as_ref().map(Authority::host).filter(|host| may_be_of_a_site(host)).map(str::to_owned)
 }
 
-fn may_be_of_a_site(host: &str) -> bool {
+pub(super) fn may_be_of_a_site(host: &str) -> bool {
     let host = host.trim_end_matches('.');
     let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     // Containers know their host by such names.

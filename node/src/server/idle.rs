@@ -4,7 +4,7 @@ use crate::{auth::Withdrawn, error::Fault};
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -21,6 +21,8 @@ struct Messages {
     count: AtomicU32,
     /// `count` after the last message of the response.
     responded_at: AtomicU32,
+    /// Whether it is an HTTP request, other than one whose response has turned out to be endless.
+    is_finite: AtomicBool,
 }
 
 impl Activity {
@@ -33,6 +35,14 @@ impl Activity {
     /// Counts a message of the request.
     pub(super) fn note_request(&self) {
         self.0.count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_finite(&self, is_finite: bool) {
+        self.0.is_finite.store(is_finite, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_finite(&self) -> bool {
+        self.0.is_finite.load(Ordering::Relaxed)
     }
 
     pub(super) fn has_responded(&self) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! The kernel names the caller's user. Port forwarders run as root, so no user is an operator here, as root is on the socket.
 
-use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, interface, local};
+use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, http_service::Hosts, interface, local};
 use crate::{
     auth::{Connection, LocalUser},
     config::Listener,
@@ -35,7 +35,9 @@ const CLOSED_EARLY: &str = "the client closed its socket before its Unix user wa
 /// An open listener.
 #[derive(Debug)]
 struct Port {
+    /// Without its `hosts`, which are checked for each request.
     config: Arc<Listener>,
+    hosts: Hosts,
     /// Ends it, with its connections: their rights came from its settings.
     closed: CancellationToken,
     warnings: Throttle,
@@ -88,16 +90,18 @@ impl Server {
     pub(crate) fn open_listeners(self: &Arc<Self>, bound: Bound) {
         let mut open = lock(&self.listeners.0);
         let mut before = std::mem::take(&mut *open);
-        for (config, socket) in bound.0 {
+        for (mut config, socket) in bound.0 {
+            let hosts = Arc::new(std::mem::take(&mut config.hosts));
             let address = config.listen;
             let entry = before.remove(&address).filter(|(_, port, _)| *port.config == config).unwrap_or_else(|| {
                 tracing::info!(%address, service = config.service.as_ref().map(ServiceName::as_str), "a listener is open");
                 super::fdstore::store_tcp(address, &socket);
                 let closed = CancellationToken::new();
-                let port = Arc::new(Port::new(config, closed.clone()));
+                let port = Arc::new(Port::new(config, hosts.clone(), closed.clone()));
                 tokio::spawn(self.clone().accept_at(socket.clone(), port.clone()));
                 (socket, port, closed.drop_guard())
             });
+            entry.1.hosts.store(hosts);
             open.insert(address, entry);
         }
     }
@@ -105,7 +109,7 @@ impl Server {
     async fn accept_at(self: Arc<Self>, socket: Arc<TcpListener>, port: Arc<Port>) {
         let mut shutdown = self.stack.shutdown();
         // A TCP connection would be cut a moment later, so it had better wait for the next process.
-        let can_wait = port.config.service.is_some() && super::fdstore::is_available();
+        let can_wait = port.config.protocol.carries_connections() && super::fdstore::is_available();
         let last = if can_wait { Phase::Leaving } else { Phase::Draining };
         loop {
             let accepted = tokio::select! {
@@ -145,12 +149,18 @@ impl Server {
             owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?
         });
         let (server, port) = (self.clone(), port.clone());
-        if port.config.service.is_none() {
+        if !port.config.protocol.carries_connections() {
             return self.spawn(peer.ip(), true, peer, move |thread, ticket| async move {
                 let _thread = thread;
                 let connection = server.connection_at(&port, peer, uid).await;
-                let serving =
-                    accept::serve_plain(&server, TcpStream::from_std(stream)?, connection, ticket, shutdown);
+                let serving = accept::serve_plain(
+                    &server,
+                    TcpStream::from_std(stream)?,
+                    connection,
+                    Some(port.hosts.clone()),
+                    ticket,
+                    shutdown,
+                );
                 port.closed.run_until_cancelled(serving).await.unwrap_or(Ok(()))
             });
         }
@@ -210,8 +220,8 @@ impl Server {
 }
 
 impl Port {
-    fn new(config: Listener, closed: CancellationToken) -> Self {
-        Self { config: Arc::new(config), closed, warnings: Throttle::new() }
+    fn new(config: Listener, hosts: Arc<Vec<String>>, closed: CancellationToken) -> Self {
+        Self { config: Arc::new(config), hosts: Arc::new(hosts.into()), closed, warnings: Throttle::new() }
     }
 
     fn admits(&self, peer: SocketAddr) -> bool {

@@ -15,6 +15,7 @@
 //! | `preface` `unparsed` | the deadline for the head of a request; the answer to one that cannot be parsed |
 //! | [`stack`] `traced` | the layers that each request passes; the same within a span |
 //! | `web` | gRPC-Web, Connect and CORS, in front of the stack |
+//! | [`http_service`] | requests for HTTP services, likewise |
 //! | `kind` | classification of requests |
 //! | `answer` `boundary` `unread` | response bodies: deadline and accounting; where messages end; clients that do not read them |
 //! | `messages` | holds back partial response messages |
@@ -39,6 +40,7 @@ pub(crate) mod fdstore;
 pub mod fuzz;
 mod host;
 mod http2;
+pub mod http_service;
 mod idle;
 mod interface;
 mod kind;

@@ -93,6 +93,12 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
                 }
             }
             if let Some(dialect) = request.extensions().get::<Arc<Dialect>>().cloned() {
+                if method.protocol() == p2p_core::Protocol::Http {
+                    return Err(Fault::new(
+                        Reason::Unknown,
+                        "an HTTP service takes no Connect or gRPC-Web calls",
+                    ));
+                }
                 return Box::pin(web::call(&stack.router, (method, &caller), deadline, dialect, request))
                     .await;
             }

@@ -2,7 +2,7 @@
 //!
 //! hyper answers such a head itself, with a status and no body, and offers no hook to say more. This wrapper adds the problem
 //! document that all other errors have. It recognizes the answer by its status and `content-length: 0`, which no answer of ours
-//! combines. hyper writes nothing after it.
+//! combines. hyper writes nothing after it. An HTTP service may send the same bytes, so its connections are left alone.
 
 use crate::{
     error::{Fault, Reason},
@@ -14,6 +14,10 @@ use serde_json::json;
 use std::{
     io::{self, IoSlice},
     pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll, ready},
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -24,11 +28,12 @@ pub(super) struct Explained<S> {
     stream: S,
     /// What remains to be sent of the answer in place of hyper's.
     answer: Vec<u8>,
+    has_forwarded: Option<Arc<AtomicBool>>,
 }
 
 impl<S: AsyncWrite + Unpin> Explained<S> {
-    pub(super) fn new(stream: S) -> Self {
-        Self { stream, answer: Vec::new() }
+    pub(super) fn new(stream: S, has_forwarded: Option<Arc<AtomicBool>>) -> Self {
+        Self { stream, answer: Vec::new(), has_forwarded }
     }
 
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -87,7 +92,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Explained<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Explained<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        match explained(bytes) {
+        let is_own = this.has_forwarded.as_ref().is_none_or(|it| !it.load(Ordering::Relaxed));
+        match is_own.then(|| explained(bytes)).flatten() {
             Some(answer) => {
                 this.answer = answer;
                 Poll::Ready(Ok(bytes.len()))
@@ -145,7 +151,8 @@ mod tests {
             *answer.status_mut() = StatusCode::BAD_REQUEST;
             ready(Ok::<_, Infallible>(answer))
         });
-        let serving = http1::Builder::new().serve_connection(TokioIo::new(Explained::new(server)), service);
+        let serving =
+            http1::Builder::new().serve_connection(TokioIo::new(Explained::new(server, None)), service);
         let ((mut read, mut write), mut text) = (tokio::io::split(client), String::new());
         let (served, _sent, received) =
             tokio::join!(serving, write.write_all(requests.as_bytes()), read.read_to_string(&mut text));

@@ -127,7 +127,7 @@ impl Auth {
     pub(super) fn check_user_call(&self, caller: &Caller, path: &str) -> Result<Option<String>, Fault> {
         let requester = caller.requester(path);
         let decision = self.decide(&requester, path)?;
-        let is_raw = caller.connection.listener().is_some_and(|listener| listener.service.is_some());
+        let is_raw = caller.connection.via.as_ref().is_some_and(|via| via.needs_rule);
         let decision = if is_raw { decision.at_raw_listener() } else { decision };
         if decision.allowed {
             return Ok(decision.audited.then(|| decision.reason(&requester)));
@@ -179,8 +179,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Resolves when a new policy denies the call of `path`, a method of a user service. A `tcp` connection also ends when a
-    /// reload of `access` denies it.
+    /// Resolves when a new policy denies the call of `path`, a method of a user service. With `tcp`, as for TCP and HTTP, also
+    /// when a reload of `access` denies it.
     #[doc(hidden)]
     pub fn denied_later(self: &Arc<Self>, caller: &Arc<Caller>, path: &MethodPath, tcp: bool) -> Withdrawn {
         let (auth, caller, path) = (self.clone(), caller.clone(), path.clone());

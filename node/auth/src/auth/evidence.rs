@@ -120,7 +120,14 @@ impl Connection {
     #[doc(hidden)]
     pub fn through(self, listener: Arc<Listener>, node: &SpiffeId) -> Self {
         let workload = listener.workload.as_ref().and_then(|name| workload_header(&node.cluster, name));
-        Self { via: Some(Box::new(Via { listener, node: node.name.clone(), workload })), ..self }
+        let needs_rule = listener.service.is_some();
+        Self { via: Some(Box::new(Via { listener, node: node.name.clone(), workload, needs_rule })), ..self }
+    }
+
+    /// The same connection of a listener, for requests to HTTP services: only a rule admits its caller.
+    pub fn for_http_services(&self) -> Self {
+        let via = self.via.clone().map(|via| Box::new(Via { needs_rule: true, ..*via }));
+        Self { via, ..self.clone() }
     }
 
     /// The listener that has accepted it.

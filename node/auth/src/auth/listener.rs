@@ -23,6 +23,8 @@ pub(super) struct Via {
     pub(super) node: NodeId,
     /// Its workload as services see it, unless the connection has lost its rights.
     pub(super) workload: Option<HeaderValue>,
+    /// Whether only callers that a rule names are admitted, as for TCP and HTTP services.
+    pub(super) needs_rule: bool,
 }
 
 /// A policy, on one line, that would let `caller`, who came through a listener of `node`, call `path`.

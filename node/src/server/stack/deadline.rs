@@ -22,6 +22,7 @@ use crate::{
 };
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Response};
+use p2p_core::Protocol;
 use std::{
     pin::Pin,
     sync::Arc,
@@ -112,6 +113,10 @@ impl Ends {
             .then(|| method.idle_timeout(stack.stream_idle_timeout()))
             .flatten();
         let activity = (stream && !path.is_reserved()).then(Activity::default);
+        let is_http = || method.protocol() == Protocol::Http;
+        if let Some(activity) = &activity {
+            activity.set_finite(is_http());
+        }
         let idle = activity
             .as_ref()
             .zip(limit)
@@ -128,10 +133,14 @@ impl Ends {
             })
         });
         let draining = draining.or_else(|| {
-            Some(Box::pin(drain::stream(shutdown.clone(), activity.clone()?, !method.is_described())))
+            Some(Box::pin(drain::stream(
+                shutdown.clone(),
+                activity.clone()?,
+                !method.is_described() && !is_http(),
+            )))
         });
         let denied = (stream && !path.is_reserved())
-            .then(|| stack.router.auth().denied_later(caller, path, method.protocol().carries_connections()));
+            .then(|| stack.router.auth().denied_later(caller, path, method.protocol().needs_rule()));
         Self {
             cancellation: first(first(stack.auth().withdrawn(caller), denied), first(idle, draining)),
             activity,
@@ -180,6 +189,9 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
         let source = this.ends.source;
         polled.map_err(|fault| source.explain(fault)).map_ok(|mut response| {
             let Ends { deadline, source, cancellation, activity } = std::mem::take(this.ends);
+            if let Some(activity) = activity.as_ref().filter(|activity| activity.is_finite()) {
+                activity.set_finite(!p2p_transport::http_call::is_endless(response.headers()));
+            }
             let drained =
                 response.extensions_mut().remove().map(|StreamEnd(end)| -> Cancellation { Box::pin(end) });
             let cancellation = first(cancellation, drained);

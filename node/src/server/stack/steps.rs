@@ -100,6 +100,11 @@ pub(super) fn observe<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchang
         if let Some(call) = &mut exchange.call {
             call.keep(exchange.tracked.clone());
         }
+        if let (Target::Grpc(Some(method)), Some(tracked)) = (&exchange.target, &exchange.tracked)
+            && method.protocol() == p2p_core::Protocol::Http
+        {
+            tracked.note_http_request(exchange.request.headers());
+        }
     }
     exchange
 }

@@ -15,6 +15,7 @@
 //! | `credentials` `client_certificates` `timeouts` | a service's own authentication; its own timeouts |
 //! | `insight` | statistics, taps and the access log; `scripts/check_insight.py` adds the commands and the page |
 //! | `listeners` `tcp` | ports without TLS, namespaces; TCP services |
+//! | `http_services` | HTTP requests from the router to their servers |
 //! | `policy` | the cluster's policy: workloads, rules, routes, and nodes that lack it |
 //! | `relays` | outbound-only nodes and their relays; `scripts/check_nat.py` adds NAT and broken links |
 //! | `web` | Connect and gRPC-Web, CORS, the public certificate; `scripts/check_web.py` adds the clients of others |
@@ -32,6 +33,8 @@ mod connections;
 mod costs;
 mod credentials;
 mod hostile;
+mod http_services;
+mod http_listeners;
 mod insight;
 mod instances;
 mod liars;

@@ -1,0 +1,126 @@
+//! Finds the requests at a listener that are for an HTTP service, before the gateway or Connect can claim their paths.
+
+use super::{Adapter, Initiator, refusal, service_in_host};
+use crate::{
+    auth::Connection,
+    gateway::Endpoint,
+    server::{AnswerBody, Stack, admission::Begun, namespace},
+};
+use arc_swap::ArcSwap;
+use futures_util::FutureExt as _;
+use http::{Request, Response};
+use p2p_core::{MethodPath, Protocol, ServiceName};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+use tonic::{Status, body::Body};
+
+/// A listener's `hosts`, which a reload changes for open connections, too.
+pub(in crate::server) type Hosts = Arc<ArcSwap<Vec<String>>>;
+
+/// An HTTP/1 connection at a listener.
+pub(in crate::server) struct Ingress {
+    pub(in crate::server) adapter: Adapter,
+    /// Whether the connection has carried a request for an HTTP service.
+    pub(in crate::server) has_forwarded: Arc<AtomicBool>,
+    connection: Arc<Connection>,
+    hosts: Hosts,
+}
+
+/// What the registry knows of a name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Known {
+    Http,
+    OtherProtocol,
+    /// Its providers may be restarting.
+    Absent,
+    Unknown,
+}
+
+impl Ingress {
+    pub(in crate::server) fn new(adapter: Adapter, connection: &Connection, hosts: Hosts) -> Self {
+        Self {
+            adapter,
+            has_forwarded: Arc::default(),
+            connection: Arc::new(connection.for_http_services()),
+            hosts,
+        }
+    }
+
+    /// The service that `request` is for, or why there is none. `None` if it is for the node's own endpoints or for a method.
+    pub(in crate::server) fn service(
+        &self,
+        stack: &Stack,
+        request: &Request<Body>,
+    ) -> Option<Result<ServiceName, Status>> {
+        let listener = self.connection.listener()?;
+        let look_up = |service: ServiceName| {
+            let path = match listener.namespace.clone().or_else(|| namespace::of(request.headers())) {
+                Some(namespace) => ["/", namespace.as_str(), ".", service.as_str(), "/GET"].concat(),
+                None => ["/", service.as_str(), "/GET"].concat(),
+            };
+            let known = match stack.registry().find(&path) {
+                Some(method) if method.protocol() == Protocol::Http => Known::Http,
+                Some(_) => Known::OtherProtocol,
+                None if path.parse().is_ok_and(|path: MethodPath| stack.registry().knows_service(&path)) => {
+                    Known::Absent
+                }
+                None => Known::Unknown,
+            };
+            (service, known)
+        };
+        let (service, known) = match &listener.service {
+            Some(service) => look_up(service.clone()),
+            None => {
+                let name = service_in_host(request)?;
+                let (service, known) = match look_up(name.parse().ok()?) {
+                    found @ (_, Known::Http) => found,
+                    _ => look_up(name.to_ascii_lowercase().parse().ok()?),
+                };
+                // Any other name below localhost is one of the node itself.
+                let path = request.uri().path();
+                let is_for_node = match known {
+                    Known::Http => false,
+                    Known::Absent => stack.registry().find(path).is_some(),
+                    Known::OtherProtocol | Known::Unknown => {
+                        stack.names_a_method(path) || Endpoint::resolve(path).is_ok()
+                    }
+                };
+                (!is_for_node).then_some((service, known))?
+            }
+        };
+        Some(match known == Known::OtherProtocol {
+            true => Err(Status::unimplemented(format!("{service} is not an HTTP service"))),
+            false => Ok(service),
+        })
+    }
+
+    pub(in crate::server) async fn answer(
+        &self,
+        stack: &Stack,
+        service: Result<ServiceName, Status>,
+        request: Box<Request<Body>>,
+        mut begun: Begun,
+    ) -> Response<AnswerBody> {
+        self.has_forwarded.store(true, Ordering::Relaxed);
+        // A refusal here is no cancellation, which in HTTP/1 costs the client its connection anyway.
+        begun.answered();
+        let send = |call, initiator| {
+            let connection = match initiator {
+                Initiator::Client => self.connection.clone(),
+                Initiator::ForeignPage => Arc::new(self.connection.anonymous()),
+            };
+            let response = stack.answer_native(connection, Box::new(call));
+            response.map(move |response| Ok(response.map(|body| body.of_connection(begun))))
+        };
+        let response = match service {
+            Ok(service) => {
+                let hosts = self.hosts.load_full();
+                self.adapter.forward(service.as_str(), &hosts, *request, send, AnswerBody::poll_overdue).await
+            }
+            Err(status) => refusal::response(&status),
+        };
+        response.map(|body| AnswerBody::new(body, None, None))
+    }
+}

@@ -1,0 +1,277 @@
+//! HTTP services at a listener of another node, byte for byte. `scripts/check_http.py` tries stock clients and servers.
+
+use super::{calls::two_nodes_with, policy::apply};
+use crate::support::{Certificates, Client, PATIENCE, TestNode};
+use p2p_testkit::reserve_address;
+use std::{io::ErrorKind, net::SocketAddr, time::Duration};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    time::timeout,
+};
+
+const HOST: &str = "host: shop-api.localhost";
+const CHUNKED: &str = "HTTP/1.1 200 OK\nconnection: close\ntransfer-encoding: chunked\n\n4\npart\n";
+
+/// One end of a connection. In its texts, `\n` stands for CRLF.
+struct Wire(TcpStream);
+
+impl Wire {
+    async fn request(address: SocketAddr, text: &str) -> Self {
+        let mut client = Self(TcpStream::connect(address).await.expect("connected"));
+        client.send(text).await;
+        client
+    }
+
+    async fn send(&mut self, text: &str) {
+        self.0.write_all(text.replace('\n', "\r\n").as_bytes()).await.expect("sent");
+    }
+
+    async fn until(&mut self, end: &str) -> String {
+        let mut text = String::new();
+        while !text.ends_with(end) {
+            let read = timeout(PATIENCE, self.0.read_u8()).await;
+            let Ok(Ok(byte)) = read else { panic!("{read:?} after {text:?}, before {end:?}") };
+            text.extend((byte != b'\r').then_some(char::from(byte)));
+        }
+        text
+    }
+
+    /// The next head, which must contain `parts`.
+    async fn head(&mut self, parts: &[&str]) -> String {
+        let head = self.until("\n\n").await;
+        assert!(parts.iter().all(|part| head.contains(part)), "{parts:?} in {head}");
+        head
+    }
+
+    async fn rest(&mut self) -> Result<String, ErrorKind> {
+        let mut text = String::new();
+        let read = timeout(PATIENCE, self.0.read_to_string(&mut text)).await.expect("an end");
+        read.map(|_| text.replace('\r', "")).map_err(|error| error.kind())
+    }
+
+    /// Responds without a body. The next request then comes over a new connection.
+    async fn respond(mut self, status: &str) {
+        self.send(&format!("HTTP/1.1 {status}\nconnection: close\ncontent-length: 0\n\n")).await;
+    }
+}
+
+struct Shop {
+    entry: TestNode,
+    provider: TestNode,
+    admin: Client,
+    server: TcpListener,
+    by_name: SocketAddr,
+    dedicated: SocketAddr,
+    _certificates: Certificates,
+}
+
+impl Shop {
+    async fn start() -> Self {
+        let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+        let [upstream, by_name, dedicated] = [(); 3].map(|()| reserve_address());
+        let server = TcpListener::bind(upstream).await.expect("a port");
+        let services =
+            format!("[{{name: shop-api, protocol: http, upstream: 'http://{upstream}', health: none}}]");
+        let (entry, provider) = two_nodes_with(&certificates, &services, |config| config).await;
+        let admin = certificates.client(&entry, "admin").await;
+        admin.awaits_provider("shop-api/GET", "w1").await;
+        let mut shop =
+            Self { entry, provider, admin, server, by_name, dedicated, _certificates: certificates };
+        shop.set_hosts("shop.example").await;
+        shop.allow("shop-api/*").await;
+        shop
+    }
+
+    async fn set_hosts(&mut self, hosts: &str) {
+        let listeners = format!(
+            "[{{listen: '{}'}}, {{listen: '{}', service: shop-api, protocol: http, hosts: [{hosts}]}}]",
+            self.by_name, self.dedicated
+        );
+        self.entry.reloads(|config| config.set("listeners", &listeners), "reload: done").await;
+    }
+
+    async fn allow(&self, methods: &str) {
+        let workloads = format!("workloads: {{app: {{nodes: [c1], user: {}}}}}", nix::unistd::geteuid());
+        apply(
+            &self.admin,
+            &format!("{workloads}\naccess: [{{methods: ['{methods}'], allow: ['workload:app']}}]"),
+        )
+        .await;
+    }
+
+    /// The server's end of the next request, and its head, which must contain `parts`.
+    async fn accept(&self, parts: &[&str]) -> (Wire, String) {
+        let mut server =
+            Wire(timeout(PATIENCE, self.server.accept()).await.expect("dialled").expect("accepted").0);
+        let head = server.head(parts).await;
+        (server, head)
+    }
+
+    /// The ends of client and server, after the head of `response` has passed.
+    async fn begin(&self, request: &str, response: &str) -> (Wire, Wire) {
+        let mut client = Wire::request(self.dedicated, &format!("{request}\n{HOST}\n\n")).await;
+        let mut server = self.accept(&[]).await.0;
+        server.send(response).await;
+        client.head(&[response.split(' ').nth(1).expect("a status")]).await;
+        (client, server)
+    }
+
+    async fn websocket(&self) -> (Wire, Wire) {
+        let upgrade = "connection: upgrade\nupgrade: websocket";
+        self.begin(&format!("GET / HTTP/1.1\n{upgrade}"), &format!("HTTP/1.1 101 Switching\n{upgrade}\n\n"))
+            .await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_and_responses_arrive_unchanged_but_for_the_caller() {
+    let shop = Shop::start().await;
+    let kept =
+        [HOST, "authorization: Bearer own", "cookie: a\ncookie: b", "grpc-timeout: 1n", "content-type: a/b"];
+    let forged =
+        "p2p-principal: forged\np2p_principal: forged\nx-hop: forged\nconnection: p2p-principal, x-hop";
+    let mut client = Wire::request(shop.by_name, "").await;
+    for line in ["POST /rpc", "PUT /health", "M-SEARCH //a/../%2f?q=%zz&", "A.B /a.B/C", "OPTIONS *"] {
+        client
+            .send(&format!("{line} HTTP/1.1\n{}\n{forged}\ncontent-length: 4\n\nbody", kept.join("\n")))
+            .await;
+        let (mut server, head) = shop.accept(&kept).await;
+        assert!(
+            head.starts_with(&format!("{line} "))
+                && head.contains("/workload/app\n")
+                && !head.contains("forged"),
+            "{head}"
+        );
+        server.until("body").await;
+        server.respond("400 Not So\nset-cookie: a\nset-cookie: b\ngrpc-status: 14\np2p-unprocessed: 1").await;
+        client
+            .head(&["400 Not So", "set-cookie: a\nset-cookie: b", "grpc-status: 14", "content-length: 0"])
+            .await;
+    }
+    for (verb, status) in [("HEAD", "200 OK"), ("GET", "304 Not Modified")] {
+        client.send(&format!("{verb} / HTTP/1.1\n{HOST}\nconnection: upgrade\nupgrade: h2c\n\n")).await;
+        let (mut server, head) = shop.accept(&[verb]).await;
+        assert!(!head.contains("h2c"), "{head}");
+        server.send(&format!("HTTP/1.1 {status}\nconnection: close\ncontent-length: 9\n\n")).await;
+        client.head(&[status, "content-length: 9"]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bodies_stream_and_a_cut_one_never_looks_whole() {
+    let shop = Shop::start().await;
+    let upload = format!("PUT / HTTP/1.1\n{HOST}\nexpect: 100-continue\ntransfer-encoding: chunked\n\n");
+    let mut client = Wire::request(shop.by_name, &upload).await;
+    client.head(&["100 Continue"]).await;
+    client.send("4\npart\n").await;
+    let mut server = shop.accept(&["chunked"]).await.0;
+    server.until("part\n").await;
+    drop(client);
+    assert_eq!(server.rest().await.unwrap_or_default(), "");
+
+    for (version, end, expected) in [
+        ("1.1", "0\n\n", Ok("\n0\n\n")),
+        ("1.1", "", Ok("\n")),
+        ("1.0", "0\n\n", Ok("")),
+        ("1.0", "", Err(ErrorKind::ConnectionReset)),
+    ] {
+        let (mut client, mut server) =
+            shop.begin(&format!("GET / HTTP/{version}\nconnection: close"), CHUNKED).await;
+        client.until("part").await;
+        server.send(end).await;
+        drop(server);
+        assert_eq!(client.rest().await, expected.map(str::to_owned), "{version} {end:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgraded_connection_lasts_until_both_sides_or_a_rule_end_it() {
+    let shop = Shop::start().await;
+    let (mut client, mut server) = shop.websocket().await;
+    client.send("ping").await;
+    client.0.shutdown().await.unwrap();
+    assert_eq!(server.rest().await.unwrap(), "ping");
+    server.send("pong").await;
+    drop(server);
+    assert_eq!(client.rest().await.unwrap(), "pong");
+
+    let (mut client, mut server) = shop.websocket().await;
+    shop.allow("shop-api/POST").await;
+    assert_eq!(client.rest().await, Err(ErrorKind::ConnectionReset));
+    assert_eq!(server.rest().await.unwrap_or_default(), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_services_own_pages_have_the_rights_of_the_browsers_user() {
+    let shop = Shop::start().await;
+    for (host, headers, is_admitted) in [
+        ("shop-api.localhost", "sec-fetch-site: none", true),
+        ("[::1]:80", "sec-fetch-site: same-origin", true),
+        ("localhost:80", "origin: http://localhost:80", true),
+        ("127.0.0.1", "origin: https://shop.example", true),
+        ("Shop.Example:80", "user-agent: Mozilla/5.0", true),
+        ("backend", "user-agent: curl", true),
+        ("shop-api.localhost", "sec-fetch-site: same-site", false),
+        ("localhost:80", "origin: http://localhost:81", false),
+        ("localhost", "origin: null", false),
+        ("shop.example", "user-agent: Mozilla/5.0\nreferer: http://other.example/", false),
+        ("0.0.0.0", "user-agent: Mozilla/5.0", false),
+        ("backend", "origin: http://backend", false),
+        ("rebound.example", "user-agent: curl", false),
+    ] {
+        let mut client =
+            Wire::request(shop.dedicated, &format!("GET / HTTP/1.1\nhost: {host}\n{headers}\n\n")).await;
+        if is_admitted {
+            shop.accept(&[host, headers]).await.0.respond("200 OK").await;
+        }
+        client.head(&[if is_admitted { "200 OK" } else { "403 Forbidden" }]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusals_name_their_cause_and_ambiguous_framing_ends_the_connection() {
+    let shop = Shop::start().await;
+    shop.allow("shop-api/POST").await;
+    for (request, status, cause) in [
+        ("GET /health HTTP/1.1", " 403 ", "a rule names"),
+        ("CONNECT shop-api.localhost:80 HTTP/1.1", " 403 ", "CONNECT"),
+        ("POST / HTTP/1.1\np2p-authorization: Bearer wrong", " 401 ", "token"),
+        ("POST http://other.localhost/ HTTP/1.1", " 404 ", "UNKNOWN"),
+        ("POST / HTTP/1.1\ntransfer-encoding: identity, chunked", " 400 ", "Content-Length"),
+    ] {
+        let mut client = Wire::request(shop.by_name, &format!("{request}\n{HOST}\n\n")).await;
+        client.head(&[status, "proxy-status: p2p; error="]).await;
+        client.until(cause).await;
+    }
+
+    let post = format!("POST / HTTP/1.1\n{HOST}\n");
+    let ambiguous = format!("{post}content-length: 50\ntransfer-encoding: chunked\n\n0\n\n{post}\n");
+    let mut client = Wire::request(shop.by_name, &ambiguous).await;
+    let (mut server, head) = shop.accept(&["chunked"]).await;
+    assert!(!head.contains("content-length"), "{head}");
+    server.until("0\n\n").await;
+    drop(server);
+    client.head(&[" 502 ", "error=connection_terminated"]).await;
+    assert!(!client.rest().await.unwrap().contains("HTTP/1.1 "));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_download_outlasts_new_hosts_and_the_endless_responses_of_stopping_nodes() {
+    let mut shop = Shop::start().await;
+    let (mut client, mut server) = shop.begin("GET / HTTP/1.1", CHUNKED).await;
+    let mut websocket = shop.websocket().await;
+    let mut events =
+        shop.begin("GET / HTTP/1.1", "HTTP/1.1 200 OK\ncontent-type: text/event-stream\n\n").await;
+    shop.set_hosts("other.example").await;
+    Wire::request(shop.dedicated, "GET / HTTP/1.1\nhost: shop.example\n\n").await.head(&[" 403 "]).await;
+    for node in [&shop.entry, &shop.provider] {
+        node.signal(rustix::process::Signal::TERM);
+    }
+    assert_eq!(websocket.0.rest().await, Err(ErrorKind::ConnectionReset));
+    assert_eq!(events.0.rest().await.unwrap(), "");
+    // Staying open is no event.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    server.send("0\n\n").await;
+    client.until("part\n0\n\n").await;
+}
