@@ -149,3 +149,45 @@ fn a_port_follows_its_token_file_and_keeps_its_connections() {
     greeted().expect_err("outside the token's scope");
     finish(open);
 }
+
+#[test]
+fn an_http_service_is_reached_by_its_port_or_its_name_but_not_by_foreign_pages() {
+    let dev = Dev::start();
+    let server = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let upstream = format!("http://{}", server.local_addr().expect("an address"));
+    std::thread::spawn(move || {
+        for mut stream in server.incoming().map_while(Result::ok) {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            write!(stream, "HTTP/1.0 200 OK\r\n\r\n{head:?}").ok();
+        }
+    });
+    let register = [
+        "services",
+        "register",
+        "shop-api",
+        "--upstream",
+        &upstream,
+        "--protocol",
+        "http",
+        "--health",
+        "none",
+    ];
+    let registered = dev.at_worker(true, &register);
+    assert!(registered.status.success(), "{}", text(&registered.stderr));
+    for (arguments, host) in [
+        (&["shop-api"][..], "localhost"),
+        (&["shop-api", "--protocol", "http"], "localhost"),
+        (&[], "shop-api.localhost"),
+    ] {
+        let port = Port::open(&dev, arguments);
+        let get =
+            |header| rest(port.send(&format!("GET /health HTTP/1.0\r\nhost: {host}\r\n{header}\r\n\r\n")));
+        let response = get("authorization: Bearer own");
+        assert!(
+            ["GET /health", "Bearer own", "/admin/"].iter().all(|part| response.contains(part)),
+            "{response}"
+        );
+        assert!(get("origin: http://other.example").starts_with("HTTP/1.0 403"));
+    }
+}

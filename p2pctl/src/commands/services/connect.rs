@@ -16,11 +16,14 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
 };
-use p2p_client::{CallError, Channel};
+use p2p_client::{CallError, Channel, Connection};
 use p2p_core::{MethodPath, ServiceName, namespace::Namespace};
 use p2p_node::{
     auth::{EXPECTED_NAMESPACE, NAMESPACE},
-    server::may_come_from_a_page,
+    server::{
+        http_service::{Adapter, Initiator, service_in_host},
+        may_come_from_a_page,
+    },
 };
 use p2p_transport::tcp::{self, Broken, Socket};
 use std::{
@@ -31,6 +34,7 @@ use std::{
     net::SocketAddr,
     os::fd::AsFd as _,
     pin::Pin,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
     time::Duration,
 };
@@ -41,7 +45,7 @@ use tokio::{
     task::JoinSet,
 };
 use tokio_util::io::StreamReader;
-use tonic::body::Body;
+use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
 
 /// Pause after a failed accept: the system has run out of a resource.
@@ -49,21 +53,24 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Reaches a service from this machine, with your credentials
 ///
-/// Use it where no node runs, such as on a laptop. With a NAME, each connection to the port goes to that TCP service; without
-/// --listen, standard input and output do, as in ssh -o ProxyCommand='p2pctl services connect ssh.web1' web1. Without a NAME,
-/// the port takes gRPC, Connect and gRPC-Web calls for all services. Only your own Unix user may connect to it.
+/// Use it where no node runs, such as on a laptop. With a NAME, the port leads to that TCP or HTTP service; without --listen,
+/// standard input and output do (TCP only), as in ssh -o ProxyCommand='p2pctl services connect ssh.web1' web1. Without a NAME,
+/// it takes gRPC, Connect and gRPC-Web calls, and HTTP requests for NAME.localhost. Only your own Unix user may connect to it.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl services connect db.orders --listen 127.0.0.1:15432
   p2pctl services connect --listen 127.0.0.1:12379 --namespace staging")]
 pub(crate) struct ConnectArgs {
-    /// A TCP service
+    /// A TCP or HTTP service
     #[arg(required_unless_present = "listen")]
     name: Option<ServiceName>,
     /// A loopback address and port
     #[arg(long, value_name = "ADDRESS", value_parser = loopback)]
     listen: Option<SocketAddr>,
+    /// What NAME speaks; needed for HTTP if your token may not list methods
+    #[arg(long, value_parser = ["tcp", "http"], requires_all = ["name", "listen"])]
+    protocol: Option<String>,
     /// The namespace of the services
     #[arg(long, value_name = "NAME")]
     namespace: Option<Namespace>,
@@ -81,15 +88,18 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
         args.namespace.as_ref().map_or(Ok(path.clone()), |namespace| namespace.method(&path))
     });
     let path = path.transpose().map_err(|error| Failure::usage(error.to_string()))?;
-    let channel = session.connect().await?.channel();
+    let node = session.connect().await?;
     let address = match (args.listen, &path) {
         (Some(address), _) => address,
-        (None, Some(path)) => return over_stdio(path, args.namespace.as_ref(), channel, session).await,
+        (None, Some(path)) => {
+            return over_stdio(path, args.namespace.as_ref(), node.channel(), session).await;
+        }
         (None, None) => return Err(Failure::usage("name a service, or pass --listen")),
     };
     let listener = tcp::listen(address).with_context(|| format!("cannot listen on {address}"))?;
     let address = listener.local_addr().context("the port has no address")?;
-    let port = Port { path, namespace: args.namespace.clone(), channel };
+    let is_http = args.protocol.as_ref().map_or_else(OnceLock::new, |protocol| (protocol == "http").into());
+    let port = Port { path, is_http: Arc::new(is_http), namespace: args.namespace.clone(), node };
     until_interrupted(port.serve(listener, address, output)).await
 }
 
@@ -163,8 +173,10 @@ async fn over_stdio(
 #[derive(Clone)]
 struct Port {
     path: Option<MethodPath>,
+    /// Whether the service of `path` speaks HTTP, once that is known.
+    is_http: Arc<OnceLock<bool>>,
     namespace: Option<Namespace>,
-    channel: Channel,
+    node: Connection,
 }
 
 impl Port {
@@ -174,7 +186,7 @@ impl Port {
         address: SocketAddr,
         output: &Output,
     ) -> Result<Infallible, Failure> {
-        let what = self.path.as_ref().map_or("all gRPC services", MethodPath::service);
+        let what = self.path.as_ref().map_or("all gRPC and HTTP services", MethodPath::service);
         output.note(&format!("Listening on {address} for {what}. Ctrl-C stops it."));
         let mut connections = JoinSet::new();
         loop {
@@ -206,26 +218,90 @@ impl Port {
         }
     }
 
+    /// Whether `service` is listed as an HTTP service; `None` if that may show later.
+    async fn look_up(&self, service: &str) -> Option<bool> {
+        let methods = match self.node.list_methods().await {
+            Ok(methods) => methods,
+            Err(CallError::Status(status))
+                if [Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
+            {
+                return Some(false);
+            }
+            Err(_) => return None,
+        };
+        let has = |name| methods.iter().any(|method| method.path.split_once('/') == Some((service, name)));
+        if has(tcp::METHOD) { Some(false) } else { has("GET").then_some(true) }
+    }
+
     async fn serve_one(self, stream: TcpStream) -> anyhow::Result<()> {
-        let Some(path) = &self.path else {
-            stream.set_nodelay(true)?;
-            let service = service_fn(|request| self.clone().forward(request));
-            // Clients report broken connections themselves.
-            auto::Builder::new(TokioExecutor::new())
-                .serve_connection(TokioIo::new(stream), service)
-                .await
-                .ok();
-            return Ok(());
+        if let (Some(path), None) = (&self.path, self.is_http.get())
+            && let Some(is_http) = self.look_up(path.service()).await
+        {
+            self.is_http.set(is_http).ok();
+        }
+        // A connection of its own, since a node limits the streams of each.
+        let channel = self.node.channel().separate();
+        let Some(path) = self.path.as_ref().filter(|_| self.is_http.get() != Some(&true)) else {
+            return self.serve_requests(stream, channel).await;
         };
         let socket = Socket::new(stream)?;
-        // A connection of its own, since a node limits the streams of each.
-        let channel = self.channel.separate();
         let send = |request| channel.oneshot(confined(request, self.namespace.as_ref()));
         Ok(tcp::forward(path, &socket, send, |_, _| Poll::Pending).await?)
     }
 
-    async fn forward(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-        let mut request = request.map(Body::new);
+    async fn serve_requests(self, stream: TcpStream, channel: Channel) -> anyhow::Result<()> {
+        stream.set_nodelay(true)?;
+        let (adapter, stream) = Adapter::new(stream);
+        let adapter = Arc::new(adapter);
+        let shared = adapter.clone();
+        let service =
+            service_fn(move |request| self.clone().forward(shared.clone(), channel.clone(), request));
+        // Clients report broken connections themselves.
+        auto::Builder::new(TokioExecutor::new())
+            .serve_connection_with_upgrades(TokioIo::new(stream), service)
+            .await
+            .ok();
+        if let Some(upgraded) = adapter.take_upgraded() {
+            upgraded.await;
+        }
+        Ok(())
+    }
+
+    /// The full name of the HTTP service that a request is for.
+    async fn http_service(&self, head: &Request<()>) -> Option<String> {
+        if let Some(path) = &self.path {
+            return Some(path.service().to_owned());
+        }
+        let name = service_in_host(head).filter(|_| head.version() < Version::HTTP_2)?.to_ascii_lowercase();
+        let name = self.namespace.as_ref().map(|namespace| format!("{namespace}.{name}")).unwrap_or(name);
+        let may_be_call =
+            head.uri().path().parse().is_ok_and(|path: MethodPath| path.service().contains('.'));
+        (!may_be_call || self.look_up(&name).await == Some(true)).then_some(name)
+    }
+
+    async fn forward(
+        self,
+        adapter: Arc<Adapter>,
+        channel: Channel,
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>, Infallible> {
+        let (head, body) = request.into_parts();
+        let head = Request::from_parts(head, ());
+        let service = self.http_service(&head).await;
+        let request = head.map(|()| Body::new(body));
+        let Some(service) = service else { return self.forward_call(request).await };
+        let send = move |call, initiator| async move {
+            match initiator {
+                Initiator::Client => channel.oneshot(confined(call, self.namespace.as_ref())).await,
+                Initiator::ForeignPage => {
+                    Err(Status::permission_denied("web pages of other origins may not use this port"))
+                }
+            }
+        };
+        Ok(adapter.forward(&service, &[], request, send, |_, _| Poll::Pending).await)
+    }
+
+    async fn forward_call(self, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
         let refusal = |status, text: String| {
             let mut response = Response::new(Body::new(text));
             *response.status_mut() = status;
@@ -240,7 +316,7 @@ impl Port {
             request.headers_mut().append(NAMESPACE, value);
         }
         let version = std::mem::replace(request.version_mut(), Version::HTTP_2);
-        let mut response = match self.channel.oneshot(request).await {
+        let mut response = match self.node.channel().oneshot(request).await {
             Ok(response) => response,
             // Clients of gRPC and Connect both take this as UNAVAILABLE.
             Err(status) => refusal(StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", status.message())),
