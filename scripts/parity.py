@@ -11,6 +11,9 @@ must be equal; times never count.
 Each seed also makes a TCP conversation of writes, pauses, half-closes, resets and outages, beside a bystander. These
 mostly wait, so they run meanwhile, in a network namespace (needs nft). Every second hundred also cuts the nodes apart.
 
+And each seed makes four HTTP exchanges: verbs, targets, headers, statuses and framings, with events, upgrades,
+100-continue, HTTP/1.0, long pauses or cuts. These run meanwhile, too.
+
 Exit code 1 if they differ. Listens on loopback only, and installs grpcio in target/released.
 """
 
@@ -24,6 +27,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import network
+import parity_http
 import parity_tcp
 import released
 from nodes import ROOT, Trouble, main_with
@@ -67,7 +71,7 @@ def compare(binaries: Path, seeds: range) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--binaries", type=Path, metavar="DIR", help="p2p-node and p2pctl (default: build them)")
-    parser.add_argument("--only", choices=["grpc", "tcp"], help="default: both")
+    parser.add_argument("--only", choices=["grpc", "tcp", "http"], help="default: all")
     # network.enter adds it.
     parser.add_argument("--no-build", action="store_true", help=argparse.SUPPRESS)
     mode = parser.add_mutually_exclusive_group()
@@ -75,10 +79,11 @@ def main() -> int:
     mode.add_argument("--times", action="store_true", help="instead, print times through nodes beside direct ones")
     mode.add_argument("--stalled", type=int, metavar="N", help="instead, print the memory that N unread streams take")
     arguments = parser.parse_args()
-    if arguments.only == "tcp" and arguments.binaries:
+    if arguments.only in ("tcp", "http") and arguments.binaries:
         if not network.enter():
             raise Trouble("cannot create a network namespace")
-        return 0 if parity_tcp.compare(arguments.binaries.resolve(), arguments.seeds) else 1
+        protocol = parity_tcp if arguments.only == "tcp" else parity_http
+        return 0 if protocol.compare(arguments.binaries.resolve(), arguments.seeds) else 1
     released.enter_grpc_environment()
     binaries = arguments.binaries.resolve() if arguments.binaries else released.build(Path(ROOT))
     if not (binaries / "p2p-node").exists():
@@ -94,9 +99,12 @@ def main() -> int:
         return 0 if print_stalled(binaries, arguments.stalled) else 1
     if arguments.only == "grpc":
         return 0 if compare(binaries, arguments.seeds) else 1
-    with subprocess.Popen([sys.executable, *sys.argv, "--only=tcp", f"--binaries={binaries}"]) as tcp:
-        is_same = arguments.only == "tcp" or compare(binaries, arguments.seeds)
-    return 0 if is_same and tcp.returncode == 0 else 1
+    command = [sys.executable, *sys.argv, f"--binaries={binaries}"]
+    if arguments.only:
+        return subprocess.call(command)
+    with subprocess.Popen([*command, "--only=tcp"]) as tcp, subprocess.Popen([*command, "--only=http"]) as http:
+        is_same = compare(binaries, arguments.seeds)
+    return 0 if is_same and tcp.returncode == http.returncode == 0 else 1
 
 
 if __name__ == "__main__":
