@@ -3,25 +3,49 @@
 import glob
 import os
 import shutil
+from pathlib import Path
 
 import released
-from nodes import Trouble
+from nodes import Cluster, Trouble, wait_for
+from proxy_pairs import listens
 
 TOOLS = released.TARGET / "interop"
+NGINX = """daemon off;
+master_process off;
+pid nginx.pid;
+events {}
+http {
+  access_log off;
+  client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
+  server { listen 127.0.0.1:%d; %s }
+}
+"""
 
 
-def install_etcd() -> None:
+def install_from_debian(packages: list[str], programs: list[str]) -> None:
     """Unpacks Debian's packages: installing them would start a service."""
-    folder = TOOLS / "etcd"
-    os.environ["PATH"] += f":{folder}/usr/bin"
-    if shutil.which("etcd") and shutil.which("etcdctl"):
+    folder = TOOLS / programs[0]
+    os.environ["PATH"] += f":{folder}/usr/bin:{folder}/usr/sbin"
+    if all(map(shutil.which, programs)):
         return
     folder.mkdir(parents=True, exist_ok=True)
-    download = "apt-get download -q etcd-server etcd-client"
+    download = f"apt-get download -q {' '.join(packages)}"
     # A new machine has no list of packages yet.
     released.run("sh", "-c", f"{download} || {{ apt-get update -q && {download}; }}", cwd=folder)
     for package in folder.glob("*.deb"):
         released.run("dpkg-deb", "-x", package, folder)
+
+
+def install_etcd() -> None:
+    install_from_debian(["etcd-server", "etcd-client"], ["etcd", "etcdctl"])
+
+
+def start_nginx(cluster: Cluster, port: int, directives: str) -> None:
+    """Relative paths in the server's `directives` are in the cluster's directory."""
+    install_from_debian(["nginx"], ["nginx"])
+    Path(cluster.directory, "nginx.conf").write_text(NGINX % (port, directives))
+    nginx = cluster.run("nginx", ["nginx", "-e", "stderr", "-p", cluster.directory, "-c", "nginx.conf"])
+    wait_for(lambda: listens(nginx, port), "nginx listens")
 
 
 def install_from_conda(package: str, program: str) -> None:

@@ -1,0 +1,181 @@
+#!/usr/bin/env python3
+"""Stock HTTP clients reach uvicorn, Node.js and nginx through the listeners of one node and a second node.
+
+  curl          verbs, targets, credentials, HTTP/1.0, uploads and downloads; also behind nginx
+  http.client   one keep-alive connection, whose requests are balanced, and avoid a drained or failing instance
+  Chromium      a service's own page has cookies, events and WebSockets; a foreign page or rebound name has no rights
+
+Listens on loopback only. Needs node, curl, chromium, chromedriver, and nginx or else apt-get.
+Installs the rest in the target directory.
+"""
+
+import argparse
+import os
+import sys
+from contextlib import closing
+from functools import partial
+from http.client import HTTPConnection
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import http_nodes
+import released
+import servers
+from browser import Browser
+from expectations import expect, has_printed
+from nodes import ROOT, Cluster, Node, Process, binaries, free_ports, main_with, wait_for
+from proxy_pairs import listens
+
+LIB = Path(ROOT, "scripts/lib")
+UVICORN = "uvicorn==0.58.0"
+SERVERS = ["uvicorn", "node", "nginx"]
+CALLER = "spiffe://bench/workload/app"
+NGINX = """default_type text/html;
+add_header set-cookie a=1;
+add_header set-cookie b=2;
+location / {
+  return 200 "nginx|$request_method|$request_uri|$http_host|$http_p2p_principal|$http_authorization|$http_cookie";
+}
+location /files/ { root .; dav_methods PUT; create_full_put_path on; client_max_body_size 0; }
+location /front { proxy_pass http://127.0.0.1:%d; proxy_set_header host $host; }
+"""
+POST = "return fetch('/orders', {method: 'POST', body: '{}'}).then((response) => response.text())"
+FIRST_EVENT = "return new Promise((done) => { new EventSource('/events').onmessage = (event) => done(event.data) })"
+ECHO = """const socket = new WebSocket(`ws://${location.host}/chat`);
+socket.onopen = () => socket.send('hello');
+return new Promise((done) => { socket.onmessage = socket.onerror = (event) => done(event.data) })"""
+# Each way in which a page can send a request without the server's consent. Returns their number.
+SEND_ALL = """const [url] = arguments;
+const add = (tag, fields) => document.body.appendChild(Object.assign(document.createElement(tag), fields));
+const ended = (it) => new Promise((done) => { it.onload = it.onopen = it.onerror = done });
+const frame = add('iframe', {name: 'result'});
+add('form', {action: `${url}/form`, method: 'POST', target: 'result'}).submit();
+return Promise.allSettled([
+  ended(frame),
+  ended(add('img', {src: `${url}/image`, referrerPolicy: 'no-referrer'})),
+  ended(add('iframe', {src: `${url}/frame`})),
+  ended(new WebSocket(`${url.replace('http', 'ws')}/socket`)),
+  fetch(`${url}/get`),
+  fetch(`${url}/post`, {method: 'POST', mode: 'no-cors', body: '{}'}),
+]).then((all) => all.length)"""
+
+
+def curl(*arguments: str) -> str:
+    return released.run("curl", "-sS", "--noproxy", "*", "--max-time", "30", *arguments)
+
+
+def check_curl(server: str, listener: int) -> None:
+    host = f"{server}-api.localhost:{listener}"
+    target = "/a/..//b%2Fc?d=e+f&d"
+    headers = ["-Hauthorization: Bearer own", "-Hcookie: c=3", "-Hp2p-principal: admin", "-Hconnection: p2p-principal"]
+    # With --http2, curl offers an upgrade to h2c.
+    for version in "--http1.0", "--http1.1", "--http2":
+        for verb in "GET", "POST", "DELETE", "PURGE":
+            seen = curl(version, "-X", verb, *headers, "--path-as-is", f"http://{host}{target}")
+            expect(seen, f"{server}|{verb}|{target}|{host}|{CALLER}|Bearer own|c=3", f"curl {version}")
+    expect(curl("--head", f"http://{host}/").lower().count("set-cookie:"), 2, f"cookies of {server}")
+    for header in "expect: 100-continue", "transfer-encoding: chunked":
+        data = os.urandom(6_000_000)
+        Path("upload").write_bytes(data)
+        curl("--fail", "-H", header, "--expect100-timeout", "60", "-T", "upload", f"http://{host}/files/a")
+        curl("--fail", "-o", "download", f"http://{host}/files/a")
+        expect(Path("download").read_bytes() == data, True, f"a file on {server}, sent with {header}")
+
+
+def check_behind_nginx(port: int) -> None:
+    url = f"http://127.0.0.1:{port}/front"
+    expect(curl("-Hhost: shop.example", url), f"node|GET|/front|shop.example|{CALLER}||", "a listed name")
+    refusal = curl("-Hhost: other.example", "--include", url).lower()
+    expect(refusal.split()[1] in ("401", "403") and "proxy-status:" in refusal, True, f"a refusal ({refusal})")
+
+
+def check_keep_alive(cluster: Cluster, listener: int, second: Node) -> None:
+    with closing(HTTPConnection("127.0.0.1", listener, timeout=30)) as connection:
+        connection.connect()
+        first_socket = connection.sock
+
+        def responders(path: str = "/orders") -> set[str]:
+            names = set()
+            for _ in range(30):
+                connection.request("POST", path, b"{}", {"host": "shop-api.localhost"})
+                names.add(connection.getresponse().read().decode().partition("|")[0])
+            expect(names - set(SERVERS), set(), "responses that no server has sent")
+            return names
+
+        wait_for(lambda: responders() == {"uvicorn", "node"}, "both instances get requests")
+        cluster.p2pctl("services", "drain", "shop-api", "--wait=20s", at=second.address)
+        expect(responders(), {"uvicorn"}, "the instances after a drain")
+        cluster.p2pctl("services", "enable", "shop-api", "--wait=20s", at=second.address)
+        wait_for(lambda: "node" in responders(), "the enabled instance gets requests")
+        wait_for(lambda: "node" in responders("/fails-on-node"), "an instance responds 500")
+        wait_for(lambda: responders("/fails-on-node") == {"uvicorn"}, "requests avoid the failing instance")
+        expect(connection.sock, first_socket, "the client's connection")
+
+
+def check_browser(listener: int, named_listener: int, page_port: int, uvicorn: Process) -> None:
+    with Browser("--no-proxy-server", "--host-resolver-rules=MAP *.example 127.0.0.1") as browser:
+        for server in SERVERS:
+            host = f"{server}-api.localhost:{listener}"
+            browser.open(f"http://{host}/")
+            expect(browser.run(POST), f"{server}|POST|/orders|{host}|{CALLER}||a=1; b=2", "a page's own request")
+            if server != "nginx":
+                expect(browser.run(FIRST_EVENT), "first", f"an event of {server}")
+        url = f"http://uvicorn-api.localhost:{listener}"
+        for page in (
+            f"other.example:{page_port}",
+            f"uvicorn-api.localhost:{page_port}",
+            f"node-api.localhost:{listener}",
+        ):
+            browser.open(f"http://{page}/")
+            browser.run(SEND_ALL, f"{url}/foreign")
+        browser.open(url)
+        expect(browser.run(ECHO), "hello", "a WebSocket")
+        sent = browser.run(SEND_ALL, f"{url}/own")
+        wait_for(partial(has_printed, uvicorn, "/own/", sent), "the same requests arrive from the service's own page")
+        arrived = [line for line in Path(uvicorn.log).read_text().splitlines() if "/foreign/" in line]
+        expect(arrived, [], "requests of foreign pages")
+        for name, is_served in ("shop.example", True), ("rebound.example", False):
+            browser.open(f"http://{name}:{named_listener}/")
+            expect(browser.text("body").startswith("node|GET"), is_served, f"whether {name} is served")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
+    arguments = parser.parse_args()
+    released.enter_grpc_environment()
+    released.run(sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", UVICORN)
+    listener, named_listener = free_ports(2)
+    ports = dict(zip(SERVERS, free_ports(len(SERVERS)), strict=True))
+
+    def service(name: str, server: str) -> dict[str, str]:
+        return {"name": name, "upstream": f"http://127.0.0.1:{ports[server]}", "health_url": "/healthz"}
+
+    with Cluster(Path(arguments.binaries or binaries(True)).resolve(), ["entry", "first", "second"]) as cluster:
+        os.chdir(cluster.directory)
+        os.environ.update(XDG_CONFIG_HOME=cluster.directory)
+        options = [f"--app-dir={LIB}", f"--port={ports['uvicorn']}", "--lifespan=off"]
+        uvicorn = cluster.run("uvicorn", [sys.executable, "-m", "uvicorn", *options, "rest_server:app"])
+        node = cluster.run("node", ["node", LIB / "rest_server.cjs", str(ports["node"])])
+        servers.start_nginx(cluster, ports["nginx"], NGINX % named_listener)
+        for process in uvicorn, node:
+            wait_for(partial(listens, process, ports[process.name]), f"{process.name} listens")
+        named = {"service": "node-api", "protocol": "http", "hosts": ["shop.example"]}
+        nodes = http_nodes.start(
+            cluster,
+            [{"listen": f"127.0.0.1:{listener}"}, {"listen": f"127.0.0.1:{named_listener}", **named}],
+            first=[service("shop-api", "uvicorn"), *(service(f"{it}-api", it) for it in SERVERS)],
+            second=[service("shop-api", "node")],
+        )
+        for server in SERVERS:
+            check_curl(server, listener)
+        check_behind_nginx(ports["nginx"])
+        print("curl: passed", flush=True)
+        check_keep_alive(cluster, listener, nodes["second"])
+        print("a keep-alive client: passed", flush=True)
+        check_browser(listener, named_listener, ports["nginx"], uvicorn)
+        print("Chromium: passed", flush=True)
+
+
+if __name__ == "__main__":
+    main_with(main)
