@@ -108,8 +108,11 @@ impl PolicyKeeper {
 
     /// The members whose release lacks `feature`. Those that are down count, since they may return.
     pub fn too_old<'a>(view: &'a View, feature: &str) -> impl Iterator<Item = &'a str> {
-        let members =
-            view.members.iter().filter(|(_, member)| !member.evicted && member.state != MemberState::Left);
+        // A stopped node of 0.2.0 would refuse all calls on its return, only for a name that it cannot parse.
+        let counts_stopped = feature == p2p_core::policy::HYPHENS_FEATURE;
+        let members = view.members.iter().filter(move |(_, member)| {
+            !member.evicted && (counts_stopped || member.state != MemberState::Left)
+        });
         let old =
             members.filter(move |(_, member)| !member.records.node.features.iter().any(|it| it == feature));
         old.map(|(node, _)| node.as_str())
@@ -204,5 +207,6 @@ mod tests {
             member("evicted", MemberState::Down, true, &[]),
         ]);
         assert_eq!(Vec::from_iter(PolicyKeeper::too_old(&view, FEATURE)), ["down", "old"]);
+        assert!(PolicyKeeper::too_old(&view, p2p_core::policy::HYPHENS_FEATURE).any(|node| node == "left"));
     }
 }
