@@ -48,6 +48,13 @@ impl Router {
     /// Why a method has no descriptors, and how to add them.
     fn no_schema(&self, method: &Method) -> Fault {
         let (path, service) = (&method.info.path, method.info.path.service());
+        if !method.protocol().is_grpc() {
+            let protocol = method.protocol().word();
+            let why = format!(
+                "{service} speaks {protocol} and has no schema; reach it through a listener, or `p2pctl services connect`"
+            );
+            return Fault::new(Reason::Unknown, why);
+        }
         // A provider that is starting has not learned its methods yet.
         if method.providers.is_empty() && method.instances.is_empty() {
             return self.registry.no_provider(path);

@@ -254,7 +254,9 @@ impl Dialler {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let invalid = |why: &str| {
-            let why = format!("{why}; if it is no gRPC server, write tcp://HOST:PORT");
+            let why = format!(
+                "{why}; if it is no gRPC server, add --protocol http (`protocol: http` in a file), or write tcp://HOST:PORT"
+            );
             self.failed(io::Error::new(io::ErrorKind::InvalidData, why))
         };
         let scheme = if self.url.address.is_tls() { Scheme::HTTPS } else { Scheme::HTTP };

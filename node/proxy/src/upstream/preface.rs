@@ -44,9 +44,7 @@ fn foreign(head: &[u8]) -> Option<&'static str> {
     if head.len() < 5 && b"HTTP/".starts_with(head) {
         None
     } else if head.starts_with(b"HTTP/") {
-        Some(
-            "it speaks HTTP/1, and gRPC needs HTTP/2; for an HTTP service, add --protocol http, or `protocol: http` in a file",
-        )
+        Some("it speaks HTTP/1, and gRPC needs HTTP/2")
     } else if head.first() == Some(&0x15) && head.get(1) == Some(&3) {
         Some("it speaks TLS; write https:// and give its CA")
     } else if head.get(3).is_some_and(|kind| *kind != SETTINGS) {
