@@ -19,6 +19,7 @@ mod host;
 mod lasting;
 mod leases;
 mod policy;
+mod protocols;
 mod released;
 mod reload;
 mod rpc;

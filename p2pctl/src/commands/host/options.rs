@@ -45,6 +45,12 @@ impl FromStr for Upstream {
             text.split_once('=').ok_or("expected NAME=URL, as in shop.Orders=http://127.0.0.1:50051")?;
         let name = ServiceName::or_pattern(name)
             .map_err(|_| "a name is package.Service or package.*, as in shop.Orders")?;
+        if p2p_core::method::is_hyphenated(name.as_str()) {
+            return Err(
+                "the name of a gRPC service has no hyphens; add others with `p2pctl services register`"
+                    .to_owned(),
+            );
+        }
         let url: UpstreamAddress =
             url.parse().map_err(|why| format!("{}: {why}", p2p_core::redact::Redacted::new(url)))?;
         match url.is_tls() {

@@ -12,6 +12,7 @@ use crate::{
 };
 use clap::Args;
 use p2p_client::{CallError, Connection};
+use p2p_core::Protocol;
 use p2p_proto::v1::{CircuitState, ServiceInfo, ServiceProvider, ServiceState, UpstreamInfo};
 
 /// The `kind` of the list in structured output.
@@ -94,7 +95,7 @@ pub(crate) fn tone(state: ServiceState) -> Tone {
 }
 
 pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
-    let mut table = Table::new(match detail {
+    let headings: &[&str] = match detail {
         Detail::Normal => &["SERVICE", "STATE", "PROVIDERS", "UPSTREAM", "IN-FLIGHT"],
         Detail::Wide => &[
             "SERVICE",
@@ -109,8 +110,11 @@ pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
             "METHODS",
             "PROBLEM",
         ],
-    })
-    .yielding(&["IN-FLIGHT", "UPSTREAM"]);
+    };
+    // The URL of an upstream does not tell HTTP from gRPC.
+    let has_http = services.iter().any(|service| service.protocol == Protocol::Http.word());
+    let headings: Vec<_> = headings.iter().copied().chain(has_http.then_some("PROTOCOL")).collect();
+    let mut table = Table::new(&headings).yielding(&["IN-FLIGHT", "UPSTREAM"]);
     // A row for each process of the connected node, or one for a service that has none there.
     let rows = services
         .iter()
@@ -139,6 +143,11 @@ pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
             let own = upstream.map(|upstream| upstream.problem.clone()).filter(|problem| !problem.is_empty());
             let problems = own.into_iter().chain(ejections(service).filter(|_| nth == 0));
             row.push(problems.collect::<Vec<_>>().join("; ").into());
+        }
+        if has_http {
+            let protocol =
+                if service.protocol.is_empty() { Protocol::Grpc.word() } else { &service.protocol };
+            row.push(shared(protocol.to_owned()));
         }
         table.row(row);
     }

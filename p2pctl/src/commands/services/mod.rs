@@ -70,7 +70,7 @@ impl fmt::Display for Target {
 /// Parses the name of a service, or a pattern.
 fn name(text: &str) -> Result<ServiceName, String> {
     ServiceName::or_pattern(text)
-        .map_err(|_| "expected package.Service or 'package.*', as in shop.Orders".to_owned())
+        .map_err(|_| "expected package.Service or 'package.*', as in shop.Orders; for HTTP and TCP also a name like shop-api".to_owned())
 }
 
 /// `name`, with the instance unless it is the default one.

@@ -128,11 +128,19 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     extended.health_url = args.health_url.as_ref().map(ToString::to_string).unwrap_or_default();
     // Older nodes know only the first method.
     let response = if extended == RegisterUpstreamRequest::default() {
-        session.answer(connection.register_services(request)).await?
+        session.answer(connection.register_services(request)).await
     } else {
         extended.service = Some(request);
-        session.answer(connection.register_upstream(extended)).await?
+        session.answer(connection.register_upstream(extended)).await
     };
+    // The address was parsed here, so a node that refuses its scheme does not know the protocol.
+    let response = response.map_err(|failure| {
+        if args.protocol == Some(Protocol::Http) && failure.message.starts_with("write http://") {
+            Failure { message: "this node is too old for HTTP services; upgrade it".to_owned(), ..failure }
+        } else {
+            failure
+        }
+    })?;
     let service = response.service.unwrap_or_default();
     let is_older = response.services.is_empty();
     let services = if is_older { vec![service.clone()] } else { response.services };

@@ -136,6 +136,7 @@ fn services() -> Vec<ServiceInfo> {
     };
     vec![
         ServiceInfo {
+            protocol: String::new(),
             upstreams: Vec::new(),
             name: "shop.Stock".to_owned(),
             state: ServiceState::Serving.into(),
@@ -148,6 +149,7 @@ fn services() -> Vec<ServiceInfo> {
             upstream: None,
         },
         ServiceInfo {
+            protocol: String::new(),
             upstreams: Vec::new(),
             name: "shop.Orders".to_owned(),
             state: ServiceState::NotServing.into(),
