@@ -9,6 +9,7 @@ import os
 import sys
 import threading
 import time
+import uuid
 from collections.abc import Generator
 from contextlib import closing
 
@@ -19,12 +20,20 @@ import psycopg
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
+from urllib3 import HTTPConnectionPool
+from urllib3.exceptions import HTTPError
 
 TIMEOUT = 10
 # Longer than a certificate lasts.
 LONG_PAUSE = 65
 # The pause between requests, and whether the connection stays open meanwhile.
-HABITS = {"steady": (0.4, True), "idle": (LONG_PAUSE, True), "brief": (2, False), "rare": (LONG_PAUSE, False)}
+HABITS = {
+    "steady": (0.4, True),
+    "idle": (LONG_PAUSE, True),
+    "brief": (2, False),
+    "rare": (LONG_PAUSE, False),
+    "busy": (0, True),
+}
 # A connection, which makes a request for each `next`, and yields the host that responded.
 Connection = Generator[str, None, None]
 
@@ -62,8 +71,18 @@ def cache() -> Connection:
             yield client.get("host").decode()
 
 
+def post() -> Connection:
+    with HTTPConnectionPool("127.0.0.1", 8000, timeout=TIMEOUT, retries=False) as pool:
+        while True:
+            payment = uuid.uuid4().hex.encode()
+            response = pool.request("POST", "/payments", body=payment, headers={"host": "shop-api.localhost"})
+            if response.status != 201 or response.data != payment:
+                raise HTTPError(response.status, response.data)
+            yield response.headers["served-by"]
+
+
 def keep_requesting(kind: str, habit: str) -> None:
-    connect = {"unary": unary, "watch": watch, "sql": sql, "cache": cache}[kind]
+    connect = {"unary": unary, "watch": watch, "sql": sql, "cache": cache, "post": post}[kind]
     pause, stays_open = HABITS[habit]
     while True:
         with closing(connect()) as connection:
@@ -73,7 +92,7 @@ def keep_requesting(kind: str, habit: str) -> None:
                 start = time.monotonic()
                 try:
                     provider = next(connection)
-                except (grpc.RpcError, psycopg.Error, redis.RedisError, StopIteration) as failure:
+                except (grpc.RpcError, psycopg.Error, redis.RedisError, HTTPError, StopIteration) as failure:
                     error = " ".join(repr(failure).split()).partition(" debug_error_string")[0]
                 times = {"opened": opened, "since": since, "start": start, "end": time.monotonic()}
                 line = json.dumps({"kind": kind, "habit": habit, "provider": provider, "error": error, **times})

@@ -1,7 +1,7 @@
 """The company, set up by the commands of the manual.
 
 c-1, c-2       coordinators and relays
-app-1, app-2   shop.Orders, and PostgreSQL with a standby; app-2 is behind NAT, and also has Redis
+app-1, app-2   shop.Orders, shop-api, and PostgreSQL with a standby; app-2 is behind NAT, and also has Redis
 web-1, web-2   steady clients and pools; web-2 is behind NAT
 batch-1        clients that come rarely, so that nothing keeps their paths warm
 office         no node: Prometheus, and clients of `services connect`, with tokens
@@ -39,8 +39,15 @@ REGISTRATIONS = {
     "shop.Orders": "--upstream http://127.0.0.1:50051",
     "db.orders": f"--upstream tcp://127.0.0.1:5432 --health-url http://127.0.0.1:8008/primary?key={SECRET}",
     "db.cache": "--upstream tcp://127.0.0.1:6379",
+    "shop-api": "--upstream http://127.0.0.1:8080 --protocol http --health-url /healthz",
 }
-SERVICE_OF = {"unary": "shop.Orders", "watch": "shop.Orders", "sql": "db.orders", "cache": "db.cache"}
+SERVICE_OF = {
+    "unary": "shop.Orders",
+    "watch": "shop.Orders",
+    "sql": "db.orders",
+    "cache": "db.cache",
+    "post": "shop-api",
+}
 STEADY = ["unary:steady", "watch:steady", "sql:steady", "cache:steady"]
 BRIEF = ["unary:brief", "sql:brief", "cache:brief"]
 IDLE = ["unary:idle", "sql:idle", "cache:idle"]
@@ -52,9 +59,9 @@ workloads:
   shop: {nodes: ["web-*", "batch-*", "app-*"], user: shop}
   report: {nodes: ["web-*"], user: report}
 access:
-  - {methods: ["shop.*", "db.*"], allow: ["workload:shop", office, contractor%s]}
+  - {methods: ["shop.*", "db.*", "shop-api/*"], allow: ["workload:shop", office, contractor%s]}
 providers:
-  - {services: ["shop.*", "db.*"], nodes: ["app-*"]}
+  - {services: ["shop.*", "db.*", "shop-api"], nodes: ["app-*"]}
 """
 
 
@@ -99,7 +106,7 @@ class Company:
         self.start_office()
         self.settle()
         for host in web:
-            self.start_clients(host, "shop", STEADY + BRIEF + IDLE)
+            self.start_clients(host, "shop", STEADY + BRIEF + IDLE + ["post:steady"])
         self.start_clients(web[0], "intern", BRIEF)
         self.start_clients(web[1], "report", STEADY)
         self.start_clients(batch, "shop", RARE)
@@ -160,6 +167,8 @@ class Company:
             self.register(host, "db.orders")
             self.start_orders(host)
             self.register(host, "shop.Orders")
+            host.start("api", f"api_server.py {host.name} 0", "shop", ready="ready")
+            self.register(host, "shop-api")
         self.primary.run("psql -h 127.0.0.1 -c 'create table orders (host text)' postgres shop")
         self.standby.start("redis", "redis-server --bind 127.0.0.1 --save ''", "dba", ready="Ready to accept")
         self.standby.run(f"redis-cli set host {self.standby.name}")

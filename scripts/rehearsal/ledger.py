@@ -31,7 +31,7 @@ class Request:
     @property
     def is_on_stream(self) -> bool:
         """Whether it used a watch or TCP connection that was already open, and so is bound to `provider`."""
-        return self.kind != "unary" and bool(self.provider)
+        return self.kind not in ("unary", "post") and bool(self.provider)
 
 
 Selector = Callable[[Request], bool]

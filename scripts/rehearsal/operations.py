@@ -18,6 +18,7 @@ from nodes import wait_for
 SPREAD = 2
 ENDS_WITH_NODE = "a stream ends with a node on its way (operating.md)"
 PORTS_CLOSE = "without systemd, a restart closes the host's ports (operating.md)"
+STREAMS = ("watch", "sql", "cache")
 RESTART_TIMEOUT = 5
 SLOW_RESTART = f"calls wait {RESTART_TIMEOUT} s for their only provider (operating.md)"
 Operation = Callable[[Company, Random], None]
@@ -123,6 +124,22 @@ def rolling_deploy(company: Company, random: Random) -> None:
 
 
 @operation
+def rolling_deploy_of_api(company: Company, random: Random) -> None:
+    """With more clients beside one instance, so that its drain meets running POSTs. None may fail."""
+    hosts = company.providers["shop-api"]
+    busy = random.choice(hosts)
+    company.start_clients(busy, "shop", ["post:steady", "post:busy", "post:busy"])
+    company.settle()
+    for host in hosts:
+        host.run("p2pctl services drain shop-api --wait 30s")
+        host.stop("api")
+        host.start("api", f"api_server.py {host.name} {random.uniform(0, 3)}", "shop")
+        host.run("p2pctl services enable shop-api --wait 30s")
+    company.settle()
+    company.stop_clients(busy, "shop")
+
+
+@operation
 def bad_release(company: Company, random: Random) -> None:
     """On one of two hosts, with a client beside it, whose calls would all stay there."""
     ledger = company.ledger
@@ -153,7 +170,7 @@ def restart(company: Company, host: Host) -> None:
     held_until = time.monotonic() + RESTART_TIMEOUT
     with ledger.tolerating(SLOW_RESTART, lambda it: is_sole_provider(it) and it.end > held_until):
         with ledger.tolerating(PORTS_CLOSE, lambda it: company.entry_of(it) == host.name):
-            with ledger.tolerating(ENDS_WITH_NODE, lambda it: it.kind != "unary" and company.may_pass(it, host)):
+            with ledger.tolerating(ENDS_WITH_NODE, lambda it: it.kind in STREAMS and company.may_pass(it, host)):
                 host.stop("node")
             expect(node.child.returncode, 0, f"the exit code of the {node.name}")
             host.start_node()

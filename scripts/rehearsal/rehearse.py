@@ -2,6 +2,7 @@
 """Runs a small company (company.py) through a year in ten minutes, with work that a seed draws (operations.py).
 
   - What is planned fails no call and cuts no connection, and faults heal without a hand (ledger.py).
+  - No POST is repeated (payments.py).
   - Callers who are denied or revoked never get through.
   - Files, connections, tasks, metric series, state on disk and memory level off (levels.py).
   - Findings and alerts name each lasting fault, and nothing else (alarms.py).
@@ -24,6 +25,7 @@ from random import Random
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 import leaks
+import payments
 import released
 import servers
 from company import Company
@@ -33,7 +35,7 @@ from levels import Levels
 from nodes import Trouble, binaries, main_with
 from operations import OPERATIONS
 
-CLIENTS = ["psycopg[binary]==3.3.11", "redis==8.2.1"]
+CLIENTS = ["psycopg[binary]==3.3.11", "redis==8.2.1", "urllib3==2.8.1"]
 LINES_SHOWN = 30
 
 
@@ -71,6 +73,7 @@ def rehearse(arguments: argparse.Namespace) -> int:
     except (Trouble, OSError) as trouble:
         violations = [str(trouble)]
     violations += ledger.violations()
+    violations += payments.violations()
     print(*(f"{count:9} requests {outcome}" for outcome, count in ledger.summary().most_common()), sep="\n")
     if violations:
         Path("violations.txt").write_text("\n".join(violations))
