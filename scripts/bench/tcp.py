@@ -29,7 +29,7 @@ from nodes import Cluster, Process, binaries, free_ports, main_with, wait_for
 HAPROXY = """global
   maxconn {connections}
 defaults
-  mode tcp
+  {mode}
   timeout connect 5s
   timeout client 1h
   timeout server 1h
@@ -60,7 +60,9 @@ def start_nodes(cluster: Cluster, targets: Ports) -> tuple[Ports, list[Process]]
     return ports, started
 
 
-def start_haproxies(cluster: Cluster, targets: Ports, connections: int) -> tuple[Ports, list[Process]]:
+def start_haproxies(
+    cluster: Cluster, targets: Ports, connections: int, mode: str = "mode tcp"
+) -> tuple[Ports, list[Process]]:
     pem = Path(cluster.directory, "both.pem")
     pem.write_text(Path(cluster.certificate("entry")).read_text() + Path(cluster.key("entry")).read_text())
     tls = f"ssl crt {pem} ca-file {cluster.certificate('ca')} verify required"
@@ -72,9 +74,9 @@ def start_haproxies(cluster: Cluster, targets: Ports, connections: int) -> tuple
             f"listen {name}\n  bind 127.0.0.1:{port} {bind}\n  server next 127.0.0.1:{targets[name]} {onward}\n"
             for name, port in ports.items()
         )
-        config.write_text(HAPROXY.format(connections=connections + 100) + "".join(sections))
+        config.write_text(HAPROXY.format(connections=connections + 100, mode=mode) + "".join(sections))
         started.append(cluster.run(config.name, [proxy_pairs.find("haproxy"), "-db", "-f", config]))
-        wait_for(partial(proxy_pairs.listens, started[-1], ports["redis"]), "haproxy listens")
+        wait_for(partial(proxy_pairs.listens, started[-1], [*ports.values()][-1]), "haproxy listens")
         targets = ports
     return targets, started
 

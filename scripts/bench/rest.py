@@ -1,0 +1,72 @@
+#!/usr/bin/env python3
+"""Measures an HTTP service through a listener and two nodes, beside two haproxies in HTTP mode with TLS between them.
+
+Prints a table: the CPU time that both proxies together take for a small request to nginx, on keep-alive connections.
+The systems take turns; each figure is the median of the rounds. Loopback only. Needs haproxy, h2load, and nginx or
+else apt-get.
+"""
+
+import argparse
+import re
+import statistics
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "lib"))
+import tcp
+
+import h2load
+import http_nodes
+import proxy_pairs
+import released
+import servers
+from nodes import Cluster, Process, Trouble, binaries, free_ports, main_with
+
+BODY = "x" * 100
+HTTP_MODE = "mode http\n  http-reuse always"
+
+
+def cpu_microseconds(port: int, processes: list[Process], options: list[str], seconds: float) -> float:
+    before = sum(process.cpu_seconds() for process in processes)
+    report = released.run(h2load.find(), "--h1", f"-D{seconds * 1000:.0f}ms", *options, f"http://127.0.0.1:{port}/a")
+    spent: float = sum(process.cpu_seconds() for process in processes) - before
+    succeeded = re.search(r" ([1-9]\d*) succeeded, 0 failed, 0 errored", report)
+    if not succeeded:
+        raise Trouble(f"not all requests succeeded:\n{report}")
+    return spent * 1e6 / int(succeeded[1])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=2.5, help="of each measurement")
+    arguments = parser.parse_args()
+    server, listener = free_ports(2)
+    with Cluster(arguments.binaries or binaries(True), ["entry", "provider"]) as cluster:
+        servers.start_nginx(cluster, server, f"keepalive_requests 1000000000; return 200 {BODY};")
+        nodes = http_nodes.start(
+            cluster,
+            [{"listen": f"127.0.0.1:{listener}", "service": "bench-api", "protocol": "http"}],
+            provider=[{"name": "bench-api", "upstream": f"http://127.0.0.1:{server}"}],
+        )
+        ports, haproxies = tcp.start_haproxies(cluster, {"api": server}, 1000, HTTP_MODE)
+        systems: list[tuple[int, list[Process]]] = [(listener, [*nodes.values()]), (ports["api"], haproxies)]
+        body = Path(cluster.directory, "body")
+        body.write_text(BODY)
+        print(
+            f"| CPU per request, µs | two nodes | two of {proxy_pairs.version('haproxy')} | ratio |\n|---|---|---|---|"
+        )
+        for what, options in {
+            "GET, 64 connections": ["-c64"],
+            "POST, 64 connections": ["-c64", f"--data={body}"],
+            "GET, one connection": ["-c1"],
+        }.items():
+            # The first round warms up.
+            durations = [arguments.seconds] * (1 + arguments.rounds)
+            rounds = [[cpu_microseconds(*system, options, seconds) for system in systems] for seconds in durations]
+            tcp.print_row(what, *map(statistics.median, zip(*rounds[1:], strict=True)))
+
+
+if __name__ == "__main__":
+    main_with(main)
