@@ -3,6 +3,31 @@
 use super::*;
 
 #[test]
+fn the_keys_of_http_services_read_back_as_they_are_shown() {
+    use crate::setting::Setting;
+    let text = "node_id: a\n\
+        services: [{name: shop-api, protocol: http, upstream: 'unix:/a', health_url: '/up?k=1'}]\n\
+        listeners: [{listen: '127.0.0.1:1', service: shop-api, protocol: http, hosts: [Shop.Example., '::1']}]";
+    let config = crate::Config::from_yaml(text, "test").unwrap();
+    assert_eq!(config.listeners[0].hosts, ["shop.example", "[::1]"]);
+    assert_eq!(config.services.entries()[0].health_url.as_ref().unwrap().expose(), "/up?k=1");
+    assert_eq!(Setting::read(&config.services.show()).ok(), Some(config.services));
+    assert_eq!(Setting::read(&config.listeners.show()).ok(), Some(config.listeners));
+}
+
+#[test]
+fn a_policy_needs_newer_nodes_for_hyphens_in_services_and_methods_only() {
+    for (text, feature) in [
+        ("access: [{methods: [shop-api/GET], allow: [admin]}]", "policy-hyphens"),
+        ("routes: [{methods: [shop/M-SEARCH], timeout: 1s}]", "policy-hyphens"),
+        ("providers: [{services: [shop-api], nodes: [a]}]", "policy-hyphens"),
+        ("access: [{methods: [shop/GET], allow: [a-b], via: [c-1]}]", "policy"),
+    ] {
+        assert_eq!(crate::policy::review(text).unwrap().policy.feature(), feature, "{text}");
+    }
+}
+
+#[test]
 fn other_spellings_give_the_same_configuration() {
     let home = format!("state_directory: {}/p2p", std::env::home_dir().unwrap().display());
     for (other, usual) in [

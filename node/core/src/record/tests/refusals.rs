@@ -42,6 +42,18 @@ fn with_record(kind: i32, name: &str, body: Vec<u8>) -> OwnerState {
 }
 
 #[test]
+fn http_services_and_hyphenated_names_have_a_kind_that_older_nodes_skip() {
+    let owner = node("a");
+    let mut own = records(&owner, &["shop", "orders-db", "x.A"]);
+    own.services[0].set_protocol(v1::ServiceProtocol::Http);
+    let state = seal(&own, &owner, 1, 1);
+    let known = state.records.iter().filter(|record| RecordKind::try_from(record.kind).is_ok());
+    assert_eq!(known.map(|record| record.name.as_str()).collect::<Vec<_>>(), ["a", "x.A"]);
+    let heading = crate::record::Heading::peek(&state, &crate::testing::cluster()).expect("a heading");
+    assert_eq!(heading.open(&state, &TestKeyring::of(&owner)).expect("valid").services.len(), 3);
+}
+
+#[test]
 fn what_another_than_the_owner_signed_is_refused() {
     let by_b = resigned(state("b", 1, 1, &[]), "b", |manifest| manifest.owner = "a".into());
     let mut stolen = by_b;
