@@ -10,7 +10,7 @@ fn the_keys_of_http_services_read_back_as_they_are_shown() {
         listeners: [{listen: '127.0.0.1:1', service: shop-api, protocol: http, hosts: [Shop.Example., '::1']}]";
     let config = crate::Config::from_yaml(text, "test").unwrap();
     assert_eq!(config.listeners[0].hosts, ["shop.example", "[::1]"]);
-    assert_eq!(config.services.entries()[0].health_url.as_ref().unwrap().expose(), "/up?k=1");
+    assert_eq!(config.services.entries()[0].health_url.as_ref().unwrap().to_string(), "/up?k=1");
     assert_eq!(Setting::read(&config.services.show()).ok(), Some(config.services));
     assert_eq!(Setting::read(&config.listeners.show()).ok(), Some(config.listeners));
 }

@@ -1,6 +1,7 @@
 //! Relays calls to an upstream, and its answers back. Bodies are passed on as bytes, never decoded; the only check is that the
 //! answer is gRPC at all.
 
+mod expect;
 mod http1;
 
 use super::{

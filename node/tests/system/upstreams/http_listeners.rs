@@ -186,6 +186,26 @@ async fn bodies_stream_and_a_cut_one_never_looks_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_server_gets_an_expected_body_only_if_it_does_not_refuse_it() {
+    let shop = Shop::start().await;
+    let upload = format!("PUT / HTTP/1.1\n{HOST}\nexpect: 100-continue\ncontent-length: 4\n\nbody");
+    let mut client = Wire::request(shop.by_name, &upload).await;
+    let mut server = shop.accept(&["100-continue"]).await.0;
+    server.send("HTTP/1.1 413 Too Large\ncontent-length: 6\n\nwhy").await;
+    client.until("why").await;
+    server.send("not").await;
+    client.until("not").await;
+    assert_eq!(server.rest().await.unwrap(), "");
+
+    let mut client = Wire::request(shop.by_name, &upload).await;
+    let mut server = shop.accept(&["content-length: 4"]).await.0;
+    server.send("HTTP/1.1 100 Continue\n\n").await;
+    server.until("body").await;
+    server.respond("201 Created").await;
+    client.until("201 Created").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_upgraded_connection_lasts_until_both_sides_or_a_rule_end_it() {
     let shop = Shop::start().await;
     let (mut client, mut server) = shop.websocket().await;
@@ -216,6 +236,7 @@ async fn only_the_services_own_pages_have_the_rights_of_the_browsers_user() {
         ("localhost:80", "origin: http://localhost:81", false),
         ("localhost", "origin: null", false),
         ("shop.example", "user-agent: Mozilla/5.0\nreferer: http://other.example/", false),
+        ("shop.example", "user-agent: Mozilla/5.0\naccept-language: en", false),
         ("0.0.0.0", "user-agent: Mozilla/5.0", false),
         ("backend", "origin: http://backend", false),
         ("rebound.example", "user-agent: curl", false),

@@ -1,6 +1,6 @@
 //! Relays a call of an HTTP service to its server, as one HTTP/1.1 request.
 
-use super::{Upstream, request_cut_off};
+use super::{Upstream, expect::Expectation, request_cut_off};
 use crate::{router::AttemptError, upstream::dial::DialError};
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
@@ -56,10 +56,14 @@ impl Upstream {
             Err(status) => return Ok(status.into_http()),
         };
         let upload = Upload::watch(request.body_mut());
+        let expectation = Expectation::of(&mut request);
         let mut response = match self.channel.connector().http.send(request).await {
             Ok(response) => response,
             Err(error) => return self.no_response(&error, &upload).map(Status::into_http),
         };
+        if let Some(expectation) = &expectation {
+            expectation.respond(response.status());
+        }
         let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         // Any other response ends by itself, so a drain lets it finish.
         let end = (is_upgraded || response.body().size_hint().exact().is_none()).then(|| self.stream_end());
@@ -79,6 +83,7 @@ impl Upstream {
             })
         } else {
             http_call::to_call_response(response, move |error| {
+                drop(expectation);
                 let held = slot;
                 trailers_of(upload.status(&held.0, &error))
             })

@@ -1,0 +1,76 @@
+//! `Expect: 100-continue` toward the server. One that refuses an upload closes its socket, and unread bytes would turn that into a
+//! reset which can overtake its response.
+
+use futures_util::TryFutureExt as _;
+use http::{Request, StatusCode, header};
+use http_body::Body as _;
+use http_body_util::{BodyStream, StreamBody};
+use std::time::Duration;
+use tokio::sync::watch;
+use tonic::{Status, body::Body};
+
+/// Some servers ignore the header. curl waits as long for them.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Waiting,
+    Accepted,
+    /// Sent now, the body might be read as another request. Failing it now would cut the response.
+    Refused,
+    Ended,
+}
+
+/// Holds the body of a request until the server asks for it. Keep it until the response has ended.
+pub(super) struct Expectation(watch::Sender<State>);
+
+impl Expectation {
+    /// `None` if `request` has none.
+    pub(super) fn of(request: &mut Request<Body>) -> Option<Self> {
+        let expected = request.headers().get(header::EXPECT)?.as_bytes();
+        if !expected.eq_ignore_ascii_case(b"100-continue") || request.body().is_end_stream() {
+            return None;
+        }
+        let (sender, mut state) = watch::channel(State::Waiting);
+        let this = Self(sender.clone());
+        let on_continue = sender.clone();
+        hyper::ext::on_informational(request, move |response| {
+            if response.status() == StatusCode::CONTINUE {
+                decide(&on_continue, State::Accepted);
+            }
+        });
+        let body = std::mem::take(request.body_mut());
+        let released = async move {
+            if tokio::time::timeout(CONTINUE_TIMEOUT, state.changed()).await.is_err() {
+                decide(&sender, State::Accepted);
+            }
+            let decided = state.wait_for(|state| *state != State::Refused).await;
+            match decided.is_ok_and(|state| *state == State::Accepted) {
+                true => Ok(BodyStream::new(body)),
+                false => Err(Status::cancelled("the server has refused the body")),
+            }
+        };
+        *request.body_mut() = Body::new(StreamBody::new(released.try_flatten_stream()));
+        Some(this)
+    }
+
+    /// Notes the final status. After a success, the server may be reading while it responds.
+    pub(super) fn respond(&self, status: StatusCode) {
+        decide(&self.0, if status.is_success() { State::Accepted } else { State::Refused });
+    }
+}
+
+/// Only the first decision counts.
+fn decide(state: &watch::Sender<State>, decision: State) {
+    state.send_modify(|state| {
+        if *state == State::Waiting {
+            *state = decision;
+        }
+    });
+}
+
+impl Drop for Expectation {
+    fn drop(&mut self) {
+        self.0.send_replace(State::Ended);
+    }
+}
