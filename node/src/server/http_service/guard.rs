@@ -68,12 +68,20 @@ pub(super) fn check<B>(request: &Request<B>, hosts: &[String]) -> Result<Initiat
             .is_some_and(|page| page.eq_ignore_ascii_case(authority) || is_listed(host_of(page)))
     };
     let is_browser = || text(request, header::USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"));
+    // A page can hide its Referer, but cannot make an image or a script look like a typed address.
+    let is_subresource = || {
+        !is_loopback(host)
+            && request.headers().contains_key(header::ACCEPT_LANGUAGE)
+            && !request.headers().contains_key(header::UPGRADE_INSECURE_REQUESTS)
+    };
     // Browsers send Sec-Fetch-Site only to loopback and over TLS, and not all of them for WebSockets.
     let is_client = match (text(request, FETCH_SITE), text(request, header::ORIGIN)) {
         (Some(site), _) => is_own_name && matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => is_own_name && is_own_page(origin),
         (None, None) => {
-            !is_browser() || (is_own_name && text(request, header::REFERER).is_none_or(is_own_page))
+            !is_browser()
+                || (is_own_name
+                    && text(request, header::REFERER).map_or_else(|| !is_subresource(), is_own_page))
         }
     };
     Ok(if is_client { Initiator::Client } else { Initiator::ForeignPage })
