@@ -14,8 +14,8 @@ WORK_SECONDS = 0.3
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    # Closes idle connections as soon as uvicorn and Node.js do.
-    timeout = 5
+    # Closes idle connections as soon as gunicorn does.
+    timeout = 2
 
     def respond(self, status: int, body: bytes) -> None:
         self.send_response_only(status)
