@@ -7,11 +7,11 @@
 # Needs cargo, bash, curl, python3 with venv, and a network: the tutorial installs grpcio into a virtual environment, and a guide
 # builds a service in Rust. Parts of a page with other requirements (`<!-- needs: ... -->`) are skipped if these are
 # missing, or fail if the variable CI is set.
-# grpcurl comes from conda-forge, into target/interop, if micromamba is installed.
+# grpcurl and Redis come from conda-forge, into target/interop, if micromamba is installed.
 #
 # Arguments: --clone (use a new clone of the last commit, built as the pages say), --install (as root: install Go with the command
 # in languages.md, for the parts that need it), --no-build (use existing binaries), --debug (use the debug profile), --links-only,
-# --tutorial-only (the tutorial, and the README's section that continues it)
+# --tutorial-only
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -71,8 +71,10 @@ tools=${CARGO_TARGET_DIR:-target}/interop
 mkdir -p "$tools"
 # shellcheck source=scripts/lib/programs.sh
 . scripts/lib/programs.sh
-grpcurl=$(conda_program grpcurl "$tools")
-[ -z "$grpcurl" ] || PATH=$PATH:$(dirname "$grpcurl")
+for name in grpcurl redis-server; do
+    program=$(conda_program $name "$tools")
+    [ -z "$program" ] || PATH=$PATH:$(dirname "$program")
+done
 
 echo "==> verbs and flags"
 python3 scripts/lib/check_verbs.py "$bin/p2pctl" README.md CONTRIBUTING.md deploy/README.md docs/*.md deploy/prometheus/*.yml \
@@ -95,14 +97,13 @@ follow() {
     XDG_CONFIG_HOME=$folder python3 scripts/lib/run_docs.py --folder "$folder" "$@"
 }
 if [ -n "$tutorial_only" ]; then
-    follow docs/tutorial.md README.md#add-your-own-service
+    follow docs/tutorial.md
     exit 0
 fi
-follow docs/tutorial.md README.md#add-your-own-service docs/tokens.md docs/calling.md docs/web.md docs/limits.md docs/operating.md \
-    docs/troubleshooting.md docs/networks.md docs/upgrading.md docs/certificates.md#lifetimes \
+follow docs/tutorial.md docs/tokens.md docs/calling.md docs/web.md docs/limits.md docs/operating.md \
+    docs/troubleshooting.md docs/networks.md docs/certificates.md#lifetimes \
     docs/certificates.md#admin-certificates docs/certificates.md#rotating-the-root docs/certificates.md#backups
-follow docs/joining.md
-follow docs/certificates.md#recovery-drill
+follow docs/joining.md docs/certificates.md#recovery-drill
 follow docs/configuration.md
 follow docs/languages.md docs/services.md
 follow docs/tracing.md

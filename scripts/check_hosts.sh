@@ -262,8 +262,24 @@ install_package c-1
 follow docs/certificates.md#the-coordinator-with-the-root-key-is-gone
 await c-1 'w-1 worker alive' p2pctl cluster nodes
 
+echo "==> a database"
+make db-1 6
+make web-1 7
+for host in db-1 web-1; do
+    boot $host
+    install_package $host
+    on c-1 p2pctl cluster join-token create >"$work/token"
+    on $host p2pctl join - <"$work/token"
+done
+on web-1 useradd shop
+# A server that only greets stands in for PostgreSQL.
+on db-1 systemd-run --quiet --unit=orders systemd-socket-activate --listen=127.0.0.1:5432 --accept --inetd echo welcome
+await db-1 welcome bash -c 'head -n 1 </dev/tcp/127.0.0.1/5432'
+follow README.md#reach-a-database
+await web-1 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/127.0.0.1/5432'
+
 echo "==> leave"
-for host in w-2 c-2 api-1; do on $host p2pctl leave --yes; done
+for host in w-2 c-2 api-1 db-1 web-1; do on $host p2pctl leave --yes; done
 on w-1 p2pctl leave --purge --yes
 await c-1 'w-1 worker left' p2pctl cluster nodes
 on w-1 sh -c '! systemctl is-enabled --quiet p2p-node && ! [ -e /etc/p2p/node.yaml ] && ! [ -e /var/lib/p2p-node ]'

@@ -3,7 +3,7 @@
 the pages before it have started. PAGE#HEADING, as in a link, is the text between this heading and the next. pages.py says which
 blocks run, and how.
 
-Except on hosts, the ports 8001 to 8004, 50051 to 50053 and 4318 are replaced by free ones everywhere on the pages. Exits with 1
+Except on hosts, the ports in PORTS are replaced by free ones everywhere on the pages. Exits with 1
 at the first block that does not behave as the page says."""
 
 import argparse
@@ -24,7 +24,7 @@ PATIENCE = 30
 # Maximum seconds for a block: one builds a program with its dependencies, and one in a new clone builds everything.
 BLOCK_TIMEOUT = 1200
 CLONE_TIMEOUT = 3600
-PORTS = ("8001", "8002", "8003", "8004", "50051", "50052", "50053", "4318")
+PORTS = ("8001", "8002", "8003", "8004", "50051", "50052", "50053", "4318", "6380", "6381", "8080", "8081")
 ON_HOST = os.path.join(os.path.dirname(os.path.abspath(__file__)), "on_host.sh")
 # A command of a session on hosts, with its output.
 SESSION = re.compile(r"^(\S+)\$ +(.+)\n((?:(?!\S+\$ ).*\n)*)", re.MULTILINE)
