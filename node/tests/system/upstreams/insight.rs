@@ -255,9 +255,7 @@ async fn a_deployed_server_is_no_finding_while_it_starts_but_is_once_it_has_serv
     }
     awaits_findings(&admin, &[]).await;
     let started = tokio::net::TcpListener::bind(addresses[1]).await.unwrap();
-    for _check in 0..3 {
-        started.accept().await.unwrap();
-    }
+    admin.awaits_sample("p2p_upstream_healthy{service=\"db.orders@b\"}", 1.0).await;
     drop(started);
     awaits_findings(&admin, &["w1/b is failing"]).await;
 }
