@@ -6,7 +6,10 @@
 //!   - {methods: ["shop.Orders/*"], allow: [admin, "spiffe://shop/worker/*", ci-bot]}
 //! ```
 
-use super::setting::{Setting, Wrong, list, show_fields, show_list, text};
+use super::{
+    service::known_fields,
+    setting::{Setting, Wrong, list, show_fields, show_list, text},
+};
 use p2p_core::{
     Scope,
     scope::{InvalidScope, MethodGlob},
@@ -103,6 +106,11 @@ impl AccessRule {
     }
 }
 
+/// Whether a rule may list a user of this host for the method at `path`.
+pub fn may_list_users(path: &str) -> bool {
+    globs(&OPEN).chain(globs(&EVIDENCED)).chain(globs(&LOCAL_ACTS)).any(|glob| glob.matches(path))
+}
+
 fn globs(texts: &[&str]) -> impl Iterator<Item = MethodGlob> {
     texts.iter().filter_map(|text| text.parse().ok())
 }
@@ -151,13 +159,9 @@ impl Setting for Allow {
 impl Setting for AccessRule {
     const EXPECTED: &'static str = "a mapping such as {methods: [shop.*], allow: [admin]}";
     fn read(value: &Value) -> Result<Self, Wrong> {
-        let mapping = value.as_mapping().ok_or_else(|| Wrong::kind(value))?;
+        let mapping = known_fields(value, "a rule", &["methods", "allow"])?;
         let field =
             |name: &str| mapping.get(name).ok_or_else(|| Wrong::because(value, format!("{name} is missing")));
-        if mapping.len() != 2 {
-            field("methods").and(field("allow"))?;
-            return Err(Wrong::because(value, "a rule has methods and allow, and nothing else"));
-        }
         let (methods, allow) = (field("methods")?, field("allow")?);
         let texts = methods.as_sequence().ok_or_else(|| Wrong::kind(methods))?;
         let texts: Vec<&str> = texts.iter().map(text).collect::<Result<_, _>>()?;
@@ -256,7 +260,7 @@ mod tests {
         for (rule, why) in [
             ("{methods: [shop.*]}", "allow is missing"),
             ("{allow: [admin]}", "methods is missing"),
-            ("{methods: [shop.*], allow: [admin], deny: [x]}", "nothing else"),
+            ("{methods: [shop.*], allow: [admin], deny: [x]}", "no field deny"),
             ("{methods: [shop], allow: [admin]}", "is not a method glob"),
             ("{methods: ['p2p.*'], allow: [admin]}", "named one by one"),
             ("{methods: [], allow: [admin]}", "at least one method"),

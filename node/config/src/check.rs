@@ -71,19 +71,7 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
             check.refuse(&[key], format!("expected a duration from {least} to {most}"));
         }
     }
-    if let (Some(Some(socket)), Some(services)) = (&parsed.listen_socket, &parsed.services)
-        && services.entries().iter().any(|entry| entry.upstream.is_socket(socket))
-    {
-        check.refuse(&["services"], "an upstream is this node's own listen_socket".to_owned());
-    }
-    if let (Some(listeners), Some(services)) = (&parsed.listeners, &parsed.services)
-        && services
-            .entries()
-            .iter()
-            .any(|entry| listeners.iter().any(|listener| listener.is(&entry.upstream)))
-    {
-        check.refuse(&["services"], "an upstream is this node's own listener".to_owned());
-    }
+    check.loops(parsed);
     if parsed.outbound_only == Some(true) {
         if parsed.coordinator_mode == Some(true) {
             check.refuse(
@@ -120,6 +108,25 @@ impl Check<'_> {
         if let Some(key) = set.or(keys.first().copied()) {
             let origin = self.sources.origin(key);
             self.errors.push(ConfigError { origin, key: Some(key.to_owned()), problem: Problem::Rule(why) });
+        }
+    }
+
+    fn loops(&mut self, parsed: &Parsed) {
+        let Some(services) = &parsed.services else { return };
+        for (index, entry) in services.entries().iter().enumerate() {
+            let listener = parsed.listeners.iter().flatten().position(|it| it.is(&entry.upstream));
+            let own = if let Some(listener) = listener {
+                format!("listener ({})", self.sources.item_origin("listeners", listener))
+            } else if parsed.listen_socket.iter().flatten().any(|socket| entry.upstream.is_socket(socket)) {
+                "listen_socket".to_owned()
+            } else {
+                continue;
+            };
+            self.errors.push(ConfigError {
+                origin: self.sources.item_origin("services", index),
+                key: Some("services".to_owned()),
+                problem: Problem::Rule(format!("an upstream is this node's own {own}")),
+            });
         }
     }
 

@@ -53,6 +53,7 @@ settings! {
     /// `namespace` if it has one; it also reaches HTTP services as NAME.localhost. With `service` it carries TCP, or HTTP with
     /// `protocol: http`. `hosts` lists further names to accept in Host. The caller is the workload of the connecting Unix user.
     /// With `workload`, all callers are that one, and the address may be another than loopback, as for containers.
+    /// A bare port or localhost:PORT means 127.0.0.1.
     listeners: Vec<super::Listener> = "[]", at reload;
 
     /// Whether this node is a coordinator, which also enrols nodes, issues access tokens and signs

@@ -6,6 +6,8 @@
 //! | `table` | the macro that turns that table into [`Config`], the list of [`Key`]s and their reader |
 //! | [`file`](mod@file) | the source of a configuration, which can be read repeatedly |
 //! | `sources` | file, environment and `--set`, read as YAML values with their origins |
+//! | `drop_in` | the files of `node.d/`, which add services and listeners |
+//! | `lines` | the lines of items and fields, for errors |
 //! | `setting` | conversion of YAML values to typed settings |
 //! | `check` | rules that span several keys |
 //! | [`raw`] | the untyped contents of a file, for tools that edit it |
@@ -31,12 +33,14 @@ pub mod address;
 pub mod advertise;
 pub mod audit;
 mod check;
+mod drop_in;
 pub mod duration;
 pub mod error;
 pub mod file;
 pub mod hardening;
 mod keys;
 pub mod limit;
+mod lines;
 mod listener;
 pub mod name;
 #[doc(hidden)]
@@ -147,7 +151,8 @@ pub fn keys() -> &'static [Key] {
 
 impl Config {
     /// Reads `file`, overridden by `env` (variables without [`ENV_PREFIX`] are ignored) and then by `sets`
-    /// (`KEY=VALUE`). Values are YAML; an empty one resets the key to its default.
+    /// (`KEY=VALUE`). Values are YAML; an empty one resets the key to its default. The YAML files in the
+    /// directory beside `file` that has its stem plus `.d` add services and listeners.
     ///
     /// # Errors
     ///
@@ -159,6 +164,7 @@ impl Config {
     ) -> Result<Self, ConfigErrors> {
         let mut sources = Sources::new(file.display().to_string());
         sources.add_file(file);
+        sources.add_drop_ins(file);
         sources.add_env(env);
         sources.add_sets(sets);
         Self::from_sources(sources, &host_name())
@@ -172,6 +178,18 @@ impl Config {
     pub fn from_yaml(text: &str, origin_name: &str) -> Result<Self, ConfigErrors> {
         let mut sources = Sources::new(origin_name.to_owned());
         sources.add_text(text);
+        Self::from_sources(sources, &host_name())
+    }
+
+    /// Reads `text` as if it were the content of `file`, together with that file's drop-ins.
+    ///
+    /// # Errors
+    ///
+    /// All errors in `text` and in the drop-ins.
+    pub fn from_yaml_at(text: &str, file: &Path) -> Result<Self, ConfigErrors> {
+        let mut sources = Sources::new(file.display().to_string());
+        sources.add_text(text);
+        sources.add_drop_ins(file);
         Self::from_sources(sources, &host_name())
     }
 

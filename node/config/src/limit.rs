@@ -9,9 +9,10 @@
 
 use super::{
     access::{Allow, show_scope},
+    service::known_fields,
     setting::{Setting, Wrong, list, show_fields, show_list, text},
 };
-use p2p_core::{Scope, scope::InvalidScope, suggest::nearest};
+use p2p_core::{Scope, scope::InvalidScope};
 use serde_yaml::Value;
 use std::{fmt, net::IpAddr, num::NonZeroU32, str::FromStr};
 
@@ -51,17 +52,7 @@ const FIELDS: [&str; 5] = ["methods", "clients", "requests", "burst", "shared"];
 impl Setting for LimitRule {
     const EXPECTED: &'static str = "a mapping such as {methods: [shop.*], requests: 600, burst: 50}";
     fn read(value: &Value) -> Result<Self, Wrong> {
-        let mapping = value.as_mapping().ok_or_else(|| Wrong::kind(value))?;
-        for (name, _) in mapping {
-            let name = text(name)?;
-            if !FIELDS.contains(&name) {
-                let meant = nearest(name, FIELDS).map(|name| format!("; did you mean {name}?"));
-                return Err(Wrong::because(
-                    value,
-                    format!("a rule has no field {name}{}", meant.unwrap_or_default()),
-                ));
-            }
-        }
+        let mapping = known_fields(value, "a rule", &FIELDS)?;
         let needed =
             |name: &str| mapping.get(name).ok_or_else(|| Wrong::because(value, format!("{name} is missing")));
         let methods = match mapping.get("methods") {

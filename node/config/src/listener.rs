@@ -7,7 +7,7 @@ use super::{
 };
 use p2p_core::{NodeId, Protocol, ServiceName, namespace::Namespace};
 use serde_yaml::Value;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 const MAX_LISTENERS: usize = 256;
 const MAX_HOSTS: usize = 64;
@@ -33,6 +33,16 @@ pub struct Listener {
 }
 
 impl Listener {
+    /// Parses `IP:PORT`. A bare port, or `localhost:PORT`, is on 127.0.0.1.
+    pub fn parse_address(text: &str) -> Option<SocketAddr> {
+        let port = match text.split_once(':') {
+            Some((host, port)) if host.eq_ignore_ascii_case("localhost") => port,
+            Some(_) => return text.parse().ok(),
+            None => text,
+        };
+        Some(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port.parse().ok()?))
+    }
+
     /// Whether a process that is dialled at `upstream` would be this listener, which makes a loop.
     pub fn is(&self, upstream: &UpstreamAddress) -> bool {
         let UpstreamAddress::Tcp(url) = upstream else { return false };
@@ -82,7 +92,11 @@ fn hosts(value: &Value) -> Result<Vec<String>, Wrong> {
     }
     let names: Vec<String> = list(value, MAX_HOSTS)?;
     let why = "a host is a name such as shop.example, in ASCII, without scheme, port or wildcard";
-    names.iter().map(|name| host(name).ok_or_else(|| Wrong::because(&name.as_str().into(), why))).collect()
+    names
+        .iter()
+        .enumerate()
+        .map(|(index, name)| host(name).ok_or_else(|| Wrong::because(&value[index], why)))
+        .collect()
 }
 
 fn host(text: &str) -> Option<String> {
@@ -106,14 +120,17 @@ impl Setting for Listener {
             &["listen", "namespace", "service", "protocol", "hosts", "workload"],
         )?;
         let listen = mapping.get("listen").ok_or_else(|| Wrong::because(value, "listen is missing"))?;
-        let address = listen.as_str().and_then(|text| text.parse().ok());
+        let port = listen.as_u64().map(|port| port.to_string());
+        let address = listen.as_str().or(port.as_deref()).and_then(Self::parse_address);
         let service = parsed::<String>(mapping.get("service"))?.map(|name| name.parse()).transpose();
         let implied = if mapping.contains_key("service") { Protocol::Tcp } else { Protocol::Grpc };
         let listener = Self {
-            listen: address
-                .ok_or_else(|| Wrong::because(listen, "listen is IP:PORT, as in 127.0.0.1:8000"))?,
+            listen: address.ok_or_else(|| {
+                Wrong::because(listen, "listen is a port up to 65535, localhost:PORT or IP:PORT")
+            })?,
             namespace: parsed(mapping.get("namespace"))?,
-            service: service.map_err(|_| Wrong::because(value, "service is one name, such as db.orders"))?,
+            service: service
+                .map_err(|_| Wrong::because(&value["service"], "service is one name, such as db.orders"))?,
             protocol: parsed(mapping.get("protocol"))?.unwrap_or(implied),
             hosts: mapping.get("hosts").map(hosts).transpose()?.unwrap_or_default(),
             workload: parsed(mapping.get("workload"))?,
@@ -136,11 +153,12 @@ impl Setting for Vec<Listener> {
     const EXPECTED: &'static str = "a list such as [{listen: \"127.0.0.1:15432\", service: db.orders}]";
     fn read(value: &Value) -> Result<Self, Wrong> {
         let all: Self = list(value, MAX_LISTENERS)?;
-        match all.iter().enumerate().find(|(at, it)| all[..*at].iter().any(|other| other.listen == it.listen))
-        {
-            Some((_, twice)) => Err(Wrong::because(value, format!("{} is listed twice", twice.listen))),
-            None => Ok(all),
+        for (index, Listener { listen, .. }) in all.iter().enumerate() {
+            if let Some(first) = all[..index].iter().position(|other| other.listen == *listen) {
+                return Err(Wrong::clash(value, first, index, format!("{listen} is listed twice")));
+            }
         }
+        Ok(all)
     }
     fn show(&self) -> Value {
         show_list(self)
@@ -164,7 +182,7 @@ mod tests {
             ("{listen: '0.0.0.0:1', workload: a}", "never a wildcard"),
             ("{listen: '[::]:1', workload: a}", "never a wildcard"),
             ("{listen: '[::ffff:0.0.0.0]:1', workload: a}", "never a wildcard"),
-            ("{listen: 8000}", "IP:PORT"),
+            ("{listen: 80000}", "IP:PORT"),
             ("{listen: '127.0.0.1:0'}", "needs a port"),
             ("{listen: '127.0.0.1:1', servise: a}", "did you mean service?"),
             ("{listen: '127.0.0.1:1', service: 'db.*'}", "one name"),

@@ -17,7 +17,7 @@ use p2p_core::{
 };
 use serde_yaml::{Mapping, Value};
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     fmt,
     num::NonZeroU32,
     path::{Path, PathBuf},
@@ -637,7 +637,7 @@ pub(super) fn known_fields<'a>(value: &'a Value, what: &str, fields: &[&str]) ->
         if !fields.contains(&name) {
             let hint = nearest(name, fields.iter().copied()).map(|near| format!("; did you mean {near}?"));
             return Err(Wrong::because(
-                value,
+                field,
                 format!("{what} has no field {name}{}", hint.unwrap_or_default()),
             ));
         }
@@ -679,16 +679,18 @@ impl Setting for Services {
         "a list such as [{name: shop.Orders, upstream: \"http://127.0.0.1:50051\"}]";
     fn read(value: &Value) -> Result<Self, Wrong> {
         let entries: Vec<UpstreamConfig> = list(value, MAX_SERVICES)?;
-        let mut seen = BTreeSet::new();
-        for entry in &entries {
+        let mut seen = BTreeMap::new();
+        for (index, entry) in entries.iter().enumerate() {
             let what = entry.name.as_ref().map_or_else(|| entry.upstream.to_string(), ToString::to_string);
             let full = entry
                 .namespace
                 .as_ref()
                 .map_or_else(|| what.clone(), |namespace| format!("{namespace}.{what}"));
-            if !seen.insert((full, &entry.instance)) {
-                return Err(Wrong::because(
+            if let Some(first) = seen.insert((full, &entry.instance), index) {
+                return Err(Wrong::clash(
                     value,
+                    first,
+                    index,
                     format!("{what} is listed twice; give each its own instance or namespace"),
                 ));
             }

@@ -4,6 +4,7 @@ use super::{
     address::{AdvertiseAddress, SeedAddress},
     audit::AuditTarget,
     duration::{format_duration, parse_duration},
+    lines::path_to,
     name::{FileName, Labels, LogFormat},
 };
 use p2p_core::{
@@ -34,15 +35,32 @@ pub(super) struct Wrong {
     pub(super) found: String,
     /// Why it is invalid, if the expected type alone does not tell.
     pub(super) why: Option<String>,
+    /// Identifies the invalid part within the value that was read.
+    pub(super) part: *const Value,
+    /// The index of an earlier item that it clashes with.
+    pub(super) first: Option<usize>,
 }
 
 impl Wrong {
     pub(super) fn kind(value: &Value) -> Self {
-        Self { found: in_short(value), why: None }
+        Self { found: in_short(value), why: None, part: value, first: None }
     }
 
     pub(super) fn because(value: &Value, why: impl Display) -> Self {
-        Self { found: in_short(value), why: Some(redact::message(&why.to_string())) }
+        Self { why: Some(redact::message(&why.to_string())), ..Self::kind(value) }
+    }
+
+    /// Item `second` of `list` repeats item `first`.
+    pub(super) fn clash(list: &Value, first: usize, second: usize, why: String) -> Self {
+        Self { first: Some(first), ..Self::because(&list[second], why) }
+    }
+
+    /// Adds the number of the item, and the key of its invalid field.
+    fn in_item(self, index: usize, item: &Value) -> Self {
+        let mut fields = item.as_mapping().into_iter().flatten();
+        let field = fields.find(|(_, value)| path_to(value, self.part).is_some());
+        let key = field.and_then(|(key, _)| key.as_str()).map(|key| format!("{key}: ")).unwrap_or_default();
+        Self { found: format!("item {}: {key}{}", index + 1, self.found), ..self }
     }
 }
 
@@ -238,13 +256,11 @@ pub(super) fn text(value: &Value) -> Result<&str, Wrong> {
 
 pub(super) fn list<T: Setting>(value: &Value, max: usize) -> Result<Vec<T>, Wrong> {
     let items = value.as_sequence().ok_or_else(|| Wrong::kind(value))?;
-    if items.len() > max {
-        return Err(Wrong::because(value, format!("{} items, at most {max} are allowed", items.len())));
+    if let Some(excess) = items.get(max) {
+        let why = format!("{} items, at most {max} are allowed", items.len());
+        return Err(Wrong { part: excess, ..Wrong::because(value, why) });
     }
-    let read = |(index, item)| {
-        T::read(item)
-            .map_err(|wrong| Wrong { found: format!("item {}: {}", index + 1, wrong.found), ..wrong })
-    };
+    let read = |(index, item)| T::read(item).map_err(|wrong| wrong.in_item(index, item));
     items.iter().enumerate().map(read).collect()
 }
 

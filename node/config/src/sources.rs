@@ -4,9 +4,10 @@
 //! with strict booleans, reads `yes` and `on` as text.
 
 use super::{
-    ENV_PREFIX, GivenBy,
+    ENV_PREFIX, GivenBy, drop_in,
     error::{ConfigError, Origin, Problem, one_line},
     keys::KEYS,
+    lines::Lines,
 };
 use p2p_core::suggest::nearest;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -27,12 +28,36 @@ pub(super) struct SourceValue {
     pub(super) origin: Origin,
     /// Null resets the key to its default.
     pub(super) value: Value,
+    lines: Lines,
 }
+
+impl SourceValue {
+    /// The origin of the part at `path`.
+    pub(super) fn origin_at(&self, path: &[usize]) -> Origin {
+        let mut origin = self.origin.clone();
+        if let Origin::File { line, .. } = &mut origin {
+            *line = self.lines.find(path).unwrap_or(0).max(*line);
+        }
+        origin
+    }
+}
+
+/// An item of a list that drop-ins may add to.
+pub(super) struct Item<'a> {
+    pub(super) value: &'a Value,
+    pub(super) origin: Origin,
+    drop_in: Option<&'a Arc<str>>,
+}
+
+/// The drop-in that each item comes from, by key and index.
+pub(super) type DropInNames = BTreeMap<(&'static str, usize), Arc<str>>;
 
 /// All given values in ascending order of precedence, and the errors found so far.
 pub(super) struct Sources {
     name: Arc<str>,
     values: BTreeMap<&'static str, Vec<SourceValue>>,
+    drop_ins: Vec<Sources>,
+    is_drop_in: bool,
     pub(super) errors: Vec<ConfigError>,
     /// Whether the file could be read as a mapping. If not, further checks would be misleading, since what the file sets
     /// is unknown.
@@ -42,12 +67,52 @@ pub(super) struct Sources {
 impl Sources {
     /// No values yet. Errors refer to the file as `name`.
     pub(super) fn new(name: String) -> Self {
-        Self { name: name.into(), values: BTreeMap::new(), errors: Vec::new(), file_is_readable: true }
+        Self {
+            name: name.into(),
+            values: BTreeMap::new(),
+            drop_ins: Vec::new(),
+            is_drop_in: false,
+            errors: Vec::new(),
+            file_is_readable: true,
+        }
     }
 
     /// The values given for `key`; later ones override earlier ones.
     pub(super) fn values(&self, key: &str) -> &[SourceValue] {
         self.values.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    /// What drop-ins add to `key`.
+    pub(super) fn additions(&self, key: &str) -> impl Iterator<Item = &SourceValue> {
+        self.drop_ins.iter().flat_map(move |file| file.values(key)).filter(|it| !it.value.is_null())
+    }
+
+    /// The items of the list `key`: those of its last value, then those of the drop-ins.
+    pub(super) fn items(&self, key: &str) -> Vec<Item<'_>> {
+        let mut items = Vec::new();
+        for file in std::iter::once(self).chain(&self.drop_ins) {
+            let Some(list) = file.values(key).last() else { continue };
+            let drop_in = file.is_drop_in.then_some(&file.name);
+            for (index, value) in list.value.as_sequence().into_iter().flatten().enumerate() {
+                items.push(Item { value, origin: list.origin_at(&[index]), drop_in });
+            }
+        }
+        items
+    }
+
+    /// The origin of one of [`Self::items`].
+    pub(super) fn item_origin(&self, key: &str, index: usize) -> Origin {
+        self.items(key).get(index).map_or_else(|| self.origin(key), |item| item.origin.clone())
+    }
+
+    pub(super) fn drop_in_names(&self) -> DropInNames {
+        let mut names = DropInNames::new();
+        for key in drop_in::KEYS {
+            for (index, item) in self.items(key).iter().enumerate() {
+                names.extend(item.drop_in.map(|name| ((key, index), Arc::clone(name))));
+            }
+        }
+        names
     }
 
     /// Whether any source gives `key` a value.
@@ -58,7 +123,11 @@ impl Sources {
     /// Every key that was given a value, with the kind of source.
     pub(super) fn given(&self) -> impl Iterator<Item = (&'static str, GivenBy)> {
         let last = self.values.iter().filter_map(|(key, values)| Some((*key, values.last()?)));
-        last.filter(|(_, last)| !last.value.is_null()).map(|(key, last)| (key, (&last.origin).into()))
+        let added = drop_in::KEYS.into_iter().filter(|key| !self.is_given(key));
+        let added = added.filter_map(|key| Some((key, self.additions(key).next()?)));
+        last.filter(|(_, last)| !last.value.is_null())
+            .chain(added)
+            .map(|(key, last)| (key, (&last.origin).into()))
     }
 
     /// The origin of the value of `key`: the last source that names it, or else the file as a whole.
@@ -74,28 +143,46 @@ impl Sources {
         }
     }
 
+    /// Adds the drop-ins of the file at `main`, which was added before.
+    pub(super) fn add_drop_ins(&mut self, main: &Path) {
+        if !self.file_is_readable {
+            return;
+        }
+        for (path, text) in drop_in::read(main) {
+            let mut file = Self { is_drop_in: true, ..Self::new(path.display().to_string()) };
+            match text {
+                Ok(text) => file.add_text(&text),
+                Err(problem) => file.fail_file(0, problem),
+            }
+            self.errors.append(&mut file.errors);
+            self.drop_ins.push(file);
+        }
+    }
+
     /// Adds the text of a file.
     pub(super) fn add_text(&mut self, text: &str) {
         if text.len() as u64 > MAX_TEXT_LEN {
             return self.fail_file(0, Problem::TooLarge { limit: MAX_TEXT_LEN });
         }
         match parse::<Entries>(text) {
-            Ok(Entries::Mapping(entries)) => self.add_entries(entries),
+            Ok(Entries::Mapping(entries)) => self.add_entries(entries, parse(text).unwrap_or_default()),
             Ok(Entries::Other) => self.fail_file(0, Problem::NotAMapping),
             Err((line, problem)) => self.fail_file(line, problem),
         }
     }
 
-    fn add_entries(&mut self, entries: Vec<(Spanned<String>, Value)>) {
+    fn add_entries(&mut self, entries: Vec<(Spanned<String>, Value)>, lines: Lines) {
+        let mut lines = lines.0.into_iter();
         let mut first_lines = BTreeMap::new();
         for (key, value) in entries {
+            let (_, inner) = lines.next().unwrap_or_default();
             let line = key.referenced.line();
             if let Some(first) = first_lines.get(&key.value) {
                 self.refuse(self.line(line), key.value, Problem::Duplicate { first: *first });
                 continue;
             }
             first_lines.insert(key.value.clone(), line);
-            self.add(self.line(line), key.value, value);
+            self.add(self.line(line), key.value, value, inner);
         }
     }
 
@@ -136,21 +223,32 @@ impl Sources {
             return self.refuse(origin, key, Problem::TooLarge { limit: MAX_TEXT_LEN });
         }
         if text.trim().is_empty() {
-            return self.add(origin, key, Value::Null);
+            return self.add(origin, key, Value::Null, Lines::default());
         }
         // As YAML, `::` is a mapping.
         if text.parse::<Ipv6Addr>().is_ok() {
-            return self.add(origin, key, text.into());
+            return self.add(origin, key, text.into(), Lines::default());
         }
         match parse::<Value>(text) {
-            Ok(value) => self.add(origin, key, value),
+            Ok(value) => self.add(origin, key, value, Lines::default()),
             Err((_, problem)) => self.refuse(origin, key, problem),
         }
     }
 
-    fn add(&mut self, origin: Origin, key: String, value: Value) {
+    fn add(&mut self, origin: Origin, key: String, value: Value, lines: Lines) {
+        if self.is_drop_in && !drop_in::KEYS.contains(&key.as_str()) {
+            let problem = match nearest(&key, drop_in::KEYS) {
+                Some(name) => Problem::UnknownKey { nearest: Some(name.to_owned()) },
+                None => Problem::Rule(
+                    "a drop-in takes only services and listeners; set other keys in the main file".to_owned(),
+                ),
+            };
+            return self.refuse(origin, shorten(&key), problem);
+        }
         match KEYS.iter().find(|known| known.name == key) {
-            Some(known) => self.values.entry(known.name).or_default().push(SourceValue { origin, value }),
+            Some(known) => {
+                self.values.entry(known.name).or_default().push(SourceValue { origin, value, lines })
+            }
             None => {
                 let nearest = nearest(&key, names()).map(str::to_owned);
                 self.refuse(origin, shorten(&key), Problem::UnknownKey { nearest });
@@ -185,7 +283,7 @@ fn shorten(key: &str) -> String {
     key.chars().take(80).collect()
 }
 
-fn read_text(path: &Path) -> Result<String, Problem> {
+pub(super) fn read_text(path: &Path) -> Result<String, Problem> {
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(Problem::Unreadable)?;
     // The size of a pipe is unknown in advance, so read at most one byte beyond the limit.

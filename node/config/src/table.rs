@@ -1,10 +1,12 @@
 //! The macro behind the table of keys, and the reader that converts given values to typed ones.
 
 use super::{
-    error::{ConfigError, Problem},
+    error::{ConfigError, Origin, Problem},
+    lines::path_to,
     setting::Setting,
     sources::Sources,
 };
+use serde_yaml::Value;
 
 /// Generates from the table the struct [`Config`](super::Config), the list `KEYS`, and `Parsed`, which has the same
 /// fields, each present only if its value is valid.
@@ -22,6 +24,7 @@ macro_rules! settings {
             $( $(#[doc = $doc])+ pub $name: $type, )+
             /// The kind of source of each key's value; keys with their default are missing.
             given: std::collections::BTreeMap<&'static str, $crate::GivenBy>,
+            drop_ins: $crate::sources::DropInNames,
         }
 
         pub(super) const KEYS: &[$crate::Key] = &[$( $crate::Key {
@@ -44,6 +47,12 @@ macro_rules! settings {
                 let mut other = other;
                 let this = self;
                 $( $crate::table::settings!(@take $when this other $name); )+
+                this.drop_ins = other.drop_ins;
+            }
+
+            /// The drop-in file that item `index` of `services` or `listeners` was read from, if any.
+            pub fn drop_in_of(&self, key: &'static str, index: usize) -> Option<&str> {
+                self.drop_ins.get(&(key, index)).map(|name| &**name)
             }
 
             /// Every key with its value as YAML, in the order of the table.
@@ -75,7 +84,7 @@ macro_rules! settings {
             /// The configuration, if no value is missing.
             pub(super) fn complete(self, sources: &$crate::sources::Sources) -> Option<Config> {
                 let given = sources.given().collect();
-                Some(Config { $( $name: self.$name?, )+ given })
+                Some(Config { $( $name: self.$name?, )+ given, drop_ins: sources.drop_in_names() })
             }
         }
     };
@@ -158,28 +167,44 @@ impl<'a> Reader<'a> {
         None
     }
 
-    /// Validates every value that the sources give `key`; the last one counts.
+    /// Validates every value that the sources give `key`; the last one counts, with what drop-ins add to it.
     fn given<T: Setting>(&mut self, key: &'static str) -> Given<T> {
+        let sources = self.sources;
+        let errors_before = self.errors.len();
         let mut last = Given::Nothing;
-        for value in self.sources.values(key) {
-            if value.value.is_null() {
-                last = Given::Nothing;
-                continue;
-            }
-            last = match T::read(&value.value) {
-                Ok(setting) => Given::Valid(setting),
-                Err(wrong) => {
-                    let problem =
-                        Problem::Value { found: wrong.found, why: wrong.why, expected: T::EXPECTED };
-                    self.errors.push(ConfigError {
-                        origin: value.origin.clone(),
-                        key: Some(key.to_owned()),
-                        problem,
-                    });
-                    Given::Wrong
-                }
-            };
+        for source in sources.values(key).iter().chain(sources.additions(key)) {
+            last = self.read(key, &source.value, |path| source.origin_at(path));
         }
-        last
+        if sources.additions(key).next().is_none() {
+            return last;
+        }
+        if self.errors.len() > errors_before {
+            return Given::Wrong;
+        }
+        // Each file is valid by itself, which leaves clashes between them, and the limit.
+        let all = Value::Sequence(sources.items(key).iter().map(|item| item.value.clone()).collect());
+        self.read(key, &all, |path| sources.item_origin(key, path.first().copied().unwrap_or(0)))
+    }
+
+    fn read<T: Setting>(
+        &mut self,
+        key: &str,
+        value: &Value,
+        origin_at: impl Fn(&[usize]) -> Origin,
+    ) -> Given<T> {
+        if value.is_null() {
+            return Given::Nothing;
+        }
+        let wrong = match T::read(value) {
+            Ok(setting) => return Given::Valid(setting),
+            Err(wrong) => wrong,
+        };
+        let origin = origin_at(&path_to(value, wrong.part).unwrap_or_default());
+        let problem = match (wrong.first, wrong.why) {
+            (Some(first), Some(why)) => Problem::Rule(format!("{why} (first at {})", origin_at(&[first]))),
+            (_, why) => Problem::Value { found: wrong.found, why, expected: T::EXPECTED },
+        };
+        self.errors.push(ConfigError { origin, key: Some(key.to_owned()), problem });
+        Given::Wrong
     }
 }

@@ -2,6 +2,7 @@ use super::*;
 use proptest::prelude::*;
 use std::{fs, net::SocketAddr, time::Duration};
 
+mod drop_ins;
 mod mistakes;
 mod spellings;
 

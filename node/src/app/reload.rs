@@ -293,7 +293,9 @@ impl Live {
     /// Binds the listeners; failures become issues of `prepared`.
     fn bind(&self, prepared: &mut Prepared) -> Bound {
         let (bound, failed) = self.parts.server.listeners().bind(&prepared.config.listeners);
-        prepared.issues.extend(failed.iter().map(|(address, error)| Issue::listener(*address, error)));
+        prepared
+            .issues
+            .extend(failed.iter().map(|(address, error)| Issue::listener(&prepared.config, *address, error)));
         bound
     }
 

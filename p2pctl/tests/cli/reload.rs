@@ -8,6 +8,31 @@ use crate::support::{
 use std::fs;
 
 #[test]
+fn drop_ins_are_checked_and_reloaded_but_never_copied() {
+    let mut node = Node::new(60);
+    node.start(&[]);
+    let run = |command: &str| node.p2pctl(&command.split(' ').collect::<Vec<_>>());
+    let write = |name: &str, text: &str| fs::write(node.path().join(name), text).expect("written");
+    fs::create_dir(node.path().join("node.d")).expect("created");
+    let orders = "services: [{name: drop.Orders, upstream: 'unix:/nonexistent/orders.sock'}]";
+    write("node.d/a.yaml", orders);
+    let set = run("config set services [] --reload --file node.yaml");
+    assert!(text(&set.stdout).contains("applied: services"), "{set:?}");
+    assert!(!fs::read_to_string(node.path().join("node.yaml")).expect("there").contains("drop.Orders"));
+
+    for broken in [orders, &orders.replace("Orders", "Stock, descriptors: missing.pb")] {
+        write("node.d/b.yaml", broken);
+        for command in ["config reload", "config validate --file node.yaml -o json"] {
+            let refused = run(command);
+            let shown = format!("{refused:?}");
+            assert!(!refused.status.success() && shown.contains("node.d/b.yaml"), "{shown}");
+        }
+    }
+    write("node.d/b.yaml", "");
+    assert!(text(&run("config diff --running --file node.yaml").stderr).contains("are in force"));
+}
+
+#[test]
 fn settings_are_put_into_force_and_what_is_not_is_shown() {
     let mut node = Node::new(60);
     node.start(&[("P2PNODE_ZONE", "east")]);

@@ -146,9 +146,18 @@ impl Issue {
         Self { part: None, error: ConfigErrors { errors }.into(), cause }
     }
 
-    pub(super) fn listener(address: SocketAddr, error: &io::Error) -> Self {
+    pub(super) fn listener(config: &Config, address: SocketAddr, error: &io::Error) -> Self {
         let issue = Self::new("listeners", listen_error(&address, error), error.into());
-        Self { part: Some(Part::Listener(address)), ..issue }
+        let index = config.listeners.iter().position(|listener| listener.listen == address);
+        Self { part: Some(Part::Listener(address)), ..issue }.in_item(config, "listeners", index)
+    }
+
+    /// Names the drop-in, if item `index` of `key` comes from one.
+    fn in_item(self, config: &Config, key: &'static str, index: Option<usize>) -> Self {
+        let Some(name) = index.and_then(|index| config.drop_in_of(key, index)) else { return self };
+        let origin = Origin::File { name: name.into(), line: 0 };
+        let errors = vec![ConfigError { origin, key: None, problem: Problem::Rule(self.message()) }];
+        Self { error: ConfigErrors { errors }.into(), ..self }
     }
 
     pub(super) fn access_log(config: &Config, why: String) -> Self {
@@ -265,7 +274,7 @@ impl<'a> Preflight<'a> {
     fn listeners(&mut self) {
         let config = self.config;
         let own = config.bind_address.to_canonical();
-        for address in config.listeners.iter().map(|listener| listener.listen) {
+        for (index, address) in config.listeners.iter().map(|listener| listener.listen).enumerate() {
             let ip = address.ip().to_canonical();
             let is_new = self.previous.is_none_or(|previous| !Part::Listener(address).is_in(previous));
             let overlaps = ip == own || (own.is_unspecified() && (own.is_ipv6() || ip.is_ipv4()));
@@ -274,13 +283,17 @@ impl<'a> Preflight<'a> {
                 && (is_new || self.changed(&["port", "bind_address"]))
             {
                 let why = format!("cannot listen on {address}: it is the node's own port; choose another");
-                self.issues.push(Issue::new("listeners", why, Cause::Content));
+                self.issues.push(Issue::new("listeners", why, Cause::Content).in_item(
+                    config,
+                    "listeners",
+                    Some(index),
+                ));
             } else if is_new
                 && let Err(error) = self.bind("listeners", address)
                 // A listener may wait for its address.
                 && (error.kind() != ErrorKind::AddrNotAvailable || ip.is_loopback())
             {
-                self.issues.push(Issue::listener(address, &error));
+                self.issues.push(Issue::listener(config, address, &error));
             }
         }
     }
@@ -353,7 +366,9 @@ impl<'a> Preflight<'a> {
             Ok(definition) => Some((entry.clone(), definition)),
             Err(error) => {
                 let part = Some(Part::Service(Box::new(entry.clone())));
-                self.issues.push(Issue { part, error: error.into(), cause: cause_in(files) });
+                let issue = Issue { part, error: error.into(), cause: cause_in(files) };
+                let index = self.config.services.entries().iter().position(|other| other == entry);
+                self.issues.push(issue.in_item(self.config, "services", index));
                 None
             }
         }

@@ -25,7 +25,7 @@ struct Difference {
 
 /// Shows how `file` differs from the configuration of the session's node.
 pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Output) -> Outcome {
-    let config = Config::from_yaml(&file.text, &file.name()).map_err(|errors| {
+    let config = Config::from_yaml_at(&file.text, &file.path).map_err(|errors| {
         Failure::other(errors.to_string()).hint("Only a file that the node accepts can be compared")
     })?;
     let connection = session.connect().await?;

@@ -315,8 +315,8 @@ fn same_file(edited: &FileOption, of_node: &str, node: &Endpoint) -> Result<(), 
 /// Fails if the edit names a file or port that the node cannot use, unless the node is about to decide that itself, with its
 /// own user and environment.
 fn preflight(file: &ConfigFile, text: &str, node_decides: bool, output: &Output) -> Result<(), Failure> {
-    let Ok(config) = Config::from_yaml(text, &file.name()) else { return Ok(()) };
-    let previous = Config::from_yaml(&file.text, &file.name()).ok();
+    let Ok(config) = Config::from_yaml_at(text, &file.path) else { return Ok(()) };
+    let previous = Config::from_yaml_at(&file.text, &file.path).ok();
     // An edit that repairs a file is not refused for what else is wrong with it.
     let is_repair = previous.is_none();
     let mut verdict = host::preflight_of(&file.path, config, previous)?;
@@ -353,7 +353,7 @@ fn refused(file: &ConfigFile, key: &str, error: &EditError) -> Failure {
 
 /// Fails if the node would report a mistake in an edited key, or a new one in another key.
 fn check(file: &ConfigFile, edits: &[Edit<'_>], text: &str, output: &Output) -> Result<(), Failure> {
-    let mistakes = |text: &str| Config::from_yaml(text, &file.name()).err().map(|errors| errors.errors);
+    let mistakes = |text: &str| Config::from_yaml_at(text, &file.path).err().map(|errors| errors.errors);
     let Some(after) = mistakes(text) else { return Ok(()) };
     let what = |error: &ConfigError| (error.key.clone(), error.problem.to_string());
     let before: Vec<_> = mistakes(&file.text).unwrap_or_default().iter().map(what).collect();

@@ -37,6 +37,9 @@ struct Validation {
 
 #[derive(Serialize)]
 struct Problem {
+    /// The drop-in that `line` refers to; absent for the main file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    file: Option<String>,
     /// Starting at 1; null for the file as a whole.
     line: Option<u64>,
     key: Option<String>,
@@ -45,24 +48,35 @@ struct Problem {
     shown: String,
 }
 
-impl From<&ConfigError> for Problem {
-    fn from(error: &ConfigError) -> Self {
-        let line = match &error.origin {
-            Origin::File { line, .. } => Some(*line).filter(|line| *line > 0),
-            Origin::Env(_) | Origin::Set => None,
+impl Problem {
+    fn new(error: &ConfigError, main: &str) -> Self {
+        let (file, line) = match &error.origin {
+            Origin::File { name, line } => {
+                (Some(name.to_string()).filter(|name| name != main), Some(*line).filter(|line| *line > 0))
+            }
+            Origin::Env(_) | Origin::Set => (None, None),
         };
-        Self { line, key: error.key.clone(), message: error.problem.to_string(), shown: error.to_string() }
+        Self {
+            file,
+            line,
+            key: error.key.clone(),
+            message: error.problem.to_string(),
+            shown: error.to_string(),
+        }
     }
 }
 
 /// Runs the verb.
 pub(super) fn run(args: &ValidateArgs, output: &Output) -> Outcome {
     let file = args.file.read()?;
-    let (problems, notes): (Vec<_>, _) = match Config::from_yaml(&file.text, &file.name()) {
-        Err(errors) => (errors.errors.iter().map(Problem::from).collect(), Vec::new()),
+    let (problems, notes): (Vec<_>, _) = match Config::from_yaml_at(&file.text, &file.path) {
+        Err(errors) => {
+            (errors.errors.iter().map(|error| Problem::new(error, &file.name())).collect(), Vec::new())
+        }
         Ok(config) => {
             let verdict = host::preflight_of(&file.path, config, None)?;
             let problem = |message| Problem {
+                file: None,
                 line: None,
                 key: None,
                 shown: format!("{}: {message}", file.name()),

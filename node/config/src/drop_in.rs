@@ -1,0 +1,71 @@
+//! Which files of the drop-in directory (`node.d/` beside `node.yaml`) count, and their texts.
+
+use super::{error::Problem, sources::read_text};
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+};
+
+/// The lists that a drop-in may add to.
+pub(super) const KEYS: [&str; 2] = ["services", "listeners"];
+/// Room for one file per service and listener.
+const MAX_FILES: usize = 512;
+const MAX_TOTAL_MIB: usize = 4;
+
+/// The drop-ins of the configuration at `main`, sorted by name. A problem of the directory comes with its own path.
+pub(super) fn read(main: &Path) -> Vec<(PathBuf, Result<String, Problem>)> {
+    let directory = main.with_extension("d");
+    let paths = match list(&directory) {
+        Ok(paths) => paths,
+        Err(error) => return vec![(directory, Err(unreadable(&error)))],
+    };
+    let mut files = Vec::new();
+    let mut bytes = 0;
+    for path in paths {
+        let text = read_file(&path);
+        bytes += text.as_ref().map_or(0, String::len);
+        if files.len() == MAX_FILES || bytes > MAX_TOTAL_MIB << 20 {
+            let why = format!("expected at most {MAX_FILES} YAML files, of {MAX_TOTAL_MIB} MiB in all");
+            return vec![(directory, Err(Problem::Rule(why)))];
+        }
+        files.push((path, text));
+    }
+    files
+}
+
+fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(directory) {
+        // A dangling link is an error: a volume that is not mounted must not remove services.
+        Err(error) if error.kind() == ErrorKind::NotFound && !directory.is_symlink() => return Ok(Vec::new()),
+        Err(error) if error.kind() == ErrorKind::NotADirectory => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let paths = entries.map(|entry| entry.map(|entry| entry.path()));
+    let paths = paths.filter(|path| path.as_deref().map_or(true, is_drop_in));
+    let mut paths = paths.take(MAX_FILES + 1).collect::<io::Result<Vec<_>>>()?;
+    paths.sort();
+    Ok(paths)
+}
+
+/// Editors, Ansible and package managers hide their leftovers, or give them another extension.
+fn is_drop_in(path: &Path) -> bool {
+    let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+    let is_yaml = path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
+    is_yaml && !is_hidden && !path.is_dir()
+}
+
+fn read_file(path: &Path) -> Result<String, Problem> {
+    let target = path.canonicalize().map_err(|error| unreadable(&error))?;
+    // Opening a pipe would block. A link to /dev/null masks a file, as in systemd.
+    if !target.is_file() && target != Path::new("/dev/null") {
+        return Err(Problem::Rule("is not a regular file".to_owned()));
+    }
+    read_text(&target).map_err(|problem| {
+        if let Problem::Unreadable(error) = &problem { unreadable(error) } else { problem }
+    })
+}
+
+fn unreadable(error: &io::Error) -> Problem {
+    Problem::Rule(format!("cannot be read: {error}; make it readable for the node's user, or remove it"))
+}
