@@ -88,11 +88,15 @@ impl RegistryService for Methods {
         request: Request<RegisterUpstreamRequest>,
     ) -> Result<Response<RegisterServiceResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let by = caller(&extensions)?.principal.to_string();
+        let caller = caller(&extensions)?;
+        let by = caller.principal.to_string();
         let name = request.service.as_ref().map_or("", |service| &service.name);
         let prefix =
             if request.namespace.is_empty() { String::new() } else { format!("{}.", request.namespace) };
         note(&extensions, || format!("service {prefix}{name}"));
+        if !request.tls_cert_file.is_empty() || !request.tls_key_file.is_empty() {
+            self.0.router.auth().authorize_upstream_key(&caller).map_err(|fault| fault.to_status())?;
+        }
         let registered = services::register(&self.0, request, by).await;
         registered.map(Response::new).map_err(|fault| fault.to_status())
     }

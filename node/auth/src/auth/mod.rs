@@ -288,6 +288,15 @@ impl Auth {
         })
     }
 
+    /// Checks whether `caller` may register an upstream with a private key from this host's disk.
+    ///
+    /// # Errors
+    ///
+    /// The caller is neither an admin nor this node's operator.
+    pub fn authorize_upstream_key(&self, caller: &Caller) -> Result<(), Fault> {
+        policy::authorize_upstream_key(&self.policy.load().rules, caller)
+    }
+
     /// Like [`Self::authorize`], but a refusal does not count in metrics.
     pub fn allows(&self, caller: &Caller, access: Access, path: &str) -> bool {
         match access == Access::Authenticated {

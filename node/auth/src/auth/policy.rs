@@ -18,7 +18,10 @@
 //! that of `ClusterService/ListNodes`.
 
 use super::evidence::{Caller, LocalUser};
-use p2p_config::{AccessRules, Allow, access::LOCAL_ACTS};
+use p2p_config::{
+    AccessRules, Allow,
+    access::{LOCAL_ACTS, may_list_users},
+};
 use p2p_core::{Principal, method::is_reserved, policy::Requester, scope::MethodGlob};
 use p2p_runtime::error::{Fault, Reason};
 use std::sync::LazyLock;
@@ -150,9 +153,11 @@ const TABLE: &[(&str, Access)] = &[
     ("*", Access::Authenticated),
 ];
 
-/// What the operator of a node may do there besides [`LOCAL_ACTS`]. No `access` rule can give these to others.
-const OPERATOR_ACTS: [&str; 2] =
-    ["p2p.v1.RegistryService/RegisterUpstream", "p2p.v1.RegistryService/EndStreams"];
+const REGISTER_SERVICE: &str = "p2p.v1.RegistryService/RegisterService";
+const REGISTER_UPSTREAM: &str = "p2p.v1.RegistryService/RegisterUpstream";
+
+/// What the operator of a node may do there besides [`LOCAL_ACTS`]. No `access` rule can list users for these.
+const OPERATOR_ACTS: [&str; 2] = [REGISTER_UPSTREAM, "p2p.v1.RegistryService/EndStreams"];
 
 /// The access class of the method `path`, such as `shop.Orders/Get`, by the table.
 pub fn access_of(path: &str) -> Access {
@@ -168,6 +173,34 @@ fn row_of(path: &str) -> Option<Access> {
 
 /// Checks whether `caller` may use `path`: by the first rule that applies, or else by `access`.
 pub(super) fn authorize(
+    rules: &AccessRules,
+    caller: &Caller,
+    access: Access,
+    path: &str,
+    what: &str,
+) -> Result<(), Fault> {
+    authorize_method(rules, caller, access, path, what).or_else(|fault| {
+        // `RegisterUpstream` only adds options, and its handler guards the harmful one. So a rule for `RegisterService` covers
+        // it, unless an earlier rule names it.
+        let is_covered = path == REGISTER_UPSTREAM
+            && rules
+                .iter()
+                .find(|rule| rule.methods.matches(path) || rule.methods.matches(REGISTER_SERVICE))
+                .is_none_or(|rule| rule.methods.matches(REGISTER_SERVICE));
+        if is_covered {
+            authorize_method(rules, caller, access, REGISTER_SERVICE, REGISTER_SERVICE)
+        } else {
+            Err(fault)
+        }
+    })
+}
+
+/// The node would authenticate with any key that it can read, including its own.
+pub(super) fn authorize_upstream_key(rules: &AccessRules, caller: &Caller) -> Result<(), Fault> {
+    authorize_method(rules, caller, Access::Admin, REGISTER_UPSTREAM, "a client certificate for an upstream")
+}
+
+fn authorize_method(
     rules: &AccessRules,
     caller: &Caller,
     access: Access,
@@ -203,13 +236,16 @@ pub(super) fn authorize(
         return Ok(());
     }
     Err(match principal {
-        Principal::Anonymous if let Some(user) = user => Fault::new(
-            Reason::Denied,
-            format!(
-                "user {0} of this host may not use {what}; root may, or list uid:{0} in `access`",
-                user.uid
-            ),
-        ),
+        Principal::Anonymous if let Some(LocalUser { uid, .. }) = user => {
+            let advice = if may_list_users(path) {
+                format!("root may, or list uid:{uid} in `access`")
+            } else if OPERATOR_ACTS.contains(&path) {
+                "only root and admins may".to_owned()
+            } else {
+                format!("it requires {takes}")
+            };
+            Fault::new(Reason::Denied, format!("user {uid} of this host may not use {what}; {advice}"))
+        }
         Principal::Anonymous => needs_credentials(what),
         Principal::Token(_) if !in_scope && !matches!(access, Access::Node | Access::Admin) => {
             Fault::new(Reason::Denied, format!("this token's scope does not include {path}"))
