@@ -9,7 +9,7 @@ use crate::{
 use http::uri::Scheme;
 use p2p_core::Role;
 use p2p_transport::{
-    connect::{Host, HostError, connect_to_node},
+    connect::{Host, HostError, connect_to_node, note_resolved},
     connection::Connection,
     settings::Outbound,
 };
@@ -60,7 +60,12 @@ impl Dialler {
         if let Some(path) = endpoint.socket() {
             return self.handshake(UnixStream::connect(path).await.map_err(|error| failed(&error))?).await;
         }
-        let tcp = self.host.connect(connect_to_node).await;
+        let (host, _port) = endpoint.authority().rsplit_once(':').unwrap_or_default();
+        let connect = |address| {
+            note_resolved(host, address);
+            connect_to_node(address)
+        };
+        let tcp = self.host.connect(connect).await;
         let tcp = tcp.map_err(|(HostError::Unresolved(error) | HostError::Connect(error))| failed(&error))?;
         let Some(tls) = self.tls.clone() else { return self.handshake(tcp).await };
         let name =

@@ -10,3 +10,4 @@ pub mod enrol;
 pub mod gossip;
 #[doc(hidden)]
 pub mod policy;
+mod seed;

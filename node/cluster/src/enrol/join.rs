@@ -1,8 +1,8 @@
 //! The new node's side: connects to a coordinator named in the token and verifies it before sending anything.
 
 use super::source::SourceError;
+use crate::seed::resolve;
 use p2p_auth::revocation::Live;
-use p2p_config::resolve;
 use p2p_identity::{
     Enrolled, EnrolledError, JoinToken, Joining, NotTheCoordinator, PinnedCoordinator, UnfitToken, UnixTime,
 };

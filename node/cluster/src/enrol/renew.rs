@@ -8,7 +8,8 @@
 //! ```
 
 use super::recover;
-use p2p_config::{SeedAddress, resolve};
+use crate::seed::resolve;
+use p2p_config::SeedAddress;
 use p2p_core::{NodeId, Role, gossip::View};
 use p2p_identity::{
     Bundle, Ca, CaError, Enrolled, EnrolledError, Identity, IdentityFiles, IdentityStore, InvalidCsr,

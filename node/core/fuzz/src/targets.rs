@@ -107,6 +107,8 @@ fn names(bytes: &[u8]) {
         read::<p2p_core::namespace::Namespace>(text);
         read::<p2p_config::service::HealthUrl>(text);
         drop(p2p_core::redact::message(text));
+        let proxy = p2p_transport::connect::ProxyEnv::read(|_| Some(text.to_owned()));
+        drop(proxy.map(|proxy| (proxy.problem(), proxy.exempts(text), proxy.exempts("::1"))));
         read::<p2p_config::service::UpstreamTarget>(text);
         read::<p2p_core::policy::Allow>(text);
         read::<p2p_core::policy::NameGlob>(text);

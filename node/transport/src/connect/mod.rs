@@ -5,13 +5,16 @@
 //! | `staggered` | attempts at several addresses, of which the first wins |
 //! | `host` | a name, with its last known addresses |
 //! | `proxy` | an HTTP proxy |
+//! | `proxy_env` | the variables that name it |
 //!
 //! Tunnels through relays need the cluster, and are in `p2p-peer`.
 
 mod host;
 mod proxy;
+mod proxy_env;
 mod staggered;
 
 pub use host::{Host, HostError};
-pub use proxy::{allow_proxy, connect_to_node};
+pub use proxy::{allow_proxy, connect_to_node, note_resolved};
+pub use proxy_env::ProxyEnv;
 pub use staggered::{connect, first_of};

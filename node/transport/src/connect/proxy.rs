@@ -1,26 +1,50 @@
 //! The HTTP proxy that the environment names, for hosts that have no other way out.
 
-use super::first_of;
+use super::{ProxyEnv, connect, first_of, proxy_env::Server, staggered::first_address};
+use crate::lock;
 use futures_util::FutureExt as _;
-use http::Uri;
-use hyper_util::client::{
-    legacy::connect::{HttpConnector, proxy::Tunnel},
-    proxy::matcher::{Intercept, Matcher},
+use http::StatusCode;
+use std::{
+    collections::VecDeque,
+    io,
+    net::SocketAddr,
+    sync::{Mutex, OnceLock},
+    time::Duration,
 };
-use std::{io, net::SocketAddr, sync::OnceLock, time::Duration};
-use tokio::net::TcpStream;
-use tower::ServiceExt as _;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 
 /// How long a direct connection has before the proxy is tried beside it.
 const HEAD_START: Duration = Duration::from_millis(250);
 /// Timeout of both. It is below that of a whole dial, whose error would not name the proxy.
 const TIMEOUT: Duration = Duration::from_secs(4);
+/// The ports of a proxy that is given without one: curl's default, and that of earlier releases.
+const DEFAULT_PORTS: [u16; 2] = [1080, 80];
+/// The maximum size of the proxy's response, in bytes.
+const RESPONSE_MAX: usize = 16 * 1024;
+/// The maximum number of addresses that are exempt because of their names.
+const RESOLVED_MAX: usize = 256;
 
-static PROXY: OnceLock<Proxy> = OnceLock::new();
+static PROXY: OnceLock<Option<Proxy>> = OnceLock::new();
 
-/// From now on, this process also tries `HTTPS_PROXY` to reach nodes, except those in `NO_PROXY`. Both are read as curl does.
+/// From now on, this process also tries the proxy of its [environment](ProxyEnv) to reach nodes.
 pub fn allow_proxy() {
-    PROXY.get_or_init(|| Proxy(Matcher::from_env()));
+    PROXY.get_or_init(|| {
+        let env = ProxyEnv::read(|name| Some(std::env::var_os(name)?.to_string_lossy().into_owned()))?;
+        if let Some(error) = env.problem() {
+            tracing::warn!(error, "connecting without a proxy");
+        }
+        Some(Proxy { env, exempt: Mutex::default() })
+    });
+}
+
+/// Records that `name` resolves to `address`. Nodes are dialled by address, and `NO_PROXY` may exempt them by name.
+pub fn note_resolved(name: &str, address: SocketAddr) {
+    if let Some(Some(proxy)) = PROXY.get() {
+        proxy.note_resolved(name, address);
+    }
 }
 
 /// Connects to a node directly or, if that is slow or fails, through the proxy that is [allowed](allow_proxy).
@@ -29,7 +53,7 @@ pub fn allow_proxy() {
 ///
 /// Neither works. An error of the proxy names it, without its credentials.
 pub async fn connect_to_node(address: SocketAddr) -> io::Result<TcpStream> {
-    let stream = match PROXY.get() {
+    let stream = match PROXY.get().and_then(Option::as_ref) {
         Some(proxy) => Box::pin(proxy.connect(address)).await?,
         None => TcpStream::connect(address).await?,
     };
@@ -38,56 +62,79 @@ pub async fn connect_to_node(address: SocketAddr) -> io::Result<TcpStream> {
 }
 
 #[derive(Debug)]
-struct Proxy(Matcher);
+struct Proxy {
+    env: ProxyEnv,
+    /// The addresses of exempt names, newest first.
+    exempt: Mutex<VecDeque<SocketAddr>>,
+}
 
 impl Proxy {
+    fn note_resolved(&self, name: &str, address: SocketAddr) {
+        let mut exempt = lock(&self.exempt);
+        if self.env.exempts(name) && !exempt.contains(&address) {
+            exempt.push_front(address);
+            exempt.truncate(RESOLVED_MAX);
+        }
+    }
+
     async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        let target = Uri::try_from(format!("https://{address}")).ok();
-        let Some((proxy, target)) = target.and_then(|target| Some((self.0.intercept(&target)?, target)))
-        else {
+        if self.env.exempts(&address.ip().to_string()) || lock(&self.exempt).contains(&address) {
             return TcpStream::connect(address).await;
-        };
-        let mut refusal = None;
+        }
+        let mut why = String::new();
         let tunnelled = async {
-            let named =
-                |why| io::Error::other(refusal.insert(format!("the proxy {}: {why}", name(&proxy))).clone());
-            tunnel(&proxy, target).await.map_err(named)
+            let server =
+                self.env.server().inspect_err(|problem| why.clone_from(problem)).map_err(io::Error::other)?;
+            let name = format!("the proxy http://{}/", server.authority);
+            why = format!("{name} does not respond");
+            tunnel(&server, address).await.inspect_err(|error| why = format!("{name}: {error}"))
         };
         let either = first_of(vec![TcpStream::connect(address).boxed(), tunnelled.boxed()], HEAD_START);
         // A firewall that drops the direct attempt must not hide what the proxy has said.
         let connected = tokio::time::timeout(TIMEOUT, either).await.ok().and_then(Result::ok);
-        connected.ok_or_else(|| {
-            let why = refusal.unwrap_or_else(|| format!("the proxy {} does not respond", name(&proxy)));
-            io::Error::other(format!("no direct connection, and {why}"))
-        })
+        connected.ok_or_else(|| io::Error::other(format!("no direct connection, and {why}")))
     }
 }
 
-/// The authority as a whole may hold part of a password that was not percent-encoded.
-fn name(proxy: &Intercept) -> String {
-    let uri = proxy.uri();
-    let port = uri.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
-    format!("{}://{}{port}/", uri.scheme_str().unwrap_or("http"), uri.host().unwrap_or_default())
+/// Sends CONNECT. hyper-util's tunnel would not tell the status of a refusal.
+async fn tunnel(server: &Server, target: SocketAddr) -> io::Result<TcpStream> {
+    let ports = server.authority.port_u16().map_or(DEFAULT_PORTS.to_vec(), |port| vec![port]);
+    let host = server.authority.host();
+    let attempts: Vec<_> = ports.into_iter().map(|port| connect(format!("{host}:{port}"))).collect();
+    let mut stream = first_address(attempts).await?;
+    let credentials = server.credentials.as_ref().map(|it| format!("Proxy-Authorization: Basic {it}\r\n"));
+    let request =
+        format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", credentials.unwrap_or_default());
+    stream.write_all(request.as_bytes()).await?;
+    loop {
+        match read_status(&mut stream).await? {
+            status if status.is_success() => return Ok(stream),
+            status if status.is_informational() => {}
+            status => return Err(io::Error::other(format!("CONNECT refused with status {status}"))),
+        }
+    }
 }
 
-async fn tunnel(proxy: &Intercept, target: Uri) -> Result<TcpStream, String> {
-    if proxy.uri().scheme_str() != Some("http") {
-        return Err("only http:// proxies are supported".to_owned());
+/// Reads byte by byte, because what follows the response belongs to the tunnel.
+async fn read_status(stream: &mut TcpStream) -> io::Result<StatusCode> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
+        if head.len() == RESPONSE_MAX {
+            return Err(io::Error::other("its response is too large"));
+        }
+        head.push(stream.read_u8().await?);
     }
-    let mut tunnel = Tunnel::new(proxy.uri().clone(), HttpConnector::new());
-    if let Some(credentials) = proxy.basic_auth() {
-        tunnel = tunnel.with_auth(credentials.clone());
-    }
-    tunnel.oneshot(target).await.map(|stream| stream.into_inner()).map_err(|error| crate::error_chain(&error))
+    let status_line = head.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
+    let mut response = httparse::Response::new(&mut []);
+    let status = response.parse(status_line).ok().and_then(|_| StatusCode::from_u16(response.code?).ok());
+    status.ok_or_else(|| io::Error::other("its response is not HTTP"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::{
-        io::{AsyncReadExt as _, AsyncWriteExt as _},
-        net::{TcpListener, TcpSocket},
-    };
+    use crate::connect::proxy_env::tests::env;
+    use tokio::net::{TcpListener, TcpSocket};
 
     /// A proxy that admits `ada:s3cret`, and the socket of an address that refuses direct connections.
     async fn proxy_and_target() -> (SocketAddr, TcpSocket) {
@@ -117,19 +164,18 @@ mod tests {
     async fn the_proxy_is_used_with_its_credentials_unless_the_address_is_exempt() {
         let (proxy, target) = proxy_and_target().await;
         let connect = async |password: &str, exempt: &str| {
-            let matcher = Matcher::builder().https(format!("http://ada:{password}@{proxy}")).no(exempt);
-            Proxy(matcher.build()).connect(target.local_addr().unwrap()).await
+            let env =
+                env(&[("https_proxy", &format!("http://ada:{password}@{proxy}")), ("no_proxy", exempt)]);
+            let proxy = Proxy { env, exempt: Mutex::default() };
+            proxy.note_resolved("c1.corp.test", target.local_addr().unwrap());
+            proxy.connect(target.local_addr().unwrap()).await
         };
         assert_eq!(connect("s3cret", "example.org").await.unwrap().peer_addr().unwrap(), proxy);
-        assert_eq!(
-            connect("s3cret", "127.0.0.0/8").await.unwrap_err().kind(),
-            io::ErrorKind::ConnectionRefused
-        );
+        for exempt in ["127.0.0.0/8", "corp.test"] {
+            assert_eq!(connect("s3cret", exempt).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        }
         let refused = connect("wr0ng", "").await.unwrap_err().to_string();
-        assert!(
-            refused.contains(&proxy.to_string()) && refused.contains("authorization required"),
-            "{refused}"
-        );
+        assert!(refused.contains(&proxy.to_string()) && refused.contains("status 407"), "{refused}");
         assert!(!refused.contains("wr0ng"), "{refused}");
     }
 }

@@ -3,6 +3,7 @@
 use super::setup::Setup;
 use crate::error::Failure;
 use anyhow::Context as _;
+use p2p_transport::connect::ProxyEnv;
 use std::{
     fs,
     io::Write as _,
@@ -16,8 +17,7 @@ const ENVIRONMENT: &str = "/etc/p2p/environment";
 pub(super) fn keep(setup: &mut Setup<'_>) -> Result<(), Failure> {
     let Some(lines) = assignments(|name| std::env::var(name).ok()) else { return Ok(()) };
     let path = setup.place.at(ENVIRONMENT);
-    let is_set = |line: &str| line.trim_start().to_ascii_uppercase().starts_with("HTTPS_PROXY=");
-    let changes = !fs::read_to_string(&path).is_ok_and(|text| text.lines().any(is_set));
+    let changes = !fs::read_to_string(&path).is_ok_and(|text| names_proxy(&text));
     if changes && !setup.steps.dry_run() {
         // The URL may hold a password.
         let file = fs::OpenOptions::new().append(true).create(true).mode(0o600).open(&path);
@@ -28,16 +28,23 @@ pub(super) fn keep(setup: &mut Setup<'_>) -> Result<(), Failure> {
     setup.steps.settled("proxy", changes, format!("HTTPS_PROXY in {}", path.display()))
 }
 
+fn names_proxy(file: &str) -> bool {
+    let lookup = |name: &str| {
+        let value = file.lines().rev().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='))?;
+        Some(value.trim_matches(['"', '\'']).to_owned())
+    };
+    ProxyEnv::read(lookup).is_some()
+}
+
 /// The lines for systemd; `None` without a proxy.
 fn assignments(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
-    let line = |name: &str| {
-        let value =
-            variable(name).or_else(|| variable(&name.to_lowercase())).filter(|value| !value.is_empty())?;
+    let env = ProxyEnv::read(variable)?;
+    let line = |name: &str, value: &str| {
         let escaped: String =
             value.chars().flat_map(|c| "\\\"$`".contains(c).then_some('\\').into_iter().chain([c])).collect();
-        Some(format!("{name}=\"{escaped}\"\n"))
+        (!value.is_empty()).then(|| format!("{name}=\"{escaped}\"\n"))
     };
-    Some(line("HTTPS_PROXY")? + &line("NO_PROXY").unwrap_or_default())
+    Some(line("HTTPS_PROXY", env.url())? + &line("NO_PROXY", env.no_proxy()).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -49,10 +56,12 @@ mod tests {
         let set = |name: &str| match name {
             "https_proxy" => Some(r#"http://ada:a"$b\@proxy:3128"#.to_owned()),
             "NO_PROXY" => Some("10.0.0.0/8".to_owned()),
+            "HTTPS_PROXY" => Some(String::new()),
             _ => None,
         };
         let lines = "HTTPS_PROXY=\"http://ada:a\\\"\\$b\\\\@proxy:3128\"\nNO_PROXY=\"10.0.0.0/8\"\n";
         assert_eq!(assignments(set).as_deref(), Some(lines));
+        assert!(names_proxy(lines) && !names_proxy("HTTPS_PROXY=\"\"\n"));
         assert_eq!(assignments(|name| set(name).filter(|_| name == "NO_PROXY")), None);
     }
 }
