@@ -4,10 +4,11 @@ use crate::{
     Moment, NodeId,
     gossip::{MemberView, View},
 };
-use rand::{Rng, RngExt as _, seq::IteratorRandom as _};
+use rand::{Rng, RngExt as _};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv6Addr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
@@ -41,8 +42,48 @@ fn has(member: &MemberView, feature: &str) -> bool {
     member.records.node.features.iter().any(|known| known == feature)
 }
 
+/// Where a relay is, nearest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Locality {
+    OwnZone,
+    TargetZone,
+    Remote,
+}
+
+fn locality(view: &View, own: &NodeId, target: &NodeId, relay: &NodeId) -> Locality {
+    let zone = |node: &NodeId| {
+        view.members.get(node).map(|it| &it.records.node.zone).filter(|zone| !zone.is_empty())
+    };
+    match zone(relay) {
+        found @ Some(_) if found == zone(own) => Locality::OwnZone,
+        found @ Some(_) if found == zone(target) => Locality::TargetZone,
+        Some(_) | None => Locality::Remote,
+    }
+}
+
+/// The relays that an outbound-only `member` lists, unless they are gone.
+fn listed<'a>(
+    view: &'a View,
+    member: &'a MemberView,
+) -> impl Iterator<Item = (&'a NodeId, &'a Arc<MemberView>)> {
+    let listed =
+        member.records.node.relays.iter().filter_map(|name| view.members.get_key_value(&name.parse().ok()?));
+    listed.filter(|(_, relay)| relay.may_serve() && has(relay, RELAY)).take(TRIED_MAX)
+}
+
+/// Whether `target` lists a live relay in its zone or that of `own`.
+pub fn lists_near(view: &View, own: &NodeId, target: &NodeId) -> bool {
+    let mut relays = view.members.get(target).into_iter().flat_map(|member| listed(view, member));
+    relays.any(|(node, relay)| relay.serves() && locality(view, own, target, node) != Locality::Remote)
+}
+
+/// Whether a connection to `target` through `via` needlessly leaves the zones of both ends.
+pub fn has_nearer(view: &View, own: &NodeId, target: &NodeId, via: &NodeId) -> bool {
+    via != own && locality(view, own, target, via) == Locality::Remote && lists_near(view, own, target)
+}
+
 /// The relays through which `own` may reach `target`, in the order to try them: those that an outbound-only node lists, of which
-/// `own` may be one, or else a few random ones that are `usable` from here.
+/// `own` may be one, or else a few that are `usable` from here. Those in the zone of either end come first.
 pub fn towards(
     view: &View,
     own: &NodeId,
@@ -51,16 +92,10 @@ pub fn towards(
     rng: &mut impl Rng,
 ) -> Vec<NodeId> {
     let Some(member) = view.members.get(target).filter(|member| !member.evicted) else { return Vec::new() };
+    let mut rank = |relay: &NodeId| (locality(view, own, target, relay), rng.random::<u32>());
     if member.records.node.outbound_only {
-        let listed = member
-            .records
-            .node
-            .relays
-            .iter()
-            .filter_map(|name| view.members.get_key_value(&name.parse().ok()?));
-        let listed = listed.filter(|(_, relay)| relay.may_serve() && has(relay, RELAY)).take(TRIED_MAX);
-        let mut listed: Vec<_> = listed
-            .map(|(node, relay)| ((node != own, !usable(node), !relay.serves(), rng.random::<u32>()), node))
+        let mut listed: Vec<_> = listed(view, member)
+            .map(|(node, relay)| ((node != own, !usable(node), !relay.serves(), rank(node)), node))
             .collect();
         listed.sort();
         return listed.into_iter().map(|(_, node)| node.clone()).collect();
@@ -70,7 +105,14 @@ pub fn towards(
     }
     let relays =
         view.members.iter().filter(|(node, relay)| offers(relay, RELAY) && *node != own && *node != target);
-    relays.map(|(node, _)| node).filter(|node| usable(node)).cloned().sample(rng, TRIED_MAX)
+    let mut ranked: Vec<_> =
+        relays.filter(|(node, _)| usable(node)).map(|(node, _)| (rank(node), node)).collect();
+    ranked.sort_unstable();
+    // The last one is from elsewhere, because a whole zone may have lost its link to the target.
+    if let Some(&((tried, _), _)) = ranked.get(TRIED_MAX - 2) {
+        ranked[TRIED_MAX - 1..].sort_unstable_by_key(|((locality, random), _)| (*locality == tried, *random));
+    }
+    ranked.into_iter().take(TRIED_MAX).map(|(_, node)| node.clone()).collect()
 }
 
 /// The relays that an outbound-only node is connected or connecting to.
@@ -83,9 +125,12 @@ pub struct Homes {
 }
 
 impl Homes {
-    /// A further relay to connect to now, if one is needed: a random one, preferably in the zone of `own`.
+    /// A further relay to connect to now, if one is needed: a random one, preferably in the zone of `own`. If all are
+    /// elsewhere, as after a restart of the zone's relay, one in the zone is added: replacing one would end its tunnels.
     pub fn next(&mut self, now: Moment, view: &View, own: &NodeId, rng: &mut impl Rng) -> Option<NodeId> {
-        if self.chosen.len() >= HOMES || now < self.next_at {
+        let is_near = |relay: &NodeId| locality(view, own, own, relay) == Locality::OwnZone;
+        let lacks_near = is_near(own) && !self.chosen.iter().any(is_near);
+        if self.chosen.len() >= HOMES + usize::from(lacks_near) || now < self.next_at {
             return None;
         }
         self.failed.retain(|_, (until, _)| now.since(*until) < BACKOFF_MAX);
@@ -94,8 +139,9 @@ impl Homes {
             !self.chosen.contains(node) && self.failed.get(node).is_none_or(|(until, _)| now >= *until)
         };
         let relays = view.members.iter().filter(|(node, member)| offers(member, RELAY) && is_free(node));
+        let relays = relays.filter(|(node, _)| self.chosen.len() < HOMES || is_near(node));
         // One that has not failed comes first, so that a zone without a working relay holds up nobody.
-        let rank = |(node, member): &(&NodeId, &std::sync::Arc<MemberView>)| {
+        let rank = |(node, member): &(&NodeId, &Arc<MemberView>)| {
             (self.failed.contains_key(*node), Some(&member.records.node.zone) != zone, rng.random::<u32>())
         };
         let relay = relays.min_by_key(rank)?.0.clone();
@@ -132,5 +178,60 @@ impl DirectPath {
     pub fn probed(&mut self, reached: bool) -> bool {
         self.successes = if reached { self.successes + 1 } else { 0 };
         self.successes >= 3
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Epoch,
+        membership::Rtt,
+        record::{RecordView, Signer},
+    };
+    use p2p_proto::v1::{MemberState, NodeRecord};
+    use proptest::{
+        collection::vec,
+        prelude::{any, proptest},
+    };
+    use rand::{SeedableRng as _, rngs::StdRng};
+
+    fn member(index: usize, zone: u8) -> (NodeId, MemberView) {
+        let id = format!("spiffe://prod/worker/n{index}").parse().unwrap();
+        let records = RecordView {
+            signer: Signer { id, grant: None, expires_at: i64::MAX },
+            node: NodeRecord {
+                zone: zone.to_string(),
+                features: vec![RELAY.into(), TUNNEL.into()],
+                ..NodeRecord::default()
+            },
+            services: Default::default(),
+            not_granted: Vec::new(),
+        };
+        let member = MemberView {
+            state: MemberState::Alive,
+            since_unix_ms: 0,
+            epoch: Epoch(1),
+            current: true,
+            address: None,
+            rtt: Rtt::default(),
+            records: Arc::new(records),
+            evicted: false,
+        };
+        (format!("n{index}").parse().unwrap(), member)
+    }
+
+    proptest! {
+        #[test]
+        fn the_nearest_relay_is_first_and_another_zone_is_tried_too(zones in vec(0..3u8, 3..20), seed in any::<u64>()) {
+            let view: View = zones.iter().enumerate().map(|(index, zone)| member(index, *zone)).collect();
+            let mut rng = StdRng::seed_from_u64(seed);
+            let tried = towards(&view, &"n0".parse().unwrap(), &"n1".parse().unwrap(), |_| true, &mut rng);
+            let tried: Vec<u8> = tried.iter().map(|it| view.members[it].records.node.zone.parse().unwrap()).collect();
+            let (ends, relays) = zones.split_at(2);
+            assert_eq!(tried.len(), relays.len().min(TRIED_MAX));
+            assert!(ends.iter().find(|zone| relays.contains(zone)).is_none_or(|zone| *zone == tried[0]));
+            assert_eq!(tried.iter().any(|zone| *zone != ends[0]), relays.iter().any(|zone| *zone != ends[0]));
+        }
     }
 }

@@ -48,6 +48,8 @@ impl PeerPool {
                 sessions.push(async { (self.listen_at(&relay).await, relay) });
             }
             drop(view);
+            // With two, one in its own zone may still be missing.
+            let pause = if sessions.len() < 2 { SEARCH_PAUSE } else { HEARTBEAT };
             tokio::select! {
                 Some((Err(why), relay)) = sessions.next() => {
                     homes.ended(now(), &relay, &mut rand::rng());
@@ -56,7 +58,7 @@ impl PeerPool {
                         p2p_runtime::info!(%relay, reason = why.message(), "relay lost");
                     }
                 }
-                () = sleep(SEARCH_PAUSE), if sessions.len() < 2 => {}
+                () = sleep(pause) => {}
             }
         }
     }
