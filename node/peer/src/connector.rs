@@ -82,7 +82,7 @@ impl Connector for PeerConnector {
                 peers.reconnect(place);
             }
         };
-        beside(overdue, peers.checked(address, peers.reach(place, class, paths))).await?.expect(&place.0)
+        beside(overdue, peers.checked(address, peers.reach(place, class, paths))).await
     }
 
     fn is_usable(&self, connection: &PeerConnection) -> bool {

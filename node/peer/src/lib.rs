@@ -13,6 +13,7 @@ mod class;
 mod connector;
 mod departures;
 mod dial;
+mod direct;
 pub mod reauth;
 mod recovery;
 #[doc(hidden)]
@@ -105,6 +106,8 @@ pub struct PeerPool {
     /// error.
     slots: Mutex<Slots>,
     tracked: Mutex<HashMap<NodeId, departures::Tracked>>,
+    /// The address that worked last, for members that have several.
+    last_reached: Mutex<HashMap<NodeId, SocketAddr>>,
     /// The lane that carries no calls, if there is one.
     gossip_lane: OnceLock<Lane>,
     /// When a lane that uses another one's stream may next dial, in milliseconds since the pool was created.
@@ -148,6 +151,7 @@ impl PeerPool {
             start,
             slots,
             tracked: Mutex::default(),
+            last_reached: Mutex::default(),
             gossip_lane,
             next_own_dial,
             streams,

@@ -93,19 +93,29 @@ fn known(view: &View, own: &NodeId, before: Vec<KnownMember>, unix_s: u64) -> Op
     if !others().any(|(_, member)| member.state == MemberState::Alive) {
         return None;
     }
-    let mut known: BTreeMap<NodeId, KnownMember> =
-        before.into_iter().map(|member| (member.node_id.clone(), member)).collect();
+    // One entry for each address.
+    let mut known: BTreeMap<NodeId, Vec<KnownMember>> = BTreeMap::new();
+    for member in before {
+        known.entry(member.node_id.clone()).or_default().push(member);
+    }
     for (node, member) in others() {
         // One that has left may come back while this node is stopped, too.
         if member.evicted {
             known.remove(node);
-        } else if let Some(address) = member.address.filter(|address| *address != OUTBOUND_ONLY) {
-            let (node_id, epoch) = (node.clone(), member.epoch);
-            known.insert(node.clone(), KnownMember { node_id, epoch, address, forgotten_at: 0 });
+        } else if member.address.is_some_and(|address| address != OUTBOUND_ONLY) {
+            let entry = |address| KnownMember {
+                node_id: node.clone(),
+                epoch: member.epoch,
+                address,
+                forgotten_at: 0,
+            };
+            let share = ((MEMBERS_MAX - FORGOTTEN_MAX) / view.members.len()).max(1);
+            // Reversed, because earlier releases keep only a member's last entry.
+            known.insert(node.clone(), member.addresses().into_iter().take(share).rev().map(entry).collect());
         }
     }
     let (present, mut forgotten): (Vec<_>, Vec<_>) =
-        known.into_values().partition(|member| view.members.contains_key(&member.node_id));
+        known.into_values().flatten().partition(|member| view.members.contains_key(&member.node_id));
     for member in forgotten.iter_mut().filter(|member| member.forgotten_at == 0) {
         member.forgotten_at = unix_s;
     }

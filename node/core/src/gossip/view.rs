@@ -14,6 +14,8 @@ use std::{cmp::Ordering, collections::BTreeMap, net::SocketAddr, sync::Arc, time
 const UNSEEN_GRACE: Duration = Duration::from_secs(10);
 /// The interval between checks for members that must be forgotten.
 const PURGE_PAUSE: Duration = Duration::from_secs(60);
+/// The maximum number of a member's addresses that are dialled: as many as it can configure.
+const ADDRESSES_MAX: usize = 16;
 
 /// A member of the cluster.
 #[derive(Clone, Debug)]
@@ -55,6 +57,15 @@ impl PartialEq for MemberView {
 impl MemberView {
     /// How long calls that have no other way wait for a member that has left. It cannot say whether it will be back.
     pub const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+
+    /// [`Self::address`], and then the others that it advertises along with that one.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        let mut advertised =
+            self.records.node.addresses.iter().take(ADDRESSES_MAX).filter_map(|text| text.parse().ok());
+        // Otherwise the record is from before a move.
+        let is_current = advertised.next() == self.address;
+        self.address.into_iter().chain(advertised.filter(|_| is_current)).collect()
+    }
 
     /// The role granted by its certificate.
     pub fn role(&self) -> Role {

@@ -44,6 +44,8 @@ pub struct Relays {
     causes: Mutex<BTreeMap<NodeId, DetourCause>>,
     /// Since when members have refused connections.
     refusing: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The members that were dialled anew for the sake of a nearer relay, while they list one.
+    moved: Mutex<BTreeSet<NodeId>>,
     /// The relays of this node, if it is outbound-only.
     homes: watch::Sender<BTreeSet<NodeId>>,
     /// Whether the members that were asked cannot dial this node.
@@ -97,6 +99,7 @@ impl Relays {
             detours: watch::Sender::default(),
             causes: Mutex::default(),
             refusing: Mutex::default(),
+            moved: Mutex::default(),
             homes: watch::Sender::default(),
             undialable: AtomicBool::new(false),
             forwarder: Mutex::default(),

@@ -4,21 +4,21 @@ use super::{
     Data, TUNNEL_TO, Tunnel, lock,
     tunnel::{self, holding, pipe},
 };
-use crate::{Class, DialError, Paths, PeerConnection, PeerPool, Place, Slot, dial};
+use crate::{Class, DialError, Paths, PeerConnection, PeerPool, Place, Slot};
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use p2p_core::{
     NodeId,
     gossip::View,
     relay::{self, DirectPath, OUTBOUND_ONLY},
 };
-use p2p_proto::v1::{EchoRequest, system_service_client::SystemServiceClient};
 use prometheus_client::metrics::{family::Family, gauge::Gauge};
 use std::{
+    collections::BTreeSet,
     io,
     pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -33,8 +33,6 @@ use tonic::{Code, Status};
 const HEAD_START: Duration = Duration::from_millis(600);
 /// How much longer TLS has, once TCP has connected. A busy host needs time for it, and a relay would not help there.
 const HANDSHAKE_HEAD_START: Duration = Duration::from_secs(2);
-/// The size of the message that proves a path, in bytes: more than a jumbo frame.
-const PROOF_BYTES: usize = 10_000;
 /// How long a relay has before the next is tried beside it.
 const STAGGER: Duration = Duration::from_millis(300);
 /// A member that refuses connections for so long, and is still alive, is behind a firewall. Before, it has probably stopped.
@@ -51,14 +49,6 @@ pub enum DetourCause {
         "TCP connects, but TLS or larger packets get no response; is the MTU too large, or does a firewall inspect TLS?"
     )]
     Stalled,
-}
-
-/// Sends a large message each way. Probes, and even a resumed handshake, fit through a path that drops full packets.
-async fn prove_path(connection: PeerConnection) -> PeerConnection {
-    let request = EchoRequest { message: "x".repeat(PROOF_BYTES) };
-    // An error is a response, too, or the end of the connection, which its first user will see.
-    drop(SystemServiceClient::new(connection.channel()).echo(request).await);
-    connection
 }
 
 /// Counts a connection through a relay, until this is dropped.
@@ -87,11 +77,12 @@ impl PeerPool {
             }
             let may_relay = paths == Paths::Any;
             let is_detoured = may_relay && self.relays.detours.borrow().contains_key(node);
-            let connected = AtomicBool::new(false);
+            let connected = AtomicUsize::new(0);
+            let is_connected = || connected.load(Relaxed) > 0;
             let relayed = async {
                 if !is_detoured {
                     sleep(HEAD_START).await;
-                    if connected.load(Relaxed) {
+                    if is_connected() {
                         sleep(HANDSHAKE_HEAD_START).await;
                     }
                 }
@@ -99,17 +90,17 @@ impl PeerPool {
             };
             let direct = async {
                 sleep(if is_detoured { HEAD_START } else { Duration::ZERO }).await;
-                let tcp = dial::connect(address).await?;
-                connected.store(true, Relaxed);
-                lock(&self.relays.refusing).remove(node);
-                let connection = self.handshake(address, class, tcp).await?;
-                let in_doubt = is_detoured || self.unreachable.borrow().contains(node);
-                Ok(if in_doubt { prove_path(connection).await } else { connection })
+                let in_doubt = || is_detoured || self.unreachable.borrow().contains(node);
+                let dialled = self.dial_direct(place, class, in_doubt, &connected).await;
+                if is_connected() {
+                    lock(&self.relays.refusing).remove(node);
+                }
+                dialled
             };
             let relayed = tokio::select! {
                 biased;
                 direct = direct => match direct {
-                    Err(error) if may_relay && !connected.load(Relaxed) && self.is_cut_off(node, &error) => {
+                    Err(error) if may_relay && !is_connected() && self.is_cut_off(node, &error) => {
                         self.relayed(place, class).await.or(Err(error))?
                     }
                     direct => return direct,
@@ -117,8 +108,7 @@ impl PeerPool {
                 Ok(relayed) = relayed, if may_relay => relayed,
             };
             if !is_detoured {
-                let cause =
-                    if connected.load(Relaxed) { DetourCause::Stalled } else { DetourCause::NoConnection };
+                let cause = if is_connected() { DetourCause::Stalled } else { DetourCause::NoConnection };
                 lock(&self.relays.causes).insert(node.clone(), cause);
             }
             Ok(relayed)
@@ -243,11 +233,8 @@ impl PeerPool {
                 if !self.slots().iter().any(|(key, slot)| is_relayed(&key.place, slot)) {
                     return;
                 }
-                let dial = async {
-                    let connection =
-                        self.handshake(place.1, &Class::Calls, dial::connect(place.1).await?).await?;
-                    prove_path(connection).await.expect(&place.0)
-                };
+                let connected = AtomicUsize::new(0);
+                let dial = self.dial_direct(&place, &Class::Calls, || true, &connected);
                 if path.probed(matches!(timeout(DirectPath::PROBE_PAUSE, dial).await, Ok(Ok(_)))) {
                     p2p_runtime::info!(peer.id = %place.0, "the direct connection to the peer works again");
                     return;
@@ -293,12 +280,29 @@ impl PeerPool {
         }
     }
 
+    /// Dials anew where a nearer relay has appeared. Only once, since that relay may be out of reach from here.
+    fn leave_remote_relays(&self, view: &View, own: &NodeId) {
+        let is_remote = |node: &NodeId, slot: &Slot| {
+            slot.has(|open| open.via().is_some_and(|via| relay::has_nearer(view, own, node, via)))
+        };
+        let mut moved = lock(&self.relays.moved);
+        moved.retain(|node| relay::lists_near(view, own, node));
+        let due: BTreeSet<NodeId> = (self.slots().iter())
+            .filter(|(key, slot)| !moved.contains(&key.place.0) && is_remote(&key.place.0, slot))
+            .map(|(key, _)| key.place.0.clone())
+            .collect();
+        self.retire(|(node, _), slot| due.contains(node) && is_remote(node, slot));
+        moved.extend(due);
+    }
+
     /// Moves away from relays that are leaving, and closes the connections through those that are gone.
     pub(crate) fn follow_relays(&self, view: &View) {
         lock(&self.relays.refusing)
             .retain(|node, _| view.members.get(node).is_some_and(|member| member.may_serve()));
+        lock(&self.last_reached).retain(|node, _| view.members.contains_key(node));
         lock(&self.relays.causes).retain(|node, _| view.members.contains_key(node));
         let identity = self.identity.current();
+        self.leave_remote_relays(view, &identity.spiffe().name);
         self.retire(|_, slot| {
             let has_tcp_streams = slot.has(PeerConnection::has_tcp_streams);
             let Some(connection) = slot.all().into_iter().find(|open| open.via().is_some()) else {

@@ -180,3 +180,52 @@ async fn a_member_that_opens_tunnel_after_tunnel_loses_its_oldest() {
     }
     assert!(futures_util::FutureExt::now_or_never(tunnels[71].message()).is_none(), "the newest is open");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_move_to_a_relay_that_appears_in_their_zone() {
+    let process = Process::start("process", Kind::default()).await;
+    let certificates = Certificates::new(&NODES);
+    let c1 = TestNode::start(Binary::Node, certificates.config("c1").set("zone", "west")).await;
+    let _r1 = member(&certificates, "r1", &c1, &[("zone", "west")]).await;
+    let services = service(&process, "");
+    let keys = [("zone", "east"), ("outbound_only", "true"), ("services", &services)];
+    let _far = member(&certificates, "far", &c1, &keys).await;
+    let near = member(&certificates, "near", &c1, &keys[..2]).await;
+    let client = certificates.client(&near, "admin").await;
+    awaits_relays(&client, "far", &["c1", "r1"]).await;
+    awaits_greeting(&client).await;
+
+    let _r2 = member(&certificates, "r2", &c1, &keys[..1]).await;
+    awaits_relays(&client, "far", &["c1", "r1", "r2"]).await;
+    eventually("a connection through the zone's relay", async || {
+        client.hello("you").await.expect("the move fails no call");
+        let relayed = sample(&client.metrics().await, "p2p_peer_connections_relayed{via=\"r2\"}");
+        relayed.map(drop).ok_or_else(|| "none".to_owned())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_is_reached_past_addresses_that_refuse_stall_or_lead_to_another_node() {
+    let process = Process::start("process", Kind::default()).await;
+    let certificates = Certificates::new(&NODES);
+    let c1 = TestNode::start(Binary::Node, certificates.config("c1").set("relay_enabled", "false")).await;
+    let refusing = tokio::net::TcpSocket::new_v4().unwrap();
+    refusing.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let stalling = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let addresses = format!(
+        "['{}', '{}', '{}', 127.0.0.1]",
+        refusing.local_addr().unwrap(),
+        stalling.local_addr().unwrap(),
+        c1.address
+    );
+    let services = service(&process, "");
+    let _r1 =
+        member(&certificates, "r1", &c1, &[("advertise_addresses", &addresses), ("services", &services)])
+            .await;
+    let near = member(&certificates, "near", &c1, &[("outbound_only", "true")]).await;
+    let client = certificates.client(&near, "admin").await;
+    awaits_relays(&client, "near", &["r1"]).await;
+    awaits_greeting(&client).await;
+    greets_in_every_kind(&client, "process").await;
+}

@@ -3,9 +3,13 @@
 
 use super::Task;
 use crate::gossip::handle::Command;
+use crate::seed::resolve;
 use futures_util::{StreamExt as _, stream};
-use p2p_config::{SeedAddress, resolve};
-use p2p_core::gossip::{MemberView, Peer};
+use p2p_config::SeedAddress;
+use p2p_core::{
+    Role,
+    gossip::{MemberView, Peer},
+};
 use p2p_peer::{PeerConnection, PeerPool};
 use p2p_proto::v1::MemberState;
 use rand::seq::IndexedRandom as _;
@@ -50,11 +54,18 @@ impl Task {
         let own = self.engine.own();
         let live = |member: &&Arc<MemberView>| member.state == MemberState::Alive;
         let reached: HashSet<SocketAddr> = (self.engine.members().values().filter(live))
-            .filter_map(|member| member.address)
+            // A worker's further addresses are only its claim, and must not keep seeds from being dialled.
+            .flat_map(|it| {
+                if it.role() == Role::Coordinator { it.addresses() } else { Vec::from_iter(it.address) }
+            })
             .chain([own.address])
             .collect();
         let alone = !self.engine.members().iter().any(|(node, member)| *node != own.node && live(&member));
-        let members = if self.setup.may_have_peers { self.setup.file.members() } else { Vec::new() };
+        let mut members = if self.setup.may_have_peers { self.setup.file.members() } else { Vec::new() };
+        members.retain(|known| {
+            let member = self.engine.members().get(&known.node_id).filter(live);
+            member.is_none_or(|member| !member.addresses().contains(&known.address))
+        });
         // Sampled apart, so that many members that are long gone do not crowd out the recent ones.
         let (recent, forgotten): (Vec<_>, Vec<_>) =
             members.iter().partition(|member| member.forgotten_at == 0);
