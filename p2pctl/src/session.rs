@@ -20,7 +20,7 @@ mod lasting;
 mod rate_limit;
 mod token;
 
-pub(crate) use lasting::{Lasting, may_pass};
+pub(crate) use lasting::{Lasting, endpoints_of, may_pass};
 pub(crate) use rate_limit::paced;
 pub(crate) use token::TokenSource;
 
@@ -38,8 +38,8 @@ pub(crate) struct Session<'a> {
 /// The progress text of a slow call.
 pub(crate) const WAITING: &str = "waiting for the answer";
 
-/// How many of the coordinators that a node names are tried.
-const COORDINATORS_TRIED: usize = 3;
+/// How many of the coordinators' addresses that a node names are tried.
+const COORDINATORS_TRIED: usize = 16;
 
 impl<'a> Session<'a> {
     /// A session with the node that the flags name. It does not connect yet.

@@ -91,6 +91,17 @@ impl Joining {
         if now > token.expires { Err(UnfitToken::Expired) } else { Ok(()) }
     }
 
+    /// Moves on to the next of the `remaining` addresses if the coordinator's `refusal` says that it cannot connect to the
+    /// present one, and returns whether it did. A request holds one address, and the refusal has no code of its own.
+    pub fn try_next_address(
+        &mut self,
+        refusal: &str,
+        remaining: &mut impl Iterator<Item = SocketAddr>,
+    ) -> bool {
+        refusal.contains("cannot reach this node at")
+            && remaining.next().map(|next| self.advertise = next).is_some()
+    }
+
     /// Creates or reuses the keys that need certificates: the node's, and that of a coordinator's own CA. Blocks on the disk.
     ///
     /// # Errors

@@ -116,19 +116,25 @@ async fn enrol(
     if towards.coordinator_addresses.is_empty() {
         towards.coordinator_addresses = token.coordinators.clone();
     }
-    let advertised = advertise::addresses(&towards, listening).await;
-    let joining = Joining {
+    let mut advertised = advertise::addresses(&towards, listening).await.into_iter();
+    let mut joining = Joining {
         node: config.node_id.clone(),
         role: if config.coordinator_mode { Role::Coordinator } else { Role::Worker },
         cluster: config.cluster_id.clone(),
         files: files.clone(),
-        advertise: advertised.first().copied().unwrap_or(listening),
+        advertise: advertised.next().unwrap_or(listening),
         sans: configured::names(config),
     };
     // Saved before the certificate: with a certificate but without the addresses, the node could not find its cluster after
     // a restart.
     tokens.remember_coordinators(&token.coordinators)?;
-    Ok(join(&token, joining).await?)
+    loop {
+        match join(&token, joining.clone()).await {
+            Err(JoinError::Refused { message, .. })
+                if joining.try_next_address(&message, &mut advertised) => {}
+            joined => return Ok(joined?),
+        }
+    }
 }
 
 fn load(config: &Config, files: IdentityFiles) -> Result<IdentityStore, IdentityError> {

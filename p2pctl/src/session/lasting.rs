@@ -35,8 +35,18 @@ fn others(options: &ConnectOptions, nodes: &[NodeInfo]) -> Vec<Endpoint> {
         return vec![];
     }
     let alive = nodes.iter().filter(|node| node.state() == MemberState::Alive);
-    let addresses = alive.filter_map(|node| node.addresses.first()?.parse().ok());
-    addresses.filter(|address| *address != options.endpoint).take(OTHERS).collect()
+    let endpoints = alive.map(|node| endpoints_of(node).collect::<Vec<_>>());
+    endpoints
+        .filter(|all| !all.is_empty() && !all.contains(&options.endpoint))
+        .take(OTHERS)
+        .flatten()
+        .collect()
+}
+
+/// The addresses that `node` advertises, up to as many as it can configure.
+pub(crate) fn endpoints_of(node: &NodeInfo) -> impl Iterator<Item = Endpoint> {
+    const ADDRESSES_MAX: usize = 16;
+    node.addresses.iter().take(ADDRESSES_MAX).filter_map(|address| address.parse().ok())
 }
 
 /// Sends requests to any node that answers, with a note on stderr when that node changes.
@@ -127,11 +137,12 @@ mod tests {
     }
 
     #[test]
-    fn a_few_nodes_that_live_are_remembered_by_what_they_prefer_to_be_dialled_by() {
+    fn a_few_nodes_that_live_are_remembered_with_all_their_addresses() {
         let mut nodes: Vec<_> = (0..20).map(|at| node(at, MemberState::Alive)).collect();
         nodes[0].state = MemberState::Down.into();
         let others = others_of("10.0.0.1:8001", &nodes);
-        assert_eq!((others.len(), others[0].as_str()), (OTHERS, "10.0.0.2:8001"));
+        assert_eq!((others.len(), others[0].as_str()), (2 * OTHERS, "10.0.0.2:8001"));
+        assert_eq!(others[1], "192.168.0.1:8001");
         assert_eq!(others_of("unix:/run/p2p/node.sock", &nodes), [""; 0]);
         assert_eq!(others_of("http://127.0.0.1:8001", &nodes), [""; 0]);
     }

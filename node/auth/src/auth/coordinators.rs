@@ -46,15 +46,24 @@ pub fn has_joined(coordinator: &PeerCertificate) -> bool {
     !coordinator.vouchers.is_empty()
 }
 
+/// The maximum number of addresses in a referral, which must fit into a header.
+const REFERRED_MAX: usize = 16;
+
 fn refer(own: &SpiffeId, here: &str, view: &View, is_able: impl Fn(&MemberView) -> bool) -> Fault {
     let others = view
         .members
         .iter()
         .filter(|(node, member)| **node != own.name && member.role() == Role::Coordinator)
         .filter(|(_, member)| member.state == MemberState::Alive && is_able(member))
-        .filter_map(|(node, member)| Some((node, member.records.node.addresses.first()?)));
-    let (names, addresses): (Vec<String>, Vec<&str>) =
-        others.map(|(node, address)| (format!("{node} at {address}"), address.as_str())).unzip();
+        .flat_map(|(node, member)| {
+            member.records.node.addresses.iter().enumerate().map(move |it| (node, it))
+        });
+    // First addresses come first, because clients try only a few.
+    let mut others: Vec<_> = others.collect();
+    others.sort_by_key(|(_, (index, _))| *index);
+    let (names, addresses): (Vec<String>, Vec<&str>) = (others.into_iter().take(REFERRED_MAX))
+        .map(|(node, (_, address))| (format!("{node} at {address}"), address.as_str()))
+        .unzip();
     let ask = match names.is_empty() {
         true => "no other coordinator is alive".to_owned(),
         false => format!("ask a coordinator: {}", names.join(", ")),

@@ -1,17 +1,23 @@
 //! Asks each node directly for its clock and its own findings.
 
 use super::{Finding, legs::Seen};
-use crate::{error::Failure, session::Session};
+use crate::{
+    error::Failure,
+    session::{Session, endpoints_of},
+};
 use futures_util::{StreamExt as _, stream};
 use p2p_client::{CallError, ConnectError, ConnectOptions, Connection, Endpoint, ErrorKind};
 use p2p_proto::{
     Timestamp,
     v1::{ExamineResponse, MemberState, NodeInfo},
 };
+use p2p_transport::connect::first_of;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The number of concurrent requests.
 const AT_ONCE: usize = 16;
+/// How long an address of a node has before its next is tried beside it.
+const HEAD_START: Duration = Duration::from_secs(1);
 
 /// The answer of one node.
 #[derive(Debug)]
@@ -111,14 +117,20 @@ fn address(node: &NodeInfo) -> &str {
 }
 
 async fn dial(options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unasked> {
-    let failed = |why: String| Unasked::Failed(why);
-    let endpoint: Endpoint = address(node).parse().map_err(|_| failed("it has no address".to_owned()))?;
+    let attempts = endpoints_of(node).map(|endpoint| dial_at(options, node, endpoint)).collect();
+    first_of(attempts, HEAD_START).await.map_err(|errors| {
+        let telling = errors.into_iter().min_by_key(|error| !matches!(error, Unasked::NoAdmin));
+        telling.unwrap_or_else(|| Unasked::Failed("it has no address".to_owned()))
+    })
+}
+
+async fn dial_at(options: &ConnectOptions, node: &NodeInfo, endpoint: Endpoint) -> Result<Answer, Unasked> {
     let options = ConnectOptions { endpoint, others: Vec::new(), ..options.clone() };
     match Connection::connect(&options).await {
         Ok(connection) => ask(&connection, node).await,
         // The entry was reached over its socket, without files; other nodes require some.
         Err(ConnectError::NoCa) => Err(Unasked::NoAdmin),
-        Err(error) => Err(failed(error.to_string())),
+        Err(error) => Err(Unasked::Failed(error.to_string())),
     }
 }
 

@@ -35,12 +35,21 @@ impl Coordinator {
     }
 
     /// Redeems the token, and writes the node's certificate, key and CA certificate to their files.
-    pub(super) async fn enrol(&self, token: &JoinToken, joining: &Joining) -> Result<(), Failure> {
+    pub(super) async fn enrol(
+        &self,
+        token: &JoinToken,
+        joining: &mut Joining,
+        mut other_addresses: impl Iterator<Item = SocketAddr>,
+    ) -> Result<(), Failure> {
         let files = |error: EnrolledError| Failure::other(error.to_string());
         let key = joining.prepare(token).map_err(files)?;
-        let answer = self.connection.enroll(joining.request(token, &key));
-        let answer = waiting("waiting for the certificate", answer).await;
-        let answer: Enrolled = answer.map_err(|error| self.refused(&error))?.into();
+        let answer: Enrolled = loop {
+            let answer = self.connection.enroll(joining.request(token, &key));
+            match waiting("waiting for the certificate", answer).await {
+                Err(error) if joining.try_next_address(&error.to_string(), &mut other_addresses) => {}
+                answer => break answer.map_err(|error| self.refused(&error))?.into(),
+            }
+        };
         joining.install(token, key, &answer, UnixTime::now()).map_err(files)
     }
 
@@ -82,7 +91,9 @@ async fn resolve(seed: &SeedAddress, patience: Duration) -> Result<Vec<SocketAdd
         SeedHost::Name(name) => name,
     };
     match timeout(patience, lookup_host((name.as_str(), seed.port))).await {
-        Ok(Ok(addresses)) => Ok(addresses.collect()),
+        Ok(Ok(addresses)) => {
+            Ok(addresses.inspect(|address| p2p_transport::connect::note_resolved(name, *address)).collect())
+        }
         Ok(Err(error)) => Err(unresolved(seed, &error.to_string())),
         Err(_elapsed) => Err(unresolved(seed, "no name server answers")),
     }

@@ -134,7 +134,9 @@ async fn enrol(
 ) -> Result<(ClusterId, Owners), Failure> {
     knows_the_cluster(settings, &token, &setup.place)?;
     settings.require_renewable(&setup.place)?;
-    let joining = joining(settings, setup).await;
+    // Detected as the node itself does at start: from the route to the coordinator.
+    let advertised = advertise::addresses(&settings.config, settings.listens()).await;
+    let mut joining = joining(settings, setup, &advertised);
     joining.check(&token, UnixTime::now()).map_err(|error| Failure::usage(error.to_string()))?;
     setup.steps.checked("token", described(&token))?;
     let coordinator = Coordinator::find(&token, patience).await?;
@@ -148,7 +150,7 @@ async fn enrol(
     setup.steps.checked("address", reached)?;
     let owners = setup.directories()?;
     if !setup.steps.dry_run() {
-        coordinator.enrol(&token, &joining).await?;
+        coordinator.enrol(&token, &mut joining, advertised.into_iter().skip(1)).await?;
         certificates::give(&joining.files, owners)?;
     }
     drop(listening);
@@ -167,18 +169,18 @@ fn draft(token: &JoinToken, setup: &Setup<'_>) -> Draft {
     }
 }
 
-async fn joining(settings: &Settings, setup: &Setup<'_>) -> Joining {
+fn joining(settings: &Settings, setup: &Setup<'_>, advertised: &[std::net::SocketAddr]) -> Joining {
     let config = &settings.config;
-    // Detected as the node itself does at start: from the route to the coordinator.
-    let listens = settings.listens();
-    let advertise = advertise::addresses(config, listens).await.first().copied().unwrap_or(listens);
+    let advertise = advertised.first().copied().unwrap_or(settings.listens());
+    let ips: Vec<San> =
+        advertised.iter().filter(|_| !config.outbound_only).map(|it| San::Ip(it.ip())).collect();
     Joining {
         node: config.node_id.clone(),
         role: settings.role(),
         cluster: config.cluster_id.clone(),
         files: setup.place.identity(config),
         advertise,
-        sans: node_sans(&config.node_id, (!config.outbound_only).then(|| San::Ip(advertise.ip())).as_slice()),
+        sans: node_sans(&config.node_id, &ips),
     }
 }
 
