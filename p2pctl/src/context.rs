@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_yaml::Value;
 use std::{
     collections::BTreeMap,
-    fs,
+    fs, io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
@@ -179,6 +180,29 @@ fn socket(global: &mut GlobalOptions, shows_token: bool, path: &str) {
     }
 }
 
+/// What to tell a user who may not open the socket of this host's node.
+pub(crate) fn socket_denied() -> Option<String> {
+    let error = std::os::unix::net::UnixStream::connect(SOCKET).err()?;
+    if error.kind() != io::ErrorKind::PermissionDenied {
+        return None;
+    }
+    // The socket's directory has the same group, and may hide it.
+    let gid = Path::new(SOCKET).ancestors().find_map(|path| path.metadata().ok())?.gid();
+    let advice = group_advice(gid, &fs::read_to_string("/etc/group").unwrap_or_default());
+    Some(format!("you may not open {SOCKET}, the socket of this host's node. {advice}"))
+}
+
+/// `groups` has the format of group(5).
+fn group_advice(gid: u32, groups: &str) -> String {
+    if gid == 0 {
+        return "Its group is root, so use sudo".to_owned();
+    }
+    let gid = gid.to_string();
+    let entry = groups.lines().find(|line| line.split(':').nth(2) == Some(gid.as_str()));
+    let group = entry.and_then(|line| line.split(':').next()).unwrap_or(&gid);
+    format!("Use sudo, or join the group {group} (`sudo usermod -aG {group} $USER`) and log in again")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -188,6 +212,14 @@ mod tests {
         fs::PermissionsExt as _,
         net::{UnixListener, UnixStream},
     };
+
+    #[test]
+    fn a_user_is_advised_to_join_the_group_of_the_socket_unless_it_is_root() {
+        let groups = "root:x:0:\np2p:x:990:alice\n";
+        assert!(group_advice(990, groups).contains("usermod -aG p2p "));
+        assert!(group_advice(99, groups).contains("usermod -aG 99 "));
+        assert!(!group_advice(0, groups).contains("usermod"));
+    }
 
     #[test]
     fn the_socket_of_this_host_is_found_by_who_may_open_it_and_shows_no_credentials() {

@@ -238,6 +238,7 @@ impl<'a> Session<'a> {
     pub(crate) fn connect_failure(&self, error: &ConnectError) -> Failure {
         let message = error.to_string();
         match error {
+            ConnectError::NoCa if !self.global.endpoint_given() && self.global.endpoint_of.is_none() && let Some(advice) = crate::context::socket_denied() => Failure::usage(advice),
             ConnectError::NoCa => Failure::usage(format!(
                 "no CA certificate to verify the node at {} with. Pass --ca FILE (or set P2PCTL_CA), the \
                  ca_cert.pem of its cluster, use a context (`p2pctl context list`), or start a local cluster \
