@@ -123,6 +123,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "#[serde(skip_serializing_if = \"std::ops::Not::not\")]",
         )
         .field_attribute("p2p.v1.WhyResponse.via", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
+        .type_attribute("p2p.v1.ListenerInfo", json)
+        .type_attribute("p2p.v1.ListenerRefusal", json)
+        .field_attribute("p2p.v1.ListenerRefusal.time", "#[serde(with = \"crate::json::timestamp\")]")
         .type_attribute("p2p.v1.PolicyInfo", json)
         .field_attribute("p2p.v1.PolicyInfo.applied_at", "#[serde(with = \"crate::json::timestamp\")]")
         .field_attribute("p2p.v1.PolicyInfo.closed", "#[serde(skip_serializing_if = \"String::is_empty\")]")

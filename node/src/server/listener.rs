@@ -10,6 +10,7 @@ use crate::{
 };
 use futures_util::FutureExt as _;
 use p2p_core::{MethodPath, Principal, ServiceName};
+use p2p_proxy::insight::ListenerActivity;
 use p2p_runtime::{error::IDLE, log::Throttle};
 use p2p_transport::{
     lock,
@@ -41,6 +42,7 @@ struct Port {
     /// Ends it, with its connections: their rights came from its settings.
     closed: CancellationToken,
     warnings: Throttle,
+    activity: Arc<ListenerActivity>,
 }
 
 /// The listeners of a node, by address.
@@ -97,7 +99,8 @@ impl Server {
                 tracing::info!(%address, service = config.service.as_ref().map(ServiceName::as_str), "a listener is open");
                 super::fdstore::store_tcp(address, &socket);
                 let closed = CancellationToken::new();
-                let port = Arc::new(Port::new(config, hosts.clone(), closed.clone()));
+                let activity = self.stack.insight().track_listener(address);
+                let port = Arc::new(Port::new(config, hosts.clone(), closed.clone(), activity));
                 tokio::spawn(self.clone().accept_at(socket.clone(), port.clone()));
                 (socket, port, closed.drop_guard())
             });
@@ -148,10 +151,12 @@ impl Server {
         let uid = owner.and_then(|owner| {
             owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?
         });
+        let counted = port.activity.count_connection();
         let (server, port) = (self.clone(), port.clone());
         if !port.config.protocol.carries_connections() {
             return self.spawn(peer.ip(), true, peer, move |thread, ticket| async move {
                 let _thread = thread;
+                let _counted = counted;
                 let connection = server.connection_at(&port, peer, uid).await;
                 let serving = accept::serve_plain(
                     &server,
@@ -168,6 +173,7 @@ impl Server {
         let runtime = Handle::clone(&thread);
         let task = async move {
             let _thread = thread;
+            let _counted = counted;
             tokio::select! {
                 served = server.serve_tcp(&port, stream, peer, uid) => match served {
                     Err(Broken::Call(status)) if status.metadata().contains_key(IDLE.as_str()) => {}
@@ -220,8 +226,19 @@ impl Server {
 }
 
 impl Port {
-    fn new(config: Listener, hosts: Arc<Vec<String>>, closed: CancellationToken) -> Self {
-        Self { config: Arc::new(config), hosts: Arc::new(hosts.into()), closed, warnings: Throttle::new() }
+    fn new(
+        config: Listener,
+        hosts: Arc<Vec<String>>,
+        closed: CancellationToken,
+        activity: Arc<ListenerActivity>,
+    ) -> Self {
+        Self {
+            config: Arc::new(config),
+            hosts: Arc::new(hosts.into()),
+            closed,
+            warnings: Throttle::new(),
+            activity,
+        }
     }
 
     fn admits(&self, peer: SocketAddr) -> bool {
@@ -238,6 +255,7 @@ impl Port {
 
     /// A client of a TCP service sees only a reset.
     fn report(&self, why: &str) {
+        self.activity.record_refusal(why);
         // Another address, port or duration is not another cause.
         let cause: Vec<_> = why
             .split(' ')

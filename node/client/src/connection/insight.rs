@@ -3,7 +3,8 @@
 use super::{Connection, MAX_ANSWER_BYTES};
 use crate::CallError;
 use p2p_proto::v1::{
-    GetStatsRequest, Stats, TapRequest, TapResponse, insight_service_client::InsightServiceClient,
+    GetNodeStatsRequest, GetStatsRequest, Stats, TapRequest, TapResponse,
+    insight_service_client::InsightServiceClient,
 };
 use tonic::{Status, Streaming};
 
@@ -29,6 +30,13 @@ impl Connection {
         let mut client =
             InsightServiceClient::new(self.channel()).max_decoding_message_size(MAX_ANSWER_BYTES);
         self.answer(client.get_stats(self.request(request)).await).await
+    }
+
+    /// The connected node's own statistics, findings and listeners. No other member is asked.
+    pub async fn node_stats(&self) -> Result<Stats, CallError> {
+        let mut client =
+            InsightServiceClient::new(self.channel()).max_decoding_message_size(MAX_ANSWER_BYTES);
+        self.answer(client.get_node_stats(self.request(GetNodeStatsRequest::default())).await).await
     }
 
     /// Taps the calls that `request` selects, at the connected coordinator.

@@ -5,10 +5,13 @@
 //! | `mod` | the calls in flight, and the statistics of those that have ended |
 //! | `trail` | what is learned about one call on its way |
 //! | `records` | the records of single calls, for taps and the access log |
+//! | `listeners` | the connections and the last refusal of each listener |
 
+mod listeners;
 mod records;
 mod trail;
 
+pub use listeners::ListenerActivity;
 pub use records::{AccessLog, Tap};
 pub(crate) use trail::Trail;
 pub use trail::{INSTANCE, Tracked};
@@ -26,8 +29,10 @@ use p2p_transport::lock;
 use records::Records;
 use slab::Slab;
 use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Weak,
         atomic::{AtomicUsize, Ordering},
     },
     time::Instant,
@@ -52,6 +57,7 @@ pub struct Insight {
     started: Instant,
     shards: [Mutex<Shard>; SHARDS],
     records: Records,
+    listeners: Mutex<BTreeMap<SocketAddr, Weak<ListenerActivity>>>,
 }
 
 /// The code under which metrics count a call. An HTTP error travels in a call that is OK, and must not count as that.
@@ -71,7 +77,13 @@ fn own_shard() -> usize {
 
 impl Insight {
     pub(crate) fn new(node: NodeId, metrics: &Metrics) -> Self {
-        Self { node, started: Instant::now(), shards: Default::default(), records: Records::new(metrics) }
+        Self {
+            node,
+            started: Instant::now(),
+            shards: Default::default(),
+            records: Records::new(metrics),
+            listeners: Mutex::default(),
+        }
     }
 
     /// Follows a call of `path` until the result is dropped, unless the method is the node's own.

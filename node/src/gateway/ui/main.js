@@ -118,6 +118,7 @@ function draw() {
   drawMembers();
   drawServices();
   drawGraph();
+  drawListeners();
   if (detail?.service) drawService(detail.service);
   const node = detail && nodes.find((node) => node.node_id === detail.node);
   if (node) drawDetail(node, detail.told, by);

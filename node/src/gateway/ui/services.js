@@ -74,6 +74,23 @@ function drawServices() {
   ], services);
 }
 
+function drawListeners() {
+  $("listeners-section").hidden = !stats;
+  if (!stats?.listeners?.length) {
+    return put($("listeners"), el("caption", {}, "None yet. ", el("code", {}, "p2pctl listeners add NAME --listen PORT"), " adds one."));
+  }
+  const providers = (row) => !row.provider_count ? state("down", "none")
+    : row.providers.slice(0, INSTANCES).join(", ") + (row.provider_count > INSTANCES ? ` and ${count(row.provider_count - INSTANCES)} more` : "");
+  table($("listeners"), [
+    ["Address", ".id", (row) => row.listen],
+    ["Service", ".id", (row) => [row.namespace, row.service || "*"].filter(Boolean).join(".")],
+    ["Protocol", ".w2", (row) => row.protocol],
+    ["Providers", ".w1", providers],
+    ["Connections", ".n.w1", (row) => (row.open ? count(row.connections) : state("down", "not open"))],
+    ["Last refusal", ".reason", ({ last_refusal: last }) => (last ? [ago(last.time), " ago: ", last.reason] : "–")],
+  ], stats.listeners);
+}
+
 // Callers on the left, services on the right.
 function drawGraph() {
   const edges = rowsBy("caller").slice(0, EDGES);

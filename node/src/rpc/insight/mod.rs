@@ -1,6 +1,7 @@
 //! `p2p.v1.InsightService`: the findings, statistics and calls of the whole cluster.
 
 mod gauge;
+mod listeners;
 mod stats;
 mod tap;
 

@@ -25,11 +25,15 @@ const ROWS_MAX: usize = 8192;
 /// The limit of services that one member reports as admitting calls.
 const ADMITTED_MAX: usize = 1024;
 
-fn row_of(service: &ServiceInfo, provider: &ServiceProvider) -> StatsRow {
-    let name = match provider.instance.as_str() {
+pub(super) fn instance_name(provider: &ServiceProvider) -> String {
+    match provider.instance.as_str() {
         "" => provider.node_id.clone(),
         instance => format!("{}/{instance}", provider.node_id),
-    };
+    }
+}
+
+fn row_of(service: &ServiceInfo, provider: &ServiceProvider) -> StatsRow {
+    let name = instance_name(provider);
     StatsRow { service: service.name.clone(), by: "instance".to_owned(), name, ..StatsRow::default() }
 }
 
@@ -106,6 +110,7 @@ pub(super) fn of_node(parts: &Parts) -> Stats {
         rows: table.into_rows().collect(),
         findings: own_findings(parts),
         has_findings: true,
+        listeners: super::listeners::list(parts),
         admitted: admitted.into_iter().map(str::to_owned).collect(),
         ..Stats::default()
     }
@@ -142,7 +147,8 @@ pub(crate) async fn of_cluster(parts: &Parts) -> Stats {
         }
     }
     let mut gathered = Gathered { table, admitted: BTreeSet::new(), reported: Vec::new() };
-    gathered.add(&parts.facts.node, &of_node(parts));
+    let own = of_node(parts);
+    gathered.add(&parts.facts.node, &own);
     let nodes = cluster::members(parts);
     for member in nodes.iter().filter(|it| !it.evicted && it.node_id != parts.facts.node.as_str()) {
         match member.state() {
@@ -170,5 +176,5 @@ pub(crate) async fn of_cluster(parts: &Parts) -> Stats {
         gathered.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     let rows = table.into_report();
     let findings = findings::of_cluster(&nodes, &rows, &admitted, reported, unix_seconds());
-    Stats { rows, missing, findings, has_findings: true, ..Stats::default() }
+    Stats { rows, missing, findings, has_findings: true, listeners: own.listeners, ..Stats::default() }
 }

@@ -139,6 +139,13 @@ impl<'a> Exchange<'a> {
 
     /// The response for `fault`, which is delayed for a client that is refused again and again.
     async fn refuse(&mut self, mut fault: Fault) -> Response<AnswerBody> {
+        if let Some(listener) = self.connection.listener()
+            && self.target.user_method().is_some()
+            && !matches!(fault.reason, Reason::DeadlineExceeded | Reason::ProviderLost)
+            && let Some(activity) = self.stack.insight().listener(listener.listen)
+        {
+            activity.record_refusal(&fault.message);
+        }
         if self.is_anonymous && self.target.user_method().is_some() {
             hide_nodes(&mut fault);
         }

@@ -1,0 +1,48 @@
+//! This node's listeners, each with the providers that it leads to.
+
+use crate::{
+    config::Listener,
+    rpc::{Parts, services},
+};
+use p2p_core::{Protocol, ServiceName};
+use p2p_proto::v1::{ListenerInfo, ServiceInfo, ServiceState};
+use std::collections::BTreeSet;
+
+/// The most providers that are named for one listener.
+const PROVIDERS_MAX: usize = 16;
+
+pub(super) fn list(parts: &Parts) -> Vec<ListenerInfo> {
+    let services = services::list(parts);
+    let info = |listener: &Listener| {
+        let providers: BTreeSet<_> = (services.iter().filter(|service| reaches(listener, service)))
+            .flat_map(|service| &service.providers)
+            .filter(|provider| provider.state() == ServiceState::Serving)
+            .map(super::stats::instance_name)
+            .collect();
+        let activity = parts.router.insight().listener(listener.listen);
+        ListenerInfo {
+            listen: listener.listen.to_string(),
+            service: listener.service.as_ref().map(ToString::to_string).unwrap_or_default(),
+            namespace: listener.namespace.as_ref().map(ToString::to_string).unwrap_or_default(),
+            protocol: listener.protocol.word().to_owned(),
+            workload: listener.workload.as_ref().map(ToString::to_string).unwrap_or_default(),
+            provider_count: providers.len() as u64,
+            providers: providers.into_iter().take(PROVIDERS_MAX).collect(),
+            ..activity.map(|activity| activity.info()).unwrap_or_default()
+        }
+    };
+    parts.running.in_force().listeners.iter().map(info).collect()
+}
+
+fn reaches(listener: &Listener, service: &ServiceInfo) -> bool {
+    let full_name = service.name.as_str();
+    let name = listener.namespace.as_ref().map_or(Some(full_name), |namespace| namespace.strip(full_name));
+    let Some(name) = name else { return false };
+    match &listener.service {
+        Some(only) => only.as_str() == name && service.protocol == listener.protocol.word(),
+        None => {
+            service.protocol != Protocol::Tcp.word()
+                && ServiceName::or_pattern(full_name).is_ok_and(|name| !name.is_reserved())
+        }
+    }
+}
