@@ -2,8 +2,8 @@
 
 use crate::{
     commands::{
-        ca, certs, cluster, completions, config, context, dev, doctor, health, host, man, metrics, policy,
-        rpc, services, token, top,
+        ca, certs, cluster, completions, config, context, dev, doctor, health, host, listeners, man, metrics,
+        policy, rpc, services, token, top,
     },
     context::Context,
     output::Format,
@@ -264,6 +264,7 @@ impl Command {
             | Self::Cluster(_)
             | Self::Rpc(_)
             | Self::Services(_)
+            | Self::Listeners(_)
             | Self::Token(_)
             | Self::Top(_)
             | Self::Doctor(_)
@@ -287,7 +288,7 @@ pub(crate) enum Command {
     /// Backs up, restores and rotates the CA of the cluster
     #[command(subcommand, after_help = "Examples:\n  p2pctl ca backup --out shop-ca.backup")]
     Ca(ca::CaCommand),
-    /// Shows the members and state of the cluster, admits nodes (join tokens) and evicts them
+    /// Shows the cluster's members and state, admits nodes (join tokens) and evicts them
     #[command(alias = "clusters", subcommand, after_help = "Examples:\n  p2pctl cluster nodes -o wide")]
     Cluster(cluster::ClusterCommand),
     /// Lists, describes and calls the methods that the cluster provides
@@ -296,6 +297,9 @@ pub(crate) enum Command {
     /// Lists services, and registers processes that provide them
     #[command(alias = "service", subcommand, after_help = "Examples:\n  p2pctl services list -o wide")]
     Services(services::ServicesCommand),
+    /// Adds, lists and removes listeners: local ports that lead to services
+    #[command(alias = "listener", subcommand, after_help = "Examples:\n  p2pctl listeners list")]
+    Listeners(listeners::ListenersCommand),
     /// Checks, applies and shows the cluster's policy: who may call which service, and where calls go
     #[command(
         alias = "policies",

@@ -10,6 +10,7 @@ pub(crate) mod dev;
 pub(crate) mod doctor;
 pub(crate) mod health;
 pub(crate) mod host;
+pub(crate) mod listeners;
 pub(crate) mod man;
 pub(crate) mod metrics;
 pub(crate) mod policy;
@@ -83,6 +84,7 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
         Command::Rpc(rpc::RpcCommand::Explain(args)) => block_on(rpc::explain::run(&args, &session, output)),
         Command::Rpc(rpc::RpcCommand::Tap(args)) => block_on(rpc::tap::run(&args, &session, output)),
         Command::Policy(command) => block_on(policy::run(&command, &session, output)),
+        Command::Listeners(command) => block_on(listeners::run(&command, &session, output)),
         Command::Services(command) => block_on(services::run(&command, &session, output)),
         Command::Rpc(rpc::RpcCommand::Broadcast(args)) => {
             block_on(rpc::broadcast::run(&args, &session, output))

@@ -18,6 +18,7 @@ mod help;
 mod host;
 mod lasting;
 mod leases;
+mod listeners;
 mod policy;
 mod protocols;
 mod released;

@@ -6,6 +6,7 @@
 //! | [`layout`] | the position of each entry in the text |
 //! | [`edit`] | finds the single replacement that makes an edit, and verifies its result |
 //! | [`splice`] [`parts`] | changes to an entry; changes within a list or mapping that keep its comments |
+//! | [`list_edit`] | an edit of one list that is put in force or undone, for other verbs |
 //! | [`effect`] | when a running node applies a changed value |
 //! | [`render`] | values as YAML text |
 //! | [`template`] | the file of a new node, with every key explained |
@@ -25,6 +26,7 @@ mod file;
 mod get;
 mod init;
 mod layout;
+pub(crate) mod list_edit;
 mod parts;
 mod patch;
 mod reload;

@@ -72,7 +72,7 @@ pub(super) struct Edit<'a> {
 
 /// The structured output. `key`, `before` and `after` are those of the first key.
 #[derive(Serialize)]
-struct Change<'a> {
+pub(super) struct Change<'a> {
     file: String,
     key: &'a str,
     before: Option<Value>,
@@ -80,7 +80,7 @@ struct Change<'a> {
     changed: bool,
     written: bool,
     takes_effect: &'static str,
-    diff: String,
+    pub(super) diff: String,
     /// The result of --reload.
     reload: Option<Reload>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -153,7 +153,7 @@ pub(super) async fn change(
     // Before writing anything: reloading a node that reads another file would change nothing, and report success.
     let reader = if options.reload { Some(reload::file_of_node(session).await) } else { None };
     if let Some(Ok(of_node)) = &reader {
-        same_file(&options.file, of_node, &session.global().endpoint)?;
+        same_file(&options.file, of_node, &session.global().endpoint, "omit --reload")?;
     }
     // Locked until the node has responded, so that no other edit builds on one that is rolled back.
     let mut file = if options.dry_run { options.file.read() } else { options.file.read_to_change() }?;
@@ -201,7 +201,7 @@ pub(super) async fn change(
 }
 
 /// The change that `edits` make, and the new text.
-fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<(Change<'a>, String), Failure> {
+pub(super) fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<(Change<'a>, String), Failure> {
     let entries = entries(file)?;
     let mut text = file.text.clone();
     let mut settings = Vec::<Setting<'_>>::new();
@@ -294,7 +294,12 @@ impl Change<'_> {
 }
 
 /// Fails if the node to reload reads another file than the one to edit, as far as their paths show.
-fn same_file(edited: &FileOption, of_node: &str, node: &Endpoint) -> Result<(), Failure> {
+pub(super) fn same_file(
+    edited: &FileOption,
+    of_node: &str,
+    node: &Endpoint,
+    without_reload: &str,
+) -> Result<(), Failure> {
     let real = |path: &Path| std::fs::canonicalize(path).or_else(|_| std::path::absolute(path)).ok();
     if of_node.is_empty() || real(&edited.file) == real(Path::new(of_node)) {
         return Ok(());
@@ -305,7 +310,7 @@ fn same_file(edited: &FileOption, of_node: &str, node: &Endpoint) -> Result<(), 
             "To change that file, pass --file {of_node}; to reload another node, select it with --endpoint"
         ),
         false => format!(
-            "Select the node that reads {edited} with --endpoint, or omit --reload and reload that node separately"
+            "Select the node that reads {edited} with --endpoint, or {without_reload} and reload that node separately"
         ),
     };
     let message = format!("the node at {node} reads another file, {of_node}; nothing was written");
@@ -314,7 +319,12 @@ fn same_file(edited: &FileOption, of_node: &str, node: &Endpoint) -> Result<(), 
 
 /// Fails if the edit names a file or port that the node cannot use, unless the node is about to decide that itself, with its
 /// own user and environment.
-fn preflight(file: &ConfigFile, text: &str, node_decides: bool, output: &Output) -> Result<(), Failure> {
+pub(super) fn preflight(
+    file: &ConfigFile,
+    text: &str,
+    node_decides: bool,
+    output: &Output,
+) -> Result<(), Failure> {
     let Ok(config) = Config::from_yaml_at(text, &file.path) else { return Ok(()) };
     let previous = Config::from_yaml_at(&file.text, &file.path).ok();
     // An edit that repairs a file is not refused for what else is wrong with it.
@@ -352,7 +362,12 @@ fn refused(file: &ConfigFile, key: &str, error: &EditError) -> Failure {
 }
 
 /// Fails if the node would report a mistake in an edited key, or a new one in another key.
-fn check(file: &ConfigFile, edits: &[Edit<'_>], text: &str, output: &Output) -> Result<(), Failure> {
+pub(super) fn check(
+    file: &ConfigFile,
+    edits: &[Edit<'_>],
+    text: &str,
+    output: &Output,
+) -> Result<(), Failure> {
     let mistakes = |text: &str| Config::from_yaml_at(text, &file.path).err().map(|errors| errors.errors);
     let Some(after) = mistakes(text) else { return Ok(()) };
     let what = |error: &ConfigError| (error.key.clone(), error.problem.to_string());

@@ -68,7 +68,7 @@ impl fmt::Display for Target {
 }
 
 /// Parses the name of a service, or a pattern.
-fn name(text: &str) -> Result<ServiceName, String> {
+pub(super) fn name(text: &str) -> Result<ServiceName, String> {
     ServiceName::or_pattern(text)
         .map_err(|_| "expected package.Service or 'package.*', as in shop.Orders; for HTTP and TCP also a name like shop-api".to_owned())
 }

@@ -4,7 +4,7 @@ use super::{list, upstreams, with_instance};
 use crate::{
     commands::labels,
     error::{Exit, Failure, Outcome},
-    output::{Detail, Output},
+    output::{Detail, Output, quoted},
     session::Session,
 };
 use anyhow::Context as _;
@@ -163,7 +163,21 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     let methods = session.answer(connection.list_methods()).await.unwrap_or_default();
     let described = services.iter().find(|service| !service.methods.is_empty());
     output.note(&hint(described.unwrap_or(&service), args.instance.as_str(), &methods));
+    output.note(&format!("Next, on each client's host: {}", next_command(args)));
     Ok(Exit::Success)
+}
+
+fn next_command(args: &RegisterArgs) -> String {
+    let name = args.name.as_ref().map(|name| format!(" {}", quoted(name.as_str()))).unwrap_or_default();
+    let namespace = args.namespace.as_ref().map(|it| format!(" --namespace {it}")).unwrap_or_default();
+    // Clients of a TCP server default to its port; a node cannot bind a privileged one.
+    let port = match &args.upstream.address {
+        UpstreamAddress::Tcp(url) if args.upstream.tcp && url.address.port >= 1024 => {
+            url.address.port.to_string()
+        }
+        UpstreamAddress::Tcp(_) | UpstreamAddress::Unix(_) => "PORT".to_owned(),
+    };
+    format!("p2pctl listeners add{name}{namespace} --listen {port}")
 }
 
 fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {
@@ -236,16 +250,10 @@ fn hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String
         }
     }
     if service.protocol == Protocol::Http.word() {
-        let name = &service.name;
-        return format!(
-            "Allow its callers in a rule for {name}/*, and reach it through a listener: curl http://{name}.localhost:PORT/"
-        );
+        return format!("A listener for all services reaches it as http://{}.localhost:PORT/", service.name);
     }
     if upstreams(service).iter().any(|upstream| upstream.url.starts_with("tcp:")) {
-        let name = &service.name;
-        return format!(
-            "Reach it through a listener with `service: {name}`, or: p2pctl services connect {name} --listen ADDRESS"
-        );
+        return format!("Reach it without a node: p2pctl services connect {} --listen ADDRESS", service.name);
     }
     // Streaming methods take more than one command line to try out.
     let mut own = methods

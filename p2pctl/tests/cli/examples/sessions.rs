@@ -106,6 +106,8 @@ pub(crate) const CLUSTER: &[Step] = &[
         &[],
     ),
     Example("p2pctl services register db.orders --upstream tcp://127.0.0.1:5432", &[]),
+    Example("p2pctl listeners add db.orders --listen 25432 --file .p2p-dev/coordinator-1/config.yaml", &[]),
+    Example("p2pctl listeners remove db.orders --file .p2p-dev/coordinator-1/config.yaml", &[]),
     Example("p2pctl services connect db.orders --listen 127.0.0.1:15432", &[("Listening", CTRL_C)]),
     Example("p2pctl services connect --listen 127.0.0.1:12379 --namespace staging", &[("Listening", CTRL_C)]),
     Before("p2pctl cluster join-token create -o json | sed -n 's/.*\"id\": \"\\(.*\\)\".*/\\1/p' >token-id"),

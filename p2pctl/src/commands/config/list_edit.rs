@@ -1,0 +1,141 @@
+//! An edit of one list in a node's file, which is either put in force or undone.
+
+use super::{
+    entries,
+    file::{ConfigFile, FileOption},
+    reload,
+    set::{Edit, check, plan, preflight, same_file},
+};
+use crate::{error::Failure, output::Output, session::Session};
+use clap::Args;
+use p2p_node::config::{Config, GivenBy, TakesEffect};
+use serde::Serialize;
+use serde_yaml::Value;
+
+/// The options of verbs that edit a list.
+#[derive(Debug, Args)]
+pub(crate) struct ListOptions {
+    #[command(flatten)]
+    file: FileOption,
+    /// Show the change as a diff, without writing it
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Only edit the file, as for a node that is not running
+    #[arg(long)]
+    pub(crate) no_reload: bool,
+}
+
+/// A list, read under the lock of its file.
+pub(crate) struct ListEdit<'a> {
+    options: &'a ListOptions,
+    key: &'static str,
+    file: ConfigFile,
+    /// The configuration before the edit. In its list, the items of drop-ins follow those of the file.
+    pub(crate) config: Config,
+    /// The items of the file itself, as written.
+    pub(crate) items: Vec<Value>,
+}
+
+/// The structured output.
+#[derive(Serialize)]
+pub(crate) struct ListChange {
+    file: String,
+    pub(crate) changed: bool,
+    written: bool,
+    pub(crate) diff: String,
+    reload: Option<reload::Reload>,
+}
+
+impl ListOptions {
+    pub(crate) fn reloads(&self) -> bool {
+        !self.dry_run && !self.no_reload
+    }
+
+    /// Reads the list `key`. Fails if the node to reload takes it from elsewhere.
+    pub(crate) async fn open(
+        &self,
+        key: &'static str,
+        session: &Session<'_>,
+    ) -> Result<ListEdit<'_>, Failure> {
+        if self.reloads() {
+            let advise =
+                |failure: Failure| failure.hint("Nothing was written; --no-reload only edits the file");
+            let connection = session.connect().await.map_err(advise)?;
+            let running = session.answer(connection.config()).await?;
+            same_file(&self.file, &running.file, &session.global().endpoint, "pass --no-reload")?;
+            let overrides = [GivenBy::Environment.word(), GivenBy::Argument.word()];
+            if running.settings.iter().any(|it| it.key == key && overrides.contains(&it.given_by.as_str())) {
+                return Err(advise(Failure::other(format!(
+                    "the node's environment or --set overrides {key}"
+                ))));
+            }
+        }
+        let file = if self.dry_run { self.file.read() } else { self.file.read_to_change() }?;
+        let config = Config::from_yaml_at(&file.text, &file.path).map_err(|errors| {
+            Failure::other(errors.to_string()).hint("Fix that first; nothing was written")
+        })?;
+        Ok(ListEdit { options: self, key, items: items(&file, key)?, file, config })
+    }
+}
+
+fn items(file: &ConfigFile, key: &str) -> Result<Vec<Value>, Failure> {
+    let entry = entries(file)?.into_iter().find(|(name, _)| name == key);
+    Ok(entry.and_then(|(_, value)| value.as_sequence().cloned()).unwrap_or_default())
+}
+
+impl ListEdit<'_> {
+    /// The item at `index` of the configuration's list. Fails for one of a drop-in, which whoever installed it would overwrite.
+    pub(crate) fn item_mut(&mut self, index: usize) -> Result<&mut Value, Failure> {
+        self.items.get_mut(index).ok_or_else(|| {
+            let file =
+                self.config.drop_in_of(self.key, index).map_or_else(|| self.file.name(), str::to_owned);
+            Failure::other(format!("this entry of {} comes from {file}; nothing was written", self.key))
+                .hint("Edit that file, and run `p2pctl config reload`")
+        })
+    }
+
+    /// Writes the items, and reloads the node even if they are unchanged: an earlier run may have been interrupted.
+    pub(crate) async fn commit(
+        mut self,
+        session: &Session<'_>,
+        output: &Output,
+    ) -> Result<ListChange, Failure> {
+        let previous = self.file.text.clone();
+        let changed = self.items != items(&self.file, self.key)?;
+        let written = changed && !self.options.dry_run;
+        let mut change =
+            ListChange { file: self.file.name(), changed, written, diff: String::new(), reload: None };
+        if changed {
+            let edits = [Edit {
+                key: self.key,
+                takes_effect: TakesEffect::AtReload,
+                value: Some(Value::Sequence(self.items)),
+            }];
+            let (planned, text) = plan(&self.file, &edits)?;
+            change.diff = planned.diff;
+            check(&self.file, &edits, &text, output)?;
+            preflight(&self.file, &text, self.options.reloads(), output)?;
+            if written {
+                self.file.replace(&text)?;
+                self.file.text = text;
+            }
+        }
+        if !self.options.reloads() {
+            return Ok(change);
+        }
+        let failure = match reload::ask(session, false).await {
+            Ok(done) if done.accepted() => {
+                done.advise(output);
+                return Ok(ListChange { reload: Some(done), ..change });
+            }
+            Ok(done) => Failure::other(done.text().trim_end()).hint("Nothing was changed"),
+            Err(failure) => {
+                failure.hint("The file is as before; `p2pctl config reload` makes sure that the node is, too")
+            }
+        };
+        if written {
+            self.file.replace(&previous)?;
+        }
+        Err(failure)
+    }
+}

@@ -1,0 +1,179 @@
+//! `p2pctl listeners add`
+
+use super::{KEY, address, protocol_of, report, target, target_of};
+use crate::{
+    commands::{config::list_edit::ListOptions, services},
+    error::{Exit, Failure, Outcome},
+    output::{Output, quoted},
+    session::Session,
+};
+use clap::Args;
+use p2p_core::{NodeId, Protocol, ServiceName, namespace::Namespace, suggest::nearest};
+use p2p_node::config::Listener;
+use serde_yaml::{Mapping, Value};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+/// The pause between looks for a service that was registered elsewhere a moment ago.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Opens a port on this host that leads to a service
+///
+/// Use it on the host of a client, which then needs neither TLS nor a token. It adds the listener to the node's file, keeping
+/// comments, and reloads the node; if that fails, nothing changes. It can be repeated. For a gRPC service, or without a NAME,
+/// the port leads to all gRPC and HTTP services. `p2pctl policy allow` says who may use them.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl listeners add db.orders --listen 25432 \\
+      --file .p2p-dev/coordinator-1/config.yaml")]
+pub(crate) struct AddArgs {
+    /// The service
+    #[arg(value_parser = services::name)]
+    name: Option<ServiceName>,
+    /// PORT or localhost:PORT for loopback; another IP:PORT needs --workload
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    listen: SocketAddr,
+    /// What the service speaks: tcp, http or grpc; needed only before it is registered
+    #[arg(long, value_name = "NAME", requires = "name")]
+    protocol: Option<Protocol>,
+    /// The namespace of the service
+    #[arg(long, value_name = "NAME")]
+    namespace: Option<Namespace>,
+    /// Treat every caller as this workload, whatever its Unix user, as for containers
+    #[arg(long, value_name = "NAME")]
+    workload: Option<NodeId>,
+    /// Further name to accept in the Host header; may be repeated
+    #[arg(long = "host", value_name = "NAME")]
+    hosts: Vec<String>,
+    #[command(flatten)]
+    edit: ListOptions,
+}
+
+/// Runs the verb.
+pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let listen = args.listen;
+    let mut edit = args.edit.open(KEY, session).await?;
+    let found = edit.config.listeners.iter().cloned().enumerate().find(|(_, it)| it.listen == listen);
+    let existing = found.as_ref().map(|(_, listener)| listener);
+    let protocol = protocol(args, existing, session).await?;
+    let service = args.name.as_ref().filter(|_| !protocol.is_grpc());
+    let wanted = target(args.namespace.as_ref(), service);
+    if let Some((index, listener)) = &found
+        && target_of(listener) != wanted
+    {
+        let taken = format!("{listen} already leads to {}", target_of(listener));
+        return Err(match edit.config.drop_in_of(KEY, *index) {
+            Some(file) => Failure::other(format!("{taken}, in {file}")).hint("Choose another port"),
+            None => Failure::other(taken)
+                .hint(&format!("Choose another port, or run `p2pctl listeners remove --listen {listen}`")),
+        });
+    }
+    let index = found.as_ref().map_or(edit.items.len(), |(index, _)| *index);
+    if existing.is_none() {
+        edit.items.push(Value::Mapping(Mapping::new()));
+    }
+    for (field, value) in changed_fields(args, service, protocol, existing) {
+        edit.item_mut(index)?[field] = value;
+    }
+    let next = next_command(args, existing, edit.config.node_id.as_str());
+    let change = edit.commit(session, output).await?;
+    if existing.is_some() && args.edit.reloads() {
+        check_open(listen, session).await?;
+    }
+    let state = match service {
+        Some(_) => format!("{listen} leads to {wanted} ({})", protocol.word()),
+        None => format!("{listen} leads to all gRPC and HTTP services ({wanted})"),
+    };
+    report(&change, &state, &args.edit, output)?;
+    if !args.edit.dry_run {
+        output.note(&format!("Next, as an admin: {next}"));
+    }
+    Ok(Exit::Success)
+}
+
+async fn protocol(
+    args: &AddArgs,
+    existing: Option<&Listener>,
+    session: &Session<'_>,
+) -> Result<Protocol, Failure> {
+    if args.name.is_none() {
+        return Ok(Protocol::Grpc);
+    }
+    let name = target(args.namespace.as_ref(), args.name.as_ref());
+    // A repeat must also succeed while the service is down.
+    let fallback =
+        args.protocol.or_else(|| existing.filter(|it| target_of(it) == name).map(|it| it.protocol));
+    if let Some(protocol) = fallback.filter(|_| args.edit.no_reload) {
+        return Ok(protocol);
+    }
+    let advise = |failure: Failure| failure.hint("With --protocol and --no-reload, no node is needed");
+    let connection = session.connect().await.map_err(advise)?;
+    let started = Instant::now();
+    loop {
+        let services = session.answer(connection.list_services()).await?;
+        if let Some(protocol) = protocol_of(&services, &name).or(fallback) {
+            if args.protocol.is_some_and(|given| given != protocol) {
+                return Err(Failure::usage(format!("{name} speaks {}; omit --protocol", protocol.word())));
+            }
+            return Ok(protocol);
+        }
+        if started.elapsed() >= session.global().timeout {
+            let names = || services.iter().map(|service| service.name.as_str());
+            let similar =
+                names().find(|it| it.ends_with(&format!(".{name}"))).or_else(|| nearest(&name, names()));
+            let similar = similar.map(|it| format!("Did you mean {it}? ")).unwrap_or_default();
+            return Err(Failure::not_found(format!("no node provides {name}"))
+                .hint(&format!("{similar}To add the listener first, pass --protocol tcp, http or grpc")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The fields to write. An existing listener keeps what the command does not mention.
+fn changed_fields(
+    args: &AddArgs,
+    service: Option<&ServiceName>,
+    protocol: Protocol,
+    existing: Option<&Listener>,
+) -> Vec<(&'static str, Value)> {
+    let mut fields = Vec::new();
+    if existing.is_none() {
+        fields.push(("listen", Value::from(args.listen.to_string())));
+        fields.extend(args.namespace.as_ref().map(|it| ("namespace", Value::from(it.as_str()))));
+        fields.extend(service.map(|it| ("service", Value::from(it.as_str()))));
+    }
+    if service.is_some() && protocol != existing.map_or(Protocol::Tcp, |it| it.protocol) {
+        fields.push(("protocol", protocol.word().into()));
+    }
+    if existing.is_none_or(|it| it.workload != args.workload) {
+        fields.extend(args.workload.as_ref().map(|it| ("workload", Value::from(it.as_str()))));
+    }
+    if !args.hosts.is_empty() && existing.is_none_or(|it| it.hosts != args.hosts) {
+        fields.push(("hosts", args.hosts.clone().into()));
+    }
+    fields
+}
+
+/// A reload tolerates a port that was already busy when the node started.
+async fn check_open(listen: SocketAddr, session: &Session<'_>) -> Result<(), Failure> {
+    let stats = session.answer(session.connect().await?.node_stats()).await?;
+    if stats.listeners.iter().any(|it| !it.open && it.listen == listen.to_string()) {
+        return Err(
+            Failure::other(format!("{listen} is configured, but not open")).hint("`p2pctl health` says why")
+        );
+    }
+    Ok(())
+}
+
+fn next_command(args: &AddArgs, existing: Option<&Listener>, node: &str) -> String {
+    let service = args
+        .name
+        .as_ref()
+        .map_or_else(|| "SERVICE".to_owned(), |name| target(args.namespace.as_ref(), Some(name)));
+    let workload = args.workload.as_ref().or_else(|| existing?.workload.as_ref());
+    let caller = workload.map_or("NAME --user USER", NodeId::as_str);
+    format!("p2pctl policy allow {} --workload {caller} --nodes {node}", quoted(&service))
+}

@@ -1,0 +1,70 @@
+//! `p2pctl listeners list`
+
+use crate::{
+    error::{Exit, Failure, Outcome},
+    output::{
+        Detail, Output, printable,
+        table::Table,
+        time::{relative, unix_now},
+    },
+    session::Session,
+};
+use clap::Args;
+use p2p_proto::v1::ListenerInfo;
+
+/// The most providers that a row names, unless the table is wide.
+const PROVIDERS_SHOWN: usize = 3;
+
+/// Lists the listeners of the connected node, with their providers, connections and last refusal
+///
+/// Use it when a client cannot connect: a refused TCP client sees only a reset, and this shows why.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl listeners list
+  p2pctl listeners list -o json | jq '.items[].last_refusal'")]
+pub(crate) struct ListArgs {}
+
+/// Runs the verb.
+pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
+    let stats = session.answer(session.connect().await?.node_stats()).await?;
+    // Findings came with the same release.
+    if !stats.has_findings {
+        return Err(Failure::other("this node is too old to report its listeners")
+            .hint("`p2pctl config get listeners` shows those in its file"));
+    }
+    output.list("ListenerList", &stats.listeners, |detail| {
+        let mut table =
+            Table::new(&["LISTEN", "SERVICE", "PROTOCOL", "PROVIDERS", "CONNECTIONS", "LAST REFUSAL"]);
+        let shown = if matches!(detail, Detail::Wide) { usize::MAX } else { PROVIDERS_SHOWN };
+        for listener in &stats.listeners {
+            table.row(row(listener, shown).iter().map(|text| printable(text).into()).collect());
+        }
+        table
+    })?;
+    if stats.listeners.is_empty() {
+        output.note("This node has no listeners. Add one: p2pctl listeners add NAME --listen PORT");
+    }
+    Ok(Exit::Success)
+}
+
+fn row(listener: &ListenerInfo, providers_shown: usize) -> [String; 6] {
+    let service = if listener.service.is_empty() { "*" } else { &listener.service };
+    let dot = if listener.namespace.is_empty() { "" } else { "." };
+    let named = &listener.providers[..listener.providers.len().min(providers_shown)];
+    let providers = match listener.provider_count.saturating_sub(named.len() as u64) {
+        0 => named.join(","),
+        more => format!("{} and {more} more", named.join(",")),
+    };
+    let refusal = listener.last_refusal.as_ref();
+    [
+        listener.listen.clone(),
+        format!("{}{dot}{service}", listener.namespace),
+        listener.protocol.clone(),
+        providers,
+        if listener.open { listener.connections.to_string() } else { "not open".to_owned() },
+        refusal
+            .map(|it| format!("{}: {}", relative(it.time.as_ref(), unix_now()), it.reason))
+            .unwrap_or_default(),
+    ]
+}

@@ -1,0 +1,70 @@
+//! `p2pctl listeners`: the ports through which programs on a node's host reach services.
+
+mod add;
+mod list;
+mod remove;
+
+use crate::{
+    commands::config::list_edit::{ListChange, ListOptions},
+    error::{Failure, Outcome},
+    output::Output,
+    session::Session,
+};
+use clap::Subcommand;
+use p2p_core::{Protocol, ServiceName, namespace::Namespace};
+use p2p_node::config::Listener;
+use p2p_proto::v1::ServiceInfo;
+use std::net::SocketAddr;
+
+const KEY: &str = "listeners";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ListenersCommand {
+    Add(add::AddArgs),
+    List(list::ListArgs),
+    Remove(remove::RemoveArgs),
+}
+
+/// Runs the verb.
+pub(crate) async fn run(command: &ListenersCommand, session: &Session<'_>, output: &Output) -> Outcome {
+    match command {
+        ListenersCommand::Add(args) => add::run(args, session, output).await,
+        ListenersCommand::List(_) => list::run(session, output).await,
+        ListenersCommand::Remove(args) => remove::run(args, session, output).await,
+    }
+}
+
+fn address(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = Listener::parse_address(text).filter(|address| address.port() != 0);
+    address.ok_or("expected a port from 1 to 65535, localhost:PORT or IP:PORT")
+}
+
+/// The full name of a service; without one, the pattern of all in the namespace.
+fn target(namespace: Option<&Namespace>, service: Option<&ServiceName>) -> String {
+    let name = service.map_or("*", ServiceName::as_str);
+    namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}.{name}"))
+}
+
+fn target_of(listener: &Listener) -> String {
+    target(listener.namespace.as_ref(), listener.service.as_ref())
+}
+
+/// What the service or pattern with this full name speaks, if it has a provider.
+fn protocol_of(services: &[ServiceInfo], name: &str) -> Option<Protocol> {
+    let covers = |pattern: &str, name: &str| pattern.strip_suffix('*').is_some_and(|it| name.starts_with(it));
+    match services.iter().find(|service| service.name == name) {
+        Some(service) => Some(service.protocol.parse().unwrap_or(Protocol::Grpc)),
+        None => (services.iter().filter(|it| it.protocol.is_empty()))
+            .any(|it| covers(&it.name, name) || covers(name, &it.name))
+            .then_some(Protocol::Grpc),
+    }
+}
+
+/// Prints a change, after which `state` holds.
+fn report(change: &ListChange, state: &str, options: &ListOptions, output: &Output) -> Result<(), Failure> {
+    output.object("ListenerChange", change, |_| match (change.changed, options.dry_run) {
+        (true, true) => change.diff.clone(),
+        (true, false) => format!("changed: {state}\n"),
+        (false, _) => format!("unchanged: {state}\n"),
+    })
+}

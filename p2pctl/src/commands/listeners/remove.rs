@@ -1,0 +1,66 @@
+//! `p2pctl listeners remove`
+
+use super::{KEY, address, protocol_of, report, target, target_of};
+use crate::{
+    commands::{config::list_edit::ListOptions, services},
+    error::{Exit, Failure, Outcome},
+    output::Output,
+    session::Session,
+};
+use clap::Args;
+use p2p_core::{Protocol, ServiceName, namespace::Namespace};
+use std::net::SocketAddr;
+
+/// Closes the listeners of a service, or the one at an address
+///
+/// Use it to undo `listeners add`: it edits the node's file and reloads the node, which ends the connections of these
+/// listeners. It can be repeated. A listener for gRPC is shared by all services, so it needs --listen.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl listeners remove db.orders --file .p2p-dev/coordinator-1/config.yaml")]
+pub(crate) struct RemoveArgs {
+    /// The service
+    #[arg(value_parser = services::name, required_unless_present = "listen")]
+    name: Option<ServiceName>,
+    /// Only the listener at this PORT, localhost:PORT or IP:PORT
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    listen: Option<SocketAddr>,
+    /// The namespace of the service
+    #[arg(long, value_name = "NAME", requires = "name")]
+    namespace: Option<Namespace>,
+    #[command(flatten)]
+    edit: ListOptions,
+}
+
+/// Runs the verb.
+pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let mut edit = args.edit.open(KEY, session).await?;
+    let name = args.name.as_ref().map(|name| target(args.namespace.as_ref(), Some(name)));
+    let listeners = edit.config.listeners.clone();
+    let mut shared = None;
+    for (index, listener) in listeners.iter().enumerate().rev() {
+        let is_shared = listener.service.is_none() && listener.namespace == args.namespace;
+        let has_name = name.as_ref().is_none_or(|name| *name == target_of(listener));
+        if args.listen.map_or(has_name, |listen| listen == listener.listen && (has_name || is_shared)) {
+            edit.item_mut(index)?;
+            edit.items.remove(index);
+        } else if is_shared && args.listen.is_none() {
+            shared = Some(listener.listen);
+        }
+    }
+    if let (Some(name), Some(listen), false) = (&name, shared, args.edit.no_reload) {
+        let services = session.answer(session.connect().await?.list_services()).await?;
+        if protocol_of(&services, name) == Some(Protocol::Grpc) {
+            return Err(Failure::usage(format!(
+                "{name} shares its listener with all gRPC and HTTP services"
+            ))
+            .hint(&format!("To close it for all of them, add --listen {listen}")));
+        }
+    }
+    let change = edit.commit(session, output).await?;
+    let of = name.map(|name| format!(" for {name}")).unwrap_or_default();
+    let at = args.listen.map(|listen| format!(" at {listen}")).unwrap_or_default();
+    report(&change, &format!("there is no listener{of}{at}"), &args.edit, output)?;
+    Ok(Exit::Success)
+}

@@ -1,0 +1,113 @@
+//! `p2pctl listeners` with a running node.
+
+use crate::support::{
+    node::{Node, PATIENCE},
+    text,
+};
+use p2p_testkit::reserve_port;
+use serde_json::{Value, json};
+use std::{
+    fs,
+    io::Write as _,
+    net::{TcpListener, TcpStream},
+    time::{Duration, Instant},
+};
+
+#[track_caller]
+fn expect(node: &Node, line: &str, code: i32, expected: &str) {
+    let output = node.p2pctl(&line.split(' ').collect::<Vec<_>>());
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    assert!(output.status.code() == Some(code) && printed.contains(expected), "{line}: {output:?}");
+}
+
+#[track_caller]
+fn edit(node: &Node, line: &str, code: i32, expected: &str) {
+    expect(node, &format!("listeners {line} --file node.yaml"), code, expected);
+}
+
+fn file(node: &Node) -> String {
+    fs::read_to_string(node.path().join("node.yaml")).expect("a file")
+}
+
+/// Waits until the node's first listener meets `condition`.
+fn await_listener(node: &Node, condition: impl Fn(&Value) -> bool) -> Value {
+    let started = Instant::now();
+    loop {
+        let list: Value =
+            serde_json::from_slice(&node.p2pctl(&["listeners", "list", "-o", "json"]).stdout).expect("JSON");
+        if condition(&list["items"][0]) {
+            return list["items"][0].clone();
+        }
+        assert!(started.elapsed() < PATIENCE, "{list}");
+        std::thread::sleep(Duration::from_millis(25));
+    }
+}
+
+#[test]
+fn a_listener_gets_the_protocol_of_its_service_and_reports_its_clients() {
+    let mut node = Node::new(60);
+    node.start(&[]);
+    let server = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let upstream = server.local_addr().expect("an address");
+    for (protocol, scheme) in [("tcp", "tcp"), ("http", "http")] {
+        let name = format!("{protocol}.orders --namespace staging");
+        let register =
+            format!("services register {name} --upstream {scheme}://{upstream} --protocol {protocol}");
+        let port = reserve_port();
+        let add = format!("add {name} --listen {port}");
+        expect(&node, &register, 0, &format!("p2pctl listeners add {name} --listen "));
+        edit(&node, &add, 0, &format!("p2pctl policy allow staging.{protocol}.orders "));
+        edit(&node, &add, 0, "unchanged");
+        let listener = await_listener(&node, |it| it["providers"] == json!(["c"]));
+        assert_eq!((&listener["protocol"], &listener["last_refusal"]), (&json!(protocol), &Value::Null));
+
+        let mut client = TcpStream::connect(("127.0.0.1", port)).expect("open");
+        if protocol == "http" {
+            await_listener(&node, |it| it["connections"] == 1);
+            client.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").expect("sent");
+        }
+        await_listener(&node, |it| it["last_refusal"]["reason"].is_string());
+        expect(&node, "listeners list", 0, "may not call");
+        drop(client);
+        await_listener(&node, |it| it["connections"] == 0);
+        edit(&node, &format!("remove {name}"), 0, "no listener");
+        await_listener(&node, Value::is_null);
+        edit(&node, &format!("remove {name}"), 0, "unchanged");
+    }
+}
+
+#[test]
+fn failed_and_undone_edits_leave_the_file_as_it_was() {
+    let mut node = Node::new(60);
+    let [own, dropped_in, free] = std::array::from_fn(|_| reserve_port());
+    let before = format!(
+        "{}listeners: # ports\n  # orders\n  - {{listen: {own}, service: db.a}} # ours\n",
+        file(&node)
+    );
+    fs::write(node.path().join("node.yaml"), &before).expect("written");
+    fs::create_dir(node.path().join("node.d")).expect("created");
+    fs::write(
+        node.path().join("node.d/b.yaml"),
+        format!("listeners: [{{listen: {dropped_in}, service: db.b}}]"),
+    )
+    .expect("written");
+    node.start(&[]);
+    let socket = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let busy = socket.local_addr().expect("an address");
+    edit(&node, &format!("add shop.Orders --listen {free} --protocol grpc"), 0, "all gRPC");
+    for (line, code, expected) in [
+        (format!("remove --listen {free}"), 0, "no listener"),
+        (format!("add db.a --listen localhost:{own}"), 0, "unchanged"),
+        (format!("add db.b --listen {dropped_in}"), 0, "unchanged"),
+        (format!("add db.c --protocol tcp --listen {free} --dry-run"), 0, "+  - "),
+        (format!("add db.c --protocol tcp --listen {busy}"), 1, "Nothing was changed"),
+        (format!("add db.c --protocol tcp --listen {own}"), 1, "already leads to db.a"),
+        (format!("add db.c --protocol tcp --listen {dropped_in}"), 1, "b.yaml"),
+        (format!("add db.c --protocol tcp --listen 0.0.0.0:{free}"), 2, "wildcard"),
+        (format!("add db.c --listen {free}"), 3, "--protocol"),
+        ("remove db.b".to_owned(), 1, "b.yaml"),
+    ] {
+        edit(&node, &line, code, expected);
+        assert_eq!(file(&node), before, "{line}");
+    }
+}
