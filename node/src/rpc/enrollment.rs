@@ -81,8 +81,14 @@ impl EnrollmentService for Enrollment {
                 |text: &str, other: &str| if text.is_empty() { other.to_owned() } else { text.to_owned() };
             format!("role {}, node {}", or(&message.role, "worker"), or(&message.node_id, "any"))
         });
-        let new = new_token(request.into_inner(), by).map_err(|fault| fault.to_status())?;
-        let (token, info) = self.0.create(new).await.map_err(|fault| fault.to_status())?;
+        let mut message = request.into_inner();
+        let pattern = message.node_id.contains('*').then(|| std::mem::take(&mut message.node_id));
+        let new = new_token(message, by).map_err(|fault| fault.to_status())?;
+        let created = match pattern {
+            Some(pattern) => self.0.create_matching(new, &pattern).await,
+            None => self.0.create(new).await,
+        };
+        let (token, info) = created.map_err(|fault| fault.to_status())?;
         Ok(Response::new(CreateJoinTokenResponse { token: token.to_text(), info: Some(info) }))
     }
 

@@ -192,6 +192,32 @@ fn certificate_files(directory: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
+async fn a_pattern_reuses_the_name_of_a_worker_that_left_but_not_of_a_live_one() {
+    let cluster = Cluster::start("shop").await;
+    let request = CreateJoinTokenRequest { node_id: "web-*".into(), uses: 5, ..Default::default() };
+    let token = cluster.token(request).await;
+    let join = ["--join", token.as_str()];
+    assert!(fails(host("db-1").path(), &join).contains("is for nodes named web-*"));
+    let old_host = host("web-1");
+    let old = start(old_host.path(), &["--join", &cluster.token(CreateJoinTokenRequest::default()).await]);
+    let epoch = cluster.sees("web-1").await;
+    let new_host = host("web-1");
+    assert!(fails(new_host.path(), &join).contains("its holder is alive"));
+
+    let pid = rustix::process::Pid::from_child(&old.child);
+    rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("a process of ours");
+    let admin = cluster.admin().await;
+    eventually("web-1 to leave", async || {
+        let nodes = admin.list_nodes().await.expect("nodes");
+        let left = nodes.iter().find(|node| node.state() == MemberState::Left);
+        left.map(drop).ok_or_else(|| format!("{nodes:?}"))
+    })
+    .await;
+    let _new = start(new_host.path(), &join);
+    cluster.sees_start_after("web-1", epoch).await;
+}
+
+#[tokio::test]
 async fn a_worker_with_one_yaml_and_one_token_joins_and_needs_the_token_no_more() {
     let cluster = Cluster::start("shop").await;
     let token = cluster.token(CreateJoinTokenRequest { ..Default::default() }).await;

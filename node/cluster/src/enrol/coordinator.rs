@@ -6,6 +6,7 @@ mod redeem;
 mod refused;
 mod reissue;
 mod replicate;
+mod reuse;
 mod rollback;
 
 pub use admin::NewToken;

@@ -3,7 +3,7 @@
 use super::refusal::Refusal;
 use aws_lc_rs::{
     constant_time::verify_slices_are_equal,
-    digest::{SHA256, digest},
+    digest::{Context, SHA256, digest},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use p2p_core::{NodeId, Role};
@@ -36,6 +36,16 @@ impl From<Base64> for String {
 /// SHA-256.
 pub(super) fn hash(bytes: &[u8]) -> Base64 {
     Base64(digest(&SHA256, bytes).as_ref().to_vec())
+}
+
+/// The stored hash of a token's secret. With a name pattern it differs, so that a release that knows no patterns refuses
+/// the token instead of admitting any name.
+pub(super) fn hash_secret(secret: &TokenSecret, has_pattern: bool) -> Base64 {
+    let suffix = if has_pattern { "*" } else { "" };
+    let mut context = Context::new(&SHA256);
+    context.update(secret.expose());
+    context.update(suffix.as_bytes());
+    Base64(context.finish().as_ref().to_vec())
 }
 
 /// One redemption of a token.
@@ -85,6 +95,9 @@ pub(super) struct Newest {
     /// When its holder obtained the id, Unix time.
     #[serde(default)]
     pub(super) held_since: u64,
+    /// Whether its holder is a coordinator.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) coordinator: bool,
     #[serde(flatten)]
     unknown: Map<String, Value>,
 }
@@ -97,6 +110,7 @@ impl Newest {
             not_before: certificate.not_before.as_secs(),
             not_after: certificate.not_after.as_secs(),
             held_since: certificate.held_since.as_secs(),
+            coordinator: certificate.spiffe.role == Role::Coordinator,
             unknown: Map::new(),
         }
     }
@@ -121,6 +135,9 @@ pub struct StoredToken {
     pub role: Role,
     /// The only node that may redeem it, if restricted.
     pub node_id: Option<NodeId>,
+    /// The pattern that the names of its nodes must match, if restricted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) node_pattern: Option<String>,
     /// Globs of the services that its certificates may provide; `None` for all except the reserved ones.
     pub grant: Option<Vec<String>>,
     /// Whether it may take over the id of a node whose certificate is still valid.
@@ -171,7 +188,8 @@ const NOBODYS_HASH: [u8; 32] = [0; 32];
 /// Checks the secret of a token. Takes the same time whatever it is, and even if the token is unknown.
 pub(super) fn check_secret(token: Option<&StoredToken>, secret: &TokenSecret) -> Result<(), Refusal> {
     let expected = token.map_or(NOBODYS_HASH.as_slice(), |token| &token.secret_sha256.0);
-    let equal = verify_slices_are_equal(expected, &hash(secret.expose()).0).is_ok();
+    let has_pattern = token.is_some_and(|token| token.node_pattern.is_some());
+    let equal = verify_slices_are_equal(expected, &hash_secret(secret, has_pattern).0).is_ok();
     match (token, equal) {
         (None, _) => Err(Refusal::Unknown),
         (Some(_), false) => Err(Refusal::WrongSecret),
@@ -221,7 +239,12 @@ impl StoredToken {
         JoinTokenInfo {
             id: self.id.to_string(),
             role: self.role.to_string(),
-            node_id: self.node_id.as_ref().map(ToString::to_string).unwrap_or_default(),
+            node_id: self
+                .node_id
+                .as_ref()
+                .map(ToString::to_string)
+                .or_else(|| self.node_pattern.clone())
+                .unwrap_or_default(),
             state: self.state(now).into(),
             uses_left: self.uses_left(),
             uses: self.uses,

@@ -3,7 +3,7 @@
 use super::{Enrolment, blocking};
 use crate::enrol::{
     store::{MAX_USES, StoreError},
-    token::{StoredToken, hash},
+    token::{StoredToken, hash_secret},
 };
 use p2p_auth::auth::not_coordinator;
 use p2p_config::{SeedAddress, SeedHost};
@@ -45,10 +45,38 @@ impl Enrolment {
     /// [`Reason::Precondition`] if there is no usable CA, [`Reason::InvalidArgument`] for invalid properties.
     pub async fn create(self: &Arc<Self>, new: NewToken) -> Result<(JoinToken, JoinTokenInfo), Fault> {
         let this = self.clone();
-        blocking(move || this.create_now(new, UnixTime::now())).await?
+        blocking(move || this.create_now(new, None, UnixTime::now())).await?
     }
 
-    fn create_now(&self, new: NewToken, now: UnixTime) -> Result<(JoinToken, JoinTokenInfo), Fault> {
+    /// Like [`Self::create`], for workers whose names match `pattern`, in which `*` stands for any text. They may reuse
+    /// the names of departed workers.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::create`].
+    pub async fn create_matching(
+        self: &Arc<Self>,
+        new: NewToken,
+        pattern: &str,
+    ) -> Result<(JoinToken, JoinTokenInfo), Fault> {
+        if let Err(error) = pattern.replace('*', "x").parse::<NodeId>() {
+            return Err(Fault::new(Reason::InvalidArgument, format!("invalid name pattern: {error}")));
+        }
+        if new.role != Role::Worker || new.replace || new.node.is_some() {
+            let message = "a name pattern is for workers only, and cannot be combined with --replace";
+            return Err(Fault::new(Reason::InvalidArgument, message));
+        }
+        let this = self.clone();
+        let pattern = pattern.to_owned();
+        blocking(move || this.create_now(new, Some(pattern), UnixTime::now())).await?
+    }
+
+    fn create_now(
+        &self,
+        new: NewToken,
+        node_pattern: Option<String>,
+        now: UnixTime,
+    ) -> Result<(JoinToken, JoinTokenInfo), Fault> {
         let identity = self.identity.current();
         let ca = self.ca(&identity, now).map_err(|why| self.not_here(&why))?;
         let invalid = |what: String| Fault::new(Reason::InvalidArgument, what);
@@ -101,9 +129,10 @@ impl Enrolment {
         };
         let stored = StoredToken {
             id: token.id,
-            secret_sha256: hash(token.secret.expose()),
+            secret_sha256: hash_secret(&token.secret, node_pattern.is_some()),
             role: new.role,
             node_id: new.node,
+            node_pattern,
             grant: new.grant.map(|grant| grant.globs()),
             replace: new.replace,
             uses,

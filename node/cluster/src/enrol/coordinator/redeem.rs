@@ -7,7 +7,7 @@ use crate::enrol::{
     token::{Base64, Newest, Redeemable, StoredToken, Use, check_secret, hash},
 };
 use p2p_config::AdvertiseAddress;
-use p2p_core::{NodeId, Role, SpiffeId, grant::Grant, relay::OUTBOUND_ONLY};
+use p2p_core::{NodeId, Role, SpiffeId, grant::Grant, policy::NameGlob, relay::OUTBOUND_ONLY};
 use p2p_identity::{Enrolled, LeafRequest, TokenId, TokenSecret, UnixTime, Validity, proven_key};
 use p2p_proto::{Timestamp, v1::JoinTokenState};
 use std::{
@@ -54,6 +54,7 @@ pub(super) struct Proven {
     ca_key: Option<Vec<u8>>,
     node: NodeId,
     address: SocketAddr,
+    has_pattern: bool,
 }
 
 pub(super) enum Step {
@@ -107,6 +108,9 @@ impl Enrolment {
         };
         let token = proven.token;
         self.catch_up(token).await?;
+        if proven.has_pattern {
+            self.await_members().await;
+        }
         if proven.address != OUTBOUND_ONLY {
             self.dial_back(proven.address).await?;
         }
@@ -162,7 +166,8 @@ impl Enrolment {
         }
         self.check_free(&store, token, &node, &public_key, now)?;
         let address = advertised(&request.advertise_address)?;
-        Ok(Step::DialBack(Proven { token: token.id, public_key, ca_key, node, address }))
+        let has_pattern = token.node_pattern.is_some();
+        Ok(Step::DialBack(Proven { token: token.id, public_key, ca_key, node, address, has_pattern }))
     }
 
     /// Fails if no certificate may be issued to `node`. An evicted node's id is handed over only by a token that names
@@ -189,7 +194,8 @@ impl Enrolment {
         {
             return Err(Refusal::CoordinatorsId(node.clone()));
         }
-        if token.replace {
+        // With a pattern, `check_reusable` decides once the view is up to date.
+        if token.replace || token.node_pattern.is_some() {
             return Ok(());
         }
         if let Some(member) = member.filter(|member| holds_id(member, now)) {
@@ -237,6 +243,8 @@ impl Enrolment {
             return Ok(*before);
         }
         self.check_free(&store, token, &proven.node, &proven.public_key, now)?;
+        let hands_over =
+            hands_over(token) || (proven.has_pattern && self.check_reusable(&store, &proven.node, now)?);
         let grant = token.grant.as_ref().map(|globs| Grant::parse(globs)).transpose()?;
         let spiffe = SpiffeId::new(identity.cluster_id().clone(), token.role, proven.node.clone());
         let dialled = if proven.address == OUTBOUND_ONLY {
@@ -248,7 +256,6 @@ impl Enrolment {
         if !left_out.is_empty() {
             p2p_runtime::warn!(member = %proven.node, names = ?left_out, "names left out of the certificate: not valid, or another node's");
         }
-        let hands_over = hands_over(token);
         let validity = Validity::lasting(now, self.policy.ttl);
         let held_since = self.held_since(&proven.node, hands_over, now);
         let held_since = Some(held_since).filter(|since| *since > validity.not_before);
@@ -301,6 +308,13 @@ fn token_id(request: &Request) -> Option<TokenId> {
 fn node_for(token: &StoredToken, asked: &str) -> Result<NodeId, Refusal> {
     let malformed = |error| Refusal::Malformed(format!("the node id {:?} is invalid: {error}", shown(asked)));
     let asked: NodeId = asked.parse().map_err(malformed)?;
+    if let Some(pattern) = &token.node_pattern
+        && !pattern.parse::<NameGlob>().is_ok_and(|glob| glob.matches(asked.as_str()))
+    {
+        return Err(Refusal::Malformed(format!(
+            "the join token is for nodes named {pattern}, and this is {asked}"
+        )));
+    }
     match &token.node_id {
         Some(bound) if *bound != asked => Err(Refusal::OtherNode { bound: bound.clone(), asked }),
         Some(_) | None => Ok(asked),

@@ -23,6 +23,10 @@ use tokio::time::{Instant, timeout_at};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same if it knows no member: long enough for those that joined after a snapshot to dial it.
 const CATCH_UP_TIMEOUT_ALONE: Duration = Duration::from_secs(6);
+/// How often a coordinator that has just started checks whether it knows the members.
+const CATCH_UP_POLL: Duration = Duration::from_millis(100);
+/// After this time, a coordinator would have forgotten the members that it has not heard of since its start.
+const ALONE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many characters of a key's hash an entry has, so that the longest node id fits beside them.
 const KEY_CHARS: usize = 22;
 const REVOKED: &str = "revoked";
@@ -70,6 +74,21 @@ impl Enrolment {
         Ok(())
     }
 
+    /// Waits, after a start, until the view says which names are in use.
+    pub(super) async fn await_members(&self) {
+        let Some(replication) = self.replication.get() else { return };
+        while !self.has_complete_view() && Instant::now() < replication.catch_up_deadline {
+            tokio::time::sleep(CATCH_UP_POLL).await;
+        }
+    }
+
+    /// Whether a node that the view lacks can be taken to be gone.
+    pub(super) fn has_complete_view(&self) -> bool {
+        self.replication
+            .get()
+            .is_some_and(|it| it.gossip.knows_members() || is_long_ago(it.catch_up_deadline))
+    }
+
     /// The token, with what only the revocation log knows of it.
     pub(super) fn merged(&self, token: &StoredToken) -> StoredToken {
         let mut entries = self.revocations.join_token_entries(&prefix(token));
@@ -114,10 +133,28 @@ impl Enrolment {
     }
 }
 
+fn is_long_ago(start: Instant) -> bool {
+    start.elapsed() >= ALONE_AFTER
+}
+
 fn prefix(token: &StoredToken) -> String {
     format!("{JOIN_TOKEN_PREFIX}{} ", token.id)
 }
 
 fn use_entry(used: &Use) -> String {
     format!("{:.KEY_CHARS$} {}", String::from(used.key_sha256.clone()), used.node_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lone_coordinator_trusts_its_view_after_a_day() {
+        let start = Instant::now();
+        for (hours, expected) in [(23, false), (1, true)] {
+            tokio::time::advance(Duration::from_secs(hours * 60 * 60)).await;
+            assert_eq!(is_long_ago(start), expected);
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 mod coordinators;
 mod names;
+mod patterns;
 
 use super::*;
 use crate::enrol::{
@@ -406,6 +407,7 @@ async fn tokens_are_bounded_and_those_that_ended_make_room() {
         revoked: false,
         used: Vec::new(),
         lost_uses: Vec::new(),
+        node_pattern: None,
         unknown: serde_json::Map::new(),
     };
     let at = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));

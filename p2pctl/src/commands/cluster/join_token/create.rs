@@ -26,6 +26,7 @@ Examples:
   p2pctl cluster join-token create
   p2pctl cluster join-token create --node worker-3 --ttl 15m
   p2pctl cluster join-token create --allow-service 'shop.*' --uses 10
+  p2pctl cluster join-token create --node 'web-*' --uses 1000 --ttl 30d
   p2pctl cluster join-token create --node worker-3 --replace
   p2pctl cluster join-token create --role coordinator --node c-2
   p2pctl cluster join-token create | ssh host p2pctl join -")]
@@ -33,9 +34,9 @@ pub(crate) struct CreateArgs {
     /// Role of the joining nodes: worker, or coordinator, which gets a CA of its own
     #[arg(long, value_name = "ROLE", default_value = "worker", value_parser = role)]
     role: Role,
-    /// Name of the only node that may join with the token; any node by default
-    #[arg(long, value_name = "NAME")]
-    node: Option<NodeId>,
+    /// Name of the only node that may join with the token, or a pattern like 'web-*', which also reuses departed workers' names
+    #[arg(long, value_name = "NAME", value_parser = name_or_pattern)]
+    node: Option<String>,
     /// Service that the nodes may provide, as in shop.Orders or 'shop.*'; by default, all but p2p.* and grpc.*
     #[arg(long = "allow-service", value_name = "GLOB")]
     allow_services: Vec<String>,
@@ -64,6 +65,10 @@ fn role(text: &str) -> Result<Role, String> {
     role.ok_or_else(|| "expected worker or coordinator".to_owned())
 }
 
+fn name_or_pattern(text: &str) -> Result<String, String> {
+    text.replace('*', "x").parse::<NodeId>().map(|_| text.to_owned()).map_err(|error| error.to_string())
+}
+
 fn ttl(text: &str) -> Result<Duration, String> {
     let ttl = p2p_node::config::parse_duration(text).map_err(|error| error.to_string())?;
     if ttl < Duration::from_secs(1) {
@@ -78,7 +83,7 @@ pub(crate) async fn run(args: &CreateArgs, session: &Session<'_>, output: &Outpu
     Grant::parse(&args.allow_services).map_err(|error| crate::error::Failure::usage(error.to_string()))?;
     let request = CreateJoinTokenRequest {
         role: args.role.to_string(),
-        node_id: args.node.as_ref().map(ToString::to_string).unwrap_or_default(),
+        node_id: args.node.clone().unwrap_or_default(),
         allow_services: args.allow_services.clone(),
         ttl_seconds: args.ttl.as_secs(),
         uses: args.uses,
@@ -106,6 +111,8 @@ fn hint(info: &JoinTokenInfo, now: i64) -> String {
     let who = match (info.node_id.as_str(), info.uses) {
         ("", 1) => "one node".to_owned(),
         ("", uses) => format!("{uses} nodes"),
+        (pattern, 1) if pattern.contains('*') => format!("one node named {pattern}"),
+        (pattern, uses) if pattern.contains('*') => format!("{uses} nodes named {pattern}"),
         (node, _) => format!("node {node}"),
     };
     format!(

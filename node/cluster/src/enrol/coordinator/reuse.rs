@@ -1,0 +1,83 @@
+//! When a join token with a name pattern may give a worker's name to a new host.
+
+use super::{Enrolment, certificate_of, is_there};
+use crate::enrol::{refusal::Refusal, store::TokenStore};
+use p2p_core::{
+    NodeId,
+    gossip::{MemberView, View},
+};
+use p2p_identity::{UnixTime, Validity};
+use p2p_proto::v1::MemberState;
+use std::time::Duration;
+
+/// How long a silent host keeps its name: longer than a reboot, or than the time from joining to the first start.
+const RESERVED_FOR: Duration = Duration::from_secs(10 * 60);
+/// Members that vanish within this time of each other may be behind the same partition.
+const SAME_OUTAGE: Duration = Duration::from_secs(60);
+
+impl Enrolment {
+    /// Fails if `node` may still be in use. Returns whether it has had a holder, whose certificates must be voided. Every
+    /// node stores that for good, so a new name must not cause it.
+    pub(super) fn check_reusable(
+        &self,
+        store: &TokenStore,
+        node: &NodeId,
+        now: UnixTime,
+    ) -> Result<bool, Refusal> {
+        let taken = |holder: &str| Refusal::NodeIdTaken { node: node.clone(), holder: holder.to_owned() };
+        let newest = store.newest(node);
+        if newest.is_some_and(|newest| newest.coordinator) {
+            return Err(Refusal::CoordinatorsId(node.clone()));
+        }
+        let view = self.view.borrow().clone();
+        let member = view.members.get(node);
+        let assigned = self.identity.bans().held_since(node).max(newest.map_or(0, |it| it.held_since));
+        match member {
+            Some(member) => check_departed(&view, node, member, now).map_err(|why| taken(&why))?,
+            None if assigned == 0 && newest.is_none() => return Ok(false),
+            None if self.has_complete_view() => {}
+            None => {
+                return Err(taken(
+                    "it has had a holder, and this coordinator is not in contact with the cluster",
+                ));
+            }
+        }
+        let published = member.and_then(|it| certificate_of(it)).map_or(0, |it| it.held_since.as_secs());
+        // `held_since` is backdated like the start of a certificate.
+        let backdated = Validity::lasting(now, self.policy.ttl).not_before.as_secs();
+        if published < assigned && backdated.saturating_sub(assigned) < RESERVED_FOR.as_secs() {
+            return Err(taken("another host has just joined with it"));
+        }
+        Ok(true)
+    }
+}
+
+fn check_departed(view: &View, node: &NodeId, holder: &MemberView, now: UnixTime) -> Result<(), String> {
+    let state = holder.state.word();
+    let absent_seconds = now.as_secs().saturating_sub(holder.since_unix_ms / 1000);
+    if is_there(holder) {
+        Err(format!("its holder is {state}"))
+    } else if holder.state != MemberState::Left && absent_seconds < RESERVED_FOR.as_secs() {
+        Err(format!("its holder has been down for less than {} minutes", RESERVED_FOR.as_secs() / 60))
+    } else if may_be_cut_off(view, node, holder) {
+        Err("this coordinator has lost so many members that it may be cut off from the holder".to_owned())
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether the holder may be running in a part of the cluster that is at least as large as this one. Hosts that vanished
+/// at other times do not count, since a day of autoscaling can leave more of them than there are live members.
+fn may_be_cut_off(view: &View, node: &NodeId, holder: &MemberView) -> bool {
+    let alive = view.count(MemberState::Alive);
+    let is_lost = |member: &MemberView| match member.state {
+        MemberState::Suspect => true,
+        MemberState::Down => {
+            Duration::from_millis(member.since_unix_ms.abs_diff(holder.since_unix_ms)) <= SAME_OUTAGE
+                || (alive <= 1 && member.since_unix_ms > holder.since_unix_ms)
+        }
+        MemberState::Alive | MemberState::Left | MemberState::Unspecified => false,
+    };
+    let lost = view.members.iter().filter(|(other, it)| *other != node && !it.evicted && is_lost(it)).count();
+    lost > 0 && lost + 1 >= alive
+}
