@@ -1,5 +1,7 @@
 //! Commands that wait anyway also wait for a node's rate limit.
 
+use super::Session;
+use crate::error::Failure;
 use p2p_client::CallError;
 use std::time::{Duration, Instant};
 
@@ -15,6 +17,16 @@ pub(crate) async fn paced<T>(
             Some(pause) if started.elapsed().saturating_add(pause) <= wait => tokio::time::sleep(pause).await,
             Some(_) | None => return result,
         }
+    }
+}
+
+impl Session<'_> {
+    /// Like [`Self::answer`], but waits up to --timeout for a rate limit: scripts run some verbs many times in a row.
+    pub(crate) async fn answer_paced<T>(
+        &self,
+        request: impl AsyncFn() -> Result<T, CallError>,
+    ) -> Result<T, Failure> {
+        self.answer(paced(self.global().timeout, request)).await
     }
 }
 

@@ -58,6 +58,7 @@ fn a_listener_gets_the_protocol_of_its_service_and_reports_its_clients() {
         expect(&node, &register, 0, &format!("p2pctl listeners add {name} --listen "));
         edit(&node, &add, 0, &format!("p2pctl policy allow staging.{protocol}.orders "));
         edit(&node, &add, 0, "unchanged");
+        assert!(file(&node).contains("\nlisteners:\n  - {listen: "), "{}", file(&node));
         let listener = await_listener(&node, |it| it["providers"] == json!(["c"]));
         assert_eq!((&listener["protocol"], &listener["last_refusal"]), (&json!(protocol), &Value::Null));
 
@@ -74,6 +75,13 @@ fn a_listener_gets_the_protocol_of_its_service_and_reports_its_clients() {
         await_listener(&node, Value::is_null);
         edit(&node, &format!("remove {name}"), 0, "unchanged");
     }
+}
+
+#[test]
+fn an_edit_waits_for_the_rate_limit() {
+    let mut node = Node::new(60);
+    node.start(&[("P2PNODE_RATE_LIMIT_ENABLED", "true"), ("P2PNODE_RATE_LIMIT_DEFAULT_BURST", "1")]);
+    edit(&node, &format!("add db.a --protocol tcp --listen {}", reserve_port()), 0, "leads to db.a");
 }
 
 #[test]

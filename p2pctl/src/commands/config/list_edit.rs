@@ -4,11 +4,13 @@ use super::{
     entries,
     file::{ConfigFile, FileOption},
     reload,
+    render::{self, Quotes},
     set::{Edit, check, plan, preflight, same_file},
+    splice::line_end,
 };
 use crate::{error::Failure, output::Output, session::Session};
 use clap::Args;
-use p2p_node::config::{Config, GivenBy, TakesEffect};
+use p2p_node::config::{Config, GivenBy, TakesEffect, raw};
 use serde::Serialize;
 use serde_yaml::Value;
 
@@ -61,7 +63,7 @@ impl ListOptions {
             let advise =
                 |failure: Failure| failure.hint("Nothing was written; --no-reload only edits the file");
             let connection = session.connect().await.map_err(advise)?;
-            let running = session.answer(connection.config()).await?;
+            let running = session.answer_paced(async || connection.config().await).await?;
             same_file(&self.file, &running.file, &session.global().endpoint, "pass --no-reload")?;
             let overrides = [GivenBy::Environment.word(), GivenBy::Argument.word()];
             if running.settings.iter().any(|it| it.key == key && overrides.contains(&it.given_by.as_str())) {
@@ -81,6 +83,15 @@ impl ListOptions {
 fn items(file: &ConfigFile, key: &str) -> Result<Vec<Value>, Failure> {
     let entry = entries(file)?.into_iter().find(|(name, _)| name == key);
     Ok(entry.and_then(|(_, value)| value.as_sequence().cloned()).unwrap_or_default())
+}
+
+/// Moves the only item of a list to its own line, so that later items get one each.
+fn as_block(text: &str, key: &str, items: &[Value]) -> Option<String> {
+    let [item] = items else { return None };
+    let item = render::line(item, Quotes::Needed);
+    let end = line_end(text);
+    let block = text.replacen(&format!("\n{key}: [{item}]"), &format!("\n{key}:{end}  - {item}"), 1);
+    (raw::entries(&block, key).ok()? == raw::entries(text, key).ok()?).then_some(block)
 }
 
 impl ListEdit<'_> {
@@ -109,10 +120,11 @@ impl ListEdit<'_> {
             let edits = [Edit {
                 key: self.key,
                 takes_effect: TakesEffect::AtReload,
-                value: Some(Value::Sequence(self.items)),
+                value: Some(Value::Sequence(self.items.clone())),
             }];
-            let (planned, text) = plan(&self.file, &edits)?;
-            change.diff = planned.diff;
+            let (_, text) = plan(&self.file, &edits)?;
+            let text = as_block(&text, self.key, &self.items).unwrap_or(text);
+            change.diff = p2p_core::redact::message(&self.file.patch(&text));
             check(&self.file, &edits, &text, output)?;
             preflight(&self.file, &text, self.options.reloads(), output)?;
             if written {

@@ -80,7 +80,7 @@ pub(super) struct Change<'a> {
     changed: bool,
     written: bool,
     takes_effect: &'static str,
-    pub(super) diff: String,
+    diff: String,
     /// The result of --reload.
     reload: Option<Reload>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]

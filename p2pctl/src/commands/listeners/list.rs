@@ -27,7 +27,8 @@ pub(crate) struct ListArgs {}
 
 /// Runs the verb.
 pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
-    let stats = session.answer(session.connect().await?.node_stats()).await?;
+    let connection = session.connect().await?;
+    let stats = session.answer_paced(async || connection.node_stats().await).await?;
     // Findings came with the same release.
     if !stats.has_findings {
         return Err(Failure::other("this node is too old to report its listeners")

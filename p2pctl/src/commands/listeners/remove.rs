@@ -50,7 +50,8 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
         }
     }
     if let (Some(name), Some(listen), false) = (&name, shared, args.edit.no_reload) {
-        let services = session.answer(session.connect().await?.list_services()).await?;
+        let connection = session.connect().await?;
+        let services = session.answer_paced(async || connection.list_services().await).await?;
         if protocol_of(&services, name) == Some(Protocol::Grpc) {
             return Err(Failure::usage(format!(
                 "{name} shares its listener with all gRPC and HTTP services"
