@@ -347,6 +347,9 @@ impl Task {
         let (view, before) = (self.engine.view(), self.view.borrow().clone());
         for change in view.changes(&before) {
             self.metrics.member(change.before.map(Arc::as_ref), change.now.map(Arc::as_ref));
+            if change.now.is_none() {
+                self.estranged.remove(change.node);
+            }
             if change.before.into_iter().chain(change.now).any(|member| member.role() == Role::Coordinator) {
                 self.coordinators.send_modify(|coordinators| {
                     let members = &mut Arc::make_mut(coordinators).members;
