@@ -244,6 +244,27 @@ def add_and_retire_host(company: Company, random: Random) -> None:
 
 
 @operation
+def replace_autoscaled_host(company: Company, random: Random) -> None:
+    """Hosts with empty disks follow each other under one name, with their group's token."""
+    coordinator = random.choice(company.coordinators)
+    token = coordinator.run("p2pctl cluster join-token create --node 'web-*' --uses 10 --ttl 5m")
+    host = company.new_host(f"web-{next(company.numbers)}")
+    for _ in range(2):
+        host.run(f"p2pctl join {token}")
+        company.start_node(host)
+        company.start_clients(host, "shop", BRIEF)
+        company.settle()
+        refusal = company.laptop.attempt(f"p2pctl join {token} --node {host.name}").stderr
+        expect("its holder is alive" in refusal, True, f"a live host keeps its name ({refusal})")
+        company.stop_clients(host, "shop")
+        del company.nodes[host.name]
+        host.stop("node")
+        host.run("find /etc/p2p /var/lib/p2p-node -mindepth 1 -delete")
+        company.settle()
+    host.power_off()
+
+
+@operation
 def add_and_evict_host(company: Company, random: Random) -> None:
     host = add_host(company, random)
     ledger = company.ledger
