@@ -275,7 +275,7 @@ on web-1 useradd shop
 # A server that only greets stands in for PostgreSQL.
 on db-1 systemd-run --quiet --unit=orders systemd-socket-activate --listen=127.0.0.1:5432 --accept --inetd echo welcome
 await db-1 welcome bash -c 'head -n 1 </dev/tcp/127.0.0.1/5432'
-follow README.md#reach-a-database
+follow README.md#reach-a-database docs/listeners.md#reach-a-database
 await web-1 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/127.0.0.1/5432'
 
 echo "==> leave"
