@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures gossip among many nodes on this machine, optionally compared with other systems.
+"""Measures gossip among many nodes on this machine, optionally compared with Serf.
 
 For each number of nodes (--nodes accepts several), starts one coordinator and the rest as workers, all at once, and prints:
 
@@ -15,15 +15,12 @@ For each number of nodes (--nodes accepts several), starts one coordinator and t
 The times come from the nodes' logs, which are read afterwards, so that polling does not distort the measurement. Rate limits
 are off.
 
---beside serf chitchat foca measures these systems in turn: join, idle, change (a tag in Serf, a key in chitchat, a broadcast
-in foca, of 25 to 32 bytes) and kill. They use UDP without encryption. Serf (Debian: apt-get install --no-install-recommends
-serf) has one process per member; the members of the two libraries share one process (scripts/bench/rivals, built by cargo).
-All have their default configuration, except that Serf retries its seed after a second instead of 30. chitchat's failure
-detector gets faster the longer its members run: with the defaults, at least a minute here. Missing systems are skipped, with
-a notice.
+--beside serf measures Serf, too (Debian: apt-get install --no-install-recommends serf): join, idle, change (a tag) and kill.
+It uses UDP without encryption, and its default configuration, except that it retries its seed after a second instead of 30.
+If it is missing, it is skipped with a notice.
 
 Runs in its own network namespace if this user may create one; otherwise other traffic on loopback is counted, too. Standard
-library only. Takes about 2 minutes for 16 nodes and 3 for 128, and as long again for each other system.
+library only. Takes about 2 minutes for 16 nodes and 3 for 128, and as long again for Serf.
 """
 
 import argparse
@@ -34,7 +31,6 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import network  # noqa: E402
 import own_gossip  # noqa: E402
 import rival_gossip  # noqa: E402
-import rivals  # noqa: E402
 from gossip_answers import OTHERS, Answers  # noqa: E402
 from nodes import binaries, main_with  # noqa: E402
 from record import Run  # noqa: E402
@@ -73,8 +69,6 @@ def measure(arguments, folder):
 def run():
     arguments = options()
     folder = binaries(not arguments.no_build, "--bins")
-    if not arguments.no_build and set(arguments.beside) - {"serf"}:
-        rivals.build()
     if not network.enter():
         print("cannot create a network namespace (unshare): other traffic on loopback is counted, too")
     found = Run({"gossip": Answers()})

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """Runs the comparative benchmarks: path (a call through two nodes, beside haproxy and nginx), telemetry (with and without
-traces) and gossip (beside Serf, chitchat and foca). docs/benchmarks.md has the methods.
+traces) and gossip (beside Serf). docs/benchmarks.md has the methods.
 
     scripts/bench/run.py --quick       checks in about two minutes that it works here; too short for reliable figures
     scripts/bench/run.py --only path   one part; this one takes about five minutes after the build
@@ -11,7 +11,7 @@ are skipped, with a notice, if they are not installed:
 
     apt-get install --no-install-recommends nghttp2-client nginx-light haproxy serf valgrind
 
-cargo builds chitchat and foca, and build_optimized.sh the packaged node. Each result is a line in bench.jsonl in the target folder. --from prints the tables of such a
+build_optimized.sh builds the packaged node. Each result is a line in bench.jsonl in the target folder. --from prints the tables of such a
 file without measuring, and with --write puts them into the page.
 """
 
@@ -24,7 +24,6 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import gossip  # noqa: E402
 import network  # noqa: E402
 import path  # noqa: E402
-import rivals  # noqa: E402
 import telemetry  # noqa: E402
 from gossip_answers import OTHERS, Answers  # noqa: E402
 from nodes import ROOT, Trouble, binaries, main_with  # noqa: E402
@@ -51,8 +50,6 @@ def measure(arguments, found):
     folder = binaries(not arguments.no_build, "--bins", *(f"--example={name}" for part in found.parts for name in EXAMPLES[part]))
     if not arguments.no_build and "path" in found.parts and subprocess.run([os.path.join(ROOT, "scripts", "build_optimized.sh")]).returncode:
         raise Trouble("the packaged node could not be built")
-    if not arguments.no_build and "gossip" in found.parts:
-        rivals.build()
     if not network.enter():
         print("cannot create a network namespace (unshare): other traffic on loopback is counted, too")
     results = {part: PARTS[part][0].measure(chosen, folder) for part, chosen in settings.items()}

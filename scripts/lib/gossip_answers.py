@@ -6,7 +6,7 @@ import statistics
 from own_gossip import HEADERS, NEWCOMER_PATIENCE
 from tables import Ratios
 
-OTHERS = {"serf": "Serf", "chitchat": "chitchat", "foca": "foca"}
+OTHERS = {"serf": "Serf"}
 # Question, digits, key of the result and how to read it.
 QUESTIONS = [
     ("{} start at once, until each sees all, s", 2, "join", lambda join: join["from_first"]["max"]),

@@ -1,8 +1,6 @@
-"""Measures Serf, chitchat and foca on loopback in the same way as our own nodes (own_gossip.py).
+"""Measures Serf on loopback in the same way as our own nodes (own_gossip.py).
 
-Every member reports what it learns about the others, so that nothing has to be polled during a measurement: a Serf agent in its
-log, a member of a library in the output of scripts/bench/rivals. All have their default configuration, except that Serf, like
-our nodes, retries after a second instead of 30 if its seed refuses the connection.
+Every agent logs what it learns about the others, so that nothing has to be polled during a measurement.
 """
 
 import collections
@@ -14,7 +12,6 @@ import subprocess
 import threading
 import time
 
-import rivals
 from network import loopback
 from nodes import Trouble
 from own_gossip import CALM, FIRST_PORT, PAUSE, spread
@@ -27,8 +24,8 @@ SERF_STATES = {"Join": "alive", "Update": "changed", "Failed": "down"}
 VALUE = "another-abcdefghijklmnopq"
 
 
-class Rival:
-    """Members by number, and what each knows about the others."""
+class Serf:
+    """Agents by number, and what each knows about the others."""
 
     def __init__(self, program, count, patience):
         self.program, self.count, self.patience = program, count, patience
@@ -77,10 +74,6 @@ class Rival:
         for child in self.children.values():
             child.wait()
 
-
-class Serf(Rival):
-    """Serf, with an agent for each member."""
-
     def start(self):
         for member in range(self.count):
             command = [self.program, "agent", f"-node=node-{member}", f"-bind=127.0.0.1:{FIRST_PORT + member}"]
@@ -105,47 +98,16 @@ class Serf(Rival):
         child.wait()
 
 
-class Library(Rival):
-    """A library, with all members in one process."""
-
-    def __init__(self, program, name, count, patience):
-        super().__init__(program, count, patience)
-        self.name = name
-
-    def start(self):
-        self.follow("all", [self.program, self.name, str(self.count), str(FIRST_PORT)], self.event)
-
-    @staticmethod
-    def event(line):
-        found = re.fullmatch(r"([\d.]+) (\d+) (\d+) (\w+)\n", line)
-        return found and (float(found[1]), int(found[2]), int(found[3]), found[4])
-
-    def order(self, *words):
-        print(*words, file=self.children["all"].stdin, flush=True)
-
-    def change(self, member):
-        self.order("change", member)
-
-    def kill(self, member):
-        self.order("kill", member)
-
-
 def find(names):
     """Returns the available systems as name → a function that creates members, and their versions."""
-    found, versions = {}, []
-    wanted = [name for name in names if name != "serf"]
-    libraries, serf = wanted and rivals.program("gossip-rivals", *wanted), shutil.which("serf")
-    for name in names:
-        if name == "serf" and serf is None:
-            print("serf is not installed: skipped (Debian: apt-get install --no-install-recommends serf)")
-        elif name == "serf":
-            said = subprocess.run([serf, "version"], capture_output=True, text=True, timeout=10).stdout
-            versions.append(f"Serf {said.split()[0]}")
-            found[name] = functools.partial(Serf, serf)
-        elif libraries:
-            versions.append(f"{name} {rivals.version(name)}")
-            found[name] = functools.partial(Library, libraries, name)
-    return found, versions
+    if "serf" not in names:
+        return {}, []
+    serf = shutil.which("serf")
+    if serf is None:
+        print("serf is not installed: skipped (Debian: apt-get install --no-install-recommends serf)")
+        return {}, []
+    said = subprocess.run([serf, "version"], capture_output=True, text=True, timeout=10).stdout
+    return {"serf": functools.partial(Serf, serf)}, [f"Serf {said.split()[0]}"]
 
 
 def measure(rival, arguments):
