@@ -1,7 +1,11 @@
 #!/usr/bin/env python3
 """Holds the clocks of nodes 25 days ahead until they have replaced their certificates, and corrects them.
 
-The nodes must then work again by themselves, and have all revocations. `clock_jumps.py` tries many more jumps.
+The nodes must then work again by themselves, and have all revocations.
+
+With --all, one clock at a time jumps forward or back instead, by an hour to 400 days, with and without restarts. The
+other nodes must work throughout. That takes about twelve minutes.
+
 Listens on loopback only. Needs libfaketime (Debian: faketime).
 """
 
@@ -13,8 +17,7 @@ from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
-from clock_jumps import DAY, SETTINGS, Campaign, Clocks
-
+from clocks import BEYOND, DAY, HOUR, SETTINGS, Campaign, Clocks
 from nodes import Cluster, binaries, main_with, wait_for
 
 
@@ -42,23 +45,42 @@ def jump(campaign: Campaign, names: list[str], restarts: bool) -> None:
     print(f"{what}: passed", flush=True)
 
 
+def all_jumps(campaign: Campaign) -> None:
+    short = [HOUR, -HOUR, DAY, -DAY]
+    for name in "c1", "w1":
+        for seconds in *short, 40 * DAY, BEYOND, -BEYOND:
+            campaign.jump(name, seconds, restart=False)
+        for seconds in short:
+            campaign.jump(name, seconds, restart=True)
+
+
+def shorten_certificates(cluster: Cluster) -> None:
+    """Makes them as short-lived as those of nodes that have joined."""
+    nodes = ["--node=c1:coordinator", "--node=c2:coordinator", "--node=w1"]
+    cluster.seed = "127.0.0.1:1"
+    cluster.p2pctl("certs", "generate", "--out", cluster.certificates, "--days=30", "--force", *nodes)
+    cluster.seed = None
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
-    folder = parser.parse_args().binaries or binaries(True)
+    parser.add_argument("--all", action="store_true", help="try jumps of all sizes")
+    arguments = parser.parse_args()
+    folder = arguments.binaries or binaries(True)
     with Cluster(folder, ["c1", "c2:coordinator", "w1"], SETTINGS) as cluster:
         os.environ.update(XDG_CONFIG_HOME=cluster.directory)
-        # As short-lived as those of nodes that have joined.
-        nodes = ["--node=c1:coordinator", "--node=c2:coordinator", "--node=w1"]
-        cluster.seed = "127.0.0.1:1"
-        cluster.p2pctl("certs", "generate", "--out", cluster.certificates, "--days=30", "--force", *nodes)
-        cluster.seed = None
+        if not arguments.all:
+            shorten_certificates(cluster)
         campaign = Campaign(cluster, Clocks(cluster.directory))
         campaign.well(list(campaign.ports), "at the start")
         for number, name in enumerate(["c1", "c2"]):
             campaign.revoke(name, number)
-        jump(campaign, ["c1"], restarts=True)
-        jump(campaign, ["c1", "c2", "w1"], restarts=False)
+        if arguments.all:
+            all_jumps(campaign)
+        else:
+            jump(campaign, ["c1"], restarts=True)
+            jump(campaign, ["c1", "c2", "w1"], restarts=False)
 
 
 if __name__ == "__main__":

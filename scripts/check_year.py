@@ -17,8 +17,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 from check_clocks import is_replaced
-from clock_jumps import DAY, Clocks
 
+from clocks import DAY, Clocks
 from expectations import expect
 from nodes import Cluster, Node, Trouble, binaries, free_ports, main_with, program, wait_for
 
