@@ -5,10 +5,13 @@
   rpc          /rpc takes a body as editors save it, and carries metadata and status details to and from grpcio
   first steps  generate_certs.sh, a coordinator with its files in the working directory and worker.yaml, in either order
   company CA   an intermediate by openssl issues, joins and signs tokens; curl trusts only the root
+  TLS          the versions, ciphers and protocols that openssl can negotiate; curl with a client certificate
+  grpcurl      lists and calls by reflection, over TLS and over the node's socket
   open files   more idle connections than the hard limit allows
   traces       a collector that requires a client certificate, and asks for a pause
 
-Listens on loopback only. Needs openssl and curl. Installs grpcio and PyYAML in the target directory.
+Listens on loopback only. Needs openssl, curl, and grpcurl or micromamba.
+Installs grpcio and PyYAML in the target directory.
 """
 
 import argparse
@@ -22,6 +25,7 @@ import random
 import shutil
 import ssl
 import struct
+import subprocess
 import sys
 import threading
 import time
@@ -33,6 +37,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import released
 from expectations import expect
 from nodes import ROOT, Cluster, Node, Process, binaries, free_ports, main_with, wait_for
+from servers import install_from_conda
 
 PROTO = """
 syntax = "proto3";
@@ -228,6 +233,42 @@ def check_company_ca(cluster: Cluster) -> None:
     print("company CA: passed", flush=True)
 
 
+def check_tls(node: Node) -> None:
+    cluster = node.cluster
+    ca = cluster.certificate("ca")
+    client = ["openssl", "s_client", "-connect", node.address, "-CAfile", ca, "-verify_return_error"]
+    for options, wanted in {
+        "-tls1_2": "New, TLSv1.2",
+        "-tls1_3": "New, TLSv1.3",
+        # At a higher security level, openssl itself would refuse. This text is for an alert that it receives.
+        "-tls1_1 -cipher DEFAULT@SECLEVEL=0": "SSL alert number",
+        "-tls1_2 -cipher ECDHE-ECDSA-AES128-SHA": "alert handshake failure",
+        "-alpn h2,http/1.1": "ALPN protocol: h2",
+        "-alpn http/1.1": "ALPN protocol: http/1.1",
+        "-verify_hostname localhost": "Verified peername: localhost",
+    }.items():
+        done = subprocess.run([*client, *options.split()], input=b"", capture_output=True, timeout=30)
+        expect(wanted.encode() in done.stdout + done.stderr, True, f"openssl s_client {options} prints {wanted!r}")
+    curl = ["curl", "-sS", "--noproxy", "*", "--cacert", ca, "-o", os.devnull, "-w", "%{http_code} %{http_version}"]
+    admin = ["--cert", cluster.certificate("admin"), "--key", cluster.key("admin")]
+    for version in "1.1", "2":
+        command = [*curl, f"--http{version}", f"https://{node.address}/cluster/nodes"]
+        expect(released.run(*command), f"401 {version}", "curl without a certificate")
+        expect(released.run(*command, *admin), f"200 {version}", "curl as the admin")
+    print("TLS: passed", flush=True)
+
+
+def check_grpcurl(node: Node, socket: str) -> None:
+    install_from_conda("grpcurl", "grpcurl")
+    cluster = node.cluster
+    tls = ["-cacert", cluster.certificate("ca"), "-cert", cluster.certificate("admin"), "-key", cluster.key("admin")]
+    for target in [*tls, node.address], ["-plaintext", f"unix://{socket}"]:
+        expect("mirror.Mirror" in released.run("grpcurl", *target, "list").split(), True, f"list at {target[-1]}")
+        response = released.run("grpcurl", "-d", '{"text": "tea"}', *target, "mirror.Mirror/Echo")
+        expect(json.loads(response), {"text": "tea"}, f"a call at {target[-1]}")
+    print("grpcurl: passed", flush=True)
+
+
 def check_open_files(cluster: Cluster) -> None:
     node = cluster.start("limited", joins=False, before=["prlimit", "--nofile=64:256"])
     wait_for(node.ready, "limited is ready")
@@ -290,17 +331,20 @@ def main() -> None:
         Path(cluster.directory, "mirror.proto").write_text(PROTO)
         released.protoc(f"-I{cluster.directory}", f"--python_out={cluster.directory}", "mirror.proto")
         sys.path.insert(0, cluster.directory)
-        node = cluster.start("entry")
+        socket = f"{cluster.directory}/entry.sock"
+        node = cluster.start("entry", settings={"listen_socket": socket})
         wait_for(node.ready, "entry is ready")
         # These two mostly wait.
         waiting = [pool.submit(check, cluster) for check in (check_company_ca, check_traces)]
         check_first_steps(cluster, True)
         check_first_steps(cluster, False)
+        check_tls(node)
         check_open_files(cluster)
         received: list[bytes] = []
         server = serve_mirror(cluster, received)
         wait_for(lambda: "result" in post(node, request("Echo", {}).encode()), "the mirror serves")
         check_rpc(node)
+        check_grpcurl(node, socket)
         for check in waiting:
             check.result()
         check_json(node, received)

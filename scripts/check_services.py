@@ -116,6 +116,36 @@ def call_with_json(pair: Pair) -> None:
     expect(json.loads(response["json"])["name"], name, "a generic call")
 
 
+def call_with_reflection(pair: Pair) -> None:
+    """The entry node answers grpcio's reflection and health clients for a service of another node."""
+    import grpc
+    from google.protobuf.descriptor_pool import DescriptorPool
+    from google.protobuf.message_factory import GetMessageClass
+    from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+    from grpc_health.v1.health_pb2_grpc import HealthStub
+    from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+
+    cluster = pair.cluster
+    files = cluster.certificate("ca"), cluster.key("admin"), cluster.certificate("admin")
+    tls = grpc.ssl_channel_credentials(*(Path(file).read_bytes() for file in files))
+    with grpc.secure_channel(pair.entry.address, tls, [("grpc.enable_http_proxy", 0)]) as channel:
+        database = ProtoReflectionDescriptorDatabase(channel)
+        pool = DescriptorPool(database)
+        for service, name, field in ("shop.Stock", "Get", "name"), ("p2p.v1.SystemService", "Echo", "message"):
+            expect(service in database.get_services(), True, f"reflection lists {service}")
+            method = pool.FindServiceByName(service).FindMethodByName(name)
+            request = GetMessageClass(method.input_type)(**{field: "tea"})
+            call = channel.unary_unary(f"/{service}/{name}", None, GetMessageClass(method.output_type).FromString)
+            expect(getattr(call(request.SerializeToString(), timeout=10), field), "tea", f"{name} by reflection")
+        health = HealthStub(channel)
+        for service in "", "shop.Stock":
+            request = HealthCheckRequest(service=service)
+            expect(health.Check(request, timeout=10).status, HealthCheckResponse.SERVING, f"Check of {service!r}")
+            expect(next(health.Watch(request, timeout=10)).status, HealthCheckResponse.SERVING, f"Watch of {service!r}")
+        unknown = health.Check.future(HealthCheckRequest(service="no.Such"), timeout=10)
+        expect(unknown.code().name, "NOT_FOUND", "Check of an unknown service")
+
+
 def check_server(pair: Pair, name: str, command: list[str | Path]) -> None:
     for features in [], ["gzip"], ["reflection"], ["reflection", "gzip"]:
         port = free_ports(1)[0]
@@ -131,6 +161,7 @@ def check_server(pair: Pair, name: str, command: list[str | Path]) -> None:
             pair.services("register", f"--proto={LIB}/stock.proto", *upstream)
             pair.awaits("shop.Stock", "serving")
         call_with_json(pair)
+        call_with_reflection(pair)
         server.child.send_signal(signal.SIGUSR1)
         pair.awaits("shop.Stock", "not_serving")
         server.stop(signal.SIGKILL)
