@@ -6,14 +6,14 @@
 #   target/dist/p2p-core-VERSION-ARCH-linux.tar.gz
 #   target/dist/p2p-node_VERSION_ARCH.deb           (if dpkg-deb is installed)
 #
-# p2p-node is built by build_optimized.sh, which takes three builds. If that lacks a tool, it is built plainly.
+# p2p-node is built by build_optimized.sh, which takes three builds. If that lacks a tool, this fails.
 #
 # The archive is reproducible, byte for byte, if the toolchain builds the same binaries: its timestamps are those of the last
 # commit. Only a plain build does, since no two profiles are the same. The binaries need at least the glibc version of the
 # machine that built them.
 #
 # Arguments: --plain (no profile-guided optimization), --no-build (use the existing binaries of a plain build), --debug (use
-# the debug profile, to try this script)
+# the debug profile, and compress quickly), --out DIR (instead of target/dist)
 set -eu
 # The content must not depend on who packs it.
 umask 022
@@ -22,14 +22,18 @@ cd "$(dirname "$0")/.."
 build=yes
 optimize=yes
 profile=release
-for argument; do
-    case $argument in
+level=9
+dist=${CARGO_TARGET_DIR:-target}/dist
+while [ $# -gt 0 ]; do
+    case $1 in
         --plain) optimize=no ;;
         --no-build) build=no optimize=no ;;
-        --debug) profile=debug optimize=no ;;
+        --debug) profile=debug optimize=no level=1 ;;
+        --out) dist=$2; shift ;;
         -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p}' "$0"; exit 0 ;;
-        *) echo "unknown argument $argument; try --help" >&2; exit 2 ;;
+        *) echo "unknown argument $1; try --help" >&2; exit 2 ;;
     esac
+    shift
 done
 
 if [ "$build" = yes ]; then
@@ -40,19 +44,12 @@ fi
 bin=${CARGO_TARGET_DIR:-target}/$profile
 node=$bin/p2p-node
 if [ $optimize = yes ]; then
-    code=0
-    optimized=$(scripts/build_optimized.sh) || code=$?
-    case $code in
-        0) node=$optimized ;;
-        69) echo "warning: p2p-node is built plainly, and takes more CPU time per call" >&2 ;;
-        *) exit "$code" ;;
-    esac
+    node=$(scripts/build_optimized.sh) || { echo "the optimized build failed; --plain packs a slower node" >&2; exit 1; }
 fi
-dist=${CARGO_TARGET_DIR:-target}/dist
 version=$("$node" --version | cut -d ' ' -f 2)
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || date +%s)
 export SOURCE_DATE_EPOCH
-rm -rf "$dist"
+rm -f "$dist"/p2p-core-*.tar.gz "$dist"/p2p-node_*.deb
 mkdir -p "$dist"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -81,7 +78,7 @@ cp -r proto/p2p proto/grpc "$root/proto/"
 chmod -R u+rwX,go+rX,go-w "$root"
 find "$root" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} +
 tar --create --sort=name --owner=0 --group=0 --numeric-owner --directory "$work" "$name" |
-    gzip --no-name --best >"$dist/$name.tar.gz"
+    gzip --no-name -$level >"$dist/$name.tar.gz"
 
 # --- Debian package --------------------------------------------------------------------------------------------
 
@@ -99,7 +96,7 @@ if command -v dpkg-deb >/dev/null; then
     install -m 0644 deploy/systemd/p2p-node.tmpfiles.conf "$tree/usr/lib/tmpfiles.d/p2p-node.conf"
     install -m 0644 config/coordinator.yaml config/worker.yaml "$doc/examples/"
     cp -r deploy/prometheus deploy/grafana "$doc/examples/"
-    install -m 0644 README.md ARCHITECTURE.md CONTRIBUTING.md "$doc/"
+    install -m 0644 README.md ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md "$doc/"
     install -D -m 0644 deploy/README.md "$doc/deploy/README.md"
     install -m 0644 LICENSE "$doc/copyright"
     ln -s copyright "$doc/LICENSE"
@@ -126,8 +123,10 @@ Description: services find and call each other over gossip and mutual TLS
 CONTROL
     chmod -R u+rwX,go+rX,go-w "$tree"
     find "$tree" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} +
-    dpkg-deb --build --root-owner-group "$tree" "$dist" >&2
+    set --
+    [ $profile = release ] || set -- -Znone
+    dpkg-deb "$@" --build --root-owner-group "$tree" "$dist" >&2
 fi
 
-(cd "$dist" && sha256sum -- * >SHA256SUMS)
+(cd "$dist" && sha256sum p2p-* >SHA256SUMS)
 cat "$dist/SHA256SUMS"
