@@ -7,6 +7,10 @@ _default:
 check:
     .ci/run
 
+# Build the optimized package and run the long checks on it, or some: `just release-check guides hosts`
+release-check *ARGS:
+    .ci/release-check {{ ARGS }}
+
 # Run all tests, or those whose names contain a word: `just test merge`
 test *ARGS:
     cargo test --workspace --locked {{ ARGS }}
@@ -27,6 +31,6 @@ doc:
 dev *ARGS:
     cargo run --locked -p p2pctl -- dev {{ ARGS }}
 
-# Run the benchmarks against nginx, haproxy, Serf, chitchat and foca: `just bench --quick`
+# Run the benchmarks against nginx, haproxy and Serf: `just bench --quick`
 bench *ARGS:
     scripts/bench/run.py {{ ARGS }}

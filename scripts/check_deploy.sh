@@ -6,9 +6,9 @@
 # exposure score that systemd-analyze gives the unit. check_systemd.py and check_hosts.sh test the rest with systemd, and
 # scripts/check_containers.sh with Docker and Kubernetes.
 #
-# Needs dpkg-deb, systemd-analyze, systemd-sysusers, systemd-tmpfiles (Debian: systemd) and python3 with yaml. The first run puts
+# Needs dpkg-deb, systemd-analyze, systemd-sysusers, systemd-tmpfiles (Debian: systemd) and python3 with venv. The first run puts
 # missing tools for Docker and Kubernetes into target/interop: docker-compose from conda-forge if micromamba is installed, and
-# kubernetes-validate from PyPI. Without them, and without hadolint, their checks are skipped.
+# kubernetes-validate from PyPI. Without docker-compose or hadolint, their checks are skipped.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -71,6 +71,14 @@ systemd-analyze verify --root="$tree" p2p-node.service >"$work/verify" 2>&1 || {
 if grep p2p-node "$work/verify"; then exit 1; fi
 systemd-analyze security --offline=yes --threshold=20 deploy/systemd/p2p-node.service | tail -n 1
 
+tools=${CARGO_TARGET_DIR:-target}/interop
+mkdir -p "$tools"
+# shellcheck source=scripts/lib/programs.sh
+. scripts/lib/programs.sh
+[ -x "$tools/venv/bin/pip" ] || python3 -m venv "$tools/venv"
+"$tools/venv/bin/pip" install -q --disable-pip-version-check kubernetes-validate PyYAML
+PATH=$tools/venv/bin:$PATH
+
 echo "==> YAML"
 find deploy -name '*.y*ml' -print | sort | xargs python3 -c '
 import sys, yaml
@@ -79,15 +87,12 @@ for file in sys.argv[1:]:
     print(file, len(documents))
 '
 
-tools=${CARGO_TARGET_DIR:-target}/interop
-mkdir -p "$tools"
-# shellcheck source=scripts/lib/programs.sh
-. scripts/lib/programs.sh
 # accepts NAME PROGRAM ARGUMENT...: runs the program, unless it is missing and PROGRAM is empty.
 accepts() {
     echo "==> $1"
+    name=$1
     shift
-    if [ -n "$1" ]; then "$@"; else echo "SKIP  not installed, and not available"; fi
+    if [ -n "$1" ]; then "$@"; else echo "SKIP  $name is not installed"; fi
 }
 accepts hadolint "$(command -v hadolint || true)" deploy/Dockerfile
 accepts docker-compose "$(conda_program docker-compose "$tools")" --file deploy/compose.yaml config --quiet
@@ -96,4 +101,4 @@ python3 -c '
 import sys, yaml
 yaml.safe_dump_all(yaml.safe_load(sys.stdin)["items"], sys.stdout)
 ' <deploy/kubernetes/p2p-core.yaml >"$work/kubernetes.yaml"
-accepts kubernetes-validate "$(pypi_program kubernetes-validate "$tools" kubernetes-validate)" --strict "$work/kubernetes.yaml"
+accepts kubernetes-validate kubernetes-validate --strict "$work/kubernetes.yaml"

@@ -10,28 +10,27 @@
 # grpcurl and Redis come from conda-forge, into target/interop, if micromamba is installed.
 #
 # Arguments: --clone (use a new clone of the last commit, built as the pages say), --install (as root: install Go with the command
-# in languages.md, for the parts that need it), --no-build (use existing binaries), --debug (use the debug profile), --links-only,
-# --tutorial-only
+# in languages.md, for the parts that need it), --binaries DIR (with DIR/examples; default: build them in the release profile),
+# --links-only, --tutorial-only
 set -eu
 cd "$(dirname "$0")/.."
 
 clone=
 install=
-build=yes
-profile=release
+bin=
 links_only=
 tutorial_only=
-for argument; do
-    case $argument in
+while [ $# -gt 0 ]; do
+    case $1 in
         --clone) clone=yes ;;
         --install) install=yes ;;
-        --no-build) build=no ;;
-        --debug) profile=debug ;;
+        --binaries) bin=$(realpath "$2"); shift ;;
         --links-only) links_only=yes ;;
         --tutorial-only) tutorial_only=yes ;;
         -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p}' "$0"; exit 0 ;;
-        *) echo "unknown argument $argument; try --help" >&2; exit 2 ;;
+        *) echo "unknown argument $1; try --help" >&2; exit 2 ;;
     esac
+    shift
 done
 
 work=$(mktemp -d)
@@ -55,18 +54,16 @@ if [ -n "$install" ]; then
     DEBIAN_FRONTEND=noninteractive python3 scripts/lib/run_docs.py --folder "$work" --only install docs/languages.md
 fi
 
-if [ "$build" = yes ]; then
+if [ -z "$bin" ]; then
     if [ -n "$clone" ]; then
         echo "==> the builds of the pages"
         # Keeps the README's `cargo install` out of the caller's ~/.cargo/bin.
         export CARGO_INSTALL_ROOT="$work/installed"
         XDG_CONFIG_HOME=$work python3 scripts/lib/run_docs.py --only clone README.md docs/tutorial.md docs/calling.md docs/services.md
     fi
-    set --
-    [ $profile = debug ] || set -- --release
-    cargo build "$@" --locked -p p2p-node -p p2pctl -p p2p-client --bins --example greeter --example bench --example call
+    cargo build --release --locked -p p2p-node -p p2pctl -p p2p-client --bins --example greeter --example bench --example call
+    bin=$(realpath "${CARGO_TARGET_DIR:-target}/release")
 fi
-bin=$(cd "${CARGO_TARGET_DIR:-target}/$profile" && pwd)
 tools=${CARGO_TARGET_DIR:-target}/interop
 mkdir -p "$tools"
 # shellcheck source=scripts/lib/programs.sh

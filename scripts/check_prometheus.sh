@@ -6,19 +6,17 @@
 #
 # Needs python3, curl, and Prometheus: either installed, or Debian's package, which is unpacked in target/interop.
 #
-# Arguments: --no-build (use existing binaries), --debug (use the debug profile), --base-port PORT (the first of four ports,
+# Arguments: --binaries DIR (default: build them in the release profile), --base-port PORT (the first of four ports,
 # default 18101), --rules-only (run only promtool on files, without cluster and binaries)
 set -eu
 cd "$(dirname "$0")/.."
 
-build=yes
-profile=release
+bin=
 base_port=18101
 rules_only=
 while [ $# -gt 0 ]; do
     case $1 in
-        --no-build) build=no ;;
-        --debug) profile=debug ;;
+        --binaries) bin=$2; shift ;;
         --base-port) base_port=$2; shift ;;
         --rules-only) rules_only=yes ;;
         -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p}' "$0"; exit 0 ;;
@@ -28,7 +26,6 @@ while [ $# -gt 0 ]; do
 done
 
 tools=${CARGO_TARGET_DIR:-target}/interop
-bin=${CARGO_TARGET_DIR:-target}/$profile
 mkdir -p "$tools"
 # shellcheck source=scripts/lib/programs.sh
 . scripts/lib/programs.sh
@@ -46,10 +43,9 @@ echo "==> rules and their tests"
 "$promtool" test rules deploy/prometheus/alerts_test.yml
 [ -z "$rules_only" ] || exit 0
 
-if [ "$build" = yes ]; then
-    set --
-    [ $profile = debug ] || set -- --release
-    cargo build "$@" --locked -p p2p-node -p p2pctl --bins
+if [ -z "$bin" ]; then
+    cargo build --release --locked -p p2p-node -p p2pctl --bins
+    bin=${CARGO_TARGET_DIR:-target}/release
 fi
 
 work=$(mktemp -d)

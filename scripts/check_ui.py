@@ -183,13 +183,12 @@ def many(page, node):
 def run():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--pictures", help="folder for the screenshots")
-    parser.add_argument("--no-build", action="store_true", help="use existing release binaries")
-    parser.add_argument("--debug", action="store_true", help="use existing debug binaries")
+    parser.add_argument("--binaries", type=os.path.abspath, metavar="DIR", help="default: build them in the release profile")
     arguments = parser.parse_args()
     if needs():
         raise Trouble(needs())
     target = os.path.abspath(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")))
-    folder = os.path.join(target, "debug") if arguments.debug else binaries(not arguments.no_build)
+    folder = arguments.binaries or binaries(True)
     target = os.path.join(target, "check_ui")
     pictures = arguments.pictures or target
     os.makedirs(pictures, exist_ok=True)

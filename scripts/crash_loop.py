@@ -25,7 +25,7 @@ import threading
 import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "lib"))
-from nodes import ROOT, Cluster, Trouble, binaries, free_ports, main_with, wait_for  # noqa: E402
+from nodes import Cluster, Trouble, binaries, free_ports, main_with, wait_for  # noqa: E402
 
 SETTINGS = {"rate_limit_enabled": False, "state_autosave_interval": "50ms", "log_level": "warn"}
 FRESH = 100
@@ -170,12 +170,10 @@ def run():
     parser.add_argument("--rounds", type=int, default=int(os.environ.get("ROUNDS", 1000)), help="default 1000, or $ROUNDS")
     parser.add_argument("--limit", type=float, default=20, help="maximum seconds for a start (default 20)")
     parser.add_argument("--seed", type=int, help="random seed; the exact moments still depend on the machine")
-    parser.add_argument("--no-build", action="store_true", help="use existing release binaries")
-    parser.add_argument("--debug", action="store_true", help="use existing debug binaries")
+    parser.add_argument("--binaries", type=os.path.abspath, metavar="DIR", help="default: build them in the release profile")
     arguments = parser.parse_args()
     random.seed(arguments.seed)
-    target = os.path.abspath(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")))
-    folder = os.path.join(target, "debug") if arguments.debug else binaries(not arguments.no_build)
+    folder = arguments.binaries or binaries(True)
 
     campaign, begun = Campaign(folder, arguments.limit), time.monotonic()
     for first in range(0, arguments.rounds, FRESH):

@@ -9,12 +9,20 @@
 #   scripts/simulate.sh relays                        1,000 nodes, 90 % of them outbound-only, whose relays restart
 #   scripts/simulate.sh speed                         how long ten minutes of 1,000 nodes take
 #
+# With --debug first, it reuses the build of the tests.
 # A failing run prints its seed and its last events, and makes the exit code non-zero.
 set -eu
 cd "$(dirname "$0")/.."
 
+build="--release -p p2p-core"
+if [ "${1:-}" = --debug ]; then
+    build=--workspace
+    shift
+fi
+
 simulate() {
-    cargo test --release --locked -p p2p-core --test sim -- --ignored --nocapture --exact "$1"
+    # shellcheck disable=SC2086  # several words
+    cargo test $build --locked --test sim -- --ignored --nocapture --exact "$1"
 }
 
 # campaign SEEDS NODES

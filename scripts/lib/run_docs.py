@@ -9,6 +9,7 @@ at the first block that does not behave as the page says."""
 import argparse
 import os
 import pty
+import random
 import re
 import shutil
 import signal
@@ -34,7 +35,9 @@ QUESTION = re.compile(r"[:?\]] $")
 
 def free_ports(count):
     """Returns the first of `count` consecutive free ports, as `p2pctl dev` needs them."""
-    for base in range(21001, 29001, 10):
+    # At random, because another run may have chosen ports on which it does not listen yet.
+    bases = range(21001, 29001, 20)
+    for base in random.sample(bases, len(bases)):
         sockets = []
         try:
             for port in range(base, base + count):
