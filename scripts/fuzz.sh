@@ -1,19 +1,44 @@
-#!/bin/sh
-# Feeds mutated inputs to the parsers of gossip, of requests, of the policy and the configuration, and of names and addresses.
-# A failing input is kept in node/core/fuzz/failures, and the exit code is then non-zero. Not part of `cargo test`; `.ci/run`
-# runs it briefly.
+#!/usr/bin/env bash
+# Runs libFuzzer on the targets of node/core/fuzz. Needs a C++ compiler (Debian: g++).
 #
-# Arguments: SECONDS in total (default 10), then options of the fuzzer: --seed N, --target NAME, --input FILE,
-# --make-corpus
-set -eu
-cd "$(dirname "$0")/.."
+# Usage: scripts/fuzz.sh SECONDS [TARGET...]
+#
+# The targets, by default all, share the time. target/fuzz keeps their logs, and the inputs from which the next run continues.
+# Exits with 1 if an input failed; add that to node/core/fuzz/corpus, which `cargo test` replays.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-seconds=10
-case ${1:-} in
-    -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p}' "$0"; exit 0 ;;
-    [0-9]*) seconds=$1; shift ;;
-esac
+if [[ ! ${1:-} =~ ^[1-9][0-9]*$ ]]; then
+    sed -n '2,/^set/s/^# \?//p' scripts/fuzz.sh
+    [[ ${1:-} == @(-h|--help) ]] && exit 0
+    exit 2
+fi
+seconds=$1
+shift
+build=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+work=$build/fuzz
+fuzzer=$work/debug/examples/fuzz
 
-# The dev profile optimizes p2p-core and checks for overflows. With the whole workspace, the build of the tests is reused.
-cargo build --workspace --locked --quiet --example fuzz
-exec "${CARGO_TARGET_DIR:-target}/debug/examples/fuzz" --seconds "$seconds" "$@"
+# Reuses the dependencies of the tests. Cargo keeps what a wrapper has compiled apart from the rest.
+CARGO_BUILD_BUILD_DIR=$build CARGO_INCREMENTAL=0 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/instrument.sh \
+    cargo build --workspace --locked --features p2p-core-fuzz/libfuzzer --example fuzz --target-dir "$work"
+
+names=$(FUZZ_WRITE_SEEDS=$work/corpus "$fuzzer")
+targets=("$@")
+(($#)) || mapfile -t targets <<<"$names"
+# Rounded up, since 0 means no limit.
+share=$(((seconds + ${#targets[@]} - 1) / ${#targets[@]}))
+
+status=0
+for target in "${targets[@]}"; do
+    log=$work/$target.log
+    if FUZZ_TARGET=$target "$fuzzer" -max_total_time="$share" -timeout=10 -print_funcs=0 \
+        -artifact_prefix="$work/$target-" "$work/corpus/$target" >"$log" 2>&1; then
+        echo "$target: $(grep -aw DONE "$log")"
+    else
+        tail -n 30 "$log"
+        echo "$target: FAILED; to repeat it: FUZZ_TARGET=$target $fuzzer FILE"
+        status=1
+    fi
+done
+exit "$status"

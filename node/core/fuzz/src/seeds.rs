@@ -1,4 +1,4 @@
-//! Generates the corpus from the messages that two engines exchange when they meet, publish and revoke.
+//! The first inputs of each target: the files of `corpus/`, and what two engines send when they meet, publish and revoke.
 
 use crate::cluster::{START_MS, at_ms, certificate, cluster, drain, engine, introduced};
 use p2p_core::{Epoch, gossip, wire};
@@ -10,15 +10,35 @@ use prost::Message as _;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
-    path::Path,
 };
 
 /// The maximum number of inputs per target; for messages, per kind.
 const MOST: usize = 24;
 const MOST_OF_KIND: usize = 4;
 
-/// Writes the corpus to `directory`, replacing files of the same names.
-pub(crate) fn write(directory: &Path) -> io::Result<()> {
+/// Inputs by file name.
+type Inputs = BTreeMap<String, Vec<u8>>;
+
+/// All seeds, by the name of their target.
+pub(crate) fn by_target() -> io::Result<BTreeMap<String, Inputs>> {
+    let name = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+    let mut seeds = BTreeMap::<String, Inputs>::new();
+    for (target, inputs) in generated() {
+        let names = (0..).map(|index| format!("generated-{index:02}"));
+        seeds.insert(target.to_owned(), names.zip(inputs).collect());
+    }
+    for directory in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/corpus"))? {
+        let directory = directory?;
+        for file in fs::read_dir(directory.path())? {
+            let file = file?;
+            seeds.entry(name(&directory)).or_default().insert(name(&file), fs::read(file.path())?);
+        }
+    }
+    Ok(seeds)
+}
+
+/// The seeds of gossip are generated, so that they follow the protocol.
+fn generated() -> [(&'static str, Vec<Vec<u8>>); 5] {
     let said = conversation();
     let messages = said.iter().map(|kind| GossipMessage { kind: Some(kind.clone()) }.encode_to_vec());
     // The first byte of a message names its kind.
@@ -48,22 +68,13 @@ pub(crate) fn write(directory: &Path) -> io::Result<()> {
         }
     }
     let frames = [frames(None), frames(Some(16))].concat();
-    for (name, inputs) in [
+    [
         ("frame", frames),
         ("message", messages),
-        ("packet", packets),
-        ("state", states),
-        ("segment", segments),
-    ] {
-        let target = directory.join(name);
-        fs::create_dir_all(&target)?;
-        let of_messages = matches!(name, "frame" | "message");
-        let inputs = if of_messages { inputs } else { some(inputs, MOST) };
-        for (index, input) in inputs.iter().enumerate() {
-            fs::write(target.join(format!("{index:02}")), input)?;
-        }
-    }
-    Ok(())
+        ("packet", some(packets, MOST)),
+        ("state", some(states, MOST)),
+        ("segment", some(segments, MOST)),
+    ]
 }
 
 /// At most `most` different inputs, chosen evenly over all lengths.

@@ -1,14 +1,15 @@
 //! One function per decoder of foreign bytes.
 
 use crate::cluster::{START_MS, at_ms, cluster, drain, engine, introduced, node};
-use p2p_core::{gossip, wire};
+use p2p_config::{Config, ConfigErrors};
+use p2p_core::{gossip, portable, wire};
 use p2p_node::{identity, server};
 use p2p_proto::v1::{
     GossipFrame, GossipMessage, Hello, OwnerState, OwnerStates, PolicyOffer, PolicyStamp, RevocationSegment,
     RevocationSegments, SignedPolicy, gossip_message::Kind,
 };
 use prost::Message as _;
-use std::{fmt::Display, str::FromStr};
+use std::{fmt::Display, fs, str::FromStr};
 
 /// A named function that takes an input.
 pub(crate) struct Target {
@@ -17,7 +18,7 @@ pub(crate) struct Target {
 }
 
 /// All targets.
-pub(crate) const TARGETS: [Target; 11] = [
+pub(crate) const TARGETS: [Target; 14] = [
     Target { name: "frame", run: frame },
     Target { name: "message", run: message },
     Target { name: "packet", run: |bytes| feed(Kind::Membership(bytes.to_vec().into())) },
@@ -25,6 +26,9 @@ pub(crate) const TARGETS: [Target; 11] = [
     Target { name: "segment", run: segment },
     Target { name: "policy", run: policy },
     Target { name: "config", run: config },
+    Target { name: "drop_in", run: drop_in },
+    Target { name: "proxy", run: proxy },
+    Target { name: "portable", run: portable_globs },
     Target { name: "names", run: names },
     Target { name: "connection", run: server::fuzz::connection },
     Target { name: "head", run: server::fuzz::head },
@@ -82,11 +86,46 @@ fn policy(bytes: &[u8]) {
     }));
 }
 
-/// Reads a node's configuration. Its errors are printed to terminals.
+/// Reads a node's configuration.
 fn config(bytes: &[u8]) {
-    if let Err(errors) = p2p_config::Config::from_yaml(&String::from_utf8_lossy(bytes), "node.yaml") {
+    assert_printable(Config::from_yaml(&String::from_utf8_lossy(bytes), "node.yaml"));
+}
+
+/// Reads a file of `node.d`, in any encoding, beside lists that it may clash with.
+fn drop_in(bytes: &[u8]) {
+    const MAIN: &str = "node_id: web-1
+services: [{name: shop.Prices, upstream: 'http://127.0.0.1:50050'}]
+listeners: [{listen: 8000}]";
+    let directory = tempfile::Builder::new().prefix("node").suffix(".d").tempdir().expect("a directory");
+    fs::write(directory.path().join("shop.yaml"), bytes).expect("a file");
+    assert_printable(Config::from_yaml_at(MAIN, &directory.path().with_extension("yaml")));
+}
+
+/// Errors, with the lines that were located for them, are printed to terminals.
+fn assert_printable(config: Result<Config, ConfigErrors>) {
+    if let Err(errors) = config {
         let errors = errors.to_string();
         assert!(!errors.contains(|c: char| c.is_control() && c != '\n'), "{errors:?}");
+    }
+}
+
+/// Reads `https_proxy` from the first line, `no_proxy` from the second, and hosts from the rest.
+fn proxy(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    let variable = |name: &str| text.lines().nth(usize::from(name == "no_proxy")).map(str::to_owned);
+    let Some(proxy) = p2p_transport::connect::ProxyEnv::read(variable) else { return };
+    assert!(proxy.problem().is_none_or(|problem| !problem.contains(char::is_control)));
+    for host in text.lines().skip(2) {
+        assert_eq!(proxy.exempts(host), proxy.exempts(&host.to_ascii_uppercase()), "{host:?}");
+    }
+}
+
+/// Reads each line as a glob of a credential. It must mean the same after a renewal, and older nodes must see no hyphen.
+fn portable_globs(bytes: &[u8]) {
+    for glob in String::from_utf8_lossy(bytes).lines().map(portable::unescape) {
+        let escaped = portable::escape(&glob);
+        assert!(!escaped.contains('-'), "{escaped:?}");
+        assert_eq!(portable::unescape(&escaped), glob);
     }
 }
 
@@ -107,8 +146,6 @@ fn names(bytes: &[u8]) {
         read::<p2p_core::namespace::Namespace>(text);
         read::<p2p_config::service::HealthUrl>(text);
         drop(p2p_core::redact::message(text));
-        let proxy = p2p_transport::connect::ProxyEnv::read(|_| Some(text.to_owned()));
-        drop(proxy.map(|proxy| (proxy.problem(), proxy.exempts(text), proxy.exempts("::1"))));
         read::<p2p_config::service::UpstreamTarget>(text);
         read::<p2p_core::policy::Allow>(text);
         read::<p2p_core::policy::NameGlob>(text);
