@@ -134,13 +134,12 @@ def run():
     parser.add_argument("--seed", type=int, default=1, help="random seed (default 1)")
     parser.add_argument("--grown", type=float, default=40, help="maximum growth of the node's memory in megabytes (default 40)")
     parser.add_argument("--only", choices=["schemathesis", "h2load", "http1", "http2"], help="run only this kind")
-    parser.add_argument("--no-build", action="store_true", help="use existing release binaries")
-    parser.add_argument("--debug", action="store_true", help="use existing debug binaries")
+    parser.add_argument("--binaries", type=os.path.abspath, metavar="DIR", help="default: build them in the release profile")
     arguments = parser.parse_args()
 
     target = os.path.abspath(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")))
     bin_folder = tools(target)
-    folder = os.path.join(target, "debug") if arguments.debug else binaries(not arguments.no_build, "--bins", "--example", "greeter")
+    folder = arguments.binaries or binaries(True, "--bins", "--example", "greeter")
     chosen = lambda kind: arguments.only in (None, kind)  # noqa: E731
     # With rate limits, the node would refuse almost all of it.
     settings = {"rate_limit_enabled": False, "authentication_failures_max": 0}
