@@ -3,6 +3,7 @@
 use crate::token::TokenRefusal;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
+use memchr::memmem::Finder;
 use p2p_core::ClusterId;
 
 /// Carries the cluster's token when `authorization` is taken by the service.
@@ -13,7 +14,7 @@ const BEARER: &str = "Bearer ";
 /// The text with which the claims of all tokens of a cluster begin. It identifies a token that is expired, cut off or wrongly
 /// framed, too, and takes no decoding.
 #[derive(Debug)]
-pub(super) struct TokenMark(String);
+pub(super) struct TokenMark(Finder<'static>);
 
 impl TokenMark {
     /// The mark of `cluster`; without one, that of all clusters.
@@ -21,11 +22,11 @@ impl TokenMark {
         let issuer = cluster.map(|cluster| format!("{cluster}/coordinator")).unwrap_or_default();
         let claims = format!(r#"{{"iss":"spiffe://{issuer}"#);
         // The encoding of an incomplete group of three bytes depends on what follows.
-        Self(URL_SAFE_NO_PAD.encode(&claims[..claims.len() / 3 * 3]))
+        Self(Finder::new(&URL_SAFE_NO_PAD.encode(&claims[..claims.len() / 3 * 3])).into_owned())
     }
 
     fn is_in(&self, value: &HeaderValue) -> bool {
-        String::from_utf8_lossy(value.as_bytes()).contains(&self.0)
+        self.0.find(value.as_bytes()).is_some()
     }
 }
 
@@ -57,7 +58,7 @@ impl Reading<'_> {
         forwarded: bool,
     ) -> Result<Option<HeaderValue>, TokenRefusal> {
         let Some(found) = self.find(headers).cloned() else { return Ok(None) };
-        let is_same = |value: &HeaderValue| text(value) == text(&found);
+        let is_same = |value: &HeaderValue| *value == found || text(value) == text(&found);
         let (explicit, values) = (headers.get_all(CLUSTER_AUTHORIZATION), headers.get_all(AUTHORIZATION));
         if explicit.iter().count() > 1 || (!forwarded && values.iter().count() > 1) {
             return Err(TokenRefusal::Malformed("there are several authorization headers"));
@@ -85,5 +86,6 @@ fn is_bearer(value: &HeaderValue) -> bool {
 /// The token in a value, with or without its scheme; empty if it is not text.
 pub(super) fn text(value: &HeaderValue) -> &str {
     let start = if is_bearer(value) { BEARER.len() } else { 0 };
-    value.to_str().map_or("", |text| text[start..].trim())
+    // Unlike `to_str`, this checks many bytes at a time.
+    str::from_utf8(&value.as_bytes()[start..]).ok().filter(|text| text.is_ascii()).map_or("", str::trim_ascii)
 }

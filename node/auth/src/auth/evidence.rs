@@ -302,7 +302,7 @@ impl Caller {
     #[doc(hidden)]
     pub fn name(&self) -> String {
         match (&self.workload, &self.principal, self.user()) {
-            (Some(workload), _, _) => format!("workload:{workload}"),
+            (Some(workload), _, _) => ["workload:", workload.as_str()].concat(),
             (None, Principal::Anonymous, Some(user)) => format!("uid:{}", user.uid),
             // Releases before 0.2 issued such tokens.
             (None, Principal::Token(holder), _) if holder.subject.is_reserved() => {
@@ -392,11 +392,9 @@ pub(super) fn authenticate(
     now: UnixTime,
 ) -> Result<Caller, Failure> {
     let (own, arrived) = (&connection.principal, Instant::now());
-    let forwarded_by = connection.peer().filter(|_| headers.contains_key(HOP)).cloned();
-    let asserted = headers.get(PRINCIPAL).cloned().filter(|_| forwarded_by.is_some());
-    for name in [HOP, PRINCIPAL, ENTRY_NODE] {
-        headers.remove(name);
-    }
+    let forwarded_by = headers.remove(HOP).and(connection.peer()).cloned();
+    let asserted = headers.remove(PRINCIPAL).filter(|_| forwarded_by.is_some());
+    headers.remove(ENTRY_NODE);
     let shown = match reading.take(headers, forwarded_by.is_some())? {
         None => None,
         Some(header) => {
