@@ -242,25 +242,32 @@ impl Auth {
     /// Every node on a call's path ends the call and its response, so that neither continues where a stolen node
     /// keeps its side open.
     pub fn withdrawn(&self, caller: &Caller) -> Option<Withdrawn> {
+        self.withdrawn_within(caller, Duration::MAX)
+    }
+
+    /// [`Self::withdrawn`] for a call that ends within `timeout`. Most cannot outlive their token, and need no timer.
+    pub fn withdrawn_within(&self, caller: &Caller, timeout: Duration) -> Option<Withdrawn> {
         let token = caller.token()?.clone();
         let (verifier, revocations) = (self.verifier.clone(), self.revocations.clone());
-        let end = Duration::from_secs(token.expires_at).saturating_add(OVERTIME);
-        Some(Box::pin(async move {
-            let revoked = async {
-                loop {
-                    let mut changed = pin!(revocations.changed());
-                    changed.as_mut().enable();
-                    if let Err(refusal) = verifier.check(&token) {
-                        return refusal;
-                    }
-                    changed.await;
+        let end = UnixTime::since_unix_epoch(Duration::from_secs(token.expires_at).saturating_add(OVERTIME));
+        let revoked = async move {
+            loop {
+                // It counts from its creation.
+                let changed = pin!(revocations.changed());
+                if let Err(refusal) = verifier.check(&token) {
+                    return Failure::from(refusal).to_fault();
                 }
-            };
-            let refusal = tokio::select! {
-                refusal = revoked => refusal,
-                () = schedule::reached(UnixTime::since_unix_epoch(end)) => TokenRefusal::Expired,
-            };
-            Failure::from(refusal).to_fault()
+                changed.await;
+            }
+        };
+        if timeout < schedule::left(end, UnixTime::now()) {
+            return Some(Box::pin(revoked));
+        }
+        Some(Box::pin(async move {
+            tokio::select! {
+                fault = revoked => fault,
+                () = schedule::reached(end) => Failure::from(TokenRefusal::Expired).to_fault(),
+            }
         }))
     }
 

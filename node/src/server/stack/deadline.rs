@@ -22,11 +22,13 @@ use crate::{
 };
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Response};
+use http_body::Body as _;
 use p2p_core::Protocol;
 use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::body::Body;
@@ -60,8 +62,8 @@ where
                 }
                 // A tunnel has a signal of its own.
                 let shutdown = request.extensions().get().unwrap_or(&stack.shutdown);
-                ends = Ends { deadline: *deadline, source, ..Ends::of_call(stack, method, caller, shutdown) };
-                if asks_on(method.info.streaming) {
+                ends = Ends { source, ..Ends::of_call(stack, method, caller, *deadline, shutdown) };
+                if asks_on(method.info.streaming) && !request.body().is_end_stream() {
                     ends.cover(request.body_mut());
                 }
             }
@@ -106,7 +108,13 @@ struct Ends {
 }
 
 impl Ends {
-    fn of_call(stack: &Stack, method: &Method, caller: &Arc<Caller>, shutdown: &ShutdownWatch) -> Self {
+    fn of_call(
+        stack: &Stack,
+        method: &Method,
+        caller: &Arc<Caller>,
+        deadline: Option<Instant>,
+        shutdown: &ShutdownWatch,
+    ) -> Self {
         let (path, stream) = (&method.info.path, is_stream(method.info.streaming));
         // The node's own streams may be quiet for long until something changes.
         let limit = (stream && !path.is_reserved())
@@ -141,8 +149,13 @@ impl Ends {
         });
         let denied = (stream && !path.is_reserved())
             .then(|| stack.router.auth().denied_later(caller, path, method.protocol().needs_rule()));
+        let timeout = deadline.filter(|_| !stream).map_or(Duration::MAX, |at| at.into_std() - caller.arrived);
         Self {
-            cancellation: first(first(stack.auth().withdrawn(caller), denied), first(idle, draining)),
+            deadline,
+            cancellation: first(
+                first(stack.auth().withdrawn_within(caller, timeout), denied),
+                first(idle, draining),
+            ),
             activity,
             ..Self::default()
         }
