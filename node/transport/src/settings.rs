@@ -9,6 +9,8 @@ use std::time::Duration;
 pub const CANCELLED_MAX: usize = 16 * 1024;
 /// How much of one stream may wait for the socket, in bytes.
 pub(crate) const SEND_BUFFER: usize = 32 * 1024;
+/// The largest frame between nodes. Each costs a system call at both ends.
+const PEER_FRAME_MAX: u32 = SEND_BUFFER as u32;
 /// How many streams a client opens before it knows the server's limit (RFC 9113 § 6.5.2 recommends no lower one).
 const FIRST_STREAMS: usize = 100;
 /// h2 would close a connection that holds many small frames. We merge them instead, and their window slows the sender.
@@ -28,8 +30,7 @@ pub struct KeepAlive {
 
 impl KeepAlive {
     /// Outlasts an outage of 15 s and the wait for the next retransmission, yet finds a vanished host within 40 s.
-    pub(crate) const OUTAGE_TOLERANT: Self =
-        Self { interval: Duration::from_secs(11), timeout: Duration::from_secs(28) };
+    pub(crate) const OUTAGE_TOLERANT: Self = Self::seconds(11, 28).expect("it is set");
 
     const fn seconds(interval: u64, timeout: u64) -> Option<Self> {
         Some(Self { interval: Duration::from_secs(interval), timeout: Duration::from_secs(timeout) })
@@ -75,6 +76,9 @@ pub(crate) fn client(outbound: Outbound, window: u32) -> h2::client::Builder {
         .initial_max_send_streams(FIRST_STREAMS)
         .max_concurrent_reset_streams(CANCELLED_MAX)
         .max_local_error_reset_streams(None);
+    if outbound == Outbound::Peer {
+        builder.max_frame_size(PEER_FRAME_MAX);
+    }
     builder
 }
 
@@ -117,9 +121,10 @@ pub(crate) fn server(inbound: Inbound, window: u32) -> h2::server::Builder {
         }
         // One connection carries the calls of many clients. Calls beyond a stream limit would silently wait at the sender;
         // those refused by `calls_max` go to another provider instead. Cancellations are limited where a call enters.
-        Inbound::Peer => {
-            builder.max_pending_accept_reset_streams(usize::MAX).max_local_error_reset_streams(None)
-        }
+        Inbound::Peer => builder
+            .max_frame_size(PEER_FRAME_MAX)
+            .max_pending_accept_reset_streams(usize::MAX)
+            .max_local_error_reset_streams(None),
     };
     builder
 }
