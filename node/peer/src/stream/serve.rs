@@ -2,7 +2,7 @@
 
 use super::{metrics::NO_CREDIT, shared::Shared};
 use bytes::Bytes;
-use futures_util::FutureExt as _;
+use futures_util::future::poll_immediate;
 use http::{HeaderMap, Request, Response, StatusCode, uri::PathAndQuery};
 use http_body_util::BodyExt as _;
 use p2p_core::calls::{CHUNK_MAX, Violation, Window};
@@ -48,7 +48,8 @@ impl Credit {
             if taken > 0 {
                 return Some(taken);
             }
-            tokio::time::timeout(CREDIT_TIMEOUT, self.granted.notified()).await.ok()?;
+            // Boxed, since few responses ever wait.
+            Box::pin(tokio::time::timeout(CREDIT_TIMEOUT, self.granted.notified())).await.ok()?;
         }
     }
 }
@@ -61,8 +62,9 @@ pub(super) fn spawn(shared: &Arc<Shared>, number: u64, request: Box<Request<Body
     let mut answer =
         Answer { shared: shared.clone(), number, path, credit: credit.clone(), begun: false, ended: false };
     let answering = async move {
-        let response = (answer.shared.service)(answer.shared.connection.clone(), request).await;
-        answer.send(response).await;
+        let (mut first, body) =
+            split((answer.shared.service)(answer.shared.connection.clone(), request).await);
+        answer.send(&mut first, body).await;
     };
     let task = tokio::spawn(answering).abort_handle();
     Serving { task, credit, began: Instant::now() }
@@ -79,48 +81,30 @@ struct Answer {
 }
 
 impl Answer {
-    /// Sends a whole answer. Parts that are ready at the same time share a frame.
-    async fn send(&mut self, response: Response<Body>) {
-        let (head, mut body) = response.into_parts();
-        let http_status = match head.status {
-            StatusCode::OK => 0,
-            status => u32::from(status.as_u16()),
-        };
-        let Some(headers) = pack(&head.headers) else { return self.part(refusal(too_large("head"))).await };
-        let mut next = PeerAnswer { head: true, http_status, headers, ..PeerAnswer::default() };
-        loop {
-            let frame = match body.frame().now_or_never() {
-                Some(frame) => frame,
+    /// Sends a whole answer. Parts that are ready at the same time share the frame `next`.
+    ///
+    /// The steps borrow it, because the task would hold a copy for each step that took it.
+    async fn send(&mut self, next: &mut PeerAnswer, mut body: Body) {
+        while !next.end {
+            let mut data = match poll_immediate(advance(&mut body, next)).await {
+                Some(data) => data,
                 None => {
                     if next.head || !next.body.is_empty() {
-                        self.part(std::mem::take(&mut next)).await;
+                        self.flush(next).await;
                     }
-                    body.frame().await
+                    advance(&mut body, next).await
                 }
             };
-            let trailers = match frame {
-                None => return self.part(PeerAnswer { end: true, ..next }).await,
-                Some(Err(status)) => trailers_of(&status),
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => {
-                        next = match self.data(next, data).await {
-                            Some(next) => next,
-                            None => return,
-                        };
-                        continue;
-                    }
-                    Err(frame) => frame.into_trailers().unwrap_or_default(),
-                },
-            };
-            return self.end(next, &trailers).await;
+            self.data(next, &mut data).await;
         }
+        self.flush(next).await;
     }
 
     /// Sends all of `data` except its last part, which may share a frame with what follows.
-    async fn data(&mut self, mut next: PeerAnswer, mut data: Bytes) -> Option<PeerAnswer> {
+    async fn data(&mut self, next: &mut PeerAnswer, data: &mut Bytes) {
         while !data.is_empty() {
             if !next.body.is_empty() {
-                self.part(std::mem::take(&mut next)).await;
+                self.flush(next).await;
             }
             let Some(taken) = self.credit.take(data.len().min(CHUNK_MAX)).await else {
                 // A stream waits for its reader as long as that likes.
@@ -132,27 +116,52 @@ impl Answer {
                     Reason::DeadlineExceeded,
                     format!("the caller read nothing of the answer for {} s", CREDIT_TIMEOUT.as_secs()),
                 );
-                self.end(next, &trailers_of(&fault.to_status())).await;
-                return None;
+                return end(next, &trailers_of(&fault.to_status()));
             };
             next.body = data.split_to(taken);
         }
-        Some(next)
     }
 
-    async fn end(&mut self, next: PeerAnswer, trailers: &HeaderMap) {
-        let too_large = || pack(&trailers_of(&too_large("trailers").to_status()));
-        let trailers = pack(trailers).or_else(too_large).unwrap_or_default();
-        self.part(PeerAnswer { trailers, end: true, ..next }).await;
-    }
-
-    async fn part(&mut self, part: PeerAnswer) {
+    /// Sends `part`, and leaves it empty.
+    async fn flush(&mut self, part: &mut PeerAnswer) {
         let size = room(part.headers.len() + part.trailers.len() + part.body.len());
         // Never an error: the semaphore is never closed.
         let room = self.shared.asking.room().clone().acquire_many_owned(size).await.ok();
         (self.begun, self.ended) = (true, part.end);
-        self.shared.asking.queue().send(self.number, Kind::Answer(part), room);
+        self.shared.asking.queue().send(self.number, Kind::Answer(std::mem::take(part)), room);
     }
+}
+
+/// The first frame of `response`, and its body.
+fn split(response: Response<Body>) -> (PeerAnswer, Body) {
+    let http_status = match response.status() {
+        StatusCode::OK => 0,
+        status => u32::from(status.as_u16()),
+    };
+    let first = match pack(response.headers()) {
+        Some(headers) => PeerAnswer { head: true, http_status, headers, ..PeerAnswer::default() },
+        None => refusal(too_large("head")),
+    };
+    (first, response.into_body())
+}
+
+/// Returns more data of `body`, or else makes `next` the last frame.
+async fn advance(body: &mut Body, next: &mut PeerAnswer) -> Bytes {
+    match body.frame().await {
+        None => next.end = true,
+        Some(Err(status)) => end(next, &trailers_of(&status)),
+        Some(Ok(frame)) => match frame.into_data() {
+            Ok(data) => return data,
+            Err(frame) => end(next, &frame.into_trailers().unwrap_or_default()),
+        },
+    }
+    Bytes::new()
+}
+
+fn end(last: &mut PeerAnswer, trailers: &HeaderMap) {
+    let too_large = || pack(&trailers_of(&too_large("trailers").to_status()));
+    last.trailers = pack(trailers).or_else(too_large).unwrap_or_default();
+    last.end = true;
 }
 
 impl Drop for Answer {

@@ -212,7 +212,7 @@ impl Router {
         let key = if target.is_some() { Some(0) } else { plan.as_ref().and_then(|plan| plan.key) };
         let call = Call { router: self, method, caller, deadline, endpoints, idempotent, key };
         Ok(Either::Right(match plan {
-            None => call.run(request).boxed(),
+            None => async move { call.run(request).await }.boxed(),
             Some(plan) => {
                 async move { Call { endpoints: plan.endpoints(), ..call }.run(request).await }.boxed()
             }

@@ -59,7 +59,7 @@ impl Call<'_> {
 
     /// Makes attempts until one has a final response. Returns it with the node that gave it.
     pub(super) async fn run(
-        self,
+        &self,
         mut request: Box<Request<Body>>,
     ) -> Result<(Response<Body>, NodeId), Fault> {
         let Self { router, method, endpoints, .. } = self;
@@ -106,7 +106,7 @@ impl Call<'_> {
             }
             let review = async {
                 if can_hedge || sent[latest].get().is_none() {
-                    sleep(HEDGE_INTERVAL).await
+                    Box::pin(sleep(HEDGE_INTERVAL)).await
                 } else {
                     pending().await
                 }

@@ -274,7 +274,7 @@ impl Router {
         inherited.write(headers);
         let (response, node) = match target {
             Target::Provider(provider) if provider.node != *self.registry.node() => {
-                let forwarded = Call {
+                let call = Call {
                     router: self,
                     method,
                     caller,
@@ -282,9 +282,8 @@ impl Router {
                     endpoints: Endpoints::only(provider),
                     idempotent: method.is_repeatable(),
                     key: Some(0),
-                }
-                .run(request);
-                within(deadline, Box::pin(forwarded)).await??
+                };
+                within(deadline, Box::pin(call.run(request))).await??
             }
             Target::Any => self.route(method, caller, deadline, request).await?,
             Target::Provider(here) => self.route_to(&here.node, method, caller, deadline, request).await?,
