@@ -13,7 +13,11 @@ import socketserver
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
@@ -65,6 +69,7 @@ MIX = [
     Load("token", "grpc with metadata", "shop.Stock/Put", 300, 8000, 48),
     Load("token", "grpc", "shop.Stock/Get", 40, 3000, 1),
     Load("workload", "grpc with metadata", "shop.Stock/Get", 900, 6000, 16),
+    Load("workload", "grpc", "shop.Stock/Put", 180, 8000, 32),
     Load("certificate", "grpc", "shop.Stock/Put", 60, 3000, 4),
     Load("anonymous", "grpc", "shop.Stock/Put", 200, 4000, 24),
     Load("token", "grpc", "shop.Stock/Put", 500, 2000, 8, at="a"),
@@ -125,7 +130,36 @@ def send_tcp(port: int, share: float) -> None:
                     raise Trouble("the TCP connection ended early")
 
 
-def services(cluster: Cluster, tcp_port: int) -> list[dict[str, object]]:
+class Api(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    # Buffered, so that a small response leaves in one piece.
+    wbufsize = -1
+    disable_nagle_algorithm = True
+
+    def do_GET(self) -> None:
+        content = self.rfile.read(int(self.headers.get("content-length", 0))) or bytes(700)
+        self.send_response_only(200)
+        self.send_header("date", self.date_time_string())
+        self.send_header("content-type", "application/json")
+        self.send_header("content-length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content)
+
+    def do_POST(self) -> None:
+        self.do_GET()
+
+
+def send_http(port: int, share: float) -> None:
+    headers = {"host": "shop.api.localhost", "user-agent": "shop/1.0", "accept": "application/json"}
+    with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+        for content in ([None] * 14 + [bytes(300)] * 5 + [bytes(90_000)]) * (1 + int(80 * share)):
+            connection.request("POST" if content else "GET", "/orders?page=2", content, headers)
+            response = connection.getresponse()
+            if not response.read() or response.status != 200:
+                raise Trouble(f"an HTTP request failed with {response.status}")
+
+
+def services(cluster: Cluster, tcp_port: int, http_port: int) -> list[dict[str, object]]:
     """Starts the process behind them."""
     proto, port = Path(cluster.directory, "shop.proto"), free_ports(1)[0]
     proto.write_text(PROTO)
@@ -136,18 +170,23 @@ def services(cluster: Cluster, tcp_port: int) -> list[dict[str, object]]:
         grpc | {"name": "shop.Stock", "proto": [str(proto)]},
         grpc | {"name": "shop.Plain"},
         {"name": "shop.cache", "upstream": f"tcp://127.0.0.1:{tcp_port}"},
+        {"name": "shop.api", "protocol": "http", "upstream": f"http://127.0.0.1:{http_port}"},
     ]
 
 
-def train(cluster: Cluster, binary: str, tcp_port: int, share: float) -> None:
+def train(cluster: Cluster, binary: str, tcp_port: int, http_port: int, share: float) -> None:
     def start(name: str, **settings: object) -> Node:
         node: Node = cluster.start(name, binary, settings=settings)
         wait_for(node.ready, f"{name} is ready")
         return node
 
-    grpc_port, cache_port = free_ports(2)
-    listeners = [{"listen": f"127.0.0.1:{grpc_port}"}, {"listen": f"127.0.0.1:{cache_port}", "service": "shop.cache"}]
-    provided = services(cluster, tcp_port)
+    grpc_port, cache_port, api_port = free_ports(3)
+    listeners = [
+        {"listen": f"127.0.0.1:{grpc_port}"},
+        {"listen": f"127.0.0.1:{cache_port}", "service": "shop.cache"},
+        {"listen": f"127.0.0.1:{api_port}", "service": "shop.api", "protocol": "http"},
+    ]
+    provided = services(cluster, tcp_port, http_port)
     nodes = {"entry": start("entry", listeners=listeners)}
     nodes |= {name: start(name, services=provided) for name in "ab"}
     policy = Path(cluster.directory, "policy.yaml")
@@ -162,6 +201,9 @@ def train(cluster: Cluster, binary: str, tcp_port: int, share: float) -> None:
         start("visitor").stop()
         nodes[load.at].metrics_text()
     send_tcp(cache_port, share)
+    ports = [grpc_port, api_port] * 4
+    with ThreadPoolExecutor(len(ports)) as clients:
+        list(clients.map(lambda port: send_http(port, share), ports))
     for node in nodes.values():
         # A process that is killed writes no profile.
         node.stop()
@@ -178,10 +220,12 @@ def main() -> None:
     settings = {"rate_limit_overrides": [{"methods": ["shop.*"], "requests": 9_000_000, "burst": 50_000}]}
     with (
         socketserver.ThreadingTCPServer(("127.0.0.1", 0), Echo) as server,
+        ThreadingHTTPServer(("127.0.0.1", 0), Api) as api,
         Cluster(arguments.binaries, ["entry", "a", "b", "visitor"], settings, "shop") as cluster,
     ):
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        train(cluster, arguments.node, server.server_address[1], arguments.share)
+        threading.Thread(target=api.serve_forever, daemon=True).start()
+        train(cluster, arguments.node, server.server_address[1], api.server_port, arguments.share)
 
 
 if __name__ == "__main__":
