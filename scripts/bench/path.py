@@ -22,7 +22,9 @@ from proxy_pairs import SERVICE, Pair
 from tables import Table
 
 Result = dict[str, Any]
-PACKAGE = "package"
+PACKAGE = "package, anonymous"
+TOKEN = "package, token and policy"
+AT_LISTENER = " at a listener"
 # Bytes of a message, connections, and calls in flight on each.
 LOADS = {"small": (100, 8, 32), "half": (100, 8, 32), "lone": (100, 1, 1), "large": (256 << 10, 2, 4)}
 WATCH_CONNECTIONS, WATCHES = 10, 10_000
@@ -69,13 +71,17 @@ def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
 
         packaged = partial(proxy_pairs.nodes, service=port, binary=program(os.path.dirname(folder), "pgo", "p2p-node"))
         guarded = cluster()
+        with_token = proxy_pairs.with_token(guarded, packaged(guarded, cores=tested))
+        haproxy = proxy_pairs.rival("haproxy", home, port, tested)
         pairs = {
+            f"haproxy{AT_LISTENER}": haproxy.at_listener(),
+            f"package, workload and policy{AT_LISTENER}": with_token.at_listener(),
+            TOKEN: with_token,
             PACKAGE: packaged(home, cores=tested),
-            f"{PACKAGE}, token and policy": proxy_pairs.with_token(guarded, packaged(guarded, cores=tested)),
+            "haproxy": haproxy,
             f"{PACKAGE}, no schema": packaged(cluster(), cores=tested, schema=False),
             f"{PACKAGE}, not pinned": packaged(cluster(), cores=None),
             "`cargo build --release`": proxy_pairs.nodes(cluster(), port, tested),
-            "haproxy": proxy_pairs.rival("haproxy", home, port, tested),
             "nginx": proxy_pairs.rival("nginx", home, port, tested),
         }
         for number in range(arguments.rounds):
@@ -133,18 +139,25 @@ class Results:
         figures = (f"{heading} {result[key]:,.0f}" for heading, load, key, _ in COLUMNS if load == result["load"])
         return f"{result['system']:26} {', '.join(figures)}"
 
+    def ratio(self, system: str, other: str, load: str, key: str) -> str:
+        """The median of the rounds' ratios, so that slow changes of the machine cancel out."""
+        rounds = zip(self.rounds.get((system, load), []), self.rounds.get((other, load), []), strict=False)
+        ratios = [ours[key] / theirs[key] for ours, theirs in rounds]
+        return f"{statistics.median(ratios):.2f}" if ratios else ""
+
     def cell(self, system: str, load: str, key: str, compared: bool) -> str:
-        """The median. That of a ratio is taken over the rounds, so that slow changes of the machine cancel out."""
-        ours, theirs = ([found[key] for found in self.rounds.get((it, load), [])] for it in (system, "haproxy"))
-        ratios = [our / their for our, their in zip(ours, theirs, strict=False) if compared and system != "haproxy"]
-        ratio = f" ({statistics.median(ratios):.2f})" if ratios else ""
-        return f"{statistics.median(ours):,.0f}{ratio}" if ours else ""
+        figures = [found[key] for found in self.rounds.get((system, load), [])]
+        rival = f"haproxy{AT_LISTENER}" if system.endswith(AT_LISTENER) else "haproxy"
+        ratio = f" ({self.ratio(system, rival, load, key)})" if compared and system != rival else ""
+        return f"{statistics.median(figures):,.0f}{ratio}" if figures else ""
 
     def tables(self, markdown: bool) -> list[str]:
         table = Table("pair of", *(column[0] for column in COLUMNS))
         for system in dict.fromkeys(system for system, _ in self.rounds):
             table.row(system, *(self.cell(system, *column[1:]) for column in COLUMNS))
         texts = [table.text(markdown)] if table.rows else []
+        if ratio := self.ratio(TOKEN, PACKAGE, "small", "cpu_us"):
+            texts.append(f"A small call with a token takes {ratio} times the CPU time of an anonymous one.")
         if self.instructions:
             texts.append(
                 f"Both nodes of the plain build together take {self.instructions:,.0f} instructions per small call."

@@ -43,7 +43,7 @@ class Load:
         self.command += [find(), "-d", message, "-H", "content-type: application/grpc", "-H", "te: trailers"]
         self.command += more
         self.at = (connections, in_flight)
-        self.url = f"https://{address}{method}"
+        self.url = f"{address}{method}" if "://" in address else f"https://{address}{method}"
 
     def send(self, calls, at, *arguments, patience=60):
         """Makes `calls` calls. Returns the seconds that it took, and the bytes of messages in the answers."""

@@ -25,6 +25,10 @@ SETTINGS = {
     "calls_per_client_max": 16_384,
     "calls_max": 32_768,
 }
+POLICY = f"""default: deny
+workloads: {{app: {{nodes: [entry], user: {os.geteuid()}}}}}
+access: [{{methods: ["{SERVICE}/*"], allow: [bench, "workload:app"]}}]
+"""
 HAPROXY = """global
   nbthread 1
   maxconn 2000
@@ -38,6 +42,7 @@ defaults
   http-reuse always
 listen calls
   bind 127.0.0.1:{port} ssl crt {pem} alpn h2
+  bind 127.0.0.1:{plain} proto h2
   server next 127.0.0.1:{next} {onward}
 """
 NGINX = """daemon off;
@@ -54,6 +59,7 @@ http {{
   upstream next {{ server 127.0.0.1:{next}; keepalive 512; keepalive_requests 1000000000; }}
   server {{
     listen 127.0.0.1:{port} ssl http2;
+    listen 127.0.0.1:{plain} http2;
     ssl_certificate {pem};
     ssl_certificate_key {pem};
     location / {{ grpc_pass {onward}://next; }}
@@ -66,8 +72,13 @@ http {{
 class Pair:
     address: str
     processes: list[Process]
+    # The port at which the first also takes calls without TLS.
+    listener: int
     # What each request must carry.
     headers: tuple[str, ...] = ()
+
+    def at_listener(self) -> "Pair":
+        return Pair(f"http://127.0.0.1:{self.listener}", self.processes, self.listener)
 
     def rss_bytes(self) -> int:
         return sum(process.rss_bytes() for process in self.processes)
@@ -86,24 +97,29 @@ def nodes(
     proto.write_text(PROTO)
     upstream = {"name": SERVICE, "upstream": f"http://127.0.0.1:{service}", "health": "tcp", "reflection": False}
     started = []
-    for name, services in ("entry", []), ("provider", [upstream | ({"proto": [str(proto)]} if schema else {})]):
-        cluster.settings = SETTINGS | {"services": services}
+    listener = free_ports(1)[0]
+    own_settings: dict[str, dict[str, object]] = {
+        "entry": {"listeners": [{"listen": f"127.0.0.1:{listener}"}]},
+        "provider": {"services": [upstream | ({"proto": [str(proto)]} if schema else {})]},
+    }
+    for name, own in own_settings.items():
+        cluster.settings = SETTINGS | own
         before = instructions.under_callgrind(cluster, name) if counted else []
         started.append(cluster.start(name, binary, cores=cores, before=before))
         wait_for(started[-1].ready, f"{name} is ready", instructions.PATIENCE)
     wait_for(lambda: '"serving"' in cluster.p2pctl("services", "list", "-o", "json"), "the service", pause=0.5)
     for node in started:
         node.forget_connection()
-    return Pair(started[0].address, started)
+    return Pair(started[0].address, started, listener)
 
 
 def with_token(cluster: Cluster, pair: Pair) -> Pair:
-    """Puts a policy in force that admits only a token, which the calls of `pair` then carry."""
+    """Puts a policy in force that admits only this user's workload, and a token that the calls of `pair` then carry."""
     policy = Path(cluster.directory, "policy.yaml")
-    policy.write_text(f"default: deny\naccess: [{{methods: ['{SERVICE}/*'], allow: [bench]}}]\n")
+    policy.write_text(POLICY)
     cluster.p2pctl("policy", "apply", str(policy))
     token = cluster.p2pctl("token", "issue", "--subject=bench", f"--scope={SERVICE}/*", "--ttl=1h")
-    return Pair(pair.address, pair.processes, (f"authorization: Bearer {token}",))
+    return Pair(pair.address, pair.processes, pair.listener, (f"authorization: Bearer {token}",))
 
 
 def find(program: str) -> str:
@@ -131,10 +147,13 @@ def rival(program: str, cluster: Cluster, service: int, cores: str | None) -> Pa
     processes = []
     for port, next_port, onward in (second, service, over_h2c), (first, second, over_tls):
         config = Path(cluster.directory, f"{program}-{port}")
-        config.write_text(template.format(port=port, next=next_port, onward=onward, pem=pem, prefix=config))
+        plain = free_ports(1)[0]
+        config.write_text(
+            template.format(port=port, plain=plain, next=next_port, onward=onward, pem=pem, prefix=config)
+        )
         processes.append(cluster.run(config.name, [find(program), *flags, config], cores))
         wait_for(partial(listens, processes[-1], port), f"{program} listens")
-    return Pair(f"127.0.0.1:{first}", processes)
+    return Pair(f"127.0.0.1:{first}", processes, plain)
 
 
 def listens(process: Process, port: int) -> bool:
