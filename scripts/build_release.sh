@@ -36,7 +36,8 @@ while [ $# -gt 0 ]; do
     shift
 done
 
-if [ "$build" = yes ]; then
+# build_optimized.sh makes its own plain build, with other features.
+if [ "$build" = yes ] && [ $optimize = no ]; then
     set --
     [ $profile = debug ] || set -- --release
     cargo build "$@" --locked -p p2p-node -p p2pctl --bins
