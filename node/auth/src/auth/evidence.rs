@@ -467,6 +467,8 @@ mod tests {
             let mut caller = Caller::of(token.principal(), [127, 0, 0, 1].into());
             caller.shown = Some(Shown { header: token.header.clone(), token: Arc::new(token) });
             let ended = tokio::time::timeout(Duration::from_secs(1), auth.withdrawn(&caller).unwrap()).await;
+            let bounded = auth.withdrawn_within(&caller, Duration::from_secs(2)).unwrap();
+            assert_eq!(tokio::time::timeout(Duration::from_secs(1), bounded).await.is_ok(), ended.is_ok());
             assert_eq!(ended.ok().map(|fault| fault.reason), expected);
         }
     }
