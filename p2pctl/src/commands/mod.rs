@@ -36,8 +36,7 @@ use std::{convert::Infallible, future::Future, pin::Pin, process::ExitCode};
 pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
     if cli.command.connects()
         && let Err(failure) = crate::context::complete(&mut cli.global, cli.command.shows_token())
-        // It can do without a cluster.
-        && !matches!(cli.command, Command::Policy(policy::PolicyCommand::Check(_)))
+        && !matches!(&cli.command, Command::Policy(command) if command.works_offline())
     {
         return output.failure(&failure);
     }

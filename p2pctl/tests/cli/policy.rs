@@ -63,3 +63,27 @@ fn names_that_the_cluster_lacks_are_warned_of() {
         }
     }
 }
+
+#[test]
+fn concurrent_allows_lose_no_rule() {
+    let host = Host::coordinator();
+    fs::write(host.path().join("p.yaml"), "").expect("written");
+    let allow = |name: &str, options: &str| {
+        host.works(
+            &host.as_admin(&format!("policy allow db.{name} --workload {name} --nodes web-1{options}")),
+        )
+    };
+    for options in ["", " --file p.yaml"] {
+        std::thread::scope(|scope| {
+            for name in ["a", "b", "c"] {
+                scope.spawn(move || allow(name, options));
+            }
+        });
+        assert!(allow("d", &format!("{options} --dry-run")).contains("workload:d"));
+    }
+    assert!(allow("a", "").starts_with("version 3 "));
+    let file = fs::read_to_string(host.path().join("p.yaml")).expect("read");
+    for document in [file, host.works(&host.as_admin("policy get"))] {
+        assert_eq!(document.matches("workload:").count(), 3, "{document}");
+    }
+}

@@ -13,7 +13,7 @@ use serde_yaml::Value;
 
 /// The reason why a text cannot be edited.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum EditError {
+pub(crate) enum EditError {
     /// The text uses YAML syntax that is not supported here.
     #[error("uses YAML syntax that cannot be edited here; change it by hand")]
     Form,
@@ -38,7 +38,7 @@ impl From<NotEdited> for EditError {
 }
 
 /// The edit that sets `key` to `value`, or removes it for `None`. Returns `None` if nothing would change.
-pub(super) fn edit(text: &str, key: &str, value: Option<&Value>) -> Result<Option<Splice>, EditError> {
+pub(crate) fn edit(text: &str, key: &str, value: Option<&Value>) -> Result<Option<Splice>, EditError> {
     let before = entries(text)?;
     let mut given = before.iter().filter(|(name, _)| name == key);
     let current = given.next().map(|(_, current)| current);

@@ -19,22 +19,22 @@ const MAX_LEN: u64 = 2 * 1024 * 1024;
 pub(crate) struct FileOption {
     /// The node's configuration file
     #[arg(long, env = "P2P_CONFIG", value_name = "FILE", default_value = "/etc/p2p/node.yaml")]
-    pub(super) file: PathBuf,
+    pub(crate) file: PathBuf,
 }
 
 /// A file and its content.
 #[derive(Debug)]
-pub(super) struct ConfigFile {
+pub(crate) struct ConfigFile {
     /// The path as given by the user.
     pub(super) path: PathBuf,
-    pub(super) text: String,
+    pub(crate) text: String,
     /// Taken before reading, so that no concurrent edit is lost.
     lock: Option<files::Locked>,
 }
 
 impl FileOption {
     /// Reads the file.
-    pub(super) fn read(&self) -> Result<ConfigFile, Failure> {
+    pub(crate) fn read(&self) -> Result<ConfigFile, Failure> {
         let path = self.file.clone();
         let mut bytes = Vec::new();
         let read = File::open(&path).and_then(|file| file.take(MAX_LEN).read_to_end(&mut bytes));
@@ -55,7 +55,7 @@ impl FileOption {
     }
 
     /// Reads the file to change it, which locks it against other p2pctl processes.
-    pub(super) fn read_to_change(&self) -> Result<ConfigFile, Failure> {
+    pub(crate) fn read_to_change(&self) -> Result<ConfigFile, Failure> {
         // Reading a missing file reports the error.
         let Ok(target) = fs::canonicalize(&self.file) else { return self.read() };
         let lock = files::lock(&target).map_err(|error| {
@@ -78,7 +78,7 @@ fn denied(failure: Failure, error: &io::Error) -> Failure {
 
 impl ConfigFile {
     /// The file's name, as in errors and messages of `p2p-node`.
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         self.path.display().to_string()
     }
 
@@ -88,7 +88,7 @@ impl ConfigFile {
     }
 
     /// Replaces the content of the file atomically, keeping its mode and owner. A symbolic link is followed.
-    pub(super) fn replace(&self, text: &str) -> Result<(), Failure> {
+    pub(crate) fn replace(&self, text: &str) -> Result<(), Failure> {
         debug_assert!(self.lock.is_some(), "read_to_change comes before replace");
         let failed = |error: &io::Error| {
             denied(Failure::other(format!("cannot write {}: {error}", self.name())), error)

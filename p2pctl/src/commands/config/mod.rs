@@ -20,9 +20,9 @@
 
 mod defaults;
 mod diff;
-mod edit;
+pub(crate) mod edit;
 pub(crate) mod effect;
-mod file;
+pub(crate) mod file;
 mod get;
 mod init;
 mod layout;

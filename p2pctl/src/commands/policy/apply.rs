@@ -8,7 +8,7 @@ use crate::{
 };
 use clap::Args;
 use p2p_client::Connection;
-use p2p_proto::v1::{ApplyPolicyRequest, GetPolicyRequest};
+use p2p_proto::v1::{ApplyPolicyRequest, GetPolicyRequest, PolicyInfo};
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -97,8 +97,18 @@ async fn change(
         Ok((connection.apply_policy(request).await?, before))
     };
     let (after, before) = session.at_coordinator(output, apply).await?;
+    report(&before, &after, warnings, output)
+}
+
+/// Prints an applied change, and the nodes that lack it.
+pub(super) fn report(
+    before: &PolicyInfo,
+    after: &PolicyInfo,
+    warnings: &[String],
+    output: &Output,
+) -> Outcome {
     let (version, nodes, enforced) = (after.version, after.nodes, after.enforced);
-    let diff = super::diff::unified(&before, &after.document, &format!("version {version}"));
+    let diff = super::diff::unified(before, &after.document, &format!("version {version}"));
     let body = Applied {
         version,
         diff: &diff,

@@ -18,7 +18,7 @@ use std::{
 };
 
 /// How long a check waits for the cluster, which it can do without.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks a policy file and runs its tests; needs no running node
 ///

@@ -55,7 +55,11 @@ pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output)
 
 /// The unified diff from `base` to `document`; empty if they are the same.
 pub(super) fn unified(base: &PolicyInfo, document: &str, name: &str) -> String {
-    let diff =
-        similar::TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(base.document.as_str(), document);
-    diff.unified_diff().header(&format!("version {}", base.version), name).to_string()
+    between(&format!("version {}", base.version), &base.document, name, document)
+}
+
+/// The unified diff between two texts.
+pub(super) fn between(old_name: &str, old: &str, new_name: &str, new: &str) -> String {
+    let diff = similar::TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(old, new);
+    diff.unified_diff().header(old_name, new_name).to_string()
 }

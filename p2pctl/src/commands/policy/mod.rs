@@ -1,9 +1,11 @@
 //! `p2pctl policy`: the document that says who may call which service, and where calls go.
 
+mod allow;
 mod apply;
 mod check;
 mod diff;
 mod get;
+mod grant;
 mod history;
 
 use crate::{error::Outcome, output::Output, session::Session};
@@ -11,6 +13,7 @@ use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
+    Allow(allow::AllowArgs),
     Apply(apply::ApplyArgs),
     Get(get::GetArgs),
     Diff(diff::DiffArgs),
@@ -19,9 +22,17 @@ pub(crate) enum PolicyCommand {
     Rollback(apply::RollbackArgs),
 }
 
+impl PolicyCommand {
+    /// Whether it can do without a cluster.
+    pub(crate) fn works_offline(&self) -> bool {
+        matches!(self, Self::Check(_) | Self::Allow(allow::AllowArgs { file: Some(_), .. }))
+    }
+}
+
 /// Runs the verb.
 pub(crate) async fn run(command: &PolicyCommand, session: &Session<'_>, output: &Output) -> Outcome {
     match command {
+        PolicyCommand::Allow(args) => allow::run(args, session, output).await,
         PolicyCommand::Apply(args) => apply::run(args, session, output).await,
         PolicyCommand::Get(args) => get::run(args, session, output).await,
         PolicyCommand::Diff(args) => diff::run(args, session, output).await,
