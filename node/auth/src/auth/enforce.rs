@@ -1,6 +1,11 @@
 //! Enforces the cluster's policy and the node's own `access` on calls of user services. [`Gate`] decides.
 
-use super::{Access, Auth, Caller, Withdrawn, callers::Outcome, listener::lines_to_allow, policy};
+use super::{
+    Access, Auth, Caller, Withdrawn,
+    callers::Outcome,
+    listener::{command_to_allow, lines_to_allow},
+    policy,
+};
 use arc_swap::Guard;
 use p2p_core::{
     MethodPath, Principal, SpiffeId,
@@ -138,7 +143,9 @@ impl Auth {
         }
         let hint = match (requester.uid, requester.principal, requester.workload) {
             (Some(uid), Principal::Anonymous, None) => {
-                format!("; make the user a workload of the policy, or without one list uid:{uid} in `access`")
+                format!(
+                    "; make the user a workload with `p2pctl policy allow`, or without a policy list uid:{uid} in `access`"
+                )
             }
             _ => String::new(),
         };
@@ -161,9 +168,11 @@ impl Auth {
         if let (Err(fault), Some(via)) = (&checked, &caller.connection.via)
             && let Some(count) = self.callers.warnings.admit((pair, fault.to_string()))
         {
+            let command =
+                command_to_allow(caller, via, self.cluster_policy.load().policy().map(Arc::as_ref), path);
             let allow = lines_to_allow(caller, &via.node, path);
             let listener = via.listener.listen;
-            p2p_runtime::warn!(%listener, count, reason = %fault, allow, "refused a caller; `allow` has the lines for the policy");
+            p2p_runtime::warn!(%listener, count, reason = %fault, command, allow, "refused a caller; to admit it, run `command` as an admin");
         }
         if let Some(reason) = checked?
             && let Some(count) = self.callers.warnings.admit((pair, &reason))

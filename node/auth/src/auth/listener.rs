@@ -3,7 +3,7 @@
 use super::Caller;
 use http::{HeaderName, HeaderValue};
 use p2p_config::Listener;
-use p2p_core::{ClusterId, NodeId, Principal};
+use p2p_core::{ClusterId, NodeId, Principal, policy::Policy};
 use std::sync::Arc;
 
 /// Set by callers: the namespace of the method. For user services, nodes turn it into a prefix of the path.
@@ -25,6 +25,41 @@ pub(super) struct Via {
     pub(super) workload: Option<HeaderValue>,
     /// Whether only callers that a rule names are admitted, as for TCP and HTTP services.
     pub(super) needs_rule: bool,
+}
+
+/// The command that lets `caller` call `path`. There is none for a token, or a path that a shell would interpret.
+pub(super) fn command_to_allow(
+    caller: &Caller,
+    via: &Via,
+    policy: Option<&Policy>,
+    path: &str,
+) -> Option<String> {
+    if matches!(caller.principal, Principal::Token(_)) || !is_shell_word(path) {
+        return None;
+    }
+    let (service, _) = path.split_once('/')?;
+    let rule = |path: &str| policy?.access.find(path).map(std::ptr::from_ref);
+    let has_own_rule = rule(path) != rule(&format!("{service}/*"));
+    let target = if has_own_rule { path } else { service };
+    let workload = match caller.workload() {
+        Some(name) => name.to_string(),
+        None => {
+            let uid = caller.user()?.uid;
+            let name =
+                caller.connection.user_name().filter(|it| is_shell_word(it) && it.parse::<NodeId>().is_ok());
+            let is_free =
+                |name: &str| policy.and_then(|it| it.workloads.get(name)).is_none_or(|it| it.user == name);
+            match name {
+                Some(name) if is_free(name) => format!("{name} --user {name}"),
+                Some(_) | None => format!("uid-{uid} --user {uid}"),
+            }
+        }
+    };
+    Some(format!("p2pctl policy allow {target} --workload {workload} --nodes {}", via.node))
+}
+
+fn is_shell_word(text: &str) -> bool {
+    !text.starts_with('-') && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte))
 }
 
 /// A policy, on one line, that would let `caller`, who came through a listener of `node`, call `path`.

@@ -83,6 +83,7 @@ async fn a_caller_is_the_workload_of_its_user_and_never_an_operator_or_a_web_pag
     for address in [of_users, of_shop] {
         assert_eq!(seen(address, &[]).await, Err(Code::PermissionDenied));
     }
+    c1.logs(" --workload shop --nodes c1\"").await;
     c1.logs("workloads: {shop: {nodes: [c1]}}").await;
     let config = SystemServiceClient::new(plain(of_users)).get_config(GetConfigRequest {}).await;
     assert_eq!(config.unwrap_err().code(), Code::Unauthenticated, "although it is the node's own user");
