@@ -69,7 +69,7 @@ def result(load, patience):
 
 def idle(folder, cluster, count):
     node = start(folder, cluster, "idle", connections_max=count + 100)
-    load = driver(folder, cluster, node.address, "idle", "--connections", count, "--watch", f"node={node.pid}")
+    load = driver(folder, cluster, node.address, "idle", "--connections", count, "--pid", node.pid)
     found = result(load, 60 + count / 20)
     print(f"{found['connections']} idle connections: {found['bytes_each'] / 1e3:.1f} KB each   [<= 40]", flush=True)
     node.stop()

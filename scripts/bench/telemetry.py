@@ -67,9 +67,7 @@ class Results:
             self.nodes[result["node"]].append(result)
         else:
             scrape = f"{result['bytes'] / 1e3:.0f} KB, and take {result['scrape_ms']:.1f} ms"
-            self.metrics = [
-                f"Counting a call takes {result['count_ns']} ns. The metrics of 1,000 members have {scrape}."
-            ]
+            self.metrics = [f"The metrics of 1,000 members have {scrape}."]
         return json.dumps(result)
 
     def tables(self, markdown: bool) -> list[str]:

@@ -1,4 +1,4 @@
-//! The gRPC client of the load generators. It uses hyper instead of tonic, and one encoded message for all calls, so that it
+//! The gRPC client of `pace` and `idle`. It uses hyper instead of tonic, and one encoded message for all calls, so that it
 //! can saturate a server when both have one core.
 
 use crate::TlsFiles;
@@ -6,6 +6,7 @@ use anyhow::{Context as _, ensure};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use greeter_proto::HelloRequest;
 use http::{HeaderMap, Request, header};
+use http_body_util::{BodyExt as _, Full};
 use hyper::{
     body::Body,
     client::conn::http2::{self, SendRequest},
@@ -23,6 +24,26 @@ pub(crate) const NAME_BYTES: usize = 100;
 /// The receive windows, at least as large as those of nodes, so that the load generator never limits a stream.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 4 << 20;
+
+/// A caller over a single connection.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    pub(crate) sender: SendRequest<Full<Bytes>>,
+    pub(crate) address: SocketAddr,
+    pub(crate) message: Bytes,
+}
+
+impl Caller {
+    /// Makes a call.
+    pub(crate) async fn call(&mut self) -> anyhow::Result<()> {
+        let body = Full::new(self.message.clone());
+        let request = request(self.address, body)?;
+        self.sender.ready().await?;
+        let (head, body) = self.sender.send_request(request).await?.into_parts();
+        let body = body.collect().await?;
+        ensure_ok(&head.headers, body.trailers())
+    }
+}
 
 /// Opens an HTTP/2 connection.
 pub(crate) async fn connect<B>(
@@ -81,19 +102,11 @@ fn roots(files: &TlsFiles) -> anyhow::Result<rustls::RootCertStore> {
     Ok(roots)
 }
 
-/// A request for one of the greeter's methods.
-pub(crate) fn request<B>(
-    address: SocketAddr,
-    method: &str,
-    token: Option<&str>,
-    body: B,
-) -> anyhow::Result<Request<B>> {
-    let mut request = Request::post(format!("https://{address}/demo.v1.Greeter/{method}"))
+/// A request for SayHello.
+pub(crate) fn request<B>(address: SocketAddr, body: B) -> anyhow::Result<Request<B>> {
+    let request = Request::post(format!("https://{address}/demo.v1.Greeter/SayHello"))
         .header(header::CONTENT_TYPE, "application/grpc")
         .header(header::TE, "trailers");
-    if let Some(token) = token {
-        request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
-    }
     Ok(request.body(body)?)
 }
 

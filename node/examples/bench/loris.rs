@@ -1,7 +1,7 @@
 //! "Slow loris" clients, which hold connections open and send as little as possible, from many addresses. They reconnect when
 //! they are cut off.
 
-use crate::{TlsFiles, grpc, measure};
+use crate::{TlsFiles, grpc, on_one_thread};
 use clap::{Args, ValueEnum};
 use std::{
     cell::Cell,
@@ -73,7 +73,7 @@ struct Tally {
 }
 
 pub(crate) fn run(args: &LorisArgs) -> anyhow::Result<()> {
-    measure::on_one_thread(async {
+    on_one_thread(async {
         let tls = |protocol: &[u8]| -> anyhow::Result<Arc<rustls::ClientConfig>> {
             let mut config = grpc::stranger_config(&args.tls)?;
             config.alpn_protocols = vec![protocol.to_vec()];

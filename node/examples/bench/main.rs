@@ -2,28 +2,25 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `load` | a closed-loop load generator for unary calls over TLS |
 //! | `idle` `loris` | the cost of idle connections; slow-loris clients |
 //! | `pace` | an open-loop load generator with a fixed rate, which counts failures, for scripts/bench/failover.py |
 //! | `telemetry` `collector` | the cost of metrics; a trace collector that stores nothing |
-//! | `measure` `through` | timing and counting; the client to use: our own or p2p-client |
-//! | `grpc` `process` | our own gRPC client; CPU time and memory of processes |
+//! | `through` | the client to use: our own or p2p-client |
+//! | `grpc` | our own gRPC client |
 //!
 //! They do not depend on the cluster: the scripts start the nodes and pass their addresses.
 
 mod collector;
 mod grpc;
 mod idle;
-mod load;
 mod loris;
-mod measure;
 mod pace;
-mod process;
 mod telemetry;
 mod through;
 
 use clap::{Args, Parser, Subcommand};
-use std::path::PathBuf;
+use std::{io::Write as _, path::PathBuf};
+use tokio::task::LocalSet;
 
 /// Parts of scripts/bench/*.py.
 #[derive(Debug, Parser)]
@@ -34,15 +31,13 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Part {
-    /// Calls demo.v1.Greeter/SayHello and prints one line of JSON
-    Load(load::LoadArgs),
     /// Opens connections that stay idle and prints one line of JSON
     Idle(idle::IdleArgs),
     /// Holds connections open while sending next to nothing, and prints one line of JSON
     Loris(loris::LorisArgs),
     /// Calls demo.v1.Greeter/SayHello at a fixed rate and prints one line of JSON
     Pace(pace::PaceArgs),
-    /// Counts requests, renders the metrics of a large cluster, and prints one line of JSON
+    /// Renders the metrics of a large cluster and prints one line of JSON
     Telemetry(telemetry::TelemetryArgs),
     /// Accepts spans over HTTP until it is killed
     Collector(collector::CollectorArgs),
@@ -62,9 +57,16 @@ struct TlsFiles {
     key: PathBuf,
 }
 
+/// Runs `part` on the current thread, and prints its result as one line of JSON.
+fn on_one_thread(part: impl Future<Output = anyhow::Result<serde_json::Value>>) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let line = LocalSet::new().block_on(&runtime, part)?;
+    writeln!(std::io::stdout(), "{line}")?;
+    Ok(())
+}
+
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().part {
-        Part::Load(args) => load::run(&args),
         Part::Idle(args) => idle::run(&args),
         Part::Loris(args) => loris::run(&args),
         Part::Pace(args) => pace::run(&args),

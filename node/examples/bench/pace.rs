@@ -1,18 +1,17 @@
 //! Open-loop load: calls start at a fixed rate, however long others take, and latencies are measured from the time at which a
 //! call was due. So a pause of the server shows in all calls that it delayed. Failures are counted, and are not fatal.
 
-use crate::{TlsFiles, grpc, through::Through};
+use crate::{TlsFiles, grpc, on_one_thread, through::Through};
 use anyhow::ensure;
 use clap::Args;
 use std::{
     cell::{Cell, RefCell},
-    io::Write as _,
     net::SocketAddr,
     rc::Rc,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
-use tokio::{task::LocalSet, time::Instant};
+use tokio::time::Instant;
 
 /// Timeout of a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,9 +28,6 @@ pub(crate) struct PaceArgs {
     others: Vec<SocketAddr>,
     #[command(flatten)]
     tls: TlsFiles,
-    /// An access token to send with every call; not with --or
-    #[arg(long, conflicts_with = "others")]
-    token: Option<String>,
     /// Calls per second
     #[arg(long, default_value_t = 1000)]
     rate: u32,
@@ -62,18 +58,15 @@ struct Tally {
 
 pub(crate) fn run(args: &PaceArgs) -> anyhow::Result<()> {
     ensure!(args.rate > 0 && args.connections > 0 && args.every > 0.0, "nothing to do");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let line = LocalSet::new().block_on(&runtime, drive(args))?;
-    writeln!(std::io::stdout(), "{line}")?;
-    Ok(())
+    on_one_thread(drive(args))
 }
 
 async fn drive(args: &PaceArgs) -> anyhow::Result<serde_json::Value> {
     let (mut callers, tls) = (Vec::new(), Arc::new(grpc::client_config(&args.tls)?));
     for _ in 0..args.connections {
         callers.push(match args.others.is_empty() {
-            true => Through::one(args.address, &tls, args.token.clone()).await?,
-            false => Through::library(args.address, &args.others, &args.tls, None).await?,
+            true => Through::one(args.address, &tls).await?,
+            false => Through::library(args.address, &args.others, &args.tls).await?,
         });
     }
     let tally = Rc::new(Tally::default());
@@ -102,7 +95,7 @@ async fn drive(args: &PaceArgs) -> anyhow::Result<serde_json::Value> {
                 rows.resize(row + 1, Row::default());
             }
             match result {
-                Ok(_) => rows[row].nanos.push(u64::try_from(due.elapsed().as_nanos()).unwrap_or(u64::MAX)),
+                Ok(()) => rows[row].nanos.push(u64::try_from(due.elapsed().as_nanos()).unwrap_or(u64::MAX)),
                 Err(why) => {
                     rows[row].failed += 1;
                     tally.first_failure.borrow_mut().get_or_insert(why);
