@@ -29,11 +29,7 @@ LIFETIMES = {
     "coordinator_ca_ttl": f"{9 * TOKEN_TTL}s",
 }
 HEAL_TIMEOUT = 45
-LISTENERS = [
-    {"listen": "127.0.0.1:8000"},
-    {"listen": "127.0.0.1:15432", "service": "db.orders"},
-    {"listen": "127.0.0.1:16379", "service": "db.cache"},
-]
+LISTENERS = {"shop.Orders": 8000, "db.orders": 15432, "db.cache": 16379}
 SECRET = "Planted4711"
 REGISTRATIONS = {
     "shop.Orders": "--upstream http://127.0.0.1:50051",
@@ -55,11 +51,8 @@ RARE = ["unary:rare", "sql:rare", "cache:rare"]
 OFFICE = ["unary:steady", "watch:steady", "cache:steady", "cache:brief"]
 SCOPES = {"office": "shop.* db.*", "prometheus": "p2p.v1.ClusterService/ListNodes p2p.v1.SystemService/GetMetrics"}
 POLICY = """default: deny
-workloads:
-  shop: {nodes: ["web-*", "batch-*", "app-*"], user: shop}
-  report: {nodes: ["web-*"], user: report}
 access:
-  - {methods: ["shop.*", "db.*", "shop-api/*"], allow: ["workload:shop", office, contractor%s]}
+  - {methods: ["shop.*", "db.*", "shop-api/*"], allow: [office, contractor]}
 providers:
   - {services: ["shop.*", "db.*", "shop-api"], nodes: ["app-*"]}
 """
@@ -94,7 +87,8 @@ class Company:
         # The first coordinator's own certificate lasts ten years, so it renews only in a cluster of this age.
         self.root.run(f"faketime -f -8y p2pctl init --cluster-id shop --node c-1 --advertise {self.root.address}")
         self.start_node(self.root)
-        self.apply_policy(self.root)
+        (self.root.folder / "policy.yaml").write_text(POLICY)
+        self.root.run("p2pctl policy apply policy.yaml")
         self.join(self.coordinators[1], self.root)
         self.join(self.primary, self.root)
         self.join(self.standby, self.coordinators[1])
@@ -103,6 +97,7 @@ class Company:
         batch = self.new_host("batch-1")
         for host, coordinator in zip([*web, batch], itertools.cycle(self.coordinators[::-1])):
             self.join(host, coordinator)
+        self.allow(self.root, "shop", "--nodes 'web-*,batch-*,app-*'")
         self.start_office()
         self.settle()
         for host in web:
@@ -125,18 +120,25 @@ class Company:
 
     def start_node(self, host: Host) -> None:
         # Few relays, so that it is known which connections a stopping node may cut.
-        settings = LIFETIMES if host in self.coordinators else {"listeners": LISTENERS, "relay_enabled": False}
+        settings = LIFETIMES if host in self.coordinators else {"relay_enabled": False}
         host.configure(connection_idle_timeout="40s", **settings)
         host.start_node()
         self.nodes[host.name] = host
+        if host not in self.coordinators:
+            self.add_listeners(host)
+
+    def add_listeners(self, host: Host) -> None:
+        for service, port in LISTENERS.items():
+            if self.providers[service]:
+                host.run(f"p2pctl listeners add {service} --listen {port}")
 
     def remove(self, host: Host) -> None:
         del self.nodes[host.name]
         self.providers["shop.Orders"].remove(host)
 
-    def apply_policy(self, coordinator: Host, with_report: bool = False) -> None:
-        (coordinator.folder / "policy.yaml").write_text(POLICY % (', "workload:report"' * with_report))
-        coordinator.run("p2pctl policy apply policy.yaml")
+    def allow(self, coordinator: Host, user: str, options: str) -> None:
+        for service in REGISTRATIONS:
+            coordinator.run(f"p2pctl policy allow {service} --workload {user} --user {user} {options}")
 
     def deny_report(self) -> Window:
         return self.ledger.forbid("the policy denies the report", lambda it: it.user == "report")
@@ -173,6 +175,8 @@ class Company:
         self.standby.start("redis", "redis-server --bind 127.0.0.1 --save ''", "dba", ready="Ready to accept")
         self.standby.run(f"redis-cli set host {self.standby.name}")
         self.register(self.standby, "db.cache")
+        self.add_listeners(self.primary)
+        self.add_listeners(self.standby)
 
     def start_clients(self, host: Host, user: str, clients: list[str]) -> None:
         host.start(user, f"clients.py {' '.join(clients)}", user)

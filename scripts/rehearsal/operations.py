@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
 
-from company import BRIEF, CERTIFICATE_TTL, OFFICE, POLICY, SCOPES, SECRET, SERVICE_OF, STEADY, TOKEN_TTL, Company
+from company import BRIEF, CERTIFICATE_TTL, OFFICE, SCOPES, SECRET, SERVICE_OF, STEADY, TOKEN_TTL, Company
 from expectations import expect
 from host import HERE, Host
 from ledger import Request
@@ -61,7 +61,10 @@ def add_host(company: Company, random: Random) -> Host:
 def apply_and_roll_back_policy(company: Company, random: Random) -> None:
     with company.ledger.tolerating("the policy denies the report", lambda it: it.user == "report"):
         company.report_denied.close()
-        company.apply_policy(random.choice(company.coordinators), with_report=True)
+        host = random.choice(company.coordinators)
+        (host.folder / "policy.yaml").write_text(host.run("p2pctl policy get"))
+        company.allow(host, "report", "--nodes 'web-*' --file policy.yaml")
+        host.run("p2pctl policy apply policy.yaml")
     company.settle()
     with company.ledger.tolerating("the policy denies the report", lambda it: it.user == "report"):
         random.choice(company.coordinators).run("p2pctl policy rollback")
@@ -73,7 +76,7 @@ def apply_and_roll_back_policy(company: Company, random: Random) -> None:
 def mistype_policy(company: Company, random: Random) -> None:
     """It locks all callers out of the databases."""
     host = random.choice(company.coordinators)
-    (host.folder / "policy.yaml").write_text((POLICY % "").replace('"db.*"', '"bd.*"', 1))
+    (host.folder / "policy.yaml").write_text(host.run("p2pctl policy get").replace("db.", "bd."))
     with (
         company.ledger.tolerating("the policy has a typo", lambda it: it.kind in ("sql", "cache")),
         company.alarms.fault("db.orders", "db.cache"),
