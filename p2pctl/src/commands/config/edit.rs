@@ -6,7 +6,8 @@
 use super::{
     layout::{Layout, NotEdited},
     parts,
-    splice::{Splice, insert, remove, replace},
+    render::{self, Quotes},
+    splice::{Splice, insert, line_end, remove, replace},
 };
 use p2p_node::config::raw;
 use serde_yaml::Value;
@@ -84,4 +85,15 @@ fn intended(mut entries: Entries, key: &str, value: Option<&Value>) -> Entries {
 fn sorted(mut entries: Entries) -> Entries {
     entries.sort_by(|(a, _), (b, _)| a.cmp(b));
     entries
+}
+
+/// Moves the only entry of the collection `value` at `key` to its own line, so that later entries get one each.
+pub(crate) fn as_block(text: &str, key: &str, value: &Value) -> Option<String> {
+    let length = value.as_sequence().map(Vec::len).or_else(|| Some(value.as_mapping()?.len()));
+    let flow = render::line(value, Quotes::Needed);
+    let entry = flow.get(1..flow.len() - 1).filter(|_| length == Some(1))?;
+    let dash = if value.is_sequence() { "- " } else { "" };
+    let block = format!("{key}:{}  {dash}{entry}", line_end(text));
+    let moved = text.replacen(&format!("{key}: {flow}"), &block, 1);
+    (raw::entries(&moved, key).ok()? == raw::entries(text, key).ok()?).then_some(moved)
 }

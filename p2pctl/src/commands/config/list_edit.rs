@@ -1,16 +1,15 @@
 //! An edit of one list in a node's file, which is either put in force or undone.
 
 use super::{
+    edit::as_block,
     entries,
     file::{ConfigFile, FileOption},
     reload,
-    render::{self, Quotes},
     set::{Edit, check, plan, preflight, same_file},
-    splice::line_end,
 };
 use crate::{error::Failure, output::Output, session::Session};
 use clap::Args;
-use p2p_node::config::{Config, GivenBy, TakesEffect, raw};
+use p2p_node::config::{Config, GivenBy, TakesEffect};
 use serde::Serialize;
 use serde_yaml::Value;
 
@@ -85,15 +84,6 @@ fn items(file: &ConfigFile, key: &str) -> Result<Vec<Value>, Failure> {
     Ok(entry.and_then(|(_, value)| value.as_sequence().cloned()).unwrap_or_default())
 }
 
-/// Moves the only item of a list to its own line, so that later items get one each.
-fn as_block(text: &str, key: &str, items: &[Value]) -> Option<String> {
-    let [item] = items else { return None };
-    let item = render::line(item, Quotes::Needed);
-    let end = line_end(text);
-    let block = text.replacen(&format!("\n{key}: [{item}]"), &format!("\n{key}:{end}  - {item}"), 1);
-    (raw::entries(&block, key).ok()? == raw::entries(text, key).ok()?).then_some(block)
-}
-
 impl ListEdit<'_> {
     /// The item at `index` of the configuration's list. Fails for one of a drop-in, which whoever installed it would overwrite.
     pub(crate) fn item_mut(&mut self, index: usize) -> Result<&mut Value, Failure> {
@@ -123,7 +113,7 @@ impl ListEdit<'_> {
                 value: Some(Value::Sequence(self.items.clone())),
             }];
             let (_, text) = plan(&self.file, &edits)?;
-            let text = as_block(&text, self.key, &self.items).unwrap_or(text);
+            let text = as_block(&text, self.key, &self.items.clone().into()).unwrap_or(text);
             change.diff = p2p_core::redact::message(&self.file.patch(&text));
             check(&self.file, &edits, &text, output)?;
             preflight(&self.file, &text, self.options.reloads(), output)?;

@@ -173,6 +173,7 @@ fn next_command(args: &AddArgs, existing: Option<&Listener>, node: &str) -> Stri
     let service = args
         .name
         .as_ref()
+        .filter(|name| name.package_pattern().is_none())
         .map_or_else(|| "SERVICE".to_owned(), |name| target(args.namespace.as_ref(), Some(name)));
     let workload = args.workload.as_ref().or_else(|| existing?.workload.as_ref());
     let caller = workload.map_or("NAME --user USER", NodeId::as_str);

@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::commands::config::edit::edit;
+use crate::commands::config::edit::{as_block, edit};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use p2p_core::{
     NodeId,
@@ -228,7 +228,7 @@ impl Edited {
             text.matches('#').count() >= self.text.matches('#').count(),
             "`{key}` cannot be edited without losing comments; change it by hand"
         );
-        self.text = text;
+        self.text = as_block(&text, key, value).unwrap_or(text);
         Ok(())
     }
 }

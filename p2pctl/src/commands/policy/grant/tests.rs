@@ -109,3 +109,11 @@ fn json_stays_json_with_its_bom_and_line_ends() {
     assert_eq!(json["access"][0]["allow"][0], "workload:shop");
     assert_eq!(text.matches('\n').count(), text.matches("\r\n").count());
 }
+
+#[test]
+fn a_new_policy_has_a_line_for_each_workload_and_rule() {
+    let first = grant("a.B/*", "shop", "shop", "web-1").add_to("").unwrap().text;
+    let second = grant("a.C/*", "cron", "cron", "web-1").add_to(&first).unwrap().text;
+    assert_eq!(second.lines().count(), 6, "{second}");
+    assert!(first.lines().all(|line| second.lines().any(|kept| kept == line)), "{second}");
+}
