@@ -199,7 +199,11 @@ class Rollout:
         command = ["env", "-C", home, folder / "p2p-node", "--config=node.yaml", "--join", self.join_tokens[-1]]
         node = self.cluster.run(name, command)
         wait_for(lambda: node.alive() and self.nodes["coordinator"].states().get(name) == "alive", f"{name} joins")
+        if folder == self.cluster.folder:
+            # 0.2.0 does not leave if it is stopped while it waits for the policy.
+            wait_for(lambda: "advertised" in Path(node.log).read_text(), f"{name} has started")
         node.stop()
+        wait_for(lambda: self.nodes["coordinator"].states().get(name) == "left", f"{name} has left")
 
     def add_state(self) -> None:
         subject, node = f"leaked-{len(self.tokens)}", f"stolen-{len(self.tokens)}"
