@@ -22,6 +22,8 @@ pub(crate) const CALLS_MIN: u64 = 3;
 const UNIMPLEMENTED_MIN: u64 = 10;
 const UNIMPLEMENTED: &str = "UNIMPLEMENTED";
 const FAILING_SHARE: f64 = 0.05;
+/// From this share of failed calls on, the median may be that of timeouts, which would outlast their own finding.
+const SLOW_FAILED_MAX: f64 = 0.25;
 const SLOW_FACTOR: f64 = 10.0;
 /// Distance alone can explain less, in seconds.
 const SLOW_MIN: f64 = 0.4;
@@ -129,6 +131,7 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
     let context = Context::of(&Vec::from_iter(&rows));
     for row in &mut rows {
         let slowness = || match row.by.as_str() {
+            _ if share(row.failed, row) >= SLOW_FAILED_MAX => None,
             "caller" => slowness(row, &caller),
             // Otherwise their calls may be all that makes it seem slow.
             "instance" if of_slow_callers < row.calls / 2 => slowness(row, &instance),

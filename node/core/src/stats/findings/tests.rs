@@ -2,7 +2,7 @@ use super::*;
 use crate::{
     Moment,
     outcome::CallOutcome,
-    stats::{Key, NOWHERE, Table, Window},
+    stats::{Key, NOWHERE, Table, Window, durations},
 };
 use p2p_proto::{Timestamp, v1::MemberState};
 use proptest::{prelude::*, sample::select, test_runner::RngSeed};
@@ -36,6 +36,8 @@ fn rows(phases: &[(u64, &[Call])]) -> Vec<StatsRow> {
             let (_, outcome) = CallOutcome::statuses().find(|(name, _)| name == status).unwrap();
             window.at(Moment::at(now)).update(Key { service: SERVICE, names: *names }, |row| {
                 row.calls += 1;
+                let duration = Duration::from_millis(if outcome == CallOutcome::Timeout { 1000 } else { 5 });
+                *row.durations.entry(durations::bucket(duration) as u32).or_default() += 1;
                 row.failed += u64::from(outcome.class().failed);
                 if outcome != CallOutcome::Success {
                     *row.errors.entry((*status).to_owned()).or_default() += 1;
@@ -130,4 +132,10 @@ fn a_primary_whose_node_restarts_still_counts_as_the_provider() {
     assert!(has_provider(&members, SERVICE, 5));
     assert!(!has_provider(&members, SERVICE, 15));
     assert!(!has_provider(&members, "shop.Other", 5));
+}
+
+#[test]
+fn past_timeouts_do_not_make_a_mended_instance_slow() {
+    let hung = [SERVED, ["Get", "w2", "batch", "DEADLINE_EXCEEDED"]];
+    assert_eq!(kinds(&[], &rows(&[(3, &hung), (25, &[SERVED])]), 0), NONE);
 }
