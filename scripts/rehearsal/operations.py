@@ -5,7 +5,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from random import Random
 
 from company import BRIEF, CERTIFICATE_TTL, OFFICE, SCOPES, SECRET, SERVICE_OF, STEADY, TOKEN_TTL, Company
@@ -149,11 +149,14 @@ def bad_release(company: Company, random: Random) -> None:
     host = random.choice(company.providers["shop.Orders"])
     fault = random.choice(["hang", "UNIMPLEMENTED", "INTERNAL", "NOT_FOUND", "RESOURCE_EXHAUSTED"])
     ledger.note(f"  {fault} on {host.name}")
-    with ledger.tolerating("a bad release", lambda it: it.kind == "unary"), company.alarms.fault("shop.Orders"):
+    with ledger.tolerating("a bad release", lambda it: it.kind == "unary"), ExitStack() as stack:
         deploy(company, host, fault=fault)
+        stack.enter_context(company.alarms.fault("shop.Orders"))
         failed = int(host.run(f"{sys.executable} {HERE}/place_orders.py 200", "shop"))
         ledger.note(f"  {failed} of 200 calls failed")
-        expect(0 < failed <= 106, True, "some calls fail, and at most 3 points more than under round robin")
+        expect(failed <= 106, True, "at most 3 points more calls fail than under round robin")
+        # If another client's call hangs first, all of these avoid the instance. The finding then shows the fault.
+        expect(failed > 0 or fault == "hang", True, "some calls fail")
         # NOT_FOUND is a valid response, which no node can tell from a fault.
         if fault != "NOT_FOUND":
             company.alarms.await_finding(
