@@ -159,9 +159,12 @@ def bad_release(company: Company, random: Random) -> None:
         expect(failed > 0 or fault == "hang", True, "some calls fail")
         # NOT_FOUND is a valid response, which no node can tell from a fault.
         if fault != "NOT_FOUND":
+            # A finding takes three failures, and an instance that is avoided may have had fewer so far.
+            host.start("buyer", "place_orders.py 1000000", "shop")
             company.alarms.await_finding(
                 "shop.Orders", "service_failing", "instance_failing", "instance_ejected", "instance_overloaded"
             )
+            host.stop("buyer")
         deploy(company, host)
 
 
