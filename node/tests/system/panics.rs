@@ -1,6 +1,6 @@
 //! A panic in one task is counted and does not affect others.
 
-use crate::support::{self, Certificates, Client, service};
+use crate::support::{Certificates, Client, service};
 use greeter_proto::{DESCRIPTORS, HelloRequest, greeter_server::GreeterServer};
 use p2p_node::{app::NodeBuilder, config::Config, telemetry};
 use p2p_testkit::{assert_passed, is_rerun, rerun};
@@ -43,9 +43,6 @@ async fn a_service_that_panics_fails_its_call_and_no_other() {
         assert_eq!(client.hello("y").await.expect("others are answered").node, "g1");
     }
     client.awaits_sample("p2p_panics_total", 3.0).await;
-    client.awaits_sample("p2p_requests_in_flight", 0.0).await;
-    let metrics = client.metrics().await;
-    let under_way = support::sample(&metrics, "p2p_calls_under_way");
-    assert_eq!(under_way, Some(0.0), "nothing is left of calls that have panicked");
+    client.awaits_zero("p2p_calls_under_way").await;
     node.shutdown().await;
 }

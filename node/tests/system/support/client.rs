@@ -169,12 +169,21 @@ impl Client {
 
     /// Waits until the sample `name` is at least `least`.
     pub async fn awaits_sample(&self, name: &str, least: f64) {
+        self.awaits_value(name, |found| found >= least).await;
+    }
+
+    /// Waits until the gauge `name` has fallen to zero.
+    pub async fn awaits_zero(&self, name: &str) {
+        self.awaits_value(name, |found| found == 0.0).await;
+    }
+
+    async fn awaits_value(&self, name: &str, fits: impl Fn(f64) -> bool) {
         let http = self.http(false);
         eventually(name, async || {
             let answer = http.get(self.url("/metrics")).send().await.map_err(|error| format!("{error:?}"))?;
             let text = answer.text().await.map_err(|error| error.to_string())?;
             let found = sample(&text, name);
-            found.filter(|found| *found >= least).map(|_| ()).ok_or_else(|| format!("it is {found:?}"))
+            found.filter(|found| fits(*found)).map(|_| ()).ok_or_else(|| format!("it is {found:?}"))
         })
         .await;
     }

@@ -147,7 +147,7 @@ async fn both_ends_see_what_they_see_on_a_direct_connection() {
             |seen: &[(Vec<u8>, _)]| Vec::from_iter(seen.iter().map(|(bytes, end)| (bytes.len(), *end)));
         assert!(routed == direct, "seed {seed}: {:?} in place of {:?}", ends(&routed), ends(&direct));
     }
-    path.admin.awaits_sample("p2p_tcp_connections", 0.0).await;
+    path.admin.awaits_zero("p2p_tcp_connections").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
