@@ -133,7 +133,8 @@ async fn a_provider_that_dies_loses_its_calls_and_says_so(way: Way) {
     let mut pair = Pair::start(way).await;
     let calls = pair.waiting(3).await;
     let connection = connection(&pair).await;
-    let begun = connection.channel().oneshot(raw("size:3000000")).await.expect("an answer");
+    // More than the largest windows of both legs hold, or all of it might have left the provider.
+    let begun = connection.channel().oneshot(raw("size:70000000")).await.expect("an answer");
     pair.p1.kill();
     for call in calls {
         assert_lost(&ended(call).await.expect_err("lost"));
