@@ -76,7 +76,7 @@ async fn a_caller_that_turns_away_ends_its_call_at_the_provider(way: Way) {
     pair.p1.told.awaits_given_up(3).await;
     // The same after the response has begun.
     let connection = connection(&pair).await;
-    let answer = connection.channel().oneshot(raw("size:3000000")).await.expect("an answer");
+    let answer = connection.channel().oneshot(raw("size:70000000")).await.expect("an answer");
     drop(answer);
     let provider = pair.certificates.client(&pair.c1, "admin").await;
     provider
