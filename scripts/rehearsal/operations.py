@@ -5,7 +5,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from random import Random
 
 from company import BRIEF, CERTIFICATE_TTL, OFFICE, SCOPES, SECRET, SERVICE_OF, STEADY, TOKEN_TTL, Company
@@ -149,9 +149,8 @@ def bad_release(company: Company, random: Random) -> None:
     host = random.choice(company.providers["shop.Orders"])
     fault = random.choice(["hang", "UNIMPLEMENTED", "INTERNAL", "NOT_FOUND", "RESOURCE_EXHAUSTED"])
     ledger.note(f"  {fault} on {host.name}")
-    with ledger.tolerating("a bad release", lambda it: it.kind == "unary"), ExitStack() as stack:
+    with ledger.tolerating("a bad release", lambda it: it.kind == "unary"), company.alarms.fault("shop.Orders"):
         deploy(company, host, fault=fault)
-        stack.enter_context(company.alarms.fault("shop.Orders"))
         failed = int(host.run(f"{sys.executable} {HERE}/place_orders.py 200", "shop"))
         ledger.note(f"  {failed} of 200 calls failed")
         expect(failed <= 106, True, "at most 3 points more calls fail than under round robin")
