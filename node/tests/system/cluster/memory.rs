@@ -13,15 +13,16 @@ use tokio_stream::StreamExt as _;
 /// The size of a message in bytes, and the number of messages: 96 MiB in each direction.
 const MESSAGE: usize = 64 * 1024;
 const MESSAGES: usize = 1536;
-/// How much a node's memory may grow: the windows of both connections of a hop (4 MiB each), and what the allocator
-/// retains.
+/// Keeps windows at 2 MiB or less. Otherwise they grow with the round trip, and so with the load of the host.
+const BUDGET: u64 = 16 << 20;
+/// How much a node's memory may grow: the windows of both connections of a hop, and what the allocator retains.
 const BOUND: u64 = 16 << 20;
 /// The number of messages that may be in transit: windows and socket buffers of three connections in each direction.
 const UNDER_WAY: usize = 768;
 
 #[tokio::test]
 async fn a_slow_reader_slows_the_writer_and_both_nodes_of_a_hop_stay_small() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_with(|config| config.set("buffer_max_bytes", &BUDGET.to_string())).await;
     let client = cluster.admin(&cluster.w1).await;
     let resident = || [cluster.w1.resident_bytes(), cluster.g1.resident_bytes()];
     // The first call's one-time allocations do not count as growth.
