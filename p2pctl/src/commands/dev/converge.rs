@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 const DEADLINE: Duration = Duration::from_secs(30);
 /// The interval between requests for a node's members.
 const INTERVAL: Duration = Duration::from_millis(150);
-/// The time limit of one request.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit of one request. The first call is not repeated, and the host may still be busy with a build.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A call sent to one node and served by another.
 pub(super) struct RoutedCall {
