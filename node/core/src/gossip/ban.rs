@@ -1,7 +1,7 @@
 //! Evictions: received with other revocations, decided together, and carried out.
 
 use super::{Effect, Engine, Event};
-use crate::{NodeId, record::Heading, revocation::Bans};
+use crate::{NodeId, revocation::Bans};
 use p2p_proto::v1::{Revocation, revocation::What};
 use std::collections::BTreeSet;
 
@@ -24,9 +24,7 @@ impl Engine {
     /// Verifies again what another node publishes, and forgets it if the keyring no longer trusts it because the node's id
     /// was reassigned.
     pub fn verify_again(&mut self, node: &NodeId) {
-        let Some(owner) = self.store.get(node).filter(|_| *node != self.own().node) else { return };
-        let heading = Heading { owner: node.clone(), epoch: owner.epoch, sequence: owner.sequence };
-        if heading.open(&owner.state, self.keyring.as_ref()).is_err() {
+        if *node != self.own().node && !self.store.verifies(node, self.keyring.as_ref()) {
             self.forget(node.clone());
         }
     }

@@ -16,6 +16,8 @@ use std::{
 const PURGE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many others must have forgotten a member that this node has never known alive.
 const WITNESSES: usize = 2;
+/// How long the result of verifying a member's records is reused.
+const VERIFIED_FOR: Duration = Duration::from_secs(30);
 
 /// The members that are gone. See the module documentation.
 #[derive(Debug, Default)]
@@ -30,13 +32,20 @@ struct End {
     witnessed: bool,
     /// Other nodes that have forgotten the member, at most [`WITNESSES`].
     forgotten_by: BTreeSet<NodeId>,
+    /// When its records were last verified, and whether they passed.
+    verified: Option<(Moment, bool)>,
 }
 
 impl Gone {
     /// Records that `node` is down or has left. `witnessed` says whether this node has known it alive.
     pub(super) fn add(&mut self, now: Moment, node: NodeId, witnessed: bool) {
         // A member that leaves after it was declared down has ended only once.
-        self.0.entry(node).or_insert(End { noticed: now, witnessed, forgotten_by: BTreeSet::new() });
+        self.0.entry(node).or_insert(End {
+            noticed: now,
+            witnessed,
+            forgotten_by: BTreeSet::new(),
+            verified: None,
+        });
     }
 
     /// Records that `node` is a member again.
@@ -51,6 +60,14 @@ impl Gone {
         {
             end.forgotten_by.insert(peer.clone());
         }
+    }
+
+    /// Whether `node` is gone, and its records no longer pass `verify`.
+    pub(super) fn is_untrusted(&mut self, now: Moment, node: &NodeId, verify: impl FnOnce() -> bool) -> bool {
+        let Some(end) = self.0.get_mut(node) else { return false };
+        end.verified.take_if(|(at, _)| now.since(*at) >= VERIFIED_FOR);
+        let (_, is_trusted) = *end.verified.get_or_insert_with(|| (now, verify()));
+        !is_trusted
     }
 
     /// Takes the members that must be forgotten now.

@@ -52,7 +52,7 @@ use neighbours::Neighbours;
 use crate::{
     ClusterId, Epoch, Moment, NodeId,
     membership::{Identity, Membership},
-    record::{Comparison, Hash, Keyring, OwnRecords, Store, Version},
+    record::{Hash, Keyring, OwnRecords, Store, Version},
     revocation::{Bans, Segments},
     snapshots::Snapshots,
 };
@@ -367,7 +367,7 @@ impl Engine {
                 }
                 // A digest without ranges only concerns members.
                 if !digest.ranges.is_empty() {
-                    self.agreement.compared(now, found == Comparison::default());
+                    self.agreement.compared(now, self.agrees(&found));
                 }
                 self.compare_members(now, peer, &digest);
                 self.answer(now, peer, found.newer_here);

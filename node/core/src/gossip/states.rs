@@ -235,7 +235,11 @@ impl Engine {
     }
 
     /// Sends `to` the states of `owners`, or as many as it may receive for now.
-    pub(super) fn answer(&mut self, now: Moment, to: &NodeId, owners: BTreeSet<NodeId>) {
+    pub(super) fn answer(&mut self, now: Moment, to: &NodeId, mut owners: BTreeSet<NodeId>) {
+        // The peer would refuse these, and stop listening to this node if there are many.
+        owners.retain(|owner| {
+            !self.gone.is_untrusted(now, owner, || self.store.verifies(owner, self.keyring.as_ref()))
+        });
         self.forget_snapshots(now);
         let sent = self.snapshots.get(to).map(|(_, sent)| sent);
         let held = owners.into_iter().filter_map(|owner| Some((self.store.get(&owner)?, owner)));

@@ -3,6 +3,7 @@
 mod accusation;
 mod copies;
 mod evidence;
+mod expiry;
 mod input;
 mod inventions;
 mod neighbours;

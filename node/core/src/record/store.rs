@@ -193,6 +193,14 @@ impl Store {
         self.owners.get(owner).map(|owner| &**owner)
     }
 
+    /// Whether the state of `owner`, if there is one, would still be accepted.
+    pub(crate) fn verifies(&self, owner: &NodeId, keyring: &dyn Keyring) -> bool {
+        self.get(owner).is_none_or(|held| {
+            let heading = Heading { owner: owner.clone(), epoch: held.epoch, sequence: held.sequence };
+            heading.open(&held.state, keyring).is_ok()
+        })
+    }
+
     /// All owners, ordered by node id.
     pub fn owners(&self) -> impl Iterator<Item = (&NodeId, &Owner)> {
         BTreeMap::from_iter(&self.owners).into_iter().map(|(node, owner)| (node, &**owner))
