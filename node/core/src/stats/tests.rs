@@ -80,6 +80,24 @@ fn a_bad_instance_and_a_slow_caller_stand_out_but_a_long_poll_does_not() {
 }
 
 #[test]
+fn the_timeouts_of_a_mended_instance_do_not_make_it_slow() {
+    for (calls, millis, expected) in [(0, 2, ""), (4, 2, ""), (1, 900, ""), (4, 900, "slow")] {
+        let mut window = Window::default();
+        let mended = ["get", "w2", "web"];
+        (0..6).for_each(|_| count(window.at(at(0)), "s", mended, 5000, Some("DEADLINE_EXCEEDED")));
+        // Streams have no durations.
+        window.at(at(45)).update(Key { service: "s", names: mended }, |row| row.calls += 30);
+        (0..calls).for_each(|_| count(window.at(at(45)), "s", mended, millis, None));
+        (0..100).for_each(|_| count(window.at(at(45)), "s", ["get", "w1", "web"], 2, None));
+        let mut table = Table::new(9);
+        for row in window.rows(at(45)) {
+            table.add(&row);
+        }
+        assert_eq!(table.into_report()[0].problem, expected, "{calls} of {millis} ms");
+    }
+}
+
+#[test]
 fn an_ejected_instance_degrades_its_service() {
     let mut table = Table::new(9);
     let [service, by, name, problem] = ["s", "instance", "w1", EJECTED].map(str::to_owned);

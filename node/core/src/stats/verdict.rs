@@ -22,8 +22,6 @@ pub(crate) const CALLS_MIN: u64 = 3;
 const UNIMPLEMENTED_MIN: u64 = 10;
 const UNIMPLEMENTED: &str = "UNIMPLEMENTED";
 const FAILING_SHARE: f64 = 0.05;
-/// From this share of failed calls on, the median may be that of timeouts, which would outlast their own finding.
-const SLOW_FAILED_MAX: f64 = 0.25;
 const SLOW_FACTOR: f64 = 10.0;
 /// Distance alone can explain less, in seconds.
 const SLOW_MIN: f64 = 0.4;
@@ -98,6 +96,13 @@ fn median(row: &StatsRow) -> Option<f64> {
     row.p50_seconds.filter(|_| row.calls >= CALLS_MIN && ![OTHERS, NOWHERE].contains(&row.name.as_str()))
 }
 
+/// Whether the median is long even if the longest calls were the failed ones. Timeouts would outlast their own finding.
+fn is_slow_without_failures(row: &StatsRow) -> bool {
+    let timed = row.durations.values().fold(0, |sum: u64, count| sum.saturating_add(*count));
+    let rest = timed.saturating_sub(row.failed);
+    rest >= CALLS_MIN && quantile(&row.durations, 0.5 * rest as f64 / timed as f64) >= Some(SLOW_MIN)
+}
+
 /// The fastest row of a dimension that works: failures can be quick.
 fn fastest(rows: &[StatsRow], by: &str) -> Option<(f64, String)> {
     let working = rows.iter().filter(|row| row.by == by && share(errors(row), row) < 0.5);
@@ -113,14 +118,15 @@ fn errors(row: &StatsRow) -> u64 {
 /// Completes the `rows` of one service, the first of which is its total.
 pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
     for row in &mut rows {
-        let durations = std::mem::take(&mut row.durations);
-        (row.p50_seconds, row.p99_seconds) = (quantile(&durations, 0.5), quantile(&durations, 0.99));
+        row.p50_seconds = quantile(&row.durations, 0.5);
+        row.p99_seconds = quantile(&row.durations, 0.99);
     }
     let methods = rows.iter().filter(|row| row.by == "method");
     let slowest_method = methods.filter_map(|row| row.p50_seconds).fold(0.0, f64::max);
     let (instance, caller) = (fastest(&rows, "instance"), fastest(&rows, "caller"));
     let slowness = |row: &StatsRow, fastest: &Option<(f64, String)>| {
-        let (own, (best, name)) = median(row).filter(|own| *own >= SLOW_MIN).zip(fastest.as_ref())?;
+        let (own, (best, name)) =
+            median(row).filter(|_| is_slow_without_failures(row)).zip(fastest.as_ref())?;
         // Whoever mostly has calls of a slow method, such as a long poll, is not slow.
         (own >= SLOW_FACTOR * best && own > 2.0 * slowest_method).then(|| {
             (SLOW, format!("its calls take {:.0} ms, those of {name} {:.1} ms", own * 1e3, best * 1e3))
@@ -131,7 +137,6 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
     let context = Context::of(&Vec::from_iter(&rows));
     for row in &mut rows {
         let slowness = || match row.by.as_str() {
-            _ if share(row.failed, row) >= SLOW_FAILED_MAX => None,
             "caller" => slowness(row, &caller),
             // Otherwise their calls may be all that makes it seem slow.
             "instance" if of_slow_callers < row.calls / 2 => slowness(row, &instance),
@@ -144,6 +149,7 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
             let ejected = if row.problem == EJECTED { "; it is ejected" } else { "" };
             (row.problem, row.why) = (problem.to_owned(), why + ejected);
         }
+        row.durations.clear();
     }
     // Once an instance is avoided, the total hardly shows it.
     let instances =
