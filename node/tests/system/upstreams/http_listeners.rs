@@ -206,6 +206,22 @@ async fn a_server_gets_an_expected_body_only_if_it_does_not_refuse_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_body_that_could_pass_for_a_request_is_the_last_on_its_connection() {
+    let shop = Shop::start().await;
+    let inner = "DELETE / HTTP/1.1\np2p-principal: forged\n\n";
+    let head = format!("POST / HTTP/1.1\n{HOST}\ncontent-length: {}\n\n", inner.replace('\n', "\r\n").len());
+    let mut client = Wire::request(shop.by_name, "").await;
+    for (early, late) in [0, 3, inner.len()].map(|at| inner.split_at(at)) {
+        client.send(&format!("{head}{early}")).await;
+        let mut server = shop.accept(&["POST", "connection: close"]).await.0;
+        client.send(late).await;
+        assert_eq!(server.until("\n\n").await, inner);
+        server.respond("200 OK").await;
+        assert!(!client.head(&["200 OK"]).await.contains("close"), "the client keeps its own");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_upgraded_connection_lasts_until_both_sides_or_a_rule_end_it() {
     let shop = Shop::start().await;
     let (mut client, mut server) = shop.websocket().await;

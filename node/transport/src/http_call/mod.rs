@@ -9,15 +9,18 @@
 //! | `mod` | both ends of the call |
 //! | `headers` | headers to metadata, and back |
 //! | `body` | bodies to messages, and back |
+//! | `unread` | bodies that a server might take for a request |
 //! | `upgrade` | both ends after a 101 |
 
 mod body;
 mod headers;
 #[cfg(test)]
 mod tests;
+mod unread;
 mod upgrade;
 
 pub use headers::metadata_name;
+pub use unread::close_after_ambiguous_body;
 pub use upgrade::{ClientUpgrade, Upgrade};
 
 use body::{Decoded, Direction, Encoded};
@@ -154,10 +157,6 @@ pub fn from_call(call: Request<Body>) -> Result<(Request<Body>, Option<Upgrade>)
     } else if framing == Framing::Length(0) {
         (Body::empty(), None)
     } else {
-        // A server that expects no body here might read it as the next request.
-        if verb.is_safe() {
-            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
-        }
         (Body::new(Decoded::new(messages, Direction::Request, framing)), None)
     };
     let mut request = Request::new(body);
@@ -239,6 +238,7 @@ where
 /// Reads `bytes` as lines of metadata, an empty line, and messages. What a server gets must be unambiguous. For the fuzz targets.
 pub fn fuzz_call(bytes: &[u8]) {
     let end = bytes.windows(2).position(|pair| pair == b"\n\n").map_or(bytes.len(), |at| at + 2);
+    assert!(unread::may_begin_request(bytes, false) >= unread::may_begin_request(bytes, true));
     let mut call = Request::new(Body::new(Full::new(Bytes::copy_from_slice(&bytes[end..]))));
     *call.uri_mut() = Uri::from_static("/shop/POST");
     for line in bytes[..end].split(|byte| *byte == b'\n').take(100) {

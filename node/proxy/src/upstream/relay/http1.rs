@@ -55,6 +55,7 @@ impl Upstream {
             Ok(decoded) => decoded,
             Err(status) => return Ok(status.into_http()),
         };
+        http_call::close_after_ambiguous_body(&mut request).await;
         let upload = Upload::watch(request.body_mut());
         let expectation = Expectation::of(&mut request);
         let mut response = match self.channel.connector().http.send(request).await {
