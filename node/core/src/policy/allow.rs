@@ -104,7 +104,20 @@ fn spiffe_glob(text: &str) -> Result<SpiffeGlob, InvalidAllow> {
     Ok(SpiffeGlob { cluster: id.cluster, role: id.role, name: (!any).then_some(id.name) })
 }
 
+/// Has the form of a subject, so that nodes of 0.2.0 accept a policy with it. They deny the others.
+const OTHERS_BY_DEFAULT: &str = "others:default";
+
 impl Allow {
+    /// The entry with which a policy's rule leaves the callers that it does not list to the default.
+    pub fn others_by_default() -> Self {
+        OTHERS_BY_DEFAULT.parse().expect("a valid subject")
+    }
+
+    /// Whether it is [`Self::others_by_default`].
+    pub(super) fn is_others_by_default(&self) -> bool {
+        matches!(self, Self::Subject(subject) if subject.as_str() == OTHERS_BY_DEFAULT)
+    }
+
     /// Whether it includes `principal`, or the local user `uid`. A token never reaches beyond its scope.
     #[doc(hidden)]
     pub fn admits(&self, principal: &Principal, in_scope: bool, uid: Option<u32>) -> bool {

@@ -160,9 +160,13 @@ impl Rule {
         claimed == node || self.via.as_ref().map_or(node.role == Role::Coordinator, listed)
     }
 
-    fn verdict(&self, requester: &Requester<'_>) -> Verdict {
-        if !self.allow.iter().any(|who| requester.is_strictly(who)) {
-            Verdict::Denied(self.line)
+    fn verdict(&self, requester: &Requester<'_>, default: Verdict) -> Verdict {
+        if !self.allow.iter().any(|who| requester.is_strictly(who) && !who.is_others_by_default()) {
+            if self.allow.iter().any(Allow::is_others_by_default) {
+                default
+            } else {
+                Verdict::Denied(self.line)
+            }
         } else if self.trusts_forwarder(requester) || self.allow.contains(&Allow::Anonymous) {
             Verdict::Allowed(self.line)
         } else {
@@ -175,9 +179,10 @@ impl Policy {
     /// What the rules say, whatever the mode.
     pub fn verdict(&self, requester: &Requester<'_>, path: &str) -> Verdict {
         let matches = self.access.matches(path);
-        let denial = matches.other_case.iter().map(|rule| rule.verdict(requester)).find(|it| it.denies());
         let default = if self.default_deny { Verdict::DeniedByDefault } else { Verdict::Unruled };
-        denial.unwrap_or_else(|| matches.exact.map_or(default, |rule| rule.verdict(requester)))
+        let denial =
+            matches.other_case.iter().map(|rule| rule.verdict(requester, default)).find(|it| it.denies());
+        denial.unwrap_or_else(|| matches.exact.map_or(default, |rule| rule.verdict(requester, default)))
     }
 
     /// The identity with which a call of `path` goes on.

@@ -64,9 +64,9 @@ struct Proposed<'a> {
 /// Runs the verb.
 pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let (service, method) = args.service.split_once('/').unwrap_or((&args.service, "*"));
-    let needs_rule = match args.protocol {
-        Some(protocol) => protocol != Protocol::Grpc,
-        None => !is_grpc(service, session).await,
+    let protocol = match args.protocol {
+        Some(protocol) => protocol,
+        None => protocol_of(service, session).await,
     };
     let invalid = |_| Failure::usage(format!("{:?} is neither SERVICE nor SERVICE/METHOD", args.service));
     let grant = Grant {
@@ -74,7 +74,7 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
         workload: args.workload.clone(),
         user: args.user.clone(),
         nodes: args.nodes.clone(),
-        needs_rule,
+        protocol,
     };
     let exit = match &args.file {
         Some(path) => edit_file(&grant, path, args.dry_run, output)?,
@@ -90,13 +90,17 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
     Ok(exit)
 }
 
-/// Asks the cluster. A service that is unknown there counts as gRPC if it is capitalized, as in Protobuf.
-async fn is_grpc(service: &str, session: &Session<'_>) -> bool {
+/// Asks the cluster. A service that is unknown there counts as gRPC if it is capitalized, as in Protobuf, and else as TCP.
+async fn protocol_of(service: &str, session: &Session<'_>) -> Protocol {
     let list = async { session.connect().await.ok()?.list_services().await.ok() };
     let services = tokio::time::timeout(CLUSTER_TIMEOUT, list).await.ok().flatten().unwrap_or_default();
     match services.iter().find(|it| it.name == service) {
-        Some(registered) => registered.protocol.is_empty(),
-        None => service.rsplit('.').next().is_some_and(|name| name.starts_with(char::is_uppercase)),
+        Some(registered) if registered.protocol.is_empty() => Protocol::Grpc,
+        Some(registered) => registered.protocol.parse().unwrap_or(Protocol::Tcp),
+        None if service.rsplit('.').next().is_some_and(|name| name.starts_with(char::is_uppercase)) => {
+            Protocol::Grpc
+        }
+        None => Protocol::Tcp,
     }
 }
 

@@ -6,7 +6,7 @@ mod tests;
 use crate::commands::config::edit::{as_block, edit};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use p2p_core::{
-    NodeId,
+    NodeId, Protocol,
     policy::{Allow, NameGlob, Policy, Rule, Verdict, as_caller},
     scope::MethodGlob,
 };
@@ -20,8 +20,7 @@ pub(super) struct Grant {
     pub(super) workload: NodeId,
     pub(super) user: Option<String>,
     pub(super) nodes: Vec<NameGlob>,
-    /// Whether listeners ignore `default: allow`, as they do for TCP and HTTP services.
-    pub(super) needs_rule: bool,
+    pub(super) protocol: Protocol,
 }
 
 /// An edited policy.
@@ -66,7 +65,7 @@ impl Grant {
     /// Whether a method's own rule excludes the workload on purpose: it is for admins, or stricter than its service's.
     fn is_restricted(&self, policy: &Policy, method: &MethodGlob) -> bool {
         let Some(rule) = policy.access.covering(method) else { return false };
-        let is_whole_service = self.needs_rule && method.to_string().ends_with("/Connect");
+        let is_whole_service = self.protocol.needs_rule() && method.to_string().ends_with("/Connect");
         let service = policy.access.covering(&self.methods);
         if is_whole_service || service.is_some_and(|it| std::ptr::eq(it, rule)) || self.is_listed(rule) {
             return false;
@@ -141,15 +140,15 @@ impl Grant {
         else {
             if policy.default_deny {
                 new["allow"] = strings([self.caller()]);
-            } else if self.needs_rule {
-                // Keeps the callers of the default. `authenticated` would open listeners to all workloads.
-                new["allow"] = strings([self.caller(), Allow::Admin, Allow::Node, Allow::Token]);
+            } else if self.protocol == Protocol::Http {
+                new["allow"] = strings([self.caller(), Allow::others_by_default()]);
+            } else if self.protocol.needs_rule() {
+                // Nodes of 0.2.0 ignore that entry, so those with credentials are listed. TCP listeners never see any.
+                let others = (policy.workloads.len() > 1).then(Allow::others_by_default);
+                new["allow"] = strings(
+                    [self.caller(), Allow::Admin, Allow::Node, Allow::Token].into_iter().chain(others),
+                );
                 new["via"] = strings(["*"]);
-                if policy.workloads.len() > 1 {
-                    edited
-                        .warnings
-                        .push(format!("{glob} gets its first rule, which other workloads must now pass"));
-                }
             } else {
                 edited
                     .warnings
@@ -200,7 +199,7 @@ impl Grant {
             let named = after.access.entries().iter().flat_map(|rule| &rule.allow);
             for who in named.chain([&caller, &Allow::Admin, &Allow::Node, &Allow::Token, &Allow::Anonymous]) {
                 let is_granted = *who == caller && granted.contains(&glob);
-                let needs_rule = self.needs_rule && who.workload().is_some();
+                let needs_rule = self.protocol.needs_rule() && who.workload().is_some();
                 ensure!(
                     admits(after, who, &path, needs_rule)
                         == (is_granted || admits(before, who, &path, needs_rule)),

@@ -19,7 +19,7 @@ fn grant(methods: &str, workload: &str, user: &str, nodes: &str) -> Grant {
         workload: workload.parse().unwrap(),
         user: Some(user.to_owned()),
         nodes: vec![nodes.parse().unwrap()],
-        needs_rule: true,
+        protocol: Protocol::Tcp,
     }
 }
 
@@ -30,11 +30,7 @@ fn decisions(policy: &Policy, who: &str, path: &str, needs_rule: bool) -> [bool;
     as_caller(&who.parse().unwrap(), &entry.cluster, |caller| {
         [*caller, caller.forwarded(&entry)].map(|caller| {
             let decision = gate.decide(&caller, path);
-            if needs_rule && caller.workload.is_some() {
-                decision.at_raw_listener().allowed
-            } else {
-                decision.allowed
-            }
+            if needs_rule { decision.at_raw_listener().allowed } else { decision.allowed }
         })
     })
 }
@@ -57,10 +53,10 @@ proptest! {
         default in select(&["allow", "deny"][..]),
         methods in select(&["a.B/*", "a.B/Get"][..]),
         name in select(&["shop", "new"][..]),
-        needs_rule in any::<bool>(),
+        protocol in select(&[Protocol::Grpc, Protocol::Http, Protocol::Tcp][..]),
     ) {
         let rest = format!("default: {default}\naccess:\n{}", rules.concat());
-        let grant = Grant { needs_rule, ..grant(methods, name, name, "web-*") };
+        let grant = Grant { protocol, ..grant(methods, name, name, "web-*") };
         let edited = grant.add_to(&format!("{WORKLOADS}{rest}")).unwrap();
         // A new workload starts with what any declared one may do.
         let declared = if name == "new" { "  new: {nodes: [web-*]}\n" } else { "" };
@@ -70,12 +66,25 @@ proptest! {
             for path in PATHS {
                 let is_kept = edited.warnings.iter().any(|it| it.starts_with(&format!("{path} keeps")));
                 let is_asked = who == format!("workload:{name}") && grant.methods.matches(path) && !is_kept;
-                let expected = if is_asked { [true; 2] } else { decisions(&before, who, path, needs_rule) };
-                prop_assert_eq!(decisions(&after, who, path, needs_rule), expected, "{} {}", who, path);
+                let uses_listener = protocol == Protocol::Http || (protocol == Protocol::Tcp && who.starts_with("workload:"));
+                for needs_rule in [false, uses_listener] {
+                    let expected = if is_asked { [true; 2] } else { decisions(&before, who, path, needs_rule) };
+                    prop_assert_eq!(decisions(&after, who, path, needs_rule), expected, "{} {}", who, path);
+                }
             }
         }
         prop_assert_eq!(edited.text.matches("# kept").count(), rules.len());
         prop_assert_eq!(grant.add_to(&edited.text).unwrap().text, edited.text);
+    }
+}
+
+#[test]
+fn other_workloads_follow_a_later_change_of_the_default() {
+    let text = grant("a.B/*", "shop", "shop", "web-1").add_to(WORKLOADS).unwrap().text;
+    for (default, expected) in [("allow", true), ("deny", false)] {
+        let policy = policy::parse(&format!("{text}default: {default}\n")).unwrap().policy;
+        assert_eq!(decisions(&policy, "workload:other", "a.B/Connect", false), [expected; 2]);
+        assert_eq!(decisions(&policy, "workload:other", "a.B/Connect", true), [false; 2]);
     }
 }
 
