@@ -15,7 +15,10 @@ import sys
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from threading import Thread
+from typing import ClassVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import http_nodes
@@ -112,6 +115,30 @@ def check_keep_alive(cluster: Cluster, listener: int, second: Node) -> None:
         expect(connection.sock, first_socket, "the client's connection")
 
 
+class CarelessHandler(BaseHTTPRequestHandler):
+    """Keeps its connections, but reads only JSON bodies."""
+
+    protocol_version = "HTTP/1.1"
+    # The caller and the port of each request.
+    seen: ClassVar[list[tuple[str, int]]] = []
+
+    def do_POST(self) -> None:
+        self.seen.append((self.headers["p2p-principal"], self.client_address[1]))
+        if self.headers["content-type"] == "application/json":
+            self.rfile.read(int(self.headers["content-length"]))
+        self.send_response_only(204)
+        self.end_headers()
+
+
+def check_unread_body(listener: int) -> None:
+    url = f"http://careless-api.localhost:{listener}/"
+    curl("--data-binary", "POST / HTTP/1.1\r\np2p-principal: forged\r\n\r\n", url)
+    curl("--json", "{}", *[url] * 20)
+    callers, ports = zip(*CarelessHandler.seen, strict=True)
+    expect(callers, (CALLER,) * 21, "the callers that the server has seen")
+    expect(len(set(ports)) < 10, True, "whether requests with JSON share connections")
+
+
 def check_browser(listener: int, named_listener: int, page_port: int, uvicorn: Process) -> None:
     with Browser("--no-proxy-server", "--host-resolver-rules=MAP *.example 127.0.0.1") as browser:
         for server in SERVERS:
@@ -147,6 +174,8 @@ def main() -> None:
     released.run(sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", UVICORN)
     listener, named_listener = free_ports(2)
     ports = dict(zip(SERVERS, free_ports(len(SERVERS)), strict=True))
+    careless = ThreadingHTTPServer(("127.0.0.1", 0), CarelessHandler)
+    Thread(target=careless.serve_forever, daemon=True).start()
 
     def service(name: str, server: str) -> dict[str, str]:
         return {"name": name, "upstream": f"http://127.0.0.1:{ports[server]}", "health_url": "/healthz"}
@@ -165,11 +194,15 @@ def main() -> None:
             cluster,
             [{"listen": f"127.0.0.1:{listener}"}, {"listen": f"127.0.0.1:{named_listener}", **named}],
             first=[service("shop-api", "uvicorn"), *(service(f"{it}-api", it) for it in SERVERS)],
-            second=[service("shop-api", "node")],
+            second=[
+                service("shop-api", "node"),
+                {"name": "careless-api", "upstream": f"http://127.0.0.1:{careless.server_port}"},
+            ],
         )
         for server in SERVERS:
             check_curl(server, listener)
         check_behind_nginx(ports["nginx"])
+        check_unread_body(listener)
         print("curl: passed", flush=True)
         check_keep_alive(cluster, listener, nodes["second"])
         print("a keep-alive client: passed", flush=True)
