@@ -42,7 +42,8 @@ COLUMNS = [
 
 def options(words: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=0.6)
     parser.add_argument("--warmup", type=float, default=0.15)
     parser.add_argument("--no-instructions", action="store_true")
@@ -51,6 +52,13 @@ def options(words: list[str]) -> argparse.Namespace:
 
 def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
     yield {"kind": "versions", "versions": [proxy_pairs.version(rival) for rival in ("haproxy", "nginx")]}
+    for run in range(arguments.runs):
+        for result in measure_run(arguments, folder, is_last=run + 1 == arguments.runs):
+            yield result | {"run": run}
+
+
+def measure_run(arguments: argparse.Namespace, folder: str, is_last: bool) -> Iterator[Result]:
+    """With new processes. Memory and instructions hardly vary, so only the last run has them."""
     cores = [str(core) for core in sorted(os.sched_getaffinity(0))]
     tested, others = cores[-1], ",".join(cores[:-1]) or None
     with ExitStack() as stack:
@@ -96,6 +104,8 @@ def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
                     peak.setdefault(system, found["calls_per_second"])
                     cpu = found.pop("cpu_seconds_per_100k")
                     yield found | {"kind": "calls", "system": system, "load": name, "cpu_us": (cpu[0] + cpu[1]) * 10}
+        if not is_last:
+            return
         # New processes, because the others keep memory from their load.
         fresh = {
             PACKAGE: packaged(cluster(), cores=tested),
@@ -140,10 +150,12 @@ class Results:
         return f"{result['system']:26} {', '.join(figures)}"
 
     def ratio(self, system: str, other: str, load: str, key: str) -> str:
-        """The median of the rounds' ratios, so that slow changes of the machine cancel out."""
+        """The median of the runs' medians. Ratios are per round, so that slow changes of the machine cancel out."""
         rounds = zip(self.rounds.get((system, load), []), self.rounds.get((other, load), []), strict=False)
-        ratios = [ours[key] / theirs[key] for ours, theirs in rounds]
-        return f"{statistics.median(ratios):.2f}" if ratios else ""
+        runs: dict[int, list[float]] = defaultdict(list)
+        for ours, theirs in rounds:
+            runs[ours.get("run", 0)].append(ours[key] / theirs[key])
+        return f"{statistics.median(statistics.median(ratios) for ratios in runs.values()):.2f}" if runs else ""
 
     def cell(self, system: str, load: str, key: str, compared: bool) -> str:
         figures = [found[key] for found in self.rounds.get((system, load), [])]

@@ -35,7 +35,7 @@ EXAMPLES = {"path": [], "telemetry": ["greeter", "bench"], "gossip": []}
 # Options of each part, and those for --quick.
 SETTINGS = {"path": [], "telemetry": [], "gossip": ["--beside", *OTHERS, "--nodes", "16", "128"]}
 QUICK = {
-    "path": ["--rounds", "1", "--seconds", "0.5", "--no-instructions"],
+    "path": ["--runs", "1", "--rounds", "1", "--seconds", "0.5", "--no-instructions"],
     "telemetry": ["--rounds", "1", "--seconds", "1", "--warmup", "0.3", "--no-instructions"],
     "gossip": ["--nodes", "16", "--tries", "1", "--rest", "2", "--window", "3"],
 }
