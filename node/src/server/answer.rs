@@ -214,10 +214,10 @@ impl AnswerBody {
             (self.withdrawn, self.drained, self.deadline) =
                 (None, Some(Box::new(fault)), Some(Instant::now()));
         }
-        let is_within =
-            |boundary: &Boundary| boundary.is_within_message() || (blocked && self.drained.is_some());
-        let passed = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
-        if passed && !self.in_grace && self.boundary.as_ref().is_some_and(is_within) {
+        // Data that waits has passed the boundary, but the client may have only a part of it.
+        let is_within = self.boundary.as_ref().is_some_and(|it| blocked || it.is_within_message());
+        let passed = self.deadline? <= Instant::now() || (self.in_grace && !is_within);
+        if passed && !self.in_grace && is_within {
             (self.in_grace, self.deadline, self.timer) = (true, Some(Instant::now() + GRACE), None);
             let _due = self.poll_deadline(context);
             return None;
@@ -277,7 +277,6 @@ impl AnswerBody {
             data.truncate(passed);
             // Messages may have been dropped, so the provider's status no longer counts.
             self.inner = Body::new(StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>()));
-            self.deadline = Some(Instant::now());
         }
         data
     }
@@ -363,9 +362,6 @@ impl HttpBody for AnswerBody {
         }
         if matches!(&polled, Poll::Ready(Some(frame)) if !frame.as_ref().is_ok_and(Frame::is_data)) {
             this.boundary = None;
-            if this.in_grace {
-                this.deadline = Some(Instant::now());
-            }
         }
         match polled {
             // A response that never pauses does not reach `Pending`, so the deadline is checked here, too. And one that
@@ -470,6 +466,32 @@ mod tests {
                 if stalls { before } else { before.next_multiple_of(263) }
             );
             assert_eq!(deadline.elapsed() >= GRACE, stalls && before % 263 != 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn data_that_waits_for_window_has_the_grace_period() {
+        let sent = Bytes::from([0, 0, 0, 0, 2, 7, 7].repeat(3));
+        for (before, window_opens) in [(3, true), (3, false), (7, true), (7, false)] {
+            let parts = [sent.slice(..before), sent.slice(before..)].map(Frame::data).map(Ok::<_, Status>);
+            let deadline = Instant::now() + Duration::from_secs(1);
+            let mut answer =
+                AnswerBody::new(Body::new(StreamBody::new(stream::iter(parts))), Some(deadline), None);
+            answer.boundary = Some(Boundary::default());
+            answer.frame().await.unwrap().unwrap();
+            tokio::time::sleep_until(deadline).await;
+            if before == 3 {
+                assert_eq!(answer.frame().await.unwrap().unwrap().into_data().unwrap(), sent.slice(3..7));
+            }
+            let blocked =
+                tokio::time::timeout(GRACE / 2, poll_fn(|context| answer.poll_overdue(context))).await;
+            assert!(blocked.is_err(), "cut after {before} bytes");
+            let trailers = match window_opens {
+                true => answer.frame().await.unwrap().unwrap().into_trailers().unwrap(),
+                false => poll_fn(|context| answer.poll_overdue(context)).await,
+            };
+            assert_eq!(trailers[Status::GRPC_STATUS], "4");
+            assert_eq!(deadline.elapsed() < GRACE, window_opens);
         }
     }
 
