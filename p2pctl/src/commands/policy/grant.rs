@@ -113,7 +113,9 @@ impl Grant {
         let others = listing.flat_map(|(rule, _)| methods_of(rule)).filter(|it| !self.methods.covers(it));
         let mut gains: Vec<_> = others.map(|glob| glob.to_string()).collect();
         if !policy.default_deny {
-            gains.push("gRPC services without a rule (`default: deny` closes them)".to_owned());
+            let by_default = "services with no rule or with `others:default` \
+                (TCP and HTTP only over the node's socket; `default: deny` closes them)";
+            gains.push(by_default.to_owned());
         }
         if !gains.is_empty() {
             edited
