@@ -50,7 +50,7 @@ fn target_of(listener: &Listener) -> String {
 }
 
 /// What the service or pattern with this full name speaks, if it has a provider.
-fn protocol_of(services: &[ServiceInfo], name: &str) -> Option<Protocol> {
+pub(super) fn protocol_of(services: &[ServiceInfo], name: &str) -> Option<Protocol> {
     let covers = |pattern: &str, name: &str| pattern.strip_suffix('*').is_some_and(|it| name.starts_with(it));
     match services.iter().find(|service| service.name == name) {
         Some(service) => Some(service.protocol.parse().unwrap_or(Protocol::Grpc)),

@@ -7,7 +7,7 @@ use super::{
     grant::{Edited, Grant},
 };
 use crate::{
-    commands::config::file::FileOption,
+    commands::{config::file::FileOption, listeners},
     error::{Exit, Failure, Outcome},
     output::{Output, printable, quoted},
     session::Session,
@@ -94,14 +94,12 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
 async fn protocol_of(service: &str, session: &Session<'_>) -> Protocol {
     let list = async { session.connect().await.ok()?.list_services().await.ok() };
     let services = tokio::time::timeout(CLUSTER_TIMEOUT, list).await.ok().flatten().unwrap_or_default();
-    match services.iter().find(|it| it.name == service) {
-        Some(registered) if registered.protocol.is_empty() => Protocol::Grpc,
-        Some(registered) => registered.protocol.parse().unwrap_or(Protocol::Tcp),
-        None if service.rsplit('.').next().is_some_and(|name| name.starts_with(char::is_uppercase)) => {
-            Protocol::Grpc
-        }
-        None => Protocol::Tcp,
-    }
+    let is_capitalized = service.rsplit('.').next().is_some_and(|name| name.starts_with(char::is_uppercase));
+    listeners::protocol_of(&services, service).unwrap_or(if is_capitalized {
+        Protocol::Grpc
+    } else {
+        Protocol::Tcp
+    })
 }
 
 fn edit_file(grant: &Grant, path: &Path, dry_run: bool, output: &Output) -> Outcome {
