@@ -43,6 +43,7 @@ async fn a_service_that_panics_fails_its_call_and_no_other() {
         assert_eq!(client.hello("y").await.expect("others are answered").node, "g1");
     }
     client.awaits_sample("p2p_panics_total", 3.0).await;
+    client.awaits_zero("p2p_requests_in_flight").await;
     client.awaits_zero("p2p_calls_under_way").await;
     node.shutdown().await;
 }
