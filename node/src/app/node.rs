@@ -77,6 +77,10 @@ impl Node {
         let publisher = parts.publisher.clone();
         ready::upstreams(&parts.upstreams).await;
         publisher.publish().await?;
+        // First, because the publication waits for it if the certificate has expired since it was loaded.
+        let renewing = parts.renewer.take().map(|(renewer, metrics, enrolment)| {
+            tokio::spawn(upkeep::renew(publisher.clone(), renewer, metrics, enrolment))
+        });
         // The view follows a moment later, and a node that has started should list itself.
         let (own, mut view) = (publisher.identity.current().spiffe().name.clone(), parts.gossip.view());
         tokio::time::timeout(OWN_VIEW_TIMEOUT, view.wait_for(|view| view.members.contains_key(&own)))
@@ -96,11 +100,7 @@ impl Node {
         background.extend(
             public.map(|files| tokio::spawn(upkeep::watch_public(files, publisher.identity.clone()))),
         );
-        let renewing = parts.renewer.take();
-        let renewing = renewing.map(|(renewer, metrics, enrolment)| {
-            upkeep::renew(publisher.clone(), renewer, metrics, enrolment)
-        });
-        background.extend(renewing.map(tokio::spawn));
+        background.extend(renewing);
         let autosave = parts.live.config().state_autosave_interval;
         let memory = parts.memory.clone();
         background.extend(memory.map(|memory| tokio::spawn(memory.keep(autosave))));

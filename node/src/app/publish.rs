@@ -3,7 +3,7 @@
 use crate::{
     config::Labels,
     gossip::Gossip,
-    identity::{Anchors, IdentityError, IdentityStore, Reloaded, UnixTime},
+    identity::{Anchors, Identity, IdentityError, IdentityStore, Reloaded, UnixTime},
     peer::reauth,
     registry::Registry,
     telemetry::Metrics,
@@ -116,9 +116,21 @@ impl Publisher {
         std::mem::replace(&mut *self.addresses(), vec![address]).first().copied()
     }
 
-    /// Publishes this node's record and services, with the identity in force.
+    /// Publishes this node's record and services, with the identity in force. If that has expired, they are published with
+    /// its successor.
     pub(super) async fn publish(&self) -> Result<(), Refusal> {
-        let identity = self.identity.current();
+        loop {
+            let identity = self.identity.current();
+            match self.publish_as(&identity).await {
+                // Gossip has signed with the key of a certificate that came in between.
+                Err(Refusal::Untrusted { .. }) if !Arc::ptr_eq(&identity, &self.identity.current()) => {}
+                Err(Refusal::Untrusted { .. }) if UnixTime::now() > identity.not_after() => return Ok(()),
+                result => return result,
+            }
+        }
+    }
+
+    async fn publish_as(&self, identity: &Identity) -> Result<(), Refusal> {
         let seconds = |at: UnixTime| i64::try_from(at.as_secs()).unwrap_or(i64::MAX);
         self.expiry.certificate.set(seconds(identity.not_after()));
         self.expiry.renewal.set(seconds(identity.renewal_time()));

@@ -132,6 +132,30 @@ async fn a_coordinator_with_an_expired_certificate_issues_itself_another_at_star
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_that_expires_during_the_start_is_replaced() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    // Its first check delays the node's first publication by a second.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let upstream = silent.local_addr().expect("an address");
+    let services = format!("[{{name: api, protocol: http, upstream: 'http://{upstream}', health_url: /}}]");
+    let start_in_last_second = async |role: &str, node: &str, seeds: &[&str]| {
+        let not_after = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + 1));
+        let validity = Validity { not_before: in_days(-1), not_after };
+        certificates.issue(node, &format!("spiffe://test/{role}/{node}"), validity);
+        while UnixTime::now() < not_after {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        TestNode::start(Binary::Node, certificates.config(node).set("services", &services).seeds(seeds)).await
+    };
+    let c1 = start_in_last_second("coordinator", "c1", &[]).await;
+    let w1 = start_in_last_second("worker", "w1", &[&c1.address.to_string()]).await;
+    for (node, peer) in [(&c1, "w1"), (&w1, "c1")] {
+        certificates.observer(node).await.awaits_state(peer, MemberState::Alive).await;
+        assert!(!node.log().contains("could not be published"), "{}", node.log());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_expired_certificate_does_not_keep_a_connection_for_ever() {
     let certificates = Certificates::new(&["g1:worker"]);
     let g1 = TestNode::start(Binary::Greeter, certificates.config("g1")).await;
