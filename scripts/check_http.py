@@ -40,7 +40,8 @@ location / {
   return 200 "nginx|$request_method|$request_uri|$http_host|$http_p2p_principal|$http_authorization|$http_cookie";
 }
 location /files/ { root .; dav_methods PUT; create_full_put_path on; client_max_body_size 0; }
-location /front { proxy_pass http://127.0.0.1:%d; proxy_set_header host $host; }
+location /front { proxy_pass http://127.0.0.1:%(port)d; proxy_set_header host $host; }
+location /prefix/ { proxy_pass http://127.0.0.1:%(port)d/; }
 """
 POST = "return fetch('/orders', {method: 'POST', body: '{}'}).then((response) => response.text())"
 FIRST_EVENT = "return new Promise((done) => { new EventSource('/events').onmessage = (event) => done(event.data) })"
@@ -57,10 +58,13 @@ return Promise.allSettled([
   ended(frame),
   ended(add('img', {src: `${url}/image`, referrerPolicy: 'no-referrer'})),
   ended(add('iframe', {src: `${url}/frame`})),
+  ended(add('iframe', {src: `${url}/hidden-frame`, referrerPolicy: 'no-referrer'})),
   ended(new WebSocket(`${url.replace('http', 'ws')}/socket`)),
   fetch(`${url}/get`),
   fetch(`${url}/post`, {method: 'POST', mode: 'no-cors', body: '{}'}),
 ]).then((all) => all.length)"""
+FOLLOW_LINK = "Object.assign(document.createElement('a'), {href: arguments[0], rel: 'noreferrer'}).click()"
+BROWSER_FLAGS = ["--no-proxy-server", "--host-resolver-rules=MAP *.example 127.0.0.1"]
 
 
 def curl(*arguments: str) -> str:
@@ -87,7 +91,7 @@ def check_curl(server: str, listener: int) -> None:
 
 def check_behind_nginx(port: int) -> None:
     url = f"http://127.0.0.1:{port}/front"
-    expect(curl("-Hhost: shop.example", url), f"node|GET|/front|shop.example|{CALLER}||", "a listed name")
+    expect(curl("-Hhost: shop.example", url), f"uvicorn|GET|/front|shop.example|{CALLER}||", "a listed name")
     refusal = curl("-Hhost: other.example", "--include", url).lower()
     expect(refusal.split()[1] in ("401", "403") and "proxy-status:" in refusal, True, f"a refusal ({refusal})")
 
@@ -139,8 +143,13 @@ def check_unread_body(listener: int) -> None:
     expect(len(set(ports)) < 10, True, "whether requests with JSON share connections")
 
 
+def expect_no_foreign_requests(server: Process) -> None:
+    arrived = [line for line in Path(server.log).read_text().splitlines() if "/foreign/" in line]
+    expect(arrived, [], "requests of foreign pages")
+
+
 def check_browser(listener: int, named_listener: int, page_port: int, uvicorn: Process) -> None:
-    with Browser("--no-proxy-server", "--host-resolver-rules=MAP *.example 127.0.0.1") as browser:
+    with Browser(*BROWSER_FLAGS) as browser:
         for server in SERVERS:
             host = f"{server}-api.localhost:{listener}"
             browser.open(f"http://{host}/")
@@ -159,11 +168,36 @@ def check_browser(listener: int, named_listener: int, page_port: int, uvicorn: P
         expect(browser.run(ECHO), "hello", "a WebSocket")
         sent = browser.run(SEND_ALL, f"{url}/own")
         wait_for(partial(has_printed, uvicorn, "/own/", sent), "the same requests arrive from the service's own page")
-        arrived = [line for line in Path(uvicorn.log).read_text().splitlines() if "/foreign/" in line]
-        expect(arrived, [], "requests of foreign pages")
+        expect_no_foreign_requests(uvicorn)
         for name, is_served in ("shop.example", True), ("rebound.example", False):
             browser.open(f"http://{name}:{named_listener}/")
-            expect(browser.text("body").startswith("node|GET"), is_served, f"whether {name} is served")
+            expect(browser.text("body").startswith("uvicorn|GET"), is_served, f"whether {name} is served")
+
+
+def check_listed_name(url: str, page_port: int, uvicorn: Process) -> None:
+    """Without TLS, the browser sends no Sec-Fetch-Site to such a name."""
+    with Browser(*BROWSER_FLAGS) as browser:
+
+        def visit_foreign_page() -> None:
+            browser.open(f"http://other.example:{page_port}/")
+            browser.run(SEND_ALL, f"{url}/foreign")
+            browser.run(FOLLOW_LINK, f"{url}/foreign/link")
+            wait_for(lambda: "/foreign/link" in browser.ask("GET", "/url"), "the browser follows a link")
+            page = browser.text("body")
+            # The page's requests are anonymous, and may have used up that rate limit.
+            is_refused = "another origin" in page or "RATE_LIMITED" in page
+            expect(is_refused, True, f"whether a foreign link to {url} is refused ({page})")
+
+        visit_foreign_page()
+        browser.devtools("Network.clearBrowserCookies")
+        typed = f"{url}/orders?a=b#c"
+        browser.open(typed)
+        _, _, target, _, caller, _, cookies = browser.text("body").split("|")
+        expect((target, caller), ("/orders?a=b", CALLER), "the request for a typed address")
+        expect(set(cookies.split("; ")) - {"", "a=1", "b=2"}, set(), "cookies that no server has set")
+        expect(browser.run("return location.href"), typed, "the address bar")
+        visit_foreign_page()
+    expect_no_foreign_requests(uvicorn)
 
 
 def main() -> None:
@@ -186,10 +220,10 @@ def main() -> None:
         options = [f"--app-dir={LIB}", f"--port={ports['uvicorn']}", "--lifespan=off"]
         uvicorn = cluster.run("uvicorn", [sys.executable, "-m", "uvicorn", *options, "rest_server:app"])
         node = cluster.run("node", ["node", LIB / "rest_server.cjs", str(ports["node"])])
-        servers.start_nginx(cluster, ports["nginx"], NGINX % named_listener)
+        servers.start_nginx(cluster, ports["nginx"], NGINX % {"port": named_listener})
         for process in uvicorn, node:
             wait_for(partial(listens, process, ports[process.name]), f"{process.name} listens")
-        named = {"service": "node-api", "protocol": "http", "hosts": ["shop.example"]}
+        named = {"service": "uvicorn-api", "protocol": "http", "hosts": ["shop.example"]}
         nodes = http_nodes.start(
             cluster,
             [{"listen": f"127.0.0.1:{listener}"}, {"listen": f"127.0.0.1:{named_listener}", **named}],
@@ -207,6 +241,8 @@ def main() -> None:
         check_keep_alive(cluster, listener, nodes["second"])
         print("a keep-alive client: passed", flush=True)
         check_browser(listener, named_listener, ports["nginx"], uvicorn)
+        for url in f"http://shop.example:{named_listener}", f"http://shop.example:{ports['nginx']}/prefix":
+            check_listed_name(url, ports["nginx"], uvicorn)
         print("Chromium: passed", flush=True)
 
 

@@ -1,6 +1,6 @@
 //! Fuzz targets for the parsers of what clients send. `scripts/fuzz.sh` runs them.
 
-use super::{authority::Authority, boundary::Boundary, web::Dialect};
+use super::{authority::Authority, boundary::Boundary, http_service::guard, web::Dialect};
 use crate::{
     router::{
         GRPC_TIMEOUT, grpc_timeout,
@@ -10,9 +10,10 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::{FutureExt as _, stream};
-use http::Request;
+use http::{Request, header::LOCATION};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use std::ops::ControlFlow;
 
 /// Small enough for mutated messages to exceed it.
 const MESSAGE_MAX: usize = 2000;
@@ -60,12 +61,18 @@ pub fn head(bytes: &[u8]) {
     let headers = lines.filter_map(|line| line.split_once(": "));
     let request =
         headers.fold(Request::builder().method(method).uri(uri), |it, (name, value)| it.header(name, value));
-    let Ok(request) = request.body(()) else { return };
+    let Ok(mut request) = request.body(()) else { return };
     std::hint::black_box((
         TraceContext::of(request.headers()),
         request.headers().get(GRPC_TIMEOUT).map(grpc_timeout),
     ));
     if let Some((_, timeout)) = Dialect::of(&request).and_then(|dialect| dialect.timeout()) {
         assert!(grpc_timeout(&timeout).is_some(), "{timeout:?} is no grpc-timeout");
+    }
+    if let Ok(ControlFlow::Break(redirect)) = guard::check(&mut request, &["shop.example".to_owned()]) {
+        assert!(
+            redirect.headers()[LOCATION].as_bytes().starts_with(b"./"),
+            "{redirect:?} may leave the origin"
+        );
     }
 }

@@ -1,16 +1,19 @@
 //! A browser lends its user's place on this host to any page. Only the service's own pages may have the rights that come with it.
 
+use super::navigation;
 use crate::{
     error::{Fault, Reason},
     server::host,
 };
-use http::{HeaderName, Request, header};
-use std::net::IpAddr;
+use http::{HeaderName, Request, Response, header};
+use std::{net::IpAddr, ops::ControlFlow};
+use tonic::body::Body;
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 pub(super) const FOREIGN_PAGE: &str = "a web page of another origin may have caused this request, so it has no rights; \
-     a browser must name the service by NAME.localhost, a loopback address or one of the listener's `hosts`";
+     a browser must name the service by NAME.localhost, a loopback address or one of the listener's `hosts`, \
+     and accept cookies from those";
 
 /// Who has caused a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,8 +53,13 @@ fn is_loopback(host: &str) -> bool {
         || host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-/// Refuses a name that a web site could have pointed at this host, unless it is one of `hosts`.
-pub(super) fn check<B>(request: &Request<B>, hosts: &[String]) -> Result<Initiator, Fault> {
+/// Refuses a name that a web site could have pointed at this host, unless it is one of `hosts`. Breaks with a redirect if the
+/// browser must repeat the request before its initiator is known.
+pub(in crate::server) fn check<B>(
+    request: &mut Request<B>,
+    hosts: &[String],
+) -> Result<ControlFlow<Response<Body>, Initiator>, Fault> {
+    let has_cookie = !hosts.is_empty() && navigation::take_cookie(request.headers_mut());
     host::check_named(request)?;
     let is_listed = |host: &str| hosts.iter().any(|listed| listed.eq_ignore_ascii_case(host));
     let authority = authority(request);
@@ -68,21 +76,23 @@ pub(super) fn check<B>(request: &Request<B>, hosts: &[String]) -> Result<Initiat
             .is_some_and(|page| page.eq_ignore_ascii_case(authority) || is_listed(host_of(page)))
     };
     let is_browser = || text(request, header::USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"));
-    // A page can hide its Referer, but cannot make an image or a script look like a typed address.
-    let is_subresource = || {
-        !is_loopback(host)
-            && request.headers().contains_key(header::ACCEPT_LANGUAGE)
-            && !request.headers().contains_key(header::UPGRADE_INSECURE_REQUESTS)
-    };
+    let has = |name: HeaderName| request.headers().contains_key(name);
     // Browsers send Sec-Fetch-Site only to loopback and over TLS, and not all of them for WebSockets.
     let is_client = match (text(request, FETCH_SITE), text(request, header::ORIGIN)) {
-        (Some(site), _) => is_own_name && matches!(site, "same-origin" | "none"),
-        (None, Some(origin)) => is_own_name && is_own_page(origin),
-        (None, None) => {
-            !is_browser()
-                || (is_own_name
-                    && text(request, header::REFERER).map_or_else(|| !is_subresource(), is_own_page))
-        }
+        (None, None) if !is_browser() => true,
+        _ if !is_own_name => false,
+        (Some(site), _) => matches!(site, "same-origin" | "none"),
+        (None, Some(origin)) => is_own_page(origin),
+        (None, None) => match text(request, header::REFERER) {
+            Some(page) => is_own_page(page),
+            // Without `hosts` the name is loopback, so this is a program that only calls itself Mozilla.
+            None if hosts.is_empty() => true,
+            None if has(header::UPGRADE_INSECURE_REQUESTS) => {
+                return Ok(navigation::identify(request.uri_mut(), has_cookie));
+            }
+            // A page can hide the Referer of an image or a script, but not the browser's languages.
+            None => !has(header::ACCEPT_LANGUAGE),
+        },
     };
-    Ok(if is_client { Initiator::Client } else { Initiator::ForeignPage })
+    Ok(ControlFlow::Continue(if is_client { Initiator::Client } else { Initiator::ForeignPage }))
 }

@@ -6,11 +6,13 @@
 //! | `mod` | one request as a call |
 //! | `ingress` | which requests at a listener are for an HTTP service |
 //! | `guard` | foreign web pages and rebound names |
+//! | `navigation` | typed addresses and foreign links, where their headers are the same |
 //! | `refusal` | the node's own responses |
 //! | `socket` | resets a connection whose clean end would complete a cut response |
 
-mod guard;
+pub(super) mod guard;
 mod ingress;
+mod navigation;
 mod refusal;
 mod socket;
 
@@ -24,6 +26,7 @@ use http_body::Body as HttpBody;
 use p2p_transport::{http_call, lock};
 use socket::ClientSocket;
 use std::{
+    ops::ControlFlow,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -56,7 +59,7 @@ impl Adapter {
         &self,
         service: &str,
         hosts: &[String],
-        request: Request<Body>,
+        mut request: Request<Body>,
         send: impl FnOnce(Request<Body>, Initiator) -> F,
         overdue: fn(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
     ) -> Response<Body>
@@ -65,7 +68,10 @@ impl Adapter {
         F: Future<Output = Result<Response<B>, Status>>,
     {
         let forwarded = async {
-            let initiator = guard::check(&request, hosts).map_err(|fault| fault.to_status())?;
+            let initiator = match guard::check(&mut request, hosts).map_err(|fault| fault.to_status())? {
+                ControlFlow::Continue(initiator) => initiator,
+                ControlFlow::Break(redirect) => return Ok(redirect),
+            };
             let verb = request.method().clone();
             let version = request.version();
             if version > Version::HTTP_11 {

@@ -253,6 +253,7 @@ async fn only_the_services_own_pages_have_the_rights_of_the_browsers_user() {
         ("localhost", "origin: null", false),
         ("shop.example", "user-agent: Mozilla/5.0\nreferer: http://other.example/", false),
         ("shop.example", "user-agent: Mozilla/5.0\naccept-language: en", false),
+        ("127.0.0.1", "user-agent: Mozilla/5.0\naccept-language: en", false),
         ("0.0.0.0", "user-agent: Mozilla/5.0", false),
         ("backend", "origin: http://backend", false),
         ("rebound.example", "user-agent: curl", false),
@@ -263,6 +264,34 @@ async fn only_the_services_own_pages_have_the_rights_of_the_browsers_user() {
             shop.accept(&[host, headers]).await.0.respond("200 OK").await;
         }
         client.head(&[if is_admitted { "200 OK" } else { "403 Forbidden" }]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_navigation_of_unknown_origin_needs_a_cookie_that_the_server_never_sees() {
+    let shop = Shop::start().await;
+    let mark = "p2p-navigation=1";
+    let navigate = async |target: &str, cookies: &str| {
+        let browser = "host: shop.example\nuser-agent: Mozilla/5.0\nupgrade-insecure-requests: 1";
+        Wire::request(shop.dedicated, &format!("GET {target} HTTP/1.1\n{browser}\ncookie: {cookies}\n\n"))
+            .await
+    };
+    for (folder, rest, separator) in
+        [("/", "", '?'), ("/a/", "b:c?d=/e", '&'), ("/", "a?", '&'), ("//", "other.example", '?')]
+    {
+        let target = format!("{folder}{rest}");
+        let marked = format!("{target}{separator}{mark}");
+        let location = format!("location: ./{rest}{separator}{mark}\n");
+        navigate(&target, "a=1").await.head(&[" 307 ", &location, "SameSite=Strict", "no-store"]).await;
+        navigate(&marked, "a=1").await.head(&[" 403 ", "proxy-status"]).await;
+        navigate(&marked, mark).await.head(&[" 307 ", &format!("location: ./{rest}\n")]).await;
+        for (sent, kept) in [("@", None), ("@; a=1", Some("a=1")), ("a=1; @; b=2", Some("a=1; b=2"))] {
+            let mut client = navigate(&target, &sent.replace('@', mark)).await;
+            let (server, head) = shop.accept(&[&format!("GET {target} "), "workload/app"]).await;
+            assert_eq!(head.lines().find_map(|line| line.strip_prefix("cookie: ")), kept);
+            server.respond("200 OK").await;
+            client.head(&["200 OK"]).await;
+        }
     }
 }
 
