@@ -140,6 +140,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.Stats.admitted", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_calls", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_failed", "#[serde(skip)]")
+        .field_attribute("p2p.v1.StatsRow.earlier_slow", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_errors", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.durations", "#[serde(skip)]")
         .type_attribute("p2p.v1.CallRecord", json)

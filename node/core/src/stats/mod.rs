@@ -127,6 +127,7 @@ fn add(to: &mut StatsRow, from: &StatsRow) {
     add(&mut to.failed, from.failed);
     add(&mut to.earlier_calls, from.earlier_calls);
     add(&mut to.earlier_failed, from.earlier_failed);
+    add(&mut to.earlier_slow, from.earlier_slow);
     add(&mut to.in_flight, from.in_flight);
     add(&mut to.request_bytes, from.request_bytes);
     add(&mut to.response_bytes, from.response_bytes);
@@ -186,6 +187,7 @@ impl Window {
                     row.earlier_calls = row.calls;
                     row.earlier_failed = row.failed;
                     row.earlier_errors = row.errors.clone();
+                    row.earlier_slow = verdict::slow_calls(&row);
                 }
                 row
             })

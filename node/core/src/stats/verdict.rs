@@ -1,9 +1,12 @@
 //! Which rows show a problem. The findings about calls follow from this verdict.
 
-use super::{NOWHERE, OTHERS, durations::quantile};
+use super::{
+    NOWHERE, OTHERS,
+    durations::{bucket, quantile},
+};
 use crate::outcome::CallOutcome;
 use p2p_proto::v1::StatsRow;
-use std::cmp::Ordering;
+use std::{cmp::Ordering, time::Duration};
 
 /// Many of its calls fail.
 pub const FAILING: &str = "failing";
@@ -38,9 +41,14 @@ fn recent_count(row: &StatsRow, status: &str) -> u64 {
     count(row, status).saturating_sub(row.earlier_errors.get(status).copied().unwrap_or_default())
 }
 
+pub(super) fn slow_calls(row: &StatsRow) -> u64 {
+    let first = bucket(Duration::from_secs_f64(SLOW_MIN)) as u32;
+    row.durations.range(first..).fold(0, |sum, (_, count)| sum.saturating_add(*count))
+}
+
 /// What all rows of a service say about the failures in one of them.
 pub(crate) struct Context {
-    /// It has enough recent calls to show that a failure is over.
+    /// It has enough recent calls to show that a problem is over.
     is_busy: bool,
     /// UNIMPLEMENTED is a release's fault, and not a caller's: the same method also works, or none does.
     lacks_methods: bool,
@@ -137,6 +145,8 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
     let context = Context::of(&Vec::from_iter(&rows));
     for row in &mut rows {
         let slowness = || match row.by.as_str() {
+            // It is over, although a row with few calls keeps its median for a minute.
+            _ if context.is_busy && slow_calls(row) <= row.earlier_slow => None,
             "caller" => slowness(row, &caller),
             // Otherwise their calls may be all that makes it seem slow.
             "instance" if of_slow_callers < row.calls / 2 => slowness(row, &instance),

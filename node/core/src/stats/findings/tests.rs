@@ -11,6 +11,9 @@ use std::time::Duration;
 const SERVICE: &str = "shop.Stock";
 const NONE: [&str; 0] = [];
 
+/// In place of a status: OK, after a second.
+const LATE: &str = "late";
+
 /// Method, instance, caller and status.
 type Call = [&'static str; 4];
 const SERVED: Call = ["Get", "w1", "web", "OK"];
@@ -33,10 +36,12 @@ fn rows(phases: &[(u64, &[Call])]) -> Vec<StatsRow> {
     for calls in phases.iter().flat_map(|(seconds, calls)| (0..*seconds).map(move |_| *calls)) {
         now += Duration::from_secs(1);
         for [names @ .., status] in calls {
+            let is_late = [LATE, "DEADLINE_EXCEEDED"].contains(status);
+            let status = if *status == LATE { &"OK" } else { status };
             let (_, outcome) = CallOutcome::statuses().find(|(name, _)| name == status).unwrap();
             window.at(Moment::at(now)).update(Key { service: SERVICE, names: *names }, |row| {
                 row.calls += 1;
-                let duration = Duration::from_millis(if outcome == CallOutcome::Timeout { 1000 } else { 5 });
+                let duration = Duration::from_millis(if is_late { 1000 } else { 5 });
                 *row.durations.entry(durations::bucket(duration) as u32).or_default() += 1;
                 row.failed += u64::from(outcome.class().failed);
                 if outcome != CallOutcome::Success {
@@ -69,6 +74,21 @@ proptest! {
         let phases: [(u64, &[Call]); 3] = [(before, &[SERVED]), (during, &[["Get", "w1", "web", status]]), (20, &[SERVED])];
         let found = kinds(&[], &rows(&phases[..2]), 0);
         prop_assert!(found[0] == "service_failing" && found[1].starts_with("instance_"), "{found:?}");
+        prop_assert_eq!(kinds(&[], &rows(&phases), 0), NONE);
+    }
+
+    #[test]
+    fn slowness_is_found_while_it_lasts_and_cleared_within_20_seconds(
+        before in 1..90_u64,
+        during in 3..90_u64,
+        (late, kind) in select(&[
+            (["Get", "w2", "web", LATE], "instance_slow"),
+            (["Get", "w1", "batch", LATE], "caller_slow"),
+            (["Get", "w2", "batch", LATE], "caller_slow"),
+        ][..]),
+    ) {
+        let phases: [(u64, &[Call]); 3] = [(before, &[SERVED]), (during, &[SERVED, SERVED, late]), (20, &[SERVED])];
+        prop_assert_eq!(kinds(&[], &rows(&phases[..2]), 0), [kind]);
         prop_assert_eq!(kinds(&[], &rows(&phases), 0), NONE);
     }
 }
