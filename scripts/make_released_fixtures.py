@@ -32,14 +32,17 @@ mode: enforce
 default: deny
 workloads:
   orders: {nodes: ["w*"], user: 1234}
+  reports: {nodes: ["w*"]}
 access:
   - methods: ["shop.Orders/*"]
     allow: ["workload:orders", admin, alice]
     via: ["w*"]
   - methods: ["shop.Prices/Get"]
     allow: [anonymous]
+  - methods: ["shop-api/GET"]
+    allow: ["workload:reports", alice, "others:default"]
 providers:
-  - {services: ["shop.*"], nodes: ["w*"]}
+  - {services: ["shop.*", shop-api, shop-files], nodes: ["w*"]}
 routes:
   - methods: ["shop.Orders/*"]
     split: [{labels: {tier: gold}, weight: 95}, {labels: {tier: green}, weight: 5}]
@@ -117,6 +120,9 @@ def register_services() -> None:
         f"shop.Search --upstream https://127.0.0.1:8006 --no-reflection {tls}",
         "db.cache --upstream tcp://127.0.0.1:6379",
         "db.orders --upstream tcp://127.0.0.1:5432 --health-url http://127.0.0.1:8008/primary",
+        "db.read-only --upstream tcp://127.0.0.1:5433",
+        "shop-api --protocol http --upstream http://127.0.0.1:8080 --health-url /healthz",
+        "shop-files --protocol http --upstream unix:/srv/files.sock",
     ):
         p2pctl(f"services register {registration}", "w1")
     p2pctl("services drain shop.Prices", "w1")
@@ -132,15 +138,18 @@ def apply_policies() -> None:
 def write_nodes() -> None:
     p2pctl("certs generate --out c1 --cluster-id shop --node c1:coordinator")
     nodes = {"c1": start("c1")}
-    grants = "--allow-service shop.* --allow-service staging.* --allow-service db.*"
+    services_of_w1 = "shop.*", "staging.*", "db.*", "shop-api", "shop-files"
+    grants = " ".join(f"--allow-service {it}" for it in services_of_w1)
     for name, options in ("c2", "--role coordinator"), ("w1", grants):
         nodes[name] = start(name, "--join", p2pctl(f"cluster join-token create --node {name} {options}", "c1"))
     p2pctl("cluster join-token create --uses 5 --ttl 7d", "c1")
+    p2pctl("cluster join-token create --node web-* --uses 100 --ttl 30d --allow-service shop-api", "c1")
     unwanted = json.loads(p2pctl("cluster join-token create -o json", "c1"))
     p2pctl(f"cluster join-token revoke {unwanted['id']}", "c1")
     issuers = {"alice": "c1", "bob": "c2", "in-snapshot": "c1", "in-journal": "c2"}
     tokens = {name: p2pctl(f"token issue --subject {name} --scope shop.*", node) for name, node in issuers.items()}
     tokens["issuer"] = p2pctl("token issue --subject issuer --scope shop.* --may-issue ci-*", "c1")
+    tokens["hyphen"] = p2pctl("token issue --subject carol --scope shop-api/*", "c1")
     register_services()
     apply_policies()
 
@@ -170,7 +179,11 @@ def write_nodes() -> None:
     # Only what was stored; health and leases start afresh.
     stored = "url", "configured", "registeredBy", "state", "health", "maxConcurrent", "instance"
     services["result"]["services"] = [
-        {"name": service["name"], "upstreams": [{key: it[key] for key in stored} for it in service["upstreams"]]}
+        {
+            "name": service["name"],
+            "protocol": service["protocol"],
+            "upstreams": [{key: it[key] for key in stored} for it in service["upstreams"]],
+        }
         for service in services["result"]["services"]
     ]
     responses["w1"].append(services)

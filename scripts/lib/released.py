@@ -9,7 +9,7 @@ from pathlib import Path
 
 from nodes import ROOT, Trouble
 
-COMMIT = "6daf612"
+COMMIT = "38bfc5d3"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
 GRPC = [f"grpcio{part}==1.86.0" for part in ("", "-tools", "-health-checking", "-reflection")]

@@ -16,8 +16,8 @@ use std::{
 use tempfile::TempDir;
 
 /// Its interface includes those of the releases before it.
-const LATEST: &str = "6daf612";
-const RELEASES: [&str; 3] = ["f5b34c1", "14e6974", LATEST];
+const LATEST: &str = "38bfc5d3";
+const RELEASES: [&str; 4] = ["f5b34c1", "14e6974", "6daf612", LATEST];
 
 /// `first` and the releases after it.
 fn since(first: &str) -> &[&str] {
@@ -124,6 +124,19 @@ async fn the_stored_policy_is_enforced_and_the_one_before_it_can_be_restored() {
         let rollback = json!({"baseVersion": 2, "rollback": true});
         let applied = call(&http, "p2p.v1.PolicyService/ApplyPolicy", &rollback).await;
         assert_eq!(applied["result"]["document"], "default: allow\n", "{applied:#}");
+    }
+}
+
+#[tokio::test]
+async fn a_stored_rule_for_an_http_service_is_enforced() {
+    for release in since("38bfc5d3") {
+        let (_node, http, _home) = start(release, "c1").await;
+        // `others:default` leaves bob to the default, which denies.
+        for (principal, allowed) in [("alice", true), ("bob", false)] {
+            let params = json!({"method": "shop-api/GET", "principal": principal});
+            let explained = call(&http, "p2p.v1.PolicyService/Explain", &params).await;
+            assert_eq!(explained["result"]["allowed"], allowed, "{explained:#}");
+        }
     }
 }
 

@@ -45,6 +45,8 @@ ssl_ca_key_file: null
 public_cert_file: null
 public_key_file: null
 enrolled_certificate_ttl: "30d"
+token_signer_ttl: "90d"
+coordinator_ca_ttl: "365d"
 recover_window: "30d"
 state_directory: "data"
 jwt_blacklist_file: "jwt_blacklist.json"
