@@ -8,25 +8,30 @@ An entry is out of rotation while it restarts. provider-2 is outbound-only, and 
 Before each restart, the coordinator issues tokens, revokes one, evicts a name and applies a new version of the policy.
 After it, every node must know all of that, and each entry must reach each provider and deny what the policy denies.
 Each entry must also reach the servers as a TCP service in a namespace, through a listener.
+An HTTP service gets up to 100 POSTs per second through the listeners, and each entry must reach it at each provider.
 A node of each version also joins at a coordinator of the other.
 
 Exit code 1 if a call fails or state is lost. Listens on loopback only, and installs grpcio in target/released.
 """
 
 import argparse
+import itertools
 import json
 import os
 import sys
 import threading
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import released
+from expectations import expect
 from nodes import ROOT, Cluster, Node, Trouble, free_ports, main_with, wait_for
 
 LIB = Path(ROOT, "scripts/lib")
@@ -42,9 +47,9 @@ default: deny
 workloads:
   app: {{nodes: ["entry-*"], user: {user}}}
 providers:
-  - {{services: ["shop.*", "staging.*"], nodes: ["provider-*"]}}
+  - {{services: ["shop.*", "staging.*", "shop-api"], nodes: ["provider-*"]}}
 access:
-  - {{methods: ["staging.*"], allow: ["workload:app"]}}
+  - {{methods: ["staging.*", "shop-api/POST"], allow: ["workload:app"]}}
   - {{methods: ["shop.Stock/*"], allow: [shopper, "guest-{version}"]}}
 """
 
@@ -115,21 +120,73 @@ def responds_over_tcp(port: int) -> bool:
             return False
 
 
+def start_http_server(provider: str) -> int:
+    class Handler(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+        disable_nagle_algorithm = True
+
+        def do_POST(self) -> None:
+            body = self.rfile.read(int(self.headers["content-length"]))
+            self.send_response_only(200)
+            self.send_header("x-provider", provider)
+            self.send_header("x-caller", self.headers["p2p-principal"])
+            self.send_header("content-length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        def handle(self) -> None:
+            # A node may reset an idle connection.
+            with suppress(ConnectionResetError):
+                super().handle()
+
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return server.server_port
+
+
+def post(port: int, provider: str = "") -> str:
+    """Checks the responses to two requests on one connection, and returns the name of the last one's provider."""
+    with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+        for body in b"[1]", b"[2]":
+            connection.request("POST", "/orders", body, {"p2p-target-node": provider} if provider else {})
+            response = connection.getresponse()
+            found = response.status, response.read(), response.headers["x-caller"]
+            expect(found, (200, body, "spiffe://shop/workload/app"), "an HTTP response")
+        return response.headers["x-provider"]
+
+
+def check_http(entry: str, port: int) -> None:
+    def reaches(provider: str) -> bool:
+        try:
+            return post(port, provider) == provider
+        except Trouble as trouble:
+            print(f"{provider} is not reached yet: {trouble}")
+            return False
+
+    for provider in PROVIDERS:
+        wait_for(partial(reaches, provider), f"{entry} routes HTTP to {provider}", pause=0.2)
+    with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+        connection.request("DELETE", "/orders")
+        expect(connection.getresponse().status, 403, f"the status of a denied verb at {entry}")
+
+
 @contextmanager
-def load(client: Client, step: str) -> Iterator[None]:
+def load(client: Client, http_ports: list[int], step: str) -> Iterator[None]:
     """Keeps calling during the block, and fails unless every call succeeds."""
     stop = threading.Event()
     served: list[str] = []
     failures: list[str] = []
 
-    def work(method: str) -> None:
+    def work(call: Callable[[], str]) -> None:
         while not stop.wait(PAUSE_SECONDS):
             try:
-                served.append(client.call(method))
+                served.append(call())
             except Exception as error:
                 failures.append(str(error))
 
-    threads = [threading.Thread(target=work, args=(method,)) for method in METHODS]
+    ports = itertools.cycle(http_ports)
+    calls = [*(partial(client.call, method) for method in METHODS), lambda: post(next(ports))]
+    threads = [threading.Thread(target=work, args=(call,)) for call in calls]
     for thread in threads:
         thread.start()
     try:
@@ -154,6 +211,7 @@ class Rollout:
         self.join_tokens: list[str] = []
         self.policy_version = 0
         self.listeners = dict(zip(ENTRIES, free_ports(len(ENTRIES)), strict=True))
+        self.http_listeners = dict(zip(ENTRIES, free_ports(len(ENTRIES)), strict=True))
         for name in sorted(ORDER):
             self.start(name, old)
         self.outsider = self.p2pctl("coordinator", "token issue --subject outsider --scope shop.*")
@@ -164,6 +222,8 @@ class Rollout:
             # Registered, not configured: only the state file brings it back after a restart.
             self.p2pctl(name, f"services register shop.Stock --upstream http://127.0.0.1:{port}")
             self.p2pctl(name, f"services register raw.stock --namespace staging --upstream tcp://127.0.0.1:{port}")
+            http_port = start_http_server(name)
+            self.p2pctl(name, f"services register shop-api --protocol http --upstream http://127.0.0.1:{http_port}")
 
     def policy(self) -> str:
         return POLICY.format(version=self.policy_version, user=os.geteuid())
@@ -178,7 +238,10 @@ class Rollout:
         # Without seeds, a restarted node depends on the members that it has stored.
         settings = {"outbound_only": True, "advertise_addresses": []} if name == OUTBOUND_ONLY else {}
         if name in ENTRIES:
-            settings["listeners"] = [{"listen": f"127.0.0.1:{self.listeners[name]}", "service": "staging.raw.stock"}]
+            settings["listeners"] = [
+                {"listen": f"127.0.0.1:{self.listeners[name]}", "service": "staging.raw.stock"},
+                {"listen": f"127.0.0.1:{self.http_listeners[name]}", "service": "shop-api", "protocol": "http"},
+            ]
         joins = port is None or name == OUTBOUND_ONLY
         self.nodes[name] = self.cluster.start(name, folder / "p2p-node", port=port, joins=joins, settings=settings)
         wait_for(self.nodes[name].ready, f"{name} is ready")
@@ -199,9 +262,6 @@ class Rollout:
         command = ["env", "-C", home, folder / "p2p-node", "--config=node.yaml", "--join", self.join_tokens[-1]]
         node = self.cluster.run(name, command)
         wait_for(lambda: node.alive() and self.nodes["coordinator"].states().get(name) == "alive", f"{name} joins")
-        if folder == self.cluster.folder:
-            # 0.2.0 does not leave if it is stopped while it waits for the policy.
-            wait_for(lambda: "advertised" in Path(node.log).read_text(), f"{name} has started")
         node.stop()
         wait_for(lambda: self.nodes["coordinator"].states().get(name) == "left", f"{name} has left")
 
@@ -223,13 +283,11 @@ class Rollout:
             return all(states.get(member) == "alive" for member in ORDER)
 
         def has_revocations() -> bool:
-            listed = (item["name"] for item in self.items(name, "token revocations"))
-            # 0.2.0 also lists the entries by which a newer coordinator records used join tokens.
-            return {entry for entry in listed if not entry.startswith("join ")} == self.revoked
+            return {item["name"] for item in self.items(name, "token revocations")} == self.revoked
 
         def has_providers() -> bool:
             members = json.loads(self.nodes[name].get("/cluster/nodes")[1])["items"]
-            services = {"shop.Stock", "staging.raw.stock"}
+            services = {"shop.Stock", "staging.raw.stock", "shop-api"}
             return sorted(member["node_id"] for member in members if services <= set(member["services"])) == PROVIDERS
 
         def has_policy() -> bool:
@@ -254,6 +312,7 @@ class Rollout:
             raise Trouble("versions of the policy were lost")
         for entry in ENTRIES:
             wait_for(partial(responds_over_tcp, self.listeners[entry]), f"{entry} routes a TCP connection")
+            check_http(entry, self.http_listeners[entry])
             client = Client(self.cluster, [self.nodes[entry]], self.tokens[-1])
             for provider in PROVIDERS:
                 for method in METHODS:
@@ -283,8 +342,9 @@ def main() -> None:
         rollout.check()
         for direction, before, after in ("upgrade", old, new), ("rollback", new, old):
             for name in ORDER:
-                client = Client(cluster, [rollout.nodes[it] for it in ENTRIES if it != name], rollout.tokens[0])
-                with load(client, f"{direction} of {name}"):
+                entries = [it for it in ENTRIES if it != name]
+                client = Client(cluster, [rollout.nodes[it] for it in entries], rollout.tokens[0])
+                with load(client, [rollout.http_listeners[it] for it in entries], f"{direction} of {name}"):
                     rollout.add_state()
                     rollout.restart(name, after)
                     rollout.check()

@@ -106,9 +106,7 @@ def install(package: str) -> None:
     expect_in(sh(f"/proc/{unit('MainPID')}/exe --version"), sh(f"dpkg-deb --field /mnt/{package}.deb Version"))
 
 
-def await_routes() -> None:
-    """Release 0.2.0 reports ready before it has routes."""
-    wait_for(lambda: sh(f"{CTL} services list").count(" serving ") == 2, "both services", TIMEOUT, pause=1)
+def call_both_services() -> None:
     call_once()
     ping().close()
 
@@ -122,7 +120,7 @@ def join_with_the_released_package() -> None:
     sh(f"{ADMIN} policy apply policy.yaml")
     sh(f"{ADMIN} cluster join-token create | {CTL} join - --advertise 127.0.0.1")
     sh(f"{CTL} config set listeners '[{LISTENERS}]' --reload")
-    await_routes()
+    call_both_services()
 
 
 def upgrade() -> None:
@@ -179,7 +177,7 @@ def return_after_a_crash() -> None:
 
 def downgrade() -> None:
     install("old")
-    await_routes()
+    call_both_services()
 
 
 def leave_and_begin_a_cluster() -> None:
