@@ -12,7 +12,8 @@ Each seed also makes a TCP conversation of writes, pauses, half-closes, resets a
 mostly wait, so they run meanwhile, in a network namespace (needs nft). Every second hundred also cuts the nodes apart.
 
 And each seed makes four HTTP exchanges: verbs, targets, headers, statuses and framings, with events, upgrades,
-100-continue, HTTP/1.0, long pauses or cuts. These run meanwhile, too.
+100-continue, HTTP/1.0, long pauses, cuts, or a success before the upload is read. Some seeds interleave several
+clients instead. No client may meet the state of another one's connection. These run meanwhile, too.
 
 Exit code 1 if they differ. Listens on loopback only, and installs grpcio in target/released.
 """

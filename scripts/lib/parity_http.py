@@ -37,12 +37,16 @@ def serve(listener: socket.socket, tls: ssl.SSLContext | None = None) -> None:
 
 def run(plans: list[Plan], port: int, host: str) -> list[dict[str, object]]:
     exchanges = [Exchange(plan, host) for plan in plans]
-    connection = None
+    latest: dict[int, Exchange] = {}
     with ExitStack() as stack:
         for exchange in exchanges:
-            if connection is None or connection.fileno() < 0:
-                connection = stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT))
-            exchange.run(connection)
+            previous = latest.get(exchange.plan.client)
+            if previous and previous.connection and previous.connection.fileno() >= 0:
+                exchange.previous = previous
+                exchange.run(previous.connection)
+            else:
+                exchange.run(stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT)))
+            latest[exchange.plan.client] = exchange
     return [exchange.seen for exchange in exchanges]
 
 

@@ -18,6 +18,8 @@ from parity_tcp_scenarios import DATA, LONG_PAUSE, TIMEOUT
 CHUNK_SIZE = 50_000
 # These describe one connection, or one run.
 IGNORED_HEADERS = ("connection", "keep-alive", "transfer-encoding", "p2p-", "x-exchange")
+# The provider closes a connection to the server after an idle second. Within this time, it must still be open.
+KEPT_SECONDS = 0.8
 EXCHANGES: dict[str, "Exchange"] = {}
 
 
@@ -68,6 +70,10 @@ class Exchange:
         self.id = uuid.uuid4().hex
         self.seen: dict[str, object] = {}
         self.deliveries = 0
+        self.began = 0.0
+        self.connection: socket.socket | None = None
+        # The exchange before this one on the client's connection.
+        self.previous: Exchange | None = None
         self.has_arrived = threading.Event()
         self.is_served = threading.Event()
         self.wants_event = threading.Semaphore(0)
@@ -75,6 +81,8 @@ class Exchange:
 
     def run(self, connection: socket.socket) -> None:
         """Closes the connection unless it can be used again."""
+        self.began = time.monotonic()
+        self.connection = connection
         is_reusable = False
         try:
             is_reusable = self.request(connection)
@@ -106,7 +114,7 @@ class Exchange:
                 with suppress(ConnectionError):
                     send(connection, *body)
         else:
-            send(connection, head, *body)
+            send(connection, head, *(body[:1] if plan.awaits_response else body))
         with closing(HTTPResponse(connection, method=plan.verb)) as response:
             response.begin()
             # Where a direct connection breaks, a proxy says so.
@@ -114,6 +122,8 @@ class Exchange:
                 raise ConnectionError
             self.seen["response"] = response.status, response.reason, digest(self.read_body(connection, response))
             self.seen |= {f"response {name}": it for name, it in comparable(response.getheaders()).items()}
+        if plan.awaits_response:
+            send(connection, *body[1:])
         is_last = plan.theme in (Theme.HTTP_1_0, Theme.WEBSOCKET, Theme.ABANDONED, Theme.REFUSED_UPLOAD)
         return not (is_last or response.will_close)
 
@@ -139,6 +149,8 @@ class Handler(BaseHTTPRequestHandler):
 
     protocol_version = "HTTP/1.1"
     timeout = TIMEOUT
+    # State that belongs to the connection, as an NTLM login does.
+    last: Exchange | None = None
 
     def handle_expect_100(self) -> bool:
         """Leaves the decision to `serve`."""
@@ -152,11 +164,21 @@ class Handler(BaseHTTPRequestHandler):
         exchange.deliveries += 1
         exchange.seen["request"] = self.raw_requestline.rpartition(b" ")[0]
         exchange.seen |= {f"request {name}": it for name, it in comparable(self.headers.items()).items()}
+        self.note_state(exchange)
         exchange.has_arrived.set()
         try:
             self.serve(exchange, exchange.plan)
         finally:
             exchange.is_served.set()
+
+    def note_state(self, exchange: Exchange) -> None:
+        if self.last and self.last.connection is not exchange.connection:
+            exchange.seen["meets another client's state"] = True
+        previous = exchange.previous
+        if previous and exchange.plan.theme is Theme.SEVERAL_CLIENTS:
+            is_recent = time.monotonic() - previous.began < KEPT_SECONDS
+            exchange.seen["has lost its own state"] = is_recent and self.last is not previous
+        self.last = exchange
 
     def read_exactly(self, size: int) -> bytes:
         data = self.rfile.read(size)
@@ -176,9 +198,13 @@ class Handler(BaseHTTPRequestHandler):
     def serve(self, exchange: Exchange, plan: Plan) -> None:
         if plan.theme is Theme.CONTINUE:
             self.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        if plan.theme is Theme.EARLY_SUCCESS:
+            self.respond(exchange, plan)
+            # Lets the response overtake the upload.
+            time.sleep(0.3)
         if plan.theme is not Theme.REFUSED_UPLOAD:
             exchange.seen["request body"] = digest(self.read_body())
-        if plan.theme is not Theme.NO_RESPONSE:
+        if plan.theme not in (Theme.NO_RESPONSE, Theme.EARLY_SUCCESS):
             self.respond(exchange, plan)
         if plan.theme in (Theme.NO_RESPONSE, Theme.CUT_RESPONSE):
             self.close_connection = True

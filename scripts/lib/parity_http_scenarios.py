@@ -1,4 +1,4 @@
-"""Seeded plans for the HTTP exchanges of one client."""
+"""Seeded plans for the HTTP exchanges of one client, or of several that take turns."""
 
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
@@ -40,6 +40,8 @@ class Theme(StrEnum):
     CUT_RESPONSE = auto()
     NO_RESPONSE = auto()
     ABANDONED = auto()
+    EARLY_SUCCESS = auto()
+    SEVERAL_CLIENTS = auto()
 
 
 class Framing(StrEnum):
@@ -47,6 +49,9 @@ class Framing(StrEnum):
     CHUNKED = auto()
     # A request then has no body, and a response ends with the connection.
     NONE = auto()
+
+
+FRAMED = [Framing.LENGTH, Framing.CHUNKED]
 
 
 @dataclass
@@ -67,6 +72,10 @@ class Plan:
     # Whether a cut is a reset rather than a close.
     resets: bool
     version: str = "HTTP/1.1"
+    # Each client has a connection of its own.
+    client: int = 0
+    # Whether the client reads an early response before it sends the rest of its body.
+    awaits_response: bool = False
 
 
 def message(rng: Random, headers: Headers, framings: list[Framing], sizes: list[int]) -> Message:
@@ -82,7 +91,7 @@ def generate_plan(rng: Random, theme: Theme) -> Plan:
         verb=rng.choice([*BODY_VERBS, "GET"] if needs_bodies else BODY_VERBS + SAFE_VERBS),
         target=rng.choice(PATHS) + rng.choice(QUERIES),
         status=200 if needs_bodies else rng.choice(STATUSES),
-        request=message(rng, REQUEST_HEADERS, [Framing.LENGTH, Framing.CHUNKED], sizes),
+        request=message(rng, REQUEST_HEADERS, FRAMED, sizes),
         response=message(rng, RESPONSE_HEADERS, list(Framing), sizes),
         resets=rng.random() < 0.5,
     )
@@ -107,6 +116,18 @@ def generate_plan(rng: Random, theme: Theme) -> Plan:
             plan.response.framing = Framing.NONE
             for side in plan.request, plan.response:
                 side.headers += [("Connection", "Upgrade"), ("Upgrade", "websocket")]
+        case Theme.EARLY_SUCCESS:
+            plan.verb = rng.choice(BODY_VERBS)
+            plan.status = rng.choice([200, 202, 204])
+            plan.request = message(rng, REQUEST_HEADERS, FRAMED, [400_000, LARGE_SIZE])
+            plan.response = message(rng, RESPONSE_HEADERS, FRAMED, [0, 100])
+            plan.awaits_response = rng.random() < 0.5
+        case Theme.SEVERAL_CLIENTS:
+            # Nothing here is a reason to close the server's connection.
+            plan.client = rng.randrange(4)
+            plan.status = rng.choice([200, 401])
+            plan.request = Message(plan.request.headers, Framing.NONE, 0)
+            plan.response = message(rng, RESPONSE_HEADERS, FRAMED, [0, 100])
         case Theme.CUT_RESPONSE:
             # Without framing, only a reset tells a cut from the end.
             plan.resets |= plan.response.framing is Framing.NONE or plan.version == "HTTP/1.0"
@@ -116,4 +137,7 @@ def generate_plan(rng: Random, theme: Theme) -> Plan:
 def generate(seed: int) -> list[Plan]:
     """The seed's theme comes second, so that it uses a connection again, and leaves it to further exchanges."""
     rng = Random(seed)
-    return [generate_plan(rng, it) for it in (Theme.PLAIN, list(Theme)[seed % len(Theme)], Theme.PLAIN, Theme.PLAIN)]
+    theme = list(Theme)[seed % len(Theme)]
+    if theme is Theme.SEVERAL_CLIENTS:
+        return [generate_plan(rng, theme) for _ in range(30)]
+    return [generate_plan(rng, it) for it in (Theme.PLAIN, theme, Theme.PLAIN, Theme.PLAIN)]
