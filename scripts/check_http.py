@@ -3,16 +3,18 @@
 
   curl          verbs, targets, credentials, HTTP/1.0, uploads and downloads; also behind nginx
   http.client   one keep-alive connection, whose requests are balanced, and avoid a drained or failing instance
-  Chromium      a service's own page has cookies, events and WebSockets; a foreign page or rebound name has no rights
+  Chromium      a service's own page has cookies, events and WebSockets; a rebound name has no rights
+  and Firefox   links, a login through another site and allowed origins work; foreign POSTs and WebSockets do not
 
-Listens on loopback only. Needs node, curl, chromium, chromedriver, and nginx or else apt-get.
+Listens on loopback only. Needs node, curl, chromium, chromedriver, firefox-esr, and nginx or else apt-get.
 Installs the rest in the target directory.
 """
 
 import argparse
 import os
 import sys
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -21,12 +23,14 @@ from threading import Thread
 from typing import ClassVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import firefox
 import http_nodes
+import page_guard
 import released
 import servers
 from browser import Browser
-from expectations import expect, has_printed
-from nodes import ROOT, Cluster, Node, Process, binaries, free_ports, main_with, wait_for
+from expectations import expect
+from nodes import ROOT, Cluster, Node, binaries, free_ports, main_with, wait_for
 from proxy_pairs import listens
 
 LIB = Path(ROOT, "scripts/lib")
@@ -41,29 +45,12 @@ location / {
 }
 location /files/ { root .; dav_methods PUT; create_full_put_path on; client_max_body_size 0; }
 location /front { proxy_pass http://127.0.0.1:%(port)d; proxy_set_header host $host; }
-location /prefix/ { proxy_pass http://127.0.0.1:%(port)d/; }
 """
 POST = "return fetch('/orders', {method: 'POST', body: '{}'}).then((response) => response.text())"
 FIRST_EVENT = "return new Promise((done) => { new EventSource('/events').onmessage = (event) => done(event.data) })"
 ECHO = """const socket = new WebSocket(`ws://${location.host}/chat`);
 socket.onopen = () => socket.send('hello');
 return new Promise((done) => { socket.onmessage = socket.onerror = (event) => done(event.data) })"""
-# Each way in which a page can send a request without the server's consent. Returns their number.
-SEND_ALL = """const [url] = arguments;
-const add = (tag, fields) => document.body.appendChild(Object.assign(document.createElement(tag), fields));
-const ended = (it) => new Promise((done) => { it.onload = it.onopen = it.onerror = done });
-const frame = add('iframe', {name: 'result'});
-add('form', {action: `${url}/form`, method: 'POST', target: 'result'}).submit();
-return Promise.allSettled([
-  ended(frame),
-  ended(add('img', {src: `${url}/image`, referrerPolicy: 'no-referrer'})),
-  ended(add('iframe', {src: `${url}/frame`})),
-  ended(add('iframe', {src: `${url}/hidden-frame`, referrerPolicy: 'no-referrer'})),
-  ended(new WebSocket(`${url.replace('http', 'ws')}/socket`)),
-  fetch(`${url}/get`),
-  fetch(`${url}/post`, {method: 'POST', mode: 'no-cors', body: '{}'}),
-]).then((all) => all.length)"""
-FOLLOW_LINK = "Object.assign(document.createElement('a'), {href: arguments[0], rel: 'noreferrer'}).click()"
 BROWSER_FLAGS = ["--no-proxy-server", "--host-resolver-rules=MAP *.example 127.0.0.1"]
 
 
@@ -133,6 +120,11 @@ class CarelessHandler(BaseHTTPRequestHandler):
         self.send_response_only(204)
         self.end_headers()
 
+    def handle(self) -> None:
+        # A node may reset an idle connection.
+        with suppress(ConnectionResetError):
+            super().handle()
+
 
 def check_unread_body(listener: int) -> None:
     url = f"http://careless-api.localhost:{listener}/"
@@ -143,12 +135,7 @@ def check_unread_body(listener: int) -> None:
     expect(len(set(ports)) < 10, True, "whether requests with JSON share connections")
 
 
-def expect_no_foreign_requests(server: Process) -> None:
-    arrived = [line for line in Path(server.log).read_text().splitlines() if "/foreign/" in line]
-    expect(arrived, [], "requests of foreign pages")
-
-
-def check_browser(listener: int, named_listener: int, page_port: int, uvicorn: Process) -> None:
+def check_browser(listener: int, named_listener: int) -> None:
     with Browser(*BROWSER_FLAGS) as browser:
         for server in SERVERS:
             host = f"{server}-api.localhost:{listener}"
@@ -156,48 +143,19 @@ def check_browser(listener: int, named_listener: int, page_port: int, uvicorn: P
             expect(browser.run(POST), f"{server}|POST|/orders|{host}|{CALLER}||a=1; b=2", "a page's own request")
             if server != "nginx":
                 expect(browser.run(FIRST_EVENT), "first", f"an event of {server}")
-        url = f"http://uvicorn-api.localhost:{listener}"
-        for page in (
-            f"other.example:{page_port}",
-            f"uvicorn-api.localhost:{page_port}",
-            f"node-api.localhost:{listener}",
-        ):
-            browser.open(f"http://{page}/")
-            browser.run(SEND_ALL, f"{url}/foreign")
-        browser.open(url)
+        browser.open(f"http://uvicorn-api.localhost:{listener}")
         expect(browser.run(ECHO), "hello", "a WebSocket")
-        sent = browser.run(SEND_ALL, f"{url}/own")
-        wait_for(partial(has_printed, uvicorn, "/own/", sent), "the same requests arrive from the service's own page")
-        expect_no_foreign_requests(uvicorn)
         for name, is_served in ("shop.example", True), ("rebound.example", False):
             browser.open(f"http://{name}:{named_listener}/")
             expect(browser.text("body").startswith("uvicorn|GET"), is_served, f"whether {name} is served")
 
 
-def check_listed_name(url: str, page_port: int, uvicorn: Process) -> None:
-    """Without TLS, the browser sends no Sec-Fetch-Site to such a name."""
+@contextmanager
+def chromium_showing(url: str) -> Iterator[None]:
     with Browser(*BROWSER_FLAGS) as browser:
-
-        def visit_foreign_page() -> None:
-            browser.open(f"http://other.example:{page_port}/")
-            browser.run(SEND_ALL, f"{url}/foreign")
-            browser.run(FOLLOW_LINK, f"{url}/foreign/link")
-            wait_for(lambda: "/foreign/link" in browser.ask("GET", "/url"), "the browser follows a link")
-            page = browser.text("body")
-            # The page's requests are anonymous, and may have used up that rate limit.
-            is_refused = "another origin" in page or "RATE_LIMITED" in page
-            expect(is_refused, True, f"whether a foreign link to {url} is refused ({page})")
-
-        visit_foreign_page()
-        browser.devtools("Network.clearBrowserCookies")
-        typed = f"{url}/orders?a=b#c"
-        browser.open(typed)
-        _, _, target, _, caller, _, cookies = browser.text("body").split("|")
-        expect((target, caller), ("/orders?a=b", CALLER), "the request for a typed address")
-        expect(set(cookies.split("; ")) - {"", "a=1", "b=2"}, set(), "cookies that no server has set")
-        expect(browser.run("return location.href"), typed, "the address bar")
-        visit_foreign_page()
-    expect_no_foreign_requests(uvicorn)
+        # In a new tab, because the driver waits for the navigations of its own.
+        browser.devtools("Target.createTarget", url=url)
+        yield
 
 
 def main() -> None:
@@ -210,6 +168,7 @@ def main() -> None:
     ports = dict(zip(SERVERS, free_ports(len(SERVERS)), strict=True))
     careless = ThreadingHTTPServer(("127.0.0.1", 0), CarelessHandler)
     Thread(target=careless.serve_forever, daemon=True).start()
+    sites = page_guard.Sites()
 
     def service(name: str, server: str) -> dict[str, str]:
         return {"name": name, "upstream": f"http://127.0.0.1:{ports[server]}", "health_url": "/healthz"}
@@ -226,11 +185,16 @@ def main() -> None:
         named = {"service": "uvicorn-api", "protocol": "http", "hosts": ["shop.example"]}
         nodes = http_nodes.start(
             cluster,
-            [{"listen": f"127.0.0.1:{listener}"}, {"listen": f"127.0.0.1:{named_listener}", **named}],
+            [
+                {"listen": f"127.0.0.1:{listener}"},
+                {"listen": f"127.0.0.1:{named_listener}", **named},
+                *sites.listeners(),
+            ],
             first=[service("shop-api", "uvicorn"), *(service(f"{it}-api", it) for it in SERVERS)],
             second=[
                 service("shop-api", "node"),
                 {"name": "careless-api", "upstream": f"http://127.0.0.1:{careless.server_port}"},
+                {"name": page_guard.SERVICE, "upstream": f"http://127.0.0.1:{sites.server_port}"},
             ],
         )
         for server in SERVERS:
@@ -240,10 +204,11 @@ def main() -> None:
         print("curl: passed", flush=True)
         check_keep_alive(cluster, listener, nodes["second"])
         print("a keep-alive client: passed", flush=True)
-        check_browser(listener, named_listener, ports["nginx"], uvicorn)
-        for url in f"http://shop.example:{named_listener}", f"http://shop.example:{ports['nginx']}/prefix":
-            check_listed_name(url, ports["nginx"], uvicorn)
-        print("Chromium: passed", flush=True)
+        page_guard.check_refusals(sites)
+        check_browser(listener, named_listener)
+        for name, showing in ("Chromium", chromium_showing), ("Firefox", firefox.showing):
+            page_guard.check_pages(sites, showing, listener)
+            print(f"{name}: passed", flush=True)
 
 
 if __name__ == "__main__":
