@@ -1,15 +1,20 @@
 #!/usr/bin/env python3
 """Measures an HTTP service through a listener and two nodes, beside two haproxies in HTTP mode with TLS between them.
 
-Prints a table: the CPU time that both proxies together take for a small request to nginx, on keep-alive connections.
-The systems take turns; each figure is the median of the rounds. Loopback only. Needs haproxy, h2load, and nginx or
-else apt-get.
+Prints a table: the CPU time that both proxies together take for a small request to nginx, on keep-alive connections
+and with one connection per request. The systems take turns; each figure is the median of the rounds. Loopback only.
+Needs haproxy, h2load, and nginx or else apt-get.
 """
 
 import argparse
 import re
 import statistics
 import sys
+import time
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "lib"))
@@ -20,20 +25,39 @@ import http_nodes
 import proxy_pairs
 import released
 import servers
+from expectations import expect
 from nodes import Cluster, Process, Trouble, binaries, free_ports, main_with
 
 BODY = "x" * 100
 HTTP_MODE = "mode http\n  http-reuse always"
 
 
-def cpu_microseconds(port: int, processes: list[Process], options: list[str], seconds: float) -> float:
-    before = sum(process.cpu_seconds() for process in processes)
+def keep_alive(options: list[str], port: int, seconds: float) -> int:
     report = released.run(h2load.find(), "--h1", f"-D{seconds * 1000:.0f}ms", *options, f"http://127.0.0.1:{port}/a")
-    spent: float = sum(process.cpu_seconds() for process in processes) - before
     succeeded = re.search(r" ([1-9]\d*) succeeded, 0 failed, 0 errored", report)
     if not succeeded:
         raise Trouble(f"not all requests succeeded:\n{report}")
-    return spent * 1e6 / int(succeeded[1])
+    return int(succeeded[1])
+
+
+def reconnect(port: int, seconds: float) -> int:
+    """Like curl, and unlike h2load, closes each connection without announcing it."""
+    end = time.monotonic() + seconds
+    requests = 0
+    while time.monotonic() < end:
+        with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+            connection.request("GET", "/a")
+            expect(connection.getresponse().read().decode(), BODY, "the response")
+        requests += 1
+    return requests
+
+
+def cpu_microseconds(port: int, processes: list[Process], load: Callable[[int, float], int], seconds: float) -> float:
+    """`load` returns the number of its requests."""
+    before = sum(process.cpu_seconds() for process in processes)
+    requests = load(port, seconds)
+    spent: float = sum(process.cpu_seconds() for process in processes) - before
+    return spent * 1e6 / requests
 
 
 def main() -> None:
@@ -57,14 +81,16 @@ def main() -> None:
         print(
             f"| CPU per request, µs | two nodes | two of {proxy_pairs.version('haproxy')} | ratio |\n|---|---|---|---|"
         )
-        for what, options in {
-            "GET, 64 connections": ["-c64"],
-            "POST, 64 connections": ["-c64", f"--data={body}"],
-            "GET, one connection": ["-c1"],
-        }.items():
+        loads: dict[str, Callable[[int, float], int]] = {
+            "GET, 64 connections": partial(keep_alive, ["-c64"]),
+            "POST, 64 connections": partial(keep_alive, ["-c64", f"--data={body}"]),
+            "GET, one connection": partial(keep_alive, ["-c1"]),
+            "GET, one connection per request": reconnect,
+        }
+        for what, load in loads.items():
             # The first round warms up.
             durations = [arguments.seconds] * (1 + arguments.rounds)
-            rounds = [[cpu_microseconds(*system, options, seconds) for system in systems] for seconds in durations]
+            rounds = [[cpu_microseconds(*system, load, seconds) for system in systems] for seconds in durations]
             tcp.print_row(what, *map(statistics.median, zip(*rounds[1:], strict=True)))
 
 
