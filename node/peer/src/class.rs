@@ -1,7 +1,7 @@
-//! Which connection a TCP stream takes.
+//! Which connection a TCP stream, or a large HTTP transfer, takes.
 //!
 //! Streams of one connection queue behind each other in its socket's buffer, so a download would delay the others by hundreds of
-//! milliseconds. TCP services, and the legs of their tunnels, therefore have connections of their own.
+//! milliseconds. TCP services, large HTTP transfers and the legs of their tunnels, therefore have connections of their own.
 
 use crate::{Key, PeerPool, Place, Slot};
 use p2p_core::gossip::View;
@@ -21,6 +21,8 @@ use tokio::time::Instant;
 /// The maximum number of connections to one peer for TCP services, and again for legs. With those for calls, they must fit into
 /// the 64 connections that a node admits from another, and the tunnels of a pair: 32 at a relay of release 0.2.
 const PER_PEER: usize = 12;
+/// The same for large HTTP transfers. All services share these, so that they take none that a database needs.
+const TRANSFERS_PER_PEER: usize = 4;
 /// From this number on, a connection is added only for a service that has no quiet one.
 const SPREAD_MAX: usize = 6;
 /// Connections per service and lane before streams share one. Whether a stream will carry bulk is unknown when it opens.
@@ -36,7 +38,9 @@ pub(crate) enum Class {
     Calls,
     /// The streams of the named TCP service.
     Tcp(Arc<str>),
-    /// A leg of a tunnel for a TCP service.
+    /// HTTP requests that may have a large body or response.
+    Transfers,
+    /// A leg of a tunnel for either.
     TcpLeg,
 }
 
@@ -109,7 +113,8 @@ fn choose<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) -> Option<&'a
     let acceptable = if *class == Class::TcpLeg { Load::Unused } else { Load::Quiet };
     let suitable = || open.iter().filter(|(key, load)| key.class == *class && *load <= acceptable);
     let in_lane = || suitable().filter(|(key, _)| key.lane == lane);
-    if open.len() < SPREAD_MAX
+    let limit = if *class == Class::Transfers { TRANSFERS_PER_PEER } else { PER_PEER };
+    if open.len() < SPREAD_MAX.min(limit)
         && in_lane().count() < SPREAD
         && in_lane().all(|(_, load)| *load != Load::Unused)
     {
@@ -117,7 +122,7 @@ fn choose<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) -> Option<&'a
     }
     // Further streams gather on one connection, where their writes are batched.
     let best = suitable().min_by_key(|(key, load)| (key.lane != lane, *load, std::cmp::Reverse(key.number)));
-    let at_limit = || open.iter().min_by_key(|(_, load)| *load).filter(|_| open.len() >= PER_PEER);
+    let at_limit = || open.iter().min_by_key(|(_, load)| *load).filter(|_| open.len() >= limit);
     best.or_else(at_limit).map(|(key, _)| *key)
 }
 
@@ -174,6 +179,18 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn transfers_share_a_connection_with_bulk_only_at_their_limit() {
+        let place = ("w".parse().unwrap(), p2p_core::relay::OUTBOUND_ONLY);
+        let keys =
+            [0, 1, 2, 3].map(|number| Key { class: Class::Transfers, number, ..Key::of_calls(&place) });
+        let mut open = keys.each_ref().map(|key| (key, Load::Bulk));
+        assert_eq!(choose(&open[..3], &Class::Transfers, Lane::current()), None);
+        assert!(choose(&open, &Class::Transfers, Lane::current()).is_some());
+        open[2].1 = Load::Quiet;
+        assert_eq!(choose(&open, &Class::Transfers, Lane::current()), Some(&keys[2]));
     }
 
     #[tokio::test(start_paused = true)]

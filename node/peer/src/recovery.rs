@@ -4,6 +4,7 @@ use crate::{Class, DialError, Paths, PeerConnection, PeerPool, PeerStream, Place
 use futures_util::{FutureExt as _, future::BoxFuture};
 use p2p_core::{
     NodeId,
+    balancer::TICK,
     gossip::{MemberView, View},
 };
 use p2p_proto::v1::MemberState;
@@ -44,6 +45,19 @@ impl PeerPool {
         service: &str,
     ) -> Result<PeerConnection, Arc<DialError>> {
         self.monitored((node.clone(), address), Class::Tcp(service.into())).await
+    }
+
+    /// [`Self::connection_for_tcp`] for an HTTP request whose body or response would delay other calls.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::get`].
+    pub async fn connection_for_transfer(
+        self: &Arc<Self>,
+        node: &NodeId,
+        address: SocketAddr,
+    ) -> Result<PeerConnection, Arc<DialError>> {
+        self.monitored((node.clone(), address), Class::Transfers).await
     }
 }
 
@@ -242,7 +256,12 @@ async fn replace(pool: Weak<PeerPool>, place: Place, silent: Arc<Liveness>, carr
     };
     tokio::select! {
         () = replaced => {}
-        () = pool.gone(&place) => {}
+        () = pool.gone(&place) => {
+            // The verdict may come within a short outage. If the node stays down, `departures` ends the connection.
+            while silent.is_guarded() {
+                sleep(TICK).await;
+            }
+        }
     }
     if silent.is_silent() && !carries_tcp {
         silent.closed.cancel();

@@ -27,6 +27,8 @@ pub struct Liveness {
     /// A request was sent after the last thing that was received.
     expected: AtomicBool,
     waiting: AtomicUsize,
+    /// Cloned by each [`OutageGuard`].
+    guards: Arc<()>,
     silent: AtomicBool,
     monitored: AtomicBool,
     wake: Notify,
@@ -53,7 +55,23 @@ impl Drop for Waiting {
     }
 }
 
+/// Keeps a connection open through a short outage, for a stream that could not be repeated elsewhere.
+#[derive(Debug)]
+pub struct OutageGuard {
+    _counted: Arc<()>,
+}
+
 impl Liveness {
+    /// Asks not to close the connection merely because its node is declared down.
+    pub fn guard(&self) -> OutageGuard {
+        OutageGuard { _counted: self.guards.clone() }
+    }
+
+    /// Whether an [`OutageGuard`] exists.
+    pub fn is_guarded(&self) -> bool {
+        Arc::strong_count(&self.guards) > 1
+    }
+
     /// Records a sign of life.
     pub fn received(&self) {
         self.received.store(true, Relaxed);

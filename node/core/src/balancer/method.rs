@@ -9,6 +9,9 @@ const OVERDUE_UNMEASURED: Duration = Duration::from_secs(3);
 /// A busy host delays any call by this much.
 const OVERDUE_MIN: Duration = Duration::from_millis(50);
 
+/// How long a large response makes the next ones of its method count as large.
+const LARGE_FOR: Duration = Duration::from_secs(300);
+
 /// How a call loads its endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Workload {
@@ -25,6 +28,7 @@ pub enum Workload {
 pub struct MethodState {
     pub(super) id: u64,
     pub(super) usual: Mutex<Usual>,
+    large_response_at: Mutex<Option<Moment>>,
     /// For calls that enter here.
     pub all_endpoints: Rotation,
     /// For calls that must stay at this node.
@@ -65,6 +69,16 @@ impl MethodState {
         Self { id, ..Self::default() }
     }
 
+    /// Records that a response of this method is large enough to delay others on its connection.
+    pub fn note_large_response(&self, now: Moment) {
+        *lock(&self.large_response_at) = Some(now);
+    }
+
+    /// Whether a recent response was that large.
+    pub fn has_large_responses(&self, now: Moment) -> bool {
+        lock(&self.large_response_at).is_some_and(|at| now.since(at) < LARGE_FOR)
+    }
+
     /// Whether calls of this method usually take longer than `waited`.
     pub fn is_early(&self, waited: Duration) -> bool {
         lock(&self.usual).latency.above_mean(0.0).is_some_and(|mean| waited < mean)
@@ -75,5 +89,20 @@ impl MethodState {
     pub fn is_worth_hedging(&self, waited: Duration) -> bool {
         let latency = lock(&self.usual).latency;
         waited > latency.above_mean(0.0).map_or(OVERDUE_UNMEASURED, |mean| 3 * latency.peak.min(4 * mean))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_method_counts_as_large_only_after_a_recent_large_response() {
+        let method = MethodState::new(1);
+        let start = Moment::default();
+        assert!(!method.has_large_responses(start));
+        method.note_large_response(start);
+        assert!(method.has_large_responses(start + LARGE_FOR / 2));
+        assert!(!method.has_large_responses(start + LARGE_FOR));
     }
 }

@@ -320,7 +320,9 @@ impl PeerPool {
                 if has_tcp_streams {
                     return false;
                 }
-                connection.liveness().closed.cancel();
+                if !connection.liveness().is_guarded() {
+                    connection.liveness().closed.cancel();
+                }
             }
             true
         });

@@ -114,5 +114,7 @@ pub(super) async fn open(
         response = client.tunnel(request) => response?,
         () = waiting.on().fell_silent() => return Err(Status::aborted("the connection has fallen silent")),
     };
-    Ok(holding(received(response.into_inner()), connection))
+    // Only the ends of the tunnel know what it carries, and they close it themselves.
+    let guard = connection.liveness().guard();
+    Ok(holding(received(response.into_inner()), (connection, guard)))
 }
