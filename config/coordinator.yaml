@@ -76,7 +76,8 @@ coordinator_addresses: []
 # listen_socket: "/run/p2p/node.sock"
 
 # Ports without TLS, through which programs on this host call services as the workload of their Unix user. With service, a
-# port carries raw TCP to that service, or HTTP with protocol: http; hosts lists further names to accept. [reload]
+# port carries raw TCP to that service, or HTTP with protocol: http; hosts lists further names to accept, and allowed_origins
+# the web pages of other origins. [reload]
 # listeners: [{listen: "127.0.0.1:8000"}, {listen: "127.0.0.1:15432", service: db.orders}]
 
 # The maximum number of open connections on the port, up to 40 KiB each. Beyond it, those without a certificate are

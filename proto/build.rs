@@ -22,6 +22,7 @@ const FILES: [&str; 12] = [
 const EXTENSIBLE: &[&str] = &[
     "AwaitPolicyRequest",
     "CheckPolicyRequest",
+    "CloseConnectionsRequest",
     "ControlServiceRequest",
     "EndStreamsRequest",
     "ExplainForwardedRequest",

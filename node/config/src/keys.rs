@@ -51,7 +51,8 @@ settings! {
     /// Ports without TLS, through which programs on this host call services: a list such as [{listen: "127.0.0.1:8000"},
     /// {listen: "127.0.0.1:15432", service: db.orders}]. Without `service` a port speaks gRPC, Connect and gRPC-Web, in its
     /// `namespace` if it has one; it also reaches HTTP services as NAME.localhost. With `service` it carries TCP, or HTTP with
-    /// `protocol: http`. `hosts` lists further names to accept in Host. The caller is the workload of the connecting Unix user.
+    /// `protocol: http`. `hosts` lists further names to accept in Host, and `allowed_origins` the origins of other web
+    /// pages that may use its HTTP services. The caller is the workload of the connecting Unix user.
     /// With `workload`, all callers are that one, and the address may be another than loopback, as for containers.
     /// A bare port or localhost:PORT means 127.0.0.1.
     listeners: Vec<super::Listener> = "[]", at reload;
@@ -362,7 +363,7 @@ settings! {
     /// name. A schema is optional: it comes from gRPC
     /// `reflection`, from `descriptors`, or from `proto` files with `import_paths`. `health` is auto, grpc,
     /// tcp or none, checked every `health_interval` (5s); or give a `health_url`. Further fields: `max_concurrent`, `timeout`,
-    /// `stream_idle_timeout`, `labels`. At most 128; `p2pctl services register` adds others while the node
+    /// `stream_idle_timeout`, `labels`, and for HTTP `share_connections`. At most 128; `p2pctl services register` adds others while the node
     /// runs.
     services: Services = "[]", at reload;
 

@@ -2,6 +2,7 @@
 
 use super::{
     SeedHost, UpstreamAddress,
+    origin::WebOrigin,
     service::{known_fields, parsed, show_protocol},
     setting::{Setting, Wrong, list, show_fields, show_list},
 };
@@ -28,6 +29,8 @@ pub struct Listener {
     pub protocol: Protocol,
     /// Further names that it accepts in `Host`: in lower case, without a port, IPv6 addresses in brackets.
     pub hosts: Vec<String>,
+    /// The origins of other web pages whose requests to HTTP services have the rights of their connection.
+    pub allowed_origins: Vec<WebOrigin>,
     /// The workload that all its callers are; without one, their Unix user decides.
     pub workload: Option<NodeId>,
 }
@@ -81,6 +84,10 @@ impl Listener {
                 self.protocol == Protocol::Tcp && !self.hosts.is_empty(),
                 "hosts is for HTTP; add `protocol: http`",
             ),
+            (
+                self.protocol == Protocol::Tcp && !self.allowed_origins.is_empty(),
+                "allowed_origins is for HTTP; add `protocol: http`",
+            ),
         ];
         rules.into_iter().find_map(|(broken, why)| broken.then_some(why))
     }
@@ -97,6 +104,13 @@ fn hosts(value: &Value) -> Result<Vec<String>, Wrong> {
         .enumerate()
         .map(|(index, name)| host(name).ok_or_else(|| Wrong::because(&value[index], why)))
         .collect()
+}
+
+fn origins(value: &Value) -> Result<Vec<WebOrigin>, Wrong> {
+    match value.is_sequence() {
+        true => Setting::read(value),
+        false => Err(Wrong::because(value, "allowed_origins is a list, such as [\"https://app.example\"]")),
+    }
 }
 
 fn host(text: &str) -> Option<String> {
@@ -117,7 +131,7 @@ impl Setting for Listener {
         let mapping = known_fields(
             value,
             "a listener",
-            &["listen", "namespace", "service", "protocol", "hosts", "workload"],
+            &["listen", "namespace", "service", "protocol", "hosts", "allowed_origins", "workload"],
         )?;
         let listen = mapping.get("listen").ok_or_else(|| Wrong::because(value, "listen is missing"))?;
         let port = listen.as_u64().map(|port| port.to_string());
@@ -133,6 +147,7 @@ impl Setting for Listener {
                 .map_err(|_| Wrong::because(&value["service"], "service is one name, such as db.orders"))?,
             protocol: parsed(mapping.get("protocol"))?.unwrap_or(implied),
             hosts: mapping.get("hosts").map(hosts).transpose()?.unwrap_or_default(),
+            allowed_origins: mapping.get("allowed_origins").map(origins).transpose()?.unwrap_or_default(),
             workload: parsed(mapping.get("workload"))?,
         };
         listener.contradiction().map_or(Ok(listener), |why| Err(Wrong::because(value, why)))
@@ -144,6 +159,10 @@ impl Setting for Listener {
             ("service", self.service.as_ref().map(ToString::to_string).show()),
             ("protocol", show_protocol(self.protocol)),
             ("hosts", if self.hosts.is_empty() { Value::Null } else { show_list(&self.hosts) }),
+            (
+                "allowed_origins",
+                if self.allowed_origins.is_empty() { Value::Null } else { self.allowed_origins.show() },
+            ),
             ("workload", self.workload.show()),
         ])
     }
@@ -182,6 +201,9 @@ mod tests {
             ("{listen: '0.0.0.0:1', workload: a}", "never a wildcard"),
             ("{listen: '[::]:1', workload: a}", "never a wildcard"),
             ("{listen: '[::ffff:0.0.0.0]:1', workload: a}", "never a wildcard"),
+            ("{listen: 1, allowed_origins: [app.example]}", "an origin is a scheme"),
+            ("{listen: 1, allowed_origins: '*'}", "is a list"),
+            ("{listen: 1, service: a, allowed_origins: ['*']}", "is for HTTP"),
             ("{listen: 80000}", "IP:PORT"),
             ("{listen: '127.0.0.1:0'}", "needs a port"),
             ("{listen: '127.0.0.1:1', servise: a}", "did you mean service?"),

@@ -1,4 +1,4 @@
-//! The origins of web pages (RFC 6454), for `cors_allowed_origins`.
+//! The origins of web pages (RFC 6454), for `cors_allowed_origins` and a listener's `allowed_origins`.
 
 use super::setting::{Setting, Wrong, list, show_list, text};
 use serde_yaml::Value;
@@ -15,7 +15,8 @@ impl WebOrigin {
         self.0 == "*" || self.0.as_bytes() == origin
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    /// The origin in `text`, in the form that browsers send.
+    pub fn parse(text: &str) -> Option<Self> {
         let text = text.trim().trim_end_matches('/').to_ascii_lowercase();
         if text == "*" {
             return Some(Self(text));
@@ -31,6 +32,12 @@ impl WebOrigin {
         };
         (is_plain(scheme) && is_plain(host))
             .then(|| Self(format!("{scheme}://{}", default_port.unwrap_or(host))))
+    }
+}
+
+impl std::fmt::Display for WebOrigin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
     }
 }
 

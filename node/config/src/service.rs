@@ -431,6 +431,8 @@ pub struct UpstreamConfig {
     pub tls_key: Option<PathBuf>,
     /// The labels published with the service.
     pub labels: Labels,
+    /// Whether the clients of one caller at one entry node share connections to its HTTP server.
+    pub share_connections: bool,
     /// Replaces `rpc_default_timeout`; zero for no limit.
     pub timeout: Option<Duration>,
     /// Replaces `rpc_stream_idle_timeout`; zero for no limit.
@@ -474,6 +476,10 @@ impl UpstreamConfig {
                 self.health_url.is_some() && self.health != HealthCheck::Auto,
                 "give either health or health_url",
             ),
+            (
+                self.share_connections && self.protocol != Protocol::Http,
+                "share_connections is for `protocol: http`",
+            ),
             (has_proto && has_descriptors, "give either descriptors or proto"),
             (!has_proto && !self.import_paths.is_empty(), "import_paths is for proto"),
             (
@@ -497,6 +503,7 @@ impl From<ServiceConfig> for UpstreamConfig {
             tcp: false,
             protocol: Protocol::Grpc,
             health_url: None,
+            share_connections: false,
             descriptors: service.descriptors,
             proto: Vec::new(),
             import_paths: Vec::new(),
@@ -541,7 +548,7 @@ impl fmt::Display for Services {
     }
 }
 
-const FIELDS: [&str; 19] = [
+const FIELDS: [&str; 20] = [
     "name",
     "instance",
     "namespace",
@@ -555,6 +562,7 @@ const FIELDS: [&str; 19] = [
     "health_url",
     "health_interval",
     "max_concurrent",
+    "share_connections",
     "tls_ca",
     "tls_cert",
     "tls_key",
@@ -589,6 +597,7 @@ impl Setting for UpstreamConfig {
             health: parsed(mapping.get("health"))?.unwrap_or_default(),
             health_interval: field(mapping.get("health_interval"))?.unwrap_or(HEALTH_INTERVAL),
             max_concurrent: field(mapping.get("max_concurrent"))?,
+            share_connections: field(mapping.get("share_connections"))?.unwrap_or_default(),
             tls_ca: field(mapping.get("tls_ca"))?,
             tls_cert: field(mapping.get("tls_cert"))?,
             tls_key: field(mapping.get("tls_key"))?,
@@ -614,6 +623,7 @@ impl Setting for UpstreamConfig {
             ("health_url", self.health_url.as_ref().map(ToString::to_string).show()),
             ("health_interval", self.health_interval.show()),
             ("max_concurrent", self.max_concurrent.show()),
+            ("share_connections", self.share_connections.then_some(true).show()),
             ("tls_ca", self.tls_ca.show()),
             ("tls_cert", self.tls_cert.show()),
             ("tls_key", self.tls_key.show()),

@@ -6,6 +6,7 @@
 //! | `p2p.v1.PeerService` | nodes | `peer` |
 //! | `p2p.v1.RelayService` | nodes | `relay` |
 //! | `p2p.v1.SessionService` | nodes | `session` |
+//! | `p2p.v1.UpstreamService` | nodes | `upstream` |
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
 //! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, DeregisterService, SetServiceState, EndStreams, ControlService; coordinators: ControlNodeService | `registry` `services` |
 //! | `p2p.v1.InsightService` | nodes, admins; admins: Tap; coordinators: TapNode | `insight` |
@@ -48,6 +49,7 @@ mod services;
 mod session;
 mod settings;
 mod system;
+mod upstream;
 
 pub use system::NodeFacts;
 
@@ -76,7 +78,7 @@ use p2p_proto::{
         enrollment_service_server::EnrollmentServiceServer, gossip_service_server::GossipServiceServer,
         peer_service_server::PeerServiceServer, registry_service_server::RegistryServiceServer,
         rpc_service_server::RpcServiceServer, session_service_server::SessionServiceServer,
-        system_service_server::SystemServiceServer,
+        system_service_server::SystemServiceServer, upstream_service_server::UpstreamServiceServer,
     },
 };
 use std::sync::Arc;
@@ -155,6 +157,8 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         .max_decoding_message_size(crate::peer::relay::DATA_MAX + 16);
     let sessions = SessionServiceServer::new(session::Sessions(parts.gossip.clone()))
         .max_decoding_message_size(crate::peer::reauth::PROOF_MAX);
+    let upstreams = UpstreamServiceServer::new(upstream::ServerConnections(parts.upstreams.clone()))
+        .max_decoding_message_size(upstream::REQUEST_MAX);
     let cluster = ClusterServiceServer::new(cluster::Cluster(parts.clone()));
     let registry = RegistryServiceServer::new(registry::Methods(parts.clone()))
         .max_decoding_message_size(MAX_REGISTRATION_BYTES);
@@ -175,6 +179,7 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         LocalService::new(peers, ours.clone())?,
         LocalService::new(relay, ours.clone())?,
         LocalService::new(sessions, ours.clone())?,
+        LocalService::new(upstreams, ours.clone())?,
         LocalService::new(decompressing!(cluster), ours.clone())?,
         LocalService::new(decompressing!(registry), ours.clone())?,
         LocalService::new(decompressing!(call), ours.clone())?,

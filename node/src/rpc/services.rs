@@ -229,6 +229,7 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
         protocol,
         namespace: None,
         health_url: None,
+        share_connections: false,
         descriptors: some(request.file_descriptor_set),
         reflection: !request.no_reflection,
         health,

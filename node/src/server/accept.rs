@@ -7,7 +7,7 @@ use super::{
     drain,
     ends::{Ends, Offence},
     expiry::Expiry,
-    http_service::{Adapter, Hosts, Ingress},
+    http_service::{Adapter, Ingress, ListenerConfig},
     http2::{self, Requests},
     local::{self, Reread},
     preface::{Missed, Waiting},
@@ -154,12 +154,12 @@ pub(super) async fn serve(
     }
 }
 
-/// Serves a connection without TLS. That of a listener has its `hosts`.
+/// Serves a connection without TLS.
 pub(super) async fn serve_plain(
     server: &Arc<Server>,
     tcp: TcpStream,
     connection: Connection,
-    hosts: Option<Hosts>,
+    listener: Option<ListenerConfig>,
     ticket: Arc<Ticket>,
     mut shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
@@ -175,8 +175,9 @@ pub(super) async fn serve_plain(
     let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
     let (adapter, stream) = Adapter::new(tcp);
     let mut proven = Proven::new(stream, http2, connection, live);
-    proven.ingress =
-        hosts.filter(|_| !http2).map(|hosts| Arc::new(Ingress::new(adapter, &proven.connection, hosts)));
+    proven.ingress = listener
+        .filter(|_| !http2)
+        .map(|it| Arc::new(Ingress::new(adapter, &server.stack, &proven.connection, it)));
     speak_http(server, proven, ticket, shutdown).await
 }
 
@@ -427,7 +428,7 @@ where
         });
         let result = ends.serve(serving.as_mut(), |serving| serving.graceful_shutdown()).await;
         drop(serving);
-        if let Some(upgraded) = ingress.and_then(|ingress| ingress.adapter.take_upgraded()) {
+        if let Some(upgraded) = ingress.as_ref().and_then(|ingress| ingress.adapter.take_upgraded()) {
             // Its call ends when the node drains.
             let Ok(()) = ends.serve(pin!(upgraded.never_error()), |_| ()).await;
         }

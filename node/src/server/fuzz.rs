@@ -10,10 +10,9 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::{FutureExt as _, stream};
-use http::{Request, header::LOCATION};
+use http::Request;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use std::ops::ControlFlow;
 
 /// Small enough for mutated messages to exceed it.
 const MESSAGE_MAX: usize = 2000;
@@ -61,7 +60,7 @@ pub fn head(bytes: &[u8]) {
     let headers = lines.filter_map(|line| line.split_once(": "));
     let request =
         headers.fold(Request::builder().method(method).uri(uri), |it, (name, value)| it.header(name, value));
-    let Ok(mut request) = request.body(()) else { return };
+    let Ok(request) = request.body(()) else { return };
     std::hint::black_box((
         TraceContext::of(request.headers()),
         request.headers().get(GRPC_TIMEOUT).map(grpc_timeout),
@@ -69,10 +68,8 @@ pub fn head(bytes: &[u8]) {
     if let Some((_, timeout)) = Dialect::of(&request).and_then(|dialect| dialect.timeout()) {
         assert!(grpc_timeout(&timeout).is_some(), "{timeout:?} is no grpc-timeout");
     }
-    if let Ok(ControlFlow::Break(redirect)) = guard::check(&mut request, &["shop.example".to_owned()]) {
-        assert!(
-            redirect.headers()[LOCATION].as_bytes().starts_with(b"./"),
-            "{redirect:?} may leave the origin"
-        );
+    let is_cross_site = request.headers().get("sec-fetch-site").is_some_and(|site| site == "cross-site");
+    if let Ok(guard::Initiator::Client) = guard::check(&request, &["shop.example".to_owned()], &[]) {
+        assert!(!is_cross_site || request.method().is_safe(), "{request:?} is a foreign page's");
     }
 }

@@ -7,6 +7,7 @@ use super::{Stack, admission::Activity, answer::limit_headers};
 use crate::{auth::Connection, cork::Cork, shutdown::ShutdownWatch};
 use p2p_transport::{
     flow::{Budget, FlowControl},
+    http_call,
     settings::Inbound,
 };
 use request::RequestBody;
@@ -49,6 +50,7 @@ pub(super) async fn serve(
     }
     let mut is_draining = false;
     let mut idle = None;
+    let mut client = None;
     let is_tunnel = connection.address == p2p_core::relay::OUTBOUND_ONLY.ip();
     poll_fn(|context| {
         if drain.swap(false, Relaxed) {
@@ -64,6 +66,12 @@ pub(super) async fn serve(
             }
             if is_tunnel {
                 request.extensions_mut().insert(shutdown.clone());
+            }
+            // `p2pctl services connect` opens a connection for each of its clients.
+            if connection.peer().is_none() && http_call::path(request.headers()).is_some() {
+                request
+                    .extensions_mut()
+                    .insert(client.get_or_insert_with(|| stack.client_connection()).clone());
             }
             // h2 accepts requests until the client has acknowledged the GOAWAY, which it may never do.
             if is_draining && connection.is_expired() {

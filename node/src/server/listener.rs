@@ -2,7 +2,7 @@
 //!
 //! The kernel names the caller's user. Port forwarders run as root, so no user is an operator here, as root is on the socket.
 
-use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, http_service::Hosts, interface, local};
+use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, http_service::ListenerConfig, interface, local};
 use crate::{
     auth::{Connection, LocalUser},
     config::Listener,
@@ -36,9 +36,9 @@ const CLOSED_EARLY: &str = "the client closed its socket before its Unix user wa
 /// An open listener.
 #[derive(Debug)]
 struct Port {
-    /// Without its `hosts`, which are checked for each request.
+    /// Without its `hosts` and `allowed_origins`, which are checked for each request.
     config: Arc<Listener>,
-    hosts: Hosts,
+    current: ListenerConfig,
     /// Ends it, with its connections: their rights came from its settings.
     closed: CancellationToken,
     warnings: Throttle,
@@ -93,18 +93,20 @@ impl Server {
         let mut open = lock(&self.listeners.0);
         let mut before = std::mem::take(&mut *open);
         for (mut config, socket) in bound.0 {
-            let hosts = Arc::new(std::mem::take(&mut config.hosts));
+            let current = Arc::new(config.clone());
+            config.hosts.clear();
+            config.allowed_origins.clear();
             let address = config.listen;
             let entry = before.remove(&address).filter(|(_, port, _)| *port.config == config).unwrap_or_else(|| {
                 tracing::info!(%address, service = config.service.as_ref().map(ServiceName::as_str), "a listener is open");
                 super::fdstore::store_tcp(address, &socket);
                 let closed = CancellationToken::new();
                 let activity = self.stack.insight().track_listener(address);
-                let port = Arc::new(Port::new(config, hosts.clone(), closed.clone(), activity));
+                let port = Arc::new(Port::new(config, current.clone(), closed.clone(), activity));
                 tokio::spawn(self.clone().accept_at(socket.clone(), port.clone()));
                 (socket, port, closed.drop_guard())
             });
-            entry.1.hosts.store(hosts);
+            entry.1.current.store(current);
             open.insert(address, entry);
         }
     }
@@ -162,7 +164,7 @@ impl Server {
                     &server,
                     TcpStream::from_std(stream)?,
                     connection,
-                    Some(port.hosts.clone()),
+                    Some(port.current.clone()),
                     ticket,
                     shutdown,
                 );
@@ -228,13 +230,13 @@ impl Server {
 impl Port {
     fn new(
         config: Listener,
-        hosts: Arc<Vec<String>>,
+        current: Arc<Listener>,
         closed: CancellationToken,
         activity: Arc<ListenerActivity>,
     ) -> Self {
         Self {
             config: Arc::new(config),
-            hosts: Arc::new(hosts.into()),
+            current: Arc::new(current.into()),
             closed,
             warnings: Throttle::new(),
             activity,

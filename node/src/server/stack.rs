@@ -20,15 +20,16 @@ use crate::{
     gateway::{Endpoint, Gateway, options_of_all},
     limit::{Limits, RateLimitLayer},
     registry::Registry,
-    router::Router,
+    router::{ClientConnection, Router},
     shutdown::ShutdownWatch,
     telemetry::Metrics,
 };
 use deadline::Deadline;
 use exchange::{Exchange, Target};
 use futures_util::{FutureExt as _, future::Either};
-use http::{Request, Response};
+use http::{Request, Response, header};
 use layer::step;
+use p2p_transport::http_call;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -102,9 +103,17 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
                 return Box::pin(web::call(&stack.router, (method, &caller), deadline, dialect, request))
                     .await;
             }
+            let is_http = method.protocol() == p2p_core::Protocol::Http;
+            if is_http {
+                let authorization = http_call::metadata_name(&header::AUTHORIZATION);
+                stack.auth().remove_token(request.headers_mut(), &authorization);
+            }
             let routed =
                 stack.router.dispatch(method, &caller, deadline, Box::new(std::mem::take(request)))?;
             let response = routed.await?.0;
+            if is_http && http_call::is_endless(response.headers()) {
+                steps::count_as_connection(exchange, &caller, response.headers())?;
+            }
             let is_for_grpc_client =
                 exchange.connection.peer().is_none() && method.protocol() == p2p_core::Protocol::Grpc;
             Ok(if is_for_grpc_client { response.map(WholeMessages::wrap) } else { response })
@@ -264,6 +273,10 @@ impl Stack {
 
     pub(crate) fn insight(&self) -> &Arc<p2p_proxy::insight::Insight> {
         self.router.insight()
+    }
+
+    pub(super) fn client_connection(&self) -> Arc<ClientConnection> {
+        ClientConnection::new(self.router.clone())
     }
 
     pub(super) fn is_stopping(&self) -> bool {

@@ -119,3 +119,16 @@ fn failed_and_undone_edits_leave_the_file_as_it_was() {
         assert_eq!(file(&node), before, "{line}");
     }
 }
+
+#[test]
+fn allowed_origins_add_up() {
+    let mut node = Node::new(60);
+    node.start(&[]);
+    let add = format!("add --listen {} --allow-origin", reserve_port());
+    edit(&node, &format!("{add} https://a.example"), 0, "leads to");
+    edit(&node, &format!("{add} *"), 0, "leads to");
+    edit(&node, &format!("{add} https://A.example/"), 0, "unchanged");
+    edit(&node, &format!("{add} a.example"), 2, "a scheme");
+    let config: Value = serde_yaml::from_str(&file(&node)).unwrap();
+    assert_eq!(config["listeners"][0]["allowed_origins"], json!(["https://a.example", "*"]));
+}

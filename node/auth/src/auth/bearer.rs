@@ -25,7 +25,7 @@ impl TokenMark {
         Self(Finder::new(&URL_SAFE_NO_PAD.encode(&claims[..claims.len() / 3 * 3])).into_owned())
     }
 
-    fn is_in(&self, value: &HeaderValue) -> bool {
+    pub(super) fn is_in(&self, value: &HeaderValue) -> bool {
         self.0.find(value.as_bytes()).is_some()
     }
 }

@@ -166,6 +166,8 @@ impl Auth {
         };
         let pair = self.callers.count(caller, path, outcome);
         if let (Err(fault), Some(via)) = (&checked, &caller.connection.via)
+            // The page guard logs these with their own remedy.
+            && !(via.needs_rule && caller.is_anonymous() && !via.listener.protocol.carries_connections())
             && let Some(count) = self.callers.warnings.admit((pair, fault.to_string()))
         {
             let command =

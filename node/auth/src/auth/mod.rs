@@ -52,7 +52,7 @@ use arc_swap::ArcSwap;
 use bearer::{Reading, TokenMark};
 use callers::Callers;
 use evidence::Failure;
-use http::{HeaderMap, header::AUTHORIZATION};
+use http::{HeaderMap, HeaderName, header::AUTHORIZATION};
 use metrics::AuthMetrics;
 use p2p_config::{AccessRules, Allow, Network};
 use p2p_core::{
@@ -198,6 +198,13 @@ impl Auth {
             p2p_runtime::debug!(peer.address = %connection.address, error = %failure, "authentication failed");
             failure.to_fault()
         })
+    }
+
+    /// Removes the header `name` if it has a token of this cluster, which a service could use in its caller's place.
+    pub fn remove_token(&self, headers: &mut HeaderMap, name: &HeaderName) {
+        if headers.get_all(name).iter().any(|value| self.mark.is_in(value)) {
+            headers.remove(name);
+        }
     }
 
     /// The address that a request over `connection` comes from.

@@ -150,6 +150,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.SystemService/GetInfo", Access::Member),
     ("p2p.v1.SystemService/GetMetrics", Access::Member),
     ("p2p.v1.SystemService/Reload", Access::Admin),
+    ("p2p.v1.UpstreamService/CloseConnections", Access::Node),
     ("*", Access::Authenticated),
 ];
 

@@ -18,7 +18,11 @@ use p2p_core::{
 };
 use p2p_peer::PeerConnection;
 use p2p_runtime::error::attempt_outcome;
-use p2p_transport::{http_call, replay::is_reset_here};
+use p2p_transport::{
+    http_call,
+    liveness::{Liveness, OutageGuard},
+    replay::is_reset_here,
+};
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
@@ -27,6 +31,9 @@ use tonic::{Code, body::Body};
 
 /// A call that may be a stream and stays open this long after its headers is one. Its status then ejects nobody.
 const LASTING: Duration = Duration::from_secs(2);
+
+/// From this many bytes on, an HTTP body is kept off the connection for calls. At 10 Mbit/s, they take 100 ms.
+const LARGE_BODY: u64 = 128 * 1024;
 
 /// A call at a provider. It counts as in flight there until this is dropped.
 #[derive(Debug)]
@@ -43,6 +50,9 @@ pub(super) struct Attempt {
     /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure.
     code: Code,
     connection: Option<Box<PeerConnection>>,
+    outage_guard: Option<OutageGuard>,
+    /// The bytes so far, of an HTTP response other than an upgraded connection.
+    response_bytes: Option<u64>,
 }
 
 fn now() -> Moment {
@@ -65,6 +75,8 @@ impl Attempt {
             settled: false,
             code: Code::Cancelled,
             connection: None,
+            outage_guard: None,
+            response_bytes: None,
         }
     }
 
@@ -75,6 +87,18 @@ impl Attempt {
     /// Keeps the connection of a stream in the pool, which closes it if its node goes down.
     pub(super) fn hold(&mut self, connection: PeerConnection) {
         self.connection = (self.workload != Workload::Unary).then(|| Box::new(connection));
+    }
+
+    /// Lets an HTTP request on `connection` outlast a short outage, as it would on a direct connection.
+    pub(super) fn guard(&mut self, connection: &Liveness) {
+        self.outage_guard = self.is_http.then(|| connection.guard());
+    }
+
+    /// Whether it is an HTTP request whose body or response may be large.
+    pub(super) fn is_transfer(&self, request: &HeaderMap) -> bool {
+        self.is_http
+            && (http_call::upload_length(request).is_none_or(|length| length >= LARGE_BODY)
+                || self.method.has_large_responses(self.began))
     }
 
     /// Records what the transport returned. The attempt lasts as long as the body of a response.
@@ -108,6 +132,7 @@ impl Attempt {
         } else if self.is_http
             && let Some(status) = http_call::status(response.headers())
         {
+            self.response_bytes = (!status.is_informational()).then_some(0);
             let outcome = CallOutcome::of_http(status.as_u16());
             // Clients often leave the body of an error unread, and an upgraded connection may never end.
             if outcome != CallOutcome::Success || status.is_informational() {
@@ -118,7 +143,14 @@ impl Attempt {
     }
 
     /// Records a part of the response. The first is the success of a stream, which may never end.
-    pub(super) fn data(&mut self) {
+    pub(super) fn data(&mut self, length: usize) {
+        if let Some(bytes) = &mut self.response_bytes {
+            *bytes += length as u64;
+            if *bytes >= LARGE_BODY {
+                *bytes = 0;
+                self.method.note_large_response(now());
+            }
+        }
         match self.workload {
             Workload::Stream => self.settle(CallOutcome::Success),
             Workload::Unknown => self.provider.state.release(&mut self.ticket),

@@ -53,7 +53,7 @@ impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for Forwarded<B> {
                 if let Some(Ok(frame)) = &frame {
                     match frame.trailers_ref() {
                         Some(trailers) => this.attempt.trailers(trailers),
-                        None => this.attempt.data(),
+                        None => this.attempt.data(frame.data_ref().map_or(0, Bytes::len)),
                     }
                 }
                 frame

@@ -12,6 +12,7 @@
 //! | `resend` | the request, kept for further attempts |
 //! | `transport` `outcome` | one attempt at one endpoint; how it ended |
 //! | `attempt` `forwarded` `buffer` | its record for load balancing; the response's way back; buffering of responses |
+//! | `client_connection` | closes the connections to HTTP servers when their client closes its own |
 //! | `generic` `unary` `descriptors` | calls that this node makes for callers without stubs |
 //! | `messages` | envelopes and compression, for those calls and for web clients |
 //! | `deadline` `timeout` | `grpc-timeout`; the limits of calls without one |
@@ -39,6 +40,7 @@ use tonic::body::Body;
 
 mod attempt;
 mod buffer;
+mod client_connection;
 mod deadline;
 mod descriptors;
 mod endpoints;
@@ -71,6 +73,7 @@ pub(crate) use forwarded::request_cut_off;
 pub(crate) use outcome::AttemptError;
 pub(crate) use steer::Layouts;
 
+pub use client_connection::ClientConnection;
 pub use deadline::{GRPC_TIMEOUT, grpc_timeout, timeout_header};
 #[doc(hidden)]
 pub use timeout::DeadlineSource;
@@ -91,6 +94,7 @@ pub struct Router {
     retries: Mutex<RetryBudget>,
     started: Instant,
     generic: Generic,
+    close_notices: client_connection::CloseNotices,
     insight: Arc<Insight>,
 }
 
@@ -121,6 +125,7 @@ impl Router {
             retries: Mutex::default(),
             started: Instant::now(),
             generic: Generic::new(metrics),
+            close_notices: Mutex::default(),
         };
         router.set_default_timeout(default_timeout);
         router

@@ -11,15 +11,15 @@
 //! | got any other response | no | |
 
 use super::{
-    Router, endpoints::Endpoints, late, outcome::AttemptError, overhead::Overhead, resend::Resendable,
-    timed_out, transport::SentOver,
+    ClientConnection, Router, endpoints::Endpoints, late, outcome::AttemptError, overhead::Overhead,
+    resend::Resendable, timed_out, transport::SentOver,
 };
 use crate::{insight::Trail, registry::Method, upstream::Upstream};
 use futures_util::FutureExt as _;
 use http::{Request, Response};
 use p2p_auth::auth::Caller;
 use p2p_core::{
-    NodeId,
+    NodeId, Protocol,
     balancer::{ATTEMPTS_MAX, Attempts, Condition, Progress, RetryReason},
     method::StreamingKind,
 };
@@ -67,6 +67,8 @@ impl Call<'_> {
             return Err(router.registry.no_provider(&method.info.path));
         }
         let trail = request.extensions_mut().remove::<Arc<Trail>>();
+        let is_http_entry = method.protocol() == Protocol::Http && self.is_entry();
+        let client = is_http_entry.then(|| ClientConnection::take_from(&mut request)).flatten();
         // Not measured for calls that this node makes on a caller's behalf: they also wait for descriptors and for their turn.
         let direct = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();
         let mut overhead = Overhead::since(self.caller.arrived);
@@ -137,6 +139,9 @@ impl Call<'_> {
         };
         if let Some(trail) = trail {
             trail.served(&endpoints.get(endpoint).node, response.headers());
+        }
+        if let Some(client) = client {
+            client.note_response(endpoints.get(endpoint), response.headers());
         }
         if timed_out(response.headers(), self.deadline) {
             return Err(late());

@@ -1,6 +1,6 @@
 //! The limits that nodes put on calls without a deadline and on idle streams, and the setting behind each.
 
-use super::{GRPC_TIMEOUT, Router, grpc_timeout, is_connection};
+use super::{GRPC_TIMEOUT, Router, grpc_timeout};
 use crate::registry::Method;
 use http::HeaderMap;
 use p2p_core::method::StreamingKind;
@@ -78,8 +78,7 @@ impl Router {
         headers: &HeaderMap,
     ) -> (Option<Instant>, DeadlineSource) {
         let after = |timeout| Instant::now().checked_add(timeout);
-        let is_upgrade = streaming == StreamingKind::Unspecified && is_connection(method, headers);
-        let streaming = if is_upgrade { StreamingKind::Bidi } else { streaming };
+        let streaming = if method.protocol().carries_connections() { StreamingKind::Bidi } else { streaming };
         let may_be_unary = matches!(streaming, StreamingKind::Unary | StreamingKind::Unspecified);
         let of_route = self
             .auth

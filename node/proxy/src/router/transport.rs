@@ -27,7 +27,7 @@ use p2p_runtime::{
 };
 use p2p_transport::{
     connection::OutboundRequest,
-    error_chain,
+    error_chain, http_call,
     liveness::{Liveness, Waiting},
     replay::is_refusal,
     replay::is_reset_here,
@@ -120,7 +120,10 @@ impl Call<'_> {
 
     /// The last step before a request is sent over `connection`.
     fn commit(&self, headers: &mut HeaderMap, connection: &Arc<Liveness>, sent: &SentOver) {
-        if let Some(deadline) = self.deadline {
+        // A provider of 0.3.0 would apply the timeout of an upgrade to the WebSocket, too.
+        if let Some(deadline) = self.deadline
+            && !(self.method.protocol() == Protocol::Http && http_call::is_upgrade(headers))
+        {
             headers.insert(GRPC_TIMEOUT, timeout_header(deadline));
         }
         sent.set(Some(connection));
@@ -131,7 +134,7 @@ impl Call<'_> {
         &self,
         endpoint: &Endpoint,
         mut request: OutboundRequest,
-        attempt: Attempt,
+        mut attempt: Attempt,
         sent: &SentOver,
     ) -> Outcome {
         let (pool, node) = (&self.router.pool, &endpoint.node);
@@ -139,7 +142,9 @@ impl Call<'_> {
         self.caller.pass_on(headers, &self.router.entry_node);
         // HTTP/2 has no other headers that belong to the connection.
         headers.remove(header::HOST);
+        let is_transfer = attempt.is_transfer(headers);
         let stream = match (self.method.info.streaming, &request) {
+            _ if is_transfer => None,
             (StreamingKind::Unary, _) => pool.stream_for_call(node, endpoint.address),
             // Most such calls are unary, but any may be a watch.
             (StreamingKind::Unspecified, OutboundRequest::Complete(_)) => {
@@ -150,6 +155,7 @@ impl Call<'_> {
         let request = match (&stream, request) {
             (Some(stream), OutboundRequest::Complete(mut request)) => {
                 self.commit(request.headers_mut(), stream.0.liveness(), sent);
+                attempt.guard(stream.0.liveness());
                 let packed = Packed::of(&request);
                 drop(request);
                 match stream.call_packed(&packed).await {
@@ -180,6 +186,9 @@ impl Call<'_> {
         let unprocessed =
             |reason, text| AttemptError::new(reason, Fault::new(Reason::ProviderUnreachable, text));
         let connection = match is_connection(self.method, request.headers_mut()) {
+            false if attempt.is_transfer(request.headers_mut()) => {
+                pool.connection_for_transfer(node, endpoint.address).await
+            }
             false => pool.connection_for_call(node, endpoint.address).await,
             true => pool.connection_for_tcp(node, endpoint.address, self.method.info.path.service()).await,
         };
@@ -192,6 +201,7 @@ impl Call<'_> {
         };
         pool.streams().sent(Way::Passthrough);
         self.commit(request.headers_mut(), connection.liveness(), sent);
+        attempt.guard(connection.liveness());
         let closed = |text| Err(unprocessed(RetryReason::Closed, text));
         let response = match connection.as_ref().send(request) {
             Err(_) => {

@@ -104,6 +104,8 @@ pub struct Settings {
     pub health_interval: Duration,
     /// The maximum number of concurrent calls.
     pub max_concurrent: Option<NonZeroU32>,
+    /// Whether the clients of one caller at one entry node share connections to its HTTP server.
+    pub share_connections: bool,
     /// The CA certificates against which its certificate is verified, as PEM.
     pub ca_pem: Option<Bytes>,
     /// The file on this host that they came from, which is read again for each connection.
@@ -155,6 +157,7 @@ impl Definition {
             health: config.health,
             health_interval: config.health_interval,
             max_concurrent: config.max_concurrent,
+            share_connections: config.share_connections,
             ca_pem: config
                 .tls_ca
                 .as_deref()

@@ -261,6 +261,13 @@ impl Upstreams {
         })
     }
 
+    /// Closes the idle connections to HTTP servers of the client connections with these `ids` at `entry_node`.
+    pub fn close_connections(&self, entry_node: &p2p_core::NodeId, ids: &[u64]) {
+        for hosted in self.services().values() {
+            hosted.upstream.close_connections(entry_node, ids);
+        }
+    }
+
     /// Stops watching the upstreams. Calls in flight continue.
     pub fn close(&self) {
         self.listings.lock().unwrap_or_else(PoisonError::into_inner).abort_all();

@@ -1,180 +1,254 @@
 //! The pool of HTTP/1.1 connections to the server of an HTTP service.
+//!
+//! A server may keep a login, or the rest of a body, with a connection. So each has one [`Owner`], and passes to no other.
 
-use super::dial::{DialError, Dialler, Stream};
-use futures_util::future::BoxFuture;
-use http::{
-    HeaderValue, Request, Uri, header,
-    uri::{Authority, PathAndQuery, Scheme},
+use super::{
+    dial::{DialError, Dialler},
+    http_socket::ServerSocket,
 };
-use hyper_util::{
-    client::legacy::{
-        Client, ResponseFuture,
-        connect::{Connected, Connection},
-    },
-    rt::{TokioExecutor, TokioIo, TokioTimer},
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
+use hyper::{
+    body::Incoming,
+    client::conn::http1::{Builder, SendRequest},
 };
+use hyper_util::rt::TokioIo;
+use p2p_auth::auth::{ENTRY_NODE, PRINCIPAL};
 use p2p_transport::{head::HEAD_MAX, lane::Lane, lock};
 use std::{
-    io::{self, ErrorKind, IoSlice},
-    pin::Pin,
-    sync::{Arc, Mutex},
-    task::{Context, Poll, ready},
+    collections::HashMap,
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 use tonic::body::Body;
+
+/// In a request: the id that its entry node has given to the client's connection.
+pub(crate) const CLIENT_CONNECTION: HeaderName = HeaderName::from_static("p2p-http-connection");
+/// In a response: the provider wants to know when that connection closes.
+pub(crate) const KEEPS_CONNECTION: HeaderName = HeaderName::from_static("p2p-http-keep");
 
 /// Below the keep-alive timeout of common servers (gunicorn: 2 s). A POST that crosses the server's close cannot be repeated.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of idle connections of one thread.
-const IDLE_MAX: usize = 1024;
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum number of idle connections.
+const IDLE_MAX: usize = 4096;
 /// The maximum number of headers in a response.
 const HEADERS_MAX: usize = 1024;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Client {
+    Connection(u64),
+    /// Any client. Each thread has its own connections, so that a request wakes no other.
+    Shared(Lane),
+}
+
+/// Whose requests a connection carries.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Owner {
+    client: Client,
+    entry_node: Option<HeaderValue>,
+    caller: Option<HeaderValue>,
+}
+
+impl Owner {
+    /// The owner of a call with `metadata`, in which this node has identified the caller.
+    pub(super) fn of(metadata: &HeaderMap, shares_connections: bool) -> Self {
+        let id = metadata.get(CLIENT_CONNECTION).filter(|_| !shares_connections);
+        let id = id.and_then(|id| id.to_str().ok()?.parse().ok());
+        Self {
+            client: id.map_or_else(|| Client::Shared(Lane::current()), Client::Connection),
+            entry_node: metadata.get(ENTRY_NODE).cloned(),
+            caller: metadata.get(PRINCIPAL).cloned(),
+        }
+    }
+}
+
+/// Why a request has no response.
+#[derive(Debug)]
+pub(super) enum SendError {
+    Dial(DialError),
+    /// A new connection closed at once, as that of a port forwarder whose process is gone.
+    Unsent(hyper::Error),
+    /// The server may have seen the request.
+    Sent(hyper::Error),
+}
+
+/// A connection outside the pool. If this is dropped, it closes after its current request.
+#[derive(Debug)]
+pub(super) struct ServerConnection {
+    sender: SendRequest<Body>,
+    owner: Owner,
+    generation: u64,
+}
+
+impl ServerConnection {
+    /// Whether it belongs to one client connection.
+    pub(super) fn is_private(&self) -> bool {
+        matches!(self.owner.client, Client::Connection(_))
+    }
+}
+
+#[derive(Debug, Default)]
+struct Pool {
+    /// Each with the time at which it expires.
+    idle: HashMap<Client, Vec<(ServerConnection, Instant)>>,
+    count: usize,
+    /// Connections of an earlier one are not taken back.
+    generation: u64,
+    is_swept: bool,
+}
+
+impl Pool {
+    fn take(
+        &mut self,
+        client: Client,
+        suits: impl Fn(&Owner) -> bool,
+    ) -> Option<(ServerConnection, Instant)> {
+        let idle = self.idle.get_mut(&client)?;
+        let index = idle.iter().rposition(|(connection, _)| suits(&connection.owner))?;
+        self.count -= 1;
+        Some(idle.remove(index))
+    }
+
+    /// Closes expired connections, for as long as any are idle.
+    async fn sweep(pool: Weak<Mutex<Self>>) {
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            let Some(pool) = pool.upgrade() else { return };
+            let mut pool = lock(&pool);
+            let now = Instant::now();
+            pool.idle.retain(|_, idle| {
+                idle.retain(|(_, expires)| now < *expires);
+                !idle.is_empty()
+            });
+            pool.count = pool.idle.values().map(Vec::len).sum();
+            if pool.count == 0 {
+                pool.is_swept = false;
+                return;
+            }
+        }
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct HttpClient {
     dialler: Arc<Dialler>,
-    /// One pool per thread, so that a request wakes no other.
-    pools: Mutex<Vec<(Lane, Client<Connector, Body>)>>,
-    /// hyper-util pools by authority, but neither dials nor sends this one.
-    key: Authority,
+    pool: Arc<Mutex<Pool>>,
 }
 
 impl HttpClient {
     pub(super) fn new(dialler: Arc<Dialler>) -> Self {
-        Self { dialler, pools: Mutex::default(), key: Authority::from_static("u") }
+        Self { dialler, pool: Arc::default() }
     }
 
-    /// Sends `request` over an idle connection or a new one.
-    pub(super) fn send(&self, mut request: Request<Body>) -> ResponseFuture {
+    /// Sends `request` over an idle connection of `owner`, or a new one.
+    pub(super) async fn send(
+        &self,
+        owner: Owner,
+        mut request: Request<Body>,
+    ) -> Result<(Response<Incoming>, ServerConnection), SendError> {
         // HTTP/1.0 needs none.
         if !request.headers().contains_key(header::HOST)
             && let Ok(host) = HeaderValue::try_from(self.dialler.authority())
         {
             request.headers_mut().insert(header::HOST, host);
         }
-        let mut uri = std::mem::take(request.uri_mut()).into_parts();
-        uri.scheme = Some(Scheme::HTTP);
-        uri.authority = Some(self.key.clone());
-        uri.path_and_query.get_or_insert_with(|| PathAndQuery::from_static("/"));
-        *request.uri_mut() = Uri::from_parts(uri).expect("it has all three parts");
+        while let Some((mut connection, expires)) = self.take_idle(&owner) {
+            if expires <= Instant::now() || connection.sender.ready().await.is_err() {
+                continue;
+            }
+            request = match connection.sender.try_send_request(request).await {
+                Ok(response) => return Ok((response, connection)),
+                Err(mut error) => error.take_message().ok_or_else(|| SendError::Sent(error.into_error()))?,
+            };
+        }
+        let mut connection = Box::pin(self.connect(owner)).await?;
+        match connection.sender.try_send_request(request).await {
+            Ok(response) => Ok((response, connection)),
+            Err(error) if error.message().is_some() => Err(SendError::Unsent(error.into_error())),
+            Err(error) => Err(SendError::Sent(error.into_error())),
+        }
+    }
 
-        let lane = Lane::current();
-        let mut pools = lock(&self.pools);
-        let index = pools.iter().position(|(owner, _)| *owner == lane).unwrap_or_else(|| {
-            pools.push((lane, self.new_pool()));
-            pools.len() - 1
-        });
-        pools[index].1.request(request)
+    fn take_idle(&self, owner: &Owner) -> Option<(ServerConnection, Instant)> {
+        lock(&self.pool).take(owner.client, |other| other == owner)
+    }
+
+    async fn connect(&self, owner: Owner) -> Result<ServerConnection, SendError> {
+        let generation = lock(&self.pool).generation;
+        let stream = self.dialler.dial_http().await.map_err(SendError::Dial)?;
+        let (sender, connection) = Builder::new()
+            .max_buf_size(HEAD_MAX)
+            .max_headers(HEADERS_MAX)
+            // RFC 9112 § 5: a proxy repairs both.
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            // As browsers do.
+            .ignore_invalid_headers_in_responses(true)
+            .handshake(TokioIo::new(ServerSocket::new(stream)))
+            .await
+            .map_err(SendError::Unsent)?;
+        tokio::spawn(connection.with_upgrades());
+        Ok(ServerConnection { sender, owner, generation })
+    }
+
+    /// Takes back a connection whose request and response are both complete.
+    pub(super) fn release(&self, connection: ServerConnection) {
+        let mut pool = lock(&self.pool);
+        if connection.generation != pool.generation || pool.count >= IDLE_MAX {
+            return;
+        }
+        pool.count += 1;
+        let idle = pool.idle.entry(connection.owner.client).or_default();
+        idle.push((connection, Instant::now() + IDLE_TIMEOUT));
+        if !std::mem::replace(&mut pool.is_swept, true) {
+            tokio::spawn(Pool::sweep(Arc::downgrade(&self.pool)));
+        }
+    }
+
+    /// Closes the idle connections of the client connections with these `ids` at `entry_node`.
+    pub(super) fn close(&self, entry_node: &[u8], ids: &[u64]) {
+        let mut pool = lock(&self.pool);
+        let is_of_node = |owner: &Owner| owner.entry_node.as_ref().is_some_and(|node| node == entry_node);
+        for id in ids {
+            while pool.take(Client::Connection(*id), is_of_node).is_some() {}
+        }
     }
 
     /// Makes the next requests dial. Those in flight finish.
     pub(super) fn clear(&self) {
-        lock(&self.pools).clear();
-    }
-
-    fn new_pool(&self) -> Client<Connector, Body> {
-        Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_max_idle_per_host(IDLE_MAX)
-            .set_host(false)
-            .http1_max_buf_size(HEAD_MAX)
-            .http1_max_headers(HEADERS_MAX)
-            // RFC 9112 § 5: a proxy repairs both.
-            .http1_allow_spaces_after_header_name_in_responses(true)
-            .http1_allow_obsolete_multiline_headers_in_responses(true)
-            .build(Connector(self.dialler.clone()))
+        let mut pool = lock(&self.pool);
+        pool.idle.clear();
+        pool.count = 0;
+        pool.generation += 1;
     }
 }
 
-#[derive(Clone, Debug)]
-struct Connector(Arc<Dialler>);
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl tower::Service<Uri> for Connector {
-    type Response = TokioIo<ReadToEnd>;
-    type Error = DialError;
-    type Future = BoxFuture<'static, Result<Self::Response, DialError>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), DialError>> {
-        Poll::Ready(Ok(()))
+    fn owner(entry_node: &'static str, caller: &'static str, id: &'static str) -> Owner {
+        let metadata = [(ENTRY_NODE, entry_node), (PRINCIPAL, caller), (CLIENT_CONNECTION, id)];
+        Owner::of(
+            &metadata.map(|(name, value)| (name, HeaderValue::from_static(value))).into_iter().collect(),
+            false,
+        )
     }
 
-    fn call(&mut self, _: Uri) -> Self::Future {
-        let dialler = self.0.clone();
-        Box::pin(async move {
-            let stream = dialler.dial_http().await?;
-            Ok(TokioIo::new(ReadToEnd { stream, has_ended: false, was_reset: false }))
-        })
-    }
-}
-
-/// Reports that the server has closed only after all its bytes are read. It may have rejected an upload, as with 413, and hyper
-/// drops that response at a failed write.
-struct ReadToEnd {
-    stream: Box<dyn Stream>,
-    has_ended: bool,
-    /// The system reports a reset once. If a write gets it, the reader would see a clean end.
-    was_reset: bool,
-}
-
-impl ReadToEnd {
-    fn defer<T>(&mut self, error: io::Error, discarded: T) -> io::Result<T> {
-        if self.has_ended || !matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) {
-            return Err(error);
+    #[tokio::test(start_paused = true)]
+    async fn only_its_owner_gets_a_connection_and_only_its_entry_node_closes_it() {
+        let client = HttpClient::new(Arc::new(Dialler::at("http://127.0.0.1:1".parse().unwrap(), None)));
+        for id in ["1", "2", "none"] {
+            let (sender, _) = Builder::new().handshake(TokioIo::new(tokio::io::empty())).await.unwrap();
+            client.release(ServerConnection { sender, owner: owner("w1", "shop", id), generation: 0 });
+            for other in [owner("w2", "shop", id), owner("w1", "cron", id), owner("w1", "shop", "3")] {
+                assert!(client.take_idle(&other).is_none(), "{other:?}");
+            }
         }
-        self.was_reset |= error.kind() == ErrorKind::ConnectionReset;
-        Ok(discarded)
-    }
-}
-
-impl Connection for ReadToEnd {
-    fn connected(&self) -> Connected {
-        Connected::new()
-    }
-}
-
-impl AsyncRead for ReadToEnd {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
-        self.has_ended = buffer.filled().len() == before;
-        Poll::Ready(if self.has_ended && self.was_reset {
-            Err(ErrorKind::ConnectionReset.into())
-        } else {
-            read
-        })
-    }
-}
-
-impl AsyncWrite for ReadToEnd {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
-        Poll::Ready(written.or_else(|error| self.defer(error, slices.iter().map(|slice| slice.len()).sum())))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = ready!(Pin::new(&mut self.stream).poll_flush(context));
-        Poll::Ready(flushed.or_else(|error| self.defer(error, ())))
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        client.close(b"w2", &[1]);
+        client.close(b"w1", &[2]);
+        let kept = ["1", "2", "none"].map(|id| client.take_idle(&owner("w1", "shop", id)).is_some());
+        assert_eq!(kept, [true, false, true]);
     }
 }

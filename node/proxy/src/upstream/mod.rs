@@ -5,7 +5,7 @@
 //! | `definition` | an upstream, configured or registered |
 //! | `spec` | the released API, as adapters |
 //! | `channel` | its pool of connections, and who is blamed for their silence |
-//! | `http_client` | the pool of an HTTP service |
+//! | `http_client` `http_socket` | the pool of an HTTP service; its sockets |
 //! | `dial` `trust` `client_certificate` | connecting: TCP, TLS and HTTP/2; whom this node trusts, and what it presents if asked |
 //! | `own` | the node's own addresses, which it never dials |
 //! | `preface` | detection of the protocol by the first bytes received |
@@ -40,6 +40,7 @@ mod dial;
 mod health;
 mod hosted;
 mod http_client;
+mod http_socket;
 mod learn;
 mod listing;
 mod metrics;
@@ -62,6 +63,7 @@ pub use definition::LoadError;
 #[doc(hidden)]
 pub use definition::{Definition, Settings, UpstreamId};
 pub use hosted::Upstreams;
+pub(crate) use http_client::{CLIENT_CONNECTION, KEEPS_CONNECTION};
 #[doc(hidden)]
 pub use orders::{Registered, Selector};
 pub use problem::Problem;

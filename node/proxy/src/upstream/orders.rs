@@ -424,6 +424,7 @@ pub(super) mod tests {
             protocol: p2p_core::Protocol::Grpc,
             namespace: None,
             health_url: None,
+            share_connections: false,
             reflection: true,
             timeouts: Timeouts::default(),
             // Nobody listens on the discard port.

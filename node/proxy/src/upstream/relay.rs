@@ -1,8 +1,10 @@
 //! Relays calls to an upstream, and its answers back. Bodies are passed on as bytes, never decoded; the only check is that the
 //! answer is gRPC at all.
 
+mod exchange;
 mod expect;
 mod http1;
+mod upload;
 
 use super::{
     Settings, UpstreamId,

@@ -53,6 +53,7 @@ impl From<Spec> for Definition {
             protocol: p2p_core::Protocol::Grpc,
             namespace: None,
             health_url: None,
+            share_connections: false,
             descriptors,
             reflection: true,
             health,

@@ -144,6 +144,7 @@ impl StoredRegistration {
             address,
             protocol,
             namespace: self.namespace.as_deref().map(str::parse).transpose().ok()?,
+            share_connections: false,
             health_url: self.health_url.as_deref().map(str::parse).transpose().ok()?,
             reflection: !self.no_reflection,
             timeouts: Timeouts::from_millis(self.timeout_ms, self.stream_idle_timeout_ms),
@@ -215,6 +216,7 @@ mod tests {
         Settings {
             protocol: p2p_core::Protocol::Grpc,
             namespace: None,
+            share_connections: false,
             health_url: Some("http://localhost:8008/up?key=k".parse().expect("a URL")),
             reflection: false,
             timeouts: Timeouts::from_millis(Some(0), Some(9)),

@@ -1,23 +1,28 @@
 //! Finds the requests at a listener that are for an HTTP service, before the gateway or Connect can claim their paths.
 
-use super::{Adapter, Initiator, refusal, service_in_host};
+use super::{Adapter, Initiator, guard, refusal, service_in_host};
 use crate::{
     auth::Connection,
+    config::Listener,
     gateway::Endpoint,
+    router::ClientConnection,
     server::{AnswerBody, Stack, admission::Begun, namespace},
 };
 use arc_swap::ArcSwap;
 use futures_util::FutureExt as _;
-use http::{Request, Response};
+use http::{Request, Response, header};
 use p2p_core::{MethodPath, Protocol, ServiceName};
+use p2p_runtime::log::Throttle;
 use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering},
 };
-use tonic::{Status, body::Body};
+use tonic::{Code, Status, body::Body};
 
-/// A listener's `hosts`, which a reload changes for open connections, too.
-pub(in crate::server) type Hosts = Arc<ArcSwap<Vec<String>>>;
+/// A listener with its `hosts` and `allowed_origins`, which a reload changes for open connections, too.
+pub(in crate::server) type ListenerConfig = Arc<ArcSwap<Listener>>;
+
+static REFUSED_PAGES: Throttle = Throttle::new();
 
 /// An HTTP/1 connection at a listener.
 pub(in crate::server) struct Ingress {
@@ -25,7 +30,8 @@ pub(in crate::server) struct Ingress {
     /// Whether the connection has carried a request for an HTTP service.
     pub(in crate::server) has_forwarded: Arc<AtomicBool>,
     connection: Arc<Connection>,
-    hosts: Hosts,
+    client: Arc<ClientConnection>,
+    listener: ListenerConfig,
 }
 
 /// What the registry knows of a name.
@@ -39,12 +45,18 @@ enum Known {
 }
 
 impl Ingress {
-    pub(in crate::server) fn new(adapter: Adapter, connection: &Connection, hosts: Hosts) -> Self {
+    pub(in crate::server) fn new(
+        adapter: Adapter,
+        stack: &Stack,
+        connection: &Connection,
+        listener: ListenerConfig,
+    ) -> Self {
         Self {
             adapter,
             has_forwarded: Arc::default(),
             connection: Arc::new(connection.for_http_services()),
-            hosts,
+            client: stack.client_connection(),
+            listener,
         }
     }
 
@@ -106,21 +118,47 @@ impl Ingress {
         self.has_forwarded.store(true, Ordering::Relaxed);
         // A refusal here is no cancellation, which in HTTP/1 costs the client its connection anyway.
         begun.answered();
-        let send = |call, initiator| {
+        let response = match service {
+            Ok(service) => self.forward(stack, &service, request, begun).await,
+            Err(status) => Err(status),
+        };
+        let response = response.unwrap_or_else(|status| refusal::response(&status));
+        response.map(|body| AnswerBody::new(body, None, None))
+    }
+
+    async fn forward(
+        &self,
+        stack: &Stack,
+        service: &ServiceName,
+        request: Box<Request<Body>>,
+        begun: Begun,
+    ) -> Result<Response<Body>, Status> {
+        let listener = self.listener.load_full();
+        let initiator = guard::check(&request, &listener.hosts, &listener.allowed_origins)
+            .map_err(|fault| fault.to_status())?;
+        let origin = request.headers().get(header::ORIGIN).cloned();
+        let send = |mut call: Request<Body>| {
             let connection = match initiator {
                 Initiator::Client => self.connection.clone(),
+                // A rule may admit anonymous callers.
                 Initiator::ForeignPage => Arc::new(self.connection.anonymous()),
             };
+            call.extensions_mut().insert(self.client.clone());
             let response = stack.answer_native(connection, Box::new(call));
             response.map(move |response| Ok(response.map(|body| body.of_connection(begun))))
         };
-        let response = match service {
-            Ok(service) => {
-                let hosts = self.hosts.load_full();
-                self.adapter.forward(service.as_str(), &hosts, *request, send, AnswerBody::poll_overdue).await
+        match self.adapter.exchange(service.as_str(), *request, send, AnswerBody::poll_overdue).await {
+            Err(status) if initiator == Initiator::ForeignPage && status.code() == Code::Unauthenticated => {
+                let why = refusal::foreign_page(&listener, origin.as_ref());
+                if let Some(activity) = stack.insight().listener(listener.listen) {
+                    activity.record_refusal(&why);
+                }
+                if let Some(count) = REFUSED_PAGES.admit(&why) {
+                    tracing::warn!(listener = %listener.listen, count, why, "refused a web page");
+                }
+                Err(Status::permission_denied(why))
             }
-            Err(status) => refusal::response(&status),
-        };
-        response.map(|body| AnswerBody::new(body, None, None))
+            response => response,
+        }
     }
 }

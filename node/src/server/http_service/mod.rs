@@ -6,51 +6,49 @@
 //! | `mod` | one request as a call |
 //! | `ingress` | which requests at a listener are for an HTTP service |
 //! | `guard` | foreign web pages and rebound names |
-//! | `navigation` | typed addresses and foreign links, where their headers are the same |
 //! | `refusal` | the node's own responses |
 //! | `socket` | resets a connection whose clean end would complete a cut response |
 
 pub(super) mod guard;
 mod ingress;
-mod navigation;
 mod refusal;
 mod socket;
 
 pub use guard::{Initiator, service_in_host};
-pub(super) use ingress::{Hosts, Ingress};
+pub(super) use ingress::{Ingress, ListenerConfig};
+pub(super) use refusal::after_sending;
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use http::{HeaderMap, Request, Response, StatusCode, Version, header};
 use http_body::Body as HttpBody;
 use p2p_transport::{http_call, lock};
-use socket::ClientSocket;
+use socket::{ClientSocket, SocketControl};
 use std::{
-    ops::ControlFlow,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+    future::poll_fn,
+    sync::{Arc, Mutex},
     task::{Context, Poll},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
 };
-use tonic::{Code, Status, body::Body};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Status, body::Body};
 
 /// The adapter for one HTTP/1 connection, which hyper must serve with upgrades.
 pub struct Adapter {
-    ends_with_connection: Arc<AtomicBool>,
-    upgraded: Mutex<Option<BoxFuture<'static, ()>>>,
+    socket: Arc<SocketControl>,
+    /// What outlasts the last response: an upgraded connection, or an upload.
+    unfinished: Arc<Mutex<Option<BoxFuture<'static, ()>>>>,
 }
 
 impl Adapter {
     /// Also returns the stream to serve in place of `stream`.
     pub fn new(stream: TcpStream) -> (Self, impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
-        let ends_with_connection = Arc::<AtomicBool>::default();
-        let socket = ClientSocket::new(stream, ends_with_connection.clone());
-        (Self { ends_with_connection, upgraded: Mutex::default() }, socket)
+        let socket = Arc::<SocketControl>::default();
+        let stream = ClientSocket::new(stream, socket.clone());
+        (Self { socket, unfinished: Arc::default() }, stream)
     }
 
     /// Lets `send` make the call of `service` for `request`, which may name this host or one of `hosts`. `overdue` is as in
@@ -59,7 +57,7 @@ impl Adapter {
         &self,
         service: &str,
         hosts: &[String],
-        mut request: Request<Body>,
+        request: Request<Body>,
         send: impl FnOnce(Request<Body>, Initiator) -> F,
         overdue: fn(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
     ) -> Response<Body>
@@ -67,47 +65,76 @@ impl Adapter {
         B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
         F: Future<Output = Result<Response<B>, Status>>,
     {
-        let forwarded = async {
-            let initiator = match guard::check(&mut request, hosts).map_err(|fault| fault.to_status())? {
-                ControlFlow::Continue(initiator) => initiator,
-                ControlFlow::Break(redirect) => return Ok(redirect),
-            };
-            let verb = request.method().clone();
-            let version = request.version();
-            if version > Version::HTTP_11 {
-                return Err(Status::invalid_argument("HTTP services are reached over HTTP/1.1"));
-            }
-            let (call, upgrade) = http_call::to_call(service, request)?;
-            let response = send(call, initiator).await.and_then(http_call::from_call_response);
-            let response = response.map_err(|status| {
-                let is_for_origin =
-                    initiator == Initiator::ForeignPage && status.code() == Code::Unauthenticated;
-                if is_for_origin { Status::permission_denied(guard::FOREIGN_PAGE) } else { status }
-            })?;
-            if response.status().is_informational() {
-                let upgrade = upgrade
-                    .filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS)
-                    .ok_or_else(|| Status::internal("the server sent no final response"))?;
-                let (head, body) = response.into_parts();
-                self.ends_with_connection.store(true, Ordering::Relaxed);
-                // A failure resets the connection, and the call records why.
-                *lock(&self.upgraded) = Some(upgrade.carry(body, overdue).map(drop).boxed());
-                return Ok(Response::from_parts(head, Body::empty()));
-            }
-            drop(upgrade);
-            let mut response = http_call::decode_body(&verb, response).await;
-            if version == Version::HTTP_10 && !response.headers().contains_key(header::CONTENT_LENGTH) {
-                // Otherwise hyper would promise to keep the connection alive.
-                *response.version_mut() = version;
-                self.ends_with_connection.store(true, Ordering::Relaxed);
-            }
-            Ok::<_, Status>(response)
+        let response = match guard::check(&request, hosts, &[]) {
+            Ok(initiator) => self.exchange(service, request, |call| send(call, initiator), overdue).await,
+            Err(fault) => Err(fault.to_status()),
         };
-        forwarded.await.unwrap_or_else(|status| refusal::response(&status))
+        response.unwrap_or_else(|status| refusal::response(&status))
     }
 
-    /// What carries the connection after hyper is done with it, if it was upgraded.
+    /// [`Self::forward`] behind the guard. It fails if the server has not responded.
+    async fn exchange<B, F>(
+        &self,
+        service: &str,
+        request: Request<Body>,
+        send: impl FnOnce(Request<Body>) -> F,
+        overdue: fn(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
+    ) -> Result<Response<Body>, Status>
+    where
+        B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
+        F: Future<Output = Result<Response<B>, Status>>,
+    {
+        // As on a direct connection, a request does not overtake the upload before it.
+        poll_fn(|context| self.poll_unfinished(context)).await;
+        let verb = request.method().clone();
+        let version = request.version();
+        if version > Version::HTTP_11 {
+            return Err(Status::invalid_argument("HTTP services are reached over HTTP/1.1"));
+        }
+        let (call, upgrade) = http_call::to_call(service, request)?;
+        let response = http_call::from_call_response(send(call).await?)?;
+        if response.status().is_informational() {
+            let upgrade = upgrade
+                .filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS)
+                .ok_or_else(|| Status::internal("the server sent no final response"))?;
+            let (head, body) = response.into_parts();
+            self.socket.end_with_connection();
+            // A failure resets the connection, and the call records why.
+            *lock(&self.unfinished) = Some(upgrade.carry(body, overdue).map(drop).boxed());
+            return Ok(Response::from_parts(head, Body::empty()));
+        }
+        drop(upgrade);
+        let mut response = http_call::decode_response(&verb, response, self.follow_upload()).await;
+        if version == Version::HTTP_10 && !response.headers().contains_key(header::CONTENT_LENGTH) {
+            // Otherwise hyper would promise to keep the connection alive.
+            *response.version_mut() = version;
+            self.socket.end_with_connection();
+        }
+        Ok(response)
+    }
+
+    /// Runs an upload that outlasts its response. Only a failed connection can then tell the client that it was cut.
+    fn follow_upload(&self) -> impl FnOnce(BoxFuture<'static, bool>) + use<> {
+        let socket = self.socket.clone();
+        let unfinished = self.unfinished.clone();
+        move |has_arrived| {
+            let task = tokio::spawn(async move {
+                if !has_arrived.await {
+                    socket.abort();
+                }
+            });
+            *lock(&unfinished) = Some(AbortOnDropHandle::new(task).map(drop).boxed());
+        }
+    }
+
+    fn poll_unfinished(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut unfinished = lock(&self.unfinished);
+        unfinished.take_if(|it| it.poll_unpin(context).is_ready());
+        if unfinished.is_some() { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    /// What must still run after hyper is done with the connection: its upgraded protocol, or the rest of an upload.
     pub fn take_upgraded(&self) -> Option<BoxFuture<'static, ()>> {
-        lock(&self.upgraded).take()
+        lock(&self.unfinished).take()
     }
 }

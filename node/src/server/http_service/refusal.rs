@@ -2,6 +2,7 @@
 
 use crate::{
     auth::CALL_ID,
+    config::{Listener, origin::WebOrigin},
     error::{Fault, Reason},
     gateway::secure,
 };
@@ -11,6 +12,38 @@ use tonic_types::StatusExt as _;
 
 const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 
+/// The key of the fact that a denied request had been sent.
+const SENT: &str = "sent";
+
+/// `fault` for a request that the server may be executing. As a 401 or 403, a denial would say that it was not forwarded.
+pub(in crate::server) fn after_sending(mut fault: Fault) -> Fault {
+    if [Reason::Denied, Reason::Unauthenticated].contains(&fault.reason) {
+        fault.message = format!("access ended during the request, which may have been processed: {fault}");
+        fault.reason = Reason::Denied;
+        fault.metadata = Some(Box::new((SENT, true.to_string())));
+    }
+    fault
+}
+
+/// Why a page of `origin` is refused at `listener`, and the remedy.
+pub(super) fn foreign_page(listener: &Listener, origin: Option<&HeaderValue>) -> String {
+    let origin = origin.and_then(|origin| WebOrigin::parse(origin.to_str().ok()?));
+    let service = listener.service.as_ref().map(|it| format!(" {it}")).unwrap_or_default();
+    let namespace = listener.namespace.as_ref().map(|it| format!(" --namespace {it}")).unwrap_or_default();
+    let command =
+        format!("p2pctl listeners add{service}{namespace} --listen {} --allow-origin", listener.listen);
+    match origin.filter(|origin| origin.to_string() != "*") {
+        Some(origin) => format!(
+            "a web page of {origin} has caused this request; if you trust that origin, add it to the listener's \
+             allowed_origins with `{command} '{origin}'`"
+        ),
+        None => format!(
+            "a web page that does not name its origin has caused this request; if the server protects itself from \
+             other sites, add * to the listener's allowed_origins with `{command} '*'`"
+        ),
+    }
+}
+
 pub(super) fn response(status: &Status) -> Response<Body> {
     let mut fault = Fault::from(status.clone());
     if let Some(info) = status.get_details_error_info() {
@@ -18,6 +51,8 @@ pub(super) fn response(status: &Status) -> Response<Body> {
         fault.reason = named.unwrap_or(fault.reason);
         if info.metadata.contains_key("oversized") {
             fault.reason = Reason::UpstreamInvalid;
+        } else if info.metadata.contains_key(SENT) {
+            fault.reason = Reason::ProviderLost;
         }
     }
     fault.retry_after = status.get_details_retry_info().and_then(|info| info.retry_delay);

@@ -1,5 +1,7 @@
 //! Where only the end of the connection ends a response, any end but a shutdown is a reset, even if this process is killed.
 
+use futures_util::task::AtomicWaker;
+use p2p_transport::{tap::Reading as _, tcp::Keepalive};
 use rustix::net::sockopt::set_socket_linger;
 use std::{
     io::{self, IoSlice},
@@ -16,19 +18,41 @@ use tokio::{
     net::TcpStream,
 };
 
+/// What the requests of a connection tell its socket.
+#[derive(Default)]
+pub(super) struct SocketControl {
+    ends_with_connection: AtomicBool,
+    is_aborted: AtomicBool,
+    reader: AtomicWaker,
+}
+
+impl SocketControl {
+    /// Says that only the end of the connection ends the current response.
+    pub(super) fn end_with_connection(&self) {
+        self.ends_with_connection.store(true, Ordering::Relaxed);
+    }
+
+    /// Fails the connection, so that a client which is still writing gets a reset.
+    pub(super) fn abort(&self) {
+        self.is_aborted.store(true, Ordering::Release);
+        self.reader.wake();
+    }
+}
+
 pub(super) struct ClientSocket {
     stream: TcpStream,
-    ends_with_connection: Arc<AtomicBool>,
+    keepalive: Keepalive,
+    control: Arc<SocketControl>,
     resets: bool,
 }
 
 impl ClientSocket {
-    pub(super) fn new(stream: TcpStream, ends_with_connection: Arc<AtomicBool>) -> Self {
-        Self { stream, ends_with_connection, resets: false }
+    pub(super) fn new(stream: TcpStream, control: Arc<SocketControl>) -> Self {
+        Self { keepalive: Keepalive::new(&stream), stream, control, resets: false }
     }
 
     fn writer(&mut self) -> io::Result<Pin<&mut TcpStream>> {
-        if self.ends_with_connection.load(Ordering::Relaxed) && !self.resets {
+        if self.control.ends_with_connection.load(Ordering::Relaxed) && !self.resets {
             set_socket_linger(&self.stream, Some(Duration::ZERO))?;
             self.resets = true;
         }
@@ -42,7 +66,12 @@ impl AsyncRead for ClientSocket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
+        let Self { stream, keepalive, control, .. } = &mut *self;
+        control.reader.register(context.waker());
+        if control.is_aborted.load(Ordering::Acquire) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        keepalive.poll_read(Pin::new(stream), context, buffer)
     }
 }
 

@@ -14,6 +14,7 @@ use crate::{
         answer::AnswerBody,
         ask::AskBody,
         drain,
+        http_service::after_sending,
         idle::{Activity, first},
         kind::{asks_on, is_stream},
     },
@@ -21,9 +22,10 @@ use crate::{
     upstream::StreamEnd,
 };
 use futures_util::FutureExt as _;
-use http::{HeaderMap, Response};
+use http::{HeaderMap, Response, StatusCode};
 use http_body::Body as _;
 use p2p_core::Protocol;
+use p2p_transport::http_call;
 use std::{
     pin::Pin,
     sync::Arc,
@@ -193,7 +195,8 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
         if !matches!(&polled, Poll::Ready(Ok(response)) if is_ok(response))
             && let Some(Poll::Ready(fault)) = this.ends.cancellation.as_mut().map(|it| it.poll_unpin(context))
         {
-            return Poll::Ready(Err(fault));
+            let is_http = this.ends.activity.as_ref().is_some_and(Activity::is_finite);
+            return Poll::Ready(Err(if is_http { after_sending(fault) } else { fault }));
         }
         if polled.is_pending() && this.timer.as_pin_mut().is_some_and(|timer| timer.poll(context).is_ready())
         {
@@ -201,9 +204,13 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
         }
         let source = this.ends.source;
         polled.map_err(|fault| source.explain(fault)).map_ok(|mut response| {
-            let Ends { deadline, source, cancellation, activity } = std::mem::take(this.ends);
+            let Ends { mut deadline, source, cancellation, activity } = std::mem::take(this.ends);
             if let Some(activity) = activity.as_ref().filter(|activity| activity.is_finite()) {
-                activity.set_finite(!p2p_transport::http_call::is_endless(response.headers()));
+                activity.set_finite(!http_call::is_endless(response.headers()));
+                // A timeout covers the handshake, but not the upgraded connection.
+                deadline.take_if(|_| {
+                    http_call::status(response.headers()) == Some(StatusCode::SWITCHING_PROTOCOLS)
+                });
             }
             let drained =
                 response.extensions_mut().remove().map(|StreamEnd(end)| -> Cancellation { Box::pin(end) });

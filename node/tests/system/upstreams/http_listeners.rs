@@ -85,7 +85,8 @@ impl Shop {
 
     async fn set_hosts(&mut self, hosts: &str) {
         let listeners = format!(
-            "[{{listen: '{}'}}, {{listen: '{}', service: shop-api, protocol: http, hosts: [{hosts}]}}]",
+            "[{{listen: '{}'}}, {{listen: '{}', service: shop-api, protocol: http, hosts: [{hosts}], \
+             allowed_origins: ['https://App.example/']}}]",
             self.by_name, self.dedicated
         );
         self.entry.reloads(|config| config.set("listeners", &listeners), "reload: done").await;
@@ -239,60 +240,104 @@ async fn an_upgraded_connection_lasts_until_both_sides_or_a_rule_end_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_services_own_pages_have_the_rights_of_the_browsers_user() {
-    let shop = Shop::start().await;
-    for (host, headers, is_admitted) in [
-        ("shop-api.localhost", "sec-fetch-site: none", true),
-        ("[::1]:80", "sec-fetch-site: same-origin", true),
-        ("localhost:80", "origin: http://localhost:80", true),
-        ("127.0.0.1", "origin: https://shop.example", true),
-        ("Shop.Example:80", "user-agent: Mozilla/5.0", true),
-        ("backend", "user-agent: curl", true),
-        ("shop-api.localhost", "sec-fetch-site: same-site", false),
-        ("localhost:80", "origin: http://localhost:81", false),
-        ("localhost", "origin: null", false),
-        ("shop.example", "user-agent: Mozilla/5.0\nreferer: http://other.example/", false),
-        ("shop.example", "user-agent: Mozilla/5.0\naccept-language: en", false),
-        ("127.0.0.1", "user-agent: Mozilla/5.0\naccept-language: en", false),
-        ("0.0.0.0", "user-agent: Mozilla/5.0", false),
-        ("backend", "origin: http://backend", false),
-        ("rebound.example", "user-agent: curl", false),
+async fn programs_links_and_own_or_allowed_pages_have_the_listeners_rights() {
+    let mut shop = Shop::start().await;
+    let link = "sec-fetch-site: cross-site\nsec-fetch-mode: navigate\nsec-fetch-dest: document";
+    let frame = link.replace("document", "iframe");
+    let foreign = Some("allowed_origins");
+    for (verb, host, headers, remedy) in [
+        ("POST", "shop-api.localhost", "sec-fetch-site: none", None),
+        ("POST", "[::1]:80", "sec-fetch-site: same-origin\norigin: null", None),
+        ("POST", "172.17.0.1:80", "origin: http://172.17.0.1:80", None),
+        ("POST", "127.0.0.1", "origin: https://shop.example", None),
+        ("POST", "Shop.Example:80", "user-agent: Mozilla/5.0\naccept-language: en", None),
+        ("POST", "shop.example", "sec-fetch-site: cross-site\norigin: https://app.example", None),
+        ("GET", "shop.example", link, None),
+        ("POST", "shop.example", link, foreign),
+        ("GET", "shop.example", &frame, foreign),
+        ("GET", "shop-api.localhost", "sec-fetch-site: same-site", foreign),
+        ("GET", "localhost:80", "origin: http://localhost:81\nupgrade: websocket", foreign),
+        ("POST", "localhost", "origin: http://app.example", Some("--allow-origin 'http://app.example'")),
+        ("POST", "localhost", "origin: http://a'$(id)", Some("--allow-origin '*'")),
+        ("POST", "localhost", "origin: null", Some("--allow-origin '*'")),
+        ("GET", "rebound.example", "origin: https://app.example", Some("`hosts`")),
     ] {
-        let mut client =
-            Wire::request(shop.dedicated, &format!("GET / HTTP/1.1\nhost: {host}\n{headers}\n\n")).await;
-        if is_admitted {
-            shop.accept(&[host, headers]).await.0.respond("200 OK").await;
+        let request = format!("{verb} / HTTP/1.1\nhost: {host}\n{headers}\n\n");
+        let mut client = Wire::request(shop.dedicated, &request).await;
+        if remedy.is_none() {
+            shop.accept(&[host, "workload/app"]).await.0.respond("200 OK").await;
         }
-        client.head(&[if is_admitted { "200 OK" } else { "403 Forbidden" }]).await;
+        client.head(&[remedy.map_or("200 OK", |_| "403 Forbidden")]).await;
+        client.until(remedy.unwrap_or_default()).await;
+    }
+    shop.entry.logs("--allow-origin 'http://app.example'").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_outlasts_an_early_success_which_does_not_wait_for_it() {
+    let shop = Shop::start().await;
+    let rest = "x".repeat(8_000_000);
+    for (response, end) in [
+        ("202 Accepted\ncontent-length: 0\n\n", "\n\n"),
+        ("200 OK\nconnection: close\ncontent-length: 4\n\ndone", "done"),
+        ("303 See Other\ntransfer-encoding: chunked\n\n4\ndone\n0\n\n", "done\n0\n\n"),
+    ] {
+        let request = format!("PUT / HTTP/1.1\n{HOST}\ncontent-length: {}\n\n{{", rest.len() + 1);
+        let mut client = Wire::request(shop.dedicated, &request).await;
+        let mut server = shop.accept(&["PUT"]).await.0;
+        server.send(&format!("HTTP/1.1 {response}")).await;
+        client.until(end).await;
+        let upload = async {
+            client.send(&rest).await;
+            drop(client);
+        };
+        let ((), arrived) = tokio::join!(upload, server.rest());
+        assert_eq!(arrived.unwrap().len(), rest.len() + 1, "{response}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_navigation_of_unknown_origin_needs_a_cookie_that_the_server_never_sees() {
+async fn an_accepted_upload_that_the_server_cuts_is_an_error_and_ends_the_clients_connection() {
     let shop = Shop::start().await;
-    let mark = "p2p-navigation=1";
-    let navigate = async |target: &str, cookies: &str| {
-        let browser = "host: shop.example\nuser-agent: Mozilla/5.0\nupgrade-insecure-requests: 1";
-        Wire::request(shop.dedicated, &format!("GET {target} HTTP/1.1\n{browser}\ncookie: {cookies}\n\n"))
-            .await
+    let (mut client, server) =
+        shop.begin("PUT / HTTP/1.1\ncontent-length: 9", "HTTP/1.1 202 OK\ncontent-length: 0\n\n").await;
+    drop(server);
+    assert_eq!(client.rest().await.unwrap_or_default(), "");
+    let metrics = shop.admin.metrics().await;
+    let is_failure = |line: &str| {
+        line.starts_with("p2p_requests_failed_total") && line.contains("shop-api") && line.ends_with(" 1")
     };
-    for (folder, rest, separator) in
-        [("/", "", '?'), ("/a/", "b:c?d=/e", '&'), ("/", "a?", '&'), ("//", "other.example", '?')]
-    {
-        let target = format!("{folder}{rest}");
-        let marked = format!("{target}{separator}{mark}");
-        let location = format!("location: ./{rest}{separator}{mark}\n");
-        navigate(&target, "a=1").await.head(&[" 307 ", &location, "SameSite=Strict", "no-store"]).await;
-        navigate(&marked, "a=1").await.head(&[" 403 ", "proxy-status"]).await;
-        navigate(&marked, mark).await.head(&[" 307 ", &format!("location: ./{rest}\n")]).await;
-        for (sent, kept) in [("@", None), ("@; a=1", Some("a=1")), ("a=1; @; b=2", Some("a=1; b=2"))] {
-            let mut client = navigate(&target, &sent.replace('@', mark)).await;
-            let (server, head) = shop.accept(&[&format!("GET {target} "), "workload/app"]).await;
-            assert_eq!(head.lines().find_map(|line| line.strip_prefix("cookie: ")), kept);
-            server.respond("200 OK").await;
-            client.head(&["200 OK"]).await;
-        }
+    assert!(metrics.lines().any(is_failure), "{metrics}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sloppy_response_reaches_the_client_with_one_framing() {
+    let shop = Shop::start().await;
+    let chunked = "transfer-encoding: chunked\n";
+    let chunks = "2\nok\n0\n\n";
+    let length = "content-length: 2\n";
+    for (headers, body, framing) in [
+        (chunked.repeat(2), chunks, chunked),
+        ("transfer-encoding: identity\n".to_owned(), "ok", chunked),
+        (length.repeat(2), "ok", length),
+        (format!("no colon\nbad name: 1\n{length}"), "ok", length),
+    ] {
+        let mut client = Wire::request(shop.dedicated, &format!("GET / HTTP/1.1\n{HOST}\n\n")).await;
+        shop.accept(&[]).await.0.send(&format!("HTTP/1.1 200 OK\n{headers}\n{body}")).await;
+        assert_eq!(client.head(&["200 OK"]).await.matches(framing).count(), 1, "{headers}");
+        client.until(if framing == chunked { chunks } else { "ok" }).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_is_denied_after_it_was_sent_gets_502() {
+    let shop = Shop::start().await;
+    let post = format!("POST / HTTP/1.1\n{HOST}\n\n");
+    let mut client = Wire::request(shop.dedicated, &post).await;
+    let _working = shop.accept(&["POST"]).await;
+    shop.allow("shop-api/GET").await;
+    client.head(&[" 502 ", "error=connection_terminated"]).await;
+    Wire::request(shop.dedicated, &post).await.head(&[" 403 "]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

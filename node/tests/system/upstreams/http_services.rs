@@ -80,6 +80,7 @@ impl Server {
     }
 
     async fn respond(&self, mut stream: BufReader<impl AsyncRead + AsyncWrite + Unpin>) -> io::Result<()> {
+        let mut is_logged_in = false;
         loop {
             let head = read_head(&mut stream).await?;
             lock(&self.heads).push(head.clone());
@@ -88,6 +89,8 @@ impl Server {
                 "/drop" => return Ok(()),
                 "/garbage" => return stream.write_all(b"SSH-2.0\r\n\r\n").await,
                 "/reject" => return stream.write_all(b"HTTP/1.1 413 No\r\ncontent-length: 0\r\n\r\n").await,
+                "/login" => is_logged_in = true,
+                "/private" if !is_logged_in => status = 401,
                 "/missing" => status = 404,
                 "/slow" => *self.finish.wait().await,
                 "/events" => {
@@ -372,6 +375,9 @@ async fn a_timeout_limits_requests_but_not_websockets() {
     cluster.route("{methods: ['shop-api/*'], timeout: 200ms}").await;
     let mut socket = cluster.websocket().await;
     assert_eq!(send(cluster.request("GET", "/slow")).await.0, 504);
+    let ignored =
+        cluster.request("GET", "/slow").header("connection", "upgrade").header("upgrade", "websocket");
+    assert_eq!(send(ignored).await.0, 504);
     assert!(echoes(&mut socket).await);
 }
 
@@ -525,4 +531,78 @@ async fn a_handwritten_call_yields_at_most_one_request_with_its_verb_and_its_tru
     assert_eq!(blue.count(""), blue.count("PUT /"));
     let lost = "p2p_upstream_call_failures_total{service=\"shop-api@blue\",reason=\"lost\"}";
     assert_eq!(cluster.metric(lost).await, Some(0.0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_of_a_connection_reaches_other_clients_only_with_share_connections() {
+    for (setting, expected) in [("", 401), ("share_connections: true", 200)] {
+        let blue = Server::start("blue").await;
+        let cluster = Cluster::start_with(&[blue.service(setting)], |it| it.set("call_threads", "1")).await;
+        let other = reqwest::Client::builder().no_proxy().build().unwrap();
+        // A round proves nothing if the server's connection has expired meanwhile.
+        let mut of_other = 0;
+        eventually("the login to last", async || {
+            send(cluster.request("GET", "/login")).await;
+            of_other = send(other.get(format!("http://{}/private", cluster.listener))).await.0;
+            let own = send(cluster.request("GET", "/private")).await.0;
+            if own == 200 { Ok(()) } else { Err(own.to_string()) }
+        })
+        .await;
+        assert_eq!(of_other, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_provider_is_told_when_a_client_closes() {
+    let blue = Server::start("blue").await;
+    let cluster = Cluster::start(&[blue.service("")]).await;
+    assert_eq!(send(cluster.request("GET", "/").header("connection", "close")).await.0, 200);
+    let provider = cluster.certificates.client(&cluster.provider, "admin").await;
+    eventually("a notice", async || {
+        let metrics = provider.metrics().await;
+        let is_notice =
+            |line: &str| line.contains("CloseConnections") && line.contains("\"OK\"") && line.ends_with(" 1");
+        if metrics.lines().any(is_notice) { Ok(()) } else { Err(metrics) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn websockets_and_event_streams_count_as_connections_at_both_nodes() {
+    let blue = Server::start("blue").await;
+    let cluster = Cluster::start_with(&[blue.service("")], |it| it.set("calls_per_client_max", "4")).await;
+    let mut held = Vec::new();
+    for _ in 0..5 {
+        let events = cluster.request("GET", "/events").send().await.unwrap().error_for_status().unwrap();
+        held.push((events, cluster.websocket().await));
+    }
+    assert_eq!(cluster.metric("p2p_tcp_connections").await, Some(10.0));
+    cluster.is_served_by(&["blue"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_upload_takes_a_connection_of_its_own() {
+    let blue = Server::start("blue").await;
+    let cluster = Cluster::start_with(&[blue.service("")], |it| it.set("call_threads", "1")).await;
+    let connections = async || sample(&cluster.admin.metrics().await, "p2p_peer_connections").unwrap();
+    cluster.is_served_by(&["blue"]).await;
+    let before = connections().await;
+    assert_eq!(send(cluster.request("PUT", "/").body(vec![0; 200_000])).await.0, 200);
+    assert!(connections().await > before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_sees_neither_a_cluster_token_nor_anonymous_clients_of_the_tls_port() {
+    let blue = Server::start("blue").await;
+    let cluster = Cluster::start(&[blue.service("")]).await;
+    apply(&cluster.admin, "access: [{methods: [shop-api/*], allow: [anonymous]}]").await;
+    let token = cluster.admin.issue("ci", &["*"]).await.unwrap();
+    assert_eq!(send(cluster.request("GET", "/").bearer_auth(token)).await.0, 200);
+    assert!(!lock(&blue.heads)[0].contains("authorization"));
+
+    let anonymous = cluster.certificates.stranger(&cluster.entry).await;
+    let call = anonymous.http(true).post(anonymous.url("/shop-api/GET"));
+    let call = call.header("content-type", "application/grpc").header("p2p-http-target", "/");
+    assert_eq!(call.send().await.unwrap().headers()["grpc-status"], "16");
+    assert_eq!(blue.count(""), 1);
 }

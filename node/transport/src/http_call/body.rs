@@ -101,7 +101,7 @@ pub(super) enum Direction {
     Response,
 }
 
-pub(super) struct Decoded<B> {
+pub(super) struct Decoded<B, F> {
     /// `None` once they have ended.
     messages: Option<B>,
     direction: Direction,
@@ -112,10 +112,12 @@ pub(super) struct Decoded<B> {
     /// The bytes that complete a known length wait for the end of the call, since hyper reads no further.
     last: Option<Bytes>,
     failure: Option<Status>,
+    /// Takes over the call if its response ends before its upload.
+    on_early_end: Option<F>,
 }
 
-impl<B: Body<Data = Bytes, Error = Status> + Unpin> Decoded<B> {
-    pub(super) fn new(messages: B, direction: Direction, framing: Framing) -> Self {
+impl<B: Body<Data = Bytes, Error = Status> + Unpin, F: FnOnce(B)> Decoded<B, F> {
+    pub(super) fn new(messages: B, direction: Direction, framing: Framing, on_early_end: F) -> Self {
         Self {
             messages: Some(messages),
             direction,
@@ -124,12 +126,19 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin> Decoded<B> {
             unread: Bytes::new(),
             last: None,
             failure: None,
+            on_early_end: Some(on_early_end),
         }
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Polled {
         while let Some(messages) = &mut self.messages {
             let Some(data) = self.decoder.next(&mut self.unread)? else {
+                if self.direction == Direction::Response && self.decoder.has_ended() {
+                    if let Some((take_over, call)) = self.on_early_end.take().zip(self.messages.take()) {
+                        take_over(call);
+                    }
+                    return Poll::Ready(self.end(None));
+                }
                 match ready!(Pin::new(messages).poll_frame(context)).transpose()?.map(Frame::into_data) {
                     Some(Ok(data)) => self.unread = data,
                     Some(Err(last)) => return Poll::Ready(self.end(last.trailers_ref())),
@@ -157,7 +166,7 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin> Decoded<B> {
             (Framing::Length(_), _) => false,
             (Framing::Streamed, Direction::Request) => self.decoder.has_ended(),
             (Framing::Streamed, Direction::Response) => {
-                trailers.and_then(status::code).is_some_and(|code| code == "0")
+                self.decoder.has_ended() || trailers.and_then(status::code).is_some_and(|code| code == "0")
             }
         };
         if !is_whole {
@@ -168,7 +177,7 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin> Decoded<B> {
     }
 }
 
-impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for Decoded<B> {
+impl<B: Body<Data = Bytes, Error = Status> + Unpin, F: FnOnce(B) + Unpin> Body for Decoded<B, F> {
     type Data = Bytes;
     type Error = Status;
 

@@ -7,7 +7,9 @@ use tonic::Status;
 const ESCAPE: &str = "p2p-h-";
 pub(super) const CONTENT_TYPE: HeaderName = HeaderName::from_static("p2p-h-content-type");
 pub(super) const UPGRADE: HeaderName = HeaderName::from_static("p2p-h-upgrade");
-const CONTENT_LENGTH: HeaderName = HeaderName::from_static("p2p-h-content-length");
+pub(super) const TRANSFER_ENCODING: HeaderName = HeaderName::from_static("p2p-h-transfer-encoding");
+pub(super) const CONTENT_LENGTH: HeaderName = HeaderName::from_static("p2p-h-content-length");
+const AUTHORIZATION: HeaderName = HeaderName::from_static("p2p-h-authorization");
 const HOST: HeaderName = HeaderName::from_static("p2p-h-host");
 /// Room for the metadata that nodes add.
 const ADDED: usize = 6;
@@ -40,6 +42,7 @@ fn is_reserved(name: &str) -> bool {
 pub fn metadata_name(name: &HeaderName) -> HeaderName {
     match name.as_str() {
         "host" => HOST,
+        "authorization" => AUTHORIZATION,
         "content-type" => CONTENT_TYPE,
         "content-length" => CONTENT_LENGTH,
         text if collides(text) => [ESCAPE, text].concat().parse().unwrap_or_else(|_too_long| name.clone()),
@@ -107,7 +110,7 @@ pub(super) enum Framing {
     Streamed,
 }
 
-fn parse_length(digits: &[u8]) -> Option<u64> {
+pub(super) fn parse_length(digits: &[u8]) -> Option<u64> {
     str::from_utf8(digits).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
 }
 
@@ -127,15 +130,23 @@ impl Framing {
         })
     }
 
-    /// Removes a length that does not count (RFC 9112 § 6.3).
+    /// Leaves headers that every client reads in the same way (RFC 9112 § 6.3). Gateways often repeat them.
     pub(super) fn of_response(headers: &mut HeaderMap) -> Self {
-        let length = headers.get(header::CONTENT_LENGTH).and_then(|length| parse_length(length.as_bytes()));
-        match length.filter(|_| !headers.contains_key(header::TRANSFER_ENCODING)) {
-            Some(length) => Self::Length(length),
-            None => {
-                headers.remove(header::CONTENT_LENGTH);
-                Self::Streamed
-            }
+        if headers.contains_key(header::TRANSFER_ENCODING) {
+            let is_framing = |coding: &&[u8]| {
+                ["", "chunked", "identity"].iter().any(|it| coding.eq_ignore_ascii_case(it.as_bytes()))
+            };
+            let codings = list(headers, header::TRANSFER_ENCODING).filter(|coding| !is_framing(coding));
+            let codings = codings.chain([&b"chunked"[..]]).collect::<Vec<_>>().join(&b", "[..]);
+            let codings = HeaderValue::try_from(codings).expect("parts of valid values");
+            headers.insert(header::TRANSFER_ENCODING, codings);
+        } else if let Some(value) = headers.get(header::CONTENT_LENGTH).cloned()
+            && let Some(length) = parse_length(value.as_bytes())
+        {
+            headers.insert(header::CONTENT_LENGTH, value);
+            return Self::Length(length);
         }
+        headers.remove(header::CONTENT_LENGTH);
+        Self::Streamed
     }
 }

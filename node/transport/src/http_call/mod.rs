@@ -2,7 +2,8 @@
 //!
 //! The target, the status and the headers that mean something to gRPC or to nodes travel in reserved metadata; other headers
 //! travel as they are. Bodies are messages as in [`crate::tcp`]. The body of a request is whole if it ends with an empty message,
-//! that of a response if the call's status is OK. After a 101, the call is a TCP connection.
+//! that of a response if the call's status is OK. A response that ends before its upload has an empty message, too, and the status
+//! then says whether the upload has arrived. After a 101, the call is a TCP connection.
 //!
 //! | file | contents |
 //! |---|---|
@@ -25,7 +26,7 @@ pub use upgrade::{ClientUpgrade, Upgrade};
 
 use body::{Decoded, Direction, Encoded};
 use bytes::Bytes;
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use headers::{CONTENT_TYPE, Framing, UPGRADE};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header,
@@ -46,6 +47,9 @@ const VERB: HeaderName = HeaderName::from_static("p2p-http-verb");
 /// The path and query.
 const TARGET: HeaderName = HeaderName::from_static("p2p-http-target");
 
+/// The message that ends a response whose status has to wait for the upload.
+pub const EARLY_END: Bytes = Bytes::from_static(crate::tcp::messages::EMPTY);
+
 /// The reserved headers that a client may send to the node.
 const FROM_CLIENT: &[&str] = &["p2p-authorization", "p2p-namespace", "p2p-target-node"];
 /// Those that a server gets from the node.
@@ -61,6 +65,14 @@ pub fn status(metadata: &HeaderMap) -> Option<StatusCode> {
 /// The target in the metadata of a request, without its query.
 pub fn path(metadata: &HeaderMap) -> Option<&str> {
     str::from_utf8(metadata.get(TARGET)?.as_bytes()).ok()?.split('?').next()
+}
+
+/// The length of the body of a request with this metadata; `None` if it is unknown.
+pub fn upload_length(metadata: &HeaderMap) -> Option<u64> {
+    match metadata.get(headers::CONTENT_LENGTH) {
+        Some(length) => headers::parse_length(length.as_bytes()),
+        None => (!metadata.contains_key(headers::TRANSFER_ENCODING)).then_some(0),
+    }
 }
 
 /// Whether a request with this metadata asks for another protocol.
@@ -157,7 +169,7 @@ pub fn from_call(call: Request<Body>) -> Result<(Request<Body>, Option<Upgrade>)
     } else if framing == Framing::Length(0) {
         (Body::empty(), None)
     } else {
-        (Body::new(Decoded::new(messages, Direction::Request, framing)), None)
+        (Body::new(Decoded::new(messages, Direction::Request, framing, drop)), None)
     };
     let mut request = Request::new(body);
     *request.method_mut() = verb;
@@ -217,8 +229,21 @@ pub fn from_call_response<B>(mut response: Response<B>) -> Result<Response<B>, S
     Ok(response)
 }
 
-/// Decodes the body of a `response` to `verb`. It fails unless it is whole.
-pub async fn decode_body<B>(verb: &Method, mut response: Response<B>) -> Response<Body>
+/// [`decode_response`] for a caller that does not follow the upload.
+pub async fn decode_body<B>(verb: &Method, response: Response<B>) -> Response<Body>
+where
+    B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
+{
+    decode_response(verb, response, |upload| drop(tokio::spawn(upload))).await
+}
+
+/// Decodes the body of a `response` to `verb`. It fails unless it is whole. If it ends before the upload, `on_early_end` gets a
+/// future that keeps the call open, and tells whether the upload has arrived.
+pub async fn decode_response<B>(
+    verb: &Method,
+    mut response: Response<B>,
+    on_early_end: impl FnOnce(BoxFuture<'static, bool>) + Send + Unpin + 'static,
+) -> Response<Body>
 where
     B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
 {
@@ -227,7 +252,9 @@ where
     {
         framing = Framing::Length(0);
     }
-    let mut response = response.map(|body| Body::new(Decoded::new(body, Direction::Response, framing)));
+    let take_over = |call: B| on_early_end(crate::tcp::final_status(call).map(|end| end.is_ok()).boxed());
+    let mut response =
+        response.map(|body| Body::new(Decoded::new(body, Direction::Response, framing, take_over)));
     if framing == Framing::Length(0) {
         // Nobody else reads such a body, and a call counts as cancelled unless its status is read.
         drop(response.body_mut().frame().await);

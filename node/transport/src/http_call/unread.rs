@@ -21,11 +21,10 @@ pub async fn close_after_ambiguous_body(request: &mut Request<Body>) {
         _ if request.method().is_safe() => true,
         // The line with the first chunk's size is no request.
         Ok(Framing::Streamed) => false,
-        // Reading would tell the client to continue, which the server may not want.
-        Ok(Framing::Length(length)) if !request.headers().contains_key(header::EXPECT) => {
+        Ok(Framing::Length(length)) => {
             peek(request.body_mut(), |start| may_begin_request(start, start.len() as u64 == length)).await
         }
-        Ok(Framing::Length(_)) | Err(_) => true,
+        Err(_) => true,
     };
     if is_ambiguous {
         request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));

@@ -3,9 +3,21 @@
 //! TCP keepalive covers an idle socket, but pauses while bytes are unacknowledged, and the kernel retransmits those for 15
 //! minutes. `TCP_USER_TIMEOUT` would shorten that, but also ends the connection of a healthy reader that pauses.
 
+use crate::tap::Reading;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use rustix::net::sockopt;
-use std::{io, time::Duration};
-use tokio::net::TcpStream;
+use std::{
+    future::ready,
+    io,
+    net::SocketAddr,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncRead, ReadBuf},
+    net::TcpStream,
+};
 
 /// Before the first probe, and between probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -16,6 +28,34 @@ const SILENCE_MAX: Duration = Duration::from_secs(36);
 const WINDOW_PROBES: u8 = 3;
 const RECHECK: Duration = Duration::from_secs(2);
 
+/// Fails the reads of a socket whose other host has vanished.
+pub struct Keepalive(BoxFuture<'static, ()>);
+
+impl Keepalive {
+    /// Enables TCP keepalive on `stream`.
+    pub fn new(stream: &TcpStream) -> Self {
+        // It fails only for a broken socket, which the next read reports.
+        enable(stream).ok();
+        Self(timed_out(stream).boxed())
+    }
+}
+
+impl Reading for Keepalive {
+    fn poll_read<S: AsyncRead>(
+        &mut self,
+        stream: Pin<&mut S>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = stream.poll_read(context, buffer);
+        if read.is_pending() && self.0.poll_unpin(context).is_ready() {
+            self.0 = ready(()).boxed();
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        read
+    }
+}
+
 pub(super) fn enable(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, PROBE_INTERVAL)?;
     sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
@@ -24,21 +64,28 @@ pub(super) fn enable(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Resolves when what was written has gone unacknowledged for too long; never where the system cannot tell.
-pub(super) async fn timed_out(stream: &TcpStream) {
-    let mut silence = Duration::ZERO;
-    loop {
-        tokio::time::sleep(SILENCE_MAX.saturating_sub(silence).max(RECHECK)).await;
-        let state = SendState::of(stream).unwrap_or_default();
-        if state.is_unresponsive && state.silence >= SILENCE_MAX {
-            return;
+pub(super) fn timed_out(stream: &TcpStream) -> impl Future<Output = ()> + use<> {
+    let addresses = addresses(stream);
+    async move {
+        let mut silence = Duration::ZERO;
+        loop {
+            tokio::time::sleep(SILENCE_MAX.saturating_sub(silence).max(RECHECK)).await;
+            let state = addresses.and_then(SendState::of).unwrap_or_default();
+            if state.is_unresponsive && state.silence >= SILENCE_MAX {
+                return;
+            }
+            silence = state.silence;
         }
-        silence = state.silence;
     }
 }
 
 /// Whether the other host is known to have all that was written.
-pub(super) fn is_acknowledged(stream: &TcpStream) -> bool {
-    SendState::of(stream).is_some_and(|state| !state.has_queue)
+pub fn is_acknowledged(stream: &TcpStream) -> bool {
+    addresses(stream).and_then(SendState::of).is_some_and(|state| !state.has_queue)
+}
+
+fn addresses(stream: &TcpStream) -> Option<(SocketAddr, SocketAddr)> {
+    stream.local_addr().ok().zip(stream.peer_addr().ok())
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +97,7 @@ struct SendState {
 }
 
 impl SendState {
-    fn of(stream: &TcpStream) -> Option<Self> {
+    fn of((local, peer): (SocketAddr, SocketAddr)) -> Option<Self> {
         // Offsets in Linux's `struct tcp_info`.
         const RETRANSMITS: usize = 2;
         const PROBES_OUT: usize = 3;
@@ -60,7 +107,7 @@ impl SendState {
         const NOTSENT_BYTES: usize = 144;
         const SND_WND: usize = 228;
 
-        let info = super::diag::tcp_info(stream.local_addr().ok()?, stream.peer_addr().ok()?)?;
+        let info = super::diag::tcp_info(local, peer)?;
         let word = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
         let is_retransmitting = *info.get(RETRANSMITS)? > 0 && word(SND_WND) != Some(0);
         Some(Self {

@@ -22,6 +22,7 @@ pub(crate) mod messages;
 mod owner;
 mod socket;
 
+pub use keepalive::{Keepalive, is_acknowledged};
 pub use messages::fuzz_decoder;
 pub use owner::owner;
 pub use socket::{Socket, listen};

@@ -9,7 +9,7 @@ use crate::{
 };
 use clap::Args;
 use p2p_core::{NodeId, Protocol, ServiceName, namespace::Namespace, suggest::nearest};
-use p2p_node::config::Listener;
+use p2p_node::config::{Listener, origin::WebOrigin};
 use serde_yaml::{Mapping, Value};
 use std::{
     net::SocketAddr,
@@ -48,8 +48,16 @@ pub(crate) struct AddArgs {
     /// Further name to accept in the Host header; may be repeated
     #[arg(long = "host", value_name = "NAME")]
     hosts: Vec<String>,
+    /// Also let pages of this origin, such as https://app.example, use the HTTP service; '*' for all; may be repeated
+    #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = origin)]
+    origins: Vec<WebOrigin>,
     #[command(flatten)]
     edit: ListOptions,
+}
+
+fn origin(text: &str) -> Result<WebOrigin, &'static str> {
+    WebOrigin::parse(text)
+        .ok_or("expected '*', or a scheme, a host and perhaps a port, as in https://app.example")
 }
 
 /// Runs the verb.
@@ -153,6 +161,11 @@ fn changed_fields(
     }
     if !args.hosts.is_empty() && existing.is_none_or(|it| it.hosts != args.hosts) {
         fields.push(("hosts", args.hosts.clone().into()));
+    }
+    let allowed = existing.map_or(&[][..], |it| &it.allowed_origins);
+    let added: Vec<_> = args.origins.iter().filter(|origin| !allowed.contains(origin)).collect();
+    if !added.is_empty() {
+        fields.push(("allowed_origins", allowed.iter().chain(added).map(ToString::to_string).collect()));
     }
     fields
 }

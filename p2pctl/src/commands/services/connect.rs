@@ -290,7 +290,9 @@ impl Port {
         let service = self.http_service(&head).await;
         let request = head.map(|()| Body::new(body));
         let Some(service) = service else { return self.forward_call(request).await };
-        let send = move |call, initiator| async move {
+        let send = move |mut call: Request<Body>, initiator| async move {
+            // Like a TCP connection, the request outlasts a short outage.
+            call.extensions_mut().insert(tcp::IsConnection);
             match initiator {
                 Initiator::Client => channel.oneshot(confined(call, self.namespace.as_ref())).await,
                 Initiator::ForeignPage => {

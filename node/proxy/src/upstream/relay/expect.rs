@@ -21,7 +21,7 @@ enum State {
     Ended,
 }
 
-/// Holds the body of a request until the server asks for it. Keep it until the response has ended.
+/// Holds the body of a request until the server asks for it. Keep it until both bodies have ended.
 pub(super) struct Expectation(watch::Sender<State>);
 
 impl Expectation {
@@ -54,9 +54,10 @@ impl Expectation {
         Some(this)
     }
 
-    /// Notes the final status. After a success, the server may be reading while it responds.
-    pub(super) fn respond(&self, status: StatusCode) {
+    /// Notes the final status. After a success, the server may be reading while it responds. Returns whether it gets the body.
+    pub(super) fn respond(&self, status: StatusCode) -> bool {
         decide(&self.0, if status.is_success() { State::Accepted } else { State::Refused });
+        *self.0.borrow() == State::Accepted
     }
 }
 

@@ -1,47 +1,33 @@
 //! Relays a call of an HTTP service to its server, as one HTTP/1.1 request.
 
-use super::{Upstream, expect::Expectation, request_cut_off};
-use crate::{router::AttemptError, upstream::dial::DialError};
-use http::{Request, Response, StatusCode};
+use super::{
+    Upstream,
+    exchange::{Exchange, RestOfUpload},
+    expect::Expectation,
+    request_cut_off,
+    upload::{Upload, UploadEnd},
+};
+use crate::{
+    router::AttemptError,
+    upstream::http_client::{KEEPS_CONNECTION, Owner, SendError},
+};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
-use hyper_util::{client::legacy, rt::TokioIo};
-use p2p_core::balancer::RetryReason;
+use hyper_util::rt::TokioIo;
+use p2p_core::{NodeId, balancer::RetryReason};
 use p2p_runtime::error::{Reason, trailers_of};
 use p2p_transport::{error_chain, http_call};
-use std::{
-    error::Error,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{error::Error, sync::Arc};
 use tonic::{Status, body::Body};
 
-/// Whether the body of a request has failed. hyper then closes the connection, which must not count against the server.
-struct Upload(Option<Arc<AtomicBool>>);
-
-impl Upload {
-    fn watch(body: &mut Body) -> Self {
-        if body.is_end_stream() {
-            return Self(None);
-        }
-        let failed = Arc::<AtomicBool>::default();
-        let upload = Self(Some(failed.clone()));
-        *body = Body::new(std::mem::take(body).map_err(move |status| {
-            failed.store(true, Ordering::Release);
-            status
-        }));
-        upload
-    }
-
-    /// The status of a request whose connection has ended with `error`.
-    fn status(&self, upstream: &Upstream, error: &dyn Error) -> Status {
-        match self.0.as_ref().is_some_and(|failed| failed.load(Ordering::Acquire)) {
-            true => request_cut_off(),
-            false => upstream.lost(error).to_status(),
-        }
-    }
+/// Whether a message is the last one on its connection (RFC 9112 § 9.3).
+fn closes(version: Version, headers: &HeaderMap) -> bool {
+    let has = |option: &str| {
+        let values = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
+        values.flat_map(|value| value.split(',')).any(|it| it.trim().eq_ignore_ascii_case(option))
+    };
+    has("close") || (version < Version::HTTP_11 && !has("keep-alive"))
 }
 
 impl Upstream {
@@ -51,20 +37,22 @@ impl Upstream {
         call: Box<Request<Body>>,
     ) -> Result<Response<Body>, Box<AttemptError>> {
         let slot = self.take_slot()?;
+        let owner = Owner::of(call.headers(), self.settings.share_connections);
+        let length = http_call::upload_length(call.headers());
         let (mut request, upgrade) = match http_call::from_call(*call) {
             Ok(decoded) => decoded,
             Err(status) => return Ok(status.into_http()),
         };
         http_call::close_after_ambiguous_body(&mut request).await;
-        let upload = Upload::watch(request.body_mut());
+        let asked_to_close = closes(request.version(), request.headers());
+        let is_safe = request.method().is_safe();
+        let upload = Upload::watch(request.body_mut(), length);
         let expectation = Expectation::of(&mut request);
-        let mut response = match self.channel.connector().http.send(request).await {
-            Ok(response) => response,
+        let (mut response, connection) = match self.channel.connector().http.send(owner, request).await {
+            Ok(responded) => responded,
             Err(error) => return self.no_response(&error, &upload).map(Status::into_http),
         };
-        if let Some(expectation) = &expectation {
-            expectation.respond(response.status());
-        }
+        let is_body_sent = expectation.as_ref().is_none_or(|it| it.respond(response.status()));
         let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         // Any other response ends by itself, so a drain lets it finish.
         let end = (is_upgraded || response.body().size_hint().exact().is_none()).then(|| self.stream_end());
@@ -83,11 +71,23 @@ impl Upstream {
                 }))
             })
         } else {
-            http_call::to_call_response(response, move |error| {
-                drop(expectation);
-                let held = slot;
-                trailers_of(upload.status(&held.0, &error))
-            })
+            let server_closes = closes(response.version(), response.headers());
+            let rest = if !is_body_sent || response.status() >= StatusCode::BAD_REQUEST {
+                RestOfUpload::Refused
+            } else if is_safe || (server_closes && !asked_to_close) {
+                RestOfUpload::Optional
+            } else {
+                RestOfUpload::Required
+            };
+            let exchange =
+                Exchange { slot, connection, upload: upload.clone(), rest, _expectation: expectation };
+            let upstream = self.clone();
+            let cut = move |error: hyper::Error| trailers_of(upstream.disconnected(&error, &upload));
+            let mut response = http_call::to_call_response(response, cut);
+            if exchange.connection.is_private() && !server_closes {
+                response.headers_mut().insert(KEEPS_CONNECTION, HeaderValue::from_static("1"));
+            }
+            response.map(|messages| exchange.attach(messages))
         };
         if let Some(end) = end {
             response.extensions_mut().insert(end);
@@ -95,18 +95,28 @@ impl Upstream {
         Ok(response)
     }
 
+    /// Closes the idle server connections of the client connections with these `ids` at `entry_node`.
+    pub(crate) fn close_connections(&self, entry_node: &NodeId, ids: &[u64]) {
+        self.channel.connector().http.close(entry_node.as_str().as_bytes(), ids);
+    }
+
     /// The status of a request without a response, or an error if nothing of it was sent.
-    fn no_response(&self, error: &legacy::Error, upload: &Upload) -> Result<Status, Box<AttemptError>> {
-        let unsent = |label, reason| Err(self.refuse(label, reason, self.unreachable(&error_chain(error))));
-        if error.is_connect() {
-            let dial = error.source().and_then(|cause| cause.downcast_ref::<DialError>());
-            return unsent(dial.map_or("network", DialError::word), RetryReason::NotSent);
+    fn no_response(&self, error: &SendError, upload: &Upload) -> Result<Status, Box<AttemptError>> {
+        let unsent =
+            |label, why: String| Err(self.refuse(label, RetryReason::NotSent, self.unreachable(&why)));
+        match error {
+            SendError::Dial(error) => unsent(error.word(), error.to_string()),
+            SendError::Unsent(error) => unsent("closed", error_chain(error)),
+            SendError::Sent(error) if error.is_parse() => Ok(self.not_http(&error.to_string())),
+            SendError::Sent(error) => Ok(self.disconnected(error, upload)),
         }
-        match error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>()) {
-            // A new connection closed at once, as that of a port forwarder whose process is gone.
-            Some(cause) if cause.is_canceled() => unsent("closed", RetryReason::NotSent),
-            Some(cause) if cause.is_parse() => Ok(self.not_http(&cause.to_string())),
-            Some(_) | None => Ok(upload.status(self, error)),
+    }
+
+    /// The status of a request whose connection has ended with `error`.
+    fn disconnected(&self, error: &dyn Error, upload: &Upload) -> Status {
+        match upload.end() == Some(UploadEnd::ClientAborted) {
+            true => request_cut_off(),
+            false => self.lost(error).to_status(),
         }
     }
 

@@ -59,6 +59,7 @@ async fn process() -> Settings {
         protocol: p2p_core::Protocol::Grpc,
         namespace: None,
         health_url: None,
+        share_connections: false,
         reflection: true,
         timeouts: crate::registry::Timeouts::default(),
         address: format!("http://{address}").parse().expect("a URL"),

@@ -1,0 +1,99 @@
+//! The socket of a connection to an HTTP server.
+
+use super::dial::Stream;
+use p2p_transport::{
+    tap::Reading as _,
+    tcp::{Keepalive, is_acknowledged},
+};
+use std::{
+    io::{self, ErrorKind, IoSlice},
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Reports that the server has closed only after all its bytes are read. It may have rejected an upload, as with 413, and hyper
+/// drops that response at a failed write.
+pub(super) struct ServerSocket {
+    stream: Box<dyn Stream>,
+    keepalive: Option<Keepalive>,
+    has_ended: bool,
+    /// The system reports a reset once. If a write gets it, the reader would see a clean end.
+    was_reset: bool,
+}
+
+impl ServerSocket {
+    pub(super) fn new(stream: Box<dyn Stream>) -> Self {
+        Self { keepalive: stream.tcp().map(Keepalive::new), stream, has_ended: false, was_reset: false }
+    }
+
+    /// Lets a reset follow the FIN, unless that could lose data. Off loopback, Linux reuses no port in TIME_WAIT, and would run
+    /// out of them near 470 connections a second.
+    fn skip_time_wait(&self) {
+        if let Some(tcp) = self.stream.tcp()
+            && tcp.peer_addr().is_ok_and(|server| !server.ip().to_canonical().is_loopback())
+            && is_acknowledged(tcp)
+        {
+            rustix::net::sockopt::set_socket_linger(tcp, Some(Duration::ZERO)).ok();
+        }
+    }
+
+    fn defer<T>(&mut self, error: io::Error, discarded: T) -> io::Result<T> {
+        if self.has_ended || !matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) {
+            return Err(error);
+        }
+        self.was_reset |= error.kind() == ErrorKind::ConnectionReset;
+        Ok(discarded)
+    }
+}
+
+impl AsyncRead for ServerSocket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let Self { stream, keepalive, .. } = &mut *self;
+        let read = ready!(match keepalive {
+            Some(keepalive) => keepalive.poll_read(Pin::new(stream), context, buffer),
+            None => Pin::new(stream).poll_read(context, buffer),
+        });
+        self.has_ended = buffer.filled().len() == before;
+        Poll::Ready(if self.has_ended && self.was_reset {
+            Err(ErrorKind::ConnectionReset.into())
+        } else {
+            read
+        })
+    }
+}
+
+impl AsyncWrite for ServerSocket {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
+        Poll::Ready(written.or_else(|error| self.defer(error, slices.iter().map(|slice| slice.len()).sum())))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = ready!(Pin::new(&mut self.stream).poll_flush(context));
+        Poll::Ready(flushed.or_else(|error| self.defer(error, ())))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.skip_time_wait();
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

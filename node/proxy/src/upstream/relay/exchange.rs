@@ -1,0 +1,112 @@
+//! The end of an HTTP exchange. A server may accept an upload before it has read it (RFC 9110 § 7.5), so the call lasts until
+//! both bodies have ended.
+
+use super::{
+    Slot,
+    expect::Expectation,
+    request_cut_off,
+    upload::{Upload, UploadEnd},
+};
+use crate::upstream::http_client::ServerConnection;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use http::HeaderMap;
+use http_body::{Body as HttpBody, Frame};
+use http_body_util::StreamBody;
+use p2p_runtime::error::{Reason, trailers_of};
+use p2p_transport::{http_call::EARLY_END, status};
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+use tonic::{Status, body::Body};
+
+/// What the head of a response means for an upload that is still running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RestOfUpload {
+    Refused,
+    /// The server gets it, but has said that it may close first (RFC 9112 § 9.5).
+    Optional,
+    Required,
+}
+
+/// What lasts until both bodies have ended.
+pub(super) struct Exchange {
+    pub(super) slot: Slot,
+    pub(super) connection: ServerConnection,
+    pub(super) upload: Upload,
+    pub(super) rest: RestOfUpload,
+    pub(super) _expectation: Option<Expectation>,
+}
+
+impl Exchange {
+    /// Ends with `messages`, the body of the call's response.
+    pub(super) fn attach(self, messages: Body) -> Body {
+        Body::new(ResponseBody { messages, exchange: Some(self) })
+    }
+
+    /// The trailers of the call, given those of a complete response.
+    fn finish(self, end: Option<UploadEnd>, trailers: HeaderMap) -> HeaderMap {
+        let upstream = &self.slot.0;
+        match (end, self.rest) {
+            (Some(UploadEnd::Complete), _) => {
+                upstream.channel.connector().http.release(self.connection);
+                trailers
+            }
+            (None, _) | (_, RestOfUpload::Refused | RestOfUpload::Optional) => trailers,
+            (Some(UploadEnd::ClientAborted), RestOfUpload::Required) => trailers_of(request_cut_off()),
+            (Some(UploadEnd::ServerClosed), RestOfUpload::Required) => {
+                upstream.metrics.call_failed("lost");
+                let why = "accepted an upload, but closed the connection before its end";
+                upstream.fault(Reason::UpstreamInvalid, why).to_trailers()
+            }
+        }
+    }
+
+    /// Ends the response for the client, which may be waiting for that, and the call once the upload has ended.
+    fn finish_later(self, trailers: HeaderMap) -> Body {
+        // The server's own trailers can only travel with the status.
+        let early_end = (trailers.len() == 1).then(|| Frame::data(EARLY_END));
+        let status = stream::once(async move {
+            let end = self.upload.ended().await;
+            Frame::trailers(self.finish(Some(end), trailers))
+        });
+        Body::new(StreamBody::new(stream::iter(early_end).chain(status).map(Ok::<_, Status>)))
+    }
+}
+
+struct ResponseBody {
+    messages: Body,
+    exchange: Option<Exchange>,
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let mut trailers =
+            match ready!(Pin::new(&mut self.messages).poll_frame(context)?).map(Frame::into_trailers) {
+                Some(Ok(trailers)) => trailers,
+                Some(Err(data)) => return Poll::Ready(Some(Ok(data))),
+                None => return Poll::Ready(None),
+            };
+        let is_complete = status::code(&trailers).is_some_and(|code| code == "0");
+        if let Some(exchange) = self.exchange.take().filter(|_| is_complete) {
+            let end = exchange.upload.end();
+            if end != Some(UploadEnd::Complete) && exchange.rest != RestOfUpload::Refused {
+                self.messages = exchange.finish_later(trailers);
+                return self.poll_frame(context);
+            }
+            trailers = exchange.finish(end, trailers);
+        }
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.messages.is_end_stream()
+    }
+}

@@ -1,0 +1,83 @@
+//! How far the body of an HTTP request has got. hyper sends it in a task of its own, and does not tell.
+
+use bytes::Bytes;
+use http_body::{Body as HttpBody, Frame};
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+use tokio::sync::SetOnce;
+use tonic::{Status, body::Body};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UploadEnd {
+    Complete,
+    /// The body has failed. hyper then closes the connection, which must not count against the server.
+    ClientAborted,
+    ServerClosed,
+}
+
+/// `None` for a request without a body.
+#[derive(Clone)]
+pub(super) struct Upload(Option<Arc<SetOnce<UploadEnd>>>);
+
+impl Upload {
+    /// Follows `body`, whose `length` may be known.
+    pub(super) fn watch(body: &mut Body, length: Option<u64>) -> Self {
+        if body.is_end_stream() {
+            return Self(None);
+        }
+        let end = Arc::new(SetOnce::new());
+        *body = Body::new(Watched { body: std::mem::take(body), remaining: length, end: end.clone() });
+        Self(Some(end))
+    }
+
+    pub(super) fn end(&self) -> Option<UploadEnd> {
+        self.0.as_ref().map_or(Some(UploadEnd::Complete), |end| end.get().copied())
+    }
+
+    pub(super) async fn ended(&self) -> UploadEnd {
+        match &self.0 {
+            Some(end) => *end.wait().await,
+            None => UploadEnd::Complete,
+        }
+    }
+}
+
+struct Watched {
+    body: Body,
+    /// hyper polls no further once it has a known length.
+    remaining: Option<u64>,
+    end: Arc<SetOnce<UploadEnd>>,
+}
+
+impl HttpBody for Watched {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let end = match frame.as_ref().map(|frame| frame.as_ref().map(Frame::data_ref)) {
+            Some(Ok(Some(data))) => {
+                self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
+                (self.remaining == Some(0)).then_some(UploadEnd::Complete)
+            }
+            Some(Ok(None)) | None => Some(UploadEnd::Complete),
+            Some(Err(_)) => Some(UploadEnd::ClientAborted),
+        };
+        if let Some(end) = end {
+            self.end.set(end).ok();
+        }
+        Poll::Ready(frame)
+    }
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        self.end.set(UploadEnd::ServerClosed).ok();
+    }
+}

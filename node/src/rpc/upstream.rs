@@ -1,0 +1,27 @@
+//! `p2p.v1.UpstreamService`: closes the server connections of another node's clients.
+
+use super::calling_node;
+use crate::upstream::Upstreams;
+use p2p_proto::v1::{
+    CloseConnectionsRequest, CloseConnectionsResponse, upstream_service_server::UpstreamService,
+};
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+/// Maximum size of a request, in bytes.
+pub(super) const REQUEST_MAX: usize = 64 * 1024;
+
+#[derive(Debug)]
+pub(super) struct ServerConnections(pub(super) Arc<Upstreams>);
+
+#[tonic::async_trait]
+impl UpstreamService for ServerConnections {
+    async fn close_connections(
+        &self,
+        request: Request<CloseConnectionsRequest>,
+    ) -> Result<Response<CloseConnectionsResponse>, Status> {
+        let (entry_node, _) = calling_node(request.extensions())?;
+        self.0.close_connections(&entry_node, &request.get_ref().client_connections);
+        Ok(Response::new(CloseConnectionsResponse {}))
+    }
+}
