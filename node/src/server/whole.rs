@@ -25,14 +25,20 @@ const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(2);
 pub struct WholeBody {
     /// `None` once it has ended.
     inner: Option<Incoming>,
-    activity: Activity,
-    began: u64,
+    /// That of its connection at a node, and when the body began.
+    activity: Option<(Activity, u64)>,
 }
 
 impl WholeBody {
     pub(super) fn new(inner: Incoming, activity: Activity) -> Self {
         let began = activity.now();
-        Self { inner: Some(inner), activity, began }
+        Self { inner: Some(inner), activity: Some((activity, began)) }
+    }
+}
+
+impl From<Incoming> for WholeBody {
+    fn from(inner: Incoming) -> Self {
+        Self { inner: Some(inner), activity: None }
     }
 }
 
@@ -50,8 +56,8 @@ impl Body for WholeBody {
         if matches!(frame, Poll::Ready(Some(Err(_)) | None)) {
             this.inner = None;
         }
-        if matches!(frame, Poll::Ready(Some(Err(_)))) {
-            this.activity.broke_off(this.began);
+        if let (Poll::Ready(Some(Err(_))), Some((activity, began))) = (&frame, &this.activity) {
+            activity.broke_off(*began);
         }
         frame
     }
@@ -71,8 +77,10 @@ impl Drop for WholeBody {
     fn drop(&mut self) {
         let rest = self.inner.take().filter(|inner| !inner.is_end_stream());
         let Some((mut rest, runtime)) = rest.zip(tokio::runtime::Handle::try_current().ok()) else { return };
-        let mut begun = self.activity.begin();
-        begun.answered();
+        let mut begun = self.activity.as_ref().map(|(activity, _)| activity.begin());
+        if let Some(begun) = &mut begun {
+            begun.answered();
+        }
         runtime.spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
             let _begun = begun;
             while let Ok(Some(Ok(_))) = tokio::time::timeout(DISCARD_PAUSE_MAX, rest.frame()).await {}

@@ -311,6 +311,18 @@ async fn an_accepted_upload_that_the_server_cuts_is_an_error_and_ends_the_client
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_client_is_told_if_its_connection_may_end_with_an_upload() {
+    let shop = Shop::start().await;
+    let mut client =
+        Wire::request(shop.dedicated, &format!("PUT / HTTP/1.1\n{HOST}\ncontent-length: 9\n\nDear ")).await;
+    let mut server = shop.accept(&["connection: close"]).await.0;
+    server.send("HTTP/1.1 202 OK\ncontent-length: 0\n\n").await;
+    client.head(&["connection: close"]).await;
+    client.send("you,").await;
+    server.until("Dear you,").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_sloppy_response_reaches_the_client_with_one_framing() {
     let shop = Shop::start().await;
     let chunked = "transfer-encoding: chunked\n";

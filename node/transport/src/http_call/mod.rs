@@ -40,6 +40,8 @@ use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
 /// The server's status, in the headers of a response. From 400 on, its trailers repeat it.
 pub const STATUS: HeaderName = HeaderName::from_static("p2p-http-status");
+/// In a response: the server may close before the upload has ended, and the client's connection would end with it.
+pub const MAY_CLOSE: HeaderName = HeaderName::from_static("p2p-http-close");
 /// The server's reason phrase, if it is not the usual one.
 const REASON: HeaderName = HeaderName::from_static("p2p-http-reason");
 /// The verb, if it is not the name of the method.
@@ -220,6 +222,9 @@ pub fn from_call_response<B>(mut response: Response<B>) -> Result<Response<B>, S
         status(&metadata).ok_or_else(|| Status::internal("it is not an HTTP service"))?;
     *response.version_mut() = Version::HTTP_11;
     *response.headers_mut() = headers::from_metadata(&metadata, TO_CLIENT);
+    if metadata.contains_key(MAY_CLOSE) {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
     if is_upgrade(&metadata) {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     }

@@ -21,6 +21,7 @@ use p2p_core::{MethodPath, ServiceName, namespace::Namespace};
 use p2p_node::{
     auth::{EXPECTED_NAMESPACE, NAMESPACE},
     server::{
+        WholeBody,
         http_service::{Adapter, Initiator, service_in_host},
         may_come_from_a_page,
     },
@@ -288,8 +289,8 @@ impl Port {
         let (head, body) = request.into_parts();
         let head = Request::from_parts(head, ());
         let service = self.http_service(&head).await;
-        let request = head.map(|()| Body::new(body));
-        let Some(service) = service else { return self.forward_call(request).await };
+        let Some(service) = service else { return self.forward_call(head.map(|()| Body::new(body))).await };
+        let request = head.map(|()| Body::new(WholeBody::from(body)));
         let send = move |mut call: Request<Body>, initiator| async move {
             // Like a TCP connection, the request outlasts a short outage.
             call.extensions_mut().insert(tcp::IsConnection);

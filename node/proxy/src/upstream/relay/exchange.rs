@@ -25,7 +25,7 @@ use tonic::{Status, body::Body};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RestOfUpload {
     Refused,
-    /// The server gets it, but has said that it may close first (RFC 9112 § 9.5).
+    /// The server gets it, but has said that it may close first (RFC 9112 § 9.5), or has no use for it.
     Optional,
     Required,
 }

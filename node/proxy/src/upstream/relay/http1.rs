@@ -72,18 +72,25 @@ impl Upstream {
             })
         } else {
             let server_closes = closes(response.version(), response.headers());
+            let is_sent_again =
+                [StatusCode::TEMPORARY_REDIRECT, StatusCode::PERMANENT_REDIRECT].contains(&response.status());
             let rest = if !is_body_sent || response.status() >= StatusCode::BAD_REQUEST {
                 RestOfUpload::Refused
-            } else if is_safe || (server_closes && !asked_to_close) {
+            } else if is_safe || is_sent_again || (server_closes && !asked_to_close) {
                 RestOfUpload::Optional
             } else {
                 RestOfUpload::Required
             };
+            let may_close =
+                rest == RestOfUpload::Required && asked_to_close && upload.end() != Some(UploadEnd::Complete);
             let exchange =
                 Exchange { slot, connection, upload: upload.clone(), rest, _expectation: expectation };
             let upstream = self.clone();
             let cut = move |error: hyper::Error| trailers_of(upstream.disconnected(&error, &upload));
             let mut response = http_call::to_call_response(response, cut);
+            if may_close {
+                response.headers_mut().insert(http_call::MAY_CLOSE, HeaderValue::from_static("1"));
+            }
             if exchange.connection.is_private() && !server_closes {
                 response.headers_mut().insert(KEEPS_CONNECTION, HeaderValue::from_static("1"));
             }
