@@ -38,7 +38,7 @@ class Sites(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.other = f"http://other.example:{self.server_port}"
         self.front = f"http://front.example:{self.server_port}"
-        self.ports = dict(zip(("front", "null", "*"), free_ports(3), strict=True))
+        self.ports = dict(zip(("front", "*"), free_ports(2), strict=True))
         self.arrived: list[str] = []
         # Each result comes with a queue for the browser's next address.
         self.results: Queue[tuple[str, Queue[str]]] = Queue()
@@ -165,5 +165,5 @@ def check_pages(sites: Sites, showing: Callable[[str], AbstractContextManager[No
             sites.expect_arrivals(f"{sites.other}/no-referrer", url, unguarded)
             # A plain GET names no origin that could be allowed.
             sites.expect_arrivals(f"{sites.front}/page", url, (ALL - PLAIN_GETS) | unguarded)
-            sites.expect_arrivals(f"{urls['null']}/no-referrer", urls["null"], ALL)
+            sites.expect_arrivals(f"{urls['*']}/no-referrer", urls["*"], ALL)
             sites.expect_arrivals(foreign_page, urls["*"], ALL)
