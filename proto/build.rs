@@ -27,6 +27,7 @@ const EXTENSIBLE: &[&str] = &[
     "EndStreamsRequest",
     "ExplainForwardedRequest",
     "FindUsersRequest",
+    "ForwardPolicyRequest",
     "GetNodeStatsRequest",
     "GetPolicyHistoryRequest",
     "GetStatsRequest",
@@ -130,6 +131,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("p2p.v1.PolicyInfo", json)
         .field_attribute("p2p.v1.PolicyInfo.applied_at", "#[serde(with = \"crate::json::timestamp\")]")
         .field_attribute("p2p.v1.PolicyInfo.closed", "#[serde(skip_serializing_if = \"String::is_empty\")]")
+        .field_attribute("p2p.v1.PolicyInfo.outdated", "#[serde(skip)]")
+        .field_attribute("p2p.v1.PolicyInfo.check", "#[serde(skip)]")
+        .field_attribute("p2p.v1.PolicyInfo.from_coordinator", "#[serde(skip)]")
         .type_attribute("p2p.v1.ExplainResponse", json)
         .type_attribute("p2p.v1.ExplainedEndpoint", json)
         .type_attribute("p2p.v1.Stats", json)

@@ -9,8 +9,8 @@ use p2p_core::{
     MethodPath, NodeId, Scope, ServiceName,
     method::is_reserved,
     policy::{
-        Allow, Gate, Labels, MAX_DOCUMENT_BYTES, NameGlob, Policy, Providers, Route, Rule, Rules, Subset,
-        Workload, as_caller,
+        Allow, Labels, MAX_DOCUMENT_BYTES, NameGlob, Policy, Providers, Route, Rule, Rules, Subset, Workload,
+        as_caller,
     },
     suggest::nearest,
 };
@@ -200,7 +200,7 @@ fn by_line(mut remarks: Vec<(u64, String)>) -> Vec<String> {
     remarks.iter().take(MAX_MISTAKES).map(|(line, what)| format!("line {line}: {}", one_line(what))).collect()
 }
 
-fn options() -> Options {
+pub(super) fn options() -> Options {
     let mut options = Options::default();
     options.reject_unsupported_tags = true;
     options.merge_keys = MergeKeyPolicy::Merge;
@@ -463,14 +463,9 @@ impl Reader {
         )?;
         let policy = &mut self.document.policy;
         let cluster = policy.cluster().cloned().unwrap_or_else(|| "cluster".parse().expect("a valid id"));
-        // A workload calls where it is placed.
-        let home = who.workload().and_then(|name| policy.workloads.get(name)?.nodes.first());
-        let node: NodeId =
-            home.map_or("node".to_owned(), |glob| glob.to_string().replace('*', "x")).parse().ok()?;
         let audit = std::mem::take(&mut policy.audit);
-        let gate = Gate { policy: Some((policy, &node)), access: &Rules::default() };
         let outcome = as_caller(&who, &cluster, |caller| {
-            let decision = gate.decide(caller, path.as_str());
+            let decision = policy.decide_typical(caller, path.as_str());
             let may = if decision.allowed { "may" } else { "may not" };
             (decision.allowed, line(from), format!("{who} {may} call {path}: {}", decision.reason(caller)))
         });

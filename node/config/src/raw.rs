@@ -21,6 +21,20 @@ pub fn entries(text: &str, origin_name: &str) -> Result<Vec<(String, Value)>, Co
     }
 }
 
+/// The entries of a policy, which may have more values and aliases than a configuration.
+///
+/// # Errors
+///
+/// The text is not a YAML mapping within those limits.
+pub fn policy_entries(text: &str) -> Result<serde_yaml::Mapping, String> {
+    let mut options = super::policy::options();
+    // A workload or a node may be named `no`.
+    options.strict_booleans = true;
+    let entries: Option<_> =
+        serde_saphyr::from_str_with_options(text, options).map_err(|error| error.to_string())?;
+    Ok(entries.unwrap_or_default())
+}
+
 /// A value in the syntax of `--set` and the environment; empty text is null.
 ///
 /// # Errors

@@ -2,7 +2,7 @@
 //!
 //! The kernel names the caller's user. Port forwarders run as root, so no user is an operator here, as root is on the socket.
 
-use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, http_service::ListenerConfig, interface, local};
+use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, http_service::ListenerConfig, interface, users};
 use crate::{
     auth::{Connection, LocalUser},
     config::Listener,
@@ -206,7 +206,7 @@ impl Server {
         match uid {
             Some(uid) => connection
                 .of_user(LocalUser { uid, operator: false })
-                .with_user_name(local::name_of(uid).await),
+                .with_user_name(users::name_of(uid).await),
             None => connection,
         }
     }

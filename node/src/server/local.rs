@@ -13,7 +13,6 @@ use crate::{
     auth::{Connection, LocalUser},
     identity::IdentityStore,
 };
-use nix::unistd::User;
 use p2p_core::{NodeId, Principal, Role, SpiffeId};
 use std::{
     fs, io,
@@ -108,25 +107,7 @@ pub(crate) async fn connection_of_user(uid: u32, identity: &IdentityStore) -> Co
     let (principal, operator) = principal_of(uid, rustix::process::geteuid().as_raw(), &own);
     Connection::new(ADDRESS, principal)
         .of_user(LocalUser { uid, operator })
-        .with_user_name(name_of(uid).await)
-}
-
-/// The name of a user of this host.
-pub(super) async fn name_of(uid: u32) -> Option<String> {
-    look_up(move || User::from_uid(uid.into())).await.map(|user| user.name)
-}
-
-/// The id of a user of this host, given as its name or id.
-pub(crate) async fn uid_of(user: String) -> Option<u32> {
-    match user.parse() {
-        Ok(uid) => Some(uid),
-        Err(_) => look_up(move || User::from_name(&user)).await.map(|user| user.uid.as_raw()),
-    }
-}
-
-/// The system may ask a directory service.
-async fn look_up(find: impl FnOnce() -> nix::Result<Option<User>> + Send + 'static) -> Option<User> {
-    tokio::task::spawn_blocking(find).await.ok()?.ok()?
+        .with_user_name(super::users::name_of(uid).await)
 }
 
 /// The principal of the user `uid` at the node `own`, which runs as `own_uid`, and whether that user operates the node.

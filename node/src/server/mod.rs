@@ -14,6 +14,7 @@
 //! | `host` | checks of the host that a request names, against DNS rebinding among others |
 //! | `preface` `unparsed` | the deadline for the head of a request; the answer to one that cannot be parsed |
 //! | [`stack`] `traced` | the layers that each request passes; the same within a span |
+//! | `users` | the names of Unix users |
 //! | `web` | gRPC-Web, Connect and CORS, in front of the stack |
 //! | [`http_service`] | requests for HTTP services, likewise |
 //! | `kind` | classification of requests |
@@ -56,6 +57,7 @@ mod traced;
 mod unparsed;
 mod unread;
 mod unseen;
+pub(crate) mod users;
 mod web;
 mod whole;
 

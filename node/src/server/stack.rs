@@ -251,6 +251,9 @@ impl Stack {
             if !exchange.stack.ready.initialized() && is_forwarded_user_call(&exchange) {
                 Box::pin(exchange.stack.ready.wait()).await;
             }
+            if exchange.connection.unnamed_user().is_some() {
+                Box::pin(super::users::retry_name(exchange.stack.auth(), &exchange.connection)).await;
+            }
             let result = run_layers(&mut exchange).await;
             let finishing = match (result, &exchange.target) {
                 (Ok(response), Target::Grpc(_)) => return exchange.finish(response),

@@ -50,6 +50,13 @@ impl PolicyState {
         self.policy().filter(|_| access == Access::Authenticated)?.routes.find_in_any_case(path)
     }
 
+    /// Whether only its name can tell if the user `uid` is a workload at this node.
+    pub fn needs_name_of(&self, uid: u32) -> bool {
+        let Self::Active { policy, node } = self else { return false };
+        policy.workload_of(&node.name, uid, None).is_none()
+            && policy.workloads.values().any(|it| it.user_name().is_some() && it.runs_on(&node.name))
+    }
+
     /// Whether a rule opens `path` to anonymous callers.
     pub(super) fn opens(&self, path: &str) -> bool {
         let rule = self.policy().and_then(|policy| policy.access.find(path));

@@ -22,7 +22,11 @@ use p2p_runtime::{
     pace::Pace,
 };
 use rustls_pki_types::UnixTime;
-use std::{net::IpAddr, sync::Arc, time::Instant};
+use std::{
+    net::IpAddr,
+    sync::{Arc, OnceLock},
+    time::Instant,
+};
 
 /// Set on calls between nodes: this call has made its one hop and must be served here.
 pub const HOP: HeaderName = HeaderName::from_static("p2p-hop");
@@ -54,7 +58,8 @@ pub struct Connection {
     live: Option<LiveConnection>,
     /// The user who opened it over the local socket or a listener, as reported by the system.
     pub user: Option<LocalUser>,
-    user_name: Option<Arc<str>>,
+    /// Shared by its copies, and empty until a lookup has succeeded.
+    user_name: Option<Arc<OnceLock<String>>>,
     pub(super) via: Option<Box<Via>>,
 }
 
@@ -113,7 +118,19 @@ impl Connection {
     /// Sets the name of that user.
     #[doc(hidden)]
     pub fn with_user_name(self, name: Option<String>) -> Self {
-        Self { user_name: name.map(Into::into), ..self }
+        Self { user_name: Some(Arc::new(name.map(OnceLock::from).unwrap_or_default())), ..self }
+    }
+
+    /// The id of its user, if the name is unknown.
+    pub fn unnamed_user(&self) -> Option<u32> {
+        self.user.filter(|_| self.user_name().is_none()).map(|user| user.uid)
+    }
+
+    /// Sets the name that [`Self::with_user_name`] lacked.
+    pub fn name_user(&self, name: String) {
+        if let Some(known) = &self.user_name {
+            known.get_or_init(|| name);
+        }
     }
 
     /// Marks it as accepted by a `listener` of `node`.
@@ -142,7 +159,7 @@ impl Connection {
     }
 
     pub(super) fn user_name(&self) -> Option<&str> {
-        self.user_name.as_deref()
+        self.user_name.as_ref()?.get().map(String::as_str)
     }
 
     /// The node at the other end. A user of this host who counts as its node is none.

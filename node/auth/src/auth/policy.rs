@@ -126,6 +126,8 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.PolicyService/ExplainForwarded", Access::Node),
     ("p2p.v1.PolicyService/AwaitPolicy", Access::Node),
     ("p2p.v1.PolicyService/FindUsers", Access::Node),
+    // The handler takes coordinators only.
+    ("p2p.v1.PolicyService/ForwardPolicy", Access::Node),
     ("p2p.v1.PolicyService/GetPolicy", Access::Member),
     ("p2p.v1.PolicyService/GetPolicyHistory", Access::Member),
     // The handler takes coordinators only.

@@ -7,7 +7,7 @@ use p2p_config::policy::{NO_RULES, review};
 use p2p_core::{
     NodeId, Role,
     gossip::{HeldPolicy, View},
-    policy::{PolicyRefusal, Revision},
+    policy::{CONFLICT, PolicyRefusal, Revision},
 };
 use p2p_identity::Identity;
 use p2p_proto::v1::{MemberState, PolicyContent, PolicyStamp};
@@ -58,9 +58,11 @@ impl PolicyKeeper {
             return Ok(held.clone());
         }
         if base != own || own != newest {
-            return Err(refused(format!(
+            let mut fault = refused(format!(
                 "the policy is at version {newest}, but this change is based on version {base}; review it with `p2pctl policy diff`"
-            )));
+            ));
+            fault.metadata = (newest > base).then(|| Box::new((CONFLICT, newest.to_string())));
+            return Err(fault);
         }
         let document = match (change, &held) {
             (Change::Document(document), _) => document,

@@ -199,6 +199,14 @@ impl Policy {
         }
     }
 
+    /// The decision of a node without its own `access`. A workload calls at one of its nodes.
+    pub fn decide_typical(&self, requester: &Requester<'_>, path: &str) -> Decision {
+        let home = requester.workload.and_then(|name| self.workloads.get(name)?.nodes.first());
+        let node = home.and_then(|glob| glob.to_string().replace('*', "x").parse().ok());
+        let node: NodeId = node.unwrap_or_else(|| "node".parse().expect("a valid id"));
+        Gate { policy: Some((self, &node)), access: &Rules::default() }.decide(requester, path)
+    }
+
     fn places(&self, name: &str, requester: &Requester<'_>, node: &NodeId) -> bool {
         let entry = requester.forwarded_by.map_or(node, |entry| &entry.name);
         self.workloads.get(name).is_some_and(|workload| {
@@ -307,7 +315,7 @@ impl Decision {
             return "this token's scope does not include the method".to_owned();
         }
         let policy = match self.verdict {
-            Verdict::Unruled => "no policy rule matches".to_owned(),
+            Verdict::Unruled => "no policy rule lists the caller".to_owned(),
             Verdict::Allowed(line) => format!("the rule in line {line} of the policy lists the caller"),
             Verdict::Denied(line) if is_token && !requester.subject_vouched => format!(
                 "the rule in line {line} of the policy does not list the caller, and ignores the subject of a token issued by \
@@ -321,7 +329,9 @@ impl Decision {
                  node in its `via`, by default a coordinator",
                 requester.forwarded_by.map_or("", |node| node.name.as_str())
             ),
-            Verdict::DeniedByDefault => "no rule of the policy matches, and its default is deny".to_owned(),
+            Verdict::DeniedByDefault => {
+                "no rule of the policy lists the caller, and its default is deny".to_owned()
+            }
             Verdict::NotPlaced => {
                 "the policy does not place this workload on the node where the call entered".to_owned()
             }

@@ -40,6 +40,9 @@ pub const HYPHENS_FEATURE: &str = "policy-hyphens";
 /// The feature of nodes that ask each other which version they enforce, and do not look for it in records.
 pub const AWAIT_FEATURE: &str = "policy-await";
 
+/// The key, in the details of an error, of the version that another change has made first.
+pub const CONFLICT: &str = "newer_version";
+
 /// A policy. The default changes nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Policy {
@@ -74,6 +77,11 @@ impl Workload {
     /// Whether `node` may speak for it.
     pub fn runs_on(&self, node: &NodeId) -> bool {
         any_matches(&self.nodes, node)
+    }
+
+    /// Its user, if that is given by name.
+    pub fn user_name(&self) -> Option<&str> {
+        Some(self.user.as_str()).filter(|user| !user.is_empty() && user.parse::<u32>().is_err())
     }
 
     /// Whether it runs as this user.

@@ -125,12 +125,17 @@ impl Revision {
         (stamp.version, stamp.applied_at_ms, &stamp.digest, stamp.signed_at_ms)
     }
 
+    /// Its digest, and those of the versions that it follows, newest first.
+    pub fn lineage(&self) -> impl Iterator<Item = &[u8]> {
+        [&self.stamp.digest[..]].into_iter().chain(self.content.ancestors.chunks(DIGEST_BYTES))
+    }
+
     /// Whether it is known to have been written without knowledge of `older`.
     pub fn conflicts_with(&self, older: &Self) -> bool {
         let ancestors = || self.content.ancestors.chunks(DIGEST_BYTES);
         let remembers =
             ancestors().len() < ANCESTORS || self.content.version - older.content.version <= ANCESTORS as u64;
-        remembers && !ancestors().chain([&self.stamp.digest[..]]).any(|digest| *digest == older.stamp.digest)
+        remembers && !self.lineage().any(|digest| *digest == older.stamp.digest)
     }
 }
 

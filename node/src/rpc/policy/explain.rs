@@ -5,11 +5,11 @@ use crate::{
     config::Listener,
     error::{Fault, Reason},
     rpc::{Parts, members},
-    server::local,
+    server::{local, users},
 };
 use p2p_core::{
     MethodPath, NodeId, Principal, SpiffeId, TokenHolder,
-    policy::{Allow, Decision, Requester, Rules},
+    policy::{Allow, Decision, Policy, Requester, Rules, Workload},
 };
 use p2p_proto::v1::{
     ExplainForwardedRequest, ExplainRequest, ExplainResponse, policy_service_client::PolicyServiceClient,
@@ -18,6 +18,9 @@ use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
 
 /// How long providers have to say what their own `access` does.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a node of a workload has, which asks the providers in turn.
+const HOME_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn invalid(field: &str, error: impl Display) -> Fault {
     Fault::new(Reason::InvalidArgument, format!("{field}: {error}"))
@@ -55,6 +58,15 @@ pub(super) async fn at_entry(
         });
     }
     let who: Allow = request.principal.parse().map_err(|error| invalid("principal", error))?;
+    let policy = parts.router.auth().cluster_policy().policy().cloned().unwrap_or_default();
+    let who = as_meant(who, &policy);
+    let workload = who.workload().and_then(|name| policy.workloads.get(name));
+    // A node's question is not passed on, so there are no loops.
+    if let Some(workload) =
+        workload.filter(|it| !it.runs_on(&parts.facts.node) && caller.connection.peer().is_none())
+    {
+        return Ok(at_home(parts, &policy, workload, &path).await);
+    }
     let user = local_user(parts, &who).await?;
     let principal = who.example(parts.gossip.cluster());
     let mut requester = match &user {
@@ -66,8 +78,50 @@ pub(super) async fn at_entry(
         // Root is an operator only on the socket.
         requester.principal = &Principal::Anonymous;
     }
-    let response = explain(parts, requester, &path, is_raw).await;
+    let mut response = explain(parts, requester, &path, is_raw).await;
+    match (&who, who.workload()) {
+        (_, Some(name)) if workload.is_none() => {
+            response.reason = format!("the policy declares no workload {name}")
+        }
+        (Allow::Subject(_), None) => response.reason += "; this is for a token with that subject",
+        _ => {}
+    }
     Ok(ExplainResponse { principal: who.to_string(), ..response })
+}
+
+/// A bare name means the workload of that name, unless a rule lists it as the subject of a token.
+fn as_meant(who: Allow, policy: &Policy) -> Allow {
+    let is_workload = matches!(&who, Allow::Subject(name) if policy.workloads.contains_key(name.as_str()))
+        && !policy.access.entries().iter().any(|rule| rule.allow.contains(&who));
+    format!("workload:{who}").parse().ok().filter(|_| is_workload).unwrap_or(who)
+}
+
+/// For a workload that does not run here: what the first of its live nodes says.
+async fn at_home(parts: &Parts, policy: &Policy, workload: &Workload, path: &MethodPath) -> ExplainResponse {
+    let here = &parts.facts.node;
+    let view = parts.gossip.view().borrow().clone();
+    let home = view.members.iter().find(|(node, member)| workload.runs_on(node) && member.may_serve());
+    let principal = format!("workload:{}", workload.name);
+    let ask = |_: &NodeId, connection| {
+        let request = ExplainRequest { method: path.to_string(), principal: principal.clone() };
+        async move { PolicyServiceClient::new(connection).explain(request).await }
+    };
+    let homes = home.map(|(node, _)| node.clone()).into_iter().collect();
+    if let Some((node, Ok(response))) = members::ask(parts, homes, HOME_TIMEOUT, ask).await.pop() {
+        let reason =
+            format!("{}; {node} was asked, since the workload does not run on {here}", response.reason);
+        return ExplainResponse { node_id: node.to_string(), principal, reason, ..response };
+    }
+    let requester =
+        Requester { workload: Some(workload.name.as_str()), ..Requester::of(&Principal::Anonymous) };
+    let by_policy = policy.decide_typical(&requester, path.as_str());
+    let nodes = workload.nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let reason = format!(
+        "the workload does not run on {here}, and no node of it ({nodes}) has responded; there it {} call, as {}",
+        if by_policy.allowed { "may" } else { "may not" },
+        by_policy.reason(&requester)
+    );
+    ExplainResponse { principal, reason, ..explain(parts, requester, path, false).await }
 }
 
 /// Whether `listener` turns connections into calls of `path` by `requester`.
@@ -91,7 +145,7 @@ async fn local_user(parts: &Parts, who: &Allow) -> Result<Option<Caller>, Fault>
         workload.filter(|workload| !workload.user.is_empty() && workload.runs_on(&parts.facts.node)),
     ) {
         (Allow::User(uid), _) => Some(*uid),
-        (_, Some(workload)) => local::uid_of(workload.user).await,
+        (_, Some(workload)) => users::uid_of(workload.user).await,
         (_, None) => None,
     };
     let Some(uid) = uid else { return Ok(None) };

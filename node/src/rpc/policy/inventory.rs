@@ -3,14 +3,16 @@
 use crate::{
     config::policy::Inventory,
     rpc::{Parts, members},
-    server::local,
+    server::users,
 };
 use p2p_core::{
     NodeId,
     policy::{Labels, Policy},
 };
-use p2p_proto::v1::{Coverage, FindUsersRequest, policy_service_client::PolicyServiceClient};
-use std::time::Duration;
+use p2p_proto::v1::{
+    Coverage, FindUsersRequest, FindUsersResponse, policy_service_client::PolicyServiceClient,
+};
+use std::{collections::BTreeMap, time::Duration};
 
 /// How long members have to look up users. One that is silent causes no warning.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -19,7 +21,8 @@ const USERS_MAX: usize = 256;
 /// The maximum number of nodes that a warning names.
 const NAMED_MAX: usize = 5;
 
-pub(super) async fn of(parts: &Parts, policy: &Policy) -> Inventory {
+/// Also returns `CheckPolicyResponse.same_user`.
+pub(super) async fn of(parts: &Parts, policy: &Policy) -> (Inventory, BTreeMap<String, String>) {
     let view = parts.gossip.view().borrow().clone();
     let members = || view.members.iter().filter(|(_, member)| !member.evicted);
     let mut inventory =
@@ -38,10 +41,7 @@ pub(super) async fn of(parts: &Parts, policy: &Policy) -> Inventory {
         }
     }
     let users_at = |node: &NodeId| -> Vec<String> {
-        let placed = policy
-            .workloads
-            .values()
-            .filter(|it| it.runs_on(node) && !it.user.is_empty() && it.user.parse::<u32>().is_err());
+        let placed = policy.workloads.values().filter(|it| it.runs_on(node) && it.user_name().is_some());
         placed.map(|workload| workload.user.clone()).collect()
     };
     let here = &parts.facts.node;
@@ -52,24 +52,34 @@ pub(super) async fn of(parts: &Parts, policy: &Policy) -> Inventory {
         request.names = users_at(node);
         async move { PolicyServiceClient::new(connection).find_users(request).await }
     };
-    let asked = members::ask(parts, hosts.map(|(node, _)| node.clone()).collect(), LOOKUP_TIMEOUT, ask).await;
-    let found = asked.into_iter().filter_map(|(node, response)| Some((node, response.ok()?.unknown)));
-    for (node, unknown) in found.chain([(here.clone(), unknown_users(users_at(here)).await)]) {
+    let (asked, own) = tokio::join!(
+        members::ask(parts, hosts.map(|(node, _)| node.clone()).collect(), LOOKUP_TIMEOUT, ask),
+        tokio::time::timeout(LOOKUP_TIMEOUT, find_users(users_at(here))),
+    );
+    let found = asked.into_iter().filter_map(|(node, response)| Some((node, response.ok()?)));
+    let mut same_user = BTreeMap::new();
+    for (node, FindUsersResponse { unknown, uids }) in found.chain([(here.clone(), own.unwrap_or_default())])
+    {
+        for named in policy.workloads.values().filter(|it| it.runs_on(&node) && it.user_name().is_some()) {
+            let numbered = uids.get(&named.user).and_then(|uid| policy.workload_of(&node, *uid, None));
+            same_user.extend(numbered.map(|numbered| (numbered.to_string(), named.name.to_string())));
+        }
         for user in users_at(&node).into_iter().filter(|user| unknown.contains(user)) {
             let nodes = inventory.missing_users.entry(user).or_default();
             nodes.extend((nodes.len() < NAMED_MAX).then(|| node.clone()));
         }
     }
-    inventory
+    (inventory, same_user)
 }
 
-/// Those of `names` that this host lacks.
-pub(super) async fn unknown_users(names: Vec<String>) -> Vec<String> {
-    let mut unknown = Vec::new();
+/// Looks up `names` on this host.
+pub(super) async fn find_users(names: Vec<String>) -> FindUsersResponse {
+    let mut found = FindUsersResponse::default();
     for name in names.into_iter().take(USERS_MAX) {
-        if local::uid_of(name.clone()).await.is_none() {
-            unknown.push(name);
+        match users::uid_of(name.clone()).await {
+            Some(uid) => drop(found.uids.insert(name, uid)),
+            None => found.unknown.push(name),
         }
     }
-    unknown
+    found
 }

@@ -2,6 +2,7 @@
 
 mod explain;
 mod inventory;
+mod signer;
 mod spread;
 
 use super::{Parts, caller, calling_peer, coordinator_only, from_coordinator, note};
@@ -11,20 +12,21 @@ use crate::{
     registry::{LocalService, ServiceError},
     schema::Schema,
 };
-use p2p_cluster::policy::{Change, PolicyKeeper, Version};
-use p2p_core::policy::Revision;
+use p2p_cluster::policy::{PolicyKeeper, Version};
+use p2p_core::policy::{CONFLICT, HYPHENS_FEATURE, Revision};
 use p2p_proto::{
     Timestamp,
     v1::{
         ApplyPolicyRequest, AwaitPolicyRequest, AwaitPolicyResponse, CheckPolicyRequest, CheckPolicyResponse,
         ExplainForwardedRequest, ExplainRequest, ExplainResponse, FindUsersRequest, FindUsersResponse,
-        GetPolicyHistoryRequest, GetPolicyRequest, PolicyHistory, PolicyInfo,
+        ForwardPolicyRequest, ForwardPolicyResponse, GetPolicyHistoryRequest, GetPolicyRequest,
+        PolicyHistory, PolicyInfo,
         policy_service_server::{PolicyService, PolicyServiceServer},
     },
 };
 use std::{
     sync::Arc,
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 use tonic::{Request, Response, Status};
 
@@ -32,6 +34,9 @@ use tonic::{Request, Response, Status};
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a read waits for those that have not confirmed it yet.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The maximum number of outdated members that a response names.
+const OUTDATED_MAX: usize = 10;
 
 /// The service, for the registry.
 pub(crate) fn service(parts: &Parts, keeper: Arc<PolicyKeeper>) -> Result<LocalService, ServiceError> {
@@ -56,6 +61,41 @@ impl Policies {
         let (standing, digest) = (self.keeper.standing(), &revision.stamp.digest);
         info(revision, self.confirmations.count(&self.parts, standing, digest, timeout).await)
     }
+
+    /// Has `change` signed, waits for the members, and reads it back.
+    async fn apply(&self, change: ApplyPolicyRequest, by: String) -> Result<PolicyInfo, Status> {
+        let started = Instant::now();
+        let ForwardPolicyResponse { policy, digest } = self.sign(change, by).await?;
+        let PolicyInfo { version, document, applied_by, applied_at, .. } = policy.unwrap_or_default();
+        // Clients wait 5 s, of which a silent coordinator may have taken three.
+        let timeout = SPREAD_TIMEOUT.saturating_sub(started.elapsed()).max(CONFIRM_TIMEOUT);
+        let counts = self.confirmations.count(&self.parts, self.keeper.standing(), &digest, timeout).await;
+        let held = self.parts.gossip.policy().borrow().0.current.clone();
+        if let Some(winner) =
+            held.filter(|it| it.content.version >= version && it.lineage().all(|it| it != digest))
+        {
+            let why = "a concurrent change at another coordinator has replaced this one; review it with `p2pctl policy diff`";
+            let metadata = Some(Box::new((CONFLICT, winner.content.version.to_string())));
+            return Err(Fault { metadata, ..Fault::new(Reason::Precondition, why) }.to_status());
+        }
+        Ok(PolicyInfo { version, document, applied_by, applied_at, ..counts })
+    }
+
+    async fn check(&self, text: String) -> Result<CheckPolicyResponse, Fault> {
+        let document = tokio::task::spawn_blocking(move || review(&text)).await.map_err(Fault::internal)?;
+        let document =
+            document.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
+        let (inventory, same_user) = inventory::of(&self.parts, &document.policy).await;
+        let warnings = tokio::task::spawn_blocking(move || document.warnings(Some(&inventory))).await;
+        let mut warnings = warnings.map_err(Fault::internal)?;
+        warnings.extend(same_user.iter().map(|(one, other)| {
+            format!(
+                "workloads {one} and {other} have the same Unix user, who counts only as {}",
+                one.min(other)
+            )
+        }));
+        Ok(CheckPolicyResponse { warnings, same_user })
+    }
 }
 
 #[tonic::async_trait]
@@ -72,7 +112,12 @@ impl PolicyService for Policies {
             Some(revision) => self.spread(&revision, CONFIRM_TIMEOUT).await,
             None => PolicyInfo::default(),
         };
-        Ok(Response::new(PolicyInfo { closed, ..info }))
+        let view = self.parts.gossip.view().borrow().clone();
+        // That feature came in the same release as `others:default`.
+        let outdated =
+            PolicyKeeper::too_old(&view, HYPHENS_FEATURE).take(OUTDATED_MAX).map(str::to_owned).collect();
+        let from_coordinator = self.parts.facts.role == p2p_core::Role::Coordinator;
+        Ok(Response::new(PolicyInfo { closed, outdated, from_coordinator, ..info }))
     }
 
     async fn get_policy_history(
@@ -96,20 +141,8 @@ impl PolicyService for Policies {
         &self,
         request: Request<CheckPolicyRequest>,
     ) -> Result<Response<CheckPolicyResponse>, Status> {
-        let text = request.into_inner().document;
-        let checked = async {
-            coordinator_only(&self.parts)?;
-            let document =
-                tokio::task::spawn_blocking(move || review(&text)).await.map_err(Fault::internal)?;
-            let document =
-                document.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
-            let inventory = inventory::of(&self.parts, &document.policy).await;
-            tokio::task::spawn_blocking(move || document.warnings(Some(&inventory)))
-                .await
-                .map_err(Fault::internal)
-        };
-        let warnings = checked.await.map_err(|fault| fault.to_status())?;
-        Ok(Response::new(CheckPolicyResponse { warnings }))
+        coordinator_only(&self.parts).map_err(|fault| fault.to_status())?;
+        self.check(request.into_inner().document).await.map(Response::new).map_err(|fault| fault.to_status())
     }
 
     async fn apply_policy(
@@ -118,17 +151,23 @@ impl PolicyService for Policies {
     ) -> Result<Response<PolicyInfo>, Status> {
         let (by, (_, extensions, message)) =
             (caller(request.extensions())?.proven().to_string(), request.into_parts());
-        let ApplyPolicyRequest { base_version, document, rollback } = message;
+        let ApplyPolicyRequest { base_version, rollback, .. } = message;
         note(&extensions, || {
             format!("{} on version {base_version}", if rollback { "rollback" } else { "document" })
         });
         coordinator_only(&self.parts).map_err(|fault| fault.to_status())?;
-        let (keeper, change) =
-            (self.keeper.clone(), if rollback { Change::Rollback } else { Change::Document(document) });
-        // In a task, so that a caller that goes away cannot leave it stored but not spread.
-        let applied = tokio::spawn(async move { keeper.apply(change, base_version, by).await }).await;
-        let revision = applied.map_err(Fault::internal).flatten().map_err(|fault| fault.to_status())?;
-        Ok(Response::new(self.spread(&revision, SPREAD_TIMEOUT).await))
+        let check = self.check(message.document.clone());
+        let (applied, check) = tokio::try_join!(self.apply(message, by), async { Ok(check.await.ok()) })?;
+        Ok(Response::new(PolicyInfo { check, ..applied }))
+    }
+
+    async fn forward_policy(
+        &self,
+        request: Request<ForwardPolicyRequest>,
+    ) -> Result<Response<ForwardPolicyResponse>, Status> {
+        from_coordinator(request.extensions())?;
+        coordinator_only(&self.parts).map_err(|fault| fault.to_status())?;
+        self.sign_here(request.into_inner()).await.map(Response::new)
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
@@ -151,7 +190,7 @@ impl PolicyService for Policies {
         request: Request<AwaitPolicyRequest>,
     ) -> Result<Response<AwaitPolicyResponse>, Status> {
         // The call's deadline ends the wait.
-        match spread::await_here(self.keeper.standing(), &request.get_ref().digest).await {
+        match spread::await_here(&self.parts, self.keeper.standing(), &request.get_ref().digest).await {
             true => Ok(Response::new(AwaitPolicyResponse {})),
             false => Err(Fault::new(Reason::ShuttingDown, "this node is shutting down").to_status()),
         }
@@ -162,9 +201,7 @@ impl PolicyService for Policies {
         request: Request<FindUsersRequest>,
     ) -> Result<Response<FindUsersResponse>, Status> {
         from_coordinator(request.extensions())?;
-        Ok(Response::new(FindUsersResponse {
-            unknown: inventory::unknown_users(request.into_inner().names).await,
-        }))
+        Ok(Response::new(inventory::find_users(request.into_inner().names).await))
     }
 }
 

@@ -32,9 +32,17 @@ fn can_be_asked(member: &MemberView) -> bool {
     member.records.node.features.iter().any(|feature| feature == AWAIT_FEATURE)
 }
 
-/// Waits until this node, which has this `standing`, enforces the version with `digest`.
-pub(super) async fn await_here(mut standing: watch::Receiver<Standing>, digest: &Bytes) -> bool {
-    standing.wait_for(|standing| is_version(standing.enforced.as_ref(), digest)).await.is_ok()
+/// Waits until this node, which has this `standing`, enforces the version with `digest`, or one that follows it.
+pub(super) async fn await_here(
+    parts: &Parts,
+    mut standing: watch::Receiver<Standing>,
+    digest: &Bytes,
+) -> bool {
+    let follows = |enforced: &PolicyStamp| {
+        let held = parts.gossip.policy().borrow().0.current.clone();
+        held.is_some_and(|held| held.lineage().skip_while(|it| *it != enforced.digest).any(|it| it == digest))
+    };
+    standing.wait_for(|standing| standing.enforced.as_ref().is_some_and(follows)).await.is_ok()
 }
 
 /// The members that fail `has_it`.
@@ -77,7 +85,9 @@ impl Confirmations {
     ) -> PolicyInfo {
         let (mut views, here) = (parts.gossip.view(), &parts.facts.node);
         let view = views.borrow().clone();
-        let has_it = |node: &NodeId, member: &MemberView| self.has(node, member, digest);
+        // A copy, since the count for a later version may replace the entries meanwhile.
+        let known = Self(Mutex::new(lock(&self.0).clone()));
+        let has_it = |node: &NodeId, member: &MemberView| known.has(node, member, digest);
         let asked =
             lacking(&view, has_it).filter(|(node, it)| *node != here && it.may_serve() && can_be_asked(it));
         let asked: Vec<NodeId> = asked.map(|(node, _)| node.clone()).collect();
@@ -91,17 +101,17 @@ impl Confirmations {
             views.wait_for(|view| lacking(view, has_it).all(|(_, it)| can_be_asked(it) || !it.may_serve()));
         let (responses, is_here, _) = tokio::join!(
             members::ask(parts, asked, timeout, ask),
-            tokio::time::timeout(timeout, await_here(standing, digest)),
+            tokio::time::timeout(timeout, await_here(parts, standing, digest)),
             tokio::time::timeout(timeout, async { older_ones.await.is_ok() }),
         );
         let confirming =
             responses.into_iter().filter_map(|(node, response)| response.is_ok().then_some(node));
-        let confirming = confirming.chain((is_here == Ok(true)).then(|| here.clone()));
-        {
-            let mut confirmed = lock(&self.0);
+        let confirming: Vec<_> = confirming.chain((is_here == Ok(true)).then(|| here.clone())).collect();
+        for confirmations in [self, &known] {
+            let mut confirmed = lock(&confirmations.0);
             confirmed.retain(|node, _| view.members.contains_key(node));
             let entry = |node: NodeId| Some((node.clone(), (view.members.get(&node)?.epoch, digest.clone())));
-            confirmed.extend(confirming.filter_map(entry));
+            confirmed.extend(confirming.iter().cloned().filter_map(entry));
         }
         let view = views.borrow().clone();
         counts(&view, has_it)

@@ -137,7 +137,9 @@ async fn a_workload_needs_no_credentials_and_a_stolen_worker_gains_only_its_own(
         (&at_web, &uid, true),
         (&at_web, "admin", false),
         (&admin, "admin", true),
-        (&admin, "workload:orders", false),
+        (&admin, "workload:orders", true),
+        (&admin, "orders", true),
+        (&admin, "workload:order", false),
     ] {
         assert_eq!(explain(at, who).await.allowed, expected, "{who}");
     }
@@ -418,16 +420,16 @@ async fn a_workload_is_a_client_with_credentials() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_policy_outlives_its_evicted_signer() {
     let process = Process::start("stock", Kind::default()).await;
-    let certificates = Certificates::new(&["c1:coordinator", "c2:coordinator", "w1:worker", "g1:worker"]);
+    let certificates = Certificates::new(&["c1:coordinator", "c0:coordinator", "w1:worker", "g1:worker"]);
     let (mut c1, w1) = two_nodes(&certificates, &service(&process, "")).await;
-    let config = certificates.config("c2").set("coordinator_mode", "true").seeds(&[&c1.address.to_string()]);
-    let c2 = TestNode::start(Binary::Node, config).await;
-    let (admin, at_c2) = (certificates.client(&c1, "admin").await, certificates.client(&c2, "admin").await);
-    at_c2.awaits_state("c1", MemberState::Alive).await;
-    at_c2.awaits_state("w1", MemberState::Alive).await;
+    let config = certificates.config("c0").set("coordinator_mode", "true").seeds(&[&c1.address.to_string()]);
+    let c0 = TestNode::start(Binary::Node, config).await;
+    let (admin, at_c0) = (certificates.client(&c1, "admin").await, certificates.client(&c0, "admin").await);
+    at_c0.awaits_state("c1", MemberState::Alive).await;
+    at_c0.awaits_state("w1", MemberState::Alive).await;
     admin.awaits_state("w1", MemberState::Alive).await;
-    apply(&at_c2, "default: deny").await;
-    let evict = EvictRequest { node_id: "c2".to_owned(), ..EvictRequest::default() };
+    apply(&at_c0, "default: deny").await;
+    let evict = EvictRequest { node_id: "c0".to_owned(), ..EvictRequest::default() };
     ClusterServiceClient::new(admin.channel.clone()).evict(evict).await.unwrap();
     c1.logs("signed the policy again").await;
     awaits_refusal(&certificates.client(&w1, "admin").await, "its default is deny").await;

@@ -1,0 +1,82 @@
+//! Which coordinator signs a change. Of two versions with one base, only one survives, so all changes go to the live coordinator
+//! with the lowest name. That is no election: whoever gets no help from it signs the change itself.
+
+use super::{Policies, info};
+use crate::{
+    error::Fault,
+    rpc::{Parts, members},
+};
+use p2p_cluster::policy::Change;
+use p2p_core::{NodeId, Role, policy::CONFLICT};
+use p2p_proto::v1::{
+    ApplyPolicyRequest, ForwardPolicyRequest, ForwardPolicyResponse, PolicyInfo,
+    policy_service_client::PolicyServiceClient,
+};
+use std::time::Duration;
+use tonic::Status;
+use tonic_types::StatusExt as _;
+
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The live coordinators whose names are lower than this one's, lowest first.
+fn preferred(parts: &Parts) -> Vec<NodeId> {
+    let view = parts.gossip.view().borrow().clone();
+    let lower = view.members.iter().filter(|(node, _)| **node < parts.facts.node);
+    let live = lower.filter(|(_, member)| member.role() == Role::Coordinator && member.may_serve());
+    live.map(|(node, _)| node.clone()).collect()
+}
+
+/// `None` if no other coordinator takes the change.
+async fn forward(
+    parts: &Parts,
+    request: &ForwardPolicyRequest,
+) -> Option<Result<ForwardPolicyResponse, Status>> {
+    for node in preferred(parts) {
+        let Ok(connection) = members::connect(parts, &node).await else { continue };
+        match PolicyServiceClient::new(connection).forward_policy(request.clone()).await {
+            Ok(response) => return Some(Ok(response.into_inner())),
+            Err(status)
+                if status.get_details_error_info().is_some_and(|it| it.metadata.contains_key(CONFLICT)) =>
+            {
+                let details = status.details().to_vec();
+                return Some(Err(Status::with_details(status.code(), status.message(), details.into())));
+            }
+            // It is older or in trouble, or this node will find the same mistake.
+            Err(_) => {}
+        }
+    }
+    None
+}
+
+impl Policies {
+    pub(super) async fn sign(
+        &self,
+        change: ApplyPolicyRequest,
+        by: String,
+    ) -> Result<ForwardPolicyResponse, Status> {
+        let mut request = ForwardPolicyRequest::default();
+        request.change = Some(change);
+        request.applied_by = by;
+        match tokio::time::timeout(FORWARD_TIMEOUT, forward(&self.parts, &request)).await {
+            Ok(Some(result)) => result,
+            Ok(None) | Err(_) => self.sign_here(request).await,
+        }
+    }
+
+    pub(super) async fn sign_here(
+        &self,
+        request: ForwardPolicyRequest,
+    ) -> Result<ForwardPolicyResponse, Status> {
+        let ApplyPolicyRequest { base_version, document, rollback } = request.change.unwrap_or_default();
+        let change = if rollback { Change::Rollback } else { Change::Document(document) };
+        let keeper = self.keeper.clone();
+        // In a task, so that a caller that goes away cannot leave it stored but not spread.
+        let applied =
+            tokio::spawn(async move { keeper.apply(change, base_version, request.applied_by).await }).await;
+        let revision = applied.map_err(Fault::internal).flatten().map_err(|fault| fault.to_status())?;
+        Ok(ForwardPolicyResponse {
+            policy: Some(info(&revision, PolicyInfo::default())),
+            digest: revision.stamp.digest.clone(),
+        })
+    }
+}
