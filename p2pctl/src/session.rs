@@ -14,14 +14,13 @@ use std::{
     cell::OnceCell,
     fs, io,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 mod lasting;
-mod rate_limit;
 mod token;
 
 pub(crate) use lasting::{Lasting, endpoints_of, may_pass};
-pub(crate) use rate_limit::paced;
 pub(crate) use token::TokenSource;
 
 /// Advice for callers that the node does not accept.
@@ -40,6 +39,14 @@ pub(crate) const WAITING: &str = "waiting for the answer";
 
 /// How many of the coordinators' addresses that a node names are tried.
 const COORDINATORS_TRIED: usize = 16;
+
+/// How long a request waits for a node's rate limit. The lowest limit allows one request a minute.
+pub(crate) const RATE_LIMIT_WAIT: Duration = Duration::from_secs(60);
+
+/// Connects to a node. All commands do it here, so that each of their requests waits for rate limits.
+pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, ConnectError> {
+    Ok(Connection::connect(options).await?.waiting_for_rate_limits(RATE_LIMIT_WAIT))
+}
 
 impl<'a> Session<'a> {
     /// A session with the node that the flags name. It does not connect yet.
@@ -64,8 +71,7 @@ impl<'a> Session<'a> {
 
     /// The connection follows the files that `options` came from, since a command may outlive their contents.
     async fn dial(&self, options: &ConnectOptions) -> Result<Connection, ConnectError> {
-        let connection =
-            waiting(&format!("connecting to {}", options.endpoint), Connection::connect(options)).await?;
+        let connection = waiting(&format!("connecting to {}", options.endpoint), connect(options)).await?;
         let mut files = CredentialFiles::default();
         files.ca.clone_from(&self.global.ca);
         files.cert.clone_from(&self.global.cert);

@@ -9,6 +9,7 @@
 //! other call is never resent.
 
 mod entries;
+pub(crate) mod pacing;
 mod stream;
 
 use crate::{
@@ -269,17 +270,25 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let pool = self.pool();
-        Box::pin(async move {
-            let Some(limit) = deadline(request.headers()) else { return call(pool, request).await };
-            let limit = limit.saturating_add(DEADLINE_SLACK);
-            tokio::time::timeout(limit, call(pool, request)).await.unwrap_or_else(|_elapsed| {
-                let mut status = Status::deadline_exceeded("no answer in time");
-                status.set_source(Arc::new(TimeoutExpired(())));
-                Err(status)
-            })
-        })
+        match (request.extensions().get::<pacing::Pacing>(), deadline(request.headers())) {
+            (Some(&pacing), _) => Box::pin(pacing.call(self.clone(), request)),
+            (None, Some(limit)) => Box::pin(call_within(limit, self.pool(), request)),
+            (None, None) => Box::pin(call(self.pool(), request)),
+        }
     }
+}
+
+async fn call_within(
+    limit: Duration,
+    pool: Arc<Pool<Entries>>,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
+    let limit = limit.saturating_add(DEADLINE_SLACK);
+    tokio::time::timeout(limit, call(pool, request)).await.unwrap_or_else(|_elapsed| {
+        let mut status = Status::deadline_exceeded("no answer in time");
+        status.set_source(Arc::new(TimeoutExpired(())));
+        Err(status)
+    })
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ mod services;
 pub use insight::Tap;
 
 use crate::{
-    channel::Channel,
+    channel::{Channel, pacing::Pacing},
     endpoint::Endpoint,
     error::{CallError, ConnectError},
     refusal::refusal,
@@ -141,13 +141,27 @@ impl fmt::Debug for Token {
 pub struct Connection {
     channel: Channel,
     options: Arc<ConnectOptions>,
+    rate_limit_wait: Duration,
 }
 
 impl Connection {
     /// Connects to the first node that answers, and completes the TLS handshake.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let channel = Channel::connect(options).await?;
-        Ok(Self { channel, options: Arc::new(options.clone()) })
+        Ok(Self { channel, options: Arc::new(options.clone()), rate_limit_wait: Duration::ZERO })
+    }
+
+    /// The same connection, with another timeout for each attempt of a request.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        let options = ConnectOptions { timeout, ..ConnectOptions::clone(&self.options) };
+        Self { options: Arc::new(options), ..self.clone() }
+    }
+
+    /// The same connection, whose requests wait for a node's rate limit for up to `max_wait`. Calls over [`Self::channel`] do not.
+    #[must_use]
+    pub fn waiting_for_rate_limits(&self, max_wait: Duration) -> Self {
+        Self { rate_limit_wait: max_wait, ..self.clone() }
     }
 
     /// The channel, for generated clients of your own services. It reaches any method of any node in the cluster.
@@ -191,10 +205,7 @@ impl Connection {
             // The timeout applies only to the start of the response.
             request.metadata_mut().remove(GRPC_TIMEOUT);
         }
-        let timeout = self.options.timeout;
-        let answer = tokio::time::timeout(timeout, client.events(request)).await;
-        let answer = answer.unwrap_or_else(|_elapsed| Err(Status::deadline_exceeded("no answer in time")));
-        let events = self.answer(answer).await?;
+        let events = self.answer(client.events(request).await).await?;
         Ok(Events { events, connection: self.clone(), until: (!follow).then(|| self.answer_end()) })
     }
 
@@ -298,12 +309,15 @@ impl Connection {
         let least = if self.options.strict { Duration::ZERO } else { least };
         let timeout = self.options.timeout.max(least);
         let options = ConnectOptions { timeout, ..ConnectOptions::clone(&self.options) };
-        Self { channel: self.channel.clone(), options: Arc::new(options) }
+        Self { options: Arc::new(options), ..self.clone() }
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.options.timeout);
+        request
+            .extensions_mut()
+            .insert(Pacing { timeout: self.options.timeout, max_wait: self.rate_limit_wait });
         request
     }
 

@@ -136,6 +136,14 @@ impl CallError {
         status.get_details_error_info().is_some_and(|info| info.metadata.contains_key("principal"))
     }
 
+    /// Whether a change of the policy has failed because another came first.
+    pub fn is_conflict(&self) -> bool {
+        let Self::Status(status) = self else { return false };
+        status
+            .get_details_error_info()
+            .is_some_and(|info| info.metadata.contains_key(p2p_core::policy::CONFLICT))
+    }
+
     /// The kind of the failure.
     pub fn kind(&self) -> ErrorKind {
         match self {

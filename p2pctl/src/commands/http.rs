@@ -1,12 +1,17 @@
 //! HTTP GET requests to the node, with the CA, certificate and token of the session.
 
-use crate::{error::Failure, output::progress::waiting, session::Session};
+use crate::{
+    error::Failure,
+    output::progress::waiting,
+    session::{RATE_LIMIT_WAIT, Session},
+};
 use p2p_client::{
     ConnectError, ConnectOptions,
     error::{connect_error, files_error},
     refusal::refusal,
 };
-use reqwest::{Certificate, Client, Response, StatusCode};
+use reqwest::{Certificate, Client, Response, StatusCode, header::RETRY_AFTER};
+use std::time::{Duration, Instant};
 
 /// The largest accepted body, in bytes; 10,000 metric series take about 2 MB.
 const MAX_BODY_BYTES: usize = 64 * 1024 * 1024;
@@ -21,19 +26,31 @@ pub(crate) struct Answer {
 pub(crate) async fn get(session: &Session<'_>, path: &str) -> Result<Answer, Failure> {
     let options = session.connect_options()?;
     let client = client(&options, session)?;
-    let uri = options.endpoint.uri(path);
-    let mut request = client.get(uri);
-    if let Some(token) = &options.token {
-        request = request.header("authorization", token.header().clone());
-    }
-    let response = waiting(&format!("waiting for {}", options.endpoint), request.send()).await;
-    let response = match response {
-        Ok(response) => response,
-        Err(error) => return Err(failure(&error, &options, session).await),
+    let started = Instant::now();
+    let response = loop {
+        let mut request = client.get(options.endpoint.uri(path));
+        if let Some(token) = &options.token {
+            request = request.header("authorization", token.header().clone());
+        }
+        let response = match waiting(&format!("waiting for {}", options.endpoint), request.send()).await {
+            Ok(response) => response,
+            Err(error) => return Err(failure(&error, &options, session).await),
+        };
+        match retry_after(&response)
+            .filter(|pause| started.elapsed().saturating_add(*pause) < RATE_LIMIT_WAIT)
+        {
+            Some(pause) => tokio::time::sleep(pause).await,
+            None => break response,
+        }
     };
     let status = response.status();
     let body = read(response, &options, session).await?;
     Ok(Answer { status, body })
+}
+
+fn retry_after(response: &Response) -> Option<Duration> {
+    let seconds = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
+    (response.status() == StatusCode::TOO_MANY_REQUESTS).then(|| Duration::from_secs(seconds))
 }
 
 impl Answer {

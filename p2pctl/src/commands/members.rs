@@ -5,7 +5,7 @@ use p2p_proto::v1::{MemberState, NodeInfo};
 
 /// Connects to a node, and returns the connection and the members that the node knows, including itself.
 pub(crate) async fn nodes_at(options: &ConnectOptions) -> Result<(Connection, Vec<NodeInfo>), CallError> {
-    let connection = Connection::connect(options).await?;
+    let connection = crate::session::connect(options).await?;
     let nodes = connection.list_nodes().await?;
     Ok((connection, nodes))
 }

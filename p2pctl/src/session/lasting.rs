@@ -1,6 +1,6 @@
 //! Requests that outlive the node that answers them: `--watch`, `--follow` and `top`.
 
-use super::{Session, WAITING, paced};
+use super::{Session, WAITING};
 use crate::{
     error::Failure,
     output::{Output, progress::waiting},
@@ -18,7 +18,7 @@ impl Session<'_> {
     /// A connection that fails over to other nodes of the cluster, and the members known to the first node.
     pub(crate) async fn connect_to_any(&self) -> Result<(Connection, Vec<NodeInfo>), Failure> {
         let connection = self.connect().await?;
-        let nodes = self.answer(paced(Duration::MAX, async || connection.list_nodes().await)).await?;
+        let nodes = self.answer(connection.list_nodes()).await?;
         let mut options = self.connect_options()?;
         options.others = others(&options, &nodes);
         if options.others.is_empty() {
@@ -78,7 +78,7 @@ impl<'a> Lasting<'a> {
         let (mut pause, longest) = PAUSES;
         let mut failed = 0;
         loop {
-            let request = paced(Duration::MAX, async || question(&self.connection).await);
+            let request = question(&self.connection);
             let error = match waiting(WAITING, request).await {
                 Ok(answer) => {
                     self.answered(failed > 1).await;

@@ -3,6 +3,7 @@
 //! All tests share one process. They take ports from `p2p_testkit`, and one that changes process-wide state runs through
 //! `p2p_testkit::rerun`.
 
+mod access;
 mod ca;
 mod certs;
 mod cluster;

@@ -87,3 +87,11 @@ fn concurrent_allows_lose_no_rule() {
         assert_eq!(document.matches("workload:").count(), 3, "{document}");
     }
 }
+
+#[test]
+fn a_user_is_one_workload_whether_given_by_name_or_by_uid() {
+    let host = Host::coordinator();
+    host.works(&host.as_admin("policy allow db --workload named --user root --nodes *"));
+    let refusal = host.fails(&host.as_admin("policy allow api --workload by-uid --user 0 --nodes *"), 2);
+    assert!(refusal.contains("use --workload named"), "{refusal}");
+}

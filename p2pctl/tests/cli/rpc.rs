@@ -100,3 +100,27 @@ fn methods_of_every_kind_are_called_and_all_nodes_at_once() {
     assert!(out.contains("rpc Broadcast(BroadcastRequest) returns (stream BroadcastResponse);"), "{out}");
     assert!(out.contains("message BroadcastResponse {"), "{out}");
 }
+
+#[test]
+fn every_command_but_a_call_waits_for_the_rate_limit() {
+    let mut node = crate::support::node::Node::new(60);
+    let limits = [("P2PNODE_RATE_LIMIT_ENABLED", "true"), ("P2PNODE_RATE_LIMIT_DEFAULT_BURST", "1")];
+    node.start(&[limits[0], limits[1], ("P2PNODE_RATE_LIMIT_HEALTH_BURST", "1")]);
+    let run = |line: &str| node.p2pctl(&line.split(' ').collect::<Vec<_>>());
+    for line in [
+        "health",
+        "cluster nodes",
+        "cluster events",
+        "token revoke --subject a",
+        "policy allow db --workload a --nodes c",
+    ] {
+        for output in [run(line), run(line)] {
+            assert!(output.status.success(), "{line}: {output:?}");
+        }
+    }
+    // The request for the schema uses up the burst.
+    let mut strict = crate::support::node::Node::new(60);
+    strict.start(&[limits[0], limits[1], ("P2PNODE_RATE_LIMIT_DEFAULT_REQUESTS", "2")]);
+    let refused = strict.p2pctl(&["rpc", "call", "p2p.v1.SystemService/Echo", "{}"]);
+    assert!(text(&refused.stderr).contains("rate limit"), "{refused:?}");
+}

@@ -6,7 +6,7 @@ use p2p_proto::v1::{
     GetNodeStatsRequest, GetStatsRequest, Stats, TapRequest, TapResponse,
     insight_service_client::InsightServiceClient,
 };
-use tonic::{Status, Streaming};
+use tonic::Streaming;
 
 /// The calls of the cluster, as they end.
 #[derive(Debug)]
@@ -42,9 +42,10 @@ impl Connection {
     /// Taps the calls that `request` selects, at the connected coordinator.
     pub async fn tap(&self, request: TapRequest) -> Result<Tap, CallError> {
         let mut client = InsightServiceClient::new(self.channel());
-        let response = tokio::time::timeout(self.options.timeout, client.tap(request)).await;
-        let response =
-            response.unwrap_or_else(|_elapsed| Err(Status::deadline_exceeded("no response in time")));
+        let mut request = self.request(request);
+        // The timeout applies only to the start of the response.
+        request.metadata_mut().remove(super::GRPC_TIMEOUT);
+        let response = client.tap(request).await;
         Ok(Tap { responses: self.answer(response).await?, connection: self.clone() })
     }
 }

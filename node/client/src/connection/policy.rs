@@ -3,8 +3,8 @@
 use super::Connection;
 use crate::CallError;
 use p2p_proto::v1::{
-    ApplyPolicyRequest, CheckPolicyRequest, ExplainRequest, ExplainResponse, GetPolicyHistoryRequest,
-    GetPolicyRequest, PolicyInfo, policy_service_client::PolicyServiceClient,
+    ApplyPolicyRequest, CheckPolicyRequest, CheckPolicyResponse, ExplainRequest, ExplainResponse,
+    GetPolicyHistoryRequest, GetPolicyRequest, PolicyInfo, policy_service_client::PolicyServiceClient,
 };
 
 impl Connection {
@@ -23,10 +23,15 @@ impl Connection {
 
     /// The warnings about a document, as the connected coordinator sees the cluster.
     pub async fn check_policy(&self, document: &str) -> Result<Vec<String>, CallError> {
+        Ok(self.review_policy(document).await?.warnings)
+    }
+
+    /// [`Self::check_policy`] with the whole response.
+    pub async fn review_policy(&self, document: &str) -> Result<CheckPolicyResponse, CallError> {
         let mut request = CheckPolicyRequest::default();
         document.clone_into(&mut request.document);
         let answer = PolicyServiceClient::new(self.channel()).check_policy(self.request(request)).await;
-        Ok(self.answer(answer).await?.warnings)
+        self.answer(answer).await
     }
 
     /// Replaces the policy, at the connected coordinator.

@@ -8,6 +8,10 @@ use p2p_proto::v1::{
     GossipFrame, GossipMessage, Hello, OwnerState, OwnerStates, PolicyOffer, PolicyStamp, RevocationSegment,
     RevocationSegments, SignedPolicy, gossip_message::Kind,
 };
+use p2pctl_edit::{
+    policy::{Declaration, Draft, Grant, Methods, Others, workload_entry},
+    yaml,
+};
 use prost::Message as _;
 use std::{fmt::Display, fs, str::FromStr};
 
@@ -18,7 +22,7 @@ pub(crate) struct Target {
 }
 
 /// All targets.
-pub(crate) const TARGETS: [Target; 14] = [
+pub(crate) const TARGETS: [Target; 15] = [
     Target { name: "frame", run: frame },
     Target { name: "message", run: message },
     Target { name: "packet", run: |bytes| feed(Kind::Membership(bytes.to_vec().into())) },
@@ -27,6 +31,7 @@ pub(crate) const TARGETS: [Target; 14] = [
     Target { name: "policy", run: policy },
     Target { name: "config", run: config },
     Target { name: "drop_in", run: drop_in },
+    Target { name: "edit", run: edit },
     Target { name: "proxy", run: proxy },
     Target { name: "portable", run: portable_globs },
     Target { name: "names", run: names },
@@ -99,6 +104,40 @@ listeners: [{listen: 8000}]";
     let directory = tempfile::Builder::new().prefix("node").suffix(".d").tempdir().expect("a directory");
     fs::write(directory.path().join("shop.yaml"), bytes).expect("a file");
     assert_printable(Config::from_yaml_at(MAIN, &directory.path().with_extension("yaml")));
+}
+
+/// Edits a text as a configuration and as a policy. An edit may be refused, but one that succeeds has its effect.
+fn edit(bytes: &[u8]) {
+    let Ok(text) = str::from_utf8(bytes) else { return };
+    let entries = p2p_config::raw::entries(text, "node.yaml").unwrap_or_default();
+    for key in entries.iter().take(2).map(|(key, _)| key.as_str()).chain(["labels"]) {
+        for value in [None, entries.last().map(|(_, value)| value)] {
+            if let Ok(Some(splice)) = yaml::edit(text, key, value) {
+                assert_eq!(yaml::edit(&splice.apply(text), key, value), Ok(None));
+            }
+        }
+    }
+    edit_policy(text);
+}
+
+fn edit_policy(text: &str) -> Option<()> {
+    let methods = Methods { glob: "a.B/*".parse().expect("a glob"), protocol: None };
+    let nodes = vec!["web-1".parse().expect("a glob")];
+    let workload = Declaration { name: node("shop"), user: Some("shop".to_owned()), nodes, replace: true };
+    let caller = workload_entry(&workload.name);
+    let stored = |draft: &Draft| Some(Draft::new(&draft.finish().ok()?).expect("a valid policy"));
+
+    let mut draft = Draft::new(text).ok()?;
+    draft.set_default(true).ok()?;
+    draft.declare(&workload, &methods.glob).ok()?;
+    draft
+        .allow(&Grant { methods: methods.clone(), workload: workload.name, others: Others::ByDefault })
+        .ok()?;
+    draft = stored(&draft)?;
+    assert!(draft.policy().default_deny && draft.admission(&methods, &caller).is_some());
+    draft.disallow(&methods.glob, std::slice::from_ref(&caller)).ok()?;
+    assert!(!stored(&draft)?.policy().access.find("a.B/Get").expect("a rule").allow.contains(&caller));
+    Some(())
 }
 
 /// Errors, with the lines that were located for them, are printed to terminals.

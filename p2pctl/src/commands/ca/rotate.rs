@@ -7,7 +7,7 @@ use crate::{
         progress::waiting_since,
         table::{Cell, Table, Tone},
     },
-    session::{Session, paced},
+    session::Session,
 };
 use clap::Args;
 use p2p_client::Connection;
@@ -99,10 +99,7 @@ async fn ask(
 ) -> Result<RotateCaStatus, Failure> {
     let force_nodes = args.force.iter().map(ToString::to_string).collect();
     let request = RotateCaRequest { action: action.into(), force_nodes };
-    let wait = if args.no_wait || args.status { Duration::ZERO } else { Duration::MAX };
-    let rotate = async |connection: &Connection| {
-        paced(wait, async || connection.rotate_ca(request.clone()).await).await
-    };
+    let rotate = async |connection: &Connection| connection.rotate_ca(request.clone()).await;
     session.at_coordinator(output, rotate).await
 }
 

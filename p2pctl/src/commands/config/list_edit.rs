@@ -62,7 +62,7 @@ impl ListOptions {
             let advise =
                 |failure: Failure| failure.hint("Nothing was written; --no-reload only edits the file");
             let connection = session.connect().await.map_err(advise)?;
-            let running = session.answer_paced(async || connection.config().await).await?;
+            let running = session.answer(connection.config()).await?;
             same_file(&self.file, &running.file, &session.global().endpoint, "pass --no-reload")?;
             let overrides = [GivenBy::Environment.word(), GivenBy::Argument.word()];
             if running.settings.iter().any(|it| it.key == key && overrides.contains(&it.given_by.as_str())) {

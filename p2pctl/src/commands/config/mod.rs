@@ -3,43 +3,33 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`mod@file`] | the file option; reading the file, and replacing it atomically |
-//! | [`layout`] | the position of each entry in the text |
-//! | [`edit`] | finds the single replacement that makes an edit, and verifies its result |
-//! | [`splice`] [`parts`] | changes to an entry; changes within a list or mapping that keep its comments |
 //! | [`list_edit`] | an edit of one list that is put in force or undone, for other verbs |
 //! | [`effect`] | when a running node applies a changed value |
-//! | [`render`] | values as YAML text |
 //! | [`template`] | the file of a new node, with every key explained |
 //! | [`patch`] | a change in the format of `diff -u` |
 //! | [`reload`] | reloading a running node |
 //! | [`running`] | comparison of a file with a running node |
 //!
 //! ```text
-//! file ─ layout ─ edit (splice) ─ parse the result as the node does ─ compare with the intent ─ replace atomically
+//! file ─ edit (p2pctl-edit) ─ parse the result as the node does ─ compare with the intent ─ replace atomically
 //! ```
 
 mod defaults;
 mod diff;
-pub(crate) mod edit;
 pub(crate) mod effect;
 pub(crate) mod file;
 mod get;
 mod init;
-mod layout;
 pub(crate) mod list_edit;
-mod parts;
 mod patch;
 mod reload;
-mod render;
 mod running;
 mod set;
-mod splice;
 pub(crate) mod template;
-#[cfg(test)]
-mod tests;
 mod unset;
 mod validate;
 
+use p2pctl_edit::yaml::{self as edit, render};
 pub(crate) use render::shown;
 pub(crate) use set::update;
 

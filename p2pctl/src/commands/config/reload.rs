@@ -3,7 +3,7 @@
 use crate::{
     error::{Exit, Failure, Outcome},
     output::{Output, printable, progress::waiting},
-    session::{Session, paced},
+    session::Session,
 };
 use clap::Args;
 use p2p_proto::v1::ReloadResponse;
@@ -50,7 +50,7 @@ pub(super) async fn run(args: &ReloadArgs, session: &Session<'_>, output: &Outpu
 /// Reloads the session's node.
 pub(super) async fn ask(session: &Session<'_>, dry_run: bool) -> Result<Reload, Failure> {
     let connection = session.connect().await?;
-    let reload = paced(session.global().timeout, async || connection.reload(dry_run).await);
+    let reload = connection.reload(dry_run);
     let answer = waiting("the node reads its configuration", reload)
         .await
         .map_err(|error| session.call_failure(&error))?;

@@ -126,7 +126,7 @@ async fn dial(options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unask
 
 async fn dial_at(options: &ConnectOptions, node: &NodeInfo, endpoint: Endpoint) -> Result<Answer, Unasked> {
     let options = ConnectOptions { endpoint, others: Vec::new(), ..options.clone() };
-    match Connection::connect(&options).await {
+    match crate::session::connect(&options).await {
         Ok(connection) => ask(&connection, node).await,
         // The entry was reached over its socket, without files; other nodes require some.
         Err(ConnectError::NoCa) => Err(Unasked::NoAdmin),

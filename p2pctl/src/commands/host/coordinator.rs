@@ -119,7 +119,7 @@ async fn connect(token: &JoinToken, address: SocketAddr, patience: Duration) -> 
     let endpoint = address.to_string().parse().map_err(|why| Failure::other(format!("{address}: {why}")))?;
     let mut options = ConnectOptions::new(endpoint);
     (options.tls, options.timeout) = (Some(tls), patience);
-    match (Connection::connect(&options).await, verifier.take_refusal()) {
+    match (crate::session::connect(&options).await, verifier.take_refusal()) {
         (Ok(connection), _) => Ok(connection),
         (Err(_), Some(refused)) => Err(Failure::untrusted(format!(
             "{address} is not the coordinator that the join token is for: {refused}. Nothing was sent"

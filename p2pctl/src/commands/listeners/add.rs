@@ -121,7 +121,7 @@ async fn protocol(
     let connection = session.connect().await.map_err(advise)?;
     let started = Instant::now();
     loop {
-        let services = session.answer_paced(async || connection.list_services().await).await?;
+        let services = session.answer(connection.list_services()).await?;
         if let Some(protocol) = protocol_of(&services, &name).or(fallback) {
             if args.protocol.is_some_and(|given| given != protocol) {
                 return Err(Failure::usage(format!("{name} speaks {}; omit --protocol", protocol.word())));
@@ -173,7 +173,7 @@ fn changed_fields(
 /// A reload tolerates a port that was already busy when the node started.
 async fn check_open(listen: SocketAddr, session: &Session<'_>) -> Result<(), Failure> {
     let connection = session.connect().await?;
-    let stats = session.answer_paced(async || connection.node_stats().await).await?;
+    let stats = session.answer(connection.node_stats()).await?;
     if stats.listeners.iter().any(|it| !it.open && it.listen == listen.to_string()) {
         return Err(
             Failure::other(format!("{listen} is configured, but not open")).hint("`p2pctl health` says why")

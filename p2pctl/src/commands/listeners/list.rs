@@ -28,7 +28,7 @@ pub(crate) struct ListArgs {}
 /// Runs the verb.
 pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
     let connection = session.connect().await?;
-    let stats = session.answer_paced(async || connection.node_stats().await).await?;
+    let stats = session.answer(connection.node_stats()).await?;
     // Findings came with the same release.
     if !stats.has_findings {
         return Err(Failure::other("this node is too old to report its listeners")

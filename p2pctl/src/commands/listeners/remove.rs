@@ -51,7 +51,7 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
     }
     if let (Some(name), Some(listen), false) = (&name, shared, args.edit.no_reload) {
         let connection = session.connect().await?;
-        let services = session.answer_paced(async || connection.list_services().await).await?;
+        let services = session.answer(connection.list_services()).await?;
         if protocol_of(&services, name) == Some(Protocol::Grpc) {
             return Err(Failure::usage(format!(
                 "{name} shares its listener with all gRPC and HTTP services"

@@ -1,39 +1,36 @@
 //! `p2pctl policy allow`
 
 use super::{
-    apply::report,
-    check::CLUSTER_TIMEOUT,
-    diff::between,
-    grant::{Edited, Grant},
+    check,
+    edit::{EditOptions, refused},
+    methods,
 };
 use crate::{
-    commands::{config::file::FileOption, listeners},
-    error::{Exit, Failure, Outcome},
-    output::{Output, printable, quoted},
+    error::{Failure, Outcome},
+    output::Output,
     session::Session,
 };
 use clap::Args;
-use p2p_client::Connection;
-use p2p_core::{NodeId, Protocol, policy::NameGlob};
-use p2p_proto::v1::{ApplyPolicyRequest, GetPolicyRequest};
-use serde::Serialize;
-use std::path::{Path, PathBuf};
+use p2p_core::{NodeId, Protocol, policy::NameGlob, scope::MethodGlob};
+use p2pctl_edit::policy::{Declaration, Draft, Grant, Methods, Others, argument, listed};
+use std::collections::BTreeSet;
 
-/// How often the edit is redone because somebody else changed the policy first.
-const MAX_CONFLICTS: usize = 100;
+/// The maximum number of other callers that the summary names.
+const NAMED_MAX: usize = 8;
 
 /// Lets a workload call a service
 ///
 /// Use it after `listeners add`. It declares the workload, adds it to the service's rule, and prints the diff. Comments and
-/// other rules stay, and repeating it changes nothing.
+/// other rules stay, and repeating it changes nothing. It says who else is admitted.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy allow db.orders --workload shop --user shop --nodes 'web-*'
   p2pctl policy allow shop-api/GET --workload cron --nodes web-1 --dry-run")]
 pub(crate) struct AllowArgs {
-    /// The service, or SERVICE/METHOD for one gRPC method or HTTP verb
-    service: String,
+    /// The service, SERVICE/METHOD for one gRPC method or HTTP verb, or a pattern such as 'shop.*'
+    #[arg(value_parser = methods::parse)]
+    service: MethodGlob,
     /// The callers' name in the policy
     #[arg(long, value_name = "NAME")]
     workload: NodeId,
@@ -43,130 +40,109 @@ pub(crate) struct AllowArgs {
     /// Their nodes, where * is any text; required for a new workload
     #[arg(long, value_delimiter = ',', num_args = 1..)]
     nodes: Vec<NameGlob>,
-    /// grpc, http or tcp; by default as registered, or else grpc for names like shop.Orders
+    /// Correct the workload: --user and --nodes replace its earlier ones, for all its services
+    #[arg(long)]
+    replace: bool,
+    /// grpc, http or tcp; by default as registered
     #[arg(long)]
     protocol: Option<Protocol>,
-    /// Edit this file instead of the policy in force
-    #[arg(long)]
-    pub(crate) file: Option<PathBuf>,
-    /// Print the diff, and change nothing
-    #[arg(long)]
-    dry_run: bool,
-}
-
-/// The structured output if nothing is applied.
-#[derive(Serialize)]
-struct Proposed<'a> {
-    diff: &'a str,
-    warnings: &'a [String],
+    #[command(flatten)]
+    pub(super) edit: EditOptions,
 }
 
 /// Runs the verb.
 pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let (service, method) = args.service.split_once('/').unwrap_or((&args.service, "*"));
-    let protocol = match args.protocol {
-        Some(protocol) => protocol,
-        None => protocol_of(service, session).await,
-    };
-    let invalid = |_| Failure::usage(format!("{:?} is neither SERVICE nor SERVICE/METHOD", args.service));
-    let grant = Grant {
-        methods: format!("{service}/{method}").parse().map_err(invalid)?,
-        workload: args.workload.clone(),
+    let declaration = Declaration {
+        name: args.workload.clone(),
         user: args.user.clone(),
         nodes: args.nodes.clone(),
-        protocol,
+        replace: args.replace,
     };
-    let exit = match &args.file {
-        Some(path) => edit_file(&grant, path, args.dry_run, output)?,
-        None => edit_cluster(&grant, args.dry_run, session, output).await?,
+    let named = Methods { glob: args.service.clone(), protocol: args.protocol };
+    let edit = async |draft: &mut Draft, outdated: &[String]| {
+        draft.declare(&declaration, &args.service).map_err(refused)?;
+        let is_redeclared = draft.is_changed();
+        let others = if outdated.is_empty() { Others::ByDefault } else { Others::ForOutdatedNodes };
+        let mut grant = Grant { methods: named.clone(), workload: args.workload.clone(), others };
+        let has_tcp_rule =
+            draft.parts_of(&named).iter().any(|it| it.glob.to_string().ends_with(Protocol::TCP_METHOD));
+        if args.protocol.is_none() && (has_tcp_rule || others == Others::ForOutdatedNodes) {
+            grant.methods.protocol = methods::registered_protocol(&args.service, session).await;
+        }
+        draft.allow(&grant).map_err(refused)?;
+        draft.warnings.extend(lower_case_verb(&named));
+        if is_redeclared {
+            check_user(draft, &args.workload, session, output).await?;
+        }
+        Ok(())
     };
-    output.note(&match &args.file {
-        _ if args.dry_run => "Nothing was changed. Next: repeat this without --dry-run.".to_owned(),
-        Some(path) => format!("Next: p2pctl policy apply {}", quoted(&path.to_string_lossy())),
-        None => format!(
+    let (draft, exit) = args.edit.run(session, output, edit).await?;
+    output.note(&other_callers(&draft, &named, &args.workload));
+    if !args.edit.note_next_step(output) {
+        let service = methods::service(&args.service).unwrap_or_else(|| "SERVICE".to_owned());
+        output.note(&format!(
             "Next: connect to the listener on the workload's nodes. To add one: p2pctl listeners add {service} --listen PORT"
-        ),
-    });
+        ));
+    }
     Ok(exit)
 }
 
-/// Asks the cluster. A service that is unknown there counts as gRPC if it is capitalized, as in Protobuf, and else as TCP.
-async fn protocol_of(service: &str, session: &Session<'_>) -> Protocol {
-    let list = async { session.connect().await.ok()?.list_services().await.ok() };
-    let services = tokio::time::timeout(CLUSTER_TIMEOUT, list).await.ok().flatten().unwrap_or_default();
-    let is_capitalized = service.rsplit('.').next().is_some_and(|name| name.starts_with(char::is_uppercase));
-    listeners::protocol_of(&services, service).unwrap_or(if is_capitalized {
-        Protocol::Grpc
-    } else {
-        Protocol::Tcp
-    })
+fn lower_case_verb(named: &Methods) -> Option<String> {
+    let text = named.glob.to_string();
+    let (service, method) = text.split_once('/').filter(|_| named.protocol != Some(Protocol::Grpc))?;
+    let verb = Protocol::Http.fixed_methods()?.iter().find(|verb| verb.to_ascii_lowercase() == method)?;
+    Some(format!("{text} matches no HTTP request; did you mean {service}/{verb}?"))
 }
 
-fn edit_file(grant: &Grant, path: &Path, dry_run: bool, output: &Output) -> Outcome {
-    if matches!(path.try_exists(), Ok(false)) {
-        let missing = Failure::not_found(format!("{} does not exist", path.display()));
-        return Err(missing.hint("Start from `p2pctl policy get`, or from an empty file"));
+/// A user is only one workload, so a second one, by uid instead of name, would take the rights of the first or get none.
+async fn check_user(
+    draft: &mut Draft,
+    name: &NodeId,
+    session: &Session<'_>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let namesakes = listed(draft.possible_namesakes(name));
+    if namesakes.is_empty() {
+        return Ok(());
     }
-    let option = FileOption { file: path.to_owned() };
-    let file = if dry_run { option.read() } else { option.read_to_change() }?;
-    let edited =
-        grant.add_to(&file.text).map_err(|error| Failure::usage(format!("{}: {error:#}", file.name())))?;
-    if !dry_run && edited.text != file.text {
-        file.replace(&edited.text)?;
-    }
-    show(&file.name(), &file.text, &edited, output)
-}
-
-async fn edit_cluster(grant: &Grant, dry_run: bool, session: &Session<'_>, output: &Output) -> Outcome {
-    let read = async |connection: &Connection| {
-        // Only coordinators answer this, so the base is never a worker's stale copy.
-        connection.policy_history().await?;
-        connection.policy(GetPolicyRequest::default()).await
+    let Some(checked) = check::at_cluster(&draft.finish().map_err(refused)?, session, output).await else {
+        draft.warnings.push(format!(
+            "check that workload {name} has another Unix user than {namesakes}; a user is only one workload"
+        ));
+        return Ok(());
     };
-    let mut before = session.at_coordinator(output, read).await?;
-    for _ in 0..MAX_CONFLICTS {
-        if !before.closed.is_empty() {
-            let closed = Failure::other(format!("this node lacks the cluster's policy: {}", before.closed));
-            return Err(closed.hint("Ask another coordinator, or restore it with `p2pctl policy apply FILE`"));
-        }
-        let edited = grant.add_to(&before.document).map_err(|error| Failure::usage(format!("{error:#}")))?;
-        if dry_run {
-            return show("policy", &before.document, &edited, output);
-        }
-        let request = ApplyPolicyRequest {
-            base_version: before.version,
-            document: edited.text.clone(),
-            rollback: false,
-        };
-        let apply = async |connection: &Connection| connection.apply_policy(request.clone()).await;
-        let applied = session.at_coordinator(output, apply).await;
-        // Another coordinator may have made the same version at the same time, and won.
-        let current = session.at_coordinator(output, read).await?;
-        match applied {
-            Ok(after) if grant.add_to(&current.document).is_ok_and(|it| it.text == current.document) => {
-                warn(&edited, output);
-                return report(&before, &after, &edited.warnings, output);
-            }
-            Err(failure) if current.version == before.version => return Err(failure),
-            Ok(_) | Err(_) => before = current,
-        }
-    }
-    Err(Failure::other("others keep changing the policy").hint("Try again"))
-}
-
-fn warn(edited: &Edited, output: &Output) {
-    for warning in &edited.warnings {
-        output.note(&format!("warning: {warning}"));
+    let mut pairs = checked.same_user.iter().flat_map(|(one, other)| [(one, other), (other, one)]);
+    match pairs.find(|(own, _)| *own == name.as_str()) {
+        Some((_, other)) => Err(Failure::usage(format!(
+            "that user is already a workload; use --workload {other} without --user"
+        ))),
+        None => Ok(()),
     }
 }
 
-fn show(name: &str, before: &str, edited: &Edited, output: &Output) -> Outcome {
-    warn(edited, output);
-    let diff = between(name, before, name, &edited.text);
-    if diff.is_empty() {
-        output.note("The policy already allows this.");
+/// One line on who else is admitted, and how to close that.
+fn other_callers(draft: &Draft, named: &Methods, workload: &NodeId) -> String {
+    let service = argument(&named.glob);
+    let admitted = draft.parts_of(named).into_iter().flat_map(|part| draft.admissions(&part));
+    let others = admitted.filter(|it| it.caller.workload() != Some(workload.as_str()));
+    let (by_rule, unlisted): (Vec<_>, Vec<_>) = others.partition(|it| it.rule.is_some());
+    let names: BTreeSet<_> = by_rule.iter().map(|it| it.caller.to_string()).collect();
+    let mut groups = Vec::new();
+    if !names.is_empty() {
+        let more = (names.len() > NAMED_MAX).then(|| format!("{} more", names.len() - NAMED_MAX));
+        let names = listed(names.into_iter().take(NAMED_MAX).chain(more));
+        groups.push(format!("{names} (to remove one: p2pctl policy disallow {service} --caller CALLER)"));
     }
-    let body = Proposed { diff: &diff, warnings: &edited.warnings };
-    output.object("PolicyEdit", &body, |_| printable(&diff.replace("\r\n", "\n")))?;
-    Ok(Exit::Success)
+    if unlisted.iter().any(|it| it.is_audited) {
+        groups.push("every node, admin and token, until the policy has `mode: enforce`".to_owned());
+    } else if !unlisted.is_empty() {
+        groups.push(
+            "every node, admin, token and workload, by default (to close that: p2pctl policy default deny)"
+                .to_owned(),
+        );
+    }
+    match groups.is_empty() {
+        true => format!("Nobody else may call {service}."),
+        false => format!("Also admitted to {service}: {}.", groups.join("; and ")),
+    }
 }

@@ -9,6 +9,7 @@ use clap::Args;
 use p2p_client::Connection;
 use p2p_core::policy::MAX_DOCUMENT_BYTES;
 use p2p_node::config::{policy, text};
+use p2p_proto::v1::CheckPolicyResponse;
 use serde::Serialize;
 use std::{
     fs::File,
@@ -59,18 +60,28 @@ pub(super) struct Reviewed {
 /// Reads a policy, and prints its warnings: those of a coordinator, if one responds.
 pub(super) async fn review(path: &Path, session: &Session<'_>, output: &Output) -> Result<Reviewed, Failure> {
     let mut reviewed = read(path)?;
-    let check = async |connection: &Connection| connection.check_policy(&reviewed.document).await;
-    let checked = tokio::time::timeout(CLUSTER_TIMEOUT, session.at_any_coordinator(output, check)).await;
-    match checked {
-        Ok(Ok(warnings)) => reviewed.warnings = warnings,
-        Ok(Err(_)) | Err(_) => {
-            output.note("Its names were not compared with a cluster; that takes an admin and a coordinator.")
-        }
+    if let Some(checked) = at_cluster(&reviewed.document, session, output).await {
+        reviewed.warnings = checked.warnings;
     }
     for warning in &reviewed.warnings {
         output.note(&format!("warning: {}: {warning}", path.display()));
     }
     Ok(reviewed)
+}
+
+/// What a coordinator says of `document`, if one responds.
+pub(super) async fn at_cluster(
+    document: &str,
+    session: &Session<'_>,
+    output: &Output,
+) -> Option<CheckPolicyResponse> {
+    let check = async |connection: &Connection| connection.review_policy(document).await;
+    let checked = tokio::time::timeout(CLUSTER_TIMEOUT, session.at_any_coordinator(output, check)).await;
+    let checked = checked.ok().and_then(Result::ok);
+    if checked.is_none() {
+        output.note("Its names were not compared with a cluster; that takes an admin and a coordinator.");
+    }
+    checked
 }
 
 fn read(path: &Path) -> Result<Reviewed, Failure> {

@@ -3,10 +3,14 @@
 mod allow;
 mod apply;
 mod check;
+mod default;
 mod diff;
+mod disallow;
+mod edit;
 mod get;
-mod grant;
 mod history;
+mod methods;
+mod who;
 
 use crate::{error::Outcome, output::Output, session::Session};
 use clap::Subcommand;
@@ -14,6 +18,9 @@ use clap::Subcommand;
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
     Allow(allow::AllowArgs),
+    Disallow(disallow::DisallowArgs),
+    Default(default::DefaultArgs),
+    Who(who::WhoArgs),
     Apply(apply::ApplyArgs),
     Get(get::GetArgs),
     Diff(diff::DiffArgs),
@@ -25,7 +32,18 @@ pub(crate) enum PolicyCommand {
 impl PolicyCommand {
     /// Whether it can do without a cluster.
     pub(crate) fn works_offline(&self) -> bool {
-        matches!(self, Self::Check(_) | Self::Allow(allow::AllowArgs { file: Some(_), .. }))
+        match self {
+            Self::Check(_) => true,
+            Self::Allow(args) => args.edit.file.is_some(),
+            Self::Disallow(args) => args.edit.file.is_some(),
+            Self::Default(args) => args.edit.file.is_some(),
+            Self::Who(_)
+            | Self::Apply(_)
+            | Self::Get(_)
+            | Self::Diff(_)
+            | Self::History(_)
+            | Self::Rollback(_) => false,
+        }
     }
 }
 
@@ -33,6 +51,9 @@ impl PolicyCommand {
 pub(crate) async fn run(command: &PolicyCommand, session: &Session<'_>, output: &Output) -> Outcome {
     match command {
         PolicyCommand::Allow(args) => allow::run(args, session, output).await,
+        PolicyCommand::Disallow(args) => disallow::run(args, session, output).await,
+        PolicyCommand::Default(args) => default::run(args, session, output).await,
+        PolicyCommand::Who(args) => who::run(args, session, output).await,
         PolicyCommand::Apply(args) => apply::run(args, session, output).await,
         PolicyCommand::Get(args) => get::run(args, session, output).await,
         PolicyCommand::Diff(args) => diff::run(args, session, output).await,

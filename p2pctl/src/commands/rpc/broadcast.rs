@@ -85,7 +85,7 @@ pub(crate) async fn run(args: &BroadcastArgs, session: &Session<'_>, output: &Ou
         role: args.role.map(|role| role.to_string()).unwrap_or_default(),
         labels: labels::by_name(&args.labels)?,
     };
-    let connection = session.connect().await?;
+    let connection = session.connect().await?.waiting_for_rate_limits(std::time::Duration::ZERO);
     let mut results = session.answer(connection.broadcast(request)).await?;
     if !output.format().is_structured() {
         output.data(&output.render(&row(&["NODE", "RESULT", "TIME", "ANSWER"].map(Cell::from))))?;

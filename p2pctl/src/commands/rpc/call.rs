@@ -68,6 +68,7 @@ fn header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
 /// Runs the verb.
 pub(crate) async fn run(args: &CallArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let connection = session.connect().await?;
+    let unpaced = connection.waiting_for_rate_limits(std::time::Duration::ZERO);
     let descriptors = connection.descriptors(args.method.service(), args.method.method());
     let method = method(session.lookup("p2pctl rpc list", descriptors).await?, &args.method)?;
     let unary = !method.is_client_streaming() && !method.is_server_streaming();
@@ -75,7 +76,7 @@ pub(crate) async fn run(args: &CallArgs, session: &Session<'_>, output: &Output)
     let (failed, failure) = oneshot::channel();
     let requests = requests(args, &method, failed)?;
     let called = async {
-        let answers = connection.call_raw(args.method.as_str(), headers, requests);
+        let answers = unpaced.call_raw(args.method.as_str(), headers, requests);
         // No progress line while the user may be typing requests.
         let answers = match method.is_client_streaming() {
             true => answers.await,

@@ -12,7 +12,8 @@ use p2p_proto::v1::ExplainRequest;
 /// Says whether a call would be allowed, and where it would go
 ///
 /// Use it when a call is denied, or reaches the wrong instance. It shows the deciding rule, the route, and each endpoint with
-/// why it would or would not be chosen, for a call that enters at the node that you ask. Providers are asked, too.
+/// why it would or would not be chosen, for a call that enters at the node that you ask. Providers are asked, too. For a
+/// workload that does not run there, the call enters at one of its own nodes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

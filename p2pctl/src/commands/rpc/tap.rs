@@ -8,7 +8,7 @@ use crate::{
         table::{Cell, Table, Tone},
         units,
     },
-    session::{Session, paced},
+    session::Session,
 };
 use clap::Args;
 use p2p_client::Tap;
@@ -65,9 +65,7 @@ pub(crate) async fn run(args: &TapArgs, session: &Session<'_>, output: &Output) 
             let ended = print(&mut tap, session, output).await?;
             // A stream ends with the credentials that opened it, whose files may have new ones by now.
             tokio::time::sleep(REOPEN_PAUSE).await;
-            tap = paced(Duration::MAX, async || coordinator.tap(request.clone()).await)
-                .await
-                .map_err(|_| ended)?;
+            tap = coordinator.tap(request.clone()).await.map_err(|_| ended)?;
             output.note("The stream was opened again; calls in between are missing.");
         }
     })

@@ -6,7 +6,7 @@ use super::{Target, with_instance};
 use crate::{
     error::{Exit, Failure, Outcome},
     output::{Output, confirm, printable, progress::waiting},
-    session::{Session, paced},
+    session::{RATE_LIMIT_WAIT, Session},
 };
 use clap::Args;
 use p2p_client::{CallError, Connection};
@@ -45,7 +45,7 @@ struct Controlled<'a> {
 }
 
 impl<'a> Controlled<'a> {
-    /// Sets its state, waiting at most `wait` for a rate limit. Further requests go to the same node.
+    /// Sets its state. A long `wait` extends that for a rate limit. Further requests go to the same node.
     async fn set(
         (target, at): (&'a Target, &'a At),
         to: ServiceState,
@@ -55,14 +55,13 @@ impl<'a> Controlled<'a> {
     ) -> Result<(Self, ServiceInfo), Failure> {
         let node = at.node.as_ref();
         let Some(member) = node else {
-            let connection = session.connect().await?;
-            let set = async || connection.set_service_state(&target.to_string(), to).await;
-            let service = session.answer(paced(wait, set)).await?;
+            let connection = session.connect().await?.waiting_for_rate_limits(wait.max(RATE_LIMIT_WAIT));
+            let service = session.answer(connection.set_service_state(&target.to_string(), to)).await?;
             return Ok((Self { target, node, connection }, service));
         };
         let set = async |connection: &Connection| {
             let this = Self { target, node, connection: connection.clone() };
-            let response = paced(wait, async || this.control(member, to, false).await).await?;
+            let response = this.control(member, to, false).await?;
             Ok((this, response.service.unwrap_or_default()))
         };
         session.at_coordinator(output, set).await
@@ -89,15 +88,16 @@ impl<'a> Controlled<'a> {
 
     /// Its current state. The caller bounds the wait for a rate limit.
     async fn look(&self) -> Result<ServiceInfo, CallError> {
-        let request = async || {
-            let Some(node) = self.node else {
-                let services = self.connection.list_services().await?;
-                return Ok(services.into_iter().find(|service| service.name == self.target.name.as_str()));
-            };
-            Ok(self.control(node, ServiceState::Unspecified, false).await?.service)
+        let found = match self.node {
+            Some(node) => self.control(node, ServiceState::Unspecified, false).await?.service,
+            None => self
+                .connection
+                .list_services()
+                .await?
+                .into_iter()
+                .find(|it| it.name == self.target.name.as_str()),
         };
-        let found =
-            paced(Duration::MAX, request).await?.filter(|it| self.target.upstreams(it).next().is_some());
+        let found = found.filter(|it| self.target.upstreams(it).next().is_some());
         found.ok_or_else(|| {
             tonic::Status::not_found(format!("{} was deregistered in the meantime", self.target)).into()
         })
@@ -210,7 +210,7 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
     }
     let mut settled = waiting(WAITING, settles(args.wait, &drained, session, &mut service)).await?;
     if args.end_streams && (!settled || args.wait.is_zero()) {
-        let ended = session.answer(paced(args.wait, async || drained.end_streams().await)).await?;
+        let ended = session.answer(drained.end_streams()).await?;
         output.note(&format!("Ended {ended} stream{}.", if ended == 1 { "" } else { "s" }));
         let wait = args.wait.min(2 * QUIET);
         settled = waiting(WAITING, settles(wait, &drained, session, &mut service)).await?;

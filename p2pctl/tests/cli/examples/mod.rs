@@ -18,6 +18,9 @@ use std::{collections::BTreeSet, fs, net::TcpListener, os::unix::fs::symlink, pa
 /// Examples that exit with 6: something was found.
 const FINDS: &[&str] = &[
     "p2pctl cluster evict worker-3 --yes -o json | jq .missing",
+    // The default still admits them.
+    "p2pctl policy disallow db.orders --workload shop",
+    "p2pctl policy disallow db.orders --caller node --caller token --dry-run",
     // The CA of `p2pctl dev` was never backed up.
     "p2pctl doctor",
     "p2pctl doctor --expires-within 14d",

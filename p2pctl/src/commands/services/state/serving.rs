@@ -4,7 +4,7 @@ use super::{Controlled, LOOK};
 use crate::{
     error::Failure,
     output::{Output, printable},
-    session::{Session, may_pass, paced},
+    session::{Session, may_pass},
 };
 use futures_util::future::join_all;
 use p2p_client::CallError;
@@ -89,9 +89,9 @@ impl Progress<'_> {
         let connection = &self.enabled.connection;
         let provider = match self.enabled.node {
             Some(node) => node.to_string(),
-            None => paced(Duration::MAX, async || connection.cluster_status().await).await?.node_id,
+            None => connection.cluster_status().await?.node_id,
         };
-        let members = paced(Duration::MAX, async || connection.list_nodes().await).await?;
+        let members = connection.list_nodes().await?;
         let alive = members.iter().filter(|member| member.state() == MemberState::Alive);
         let mut nodes: Vec<_> = alive.map(|it| it.node_id.as_str()).filter(|it| *it != provider).collect();
         // The other providers first: they are drained next.
@@ -114,11 +114,7 @@ impl Progress<'_> {
     }
 
     async fn is_known_at(&self, node: &str, provider: &str) -> Result<bool, CallError> {
-        let list = async || {
-            let response = timeout(NODE_TIMEOUT, self.enabled.connection.list_services_at(node)).await;
-            response.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no response in time").into()))
-        };
-        let services = paced(Duration::MAX, list).await?;
+        let services = self.enabled.connection.with_timeout(NODE_TIMEOUT).list_services_at(node).await?;
         let known = services.iter().filter(|it| it.name == self.service.name).flat_map(|it| &it.providers);
         let serving = known.filter(|it| it.node_id == provider && it.state() == ServiceState::Serving);
         let mut instances = self.enabled.target.upstreams(self.service);

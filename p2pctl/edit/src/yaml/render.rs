@@ -1,13 +1,13 @@
 //! Renders values as YAML, on one line or as a block.
 
 use granit_parser::ScalarStyle;
+use p2p_config::{parse_duration, raw};
 use p2p_core::redact::Redacted;
-use p2p_node::config::{parse_duration, raw};
 use serde_yaml::Value;
 
 /// The quoting style of a string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Quotes {
+pub enum Quotes {
     /// Quotes only if plain text would mean something else.
     Needed,
     /// `'text'`, if it needs no escapes.
@@ -28,7 +28,7 @@ impl Quotes {
 }
 
 /// `value` without keys and passwords, for output.
-pub(super) fn redacted(value: &Value) -> Value {
+pub fn redacted(value: &Value) -> Value {
     match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => value.clone(),
         Value::String(text) => Redacted::new(text).to_string().into(),
@@ -41,7 +41,7 @@ pub(super) fn redacted(value: &Value) -> Value {
 }
 
 /// Renders `value` on one line.
-pub(super) fn line(value: &Value, quotes: Quotes) -> String {
+pub fn line(value: &Value, quotes: Quotes) -> String {
     match value {
         Value::Null => "null".to_owned(),
         Value::Bool(value) => value.to_string(),
@@ -77,7 +77,7 @@ pub(super) fn block(value: &Value) -> Option<Vec<String>> {
 }
 
 /// Renders `value` for people: strings have no quotes.
-pub(crate) fn shown(value: &Value) -> String {
+pub fn shown(value: &Value) -> String {
     value.as_str().map_or_else(|| line(value, Quotes::Needed), str::to_owned)
 }
 

@@ -9,7 +9,7 @@ use super::{
 use serde_yaml::Value;
 use std::ops::Range;
 
-/// The most pairs of old and new parts to compare; larger values are rewritten as a whole.
+/// The most pairs of old and new parts to compare; in larger values, parts are matched by position.
 const PAIRS_MAX: usize = 1_000_000;
 
 /// A part of a value: its key, if in a mapping, and its value.
@@ -21,7 +21,7 @@ pub(super) fn edit(text: &str, entry: &Entry, old: &Value, new: &Value) -> Optio
 }
 
 /// One splice for each part that differs, in order.
-fn splices(text: &str, entry: &Entry, old: &Value, new: &Value) -> Option<Vec<Splice>> {
+pub(super) fn splices(text: &str, entry: &Entry, old: &Value, new: &Value) -> Option<Vec<Splice>> {
     let layout = Layout::of_value(text, entry).ok()?;
     let same_kind = old.is_sequence() == new.is_sequence();
     let (old, new) = (parts(old)?, parts(new)?);
@@ -31,7 +31,7 @@ fn splices(text: &str, entry: &Entry, old: &Value, new: &Value) -> Option<Vec<Sp
     let mut splices = Vec::new();
     let (mut next_old, mut next_new) = (0, 0);
     let end = (old.len(), new.len());
-    for (at, with) in kept(&old, &new)?.into_iter().chain([end]) {
+    for (at, with) in kept(&old, &new).into_iter().chain([end]) {
         let (mut gone, mut come) = (next_old..at, next_new..with);
         // A new item replaces an old one in place. Fields are known by name, so a new field never replaces another.
         let in_place = |part: &usize| old[*part].0.is_none();
@@ -50,7 +50,8 @@ fn splices(text: &str, entry: &Entry, old: &Value, new: &Value) -> Option<Vec<Sp
         }
         (next_old, next_new) = (at + 1, with + 1);
     }
-    Some(splices)
+    // In a flow collection, neighbours may both take the comma between them.
+    splices.is_sorted_by(|one, next| one.range.end <= next.range.start).then_some(splices)
 }
 
 fn parts(value: &Value) -> Option<Vec<Part<'_>>> {
@@ -60,14 +61,23 @@ fn parts(value: &Value) -> Option<Vec<Part<'_>>> {
 
 /// Matches old parts to new ones: their longest common subsequence. Fields are equal if their names are, items if their values
 /// are.
-fn kept(old: &[Part<'_>], new: &[Part<'_>]) -> Option<Vec<(usize, usize)>> {
+fn kept(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<(usize, usize)> {
+    let is_same = |(one, other): &(&Part<'_>, &Part<'_>)| same(**one, **other);
+    let head = old.iter().zip(new).take_while(is_same).count();
+    let tail = old[head..].iter().rev().zip(new[head..].iter().rev()).take_while(is_same).count();
+    let middle = common(&old[head..old.len() - tail], &new[head..new.len() - tail]).unwrap_or_default();
+    let middle = middle.into_iter().map(|(i, j)| (head + i, head + j));
+    (0..head).zip(0..).chain(middle).chain((old.len() - tail..old.len()).zip(new.len() - tail..)).collect()
+}
+
+fn same(one: Part<'_>, other: Part<'_>) -> bool {
+    one.0.map_or_else(|| one.1 == other.1, |name| Some(name) == other.0)
+}
+
+fn common(old: &[Part<'_>], new: &[Part<'_>]) -> Option<Vec<(usize, usize)>> {
     if old.len().saturating_mul(new.len()) > PAIRS_MAX {
         return None;
     }
-    let same = |one: Part<'_>, other: Part<'_>| match one.0 {
-        Some(name) => Some(name) == other.0,
-        None => one.1 == other.1,
-    };
     // The length of the longest common subsequence from each pair on.
     let mut most = vec![vec![0_u32; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {
@@ -148,7 +158,7 @@ fn above_comments(text: &str, mut line: usize) -> usize {
 }
 
 /// Joins all splices into one; none if they overlap.
-fn joined(text: &str, splices: Vec<Splice>) -> Option<Splice> {
+pub(super) fn joined(text: &str, splices: Vec<Splice>) -> Option<Splice> {
     let range = splices.first()?.range.start..splices.last()?.range.end;
     let (mut at, mut joined) = (range.start, String::new());
     for Splice { range: Range { start, end }, text: new } in splices {

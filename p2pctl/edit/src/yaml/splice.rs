@@ -9,14 +9,14 @@ use std::ops::Range;
 
 /// A range of a text, and its replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Splice {
+pub struct Splice {
     pub(super) range: Range<usize>,
     pub(super) text: String,
 }
 
 impl Splice {
     /// Returns `text` with the range replaced.
-    pub(crate) fn apply(&self, text: &str) -> String {
+    pub fn apply(&self, text: &str) -> String {
         [&text[..self.range.start], &self.text, &text[self.range.end..]].concat()
     }
 

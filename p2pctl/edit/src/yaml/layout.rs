@@ -96,6 +96,15 @@ impl Layout {
         reader.document(first)
     }
 
+    /// `text` with each alias turned into a word of the same length, so that a part of it parses without the anchors.
+    pub(super) fn mask_aliases(&self, text: &str) -> String {
+        let mut masked = text.to_owned();
+        for (_, at) in self.aliases.iter().filter(|(_, at)| text[*at..].starts_with('*')) {
+            masked.replace_range(*at..=*at, "x");
+        }
+        masked
+    }
+
     /// The entry for `key`, and its index.
     pub(super) fn entry(&self, key: &str) -> Option<(usize, &Entry)> {
         self.entries.iter().enumerate().find(|(_, entry)| entry.key == key)

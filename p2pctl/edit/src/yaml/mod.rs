@@ -2,19 +2,34 @@
 //!
 //! The edit is derived from the position of the entry, and accepted only if the result, parsed as the node parses it, has
 //! exactly the intended content.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `layout` | the position of each entry in the text |
+//! | `splice` `parts` | changes to an entry; changes within a list or mapping that keep its comments |
+//! | `rewrite` | changes to a document with aliases, which lose no comment |
+//! | [`render`] | values as YAML text |
 
-use super::{
-    layout::{Layout, NotEdited},
-    parts,
-    render::{self, Quotes},
-    splice::{Splice, insert, line_end, remove, replace},
-};
-use p2p_node::config::raw;
+mod layout;
+mod parts;
+pub mod render;
+mod rewrite;
+mod splice;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use rewrite::{mapping, rewrite};
+pub use splice::Splice;
+
+use layout::{Layout, NotEdited};
+use p2p_config::raw;
+use render::Quotes;
 use serde_yaml::Value;
+use splice::{insert, line_end, remove, replace};
 
 /// The reason why a text cannot be edited.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum EditError {
+pub enum EditError {
     /// The text uses YAML syntax that is not supported here.
     #[error("uses YAML syntax that cannot be edited here; change it by hand")]
     Form,
@@ -39,7 +54,7 @@ impl From<NotEdited> for EditError {
 }
 
 /// The edit that sets `key` to `value`, or removes it for `None`. Returns `None` if nothing would change.
-pub(crate) fn edit(text: &str, key: &str, value: Option<&Value>) -> Result<Option<Splice>, EditError> {
+pub fn edit(text: &str, key: &str, value: Option<&Value>) -> Result<Option<Splice>, EditError> {
     let before = entries(text)?;
     let mut given = before.iter().filter(|(name, _)| name == key);
     let current = given.next().map(|(_, current)| current);
@@ -88,12 +103,12 @@ fn sorted(mut entries: Entries) -> Entries {
 }
 
 /// Moves the only entry of the collection `value` at `key` to its own line, so that later entries get one each.
-pub(crate) fn as_block(text: &str, key: &str, value: &Value) -> Option<String> {
+pub fn as_block(text: &str, key: &str, value: &Value) -> Option<String> {
     let length = value.as_sequence().map(Vec::len).or_else(|| Some(value.as_mapping()?.len()));
     let flow = render::line(value, Quotes::Needed);
     let entry = flow.get(1..flow.len() - 1).filter(|_| length == Some(1))?;
     let dash = if value.is_sequence() { "- " } else { "" };
     let block = format!("{key}:{}  {dash}{entry}", line_end(text));
     let moved = text.replacen(&format!("{key}: {flow}"), &block, 1);
-    (raw::entries(&moved, key).ok()? == raw::entries(text, key).ok()?).then_some(moved)
+    (mapping(&moved).ok()? == mapping(text).ok()?).then_some(moved)
 }

@@ -1,10 +1,7 @@
 //! Tests of edits: hand-written cases and property tests.
 
-use super::{
-    edit::{EditError, edit},
-    splice::Splice,
-};
-use p2p_node::config::{keys, raw};
+use super::{EditError, edit, splice::Splice};
+use p2p_config::{keys, raw};
 use proptest::prelude::*;
 use serde_yaml::Value;
 use std::ops::Range;
@@ -121,7 +118,7 @@ fn what_cannot_be_edited_safely_is_left_alone() {
 
 #[test]
 fn every_key_of_the_example_is_set_below_its_explanation_and_taken_out_again() {
-    let example = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../config/coordinator.yaml"));
+    let example = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../config/coordinator.yaml"));
     for key in keys() {
         let with = edited(example, key.name, "[some, thing]").expect(key.name);
         let line = with.lines().position(|line| line.starts_with(&format!("{}:", key.name))).expect("set");

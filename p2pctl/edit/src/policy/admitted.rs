@@ -1,0 +1,124 @@
+//! Who may call what, as the gate of a node decides it.
+
+use super::{Draft, argument, listed, workload_entry};
+use p2p_core::{
+    Protocol,
+    policy::{Allow, Decision, Policy, Rule, as_caller},
+    scope::MethodGlob,
+};
+use std::collections::BTreeSet;
+
+/// Some methods, with the protocol of their service if that is known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Methods {
+    /// The methods.
+    pub glob: MethodGlob,
+    /// What their service speaks.
+    pub protocol: Option<Protocol>,
+}
+
+impl Methods {
+    /// A path that stands for those of them without a narrower rule.
+    pub(super) fn path(&self) -> String {
+        let glob = self.glob.to_string();
+        match glob.strip_suffix("/*").filter(|_| self.protocol == Some(Protocol::Tcp)) {
+            Some(service) => format!("{service}/{}", Protocol::TCP_METHOD),
+            None => glob,
+        }
+    }
+}
+
+/// That a caller is admitted, and why.
+#[derive(Debug)]
+pub struct Admission<'a> {
+    /// The caller.
+    pub caller: Allow,
+    /// The rule that lists it; `None` if the default or `mode: audit` admits it.
+    pub rule: Option<&'a Rule>,
+    /// Whether only `mode: audit` does.
+    pub is_audited: bool,
+    /// Whether a listener for the service admits it, too.
+    pub at_listener: bool,
+}
+
+pub(super) fn decide(policy: &Policy, who: &Allow, path: &str) -> Decision {
+    // No rule names this cluster, so a rule for some certificates does not pass for one for all of their role.
+    let cluster = "any-other-cluster".parse().expect("a valid id");
+    as_caller(who, &cluster, |requester| policy.decide_typical(requester, path))
+}
+
+impl Draft {
+    /// `methods`, after those among them that a narrower rule decides.
+    pub fn parts_of(&self, methods: &Methods) -> Vec<Methods> {
+        let mut seen = BTreeSet::new();
+        let earlier = self.methods.iter().take(self.rule_of(&methods.glob).unwrap_or(usize::MAX)).flatten();
+        // A TCP service has only one method.
+        let narrower =
+            earlier.filter(|glob| methods.glob.covers(glob) && methods.protocol != Some(Protocol::Tcp));
+        let globs = narrower.chain([&methods.glob]).filter(|glob| seen.insert(glob.to_string()));
+        globs.map(|glob| Methods { glob: glob.clone(), protocol: methods.protocol }).collect()
+    }
+
+    /// Each workload, each kind of caller, and those whom the rule for `path` names.
+    pub(super) fn candidates(&self, path: &str) -> Vec<Allow> {
+        let workloads = self.policy.workloads.values().map(|workload| workload_entry(&workload.name));
+        let named = self.policy.access.find(path).into_iter().flat_map(|rule| &rule.allow).filter(|who| {
+            matches!(who, Allow::Certificate(_) | Allow::Subject(_))
+                && who.workload().is_none()
+                && **who != Allow::others_by_default()
+        });
+        workloads
+            .chain(named.cloned())
+            .chain([Allow::Admin, Allow::Node, Allow::Token, Allow::Anonymous])
+            .collect()
+    }
+
+    /// Whether `caller` may call those of `methods` that have no narrower rule.
+    pub fn admission(&self, methods: &Methods, caller: &Allow) -> Option<Admission<'_>> {
+        let path = methods.path();
+        let decision = decide(&self.policy, caller, &path);
+        let can_use_listener = match caller {
+            Allow::Admin | Allow::Node | Allow::Certificate(_) => false,
+            Allow::Anonymous | Allow::User(_) => true,
+            // A TCP connection has no place for a token.
+            Allow::Authenticated | Allow::Token | Allow::Subject(_) => {
+                caller.workload().is_some() || methods.protocol != Some(Protocol::Tcp)
+            }
+        };
+        decision.allowed.then(|| Admission {
+            caller: caller.clone(),
+            rule: self.policy.access.find(&path).filter(|_| decision.is_by_rule()),
+            is_audited: decision.audited,
+            at_listener: can_use_listener
+                && (decision.at_raw_listener().allowed || methods.protocol == Some(Protocol::Grpc)),
+        })
+    }
+
+    /// [`Self::admission`] for all callers.
+    pub fn admissions(&self, methods: &Methods) -> Vec<Admission<'_>> {
+        self.candidates(&methods.path()).iter().filter_map(|who| self.admission(methods, who)).collect()
+    }
+
+    /// Warnings of the wide rules that `policy allow` of 0.3.0 wrote for any of `methods`.
+    pub fn wide_rules(&self, methods: &MethodGlob) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (rule, globs) in self.policy.access.entries().iter().zip(&self.methods) {
+            let kinds: Vec<_> = [Allow::Admin, Allow::Node, Allow::Token]
+                .into_iter()
+                .filter(|it| rule.allow.contains(it))
+                .collect();
+            if kinds.is_empty() || !rule.via.iter().flatten().any(|node| node.to_string() == "*") {
+                continue;
+            }
+            let flags: String = kinds.iter().map(|kind| format!(" --caller {kind}")).collect();
+            warnings.extend(globs.iter().filter(|glob| methods.covers(glob) || glob.covers(methods)).map(|glob| {
+                format!(
+                    "line {}: {glob} admits every {} through any node, whatever the default, as `policy allow` of 0.3.0 \
+                     wrote it; to narrow it: p2pctl policy disallow {}{flags}",
+                    rule.line, listed(&kinds), argument(glob)
+                )
+            }));
+        }
+        warnings
+    }
+}

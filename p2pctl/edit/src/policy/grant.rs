@@ -1,0 +1,119 @@
+//! The rules that let one workload call some methods.
+
+use super::{Draft, Methods, argument, rules::new_rule, workload_entry};
+use anyhow::{Result, ensure};
+use p2p_core::{
+    NodeId, Protocol,
+    policy::{Allow, Policy},
+    scope::MethodGlob,
+};
+
+/// How a new rule keeps the callers whom the default has admitted so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Others {
+    /// With `others:default`, so that they follow a later change of the default.
+    ByDefault,
+    /// In a way that nodes of 0.2.0 understand, which ignore that entry.
+    ForOutdatedNodes,
+}
+
+/// What to allow.
+#[derive(Clone, Debug)]
+pub struct Grant {
+    /// What is called.
+    pub methods: Methods,
+    /// A declared workload.
+    pub workload: NodeId,
+    /// The form of a new rule.
+    pub others: Others,
+}
+
+/// Whether a narrower rule only adds callers to that of its `service`, and so reserves nothing.
+fn is_open(narrower: &[Allow], service: &[Allow]) -> bool {
+    let adds_callers = !service.is_empty()
+        && service.iter().all(|who| narrower.contains(who))
+        && narrower.iter().any(|who| !service.contains(who));
+    adds_callers
+        || [Allow::others_by_default(), Allow::Authenticated, Allow::Anonymous]
+            .iter()
+            .any(|who| narrower.contains(who))
+}
+
+impl Draft {
+    /// Adds `grant`. Methods that a narrower rule reserves stay closed, and are named in warnings.
+    pub fn allow(&mut self, grant: &Grant) -> Result<()> {
+        let before = self.policy.clone();
+        let named = &grant.methods.glob;
+        let caller = workload_entry(&grant.workload);
+        let service = before.access.covering(named).map_or(&[][..], |rule| &rule.allow);
+        let is_named = |glob: &&MethodGlob| *glob == named || glob.to_string() == grant.methods.path();
+        self.update_rules(named, |allow, decided| {
+            if !allow.contains(&caller) && (decided.iter().any(is_named) || is_open(allow, service)) {
+                allow.push(caller.clone());
+            }
+        })?;
+        if self.rule_of(named).is_none() {
+            self.add_rule(grant)?;
+        }
+        for part in self.parts_of(&grant.methods) {
+            if self.policy.access.covering(&part.glob).is_some_and(|rule| !rule.allow.contains(&caller)) {
+                self.warnings.push(format!(
+                    "{} keeps its stricter rule; to open it, too: p2pctl policy allow {} --workload {}",
+                    part.glob,
+                    argument(&part.glob),
+                    grant.workload
+                ));
+            }
+        }
+        self.verify(&before, grant)
+    }
+
+    fn add_rule(&mut self, grant: &Grant) -> Result<()> {
+        let named = &grant.methods.glob;
+        let mut allow = vec![workload_entry(&grant.workload), Allow::others_by_default()];
+        let mut via = None;
+        let is_for_outdated = grant.others == Others::ForOutdatedNodes && !self.policy.default_deny;
+        if is_for_outdated && grant.methods.protocol == Some(Protocol::Grpc) {
+            self.warnings.push(format!(
+                "{named} gets no rule, since members of 0.2.0 would then refuse all other callers; repeat this after \
+                 their upgrade, or after `p2pctl policy default deny`"
+            ));
+            return Ok(());
+        }
+        if is_for_outdated && grant.methods.protocol != Some(Protocol::Http) {
+            allow.splice(1..1, [Allow::Admin, Allow::Node, Allow::Token]);
+            via = Some(vec!["*".parse()?]);
+            self.warnings.push(
+                "members of 0.2.0 ignore `others:default`, so the rule lists admin, node and token, who stay admitted \
+                 under `default: deny`".to_owned(),
+            );
+        }
+        let mut rules = self.rules()?;
+        rules.push(new_rule(&[named], &allow, via.as_deref()));
+        self.set("access", rules.into())
+    }
+
+    /// A rule also binds other spellings of its methods, so the edit may miss its aim or affect other callers.
+    fn verify(&self, before: &Policy, grant: &Grant) -> Result<()> {
+        let caller = workload_entry(&grant.workload);
+        let named = grant.methods.glob.to_string().to_ascii_lowercase();
+        let service = named.split(['/', '*']).next().unwrap_or_default();
+        let similar = self.methods.iter().flatten().map(ToString::to_string);
+        let similar = similar.filter(|path| path.to_ascii_lowercase().starts_with(service));
+        for path in similar.chain([grant.methods.path()]) {
+            for who in self.candidates(&path) {
+                let [was_admitted, is_admitted] =
+                    [before, &self.policy].map(|it| super::admitted::decide(it, &who, &path).allowed);
+                let is_right = match who == caller {
+                    true => is_admitted || !(was_admitted || path == grant.methods.path()),
+                    false => is_admitted == was_admitted,
+                };
+                ensure!(
+                    is_right,
+                    "the edit would decide wrongly for {who} at {path}; do rules spell it in another letter case?"
+                );
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,144 @@
+//! Edits of a policy's text, and what it means for callers.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `mod` | the text while it is edited |
+//! | `rules` | changes whom the rules for some methods list, and splits those that also decide others |
+//! | `grant` `workload` | `policy allow`: its rules, and the declaration of its workload |
+//! | `admitted` | who may call what |
+
+mod admitted;
+mod grant;
+mod rules;
+#[cfg(test)]
+mod tests;
+mod workload;
+
+pub use admitted::{Admission, Methods};
+pub use grant::{Grant, Others};
+pub use workload::Declaration;
+
+use crate::yaml::{mapping, rewrite};
+use anyhow::{Context as _, Result, anyhow};
+use p2p_config::policy::{parse, review};
+use p2p_core::{
+    policy::{Allow, Policy},
+    scope::MethodGlob,
+};
+use serde_yaml::Value;
+
+/// A policy with its text.
+#[derive(Debug)]
+pub struct Draft {
+    original: String,
+    text: String,
+    policy: Policy,
+    /// The methods of each rule.
+    methods: Vec<Vec<MethodGlob>>,
+    /// Effects that the diff does not show.
+    pub warnings: Vec<String>,
+}
+
+impl Draft {
+    /// Reads a policy, which may be empty.
+    pub fn new(text: &str) -> Result<Self> {
+        let mut draft = Self {
+            original: text.to_owned(),
+            text: text.to_owned(),
+            policy: Policy::default(),
+            methods: Vec::new(),
+            warnings: Vec::new(),
+        };
+        draft.read()?;
+        Ok(draft)
+    }
+
+    /// What it says now.
+    pub fn policy(&self) -> &Policy {
+        &self.policy
+    }
+
+    /// Whether an edit has changed it.
+    pub fn is_changed(&self) -> bool {
+        self.text != self.original
+    }
+
+    /// Sets `default`.
+    pub fn set_default(&mut self, deny: bool) -> Result<()> {
+        if deny == self.policy.default_deny && !self.get("default")?.is_null() {
+            return Ok(());
+        }
+        self.set("default", if deny { "deny" } else { "allow" }.into())
+    }
+
+    /// Removes `callers` from the rules for `methods`. No rule is deleted, since the next one would then decide.
+    pub fn disallow(&mut self, methods: &MethodGlob, callers: &[Allow]) -> Result<()> {
+        self.update_rules(methods, |allow, _| allow.retain(|who| !callers.contains(who)))
+    }
+
+    /// The edited text. It fails if a test of the policy does.
+    pub fn finish(&self) -> Result<String> {
+        if !self.is_changed() {
+            return Ok(self.text.clone());
+        }
+        let is_json = serde_json::from_str::<serde_json::Value>(without_bom(&self.original)).is_ok();
+        let text = if is_json { as_json(&self.text)? } else { self.text.clone() };
+        review(&text).context("the edited policy would be refused")?;
+        Ok(text)
+    }
+
+    fn read(&mut self) -> Result<()> {
+        self.policy = parse(&self.text)?.policy;
+        self.methods = self.rules()?.iter().map(methods_of).collect();
+        Ok(())
+    }
+
+    fn get(&self, key: &str) -> Result<Value> {
+        Ok(mapping(&self.text)?.remove(key).unwrap_or_default())
+    }
+
+    fn rules(&self) -> Result<Vec<Value>> {
+        Ok(self.get("access")?.as_sequence().cloned().unwrap_or_default())
+    }
+
+    fn set(&mut self, key: &str, value: Value) -> Result<()> {
+        self.text = rewrite(&self.text, key, value).map_err(|error| anyhow!("`{key}` {error}"))?;
+        self.read().context("the edited policy would be refused")
+    }
+}
+
+/// `methods` as an argument of `p2pctl policy`, quoted for a shell.
+pub fn argument(methods: &MethodGlob) -> String {
+    let text = methods.to_string();
+    let text = text.trim_end_matches("/*");
+    if text.contains('*') { format!("'{text}'") } else { text.to_owned() }
+}
+
+/// The entry of `allow` for the workload `name`.
+pub fn workload_entry(name: &p2p_core::NodeId) -> Allow {
+    format!("workload:{name}").parse().expect("a node id fits in a subject")
+}
+
+/// `items`, separated by commas.
+pub fn listed(items: impl IntoIterator<Item: ToString>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+fn without_bom(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}')
+}
+
+/// Edits are written as YAML, which other readers of a JSON file would refuse.
+fn as_json(text: &str) -> Result<String> {
+    let json = serde_json::to_string_pretty(&mapping(text)?)?;
+    let bom = &text[..text.len() - without_bom(text).len()];
+    Ok(format!("{bom}{json}\n").replace('\n', if text.contains("\r\n") { "\r\n" } else { "\n" }))
+}
+
+fn methods_of(rule: &Value) -> Vec<MethodGlob> {
+    rule["methods"].as_sequence().into_iter().flatten().filter_map(|it| it.as_str()?.parse().ok()).collect()
+}
+
+fn strings(items: impl IntoIterator<Item: ToString>) -> Value {
+    items.into_iter().map(|item| item.to_string()).collect()
+}

@@ -1,0 +1,247 @@
+use super::*;
+use p2p_config::policy;
+use p2p_core::policy::{Gate, Rules, as_caller};
+use proptest::{
+    collection::vec,
+    prelude::*,
+    sample::{select, subsequence},
+    test_runner::RngSeed,
+};
+use std::collections::BTreeSet;
+
+const GLOBS: [&str; 6] = ["*", "a.*", "a.B/*", "a.B/Get", "a.B/Put", "a.C/*"];
+const PATHS: [&str; 6] = ["a.B/Get", "a.B/Put", "a.B/List", "a.C/Get", "a.D/Get", "b.B/Get"];
+const CALLERS: [&str; 8] =
+    ["workload:shop", "workload:other", "admin", "node", "token", "ci", "authenticated", "anonymous"];
+const WORKLOADS: &str = "workloads:\n  shop: {nodes: [web-*], user: shop}\n  other: {nodes: [web-*]}\n";
+
+fn methods(glob: &str) -> Methods {
+    Methods { glob: glob.parse().unwrap(), protocol: None }
+}
+
+struct Command(Declaration, Grant);
+
+fn grant(glob: &str, workload: &str, user: &str, nodes: &str) -> Command {
+    let name: p2p_core::NodeId = workload.parse().unwrap();
+    let nodes = vec![nodes.parse().unwrap()];
+    Command(
+        Declaration { name: name.clone(), user: Some(user.to_owned()), nodes, replace: false },
+        Grant { methods: methods(glob), workload: name, others: Others::ByDefault },
+    )
+}
+
+impl Command {
+    fn add_to(&self, text: &str) -> Result<Draft> {
+        let mut draft = Draft::new(text)?;
+        draft.declare(&self.0, &self.1.methods.glob)?;
+        draft.allow(&self.1)?;
+        Ok(Draft { text: draft.finish()?, ..draft })
+    }
+}
+
+fn disallow(text: &str, glob: &str, who: &str) -> Draft {
+    let mut draft = Draft::new(text).unwrap();
+    draft.disallow(&glob.parse().unwrap(), &[who.parse().unwrap()]).unwrap();
+    draft
+}
+
+/// The decisions at the entry node, and at a provider behind it.
+fn decisions(policy: &Policy, who: &str, path: &str, needs_rule: bool) -> [bool; 2] {
+    let entry: p2p_core::SpiffeId = "spiffe://c/worker/web-1".parse().unwrap();
+    let gate = Gate { policy: Some((policy, &entry.name)), access: &Rules::default() };
+    as_caller(&who.parse().unwrap(), &entry.cluster, |caller| {
+        [*caller, caller.forwarded(&entry)].map(|caller| {
+            let decision = gate.decide(&caller, path);
+            if needs_rule { decision.at_raw_listener().allowed } else { decision.allowed }
+        })
+    })
+}
+
+fn rule() -> impl Strategy<Value = String> {
+    (subsequence(&GLOBS[..], 1..3), subsequence(&CALLERS[..], 0..3), 0..6).prop_map(
+        |(methods, allow, form)| match form {
+            0 => format!("  - {{methods: {methods:?}, allow: &team {allow:?}}} # kept\n  - {{methods: [b.B/Get], allow: *team}}\n"),
+            1 => format!("  - &base\n    methods: {methods:?}\n    allow: {allow:?}\n  - <<: *base # kept\n    methods: [a.B/List]\n"),
+            2 => format!("  - methods: {methods:?}\n    allow:\n      - {} # kept\n", allow.first().unwrap_or(&"ci")),
+            3 => format!("  - methods: {methods:?} # kept\n    allow: {allow:?}\n    via: [web-1]\n"),
+            _ => format!("  # kept\n  - {{methods: {methods:?}, allow: {allow:?}}}\n"),
+        },
+    )
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn only_the_requested_decision_changes(
+        rules in vec(rule(), 0..5),
+        default in select(&["allow", "deny"][..]),
+        methods in select(&["a.B/*", "a.B/Get"][..]),
+        name in select(&["shop", "new"][..]),
+    ) {
+        let rest = format!("default: {default}\naccess:\n{}", rules.concat());
+        let grant = grant(methods, name, name, "web-*");
+        let edited = grant.add_to(&format!("{WORKLOADS}{rest}")).unwrap();
+        // A new workload starts with what any declared one may do.
+        let declared = if name == "new" { "  new: {nodes: [web-*]}\n" } else { "" };
+        let before = policy::parse(&format!("{WORKLOADS}{declared}{rest}")).unwrap().policy;
+        let after = policy::parse(&edited.text).unwrap().policy;
+        for who in CALLERS.into_iter().chain(["workload:new"]) {
+            for path in PATHS {
+                let is_kept = edited.warnings.iter().any(|it| it.starts_with(&format!("{path} keeps")));
+                let is_asked = who == format!("workload:{name}") && grant.1.methods.glob.matches(path) && !is_kept;
+                for needs_rule in [false, true] {
+                    let expected = if is_asked { [true; 2] } else { decisions(&before, who, path, needs_rule) };
+                    prop_assert_eq!(decisions(&after, who, path, needs_rule), expected, "{} {}", who, path);
+                }
+            }
+        }
+        prop_assert_eq!(edited.text.matches("# kept").count(), rules.len());
+        prop_assert_eq!(grant.add_to(&edited.text).unwrap().text, edited.text);
+    }
+
+    #[test]
+    fn disallow_takes_only_the_named_entry_from_the_named_methods(
+        rules in vec(rule(), 1..5),
+        glob in select(&GLOBS[..]),
+        who in select(&CALLERS[..]),
+    ) {
+        let before = Draft::new(&format!("{WORKLOADS}access:\n{}", rules.concat())).unwrap();
+        let after = disallow(&before.text, glob, who);
+        for path in PATHS {
+            let [mut expected, found] = [&before, &after].map(|it| it.policy.access.find(path).map(|it| (it.allow.clone(), it.via.clone())));
+            if let Some((allow, _)) = expected.as_mut().filter(|_| methods(glob).glob.matches(path)) {
+                allow.retain(|it| it.to_string() != who);
+            }
+            prop_assert_eq!(found, expected, "{}", path);
+        }
+        prop_assert_eq!(after.text.matches("# kept").count(), rules.len());
+        prop_assert!(!disallow(&after.text, glob, who).is_changed());
+    }
+
+    #[test]
+    fn under_default_deny_exactly_the_granted_callers_are_admitted(
+        commands in vec((0..7, select(&GLOBS[..]), select(&["x", "y", "z"][..])), 1..12),
+    ) {
+        let mut draft = Draft::new("").unwrap();
+        let mut grants = BTreeSet::new();
+        for (verb, glob, name) in commands.into_iter().chain([(0, "*", "x")]) {
+            let who = format!("workload:{name}");
+            let paths = PATHS.into_iter().filter(|path| methods(glob).glob.matches(path));
+            let named: BTreeSet<_> = paths.map(|path| (path, who.clone())).collect();
+            match verb {
+                0 | 1 => draft.set_default(verb == 0).unwrap(),
+                2 | 3 => {
+                    draft = disallow(&draft.text, glob, &who);
+                    grants = &grants - &named;
+                }
+                _ => {
+                    draft = grant(glob, name, name, "web-1").add_to(&draft.text).unwrap();
+                    grants.extend(named);
+                }
+            }
+            let admitted = |path| draft.admissions(&methods(path)).into_iter().map(move |it| (path, it));
+            let admitted = PATHS.into_iter().flat_map(admitted).filter(|(_, it)| draft.policy.default_deny || it.at_listener);
+            prop_assert_eq!(&admitted.map(|(path, it)| (path, it.caller.to_string())).collect::<BTreeSet<_>>(), &grants);
+        }
+    }
+}
+
+#[test]
+fn other_workloads_follow_a_later_change_of_the_default() {
+    let text = grant("a.B/*", "shop", "shop", "web-1").add_to(WORKLOADS).unwrap().text;
+    for (default, expected) in [("allow", true), ("deny", false)] {
+        let policy = policy::parse(&format!("{text}default: {default}\n")).unwrap().policy;
+        assert_eq!(decisions(&policy, "workload:other", "a.B/Connect", false), [expected; 2]);
+        assert_eq!(decisions(&policy, "workload:other", "a.B/Connect", true), [false; 2]);
+    }
+}
+
+#[test]
+fn no_user_moves_to_another_workload() {
+    for (name, user, nodes, error) in [
+        ("shop", "eve", "web-1", "the user shop"),
+        ("other", "eve", "web-1", "no user"),
+        ("app", "shop", "*-1", "use --workload shop"),
+    ] {
+        let refusal = grant("a.B/*", name, user, nodes).add_to(WORKLOADS).unwrap_err().to_string();
+        assert!(refusal.contains(error), "{refusal}");
+    }
+}
+
+#[test]
+fn a_method_for_admins_opens_only_by_name() {
+    for (methods, expected) in [("a.B/*", false), ("a.B/Put", true)] {
+        let edited =
+            grant(methods, "shop", "shop", "web-1").add_to("access: [{methods: [a.B/Put], allow: [admin]}]");
+        let policy = policy::parse(&edited.unwrap().text).unwrap().policy;
+        assert_eq!(decisions(&policy, "workload:shop", "a.B/Put", true), [expected; 2]);
+    }
+}
+
+#[test]
+fn json_stays_json_with_its_bom_and_line_ends() {
+    let text =
+        grant("a.B/*", "shop", "7", "web-1").add_to("\u{feff}{\"default\": \"deny\"}\r\n").unwrap().text;
+    let json: serde_json::Value = serde_json::from_str(text.strip_prefix('\u{feff}').unwrap()).unwrap();
+    assert_eq!(json["access"][0]["allow"][0], "workload:shop");
+    assert_eq!(text.matches('\n').count(), text.matches("\r\n").count());
+}
+
+#[test]
+fn a_new_policy_has_a_line_for_each_workload_and_rule() {
+    let first = grant("a.B/*", "shop", "shop", "web-1").add_to("").unwrap().text;
+    let second = grant("a.C/*", "cron", "cron", "web-1").add_to(&first).unwrap().text;
+    assert_eq!(second.lines().count(), 6, "{second}");
+    assert!(first.lines().all(|line| second.lines().any(|kept| kept == line)), "{second}");
+}
+
+#[test]
+fn a_narrower_rule_gains_the_workload_only_if_it_reserves_nothing() {
+    for (method, service, gains) in [
+        ("ci", None, false),
+        ("ci", Some(""), false),
+        ("ci", Some("ci"), false),
+        ("ci, node", Some("ci, admin"), false),
+        ("ci, admin", Some("admin"), true),
+        ("ci, others:default", None, true),
+    ] {
+        let service = service.map(|it| format!("- {{methods: [a.B/*], allow: [{it}]}}")).unwrap_or_default();
+        let text = format!("access:\n- {{methods: [a.B/Put], allow: [{method}]}}\n{service}");
+        let draft = grant("a.B/*", "shop", "shop", "web-1").add_to(&text).unwrap();
+        assert_eq!(decisions(&draft.policy, "workload:shop", "a.B/Put", true), [gains; 2], "{text}");
+        assert_eq!(draft.warnings.concat().contains("policy allow a.B/Put --workload shop"), !gains);
+    }
+}
+
+#[test]
+fn a_mistyped_workload_is_replaced_on_request_or_once_it_has_no_rights() {
+    let mistyped = grant("a.B/*", "shop", "shpo", "wbe-1").add_to("default: deny\n").unwrap().text;
+    let mut correct = grant("a.B/*", "shop", "shop", "web-1");
+    let withdrawn = correct.add_to(&disallow(&mistyped, "*", "workload:shop").text).unwrap();
+    correct.0.replace = true;
+    for draft in [withdrawn, correct.add_to(&mistyped).unwrap()] {
+        assert!(draft.text.contains("shop: {nodes: [web-1], user: shop}"), "{}", draft.text);
+    }
+}
+
+#[test]
+fn the_rule_for_outdated_nodes_is_reported_until_it_is_narrowed() {
+    let mut command = grant("db/*", "shop", "shop", "web-1");
+    command.1.others = Others::ForOutdatedNodes;
+    let mut draft = command.add_to("").unwrap();
+    let all = methods("*").glob;
+    assert!(draft.wide_rules(&all)[0].ends_with("disallow db --caller admin --caller node --caller token"));
+    draft.disallow(&all, &[Allow::Admin, Allow::Node, Allow::Token]).unwrap();
+    assert!(draft.wide_rules(&all).is_empty());
+}
+
+#[test]
+fn thousands_of_rules_with_aliases_stay_as_they_are() {
+    let rules: String =
+        (0..2000).map(|it| format!("- {{methods: [s{it}/*], allow: *team}} # {it}\n")).collect();
+    let text = format!("access:\n- {{methods: [first/*], allow: &team [admin]}}\n{rules}");
+    let edited = grant("s1000/GET", "shop", "shop", "web-1").add_to(&text).unwrap().text;
+    let kept: String = edited.split_inclusive('\n').filter(|line| !line.contains("shop")).collect();
+    assert_eq!(kept, format!("{text}workloads:\n"));
+}

@@ -1,0 +1,154 @@
+//! The declaration of a workload: its Unix user and its nodes.
+
+use super::{Draft, listed, strings, workload_entry};
+use crate::yaml::render::shown;
+use anyhow::{Result, bail, ensure};
+use p2p_core::{
+    NodeId,
+    policy::{Allow, NameGlob, Workload},
+    scope::MethodGlob,
+};
+use serde_yaml::Value;
+
+/// What a command says about a workload. What it omits stays.
+#[derive(Clone, Debug)]
+pub struct Declaration {
+    /// Its name.
+    pub name: NodeId,
+    /// The name or id of its user.
+    pub user: Option<String>,
+    /// Its nodes.
+    pub nodes: Vec<NameGlob>,
+    /// Whether the earlier user and nodes may lose its rights.
+    pub replace: bool,
+}
+
+impl Draft {
+    /// Declares a workload that is about to be granted `methods`, or updates it.
+    pub fn declare(&mut self, given: &Declaration, methods: &MethodGlob) -> Result<()> {
+        let name = &given.name;
+        let known = self.policy.workloads.get(name.as_str()).cloned();
+        let workload = match &known {
+            Some(known) => self.updated(known, given)?,
+            None => Workload {
+                name: name.clone(),
+                nodes: given.nodes.clone(),
+                user: given.user.clone().unwrap_or_default(),
+            },
+        };
+        ensure!(!workload.nodes.is_empty(), "workload {name} is new; give its --nodes and --user");
+        if !given.nodes.is_empty() {
+            for node in uncovered(&workload.nodes, &given.nodes) {
+                self.warnings
+                    .push(format!("this also applies to workload {name} on {node}; --replace removes that"));
+            }
+        }
+        if known.as_ref().is_some_and(|known| known.user == workload.user && known.nodes == workload.nodes) {
+            return Ok(());
+        }
+        if let Some(other) = self.neighbours(&workload).find(|other| other.user == workload.user) {
+            bail!(
+                "user {} on {} is already a workload; use --workload {}",
+                other.user,
+                listed(&other.nodes),
+                other.name
+            );
+        }
+        self.warn_of_new_callers(&workload, methods);
+        let mut workloads = self.get("workloads")?;
+        // YAML reads a name such as 7 as a number.
+        let key =
+            workloads.as_mapping().and_then(|it| it.keys().find(|key| shown(key) == name.as_str()).cloned());
+        let entry = &mut workloads[key.unwrap_or_else(|| name.as_str().into())];
+        entry["nodes"] = strings(&workload.nodes);
+        if known.map(|known| known.user).unwrap_or_default() != workload.user {
+            entry["user"] = Value::from(workload.user);
+        }
+        self.set("workloads", workloads)
+    }
+
+    /// The workloads that may have the same user as the workload `name`: one gives a name and the other a uid.
+    pub fn possible_namesakes(&self, name: &NodeId) -> Vec<&NodeId> {
+        let Some(workload) = self.policy.workloads.get(name.as_str()) else { return Vec::new() };
+        let others = self
+            .neighbours(workload)
+            .filter(|other| other.user_name().is_some() != workload.user_name().is_some());
+        others.map(|other| &other.name).collect()
+    }
+
+    /// The other workloads that share a node with `workload`, if both have a user.
+    fn neighbours<'a>(&'a self, workload: &'a Workload) -> impl Iterator<Item = &'a Workload> {
+        self.policy.workloads.values().filter(|other| {
+            other.name != workload.name
+                && !other.user.is_empty()
+                && !workload.user.is_empty()
+                && other.nodes.iter().any(|node| workload.nodes.iter().any(|own| overlap(own, node)))
+        })
+    }
+
+    fn updated(&self, known: &Workload, given: &Declaration) -> Result<Workload> {
+        let has_rights = !self.policy.default_deny || !self.granted(&known.name).is_empty();
+        let replaces = given.replace || !has_rights;
+        let user = given.user.clone().unwrap_or_else(|| known.user.clone());
+        ensure!(
+            replaces || user == known.user,
+            "workload {} is declared with {}; add --replace to correct that, or choose another --workload",
+            known.name,
+            if known.user.is_empty() { "no user".to_owned() } else { format!("the user {}", known.user) }
+        );
+        let nodes = match replaces && !given.nodes.is_empty() {
+            true => given.nodes.clone(),
+            false => known.nodes.iter().chain(uncovered(&given.nodes, &known.nodes)).cloned().collect(),
+        };
+        Ok(Workload { name: known.name.clone(), nodes, user })
+    }
+
+    /// The methods whose rules admit the workload `name`, but not everybody.
+    fn granted(&self, name: &NodeId) -> Vec<&MethodGlob> {
+        let entries = [workload_entry(name), Allow::Authenticated];
+        let rules = self.policy.access.entries().iter().zip(&self.methods);
+        rules
+            .filter(|(rule, _)| entries.iter().any(|who| rule.allow.contains(who)))
+            .flat_map(|(_, globs)| globs)
+            .collect()
+    }
+
+    fn warn_of_new_callers(&mut self, workload: &Workload, methods: &MethodGlob) {
+        let name = &workload.name;
+        let others = self.granted(name).into_iter().filter(|glob| !methods.covers(glob));
+        let by_default =
+            (!self.policy.default_deny).then(|| "all that `default: allow` leaves open".to_owned());
+        let gains = listed(others.map(ToString::to_string).chain(by_default));
+        if !gains.is_empty() {
+            self.warnings.push(format!("as workload {name}, these callers may also call {gains}"));
+        }
+        match workload.user.as_str() {
+            "" => self.warnings.push(format!(
+                "workload {name} has no --user, so only a listener with `--workload {name}` uses it; for a Unix user, \
+                 repeat this with --user USER --replace"
+            )),
+            "root" | "0" => self.warnings.push(format!(
+                "on {}, root now calls your services only as workload {name}, and no longer as the node or an admin",
+                listed(&workload.nodes)
+            )),
+            _ => {}
+        }
+    }
+}
+
+fn uncovered<'a>(globs: &'a [NameGlob], by: &[NameGlob]) -> Vec<&'a NameGlob> {
+    globs.iter().filter(|glob| !by.iter().any(|it| it.covers(glob))).collect()
+}
+
+/// Whether some name matches both. If both have a star, only their ends can conflict.
+fn overlap(left: &NameGlob, right: &NameGlob) -> bool {
+    let ends = |glob: &NameGlob| {
+        let text = glob.to_string();
+        Some((text.split_once('*')?.0.to_owned(), text.rsplit_once('*')?.1.to_owned()))
+    };
+    let Some(((head, tail), (other_head, other_tail))) = ends(left).zip(ends(right)) else {
+        return left.covers(right) || right.covers(left);
+    };
+    (head.starts_with(&other_head) || other_head.starts_with(&head))
+        && (tail.ends_with(&other_tail) || other_tail.ends_with(&tail))
+}

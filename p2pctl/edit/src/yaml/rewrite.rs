@@ -1,0 +1,79 @@
+//! Changes to a document that may use aliases.
+//!
+//! A change to an anchored value changes its aliases, too. The next pass then finds those wrong, and writes their values out.
+
+use super::{
+    EditError, as_block,
+    layout::{BOM, Layout},
+    parts,
+    splice::{Splice, insert, line_end, line_start, replace},
+};
+use p2p_config::raw;
+use serde_yaml::{Mapping, Value};
+
+/// One for the change, and one for each key that has aliases of it, with room for aliases within anchored values.
+const PASSES_MAX: usize = 16;
+
+/// The content of a document as large as a policy.
+pub(crate) fn mapping(text: &str) -> Result<Mapping, EditError> {
+    raw::policy_entries(text).map_err(EditError::Unreadable)
+}
+
+/// `text` with `value` at `key`, and all its comments.
+pub(crate) fn rewrite(text: &str, key: &str, value: Value) -> Result<String, EditError> {
+    let mut text = text.to_owned();
+    let mut current = mapping(&text)?;
+    let mut intended = current.clone();
+    intended.insert(key.into(), value);
+    for _ in 0..PASSES_MAX {
+        let Some((key, value)) = intended.iter().find(|(key, value)| current.get(key) != Some(value)) else {
+            return if current == intended { Ok(text) } else { Err(EditError::Form) };
+        };
+        let key = key.as_str().ok_or(EditError::Form)?;
+        let read = |edited: String| Some((mapping(&edited).ok()?, edited));
+        let ways = ways(&text, key, current.get(key), value)?;
+        (current, text) = ways.into_iter().find_map(read).ok_or(EditError::Form)?;
+        text = as_block(&text, key, value).unwrap_or(text);
+    }
+    Err(EditError::Form)
+}
+
+/// The texts that may have `new` at `key`, the best one first.
+fn ways(text: &str, key: &str, old: Option<&Value>, new: &Value) -> Result<Vec<String>, EditError> {
+    let layout = Layout::of(text)?;
+    let Some(((_, entry), old)) = layout.entry(key).zip(old) else {
+        // At the end, since a commented-out key may stand within another value.
+        return Ok(insert(text, &layout, key, new).iter().rev().map(|splice| splice.apply(text)).collect());
+    };
+    let by_parts = parts::splices(&layout.mask_aliases(text), entry, old, new);
+    let ways = by_parts.into_iter().chain([vec![replace(text, layout.root, entry, new)]]);
+    let apply = |splices: Vec<Splice>| {
+        let mut all: Vec<_> = splices.iter().filter_map(|splice| keep_comments(text, splice)).collect();
+        all.extend(splices.into_iter().map(|splice| keep_anchor(text, splice)));
+        all.sort_by_key(|splice| (splice.range.start, splice.range.end));
+        Some(parts::joined(text, all)?.apply(text))
+    };
+    Ok(ways.filter_map(apply).collect())
+}
+
+/// Moves the comments that `splice` would remove to lines above it.
+fn keep_comments(text: &str, splice: &Splice) -> Option<Splice> {
+    let line = text[line_start(text, splice.range.start)..].trim_start_matches(BOM);
+    let indent = &line[..line.len() - line.trim_start_matches(' ').len()];
+    let comment = |line: &str| {
+        let (at, _) =
+            line.match_indices('#').find(|(at, _)| *at == 0 || line[..*at].ends_with([' ', '\t']))?;
+        Some(format!("{indent}{}{}", &line[at..], line_end(text)))
+    };
+    let comments: String = text[splice.range.clone()].lines().filter_map(comment).collect();
+    (!comments.is_empty()).then(|| Splice::insert(text.len() - line.len(), comments))
+}
+
+/// Gives the new value the anchor of the one that it replaces, without which the aliases would not parse.
+fn keep_anchor(text: &str, mut splice: Splice) -> Splice {
+    let anchor = text[splice.range.clone()].split_whitespace().next().filter(|word| word.starts_with('&'));
+    if let Some(anchor) = anchor.filter(|_| !splice.text.is_empty()) {
+        splice.text.insert_str(splice.text.len() - splice.text.trim_start().len(), &format!("{anchor} "));
+    }
+    splice
+}

@@ -1,0 +1,92 @@
+//! `p2pctl policy default`
+
+use super::{
+    edit::{EditOptions, refused},
+    methods,
+};
+use crate::{error::Outcome, output::Output, session::Session};
+use clap::{Args, ValueEnum};
+use p2p_core::policy::{Allow, Policy, Verdict, as_caller};
+use p2p_proto::v1::{Stats, StatsRow};
+use p2pctl_edit::policy::{Draft, listed};
+
+/// Sets what happens to callers that no rule lists
+///
+/// Use it to close a cluster, best before the first `policy allow`. It prints the diff, and `deny` names the callers of the last
+/// minute whom it locks out. The nodes' own services stay open to admins.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl policy default deny --dry-run
+  p2pctl policy default allow")]
+pub(crate) struct DefaultArgs {
+    /// deny refuses them; allow admits all that have credentials
+    decision: Decision,
+    #[command(flatten)]
+    pub(super) edit: EditOptions,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Decision {
+    Allow,
+    Deny,
+}
+
+/// Runs the verb.
+pub(super) async fn run(args: &DefaultArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let denies = args.decision == Decision::Deny;
+    let edit = async |draft: &mut Draft, _: &[String]| {
+        draft.set_default(denies).map_err(refused)?;
+        if !denies {
+            return Ok(());
+        }
+        if draft.is_changed() {
+            let stats = async { session.connect().await.ok()?.stats("").await.ok() };
+            draft.warnings.extend(match stats.await {
+                Some(stats) => locked_out(draft.policy(), &stats),
+                None => vec!["no cluster was reached, so it is unknown whom this locks out".to_owned()],
+            });
+        }
+        if draft.policy().audit {
+            draft.warnings.push("nobody is denied until the policy has `mode: enforce`".to_owned());
+        }
+        draft.warnings.extend(draft.wide_rules(&methods::all()));
+        Ok(())
+    };
+    let (_, exit) = args.edit.run(session, output, edit).await?;
+    args.edit.note_next_step(output);
+    Ok(exit)
+}
+
+fn has_admitted_calls(row: &StatsRow) -> bool {
+    let denied: u64 =
+        ["PERMISSION_DENIED", "UNAUTHENTICATED"].iter().filter_map(|code| row.errors.get(*code)).sum();
+    row.calls > denied || row.in_flight > 0
+}
+
+/// The statistics count callers and methods apart, so each caller of a service is tried with all its methods in use.
+fn locked_out(policy: &Policy, stats: &Stats) -> Vec<String> {
+    let cluster = "cluster".parse().expect("a valid id");
+    let rows =
+        |by: &'static str| stats.rows.iter().filter(move |row| row.by == by && has_admitted_calls(row));
+    let mut warnings = Vec::new();
+    for caller in rows("caller") {
+        let who: Allow = caller.name.parse().unwrap_or(Allow::Anonymous);
+        let paths = rows("method")
+            .filter(|row| row.service == caller.service)
+            .map(|row| format!("{}/{}", row.service, row.name));
+        let lost = listed(paths.filter(|path| {
+            as_caller(&who, &cluster, |it| policy.verdict(it, path) == Verdict::DeniedByDefault)
+        }));
+        if !lost.is_empty() {
+            warnings.push(format!(
+                "{} has called {} within the last minute, and is locked out of {lost}",
+                caller.name, caller.service
+            ));
+        }
+    }
+    if !stats.missing.is_empty() {
+        warnings.push(format!("the callers at {} are unknown", listed(stats.missing.keys())));
+    }
+    warnings
+}

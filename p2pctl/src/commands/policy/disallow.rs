@@ -1,0 +1,99 @@
+//! `p2pctl policy disallow`
+
+use super::{
+    edit::{EditOptions, refused},
+    methods,
+    who::check_declared,
+};
+use crate::{
+    error::{Exit, Outcome},
+    output::{Output, quoted},
+    session::Session,
+};
+use clap::Args;
+use p2p_core::{
+    NodeId,
+    policy::{Allow, as_caller},
+    scope::MethodGlob,
+};
+use p2pctl_edit::policy::{Admission, Draft, Methods, argument, listed, workload_entry};
+
+/// Takes a caller's access to a service away
+///
+/// Use it to undo `policy allow`, or to narrow a rule. It removes the caller from the rules for the service, prints the diff,
+/// and ends the caller's open connections. If something else still admits the caller, it says what, and exits with 6.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl policy disallow db.orders --workload shop
+  p2pctl policy disallow db.orders --caller node --caller token --dry-run")]
+pub(crate) struct DisallowArgs {
+    /// The service, SERVICE/METHOD, or a pattern; '*' for all services
+    #[arg(value_parser = methods::parse)]
+    service: MethodGlob,
+    /// The workload to remove
+    #[arg(long, value_name = "NAME", required_unless_present = "callers")]
+    workload: Option<NodeId>,
+    /// Another entry of `allow` to remove, such as node, admin, token or a subject; may be repeated
+    #[arg(long = "caller", value_name = "CALLER")]
+    callers: Vec<Allow>,
+    #[command(flatten)]
+    pub(super) edit: EditOptions,
+}
+
+/// Runs the verb.
+pub(super) async fn run(args: &DisallowArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let callers: Vec<_> =
+        args.workload.iter().map(workload_entry).chain(args.callers.iter().cloned()).collect();
+    let named = Methods { glob: args.service.clone(), protocol: None };
+    let edit = async |draft: &mut Draft, _: &[String]| {
+        callers
+            .iter()
+            .filter_map(Allow::workload)
+            .try_for_each(|name| check_declared(draft.policy(), name))?;
+        draft.disallow(&args.service, &callers).map_err(refused)?;
+        if !draft.is_changed() {
+            let unlisted = format!(
+                "no rule lists {} for {}; `p2pctl policy who` shows the grants",
+                listed(&callers),
+                args.service
+            );
+            draft.warnings.push(unlisted);
+        }
+        draft.warnings.extend(draft.wide_rules(&args.service));
+        draft.warnings.extend(still_admitted(draft, &named, &callers));
+        Ok(())
+    };
+    let (draft, exit) = args.edit.run(session, output, edit).await?;
+    args.edit.note_next_step(output);
+    Ok(if still_admitted(&draft, &named, &callers).is_empty() { exit } else { Exit::Degraded })
+}
+
+/// Why each of `callers` may still call some of the `named` methods.
+fn still_admitted(draft: &Draft, named: &Methods, callers: &[Allow]) -> Vec<String> {
+    let parts = draft.parts_of(named);
+    let why = |caller: &Allow| {
+        let (part, admission) = parts.iter().find_map(|part| Some((part, draft.admission(part, caller)?)))?;
+        Some(format!("{caller} may still call {}, {}", argument(&part.glob), cause(&admission, &part.glob)))
+    };
+    callers.iter().filter(|caller| **caller != Allow::others_by_default()).filter_map(why).collect()
+}
+
+fn cause(admission: &Admission<'_>, methods: &MethodGlob) -> String {
+    let Some(rule) = admission.rule else {
+        return match admission.is_audited {
+            true => "since the policy has `mode: audit`".to_owned(),
+            false => "since the default is allow (though not at a TCP or HTTP listener); to close that: p2pctl policy default deny".to_owned(),
+        };
+    };
+    let cluster = "cluster".parse().expect("a valid id");
+    let wider =
+        rule.allow.iter().filter(|who| as_caller(&admission.caller, &cluster, |caller| caller.is(who)));
+    let flags: String = wider.clone().map(|who| format!(" --caller {}", quoted(&who.to_string()))).collect();
+    format!(
+        "since the rule in line {} lists {}; to close that: p2pctl policy disallow {}{flags}",
+        rule.line,
+        listed(wider),
+        argument(methods)
+    )
+}

@@ -1,0 +1,185 @@
+//! What `allow`, `disallow` and `default` share: reading the policy, storing the edit, and showing it.
+
+use super::{apply::report, check, diff::between};
+use crate::{
+    commands::config::file::FileOption,
+    error::{Exit, Failure},
+    output::{Output, printable, progress::waiting, quoted},
+    session::{Session, WAITING},
+};
+use clap::Args;
+use p2p_client::Connection;
+use p2p_node::config::policy;
+use p2p_proto::v1::{ApplyPolicyRequest, GetPolicyRequest, PolicyInfo};
+use p2pctl_edit::policy::Draft;
+use serde::Serialize;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+/// How often the edit is redone because somebody else changed the policy first.
+const MAX_CONFLICTS: u32 = 100;
+/// What each conflict adds to the longest pause before the next attempt.
+const BACKOFF: Duration = Duration::from_millis(20);
+
+#[derive(Debug, Args)]
+pub(super) struct EditOptions {
+    /// Edit this file instead of the policy in force
+    #[arg(long)]
+    pub(super) file: Option<PathBuf>,
+    /// Print the diff, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The structured output if nothing is applied.
+#[derive(Serialize)]
+struct Proposed<'a> {
+    diff: &'a str,
+    warnings: &'a [String],
+}
+
+/// The failure of an edit that the policy does not permit.
+pub(super) fn refused(error: anyhow::Error) -> Failure {
+    Failure::usage(format!("{error:#}"))
+}
+
+/// The policy in force, unless the node lacks it.
+pub(super) fn draft_of(info: &PolicyInfo) -> Result<Draft, Failure> {
+    if !info.closed.is_empty() {
+        let closed = Failure::other(format!("this node lacks the cluster's policy: {}", info.closed));
+        return Err(closed.hint("Ask another coordinator, or restore it with `p2pctl policy apply FILE`"));
+    }
+    Draft::new(&info.document).map_err(refused)
+}
+
+pub(super) fn warn(warnings: &[String], output: &Output) {
+    for warning in warnings {
+        output.note(&format!("warning: {warning}"));
+    }
+}
+
+impl EditOptions {
+    /// Makes `edit`, which also gets the members that ignore `others:default`. It may run several times.
+    pub(super) async fn run(
+        &self,
+        session: &Session<'_>,
+        output: &Output,
+        edit: impl AsyncFn(&mut Draft, &[String]) -> Result<(), Failure>,
+    ) -> Result<(Draft, Exit), Failure> {
+        match &self.file {
+            Some(path) => self.edit_file(path, session, output, edit).await,
+            None => self.edit_cluster(session, output, edit).await,
+        }
+    }
+
+    /// Says what is left to do before the edit is in force. Returns whether anything is.
+    pub(super) fn note_next_step(&self, output: &Output) -> bool {
+        match &self.file {
+            _ if self.dry_run => output.note("Nothing was changed. Next: repeat this without --dry-run."),
+            Some(path) => {
+                output.note(&format!("Next: p2pctl policy apply {}", quoted(&path.to_string_lossy())))
+            }
+            None => return false,
+        }
+        true
+    }
+
+    async fn edit_file(
+        &self,
+        path: &Path,
+        session: &Session<'_>,
+        output: &Output,
+        edit: impl AsyncFn(&mut Draft, &[String]) -> Result<(), Failure>,
+    ) -> Result<(Draft, Exit), Failure> {
+        if matches!(path.try_exists(), Ok(false)) {
+            let missing = Failure::not_found(format!("{} does not exist", path.display()));
+            return Err(missing.hint("Start from `p2pctl policy get`, or from an empty file"));
+        }
+        let option = FileOption { file: path.to_owned() };
+        let file = if self.dry_run { option.read() } else { option.read_to_change() }?;
+        let mut draft = Draft::new(&file.text).map_err(|error| refused(error.context(file.name())))?;
+        edit(&mut draft, &[]).await?;
+        let text = draft.finish().map_err(refused)?;
+        if !self.dry_run && draft.is_changed() {
+            file.replace(&text)?;
+        }
+        let diff = between(&file.name(), &file.text, &file.name(), &text);
+        drop(file);
+        propose(draft, &text, &diff, session, output).await
+    }
+
+    /// Takes two requests unless there is a conflict, so that a script's edits stay within the default rate limit.
+    async fn edit_cluster(
+        &self,
+        session: &Session<'_>,
+        output: &Output,
+        edit: impl AsyncFn(&mut Draft, &[String]) -> Result<(), Failure>,
+    ) -> Result<(Draft, Exit), Failure> {
+        let find = async |connection: &Connection| {
+            let policy = connection.policy(GetPolicyRequest::default()).await?;
+            // Without TLS, no certificate shows the role. Only coordinators respond to this.
+            if connection.endpoint().is_plain() && !policy.from_coordinator {
+                connection.policy_history().await?;
+            }
+            Ok((connection.clone(), policy))
+        };
+        let (coordinator, mut before) = session.at_coordinator(output, find).await?;
+        let read = async || session.answer(coordinator.policy(GetPolicyRequest::default())).await;
+        for conflicts in 0..MAX_CONFLICTS {
+            if conflicts > 0 {
+                tokio::time::sleep((BACKOFF * conflicts).mul_f64(rand::random())).await;
+                before = read().await?;
+            }
+            let mut draft = draft_of(&before)?;
+            edit(&mut draft, &before.outdated).await?;
+            let document = draft.finish().map_err(refused)?;
+            if self.dry_run || document.is_empty() {
+                let diff = between("policy", &before.document, "policy", &document);
+                return propose(draft, &document, &diff, session, output).await;
+            }
+            let request = ApplyPolicyRequest { base_version: before.version, document, rollback: false };
+            let after = match waiting(WAITING, coordinator.apply_policy(request)).await {
+                Ok(after) => after,
+                Err(error) if error.is_conflict() || read().await?.version != before.version => continue,
+                Err(error) => return Err(session.call_failure(&error)),
+            };
+            draft.warnings.extend(match &after.check {
+                Some(check) => check.warnings.clone(),
+                // An older coordinator neither reads the change back nor checks it.
+                None if read().await?.document != after.document => continue,
+                None => warnings_of(&after.document, session, output).await,
+            });
+            warn(&draft.warnings, output);
+            let exit = report(&before, &after, &draft.warnings, output)?;
+            return Ok((draft, exit));
+        }
+        Err(Failure::other("others keep changing the policy").hint("Try again"))
+    }
+}
+
+/// The warnings of `policy check`.
+async fn warnings_of(document: &str, session: &Session<'_>, output: &Output) -> Vec<String> {
+    let Ok(offline) = policy::check(document) else { return Vec::new() };
+    check::at_cluster(document, session, output).await.map_or(offline, |checked| checked.warnings)
+}
+
+/// Shows an edit that is not applied.
+async fn propose(
+    mut draft: Draft,
+    document: &str,
+    diff: &str,
+    session: &Session<'_>,
+    output: &Output,
+) -> Result<(Draft, Exit), Failure> {
+    draft.warnings.extend(warnings_of(document, session, output).await);
+    warn(&draft.warnings, output);
+    if diff.is_empty() {
+        output.note("The policy needs no change.");
+    }
+    output.object("PolicyEdit", &Proposed { diff, warnings: &draft.warnings }, |_| {
+        printable(&diff.replace("\r\n", "\n"))
+    })?;
+    Ok((draft, Exit::Success))
+}

@@ -1,0 +1,150 @@
+//! `p2pctl policy who`
+
+use super::{
+    edit::{draft_of, warn},
+    methods,
+};
+use crate::{
+    error::{Exit, Failure, Outcome},
+    output::{Output, table::Table},
+    session::Session,
+};
+use clap::Args;
+use p2p_core::{
+    NodeId,
+    policy::{Allow, Policy},
+    scope::MethodGlob,
+    suggest::nearest,
+};
+use p2p_proto::v1::{GetPolicyRequest, ServiceInfo};
+use p2pctl_edit::policy::{Admission, Draft, Methods, argument, listed};
+use serde::Serialize;
+
+/// Lists who may call a service
+///
+/// Use it to review access. Each row has an admitted caller, where it may call from, and the deciding rule. A row for all
+/// methods applies to those without rows of their own. A node's own `access` is not shown; `rpc explain` includes it.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl policy who db.orders
+  p2pctl policy who --workload shop -o json")]
+pub(crate) struct WhoArgs {
+    /// The service, SERVICE/METHOD, or a pattern; by default all services
+    #[arg(value_parser = methods::parse)]
+    service: Option<MethodGlob>,
+    /// Only what this workload may call
+    #[arg(long, value_name = "NAME")]
+    workload: Option<NodeId>,
+}
+
+#[derive(Serialize)]
+struct Row {
+    methods: String,
+    /// Those among them that a narrower rule closes to this caller.
+    except: Vec<String>,
+    caller: String,
+    from: String,
+    /// Whether a listener for the service admits it.
+    listener: bool,
+    rule: String,
+}
+
+/// Refuses the name of a workload that `policy` lacks.
+pub(super) fn check_declared(policy: &Policy, name: &str) -> Result<(), Failure> {
+    if policy.workloads.contains_key(name) {
+        return Ok(());
+    }
+    let similar = nearest(name, policy.workloads.keys().map(|name| &**name));
+    let advice =
+        similar.map_or("`p2pctl policy get` shows the policy".to_owned(), |it| format!("Did you mean {it}?"));
+    Err(Failure::not_found(format!("the policy declares no workload {name}")).hint(&advice))
+}
+
+/// Runs the verb.
+pub(super) async fn run(args: &WhoArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let connection = session.connect().await?;
+    let draft = draft_of(&session.answer(connection.policy(GetPolicyRequest::default())).await?)?;
+    let services = session.answer(connection.list_services()).await?;
+    let workload = args.workload.as_ref().map(NodeId::as_str);
+    workload.map_or(Ok(()), |name| check_declared(draft.policy(), name))?;
+    let named = methods::among(&services, &args.service.clone().unwrap_or_else(methods::all));
+    let mut rows = Vec::new();
+    for part in parts(&draft, &named, &services) {
+        let narrower = draft.parts_of(&part);
+        for admission in
+            draft.admissions(&part).iter().filter(|it| workload.is_none() || it.caller.workload() == workload)
+        {
+            let closed = narrower.iter().filter(|it| draft.admission(it, &admission.caller).is_none());
+            rows.push(Row {
+                methods: part.glob.to_string(),
+                except: closed.map(|it| it.glob.to_string()).collect(),
+                caller: admission.caller.to_string(),
+                from: origin(draft.policy(), admission),
+                listener: admission.at_listener,
+                rule: match admission.rule {
+                    Some(rule) => format!("line {}", rule.line),
+                    None if admission.is_audited => "mode: audit".to_owned(),
+                    None => "default: allow".to_owned(),
+                },
+            });
+        }
+    }
+    output.list("PolicyAccessList", &rows, |_| {
+        let mut table = Table::new(&["METHODS", "CALLER", "FROM", "RULE"]);
+        for row in &rows {
+            let rule = match row.except.is_empty() {
+                true => row.rule.clone(),
+                false => format!("{}, but not {}", row.rule, listed(&row.except)),
+            };
+            table.row(
+                [row.methods.clone(), row.caller.clone(), row.from.clone(), rule].map(Into::into).into(),
+            );
+        }
+        table
+    })?;
+    if rows.is_empty() {
+        output.note(&format!("The policy admits no such caller to {}.", argument(&named.glob)));
+    }
+    if let Some(service) = methods::service(&named.glob).filter(|_| named.protocol.is_none()) {
+        output.note(&format!("warning: no node provides {service} now"));
+    }
+    warn(&draft.wide_rules(&named.glob), output);
+    Ok(Exit::Success)
+}
+
+/// The services and the rules' methods within `named`, each before the patterns that cover it.
+fn parts(draft: &Draft, named: &Methods, services: &[ServiceInfo]) -> Vec<Methods> {
+    let registered =
+        services.iter().filter_map(|it| methods::parse(&it.name).ok()).filter(|it| named.glob.covers(it));
+    let globs = draft.parts_of(named).into_iter().map(|part| part.glob).chain(registered);
+    let mut parts: Vec<_> = globs.map(|glob| methods::among(services, &glob)).collect();
+    parts.sort_by_cached_key(|part| part.glob.to_string().replace('*', "~"));
+    parts.dedup();
+    parts
+}
+
+/// Where an admitted caller may call from.
+fn origin(policy: &Policy, admission: &Admission<'_>) -> String {
+    if let Some(workload) = admission.caller.workload().and_then(|name| policy.workloads.get(name)) {
+        let nodes = listed(&workload.nodes);
+        return match (workload.user.as_str(), admission.at_listener) {
+            ("", true) => format!("its listeners on {nodes}"),
+            ("", false) => format!("its listeners on {nodes}, by gRPC only"),
+            (user, true) => format!("user {user} on {nodes}: listeners, socket"),
+            (user, false) => format!("user {user} on {nodes}: socket, no TCP or HTTP listener"),
+        };
+    }
+    let has_certificate = matches!(admission.caller, Allow::Admin | Allow::Node | Allow::Certificate(_));
+    let Some(rule) = admission.rule.filter(|rule| has_certificate && !rule.allow.contains(&Allow::Anonymous))
+    else {
+        return "any node".to_owned();
+    };
+    let mut entries = vec!["the provider".to_owned()];
+    entries.extend((!admission.caller.is_admin()).then(|| "its own node".to_owned()));
+    match &rule.via {
+        Some(via) => entries.extend(via.iter().map(ToString::to_string)),
+        None => entries.push("coordinators".to_owned()),
+    }
+    if entries.iter().any(|node| node == "*") { "any node".to_owned() } else { listed(entries) }
+}
