@@ -2,6 +2,10 @@
 async function sendAll(url) {
   const add = (tag, fields) => document.body.appendChild(Object.assign(document.createElement(tag), fields));
   const ended = (it) => new Promise((done) => (it.onload = it.onopen = it.onerror = done));
+  // Firefox fires no event for a frame that the node refuses.
+  const wanted = new URLSearchParams(location.search).getAll("wanted");
+  const framed = (kind, it) =>
+    wanted.includes(kind) ? ended(it) : Promise.race([ended(it), new Promise((done) => setTimeout(done, 1000))]);
   // Wait for a first document, so that the frame's next load event is the form's.
   const frame = add("iframe", { name: "result", srcdoc: "empty" });
   await ended(frame);
@@ -10,9 +14,9 @@ async function sendAll(url) {
     // Across origins, this needs a preflight.
     fetch(`${url}/json`, { method: "PUT", body: "{}" }).then((response) => response.text()),
     ended(new WebSocket(`${url.replace("http", "ws")}/socket`)),
-    ended(frame),
+    framed("form", frame),
     ended(add("img", { src: `${url}/image` })),
-    ended(add("iframe", { src: `${url}/frame` })),
+    framed("frame", add("iframe", { src: `${url}/frame` })),
     fetch(`${url}/post`, { method: "POST", mode: "no-cors", body: "{}" }),
   ]);
   return `${json.value ?? "unread"},${socket.value.type}`;

@@ -65,7 +65,7 @@ class Sites(ThreadingHTTPServer):
 
     def expect_arrivals(self, page: str, target: str, wanted: set[str]) -> None:
         prefix = f"/{uuid4().hex}"
-        read = self.visit(f"{page}?target={target}{prefix}")
+        read = self.visit(f"{page}?target={target}{prefix}" + "".join(f"&wanted={kind}" for kind in wanted))
         arrived = {path.rpartition("/")[2] for path in self.arrived if path.startswith(prefix)}
         expect(arrived, wanted, f"the requests of {page} that reach {target}")
         expect(read, "served,open" if "json" in wanted else "unread,error", f"what {page} reads from {target}")
