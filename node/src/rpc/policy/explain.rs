@@ -79,6 +79,11 @@ pub(super) async fn at_entry(
         requester.principal = &Principal::Anonymous;
     }
     let mut response = explain(parts, requester, &path, is_raw).await;
+    let on_socket =
+        user.as_ref().filter(|_| is_raw && !response.allowed).map(|it| it.requester(path.as_str()));
+    if on_socket.is_some_and(|it| parts.router.auth().decide(&it, path.as_str()).is_ok_and(|it| it.allowed)) {
+        response.reason += "; but this node admits the user on its socket, as for `p2pctl services connect`";
+    }
     match (&who, who.workload()) {
         (_, Some(name)) if workload.is_none() => {
             response.reason = format!("the policy declares no workload {name}")

@@ -63,6 +63,13 @@ impl Draft {
                     argument(&part.glob),
                     grant.workload
                 ));
+            } else if !is_named(&&part.glob)
+                && before.access.covering(&part.glob).is_some_and(|rule| !rule.allow.contains(&caller))
+            {
+                self.warnings.push(format!(
+                    "this also opens {}, which has a rule of its own; to close it: p2pctl policy disallow {} --workload {}",
+                    part.glob, argument(&part.glob), grant.workload
+                ));
             }
         }
         self.verify(&before, grant)

@@ -211,6 +211,7 @@ fn a_narrower_rule_gains_the_workload_only_if_it_reserves_nothing() {
         let draft = grant("a.B/*", "shop", "shop", "web-1").add_to(&text).unwrap();
         assert_eq!(decisions(&draft.policy, "workload:shop", "a.B/Put", true), [gains; 2], "{text}");
         assert_eq!(draft.warnings.concat().contains("policy allow a.B/Put --workload shop"), !gains);
+        assert_eq!(draft.warnings.concat().contains("policy disallow a.B/Put --workload shop"), gains);
     }
 }
 

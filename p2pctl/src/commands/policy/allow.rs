@@ -143,6 +143,6 @@ fn other_callers(draft: &Draft, named: &Methods, workload: &NodeId) -> String {
     }
     match groups.is_empty() {
         true => format!("Nobody else may call {service}."),
-        false => format!("Also admitted to {service}: {}.", groups.join("; and ")),
+        false => format!("Also admitted to all or part of {service}: {}.", groups.join("; and ")),
     }
 }

@@ -48,7 +48,7 @@ pub(super) async fn run(args: &DefaultArgs, session: &Session<'_>, output: &Outp
             });
         }
         if draft.policy().audit {
-            draft.warnings.push("nobody is denied until the policy has `mode: enforce`".to_owned());
+            draft.warnings.push("the default denies nobody until the policy has `mode: enforce`".to_owned());
         }
         draft.warnings.extend(draft.wide_rules(&methods::all()));
         Ok(())

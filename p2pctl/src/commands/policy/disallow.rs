@@ -6,7 +6,7 @@ use super::{
     who::check_declared,
 };
 use crate::{
-    error::{Exit, Outcome},
+    error::{Exit, Failure, Outcome},
     output::{Output, quoted},
     session::Session,
 };
@@ -53,6 +53,9 @@ pub(super) async fn run(args: &DisallowArgs, session: &Session<'_>, output: &Out
             .try_for_each(|name| check_declared(draft.policy(), name))?;
         draft.disallow(&args.service, &callers).map_err(refused)?;
         if !draft.is_changed() {
+            if let Some(name) = callers.iter().find(|it| matches!(it, Allow::Subject(name) if draft.policy().workloads.contains_key(name.as_str()))) {
+                return Err(Failure::usage(format!("no rule lists the token subject {name}")).hint(&format!("For the workload, use --workload {name}")));
+            }
             let unlisted = format!(
                 "no rule lists {} for {}; `p2pctl policy who` shows the grants",
                 listed(&callers),
@@ -72,11 +75,18 @@ pub(super) async fn run(args: &DisallowArgs, session: &Session<'_>, output: &Out
 /// Why each of `callers` may still call some of the `named` methods.
 fn still_admitted(draft: &Draft, named: &Methods, callers: &[Allow]) -> Vec<String> {
     let parts = draft.parts_of(named);
-    let why = |caller: &Allow| {
-        let (part, admission) = parts.iter().find_map(|part| Some((part, draft.admission(part, caller)?)))?;
-        Some(format!("{caller} may still call {}, {}", argument(&part.glob), cause(&admission, &part.glob)))
-    };
-    callers.iter().filter(|caller| **caller != Allow::others_by_default()).filter_map(why).collect()
+    let mut warnings = Vec::new();
+    for caller in callers.iter().filter(|caller| **caller != Allow::others_by_default()) {
+        warnings.extend(parts.iter().filter_map(|part| {
+            let admission = draft.admission(part, caller)?;
+            Some(format!(
+                "{caller} may still call {}, {}",
+                argument(&part.glob),
+                cause(&admission, &part.glob)
+            ))
+        }));
+    }
+    warnings
 }
 
 fn cause(admission: &Admission<'_>, methods: &MethodGlob) -> String {
