@@ -6,6 +6,7 @@
 //! | [`file`](mod@file) | [`StateFile`]: one versioned JSON file that preserves unknown fields |
 //! | [`journal`] | [`Journal`]: records appended durably between two saves of a state file |
 //! | `disk` | the operations that change the disk, each of which tests can make fail |
+//! | `names` | files that follow a change of their configured name |
 //! | `writes` | metrics |
 //! | [`gossip`] | [`GossipFile`]: the epoch, which rises at each start, and the last addresses of members |
 //!
@@ -42,6 +43,7 @@ mod error;
 pub mod file;
 pub mod gossip;
 pub mod journal;
+mod names;
 #[cfg(test)]
 mod tests;
 mod writes;

@@ -35,6 +35,15 @@ pub(super) fn open(config: &Config) -> Result<State, StartError> {
     let unix_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     let directory = StateDirectory::open(&config.state_directory)?;
     tracing::info!(directory = %directory.path().display(), "state directory");
+    directory.follow_names(&[
+        ("gossip_state.json", config.gossip_state_file.as_str()),
+        ("jwt_blacklist.json", config.jwt_blacklist_file.as_str()),
+        ("service_state.json", config.service_state_file.as_str()),
+    ])?;
+    let tokens = TokenStore::load(&directory)?;
+    let signers = SignerFile::load(&directory)?;
+    // Whoever has verified tokens has stored revocations before.
+    let has_run = tokens.has_signed() || !signers.1.is_empty();
     let gossip_file =
         GossipFile::start(&directory, config.gossip_state_file.as_str(), &config.node_id, unix_ms)?;
     if let Some(moved_to) = gossip_file.moved_aside() {
@@ -43,9 +52,7 @@ pub(super) fn open(config: &Config) -> Result<State, StartError> {
             "damaged gossip state moved aside; taking the epoch from the clock"
         );
     }
-    let tokens = TokenStore::load(&directory)?;
-    let (keeper, kept) = Keeper::open(&directory, &config.jwt_blacklist_file)?;
-    let signers = SignerFile::load(&directory)?;
+    let (keeper, kept) = Keeper::reopen(&directory, &config.jwt_blacklist_file, has_run)?;
     let (anchors, rotation) = (AnchorsFile::load(&directory)?, RotationFile::load(&directory)?);
     let services = ServiceFile::load(&directory, &config.service_state_file)?;
     let writes = directory.writes().clone();
@@ -74,7 +81,7 @@ pub(super) fn is_incomplete(kept: &Kept, accept_state_loss: bool) -> bool {
         }
         (true, false) => {
             tracing::error!(
-                "revocations on disk were damaged and may be missing: no access token is accepted until another node has sent \
+                "revocations on disk were damaged or are missing: no access token is accepted until another node has sent \
                  them again; if there is none, restart with --accept-state-loss"
             );
             true

@@ -75,3 +75,22 @@ async fn where_nobody_else_can_tell_the_operator_accepts_the_loss() {
     node = node.start_again(Binary::Node).await;
     certificates.stranger(&node).await.awaits_verdict(&token, "").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revocations_follow_a_new_file_name_and_a_missing_file_counts_as_damaged() {
+    for lost in ["list.json", "list.json.journal"] {
+        let certificates = Certificates::new(&["c1:coordinator"]);
+        let mut node = TestNode::start(Binary::Node, certificates.config("c1")).await;
+        let admin = certificates.client(&node, "admin").await;
+        let token = admin.issue("ci", &["*"]).await.expect("issued");
+        admin.revoke(What::Token(token.clone())).await.expect("revoked");
+        stop(&mut node).await;
+        node.config = node.config.clone().set("jwt_blacklist_file", "list.json");
+        node = node.start_again(Binary::Node).await;
+        assert_eq!(certificates.stranger(&node).await.verdict(&token).await.as_deref(), Ok("revoked"));
+        stop(&mut node).await;
+        std::fs::remove_file(node.state_directory().join(lost)).expect("removed");
+        node = node.start_again(Binary::Node).await;
+        assert_eq!(certificates.stranger(&node).await.verdict(&token).await.as_deref(), Ok("state_lost"));
+    }
+}

@@ -81,7 +81,20 @@ impl Keeper {
     ///
     /// If files that may be intact cannot be read, or writing fails.
     pub fn open(directory: &StateDirectory, name: &FileName) -> Result<(Self, Kept), PersistError> {
-        let (files, kept) = Self::files(directory, name)?;
+        Self::reopen(directory, name, false)
+    }
+
+    /// Like [`Self::open`]. If `must_exist`, a missing file counts as a damaged one.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::open`].
+    pub fn reopen(
+        directory: &StateDirectory,
+        name: &FileName,
+        must_exist: bool,
+    ) -> Result<(Self, Kept), PersistError> {
+        let (files, kept) = Self::files(directory, name, must_exist)?;
         let (orders, queue) = mpsc::sync_channel(QUEUE);
         let thread = std::thread::Builder::new().name("revocations".to_owned());
         let path = directory.path().join(name);
@@ -99,9 +112,16 @@ impl Keeper {
         self.end.clone()
     }
 
-    fn files(directory: &StateDirectory, name: &FileName) -> Result<(Files, Kept), PersistError> {
+    fn files(
+        directory: &StateDirectory,
+        name: &FileName,
+        must_exist: bool,
+    ) -> Result<(Files, Kept), PersistError> {
         let (file, loaded) = StateFile::<Blacklist>::load(directory, name.as_str())?;
-        let damaged = matches!(loaded, Loaded::Corrupt { .. });
+        let journal_name = PathBuf::from(format!("{}.journal", name.as_str()));
+        let is_new = matches!(loaded, Loaded::Missing);
+        let is_missing = is_new || !directory.path().join(&journal_name).exists();
+        let damaged = matches!(loaded, Loaded::Corrupt { .. }) || (must_exist && is_missing);
         let blacklist = loaded.ok().unwrap_or_default();
         let mut kept = Kept { incomplete: damaged || blacklist.incomplete, ..Kept::default() };
         let positions = BASE64_STANDARD.decode(&blacklist.positions).ok();
@@ -112,7 +132,6 @@ impl Keeper {
         for text in blacklist.segments {
             kept.add(BASE64_STANDARD.decode(text).ok());
         }
-        let journal_name = PathBuf::from(format!("{}.journal", name.as_str()));
         let (journal, replay) = Journal::open(directory, &journal_name)?;
         kept.incomplete |= replay.moved_to.is_some();
         for record in replay.records {
@@ -125,6 +144,9 @@ impl Keeper {
             kept.positions = RevocationPositions::default();
             let segments = kept.segments.iter().cloned().map(Arc::new).collect();
             files.save(&Everything { segments, incomplete: true, ..Everything::default() })?;
+        } else if is_new {
+            // So that the next start can tell if it was lost.
+            files.file.save(&Blacklist::default())?;
         }
         Ok((files, kept))
     }
@@ -245,9 +267,10 @@ mod tests {
             for passing in 0.. {
                 let temporary = tempfile::tempdir().expect("a directory");
                 let directory = StateDirectory::open(temporary.path()).expect("opens");
-                let mut files = Keeper::files(&directory, &"jwt_blacklist.json".parse().expect("a name"))
-                    .expect("opens")
-                    .0;
+                let mut files =
+                    Keeper::files(&directory, &"jwt_blacklist.json".parse().expect("a name"), false)
+                        .expect("opens")
+                        .0;
                 let (mut all, mut acknowledged) = (Vec::new(), Vec::new());
                 let ((), met) = faults::with(passing, fault, || {
                     for name in ["a", "b", "save", "c", "save", "d", "e"] {
