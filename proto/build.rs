@@ -4,7 +4,7 @@ use prost::Message as _;
 use std::{env, fs, path::PathBuf};
 use tonic_prost_build::Builder;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 13] = [
     "gossip",
     "cluster",
     "registry",
@@ -17,6 +17,7 @@ const FILES: [&str; 12] = [
     "policy",
     "relay",
     "insight",
+    "trust",
 ];
 /// Requests that may gain fields, because callers cannot build them in full.
 const EXTENSIBLE: &[&str] = &[
@@ -28,10 +29,14 @@ const EXTENSIBLE: &[&str] = &[
     "ExplainForwardedRequest",
     "FindUsersRequest",
     "ForwardPolicyRequest",
+    "ForgetNodeRequest",
+    "GetNewestCertificateRequest",
     "GetNodeStatsRequest",
     "GetPolicyHistoryRequest",
     "GetStatsRequest",
+    "KeepBansRequest",
     "RegisterUpstreamRequest",
+    "RevokeAdminRequest",
     "TapRequest",
 ];
 /// Standard services that no crate provides completely.

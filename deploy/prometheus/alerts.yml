@@ -105,7 +105,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.node_id }} of {{ $labels.cluster_id }} does not answer at {{ $labels.instance }}
-          action: Run `p2pctl cluster why {{ $labels.node_id }}` on another node, and `systemctl status p2p-node` on its host. If it is gone for good, run `p2pctl cluster evict {{ $labels.node_id }}`.
+          action: Run `p2pctl cluster why {{ $labels.node_id }}` on another node, and `systemctl status p2p-node` on its host. If it is gone for good, run `p2pctl cluster forget {{ $labels.node_id }}`.
           runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodedown
 
       # A node that left gracefully, or has been down for a day, is no longer a target; the second operand makes a cluster without

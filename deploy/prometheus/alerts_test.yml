@@ -371,7 +371,7 @@ tests:
           - exp_labels: { cluster_id: shop, node_id: c1, job: p2p, role: coordinator, instance: h:1, severity: warning }
             exp_annotations:
               summary: "Node c1 of shop does not answer at h:1"
-              action: "Run `p2pctl cluster why c1` on another node, and `systemctl status p2p-node` on its host. If it is gone for good, run `p2pctl cluster evict c1`."
+              action: "Run `p2pctl cluster why c1` on another node, and `systemctl status p2p-node` on its host. If it is gone for good, run `p2pctl cluster forget c1`."
               runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodedown
       - eval_time: 2h
         alertname: P2pNoCoordinator

@@ -292,7 +292,8 @@ def add_and_evict_host(company: Company, random: Random) -> None:
 
 @operation
 def restore_worker(company: Company, random: Random) -> None:
-    host = random.choice([it for it in company.nodes.values() if it not in company.coordinators])
+    # Behind NAT, a restored worker cannot be told from a copy, and has to join again.
+    host = random.choice([it for it in company.nodes.values() if it not in company.coordinators and not it.behind_nat])
     host.take_snapshot()
     await_renewal(host)
     newer = host.certificate_expiry()

@@ -18,13 +18,15 @@ use http::HeaderValue;
 use p2p_core::Role;
 use p2p_proto::v1::{
     BroadcastRequest, BroadcastResponse, CallRequest, CallResponse, ClusterStatus, EventsRequest,
-    EventsResponse, EvictRequest, EvictResponse, GetDescriptorsRequest, GetStatusRequest, IssueTokenRequest,
-    IssueTokenResponse, ListMethodsRequest, ListNodesRequest, ListRevocationsRequest,
-    ListRevocationsResponse, MethodInfo, NodeInfo, ReadmitRequest, ReadmitResponse, RevocationInfo,
-    RevokeTokenRequest, RotateCaRequest, RotateCaStatus, VerifyTokenRequest, VerifyTokenResponse, WhyRequest,
-    WhyResponse, auth_service_client::AuthServiceClient, call_request::Payload,
-    cluster_service_client::ClusterServiceClient, enrollment_service_client::EnrollmentServiceClient,
-    registry_service_client::RegistryServiceClient, rpc_service_client::RpcServiceClient,
+    EventsResponse, EvictRequest, EvictResponse, ForgetNodeRequest, ForgetNodeResponse,
+    GetDescriptorsRequest, GetStatusRequest, IssueTokenRequest, IssueTokenResponse, KeepBansRequest,
+    KeepBansResponse, ListMethodsRequest, ListNodesRequest, ListRevocationsRequest, ListRevocationsResponse,
+    MethodInfo, NodeInfo, ReadmitRequest, ReadmitResponse, RevocationInfo, RevokeAdminRequest,
+    RevokeAdminResponse, RevokeTokenRequest, RotateCaRequest, RotateCaStatus, VerifyTokenRequest,
+    VerifyTokenResponse, WhyRequest, WhyResponse, auth_service_client::AuthServiceClient,
+    call_request::Payload, cluster_service_client::ClusterServiceClient,
+    enrollment_service_client::EnrollmentServiceClient, registry_service_client::RegistryServiceClient,
+    rpc_service_client::RpcServiceClient, trust_service_client::TrustServiceClient,
 };
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -236,6 +238,31 @@ impl Connection {
         let mut client = ClusterServiceClient::new(self.channel());
         let answer = client.readmit(self.request(ReadmitRequest { node_id: node.to_owned() })).await;
         self.answer(answer).await
+    }
+
+    /// Declares a member gone, at the connected coordinator.
+    pub async fn forget(&self, node: &str) -> Result<ForgetNodeResponse, CallError> {
+        let mut request = ForgetNodeRequest::default();
+        request.node_id = node.to_owned();
+        let response = TrustServiceClient::new(self.channel()).forget_node(self.request(request)).await;
+        self.answer(response).await
+    }
+
+    /// Signs the bans of `coordinator` again at the connected one, or with `dry_run` only lists them.
+    pub async fn keep_bans(&self, coordinator: &str, dry_run: bool) -> Result<KeepBansResponse, CallError> {
+        let mut request = KeepBansRequest::default();
+        request.node_id = coordinator.to_owned();
+        request.dry_run = dry_run;
+        let response = TrustServiceClient::new(self.channel()).keep_bans(self.request(request)).await;
+        self.answer(response).await
+    }
+
+    /// Voids the certificates issued to an admin until now, at the connected coordinator.
+    pub async fn revoke_admin(&self, name: &str) -> Result<RevokeAdminResponse, CallError> {
+        let mut request = RevokeAdminRequest::default();
+        request.name = name.to_owned();
+        let response = TrustServiceClient::new(self.channel()).revoke_admin(self.request(request)).await;
+        self.answer(response).await
     }
 
     /// All methods that the cluster serves, sorted by path.

@@ -214,7 +214,7 @@ settings! {
     buffer_max_bytes: u32 = "268435456", at reload;
 
     /// Whether the port uses TLS. Without it the node serves plain HTTP on loopback only and joins no
-    /// cluster: for trying things out, or behind a proxy on the same host.
+    /// cluster, and whoever connects is an admin. Use that only for trying things out, and never put a proxy in front.
     https_enabled: bool = "true", at start;
 
     /// Whether peers' certificates are verified. If false, a node without a certificate makes a self-signed

@@ -16,6 +16,8 @@ pub struct Bans {
     evicted: Arc<ArcSwap<BTreeSet<NodeId>>>,
     /// For each id that was handed over, when its present holder obtained it, in Unix seconds.
     held_since: Arc<ArcSwap<BTreeMap<NodeId, u64>>>,
+    /// For each revoked admin, the Unix time before which its certificates are void.
+    admins: Arc<ArcSwap<BTreeMap<NodeId, u64>>>,
 }
 
 impl Bans {
@@ -35,6 +37,16 @@ impl Bans {
         self.held_since.load().get(node).copied().unwrap_or(0)
     }
 
+    /// Replaces the revoked admins. Closing their open connections is up to the caller.
+    pub fn set_revoked_admins(&self, admins: BTreeMap<NodeId, u64>) {
+        self.admins.store(Arc::new(admins));
+    }
+
+    /// The revoked admins, each with the Unix time from which new certificates are valid.
+    pub fn revoked_admins(&self) -> Arc<BTreeMap<NodeId, u64>> {
+        self.admins.load_full()
+    }
+
     /// The current set of evicted nodes: a new `Arc` after each change.
     pub fn snapshot(&self) -> Arc<BTreeSet<NodeId>> {
         self.evicted.load_full()
@@ -49,7 +61,10 @@ impl Bans {
     /// its id, or an evicted coordinator whose CA is in the chain. For chains that were verified earlier, such as those
     /// of open connections and resumed TLS sessions; [`Trust`](super::Trust) checks this itself.
     pub fn banned_in<C: AsRef<[u8]>>(&self, chain: &[C]) -> Option<NodeId> {
-        if self.evicted.load().is_empty() && self.held_since.load().is_empty() {
+        if self.evicted.load().is_empty()
+            && self.held_since.load().is_empty()
+            && self.admins.load().is_empty()
+        {
             return None;
         }
         self.banned_of(&PeerCertificate::parse_chain(chain).ok()?)
@@ -58,7 +73,8 @@ impl Bans {
     /// The banned node that a certificate depends on: its holder if it was evicted or has lost its id, or an evicted voucher.
     pub fn banned_of(&self, certificate: &PeerCertificate) -> Option<NodeId> {
         let id = &certificate.spiffe;
-        if certificate.held_since.as_secs() < self.held_since(&id.name) {
+        let valid_from = if id.role == Role::Admin { &self.admins } else { &self.held_since };
+        if valid_from.load().get(&id.name).is_some_and(|from| certificate.held_since.as_secs() < *from) {
             return Some(id.name.clone());
         }
         let holder = Some(id).filter(|id| names_a_node(id.role)).map(|id| &id.name);

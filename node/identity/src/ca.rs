@@ -363,7 +363,10 @@ impl Ca {
         }
         let not_after = request.validity.not_after.min(self.not_after);
         let mut params = leaf_params(request, Validity { not_after, ..request.validity })?;
-        if let Some(since) = held_since {
+        // Backdating would put a replacement before the revocation of its predecessor.
+        let issued = Duration::from_secs(request.validity.not_before.as_secs()) + BACKDATE;
+        let issued = (*role == Role::Admin).then(|| UnixTime::since_unix_epoch(issued).min(UnixTime::now()));
+        if let Some(since) = held_since.or(issued) {
             let value = since.as_secs().to_der_vec().map_err(|_| CaError::Validity)?;
             params.custom_extensions.push(CustomExtension::from_oid_content(&held_since_oid(), value));
         }

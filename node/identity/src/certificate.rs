@@ -74,8 +74,8 @@ pub struct PeerCertificate {
     /// predecessors; after verification, also those whose CAs are in its chain.
     pub vouchers: Vec<NodeId>,
     /// When a worker obtained its id: the start of its first certificate, of which this one is a renewal. After a
-    /// handover, it is always later than the former holder's, even in the future if a clock was ahead. For other roles,
-    /// whose ids cannot be handed over this way, the end of time.
+    /// handover, it is always later than the former holder's, even in the future if a clock was ahead. For an admin,
+    /// when the certificate was issued, or else its start. For other roles, whose ids cannot be handed over this way, the end of time.
     pub held_since: UnixTime,
     /// The holder's public key: a DER SubjectPublicKeyInfo (RFC 5280 § 4.1.2.7).
     pub public_key: Vec<u8>,
@@ -188,7 +188,7 @@ fn vouchers(x509: &X509Certificate<'_>) -> Result<Vec<NodeId>, InvalidCertificat
 /// The value of the extension, or the start of the certificate's validity if it is missing. A certificate that contains
 /// it twice is refused.
 fn held_since(x509: &X509Certificate<'_>, role: Role) -> Result<UnixTime, InvalidCertificate> {
-    if role != Role::Worker {
+    if !matches!(role, Role::Worker | Role::Admin) {
         return Ok(UnixTime::since_unix_epoch(Duration::MAX));
     }
     let oid = Oid::from(&held_since_oid()).map_err(|_| InvalidCertificate::Encoding)?;

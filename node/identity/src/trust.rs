@@ -115,8 +115,8 @@ pub enum TrustError {
     /// The holder was evicted or has lost its id, or a coordinator was evicted whose CA issued the certificate or a
     /// predecessor. Everything else is in order, except possibly the validity period.
     #[error(
-        "{0} was evicted from the cluster, or its id was given to another host: its certificate, and those that its CA \
-         issued, are no longer valid"
+        "{0} was evicted from the cluster, or its id was given to another host, or it is a revoked admin: its \
+         certificate, and those that its CA issued, are no longer valid"
     )]
     Banned(NodeId),
     /// The certificate has expired; everything else about it, and about the message that it signed, is in order.

@@ -32,7 +32,8 @@ pub(super) fn security(config: &Config, identity: &Arc<IdentityStore>, cluster: 
         return Security::Tls(identity.clone());
     }
     tracing::warn!(
-        "https_enabled is off: plain HTTP on loopback, no cluster, and every local user counts as an admin of this node"
+        "https_enabled is off: plain HTTP on loopback, no cluster, and every local user counts as an admin of this node; \
+         put no proxy in front of it, or so does every visitor"
     );
     let name = config.node_id.clone();
     Security::Plain(Principal::Certificate(SpiffeId::new(cluster.clone(), Role::Admin, name)))

@@ -134,6 +134,8 @@ impl Node {
     /// Starts to follow the cluster's keys for verifying access tokens.
     pub(super) fn follow_signers(&mut self, verifier: Arc<Verifier>, file: SignerFile) {
         let (identity, view) = (self.parts.publisher.identity.clone(), self.parts.gossip.coordinators());
+        let orphaned = publish::follow_orphaned_signers(self.parts.publisher.clone(), verifier.clone());
+        self.background.push(tokio::spawn(orphaned));
         self.background.push(tokio::spawn(token::follow(verifier, identity, view, file)));
     }
 

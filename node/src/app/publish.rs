@@ -34,6 +34,11 @@ const SERVICES_PAUSE: Duration = Duration::from_millis(100);
 /// Interval at which a worker whose record has an earlier policy looks for members that would read it.
 const READERS_PAUSE: Duration = Duration::from_secs(1);
 
+/// How long a token signer must be orphaned before this node publishes it. Random, so that few members begin at once.
+const ORPHANED_PAUSE: std::ops::Range<Duration> = Duration::from_secs(1)..Duration::from_secs(4);
+/// Minimum pause between searches for orphaned signers.
+const SIGNERS_PAUSE: Duration = Duration::from_millis(200);
+
 /// Expiry of the certificates in force, and the renewal time of our own.
 #[derive(Debug, Default)]
 struct Expiry {
@@ -56,6 +61,7 @@ pub(super) struct Publisher {
     spoken_of: std::sync::Mutex<(String, Labels)>,
     policy: watch::Receiver<Standing>,
     expiry: Expiry,
+    orphaned_signers: watch::Sender<Vec<TokenSigner>>,
     /// Held while certificates change, so that the last publication matches the certificate in force.
     change: Mutex<()>,
 }
@@ -99,6 +105,7 @@ impl Publisher {
             spoken_of: spoken_of.into(),
             policy,
             expiry,
+            orphaned_signers: watch::Sender::default(),
             change: Mutex::new(()),
         }
     }
@@ -149,6 +156,7 @@ impl Publisher {
             labels: labels.as_map().clone(),
             leaving: false,
             token_signers: signers.collect(),
+            orphaned_signers: self.orphaned_signers.borrow().clone(),
             bundle_serial: self.anchors.serial(),
             features: [
                 policy::FEATURE,
@@ -158,6 +166,7 @@ impl Publisher {
                 policy::AWAIT_FEATURE,
                 relay::TUNNEL,
                 reauth::FEATURE,
+                p2p_core::revocation::Notice::FEATURE,
             ]
             .into_iter()
             .chain(relays)
@@ -234,6 +243,37 @@ pub(super) async fn follow_services(publisher: Arc<Publisher>) {
             tracing::error!(error = %refusal, "the services of this node could not be published");
         }
         tokio::time::sleep(SERVICES_PAUSE).await;
+    }
+}
+
+/// Learns and publishes the token signers that their coordinators do not publish.
+pub(super) async fn follow_orphaned_signers(
+    publisher: Arc<Publisher>,
+    verifier: Arc<crate::token::Verifier>,
+) {
+    let mut views = publisher.gossip.view();
+    let own = publisher.identity.current().spiffe().name.clone();
+    let mut due: Option<tokio::time::Instant> = None;
+    loop {
+        let view = views.borrow_and_update().clone();
+        if verifier.signers().learn_orphaned(&view, &publisher.identity.current().trust(), UnixTime::now()) {
+            verifier.forget();
+        }
+        let orphaned = verifier.signers().orphaned(&view, &own);
+        drop(view);
+        let now = tokio::time::Instant::now();
+        if orphaned == *publisher.orphaned_signers.borrow() {
+            due = None;
+        } else if *due.get_or_insert_with(|| now + rand::random_range(ORPHANED_PAUSE)) <= now {
+            publisher.orphaned_signers.send_replace(orphaned);
+            if let Err(refusal) = publisher.publish().await {
+                tracing::error!(error = %refusal, "the token signers of other nodes could not be published");
+            }
+        }
+        tokio::time::sleep(SIGNERS_PAUSE).await;
+        if due.is_none() && views.changed().await.is_err() {
+            return;
+        }
     }
 }
 

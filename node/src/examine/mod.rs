@@ -58,7 +58,7 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
         tokio::task::spawn_blocking(move || files::all(&config, role, file.as_deref()))
     };
     let views = gossip.view();
-    let (on_disk, drift, legs) =
+    let (on_disk, drift, mut legs) =
         tokio::join!(on_disk, running.reload(true), legs::walk(gossip.pool(), node, &views));
 
     let mut findings = on_disk.unwrap_or_default();
@@ -78,6 +78,12 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
                 .to_owned(),
         ));
     }
+    let silent = legs.broken.iter().filter(|leg| !leg.reason.is_empty()).count();
+    let is_alone = silent == legs.called as usize;
+    if revocations.is_evicted(node) || (is_alone && gossip.is_refused_as_evicted().await) {
+        legs.broken.clear();
+        findings.push(evicted(node, role));
+    }
     for finding in &mut findings {
         finding.subject = node.to_string();
     }
@@ -87,6 +93,24 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
 /// A finding about this node.
 fn finding(check: &str, what: String, why: &str, fix: String) -> Finding {
     Finding { check: check.to_owned(), what, why: why.to_owned(), fix, ..Finding::default() }
+}
+
+fn evicted(node: &NodeId, role: Role) -> Finding {
+    let token = match role == Role::Coordinator {
+        true => "under a new name, with a token of `p2pctl cluster join-token create --role coordinator`"
+            .to_owned(),
+        false => format!("with a token of `p2pctl cluster join-token create --node {node} --replace`"),
+    };
+    finding(
+        "evicted",
+        "it is evicted, or so is the coordinator that enrolled it, or another host has taken its name"
+            .to_owned(),
+        "other nodes refuse its certificate: it can neither serve nor call",
+        format!(
+            "if it was evicted by mistake, run `p2pctl cluster readmit {node}` at a coordinator; otherwise move its \
+             certificate and key away, and join again {token}"
+        ),
+    )
 }
 
 /// A listener, log or service that the node could not open.

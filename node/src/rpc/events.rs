@@ -97,13 +97,19 @@ fn found(evidence: &gossip::Evidence) -> EventsResponse {
 }
 
 fn message(evidence: &gossip::Evidence) -> Evidence {
+    let reason = match (evidence.from, evidence.to) {
+        (Some(MemberState::Down), MemberState::Left) => {
+            "an admin ran `p2pctl cluster forget`, or the news of its shutdown came late".to_owned()
+        }
+        _ => evidence.reason.to_string(),
+    };
     Evidence {
         at: Some(timestamp_ms(evidence.unix_ms)),
         node_id: evidence.node.to_string(),
         from: evidence.from.unwrap_or(MemberState::Unspecified).into(),
         to: evidence.to.into(),
         kind: evidence.reason.word().to_owned(),
-        reason: evidence.reason.to_string(),
+        reason,
         by: evidence.reason.by().map(ToString::to_string).unwrap_or_default(),
     }
 }

@@ -7,7 +7,7 @@ use crate::{
     identity::PeerCertificate,
 };
 use p2p_core::{NodeId, Principal, Role, gossip::MemberView, suggest};
-use p2p_proto::v1::{EvictRequest, EvictResponse, MemberState, ReadmitRequest, ReadmitResponse};
+use p2p_proto::v1::{BanChanges, EvictRequest, EvictResponse, MemberState, ReadmitRequest, ReadmitResponse};
 use std::collections::BTreeSet;
 
 /// Evicts a node, and waits until all alive members have enforced it.
@@ -37,7 +37,7 @@ pub(super) async fn evict(
     let already = parts.revocations.is_evicted(&node);
     let (banned_with, may_hold_root) = dependants(parts, &node);
     let but = banned_with.iter().chain([&node]).cloned().collect();
-    let receipt = say(parts, &node, false, &but).await?;
+    let (receipt, ban_changes) = say(parts, &node, false, &but).await?;
     if !parts.revocations.is_evicted(&node) {
         return Err(Fault::new(
             Reason::Precondition,
@@ -53,6 +53,7 @@ pub(super) async fn evict(
         already,
         banned_with: names(&banned_with),
         may_hold_root,
+        ban_changes: Some(ban_changes),
     })
 }
 
@@ -88,7 +89,7 @@ pub(super) async fn readmit(
         let hint = meant(&node, &evicted);
         return Err(Fault::new(Reason::NotFound, format!("node {node} is not evicted{hint}")));
     }
-    let receipt = say(parts, &node, true, &[node.clone()].into()).await?;
+    let (receipt, ban_changes) = say(parts, &node, true, &[node.clone()].into()).await?;
     if parts.revocations.is_evicted(&node) {
         return Err(Fault::new(
             Reason::Precondition,
@@ -96,26 +97,41 @@ pub(super) async fn readmit(
         ));
     }
     tracing::info!(member = %node, %by, "node readmitted");
-    Ok(ReadmitResponse { nodes: receipt.nodes, enforced: receipt.enforced, missing: names(&receipt.missing) })
+    Ok(ReadmitResponse {
+        nodes: receipt.nodes,
+        enforced: receipt.enforced,
+        missing: names(&receipt.missing),
+        ban_changes: Some(ban_changes),
+    })
 }
 
 /// Publishes the eviction or readmission, and waits for all members except `but` to enforce it.
-async fn say(parts: &Parts, node: &NodeId, readmit: bool, but: &BTreeSet<NodeId>) -> Result<Receipt, Fault> {
+async fn say(
+    parts: &Parts,
+    node: &NodeId,
+    readmit: bool,
+    but: &BTreeSet<NodeId>,
+) -> Result<(Receipt, BanChanges), Fault> {
+    let before = parts.gossip.bans().await?;
     let segments = parts.gossip.revoke(Revoke::Node { node: node.clone(), readmit }).await?;
     let closed = parts.gossip.closed_here().await?;
-    Ok(parts.gossip.enforce_everywhere(&segments, but, closed).await)
+    let changes = parts.gossip.bans().await?.changes(&before, node);
+    if changes != BanChanges::default() {
+        tracing::warn!(member = %node, ?changes, "the bans of other nodes have changed with this one's");
+    }
+    Ok((parts.gossip.enforce_everywhere(&segments, but, closed).await, changes))
 }
 
-fn node_id(text: &str) -> Result<NodeId, Fault> {
+pub(super) fn node_id(text: &str) -> Result<NodeId, Fault> {
     text.parse().map_err(|error| Fault::new(Reason::InvalidArgument, format!("node_id: {error}")))
 }
 
 /// A hint at the name in `known` that resembles that of `node`, if there is one.
-fn meant<'a>(node: &NodeId, known: impl IntoIterator<Item = &'a NodeId>) -> String {
+pub(super) fn meant<'a>(node: &NodeId, known: impl IntoIterator<Item = &'a NodeId>) -> String {
     let nearest = suggest::nearest(node.as_str(), known.into_iter().map(NodeId::as_str));
     nearest.map(|known| format!("; did you mean {known}?")).unwrap_or_default()
 }
 
-fn names(nodes: &[NodeId]) -> Vec<String> {
+pub(super) fn names(nodes: &[NodeId]) -> Vec<String> {
     nodes.iter().map(ToString::to_string).collect()
 }

@@ -6,6 +6,7 @@
 //! | `p2p.v1.PeerService` | nodes | `peer` |
 //! | `p2p.v1.RelayService` | nodes | `relay` |
 //! | `p2p.v1.SessionService` | nodes | `session` |
+//! | `p2p.v1.TrustService` | admins; nodes: GetNewestCertificate | `trust` |
 //! | `p2p.v1.UpstreamService` | nodes | `upstream` |
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
 //! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, DeregisterService, SetServiceState, EndStreams, ControlService; coordinators: ControlNodeService | `registry` `services` |
@@ -49,6 +50,7 @@ mod services;
 mod session;
 mod settings;
 mod system;
+mod trust;
 mod upstream;
 
 pub use system::NodeFacts;
@@ -78,7 +80,8 @@ use p2p_proto::{
         enrollment_service_server::EnrollmentServiceServer, gossip_service_server::GossipServiceServer,
         peer_service_server::PeerServiceServer, registry_service_server::RegistryServiceServer,
         rpc_service_server::RpcServiceServer, session_service_server::SessionServiceServer,
-        system_service_server::SystemServiceServer, upstream_service_server::UpstreamServiceServer,
+        system_service_server::SystemServiceServer, trust_service_server::TrustServiceServer,
+        upstream_service_server::UpstreamServiceServer,
     },
 };
 use std::sync::Arc;
@@ -159,6 +162,7 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         .max_decoding_message_size(crate::peer::reauth::PROOF_MAX);
     let upstreams = UpstreamServiceServer::new(upstream::ServerConnections(parts.upstreams.clone()))
         .max_decoding_message_size(upstream::REQUEST_MAX);
+    let trust = TrustServiceServer::new(trust::Trust(parts.clone()));
     let cluster = ClusterServiceServer::new(cluster::Cluster(parts.clone()));
     let registry = RegistryServiceServer::new(registry::Methods(parts.clone()))
         .max_decoding_message_size(MAX_REGISTRATION_BYTES);
@@ -180,6 +184,7 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         LocalService::new(relay, ours.clone())?,
         LocalService::new(sessions, ours.clone())?,
         LocalService::new(upstreams, ours.clone())?,
+        LocalService::new(decompressing!(trust), ours.clone())?,
         LocalService::new(decompressing!(cluster), ours.clone())?,
         LocalService::new(decompressing!(registry), ours.clone())?,
         LocalService::new(decompressing!(call), ours.clone())?,

@@ -97,8 +97,10 @@ pub(super) fn list(parts: &Parts) -> ListRevocationsResponse {
         .into_iter()
         .map(|(name, before, expires_at)| row("subject", name, before, expires_at));
     let nodes = listed.nodes.into_iter().map(|node| row("node", node.to_string(), 0, 0));
+    let admins = parts.gossip.pool().identity().bans().revoked_admins();
+    let admins = admins.iter().map(|(name, before)| row("admin", name.to_string(), *before, 0));
     ListRevocationsResponse {
-        revocations: tokens.chain(subjects).chain(nodes).collect(),
+        revocations: tokens.chain(subjects).chain(nodes).chain(admins).collect(),
         truncated: listed.truncated,
     }
 }

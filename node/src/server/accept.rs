@@ -77,7 +77,7 @@ pub(super) enum Refusal {
     Certificate(String),
     #[error("too many invalid certificates came from this address")]
     Blocked,
-    #[error("{0} was evicted from the cluster")]
+    #[error("{0} was evicted from the cluster, or its certificate was revoked")]
     Evicted(NodeId),
     #[error("the connection broke: {0}")]
     Io(#[from] io::Error),

@@ -33,4 +33,6 @@ mod split;
 mod support;
 mod systemd;
 mod tokens;
+mod trust;
+mod trust_histories;
 mod upstreams;

@@ -74,35 +74,31 @@ impl Renewed {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_restored_from_before_its_renewal_renews_and_is_audited() {
-    for outbound_only in [false, true] {
-        let mut cluster = Renewed::start(outbound_only).await;
-        kill(&mut cluster.original).await;
-        let mut restored = TestNode::start(Binary::Node, cluster.snapshot).await;
-        restored.logs("certificate renewed").await;
-        eventually("the audit entry", async || {
-            let logs = cluster.coordinators.iter().map(|it| fs::read_to_string(it.file("audit.jsonl")));
-            let logs: String = logs.map(|log| log.expect("a log")).collect();
-            if logs.contains("worker/w, restored from a snapshot") { Ok(()) } else { Err(logs) }
-        })
-        .await;
-    }
+async fn a_worker_restored_at_its_address_renews_and_is_audited() {
+    let mut cluster = Renewed::start(false).await;
+    kill(&mut cluster.original).await;
+    let in_place = cluster.snapshot.set("port", &cluster.original.address.port().to_string());
+    let mut restored = TestNode::start(Binary::Node, in_place).await;
+    restored.logs("certificate renewed").await;
+    eventually("the audit entry", async || {
+        let logs = cluster.coordinators.iter().map(|it| fs::read_to_string(it.file("audit.jsonl")));
+        let logs: String = logs.map(|log| log.expect("a log")).collect();
+        if logs.contains("worker/w, restored from a snapshot") { Ok(()) } else { Err(logs) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_is_refused_and_reported_until_the_original_stops() {
-    let mut cluster = Renewed::start(false).await;
-    let mut copy = TestNode::start(Binary::Node, cluster.snapshot).await;
-    let at_copy = cluster.certificates.client(&copy, "admin").await;
-    let at_coordinator = cluster.certificates.client(&cluster.coordinators[0], "admin").await;
-    awaits_findings(&at_copy, &["w"]).await;
-    awaits_findings(&at_coordinator, &["w"]).await;
-    assert!(!copy.log().contains("certificate renewed"));
-
-    kill(&mut cluster.original).await;
-    copy.logs("certificate renewed").await;
-    awaits_findings(&at_copy, &[]).await;
-    awaits_findings(&at_coordinator, &[]).await;
+async fn a_copy_elsewhere_is_refused_and_reported_although_the_original_is_silent() {
+    for outbound_only in [false, true] {
+        let mut cluster = Renewed::start(outbound_only).await;
+        kill(&mut cluster.original).await;
+        let copy = TestNode::start(Binary::Node, cluster.snapshot).await;
+        for node in cluster.coordinators.iter().chain([&copy]) {
+            awaits_findings(&cluster.certificates.client(node, "admin").await, &["w"]).await;
+        }
+        assert!(!copy.log().contains("certificate renewed"));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

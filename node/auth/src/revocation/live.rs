@@ -98,10 +98,15 @@ impl Live {
     /// Closes the connections of nodes that have lost their id. `held_since` contains the time at which the present
     /// holder obtained each id. Returns the number of connections closed.
     pub(super) fn close_former(&self, held_since: &BTreeMap<NodeId, u64>) -> usize {
+        self.close_older(|principal| held_since.get(principal.node()?).copied())
+    }
+
+    /// Closes the connections whose certificates are from before the time that `valid_from` gives for their holder.
+    pub(super) fn close_older(&self, valid_from: impl Fn(&Principal) -> Option<u64>) -> usize {
         let entries = locked(&self.entries);
         let former = entries.values().filter(|entry| {
-            let since = entry.principal.node().and_then(|node| held_since.get(node));
-            since.is_some_and(|since| entry.held_since < *since) && !entry.closed.is_cancelled()
+            let since = valid_from(&entry.principal);
+            since.is_some_and(|since| entry.held_since < since) && !entry.closed.is_cancelled()
         });
         former.map(|entry| entry.closed.cancel()).count()
     }

@@ -2,8 +2,8 @@
 
 use super::live::Live;
 use p2p_core::{
-    NodeId, TokenHolder,
-    revocation::{MAX_REVOCATIONS, has_expired},
+    Epoch, NodeId, Principal, TokenHolder,
+    revocation::{MAX_REVOCATIONS, Notice, has_expired},
 };
 use p2p_proto::v1::{Revocation, revocation::What};
 use p2p_runtime::telemetry::Metrics;
@@ -33,6 +33,8 @@ struct Tables {
     tokens: HashMap<Box<str>, u64>,
     /// The same for entries with [`JOIN_TOKEN_PREFIX`].
     join_tokens: BTreeMap<String, u64>,
+    /// The same for the starts of members that an admin has declared gone.
+    forgotten: BTreeMap<(NodeId, Epoch), u64>,
     subjects: HashMap<Box<str>, Subject>,
     banned: BTreeSet<NodeId>,
 }
@@ -41,9 +43,16 @@ impl Tables {
     fn add(&mut self, entry: &Revocation) {
         match &entry.what {
             Some(What::Token(id)) => {
-                let until = match id.starts_with(JOIN_TOKEN_PREFIX) {
-                    true => self.join_tokens.entry(id.clone()).or_insert(entry.expires_at),
-                    false => self.tokens.entry(id.as_str().into()).or_insert(entry.expires_at),
+                let until = match Notice::of(entry) {
+                    Some(Notice::Forget(node, epoch)) => {
+                        self.forgotten.entry((node, epoch)).or_insert(entry.expires_at)
+                    }
+                    // Whether an admin is revoked depends on the signer.
+                    Some(_) => return,
+                    None if id.starts_with(JOIN_TOKEN_PREFIX) => {
+                        self.join_tokens.entry(id.clone()).or_insert(entry.expires_at)
+                    }
+                    None => self.tokens.entry(id.as_str().into()).or_insert(entry.expires_at),
                 };
                 *until = later(*until, entry.expires_at);
             }
@@ -192,6 +201,11 @@ impl Revocations {
         self.read().banned.contains(node)
     }
 
+    /// Whether an admin has declared this start of the node gone.
+    pub fn is_forgotten(&self, node: &NodeId, epoch: Epoch) -> bool {
+        self.read().forgotten.contains_key(&(node.clone(), epoch))
+    }
+
     /// Lists the revocations for display: at most `limit` tokens by id, at most `limit` subjects, and every evicted node.
     pub fn list(&self, limit: usize) -> Listed {
         let tables = self.read();
@@ -238,11 +252,23 @@ impl Revocations {
         closed
     }
 
+    /// Closes the connections of admins whose certificates were issued before the time that `revoked` contains for them.
+    /// Returns the number of connections closed.
+    pub fn close_admins(&self, revoked: &BTreeMap<NodeId, u64>) -> usize {
+        let closed = self.live.close_older(|principal| match principal {
+            Principal::Certificate(id) if principal.is_admin() => revoked.get(&id.name).copied(),
+            Principal::Certificate(_) | Principal::Token(_) | Principal::Anonymous => None,
+        });
+        self.closed.inc_by(closed as u64);
+        closed
+    }
+
     /// Removes expired entries.
     pub fn expire(&self, unix_s: u64) {
         let mut tables = self.write();
         tables.tokens.retain(|_, expires_at| !has_expired(*expires_at, unix_s));
         tables.join_tokens.retain(|_, expires_at| !has_expired(*expires_at, unix_s));
+        tables.forgotten.retain(|_, expires_at| !has_expired(*expires_at, unix_s));
         tables.subjects.retain(|_, subject| !has_expired(subject.expires_at, unix_s));
         tables.tokens.shrink_to_fit();
         tables.subjects.shrink_to_fit();

@@ -1,9 +1,8 @@
 //! The token signing keys of all coordinators.
 //!
 //! A coordinator publishes the certificates of its keys in its node record. Each is accepted only if the CA certified
-//! it for token signing, and only from the coordinator that it names: a stolen worker has no such certificate, and
-//! republishing another node's has no effect. A known key is kept until its certificate expires, even while its
-//! coordinator is down or purged, and is stored on disk.
+//! it for token signing: a stolen worker has no such certificate. A known key is kept until its certificate expires, and
+//! is stored on disk. Once its coordinator no longer publishes it, another member does, for nodes that start later.
 
 use super::{key::VerifyingKey, verifier::Verifier};
 use arc_swap::ArcSwap;
@@ -12,6 +11,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use p2p_core::{NodeId, Role, SpiffeId, gossip::View};
 use p2p_identity::{IdentityStore, PeerCertificate, Trust, UnixTime, Usage};
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
+use p2p_proto::v1::TokenSigner;
 use prometheus_client::metrics::gauge::Gauge;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -25,6 +25,8 @@ use tokio::sync::watch;
 pub const MAX_SIGNERS: usize = 1_024;
 /// The maximum number of keys that one coordinator may publish; two overlap during a rotation.
 pub const MAX_PUBLISHED: usize = 8;
+/// The maximum number of known keys of one coordinator, so that a stolen one cannot crowd out the others.
+const MAX_OF_ISSUER: usize = 32;
 /// The file's name in the state directory.
 pub const FILE: &str = "token_signers.json";
 /// The interval for dropping expired keys and checking for changed trust.
@@ -93,11 +95,47 @@ impl Signers {
         let published = view.members.iter().filter(|(_, member)| member.role() == Role::Coordinator);
         let offers = published.flat_map(|(node, member)| {
             let signers = member.records.node.token_signers.iter().take(MAX_PUBLISHED);
-            signers.map(move |signer| {
-                (Some(node), signer.certificate_chain.iter().map(|der| der.to_vec()).collect())
-            })
+            signers.map(move |signer| (Some(node), chain_of(signer)))
         });
         self.update(offers, trust, now)
+    }
+
+    /// Adds the unknown keys that members publish for coordinators. Returns whether any key was added or removed.
+    pub fn learn_orphaned(&self, view: &View, trust: &Arc<Trust>, now: UnixTime) -> bool {
+        let known = self.known.load();
+        let is_wanted = |chain: &Chain| {
+            let leaf = chain.first().and_then(|leaf| PeerCertificate::parse(leaf).ok());
+            // The publisher may not have heard of an eviction yet.
+            let leaf = leaf.filter(|leaf| !trust.bans().contains(&leaf.spiffe.name));
+            let key = leaf.and_then(|leaf| VerifyingKey::from_spki(&leaf.public_key));
+            key.is_some_and(|key| !known.contains_key(key.kid()))
+        };
+        let members = view.members.values().filter(|member| !member.evicted);
+        let offers =
+            members.flat_map(|member| member.records.node.orphaned_signers.iter().take(MAX_PUBLISHED));
+        self.update(offers.map(chain_of).filter(is_wanted).map(|chain| (None, chain)), trust, now)
+    }
+
+    /// The keys that `own` should publish: those that neither their coordinator nor another live member does. Of several
+    /// members that have begun at once, the one with the lowest name goes on.
+    pub fn orphaned(&self, view: &View, own: &NodeId) -> Vec<TokenSigner> {
+        let has = |signers: &[TokenSigner], signer: &Signer| {
+            signers.iter().take(MAX_PUBLISHED).any(|it| it.certificate_chain == signer.chain)
+        };
+        let is_ours = |signer: &Arc<Signer>| {
+            // The record of a coordinator that is down expires with its certificate.
+            let issuer = view.members.get(&signer.issuer.name).filter(|member| member.may_serve());
+            if issuer.is_some_and(|issuer| has(&issuer.records.node.token_signers, signer)) {
+                return false;
+            }
+            let mut members = view.members.iter();
+            let first =
+                members.find(|(_, it)| it.may_serve() && has(&it.records.node.orphaned_signers, signer));
+            first.is_none_or(|(node, _)| node == own)
+        };
+        let ours = self.all().into_iter().filter(is_ours).take(MAX_PUBLISHED);
+        ours.map(|it| TokenSigner { certificate_chain: it.chain.iter().cloned().map(Into::into).collect() })
+            .collect()
     }
 
     /// Adds keys that were known before a restart, or that this node has just created.
@@ -136,12 +174,11 @@ impl Signers {
             match prove(&chain, publisher, trust, now) {
                 Ok(signer) if known.len() < MAX_SIGNERS => {
                     // A renewed certificate replaces the previous one of the same key.
-                    known.insert(signer.key.kid().into(), Arc::new(signer));
-                    changed = true;
+                    changed |= insert(&mut known, signer);
                 }
                 Ok(_) => p2p_runtime::warn!(limit = MAX_SIGNERS, "too many token signers; one is left out"),
                 Err(why) => {
-                    let publisher = publisher.map_or("disk", NodeId::as_str);
+                    let publisher = publisher.map_or("the disk or a member", NodeId::as_str);
                     // Every key expires, a moment before its coordinator stops publishing it.
                     let leaf = chain.first().and_then(|leaf| PeerCertificate::parse(leaf).ok());
                     if refused_at.is_none() && leaf.is_none_or(|leaf| now <= leaf.not_after) {
@@ -164,6 +201,22 @@ impl Signers {
     fn chains(&self) -> Vec<Chain> {
         self.all().iter().map(|signer| signer.chain.clone()).collect()
     }
+}
+
+fn chain_of(signer: &TokenSigner) -> Chain {
+    signer.certificate_chain.iter().map(|der| der.to_vec()).collect()
+}
+
+/// Beyond a coordinator's limit, its key that expires first is dropped. Returns whether `signer` stays.
+fn insert(known: &mut HashMap<Box<str>, Arc<Signer>>, signer: Signer) -> bool {
+    let signer = Arc::new(signer);
+    known.insert(signer.key.kid().into(), signer.clone());
+    let of_issuer = known.iter().filter(|(_, it)| it.issuer == signer.issuer);
+    let by_expiry: BTreeSet<_> = of_issuer.map(|(kid, it)| (it.not_after, kid.clone())).collect();
+    if let Some((_, kid)) = by_expiry.iter().nth_back(MAX_OF_ISSUER) {
+        known.remove(kid);
+    }
+    known.contains_key(signer.key.kid())
 }
 
 /// Verifies that a chain is a token signer's and, if `publisher` is given, that publisher's own. The name is checked
@@ -235,12 +288,17 @@ pub async fn follow(
     file: SignerFile,
 ) {
     let file = Arc::new(file);
+    let mut saved = verifier.signers().chains();
     loop {
         let now = view.borrow_and_update().clone();
         if verifier.signers().learn(&now, &identity.current().trust(), UnixTime::now()) {
             // Tokens of a removed key must not survive in the cache.
             verifier.forget();
-            save(&file, verifier.signers().chains()).await;
+        }
+        let chains = verifier.signers().chains();
+        if chains != saved {
+            saved.clone_from(&chains);
+            save(&file, chains).await;
         }
         tokio::select! {
             changed = view.changed() => if changed.is_err() { return },

@@ -88,7 +88,7 @@ pub struct Enrolment {
     attempts: Mutex<Attempts>,
     dial_backs: Semaphore,
     replication: OnceLock<replicate::Replication>,
-    rollbacks: Arc<rollback::Rollbacks>,
+    observed: Mutex<rollback::Observed>,
     refused: Mutex<refused::RefusedRenewals>,
     metrics: EnrolMetrics,
 }
@@ -105,9 +105,9 @@ impl Enrolment {
         let metrics = metrics.register(EnrolMetrics::register);
         let enrolment = Self {
             identity: issuing.identity,
+            observed: Mutex::new(rollback::Observed::new(issuing.store.sightings().clone())),
             store: Mutex::new(issuing.store),
             replication: OnceLock::new(),
-            rollbacks: Arc::new(rollback::Rollbacks::new(issuing.view.clone())),
             refused: Mutex::default(),
             view: issuing.view,
             advertised: issuing.advertised,
@@ -129,7 +129,7 @@ impl Enrolment {
     pub fn follow(self: &Arc<Self>, gossip: Gossip, knows_members: bool) {
         if self.identity.current().spiffe().role == Role::Coordinator {
             self.start_replication(gossip, knows_members);
-            tokio::spawn(self.rollbacks.clone().watch());
+            tokio::spawn(rollback::save_sightings(Arc::downgrade(self), self.view.clone()));
         }
     }
 

@@ -1,6 +1,7 @@
 //! The state of enrolment: a coordinator's join tokens and the newest certificate of each node, durable before anyone
 //! is told; and where a joined node found its coordinator. Every call that changes something blocks on the disk.
 
+use super::sighting::Sightings;
 use super::token::{Newest, StoredToken, Use};
 use p2p_auth::token::StoredSigner;
 use p2p_config::SeedAddress;
@@ -40,6 +41,8 @@ struct EnrolState {
     /// The newest certificate issued to each node.
     #[serde(default)]
     newest: BTreeMap<NodeId, Newest>,
+    #[serde(default)]
+    sightings: Sightings,
 }
 
 impl EnrolState {
@@ -201,6 +204,15 @@ impl TokenStore {
     /// The newest certificate that was issued to `node` here.
     pub(super) fn newest(&self, node: &NodeId) -> Option<&Newest> {
         self.state.newest.get(node)
+    }
+
+    pub(super) fn sightings(&self) -> &Sightings {
+        &self.state.sightings
+    }
+
+    pub(super) fn keep_sightings(&mut self, sightings: Sightings) -> Result<(), PersistError> {
+        self.state.sightings = sightings;
+        self.file.save(&self.state)
     }
 
     /// The redemptions of `node` among the stored tokens.

@@ -72,6 +72,9 @@ pub(super) enum Command {
         left_behind: BTreeSet<NodeId>,
         done: oneshot::Sender<Vec<Revocation>>,
     },
+    Bans {
+        done: oneshot::Sender<p2p_core::revocation::Bans>,
+    },
     Kept {
         made: Vec<Arc<RevocationSegment>>,
         waiters: Vec<Answer>,
@@ -133,6 +136,9 @@ pub struct Gossip {
     pub(super) inbox: Inbox,
     pub(super) pool: Arc<PeerPool>,
     pub(super) twin_noticed: watch::Receiver<Option<SystemTime>>,
+    pub(super) seeds: Arc<[p2p_config::SeedAddress]>,
+    /// The members that were on disk at the start.
+    pub(crate) saved_members: Arc<[p2p_persist::KnownMember]>,
     pub(super) revocations_compared: watch::Receiver<bool>,
     pub(super) knows_members: watch::Receiver<bool>,
     pub(super) policy: watch::Receiver<(HeldPolicy, bool)>,

@@ -20,6 +20,7 @@
 //! ```
 
 mod events;
+mod evicted;
 mod frame;
 mod handle;
 mod inbox;

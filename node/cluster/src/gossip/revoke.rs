@@ -7,7 +7,10 @@ use super::{
     metrics::kind_word,
 };
 use p2p_auth::revocation::{Keeper, Kept, Revocations};
-use p2p_core::{NodeId, revocation::MAX_ENTRIES};
+use p2p_core::{
+    NodeId,
+    revocation::{Bans, MAX_ENTRIES},
+};
 use p2p_proto::v1::{GossipFrame, Revocation, RevocationSegment, RevocationSegments, gossip_message::Kind};
 use p2p_runtime::error::{Fault, Reason};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -97,6 +100,17 @@ impl Gossip {
             );
         }
         Ok(())
+    }
+
+    /// All statements about evictions and reassigned ids.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::ShuttingDown`].
+    pub async fn bans(&self) -> Result<Bans, Fault> {
+        let (done, answer) = oneshot::channel();
+        self.tell(Command::Bans { done }).await;
+        answer.await.map_err(|_stopped| stopped())
     }
 
     /// Enforces the segments in a frame from `peer` before returning.

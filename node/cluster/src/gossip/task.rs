@@ -1,5 +1,6 @@
 //! The event loop that drives the engine.
 
+mod admins;
 mod backlog;
 mod links;
 mod revocations;
@@ -110,6 +111,8 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         inbox: Inbox::new(commands.clone(), metrics.clone()),
         pool: setup.pool.clone(),
         twin_noticed,
+        seeds: setup.seeds.as_slice().into(),
+        saved_members: setup.file.members().into(),
         revocations_compared,
         knows_members,
         policy,
@@ -127,6 +130,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         coordinators: coordinators_sender,
         own: own_sender,
         twin: twin_sender,
+        admins: admins::RevokedAdmins::default(),
         revocations_compared: compared_sender,
         knows_members: knows_sender,
         policy: policy_sender,
@@ -169,6 +173,7 @@ struct Task {
     own: watch::Sender<Identity>,
     /// When another live process was last found using this node's id.
     twin: watch::Sender<Option<SystemTime>>,
+    admins: admins::RevokedAdmins,
     policy: watch::Sender<(HeldPolicy, bool)>,
     revocations_compared: watch::Sender<bool>,
     knows_members: watch::Sender<bool>,
@@ -409,6 +414,7 @@ impl Task {
             Command::Orphaned { left_behind, done } => {
                 answer(done, self.engine.orphaned_revocations(&left_behind));
             }
+            Command::Bans { done } => answer(done, self.engine.bans().clone()),
             Command::Kept { made, waiters, result } => self.kept(made, waiters, result),
             Command::Enforce { peer, segments, done, .. } => self.enforce(&peer, segments, done),
             Command::Why { node, done } => answer(done, self.engine.evidence(&node)),

@@ -1,7 +1,10 @@
 //! Evictions: received with other revocations, decided together, and carried out.
 
 use super::{Effect, Engine, Event};
-use crate::{NodeId, revocation::Bans};
+use crate::{
+    NodeId,
+    revocation::{Bans, Notice},
+};
 use p2p_proto::v1::{Revocation, revocation::What};
 use std::collections::BTreeSet;
 
@@ -39,6 +42,10 @@ impl Engine {
         for entry in entries {
             if let Some(What::Node(eviction)) = &entry.what {
                 self.bans.hear(signer, eviction);
+            } else if let Some(Notice::Forget(node, epoch)) = Notice::of(entry) {
+                let expires_at = self.forgotten.entry((node.clone(), epoch)).or_default();
+                *expires_at = entry.expires_at.max(*expires_at);
+                self.dirty.insert(node);
             }
         }
     }

@@ -165,6 +165,8 @@ pub struct Engine {
     policy: policy::Replica,
     revocations: Segments,
     bans: Bans,
+    /// The starts of members that are not expected back, with the expiry of their notices.
+    forgotten: BTreeMap<(NodeId, crate::Epoch), u64>,
     spread: revoke::Spread,
     effects: VecDeque<Effect>,
     events: VecDeque<Event>,
@@ -187,6 +189,7 @@ impl Engine {
             revocations: Segments::new(config.cluster.clone()),
             policy: policy::Replica::default(),
             bans: Bans::default(),
+            forgotten: BTreeMap::new(),
             spread: revoke::Spread::default(),
             interval: AdaptiveInterval::new(config.interval),
             config,

@@ -209,6 +209,7 @@ impl Engine {
         let own = self.own().node.clone();
         let mut changed = self.revocations.expire(unix_s);
         self.revocations.forget_empty(&own, unix_s);
+        self.forgotten.retain(|_, expires_at| !has_expired(*expires_at, unix_s));
         let Some(chain) = chain else { return changed };
         if self.revocations.is_ahead(&own, unix_ms) {
             self.reissue(now, unix_ms);

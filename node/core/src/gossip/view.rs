@@ -239,7 +239,18 @@ impl Engine {
             None => MemberState::Down,
         };
         let epoch = life.as_ref().map_or(published, |(life, _)| life.epoch.max(published));
+        // A notice hides no member that this node hears from.
+        let is_forgotten = !evicted
+            && matches!(state, MemberState::Down | MemberState::Left)
+            && self.forgotten.contains_key(&(node.clone(), epoch));
+        let state = if is_forgotten { MemberState::Left } else { state };
+        let records = match is_forgotten {
+            true => Arc::new(RecordView { services: BTreeMap::new(), ..RecordView::clone(&records) }),
+            false => records,
+        };
         let since_unix_ms = match before {
+            // Calls would wait for a member that has just left.
+            Some(before) if is_forgotten && before.state == MemberState::Down => before.since_unix_ms,
             Some(before) if before.state == state => before.since_unix_ms,
             // It was alive before this node heard of it.
             None if state == MemberState::Alive => epoch.0.min(unix_ms),
@@ -286,6 +297,10 @@ impl Engine {
                 MemberState::Down | MemberState::Left => self.gone.add(now, node.clone(), from.is_some()),
                 MemberState::Alive | MemberState::Suspect | MemberState::Unspecified => {
                     self.gone.remove(&node);
+                    if from == Some(MemberState::Left) {
+                        // It is back, so its next failure is news.
+                        self.forgotten.remove(&(node.clone(), member.epoch));
+                    }
                 }
             }
             self.keep_change(unix_ms, &node, from, to);

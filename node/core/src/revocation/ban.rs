@@ -2,7 +2,7 @@
 
 use super::MAX_COUNTER;
 use crate::NodeId;
-use p2p_proto::v1::NodeEviction;
+use p2p_proto::v1::{BanChanges, NodeEviction};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,6 +104,46 @@ impl Bans {
         })
     }
 
+    /// What `own` must state at `unix_s` so that the evictions and reassignments of `coordinator` outlast its eviction,
+    /// which may have happened already.
+    pub fn inherited(&self, own: &NodeId, coordinator: &NodeId, unix_s: u64) -> Vec<NodeEviction> {
+        let mut with = self.clone();
+        with.said.retain(|node, _| node != own && node != coordinator);
+        with.decided = with.decided();
+        let mut without = with.clone();
+        without.said.values_mut().for_each(|by| by.retain(|signer, _| signer != coordinator));
+        let without = without.decided();
+        let is_lifted = |node: &&NodeId| {
+            (with.banned().contains(*node) && !without.banned.contains(*node))
+                || with.held_since().get(*node) > without.held_since.get(*node)
+        };
+        let statement = |node: &NodeId| NodeEviction {
+            node_id: node.to_string(),
+            counter: self.next_counter(node),
+            readmitted: !with.banned().contains(node),
+            at: unix_s,
+            held_since: with.held_since().get(node).copied().unwrap_or(0),
+            worker: with.was_worker(node),
+        };
+        with.said.keys().filter(is_lifted).map(statement).collect()
+    }
+
+    /// What has changed since `before` for other nodes than `except`.
+    pub fn changes(&self, before: &Self, except: &NodeId) -> BanChanges {
+        let names = |has_changed: &dyn Fn(&NodeId) -> bool| {
+            self.said
+                .keys()
+                .filter(|node| *node != except && has_changed(node))
+                .map(NodeId::to_string)
+                .collect()
+        };
+        BanChanges {
+            readmitted: names(&|node| before.banned().contains(node) && !self.banned().contains(node)),
+            former_holders: names(&|node| self.held_since().get(node) < before.held_since().get(node)),
+            evicted_again: names(&|node| !before.banned().contains(node) && self.banned().contains(node)),
+        }
+    }
+
     /// Whether `node` is banned according to all coordinators except `mute`.
     fn banned_without(&self, node: &NodeId, mute: &BTreeSet<NodeId>) -> bool {
         let decisive = self.said_of(node, mute).max_by_key(|ban| (ban.counter, !ban.readmitted));
@@ -150,5 +190,47 @@ impl Bans {
             (latest > 0).then(|| (node.clone(), latest))
         });
         Decided { banned, held_since: held_since.collect(), mute }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn id(name: &str) -> NodeId {
+        name.parse().unwrap()
+    }
+
+    fn say(bans: &mut Bans, signer: &str, node: &str, readmitted: bool, held_since: u64) {
+        let counter = bans.next_counter(&id(node));
+        let said =
+            NodeEviction { node_id: node.to_owned(), counter, readmitted, held_since, ..Default::default() };
+        bans.hear(&id(signer), &said);
+        bans.decide();
+    }
+
+    proptest! {
+        #[test]
+        fn inherited_bans_outlast_their_coordinator_in_either_order(
+            history in prop::collection::vec(("c[123]", "w[123]", any::<bool>(), 0..3_u64), 0..16),
+            evicts_first: bool,
+        ) {
+            let mut bans = Bans::default();
+            for (signer, node, readmitted, held_since) in history {
+                say(&mut bans, &signer, &node, readmitted, held_since * u64::from(readmitted));
+            }
+            let before = bans.clone();
+            if evicts_first {
+                say(&mut bans, "c2", "c1", false, 0);
+            }
+            for statement in bans.inherited(&id("c2"), &id("c1"), 0) {
+                bans.hear(&id("c2"), &statement);
+            }
+            say(&mut bans, "c2", "c1", false, 0);
+            prop_assert!(bans.banned().is_superset(before.banned()));
+            prop_assert_eq!(bans.held_since(), before.held_since());
+            prop_assert_eq!(bans.inherited(&id("c2"), &id("c1"), 0), []);
+        }
     }
 }

@@ -7,6 +7,7 @@
 //! | `store` | all known segments, merged; which of them others lack |
 //! | `log` | this coordinator's own log: appending, folding |
 //! | `orphan` | revocations of other coordinators that this one must sign before a root is dropped |
+//! | `notice` | entries about lost hosts and admins |
 //! | `ban` | who is evicted, from all evictions and readmissions |
 //!
 //! A coordinator numbers its revocations and signs runs of them as *segments*. [`Segments`] enforces these
@@ -26,6 +27,7 @@
 
 mod ban;
 mod log;
+mod notice;
 mod orphan;
 mod ranges;
 mod segment;
@@ -34,6 +36,7 @@ mod store;
 mod tests;
 
 pub use ban::Bans;
+pub use notice::Notice;
 pub use ranges::Ranges;
 pub use segment::{SegmentHeading, SegmentRefusal};
 pub use store::Segments;

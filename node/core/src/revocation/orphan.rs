@@ -1,7 +1,7 @@
 //! Revocations of coordinators that are gone. After a rotation, nodes that only know the new root cannot verify them unless
 //! another coordinator signs them again.
 
-use super::{Bans, MAX_OF_SIGNER, MAX_REVOCATIONS, Segments, has_expired, segment::read};
+use super::{Bans, MAX_OF_SIGNER, MAX_REVOCATIONS, Notice, Segments, has_expired, segment::read};
 use crate::NodeId;
 use p2p_proto::v1::{Revocation, revocation::What};
 use std::collections::HashSet;
@@ -32,6 +32,8 @@ impl Segments {
                     let overruled = bans.is_overruled(signer, node) || bans.is_overruled(own, node);
                     !overruled && !bans.banned().contains(signer) && node.node_id != own.as_str()
                 }
+                // This signature would give weight to those of a coordinator that may not revoke admins.
+                Some(What::Token(_)) if matches!(Notice::of(entry), Some(Notice::RevokeAdmin(..))) => false,
                 Some(What::Token(_) | What::Subject(_)) | None => !has_expired(entry.expires_at, unix_s),
             };
             let entries = self.revoked_by(signer).filter(counts);

@@ -177,6 +177,7 @@ impl Enrolment {
     }
 
     /// Fails if somebody else has the id, unless the token hands it over. A coordinator's id is never handed to a worker.
+    /// Returns whether [`Self::check_reusable`] has the last word.
     fn check_free(
         &self,
         store: &TokenStore,
@@ -184,7 +185,7 @@ impl Enrolment {
         node: &NodeId,
         public_key: &[u8],
         now: UnixTime,
-    ) -> Result<(), Refusal> {
+    ) -> Result<bool, Refusal> {
         let taken = |holder: String| Err(Refusal::NodeIdTaken { node: node.clone(), holder });
         let view = self.view.borrow();
         let member = view.members.get(node);
@@ -196,7 +197,10 @@ impl Enrolment {
         }
         // With a pattern, `check_reusable` decides once the view is up to date.
         if token.replace || token.node_pattern.is_some() {
-            return Ok(());
+            return Ok(token.node_pattern.is_some());
+        }
+        if token.role == Role::Worker && self.is_forgotten(node, &view) {
+            return Ok(true);
         }
         if let Some(member) = member.filter(|member| holds_id(member, now)) {
             let until = until(member.records.signer.expires_at);
@@ -214,7 +218,8 @@ impl Enrolment {
                 "a node that joined with another key has a certificate until {}",
                 until(i64::try_from(not_after).unwrap_or(i64::MAX))
             )),
-            None => Ok(()),
+            None if self.is_cut_off_from(node, &view) => taken(super::reuse::CUT_OFF.to_owned()),
+            None => Ok(false),
         }
     }
 
@@ -242,9 +247,9 @@ impl Enrolment {
             authority::check_same(&before, proven.ca_key.as_deref())?;
             return Ok(*before);
         }
-        self.check_free(&store, token, &proven.node, &proven.public_key, now)?;
+        let may_reuse = self.check_free(&store, token, &proven.node, &proven.public_key, now)?;
         let hands_over =
-            hands_over(token) || (proven.has_pattern && self.check_reusable(&store, &proven.node, now)?);
+            hands_over(token) || (may_reuse && self.check_reusable(&store, &proven.node, now)?);
         let grant = token.grant.as_ref().map(|globs| Grant::parse(globs)).transpose()?;
         let spiffe = SpiffeId::new(identity.cluster_id().clone(), token.role, proven.node.clone());
         let dialled = if proven.address == OUTBOUND_ONLY {

@@ -4,7 +4,7 @@
 use super::{Enrolment, is_there};
 use crate::enrol::{RenewError, refusal::Refusal};
 use p2p_core::NodeId;
-use p2p_identity::{PeerCertificate, UnixTime};
+use p2p_identity::PeerCertificate;
 use std::{
     collections::BTreeMap,
     sync::{MutexGuard, PoisonError},
@@ -27,7 +27,7 @@ struct Refused {
     reason: String,
     at: Instant,
     /// The start of the node's newest certificate at that time. A later one resolves the refusal.
-    newest: UnixTime,
+    newest: u64,
 }
 
 struct OwnFailure {
@@ -49,8 +49,7 @@ impl Enrolment {
             return;
         }
         let node = &presented.spiffe.name;
-        let known = self.published(node).into_iter().chain(self.rollbacks.of(node).map(|it| it.newer));
-        let newest = known.map(|it| it.not_before).fold(presented.not_before, Ord::max);
+        let newest = self.sighting(node).map_or(0, |it| it.not_before).max(presented.not_before.as_secs());
         let others = &mut self.refused().others;
         if others.len() < NODES_MAX || others.contains_key(node) {
             others.insert(node.clone(), Refused { reason: refusal.to_string(), at: Instant::now(), newest });
@@ -82,7 +81,7 @@ impl Enrolment {
         });
         let others = refused.others.iter().filter(|(node, refused)| {
             !self.revocations.is_evicted(node)
-                && self.published(node).is_none_or(|it| it.not_before <= refused.newest)
+                && self.published(node).is_none_or(|it| it.not_before.as_secs() <= refused.newest)
         });
         let others = others.map(|(node, refused)| (node.clone(), refused.reason.clone()));
         own.map(|own| (own_id.clone(), own.reason.clone())).chain(others).collect()

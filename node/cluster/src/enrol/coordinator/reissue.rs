@@ -6,7 +6,8 @@
 use super::{Enrolment, blocking, certify};
 use crate::enrol::{
     refusal::Refusal,
-    token::{Newest, hash},
+    sighting::Sighting,
+    token::{Base64, Newest, hash},
 };
 use p2p_core::Role;
 use p2p_identity::{
@@ -47,8 +48,8 @@ pub struct RecoverRequest {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NewerKey {
     MayBeInUse,
-    /// The host was restored from a snapshot.
-    Lost,
+    /// The host was restored from a snapshot, and has lost the certificates that start until this Unix time.
+    Lost(u64),
 }
 
 impl Enrolment {
@@ -78,12 +79,15 @@ impl Enrolment {
             move |this: &Self| this.renew_now(&request, newer_key, now)
         };
         let mut word = "renewed";
-        let mut result = self.issue_anew(request.from, attempt(NewerKey::MayBeInUse)).await;
+        let mut result = self.issue_anew(request.from, presented, attempt(NewerKey::MayBeInUse)).await;
         if let (Err(Refusal::Superseded(_)), Some(presented)) = (&result, presented)
-            && self.rollbacks.is_sole_holder(presented, &self.identity.current()).await
+            && let Some(until) = self.lost_by(presented).await
         {
             word = "restored";
-            result = self.issue_anew(request.from, attempt(NewerKey::Lost)).await.inspect(|_| on_restored());
+            result = self
+                .issue_anew(request.from, None, attempt(NewerKey::Lost(until)))
+                .await
+                .inspect(|_| on_restored());
         }
         self.tell(word, request.from, presented, result)
     }
@@ -97,7 +101,9 @@ impl Enrolment {
         let from = request.from;
         // Unverified, unless the result says otherwise.
         let named = request.chain.first().and_then(|der| PeerCertificate::parse(der).ok());
-        let result = self.issue_anew(from, move |this| this.recover_now(&request, UnixTime::now())).await;
+        let result = self
+            .issue_anew(from, named.as_ref(), move |this| this.recover_now(&request, UnixTime::now()))
+            .await;
         self.tell("recovered", from, named.as_ref(), result)
     }
 
@@ -105,9 +111,13 @@ impl Enrolment {
     async fn issue_anew(
         self: &Arc<Self>,
         from: IpAddr,
+        consult_about: Option<&PeerCertificate>,
         work: impl FnOnce(&Self) -> Result<Vec<Vec<u8>>, Refusal> + Send + 'static,
     ) -> Result<Vec<Vec<u8>>, Refusal> {
         self.charge(from)?;
+        if let Some(certificate) = consult_about {
+            self.consult(&certificate.spiffe.name).await;
+        }
         let this = self.clone();
         blocking(move || work(&this)).await.map_err(|_| Refusal::Interrupted)?
     }
@@ -230,6 +240,7 @@ impl Enrolment {
         // coordinator that has not heard of the handover yet.
         let (certificate, said) = certify(&ca, &request, Some(presented.held_since), public_key)?;
         store.record_newest(node, Newest::of(&said), self.forget_before(now))?;
+        self.note_unpublished(node, Sighting::of(&said, &[]));
         Ok(std::iter::once(certificate).chain(ca.chain().iter().map(|der| der.to_vec())).collect())
     }
 
@@ -248,19 +259,21 @@ impl Enrolment {
         let published = self.published(node).map(|certificate| Newest::of(&certificate));
         let keys = [hash(&presented.public_key), hash(public_key)];
         let handed_over = self.identity.bans().held_since(node);
-        let newer = |newest: &&Newest| {
-            newest.not_before > presented.not_before.as_secs()
-                && newest.held_since >= handed_over
-                && !keys.contains(&newest.key_sha256)
+        let supersedes = |key: &Base64, not_before: u64, held_since: u64| {
+            let is_lost = matches!(newer_key, NewerKey::Lost(until) if not_before <= until)
+                && held_since <= presented.held_since.as_secs();
+            not_before > presented.not_before.as_secs()
+                && held_since >= handed_over
+                && !keys.contains(key)
+                && !is_lost
         };
-        let displaced = self.rollbacks.of(node).map(|it| Newest::of(&it.newer));
-        let is_lost = |newest: &Newest| {
-            newer_key == NewerKey::Lost && newest.held_since <= presented.held_since.as_secs()
-        };
-        let unpublished = issued.into_iter().chain(&displaced).filter(|newest| !is_lost(newest));
-        match unpublished.chain(&published).find(newer) {
-            Some(_) => Err(Refusal::Superseded(node.clone())),
-            None => Ok(()),
-        }
+        // Between two hosts that each obtained the name, the operator decides by stopping one.
+        let seen = self.sighting(node).filter(|it| it.held_since == presented.held_since.as_secs());
+        let is_superseded = seen.is_some_and(|it| supersedes(&it.key_sha256, it.not_before, it.held_since))
+            || issued
+                .into_iter()
+                .chain(&published)
+                .any(|it| supersedes(&it.key_sha256, it.not_before, it.held_since));
+        if is_superseded { Err(Refusal::Superseded(node.clone())) } else { Ok(()) }
     }
 }

@@ -13,6 +13,7 @@ use crate::{
 };
 use futures_util::future::try_join_all;
 use p2p_auth::revocation::table::JOIN_TOKEN_PREFIX;
+use p2p_core::{NodeId, gossip::View};
 use p2p_identity::{TokenId, UnixTime};
 use p2p_proto::v1::{Revocation, revocation::What};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -35,6 +36,8 @@ pub(super) struct Replication {
     gossip: Gossip,
     /// The tokens that were read from disk, whose state may be out of date.
     loaded: BTreeSet<TokenId>,
+    /// The members before this start.
+    saved: BTreeSet<NodeId>,
     catch_up_deadline: Instant,
 }
 
@@ -42,9 +45,12 @@ impl Enrolment {
     pub(super) fn start_replication(self: &Arc<Self>, gossip: Gossip, knows_members: bool) {
         let loaded: BTreeSet<TokenId> = self.store().tokens().iter().map(|token| token.id).collect();
         let timeout = if knows_members { CATCH_UP_TIMEOUT } else { CATCH_UP_TIMEOUT_ALONE };
+        let dialled = gossip.saved_members.iter().map(|member| &member.node_id);
+        let saved = self.store().sightings().names().chain(dialled).cloned().collect();
         self.replication.get_or_init(|| Replication {
             gossip: gossip.clone(),
             loaded: loaded.clone(),
+            saved,
             catch_up_deadline: Instant::now() + timeout,
         });
         // Adds the entries that a crash or an older release has left out.
@@ -87,6 +93,20 @@ impl Enrolment {
         self.replication
             .get()
             .is_some_and(|it| it.gossip.knows_members() || is_long_ago(it.catch_up_deadline))
+    }
+
+    /// Whether `node` was a member before this start, and nobody who was has been met since. Hosts that have joined
+    /// meanwhile know no more than this coordinator.
+    pub(super) fn is_cut_off_from(&self, node: &NodeId, view: &View) -> bool {
+        self.replication.get().is_some_and(|it| {
+            it.saved.contains(node)
+                && !is_long_ago(it.catch_up_deadline)
+                && !it.saved.iter().any(|saved| view.members.contains_key(saved))
+        })
+    }
+
+    pub(super) fn gossip(&self) -> Option<&Gossip> {
+        self.replication.get().map(|it| &it.gossip)
     }
 
     /// The token, with what only the revocation log knows of it.

@@ -3,7 +3,7 @@
 use super::{Enrolment, certificate_of, is_there};
 use crate::enrol::{refusal::Refusal, store::TokenStore};
 use p2p_core::{
-    NodeId,
+    NodeId, Role,
     gossip::{MemberView, View},
 };
 use p2p_identity::{UnixTime, Validity};
@@ -15,7 +15,19 @@ const RESERVED_FOR: Duration = Duration::from_secs(10 * 60);
 /// Members that vanish within this time of each other may be behind the same partition.
 const SAME_OUTAGE: Duration = Duration::from_secs(60);
 
+pub(super) const CUT_OFF: &str =
+    "it has had a holder, and this coordinator is not in contact with the cluster";
+
 impl Enrolment {
+    /// Whether `node` is a worker that an admin has declared gone, so that any token may take its name.
+    pub(super) fn is_forgotten(&self, node: &NodeId, view: &View) -> bool {
+        view.members.get(node).is_some_and(|member| {
+            member.role() == Role::Worker
+                && member.state == MemberState::Left
+                && self.revocations.is_forgotten(node, member.epoch)
+        })
+    }
+
     /// Fails if `node` may still be in use. Returns whether it has had a holder, whose certificates must be voided. Every
     /// node stores that for good, so a new name must not cause it.
     pub(super) fn check_reusable(
@@ -33,14 +45,12 @@ impl Enrolment {
         let member = view.members.get(node);
         let assigned = self.identity.bans().held_since(node).max(newest.map_or(0, |it| it.held_since));
         match member {
+            Some(_) if self.is_forgotten(node, &view) => {}
             Some(member) => check_departed(&view, node, member, now).map_err(|why| taken(&why))?,
-            None if assigned == 0 && newest.is_none() => return Ok(false),
+            None if self.is_cut_off_from(node, &view) => return Err(taken(CUT_OFF)),
+            None if assigned == 0 && newest.is_none() && self.sighting(node).is_none() => return Ok(false),
             None if self.has_complete_view() => {}
-            None => {
-                return Err(taken(
-                    "it has had a holder, and this coordinator is not in contact with the cluster",
-                ));
-            }
+            None => return Err(taken(CUT_OFF)),
         }
         let published = member.and_then(|it| certificate_of(it)).map_or(0, |it| it.held_since.as_secs());
         // `held_since` is backdated like the start of a certificate.

@@ -1,151 +1,149 @@
-//! Workers that went back to an older certificate: tells a host that was restored from a snapshot, and has lost its newer
-//! key, from a copy that runs beside the original.
+//! Workers that present a superseded key: tells a host that was restored from a snapshot from a copy of its old files.
+//! Silence proves nothing, since the original may only be restarting.
 
-use super::{certificate_of, is_there};
+use super::{Enrolment, blocking, is_there};
+use crate::enrol::sighting::{Sighting, Sightings};
+use futures_util::future::join_all;
 use p2p_auth::revocation::Live;
-use p2p_core::{
-    NodeId,
-    gossip::{MemberView, View},
-    relay::OUTBOUND_ONLY,
-};
+use p2p_core::{NodeId, Role, gossip::View, revocation::Notice};
 use p2p_identity::{Identity, PeerCertificate, UnixTime};
-use p2p_peer::{DialError, dial};
+use p2p_peer::{PeerPool, dial};
+use p2p_proto::v1::{
+    GetNewestCertificateRequest, GetNewestCertificateResponse, trust_service_client::TrustServiceClient,
+};
 use std::{
-    collections::BTreeMap,
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until, timeout},
-};
+use tokio::{sync::watch, time::timeout};
 
-/// How long to wait for the records of a worker that has just started.
-const RECORDS_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long to wait for a handshake at the newer key's address.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a running original may take to reclaim its id from a copy.
-const RECLAIM_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long it then counts as running. Two processes with one id compete once a minute.
-const RECLAIM_REMEMBERED: Duration = Duration::from_secs(90);
-
-/// A member has published an older certificate after a newer one.
-#[derive(Clone)]
-pub(super) struct Rollback {
-    pub(super) newer: PeerCertificate,
-    /// Where the newer key accepted connections.
-    address: Option<SocketAddr>,
-    at: Instant,
-    /// When the newer certificate was last published again.
-    reclaimed_at: Option<Instant>,
-}
+/// The timeout of each step: meeting the members, asking coordinators, dialling the worker. A worker waits for all three.
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The minimum pause between saves.
+const SAVE_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
-struct Observed {
+pub(super) struct Observed {
     view: Arc<View>,
-    /// At most one for each member.
-    rollbacks: BTreeMap<NodeId, Rollback>,
+    sightings: Sightings,
+    is_unsaved: bool,
 }
 
 impl Observed {
-    fn update(&mut self, view: Arc<View>) {
-        let before = std::mem::replace(&mut self.view, view.clone());
-        for change in view.changes(&before) {
-            match change.before.zip(change.now) {
-                Some((before, after)) => self.observe(change.node, before, after),
-                None => drop(self.rollbacks.remove(change.node)),
-            }
-        }
+    pub(super) fn new(sightings: Sightings) -> Self {
+        Self { sightings, ..Self::default() }
     }
+}
 
-    fn observe(&mut self, node: &NodeId, before: &MemberView, after: &MemberView) {
-        if before.records.node.certificate_chain == after.records.node.certificate_chain {
-            return;
-        }
-        let Some((former, current)) = certificate_of(before).zip(certificate_of(after)) else { return };
-        match self.rollbacks.get_mut(node) {
-            Some(known) if known.newer.public_key == current.public_key => {
-                known.reclaimed_at = Some(Instant::now())
-            }
-            Some(known) if known.newer.not_before <= current.not_before => drop(self.rollbacks.remove(node)),
-            // Giving up a certificate from a clock that was ahead is no rollback.
-            None if former.not_before > UnixTime::now() => {}
-            None if current.not_before < former.not_before && current.held_since == former.held_since => {
-                let address = before.records.node.addresses.first().and_then(|text| text.parse().ok());
-                let address = address.filter(|address| *address != OUTBOUND_ONLY);
-                let rollback = Rollback { newer: former, address, at: Instant::now(), reclaimed_at: None };
-                self.rollbacks.insert(node.clone(), rollback);
-            }
-            Some(_) | None => {}
+/// Saves what workers publish, until gossip ends.
+pub(super) async fn save_sightings(enrolment: Weak<Enrolment>, mut view: watch::Receiver<Arc<View>>) {
+    while view.changed().await.is_ok() {
+        let Some(enrolment) = enrolment.upgrade() else { return };
+        if enrolment.observed().is_unsaved {
+            blocking(move || enrolment.save_sightings()).await.ok();
+            tokio::time::sleep(SAVE_PAUSE).await;
         }
     }
 }
 
-/// The rollbacks that this coordinator has seen since its start.
-pub(super) struct Rollbacks {
-    view: watch::Receiver<Arc<View>>,
-    observed: Mutex<Observed>,
-}
-
-impl Rollbacks {
-    pub(super) fn new(view: watch::Receiver<Arc<View>>) -> Self {
-        Self { view, observed: Mutex::default() }
-    }
-
-    /// Follows the view until gossip ends.
-    pub(super) async fn watch(self: Arc<Self>) {
-        let mut view = self.view.clone();
-        while view.changed().await.is_ok() {
-            drop(self.observed());
-        }
-    }
-
+impl Enrolment {
     /// Updated on every access, so that it is never behind a view that the caller has seen.
     fn observed(&self) -> MutexGuard<'_, Observed> {
         let mut observed = self.observed.lock().unwrap_or_else(PoisonError::into_inner);
         let view = self.view.borrow().clone();
-        observed.update(view);
+        let before = std::mem::replace(&mut observed.view, view.clone());
+        for change in view.changes(&before) {
+            let Some(member) = change.now.filter(|member| member.role() == Role::Worker) else { continue };
+            let record = &member.records.node;
+            if change.before.is_none_or(|before| !Arc::ptr_eq(&before.records, &member.records))
+                && let Ok(certificate) = PeerCertificate::parse_chain(&record.certificate_chain)
+            {
+                let seen = Sighting::of(&certificate, &record.addresses);
+                observed.is_unsaved |= observed.sightings.note(change.node, seen, self.identity.bans());
+            }
+        }
         observed
     }
 
-    pub(super) fn of(&self, node: &NodeId) -> Option<Rollback> {
-        self.observed().rollbacks.get(node).cloned()
+    pub(super) fn save_sightings(&self) {
+        let mut observed = self.observed();
+        observed.is_unsaved = false;
+        observed.sightings.trim(self.forget_before(UnixTime::now()));
+        let sightings = observed.sightings.clone();
+        drop(observed);
+        if let Err(error) = self.store().keep_sightings(sightings) {
+            p2p_runtime::warn!(%error, "the workers' newest certificates could not be saved");
+        }
     }
 
-    /// Whether the holder of `presented` is the live member with its id, and no process with a newer key shows itself.
-    pub(super) async fn is_sole_holder(&self, presented: &PeerCertificate, own: &Identity) -> bool {
-        let node = &presented.spiffe.name;
-        let is_member = |view: &Arc<View>| {
-            let member = view.members.get(node).filter(|member| is_there(member));
-            member
-                .and_then(|member| certificate_of(member))
-                .is_some_and(|it| it.public_key == presented.public_key)
-        };
-        if !timeout(RECORDS_TIMEOUT, self.view.clone().wait_for(is_member))
-            .await
-            .is_ok_and(|seen| seen.is_ok())
-        {
-            return false;
+    pub(super) fn sighting(&self, node: &NodeId) -> Option<Sighting> {
+        self.observed().sightings.get(node, self.identity.bans()).cloned()
+    }
+
+    /// Notes a certificate that the worker has not published here. The addresses that it has published count for more.
+    pub(super) fn note_unpublished(&self, node: &NodeId, seen: Sighting) {
+        let bans = self.identity.bans();
+        let mut observed = self.observed();
+        let known = observed.sightings.get(node, bans);
+        if known.is_none_or(|known| known.key_sha256 != seen.key_sha256 || known.addresses.is_empty()) {
+            observed.is_unsaved |= observed.sightings.note(node, seen, bans);
         }
-        let Some(rollback) = self.of(node) else { return true };
-        if let Some(in_use) = probe(&rollback, presented, own).await {
-            return !in_use;
+    }
+
+    /// The newest certificate of the worker `node` that is known here, for another coordinator.
+    pub fn newest_certificate(&self, node: &NodeId) -> GetNewestCertificateResponse {
+        self.sighting(node).map(Sighting::report).unwrap_or_default()
+    }
+
+    /// Asks the other coordinators, since this one may have missed a renewal. There is no quorum, so none has to respond.
+    pub(super) async fn consult(&self, node: &NodeId) {
+        let Some(gossip) = self.gossip() else { return };
+        timeout(STEP_TIMEOUT, self.await_members()).await.ok();
+        let own = self.identity.current().spiffe().name.clone();
+        let coordinators = gossip.coordinators().borrow().clone();
+        let mut requests = Vec::new();
+        for (other, member) in &coordinators.members {
+            let is_able =
+                is_there(member) && member.records.node.features.iter().any(|it| it == Notice::FEATURE);
+            if let Some(address) = member.address.filter(|_| is_able && *other != own) {
+                requests.push(timeout(STEP_TIMEOUT, ask(gossip.pool(), other, address, node)));
+            }
         }
-        sleep_until(rollback.at + RECLAIM_TIMEOUT).await;
-        self.of(node).is_some_and(|it| it.reclaimed_at.is_none_or(|at| at.elapsed() > RECLAIM_REMEMBERED))
+        for seen in join_all(requests).await.into_iter().flatten().flatten() {
+            self.note_unpublished(node, seen);
+        }
+    }
+
+    /// The start of the newest certificate of its name, if `presented` has taken its place: it responds at an address that
+    /// the newest one published, and no other key of that name responds at any.
+    pub(super) async fn lost_by(&self, presented: &PeerCertificate) -> Option<u64> {
+        let newest = self.sighting(&presented.spiffe.name)?;
+        let own = self.identity.current();
+        let shown = join_all(newest.addresses.iter().map(|address| certificate_at(*address, &own))).await;
+        let mut shown = shown.into_iter().flatten().filter(|it| it.spiffe == presented.spiffe).peekable();
+        (shown.peek().is_some() && shown.all(|it| it.public_key == presented.public_key))
+            .then_some(newest.not_before)
     }
 }
 
-/// Whether a newer certificate than `presented` is in use where it was before; `None` if dialling does not tell.
-async fn probe(rollback: &Rollback, presented: &PeerCertificate, own: &Identity) -> Option<bool> {
+async fn ask(
+    pool: &Arc<PeerPool>,
+    coordinator: &NodeId,
+    address: SocketAddr,
+    node: &NodeId,
+) -> Option<Sighting> {
+    let connection = pool.get(coordinator, address).await.ok()?;
+    let mut request = GetNewestCertificateRequest::default();
+    request.node_id = node.to_string();
+    let response =
+        TrustServiceClient::new(connection.channel()).get_newest_certificate(request).await.ok()?;
+    Sighting::reported_by(coordinator, response.get_ref())
+}
+
+async fn certificate_at(address: SocketAddr, own: &Identity) -> Option<PeerCertificate> {
     // A pooled connection or a resumed session could show a certificate from before a renewal.
     let config = own.anonymous_client_config().ok()?;
-    match timeout(PROBE_TIMEOUT, dial(rollback.address?, config, &Live::default())).await.ok()? {
-        Ok(connection) => {
-            let shown = connection.peer_certificate()?;
-            Some(shown.spiffe == presented.spiffe && shown.not_before > presented.not_before)
-        }
-        Err(error) => matches!(error, DialError::Refused { .. }).then_some(false),
-    }
+    let connection = timeout(STEP_TIMEOUT, dial(address, config, &Live::default())).await.ok()?.ok()?;
+    connection.peer_certificate().cloned()
 }

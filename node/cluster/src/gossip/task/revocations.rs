@@ -69,6 +69,9 @@ impl Task {
         }
         self.setup.revoking.table.set_incomplete(incomplete);
         self.setup.revoking.table.apply(&entries);
+        for segment in self.engine.revocation_segments() {
+            self.revoke_admins(&segment);
+        }
         self.banned(self.engine.banned().clone());
         self.batches.dirty = true;
     }
@@ -119,6 +122,9 @@ impl Task {
             }
         };
         self.batches.closed += self.setup.revoking.table.apply(&entries);
+        for segment in &made {
+            self.batches.closed += self.revoke_admins(segment);
+        }
         self.batches.writing = true;
         let kept = self.setup.revoking.keeper.keep(made.clone());
         let commands = self.commands.clone();
@@ -189,7 +195,7 @@ impl Task {
         entries: &[Revocation],
         signed_at: u64,
     ) {
-        self.batches.closed += self.setup.revoking.table.apply(entries);
+        self.batches.closed += self.setup.revoking.table.apply(entries) + self.revoke_admins(&segment);
         // Revocations signed before this start could not arrive sooner. The epoch is the time of the start, or later.
         if !entries.is_empty() && signed_at.saturating_mul(1000) >= self.setup.own.epoch.0 {
             self.metrics
@@ -254,6 +260,9 @@ impl Task {
             }
             self.batches.dirty = false;
             self.batches.saving = Some(self.setup.revoking.keeper.save(self.everything()));
+        }
+        if in_time {
+            self.countersign_admins(unix_ms / 1000);
         }
     }
 

@@ -27,7 +27,7 @@ pub fn of_member(node: &str, state: MemberState) -> Option<Finding> {
         MemberState::Alive | MemberState::Left | MemberState::Unspecified => return None,
     };
     let fix = format!(
-        "`p2pctl cluster why {node}` has the evidence; if it is gone for good, `p2pctl cluster evict {node}`"
+        "`p2pctl cluster why {node}` has the evidence; if it is gone for good, `p2pctl cluster forget {node}`"
     );
     Some(kind.finding(
         node,
@@ -93,7 +93,7 @@ pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<F
             continue;
         }
         let fix = format!(
-            "start its process or host; if it is retired, `p2pctl services deregister {}` there, or `p2pctl cluster evict` a host \
+            "start its process or host; if it is retired, `p2pctl services deregister {}` there, or `p2pctl cluster forget` a host \
              that is gone",
             quoted(service)
         );

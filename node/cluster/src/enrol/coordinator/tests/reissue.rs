@@ -425,7 +425,7 @@ impl Rig {
         Arc::make_mut(&mut member.records).node.certificate_chain = vec![host.chain[0].clone().into()];
         let node = &host.certificate.spiffe.name;
         self.view.send_replace(Arc::new(View::from_iter([(node.clone(), member)])));
-        self.enrolment.rollbacks.of(node);
+        self.enrolment.sighting(node);
     }
 
     async fn renewal_of(&self, host: &Joined) -> Result<Joined, &'static str> {
@@ -436,19 +436,15 @@ impl Rig {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_old_key_renews_only_once_the_newer_one_has_stopped_reclaiming_the_id() {
+async fn an_old_key_is_refused_however_long_the_newer_one_is_silent() {
     let rig = rig().await;
     let (copy, original) = rig.renewed_worker();
-    for host in [&original, &copy, &original, &copy] {
-        rig.publish(host);
-    }
+    rig.publish(&original);
+    rig.publish(&copy);
+    tokio::time::advance(DAY).await;
     assert_eq!(rig.renewal_of(&copy).await.err(), Some("superseded"));
-    assert_eq!(rig.enrolment.refused_renewals().len(), 1);
-
-    tokio::time::advance(Duration::from_secs(91)).await;
     assert_eq!(rig.recover(&copy.recovery(&key()), copy.after_its_end(DAY)), Err("superseded"));
-    rig.publish(&rig.renewal_of(&copy).await.unwrap());
-    assert_eq!(rig.counted("restored"), "1");
+    rig.publish(&rig.renewal_of(&original).await.unwrap());
     assert_eq!(rig.enrolment.refused_renewals(), []);
 }
 

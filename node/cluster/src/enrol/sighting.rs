@@ -1,0 +1,106 @@
+//! The newest certificate that a coordinator has seen of each worker, whoever issued it.
+
+use super::{
+    store::MAX_NEWEST,
+    token::{Base64, hash},
+};
+use p2p_core::NodeId;
+use p2p_identity::{PeerCertificate, UnixTime, bans::Bans};
+use p2p_proto::v1::GetNewestCertificateResponse;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, net::SocketAddr, str::FromStr};
+
+/// The maximum number of addresses, and of vouchers, that are taken from another node.
+const LISTED_MAX: usize = 32;
+
+/// A worker's certificate, and where it was used. Times are Unix seconds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Sighting {
+    pub(super) key_sha256: Base64,
+    pub(super) not_before: u64,
+    not_after: u64,
+    pub(super) held_since: u64,
+    /// The coordinators on whose word it rests.
+    vouchers: Vec<NodeId>,
+    pub(super) addresses: Vec<SocketAddr>,
+}
+
+fn parsed<T: FromStr>(texts: &[String]) -> impl Iterator<Item = T> {
+    texts.iter().take(LISTED_MAX).filter_map(|text| text.parse().ok())
+}
+
+impl Sighting {
+    pub(super) fn of(certificate: &PeerCertificate, addresses: &[String]) -> Self {
+        Self {
+            key_sha256: hash(&certificate.public_key),
+            not_before: certificate.not_before.as_secs(),
+            not_after: certificate.not_after.as_secs(),
+            held_since: certificate.held_since.as_secs(),
+            vouchers: certificate.vouchers.clone(),
+            addresses: parsed(addresses).collect(),
+        }
+    }
+
+    pub(super) fn reported_by(coordinator: &NodeId, report: &GetNewestCertificateResponse) -> Option<Self> {
+        (report.key_sha256.len() == aws_lc_rs::digest::SHA256_OUTPUT_LEN).then(|| Self {
+            key_sha256: Base64(report.key_sha256.to_vec()),
+            not_before: report.not_before,
+            not_after: report.not_after,
+            held_since: report.held_since,
+            vouchers: parsed(&report.vouchers).chain([coordinator.clone()]).collect(),
+            addresses: parsed(&report.addresses).collect(),
+        })
+    }
+
+    pub(super) fn report(self) -> GetNewestCertificateResponse {
+        GetNewestCertificateResponse {
+            key_sha256: self.key_sha256.0.into(),
+            not_before: self.not_before,
+            not_after: self.not_after,
+            held_since: self.held_since,
+            vouchers: self.vouchers.iter().map(NodeId::to_string).collect(),
+            addresses: self.addresses.iter().map(SocketAddr::to_string).collect(),
+        }
+    }
+
+    /// What came from a wrong clock, a stolen coordinator or a former holder must not lock the rightful holder out.
+    fn counts(&self, node: &NodeId, bans: &Bans) -> bool {
+        self.not_before <= UnixTime::now().as_secs()
+            && self.held_since >= bans.held_since(node)
+            && !self.vouchers.iter().any(|voucher| bans.contains(voucher))
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Sightings(BTreeMap<NodeId, Sighting>);
+
+impl Sightings {
+    pub(super) fn get(&self, node: &NodeId, bans: &Bans) -> Option<&Sighting> {
+        self.0.get(node).filter(|sighting| sighting.counts(node, bans))
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &NodeId> {
+        self.0.keys()
+    }
+
+    /// Keeps `seen` unless a newer key is known. Returns whether that has changed anything.
+    pub(super) fn note(&mut self, node: &NodeId, seen: Sighting, bans: &Bans) -> bool {
+        let is_news = |known: &Sighting| {
+            seen.not_before > known.not_before || (seen.key_sha256 == known.key_sha256 && seen != *known)
+        };
+        let is_news = seen.counts(node, bans) && self.get(node, bans).is_none_or(is_news);
+        if is_news {
+            self.0.insert(node.clone(), seen);
+        }
+        is_news
+    }
+
+    /// Drops certificates that expired before `forget_before`, and beyond the limit those that expire first.
+    pub(super) fn trim(&mut self, forget_before: u64) {
+        let mut ends: Vec<u64> = self.0.values().map(|sighting| sighting.not_after).collect();
+        ends.sort_unstable();
+        let surplus = ends.into_iter().nth_back(MAX_NEWEST);
+        self.0
+            .retain(|_, sighting| sighting.not_after >= forget_before && Some(sighting.not_after) > surplus);
+    }
+}

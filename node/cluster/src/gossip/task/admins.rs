@@ -1,0 +1,106 @@
+//! Revocations of admins. They count only if the root has certified their signer: otherwise a stolen coordinator that has
+//! joined could lock out everybody who can evict it.
+
+use super::Task;
+use crate::gossip::Revoke;
+use p2p_auth::auth::has_joined;
+use p2p_core::{NodeId, Role, revocation::Notice};
+use p2p_identity::PeerCertificate;
+use p2p_proto::v1::{RevocationBody, RevocationSegment};
+use prost::Message as _;
+use std::collections::BTreeMap;
+use tokio::sync::oneshot;
+
+/// For each admin, the Unix time before which its certificates are void.
+#[derive(Debug, Default)]
+pub(super) struct RevokedAdmins {
+    all: BTreeMap<NodeId, u64>,
+    signed_here: BTreeMap<NodeId, u64>,
+}
+
+impl RevokedAdmins {
+    /// Returns whether the verified `segment` revokes an admin.
+    fn add(&mut self, segment: &RevocationSegment, own: &NodeId) -> bool {
+        let body = RevocationBody::decode(&*segment.body).unwrap_or_default();
+        let mut has_revoked = false;
+        for notice in body.entries.iter().filter_map(Notice::of) {
+            let Notice::RevokeAdmin(name, before) = notice else { continue };
+            if !has_revoked && !may_revoke_admins(&segment.certificate_chain) {
+                return false;
+            }
+            has_revoked = true;
+            // Nobody voids certificates that are yet to be issued.
+            let before = before.min(body.issued_at.saturating_add(1));
+            let here = (body.signer == own.as_str()).then_some(&mut self.signed_here);
+            for admins in here.into_iter().chain([&mut self.all]) {
+                let known = admins.entry(name.clone()).or_default();
+                *known = before.max(*known);
+            }
+        }
+        has_revoked
+    }
+}
+
+fn may_revoke_admins(chain: &[impl AsRef<[u8]>]) -> bool {
+    PeerCertificate::parse_chain(chain)
+        .is_ok_and(|it| it.spiffe.role == Role::Coordinator && !has_joined(&it))
+}
+
+impl Task {
+    /// Returns the number of connections closed.
+    pub(super) fn revoke_admins(&mut self, segment: &RevocationSegment) -> usize {
+        if !self.admins.add(segment, &self.setup.own.node) {
+            return 0;
+        }
+        // First for handshakes, so that closed connections cannot come back.
+        self.setup.identity.bans().set_revoked_admins(self.admins.all.clone());
+        self.setup.revoking.table.close_admins(&self.admins.all)
+    }
+
+    /// Signs what others have revoked. Their signatures stop counting when their root is dropped, or their name goes to a
+    /// coordinator that joins.
+    pub(super) fn countersign_admins(&mut self, unix_s: u64) {
+        let RevokedAdmins { all, signed_here } = &self.admins;
+        let unsigned =
+            all.iter().filter(|(name, before)| signed_here.get(*name) < Some(before) && **before <= unix_s);
+        let unsigned: Vec<Notice> =
+            unsigned.map(|(name, before)| Notice::RevokeAdmin(name.clone(), *before)).collect();
+        if !unsigned.is_empty() && may_revoke_admins(self.setup.identity.current().chain_der()) {
+            for notice in unsigned {
+                self.revoke(Revoke::Entry(notice.entry(unix_s)), oneshot::channel().0);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_identity::{LeafRequest, UnixTime, Validity, ca::self_signed};
+
+    fn revoked_by(vouchers: &[&str], before: u64) -> Vec<u64> {
+        let request = LeafRequest {
+            spiffe: "spiffe://shop/coordinator/c2".parse().unwrap(),
+            sans: Vec::new(),
+            grant: None,
+            vouchers: vouchers.iter().map(|name| name.parse().unwrap()).collect(),
+            validity: Validity::days(UnixTime::now(), 1).unwrap(),
+        };
+        let entries = vec![Notice::RevokeAdmin("ann".parse().unwrap(), before).entry(100)];
+        let segment = RevocationSegment {
+            body: RevocationBody { entries, issued_at: 100, ..Default::default() }.encode_to_vec().into(),
+            certificate_chain: vec![self_signed(&request).unwrap().der().to_vec().into()],
+            ..Default::default()
+        };
+        let mut admins = RevokedAdmins::default();
+        admins.add(&segment, &"w".parse().unwrap());
+        admins.all.into_values().collect()
+    }
+
+    #[test]
+    fn no_coordinator_that_has_joined_revokes_an_admin_and_none_does_in_advance() {
+        assert_eq!(revoked_by(&[], 90), [90]);
+        assert_eq!(revoked_by(&[], u64::MAX), [101]);
+        assert!(revoked_by(&["c2"], 90).is_empty());
+    }
+}

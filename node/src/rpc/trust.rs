@@ -1,0 +1,174 @@
+//! `p2p.v1.TrustService`: lost hosts, admins who have left, and superseded keys.
+
+use super::note;
+use super::{
+    Parts, caller, coordinator_only,
+    evict::{meant, names, node_id},
+};
+use crate::{
+    auth::check_acts_for_admins,
+    error::{Fault, Reason},
+    gossip::{Receipt, Revoke},
+    identity::UnixTime,
+};
+use futures_util::future::try_join_all;
+use p2p_cluster::policy::PolicyKeeper;
+use p2p_core::{
+    NodeId, Principal,
+    revocation::{MAX_ENTRIES, Notice},
+};
+use p2p_proto::v1::{
+    ForgetNodeRequest, ForgetNodeResponse, GetNewestCertificateRequest, GetNewestCertificateResponse,
+    KeepBansRequest, KeepBansResponse, MemberState, Revocation, RevokeAdminRequest, RevokeAdminResponse,
+    revocation::What, trust_service_server::TrustService,
+};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+use tonic::{Request, Response, Status};
+
+#[derive(Debug)]
+pub(super) struct Trust(pub(super) Parts);
+
+#[tonic::async_trait]
+impl TrustService for Trust {
+    async fn forget_node(
+        &self,
+        request: Request<ForgetNodeRequest>,
+    ) -> Result<Response<ForgetNodeResponse>, Status> {
+        let node = &request.get_ref().node_id;
+        note(request.extensions(), || format!("node {node}"));
+        respond(forget(&self.0, node, &caller(request.extensions())?.principal).await)
+    }
+
+    async fn keep_bans(
+        &self,
+        request: Request<KeepBansRequest>,
+    ) -> Result<Response<KeepBansResponse>, Status> {
+        let KeepBansRequest { node_id, dry_run, .. } = request.get_ref();
+        note(request.extensions(), || format!("node {node_id}{}", if *dry_run { ", dry run" } else { "" }));
+        respond(keep_bans(&self.0, node_id, *dry_run).await)
+    }
+
+    async fn revoke_admin(
+        &self,
+        request: Request<RevokeAdminRequest>,
+    ) -> Result<Response<RevokeAdminResponse>, Status> {
+        let name = &request.get_ref().name;
+        note(request.extensions(), || format!("admin {name}"));
+        respond(revoke_admin(&self.0, name, &caller(request.extensions())?.principal).await)
+    }
+
+    async fn get_newest_certificate(
+        &self,
+        request: Request<GetNewestCertificateRequest>,
+    ) -> Result<Response<GetNewestCertificateResponse>, Status> {
+        let node = coordinator_only(&self.0).and_then(|()| node_id(&request.get_ref().node_id));
+        respond(node.map(|node| self.0.enrolment.newest_certificate(&node)))
+    }
+}
+
+fn respond<T>(result: Result<T, Fault>) -> Result<Response<T>, Status> {
+    result.map(Response::new).map_err(|fault| fault.to_status())
+}
+
+async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeResponse, Fault> {
+    coordinator_only(parts)?;
+    let node = node_id(node)?;
+    let view = parts.gossip.view().borrow().clone();
+    if parts.revocations.is_evicted(&node) {
+        let message =
+            format!("{node} is evicted, and forgetting lifts no ban; `p2pctl cluster readmit {node}` does");
+        return Err(Fault::new(Reason::Precondition, message));
+    }
+    let Some(member) = view.members.get(&node) else {
+        let hint = meant(&node, view.members.keys());
+        return Err(Fault::new(Reason::NotFound, format!("no node {node} is known here{hint}")));
+    };
+    if !matches!(member.state, MemberState::Down | MemberState::Left) {
+        let message = format!(
+            "{node} is {}; only a member that is down or has left can be forgotten",
+            member.state.word()
+        );
+        return Err(Fault::new(Reason::Precondition, message));
+    }
+    let (receipt, too_old) = announce(parts, Notice::Forget(node.clone(), member.epoch)).await?;
+    tracing::info!(member = %node, %by, "node forgotten");
+    let too_old = too_old.into_iter().filter(|old| old != node.as_str()).collect();
+    Ok(ForgetNodeResponse {
+        nodes: receipt.nodes,
+        enforced: receipt.enforced,
+        missing: names(&receipt.missing),
+        too_old,
+    })
+}
+
+async fn keep_bans(parts: &Parts, coordinator: &str, dry_run: bool) -> Result<KeepBansResponse, Fault> {
+    coordinator_only(parts)?;
+    let coordinator = node_id(coordinator)?;
+    let own = &parts.facts.node;
+    let statements = match coordinator == *own {
+        true => Vec::new(),
+        false => parts.gossip.bans().await?.inherited(own, &coordinator, UnixTime::now().as_secs()),
+    };
+    if !dry_run {
+        for batch in statements.chunks(MAX_ENTRIES) {
+            let entries =
+                batch.iter().map(|it| Revocation { expires_at: 0, what: Some(What::Node(it.clone())) });
+            let signing: Vec<_> = entries.map(|entry| parts.gossip.revoke(Revoke::Entry(entry))).collect();
+            let mut segments = try_join_all(signing).await?.concat();
+            segments.dedup();
+            // They must arrive before the eviction.
+            parts.gossip.enforce_everywhere(&segments, &[coordinator.clone()].into(), 0).await;
+        }
+    }
+    let named = |readmitted: bool| {
+        statements.iter().filter(|it| it.readmitted == readmitted).map(|it| it.node_id.clone()).collect()
+    };
+    Ok(KeepBansResponse { evicted: named(false), reassigned: named(true) })
+}
+
+async fn revoke_admin(parts: &Parts, name: &str, by: &Principal) -> Result<RevokeAdminResponse, Fault> {
+    check_acts_for_admins(parts.gossip.pool().identity().current().spiffe(), &parts.gossip.view().borrow())?;
+    coordinator_only(parts)?;
+    let name: NodeId =
+        name.parse().map_err(|error| Fault::new(Reason::InvalidArgument, format!("name: {error}")))?;
+    if matches!(by, Principal::Certificate(id) if by.is_admin() && id.name == name) {
+        let message = format!(
+            "{name} is your own name; ask another admin, or run this as root on the coordinator's socket"
+        );
+        return Err(Fault::new(Reason::Precondition, message));
+    }
+    let before = UnixTime::now().as_secs() + 1;
+    let (receipt, too_old) = announce(parts, Notice::RevokeAdmin(name.clone(), before)).await?;
+    tracing::info!(admin = %name, %by, enforced = receipt.enforced, nodes = receipt.nodes, "admin revoked");
+    // Certificates are dated in seconds, and one that is issued after the response must be valid.
+    let rest = (UNIX_EPOCH + Duration::from_secs(before)).duration_since(SystemTime::now());
+    tokio::time::sleep(rest.unwrap_or_default().min(Duration::from_secs(1))).await;
+    Ok(RevokeAdminResponse {
+        nodes: receipt.nodes,
+        enforced: receipt.enforced,
+        connections_closed: receipt.connections_closed,
+        missing: names(&receipt.missing),
+        too_old,
+    })
+}
+
+/// Signs `notice` and sends it to every live member. Also returns the members that only store it.
+async fn announce(parts: &Parts, notice: Notice) -> Result<(Receipt, Vec<String>), Fault> {
+    // What earlier revocations have closed is not this one's doing.
+    parts.gossip.closed_here().await?;
+    let segments = parts.gossip.revoke(Revoke::Entry(notice.entry(UnixTime::now().as_secs()))).await?;
+    let closed = parts.gossip.closed_here().await?;
+    let view = parts.gossip.view().borrow().clone();
+    let mut receipt = parts.gossip.enforce_everywhere(&segments, &BTreeSet::new(), closed).await;
+    let too_old: Vec<String> = PolicyKeeper::too_old(&view, Notice::FEATURE).map(str::to_owned).collect();
+    for (node, member) in &view.members {
+        let has_confirmed = member.state == MemberState::Alive && !receipt.missing.contains(node);
+        if has_confirmed && too_old.iter().any(|old| old == node.as_str()) {
+            receipt.enforced = receipt.enforced.saturating_sub(1);
+        }
+    }
+    Ok((receipt, too_old))
+}
