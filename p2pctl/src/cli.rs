@@ -251,13 +251,13 @@ impl Command {
         match self {
             Self::Dev(_)
             | Self::DevNode(_)
-            | Self::Certs(_)
             | Self::Completions(_)
             | Self::Context(_)
             | Self::Init(_)
             | Self::Join(_)
             | Self::Leave(_)
             | Self::Man(_) => false,
+            Self::Certs(command) => matches!(command, certs::CertsCommand::Revoke(_)),
             Self::Config(command) => command.connects(),
             Self::Ca(_)
             | Self::Policy(_)

@@ -53,6 +53,9 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
         Command::Certs(certs::CertsCommand::Issue(args)) => certs::issue::run(args, output),
         Command::Certs(certs::CertsCommand::Inspect(args)) => certs::inspect::run(&args, output),
         Command::Certs(certs::CertsCommand::Verify(args)) => certs::verify::run(&args, output),
+        Command::Certs(certs::CertsCommand::Revoke(args)) => {
+            block_on(certs::revoke::run(&args, &session, output))
+        }
         Command::Ca(command) => block_on(ca::run(&command, &session, output)),
         Command::Cluster(cluster::ClusterCommand::Nodes(args)) => {
             block_on(cluster::nodes::run(&args, &session, output))
@@ -65,6 +68,9 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
         }
         Command::Cluster(cluster::ClusterCommand::Events(args)) => {
             block_on(cluster::events::run(&args, &session, output))
+        }
+        Command::Cluster(cluster::ClusterCommand::Forget(args)) => {
+            block_on(cluster::forget::run(&args, &session, output))
         }
         Command::Cluster(cluster::ClusterCommand::Evict(args)) => {
             block_on(cluster::evict::run(&args, &session, output))

@@ -1,8 +1,9 @@
-//! `p2pctl certs`: certificates as files. Nothing here connects to a node.
+//! `p2pctl certs`: certificates as files. Only `revoke` connects to a node.
 
 pub(crate) mod generate;
 pub(crate) mod inspect;
 pub(crate) mod issue;
+pub(crate) mod revoke;
 pub(crate) mod verify;
 
 use crate::error::Failure;
@@ -14,6 +15,7 @@ pub(crate) enum CertsCommand {
     Generate(generate::GenerateArgs),
     Inspect(inspect::InspectArgs),
     Issue(issue::IssueArgs),
+    Revoke(revoke::RevokeArgs),
     Verify(verify::VerifyArgs),
 }
 

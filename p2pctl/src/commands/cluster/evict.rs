@@ -1,5 +1,6 @@
 //! `p2pctl cluster evict`
 
+use super::receipt::{OtherBans, line, unconfirmed};
 use crate::{
     error::{Exit, Outcome},
     output::{Output, confirm},
@@ -7,16 +8,20 @@ use crate::{
 };
 use clap::Args;
 use p2p_client::Connection;
-use p2p_proto::v1::EvictResponse;
+use p2p_proto::v1::{EvictResponse, KeepBansResponse};
 use serde::Serialize;
-use std::time::{Duration, Instant};
+use std::{
+    io::IsTerminal as _,
+    time::{Duration, Instant},
+};
 
 /// Bans a node from the cluster, and waits until the other nodes enforce the ban
 ///
-/// Use it when a host was stolen, or is gone for good and must not come back. Whatever certificate it holds, its connections are
+/// Use it when a host was stolen; for one that is only lost, use `cluster forget`.
+/// Whatever certificate it holds, its connections are
 /// closed, what it publishes is refused, and it can neither join nor renew its certificate until `cluster readmit`, or until a
-/// new host takes its name. Evicting a coordinator also invalidates what it has signed. You can run it against any node: p2pctl
-/// finds a coordinator.
+/// new host takes its name. Evicting a coordinator also invalidates what it has signed, its evictions included.
+/// You can run it against any node: p2pctl finds a coordinator.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -32,6 +37,9 @@ pub(crate) struct EvictArgs {
     /// Ban the id even if no such node is known
     #[arg(long)]
     unknown: bool,
+    /// For a coordinator: keep out the hosts that it has evicted or replaced. Leave it out if a thief may have done that
+    #[arg(long)]
+    keep_bans: bool,
     /// Skip the confirmation prompt; required without a terminal
     #[arg(long, short)]
     yes: bool,
@@ -48,15 +56,32 @@ struct Evicted<'a> {
     missing: &'a [String],
     banned_with: &'a [String],
     may_hold_root: bool,
+    kept_bans: &'a [String],
+    #[serde(flatten)]
+    others: OtherBans,
     seconds: f64,
 }
 
 /// Runs the verb.
 pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    confirm(&format!("Evict {}, with all that it has signed, until it is readmitted?", args.node), args.yes)?;
+    let node = args.node.as_str();
+    let is_asked = !args.yes && std::io::stdin().is_terminal();
+    let lifted =
+        if is_asked && !args.keep_bans { lifted(node, session, output).await } else { String::new() };
+    confirm(
+        &format!("{lifted}Evict {node}, with all that it has signed, until it is readmitted?"),
+        args.yes,
+    )?;
     let started = Instant::now();
-    let evict = async |connection: &Connection| connection.evict(args.node.as_str(), args.unknown).await;
-    let receipt = session.at_coordinator(output, evict).await?;
+    let evict = async |connection: &Connection| {
+        let kept = if args.keep_bans {
+            connection.keep_bans(node, false).await?
+        } else {
+            KeepBansResponse::default()
+        };
+        Ok(([kept.evicted, kept.reassigned].concat(), connection.evict(node, args.unknown).await?))
+    };
+    let (kept_bans, receipt) = session.at_coordinator(output, evict).await?;
     let took = started.elapsed();
     let body = Evicted {
         node_id: args.node.as_str(),
@@ -67,10 +92,28 @@ pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output
         missing: &receipt.missing,
         banned_with: &receipt.banned_with,
         may_hold_root: receipt.may_hold_root,
+        kept_bans: &kept_bans,
+        others: OtherBans::of(receipt.ban_changes.clone()),
         seconds: (took.as_secs_f64() * 1000.0).round() / 1000.0,
     };
-    output.object("Eviction", &body, |_| sentence(args.node.as_str(), &receipt, took))?;
+    output.object("Eviction", &body, |_| {
+        let mut text =
+            sentence(node, &receipt, took) + &line("kept its bans of", &kept_bans, "") + &body.others.text();
+        if !body.others.readmitted.is_empty() || !body.others.former_holders.is_empty() {
+            let unknown = if args.unknown { " --unknown" } else { "" };
+            text += &format!("to keep them out, run `p2pctl cluster evict {node}{unknown} --keep-bans`\n");
+        }
+        text
+    })?;
     Ok(if receipt.missing.is_empty() { Exit::Success } else { Exit::Degraded })
+}
+
+/// Who may return after the eviction. A coordinator before 0.4.0 cannot tell.
+async fn lifted(node: &str, session: &Session<'_>, output: &Output) -> String {
+    let list = async |connection: &Connection| connection.keep_bans(node, true).await;
+    let bans = session.at_coordinator(output, list).await.unwrap_or_default();
+    line("Without --keep-bans, this readmits", &bans.evicted, ".")
+        + &line("Without --keep-bans, this readmits the former holders of", &bans.reassigned, ".")
 }
 
 fn sentence(node: &str, receipt: &EvictResponse, took: Duration) -> String {
@@ -85,12 +128,7 @@ fn sentence(node: &str, receipt: &EvictResponse, took: Duration) -> String {
         receipt.connections_closed,
         plural(receipt.connections_closed),
     );
-    if !receipt.missing.is_empty() {
-        text.push_str(&format!(
-            "not confirmed by {}; they learn of it by gossip\n",
-            receipt.missing.join(", ")
-        ));
-    }
+    text += &unconfirmed(&receipt.missing);
     if !receipt.banned_with.is_empty() {
         text.push_str(&format!(
             "also banned, because it vouched for them: {}; move their certificates away and join them again (`join-token create --replace`)\n",
@@ -125,6 +163,7 @@ mod tests {
             already: true,
             banned_with: vec!["w4".into(), "w5".into()],
             may_hold_root: true,
+            ban_changes: None,
         };
         assert_eq!(
             sentence("w3", &some, Duration::from_secs(5)),

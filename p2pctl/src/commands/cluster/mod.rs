@@ -2,6 +2,7 @@
 
 pub(crate) mod events;
 pub(crate) mod evict;
+pub(crate) mod forget;
 pub(crate) mod join_token;
 pub(crate) mod nodes;
 pub(crate) mod readmit;
@@ -9,6 +10,7 @@ pub(crate) mod status;
 pub(crate) mod why;
 
 pub(crate) mod evidence;
+pub(crate) mod receipt;
 
 use clap::Subcommand;
 
@@ -20,6 +22,7 @@ pub(crate) enum ClusterCommand {
     Why(why::WhyArgs),
     #[command(alias = "event")]
     Events(events::EventsArgs),
+    Forget(forget::ForgetArgs),
     Evict(evict::EvictArgs),
     Readmit(readmit::ReadmitArgs),
     /// Creates, lists and revokes the tokens that let hosts join the cluster

@@ -1,5 +1,6 @@
 //! `p2pctl cluster readmit`
 
+use super::receipt::OtherBans;
 use crate::{
     error::{Exit, Outcome},
     output::Output,
@@ -32,6 +33,8 @@ struct Readmitted<'a> {
     nodes: u32,
     enforced: u32,
     missing: &'a [String],
+    #[serde(flatten)]
+    others: OtherBans,
 }
 
 /// Runs the verb.
@@ -43,9 +46,11 @@ pub(crate) async fn run(args: &ReadmitArgs, session: &Session<'_>, output: &Outp
         nodes: receipt.nodes,
         enforced: receipt.enforced,
         missing: &receipt.missing,
+        others: OtherBans::of(receipt.ban_changes),
     };
     output.object("Readmission", &body, |_| {
         format!("readmitted {}: known to {} of {} nodes\n", args.node, receipt.enforced, receipt.nodes)
+            + &body.others.text()
     })?;
     Ok(if receipt.missing.is_empty() { Exit::Success } else { Exit::Degraded })
 }

@@ -62,7 +62,7 @@ fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str], runs: bool) 
             format!("none of the examined nodes ({by}) can reach it{at}: {reason}"),
             "services that only it provides cannot be called",
             format!(
-                "start it with `systemctl start p2p-node` on its host; if it is gone for good, run `p2pctl cluster evict {member}`"
+                "start it with `systemctl start p2p-node` on its host; if it is gone for good, run `p2pctl cluster forget {member}`"
             ),
         )
     } else {
@@ -152,7 +152,7 @@ mod tests {
             found[0].what,
             "none of the examined nodes (c, w-2) can reach it at 10.0.0.7:8001: no answer in time"
         );
-        assert!(found[0].fix.contains("cluster evict w-1"));
+        assert!(found[0].fix.contains("cluster forget w-1"));
         assert!(broken(&[seen("c", &[])]).is_empty());
 
         let nowhere = [Leg { address: String::new(), ..leg("w-1", "no address", MemberState::Down) }];

@@ -145,6 +145,12 @@ async fn of_cluster(
     findings.extend(versions::mixed(&nodes));
     let survey = survey::survey(session, &entry, &nodes);
     let survey = waiting("asking every node", survey).await?;
+    // What an evicted node believes of the others is wrong.
+    if let Some(evicted) =
+        survey.findings.iter().find(|it| it.check == "evicted" && it.subject == survey.entry)
+    {
+        return Ok((vec![evicted.clone()], vec![survey.entry]));
+    }
     if !survey.closed.is_empty() {
         output.note(&format!(
             "Not examined, because this requires an admin's --cert and --key: {}",

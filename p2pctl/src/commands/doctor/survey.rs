@@ -54,6 +54,8 @@ pub(super) enum Unasked {
 /// The result of asking all nodes.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
+    /// The node behind the first connection.
+    pub(super) entry: String,
     pub(super) answers: Vec<Answer>,
     pub(super) findings: Vec<Finding>,
     /// Nodes that refused, because the caller is not an admin.
@@ -80,7 +82,7 @@ pub(super) async fn survey(
     });
     let mut results: Vec<_> = stream::iter(asked).buffer_unordered(AT_ONCE).collect().await;
     results.sort_by(|(a, _), (b, _)| a.node_id.cmp(&b.node_id));
-    let mut survey = Survey::default();
+    let mut survey = Survey { entry: own.clone(), ..Survey::default() };
     for (node, result) in results {
         match result {
             Ok(answer) => {

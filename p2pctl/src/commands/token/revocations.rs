@@ -13,7 +13,7 @@ use crate::{
 use clap::Args;
 use p2p_proto::v1::RevocationInfo;
 
-/// Lists the revoked tokens, revoked subjects and evicted nodes that the answering node enforces
+/// Lists the revoked tokens, subjects and admins, and the evicted nodes that the answering node enforces
 ///
 /// Use it to see whether a revocation has reached a node. An entry disappears a few minutes after the last token that it
 /// covers has expired; evictions stay until the node is readmitted.
@@ -41,6 +41,7 @@ fn table(revocations: &[RevocationInfo], now: i64) -> Table {
         let before = revocation.before.as_ref().map(|before| rfc3339(before.seconds)).unwrap_or_default();
         let end = match (&revocation.expires_at, revocation.kind.as_str()) {
             (None, "node") => "readmitted".to_owned(),
+            (None, "admin") => "for good".to_owned(),
             (end, _) => relative(end.as_ref(), now),
         };
         table.row(vec![

@@ -130,6 +130,7 @@ pub(crate) const HOSTS: &[Step] = &[
     Example("p2pctl --endpoint worker-1:8001 token revocations -o json | jq '.items[].name'", &[]),
     OnWorker("p2pctl leave", YES),
     OnWorker("p2pctl leave --purge", YES),
+    Example("p2pctl cluster forget worker-1", &[]),
     Before(NEW_TOKEN),
     OnWorker("p2pctl join @/root/join-token --zone rack-7 --dry-run", &[]),
     OnWorker("p2pctl join p2pjoin1.ChBxX", &[]),

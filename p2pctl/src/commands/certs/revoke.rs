@@ -1,0 +1,60 @@
+//! `p2pctl certs revoke`
+
+use crate::{
+    commands::cluster::receipt::{line, unconfirmed},
+    error::{Exit, Outcome},
+    output::Output,
+    session::Session,
+};
+use clap::Args;
+use p2p_client::Connection;
+use serde::Serialize;
+
+/// Voids all certificates that were issued to an admin until now, on every node
+///
+/// Use it when an admin leaves, or has lost a key. Their open connections are closed. It cannot be undone, but a certificate
+/// that is issued under the same name afterwards is valid. Access tokens and join tokens that they have created stay valid.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl certs revoke --admin bob
+
+Exit code 6 means that some members may still admit the admin.")]
+pub(crate) struct RevokeArgs {
+    /// The admin's name, as it was given to `certs issue`
+    #[arg(long, value_name = "NAME")]
+    admin: p2p_core::NodeId,
+}
+
+/// The structured output.
+#[derive(Serialize)]
+struct Revoked<'a> {
+    admin: &'a str,
+    nodes: u32,
+    enforced: u32,
+    connections_closed: u32,
+    missing: &'a [String],
+    too_old: &'a [String],
+}
+
+/// Runs the verb.
+pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let admin = args.admin.as_str();
+    let revoke = async |connection: &Connection| connection.revoke_admin(admin).await;
+    let receipt = session.at_coordinator(output, revoke).await?;
+    let body = Revoked {
+        admin,
+        nodes: receipt.nodes,
+        enforced: receipt.enforced,
+        connections_closed: receipt.connections_closed,
+        missing: &receipt.missing,
+        too_old: &receipt.too_old,
+    };
+    output.object("AdminRevocation", &body, |_| {
+        format!("revoked the certificates of admin {admin}: enforced on {} of {} nodes\n", body.enforced, body.nodes)
+            + &unconfirmed(body.missing)
+            + &line("still admitted by nodes before 0.4.0:", body.too_old, "; upgrade them")
+            + "access tokens and join tokens stay valid: see `p2pctl token revoke` and `p2pctl cluster join-token list`\n"
+    })?;
+    Ok(if body.missing.is_empty() && body.too_old.is_empty() { Exit::Success } else { Exit::Degraded })
+}

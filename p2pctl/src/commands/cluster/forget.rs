@@ -1,0 +1,57 @@
+//! `p2pctl cluster forget`
+
+use super::receipt::{line, unconfirmed};
+use crate::{
+    error::{Exit, Outcome},
+    output::Output,
+    session::Session,
+};
+use clap::Args;
+use p2p_client::Connection;
+use serde::Serialize;
+
+/// Declares that a member which is down is gone for good, without banning it
+///
+/// Use it when a host has vanished, as spot hosts do. The member is shown as left and raises no alarm, and a new host may join
+/// under a worker's name at once. Until one does, the old host may return. If its key may be in other hands, use `cluster evict`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl cluster forget worker-1
+
+Exit code 6 means that some members still show it as down.")]
+pub(crate) struct ForgetArgs {
+    /// Id of the node, as shown by `cluster nodes`
+    #[arg(value_name = "NODE")]
+    node: p2p_core::NodeId,
+}
+
+/// The structured output.
+#[derive(Serialize)]
+struct Forgotten<'a> {
+    node_id: &'a str,
+    nodes: u32,
+    enforced: u32,
+    missing: &'a [String],
+    too_old: &'a [String],
+}
+
+/// Runs the verb.
+pub(crate) async fn run(args: &ForgetArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let node_id = args.node.as_str();
+    let forget = async |connection: &Connection| connection.forget(node_id).await;
+    let receipt = session.at_coordinator(output, forget).await?;
+    let body = Forgotten {
+        node_id,
+        nodes: receipt.nodes,
+        enforced: receipt.enforced,
+        missing: &receipt.missing,
+        too_old: &receipt.too_old,
+    };
+    output.object("ForgottenNode", &body, |_| {
+        format!("forgot {node_id}: known to {} of {} nodes; it is not banned\n", body.enforced, body.nodes)
+            + &unconfirmed(body.missing)
+            + &line("still shown as down by nodes before 0.4.0:", body.too_old, "")
+    })?;
+    Ok(if body.missing.is_empty() && body.too_old.is_empty() { Exit::Success } else { Exit::Degraded })
+}

@@ -1,0 +1,34 @@
+//! What commands print about the nodes that a change of trust has affected or missed.
+
+use p2p_proto::v1::BanChanges;
+use serde::Serialize;
+
+/// A line that lists `nodes` between two texts; nothing if there are none.
+pub(crate) fn line(before: &str, nodes: &[String], after: &str) -> String {
+    if nodes.is_empty() { String::new() } else { format!("{before} {}{after}\n", nodes.join(", ")) }
+}
+
+pub(crate) fn unconfirmed(missing: &[String]) -> String {
+    line("not confirmed by", missing, "; they learn of it by gossip")
+}
+
+/// How a coordinator's eviction or readmission has changed the bans of others.
+#[derive(Serialize)]
+pub(super) struct OtherBans {
+    pub(super) readmitted: Vec<String>,
+    pub(super) former_holders: Vec<String>,
+    evicted_again: Vec<String>,
+}
+
+impl OtherBans {
+    pub(super) fn of(changes: Option<BanChanges>) -> Self {
+        let BanChanges { readmitted, former_holders, evicted_again } = changes.unwrap_or_default();
+        Self { readmitted, former_holders, evicted_again }
+    }
+
+    pub(super) fn text(&self) -> String {
+        line("no longer evicted, and free to return:", &self.readmitted, "")
+            + &line("no longer banned: the former holders of", &self.former_holders, "")
+            + &line("evicted again:", &self.evicted_again, "; `p2pctl cluster readmit` lifts that")
+    }
+}
