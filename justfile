@@ -15,6 +15,11 @@ release-check *ARGS:
 test *ARGS:
     cargo test --workspace --locked {{ ARGS }}
 
+# Run the end-to-end suite, or a part: `just e2e -k redis`
+[positional-arguments]
+e2e *ARGS:
+    scripts/e2e/run.py "$@"
+
 # Format the code
 fmt:
     cargo fmt --all

@@ -16,9 +16,7 @@ from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
-from check_clocks import is_replaced
-
-from clocks import DAY, Clocks
+from clocks import DAY, Clocks, is_replaced
 from expectations import expect
 from nodes import Cluster, Node, Trouble, binaries, free_ports, main_with, program, wait_for
 

@@ -8,6 +8,8 @@ import json
 import os
 import signal
 import time
+from contextlib import suppress
+from pathlib import Path
 
 from nodes import Cluster, Node, Trouble, free_ports, wait_for
 
@@ -185,3 +187,9 @@ class Campaign:
             wait_for(look, when, patience=PATIENCE, pause=0.3)
         except Trouble:
             raise Trouble(f"{when}: {last}") from None
+
+
+def is_replaced(path: Path, before: str) -> bool:
+    with suppress(FileNotFoundError):
+        return path.read_text() != before
+    return False

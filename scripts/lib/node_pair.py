@@ -1,9 +1,10 @@
 """Two nodes, for checks with servers that others wrote."""
 
 import json
+import os
 import signal
 
-from nodes import Cluster, Node, wait_for
+from nodes import Cluster, Node, free_ports, wait_for
 
 
 class Pair:
@@ -24,6 +25,21 @@ class Pair:
 
     def services(self, *arguments: str) -> None:
         self.cluster.p2pctl("services", *arguments, at=self.provider.address)
+
+    def offer(self, name: str, port: int, protocol: str = "tcp", *options: str) -> int:
+        """Lets this user reach the server at `port`, by the README's commands. Returns the port of its listener."""
+        self.services("register", name, f"--upstream={protocol}://127.0.0.1:{port}", f"--protocol={protocol}", *options)
+        self.awaits(name, "serving")
+        self.cluster.p2pctl("policy", "default", "deny")
+        self.cluster.p2pctl("policy", "allow", name, "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")
+        return self.listen(name)
+
+    def listen(self, *arguments: str) -> int:
+        """Opens a listener at the entry node, and returns its port."""
+        port: int = free_ports(1)[0]
+        file = f"--file={self.cluster.directory}/entry.yaml"
+        self.cluster.p2pctl("listeners", "add", *arguments, f"--listen={port}", file)
+        return port
 
     def awaits(self, service: str, state: str | None) -> None:
         """Waits until the entry node lists the service in `state`, or not at all."""

@@ -12,8 +12,7 @@ from nodes import ROOT, Trouble
 COMMIT = "38bfc5d3"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
-GRPC = [f"grpcio{part}==1.86.0" for part in ("", "-tools", "-health-checking", "-reflection")]
-OTHERS = ["h2==4.3.0", "PyYAML==6.0.3", "websockets==17.4"]
+REQUIREMENTS = Path(ROOT, "scripts/requirements.txt")
 
 
 def run(*command: str | Path, cwd: str | Path | None = None) -> str:
@@ -78,7 +77,7 @@ def enter_grpc_environment() -> None:
         return
     if not (venv / "bin/pip").exists():
         run(sys.executable, "-m", "venv", venv)
-    run(venv / "bin/python", "-m", "pip", "install", "-q", "--disable-pip-version-check", *GRPC, *OTHERS)
+    run(venv / "bin/python", "-m", "pip", "install", "-q", "--disable-pip-version-check", "-r", REQUIREMENTS)
     os.execv(venv / "bin/python", (venv / "bin/python", *sys.argv))
 
 

@@ -1,4 +1,4 @@
-// A Node.js server for check_http.py. Usage: node rest_server.cjs PORT
+// A Node.js server for e2e/test_http.py. Usage: node rest_server.cjs PORT
 const { createServer } = require("node:http");
 const { buffer } = require("node:stream/consumers");
 

@@ -1,4 +1,4 @@
-"""An ASGI application for check_http.py, with the routes of rest_server.cjs and a WebSocket echo."""
+"""An ASGI application for e2e/test_http.py, with the routes of rest_server.cjs and a WebSocket echo."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any

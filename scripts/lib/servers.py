@@ -36,7 +36,13 @@ def install_from_debian(packages: list[str], programs: list[str]) -> None:
         released.run("dpkg-deb", "-x", package, folder)
 
 
+def install_from_npm(folder: Path, packages: list[str]) -> None:
+    released.run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", folder, *packages)
+    os.environ["NODE_PATH"] = f"{folder}/node_modules"
+
+
 def install_etcd() -> None:
+    os.environ["ETCDCTL_API"] = "3"
     install_from_debian(["etcd-server", "etcd-client"], ["etcd", "etcdctl"])
 
 

@@ -1,4 +1,4 @@
-// The script of the page in check_web.py: calls shop.Stock with connect-web, and returns what it saw.
+// The script of the page in e2e/test_web_clients.py: calls shop.Stock with connect-web, and returns what it saw.
 
 import { createFileRegistry, fromJson } from "@bufbuild/protobuf";
 import { FileDescriptorSetSchema } from "@bufbuild/protobuf/wkt";

@@ -35,7 +35,6 @@ from levels import Levels
 from nodes import Trouble, binaries, main_with
 from operations import OPERATIONS
 
-CLIENTS = ["psycopg[binary]==3.3.11", "redis==8.2.1", "urllib3==2.8.1"]
 LINES_SHOWN = 30
 
 
@@ -100,7 +99,6 @@ def main() -> int:
     if os.geteuid() != 0:
         raise Trouble("run it as root: its hosts have several users")
     released.enter_grpc_environment()
-    released.run(sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", *CLIENTS)
     servers.install_postgresql()
     servers.install_redis()
     servers.install_prometheus()

@@ -1,4 +1,4 @@
-//! HTTP services at a listener of another node, byte for byte. `scripts/check_http.py` tries stock clients and servers.
+//! HTTP services at a listener of another node, byte for byte. `scripts/e2e/test_http.py` tries stock clients and servers.
 
 use super::{calls::two_nodes_with, policy::apply};
 use crate::support::{Certificates, Client, PATIENCE, TestNode};

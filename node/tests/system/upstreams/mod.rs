@@ -13,12 +13,12 @@
 //! | `schemas` | services without a schema, patterns, .proto files, reflection |
 //! | `instances` | several processes of a service on one host; Unix sockets |
 //! | `credentials` `client_certificates` `timeouts` | a service's own authentication; its own timeouts |
-//! | `insight` | statistics, taps and the access log; `scripts/check_insight.py` adds the commands and the page |
+//! | `insight` | statistics, taps and the access log; `scripts/e2e/test_insight.py` adds the commands and the page |
 //! | `listeners` `tcp` | ports without TLS, namespaces; TCP services |
 //! | `http_services` | HTTP requests from the router to their servers |
 //! | `policy` | the cluster's policy: workloads, rules, routes, and nodes that lack it |
 //! | `relays` | outbound-only nodes and their relays; `scripts/check_nat.py` adds NAT and broken links |
-//! | `web` | Connect and gRPC-Web, CORS, the public certificate; `scripts/check_web.py` adds the clients of others |
+//! | `web` | Connect and gRPC-Web, CORS, the public certificate; `scripts/e2e/test_web_clients.py` adds the clients of others |
 //! | `states` | draining, disabling and health, and who takes over |
 //! | `silence` `restarts` | frozen hosts and processes, dead connections, stalled uploads; what callers see of a restart |
 //! | `hostile` `liars` | processes that answer nonsense, hang, hang up or lie: a precise status, and a counter |

@@ -1,4 +1,4 @@
-//! TCP services, through a listener of another node. `scripts/check_listeners.py` tries stock clients and servers.
+//! TCP services, through a listener of another node. `scripts/e2e/test_listeners.py` tries stock clients and servers.
 
 use super::{calls::two_nodes_with, policy::apply};
 use crate::support::{Certificates, Client, NodeConfig, PATIENCE, TestNode, eventually, sample};

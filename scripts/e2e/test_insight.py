@@ -1,29 +1,24 @@
-#!/usr/bin/env python3
 """Breaks one of three instances and slows one caller. Asked at a node that carries none of those calls, `doctor`,
 `services stats`, `rpc tap`, `top` and the page /ui in Chromium must name them.
-
-Listens on loopback only. Needs chromium and chromedriver.
 """
 
-import argparse
 import json
-import os
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import grpc
+
 import released
 from browser import Browser
-from expectations import expect, has_printed
-from nodes import Cluster, Node, binaries, main_with, program, wait_for
+from expectations import has_printed
+from nodes import Cluster, Node, wait_for
 
 SERVICE, BROKEN, SLOW = "shop.Stock", "provider/b", "batch"
 SECRET = "a-secret-of-the-caller"
@@ -31,7 +26,6 @@ SECRET = "a-secret-of-the-caller"
 
 @contextmanager
 def instance(is_broken: bool) -> Iterator[int]:
-    import grpc
 
     def get(request: bytes, context: Any) -> bytes:
         if is_broken:
@@ -49,7 +43,6 @@ def instance(is_broken: bool) -> Iterator[int]:
 
 @contextmanager
 def caller(cluster: Cluster, entry: Node, name: str) -> Iterator[None]:
-    import grpc
 
     token = cluster.p2pctl("token", "issue", "--subject", name, "--scope", "shop.*")
     metadata, stopped = [("authorization", f"Bearer {token}"), ("x-key", SECRET)], threading.Event()
@@ -76,11 +69,11 @@ def check_commands(cluster: Cluster, p2pctl: list[str], start_caller: Callable[[
     # Only now, or its failures could outweigh its slowness.
     start_caller(SLOW)
     wait_for(lambda: worst("caller").get(SLOW, "").startswith("slow"), "stats names the caller", pause=0.5)
-    expect(list(worst("instance")), [BROKEN], "the instances with a problem")
+    assert list(worst("instance")) == [BROKEN], "the instances with a problem"
     for arguments in ["services", "stats", SERVICE, "--by", "instance"], ["top", "--once"]:
         text = released.run(*p2pctl, *arguments)
         print(text, end="\n\n")
-        expect(BROKEN in text and "failing" in text, True, arguments[0])
+        assert BROKEN in text and "failing" in text, arguments[0]
 
     def doctor() -> str:
         text = subprocess.run([*p2pctl, "doctor"], stdout=subprocess.PIPE, text=True).stdout
@@ -93,59 +86,42 @@ def check_commands(cluster: Cluster, p2pctl: list[str], start_caller: Callable[[
     for tap, text in (errors, f"entry > {BROKEN}"), (slow, f"{SLOW} > entry"):
         wait_for(partial(has_printed, tap, text), f"tap shows {text}", 60, 0.2)
         print(Path(tap.log).read_text().splitlines()[-1])
-        expect(SECRET in Path(tap.log).read_text(), False, "a message or metadata in the tap")
-    expect("INTERNAL by service" in Path(errors.log).read_text(), True, "who gave the status")
+        assert SECRET not in Path(tap.log).read_text(), "a message or metadata in the tap"
+    assert "INTERNAL by service" in Path(errors.log).read_text(), "who gave the status"
 
 
-def check_page(cluster: Cluster, node: Node, pictures: Path | None) -> None:
+def check_page(cluster: Cluster, node: Node) -> None:
     scopes = ["--scope=p2p.v1.ClusterService/*", "--scope=p2p.v1.InsightService/GetStats"]
     with Browser() as browser:
 
         def shows(selector: str, *texts: str) -> None:
             wait_for(lambda: all(it in (browser.text(selector) or "") for it in texts), f"{selector} shows {texts}")
-            for dark in (False, True) if pictures else ():
-                browser.look(1280, 860, dark)
-                browser.picture(f"{pictures}/{selector[1:]}{'-dark' * dark}.png")
 
         browser.look(1280, 860)
         browser.open(f"https://localhost:{node.port}/ui")
         wait_for(lambda: browser.text("#door"), "the page")
         browser.type("#token", cluster.p2pctl("token", "issue", "--subject=viewer", *scopes) + "\n")
         shows("#services", SERVICE, "2 of 3", BROKEN)
-        expect(browser.text("#health"), "degraded", "the page's verdict")
+        assert browser.text("#health") == "degraded", "the page's verdict"
         edges = browser.run(
             "return [...document.querySelectorAll('#graph :is(.suspect, .down)')].map(it => it.textContent)"
         )
-        expect(any(edge.startswith(f"{SLOW} → {SERVICE}") for edge in edges), True, f"the slow edge among {edges}")
+        assert any(edge.startswith(f"{SLOW} → {SERVICE}") for edge in edges), f"the slow edge among {edges}"
         browser.click(f'[data-service="{SERVICE}"]')
         shows("#detail", BROKEN, "INTERNAL", SLOW)
-        expect([line for line in browser.complaints() if "401" not in line], [], "the console")
+        assert [line for line in browser.complaints() if "401" not in line] == [], "the console"
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
-    parser.add_argument("--pictures", type=Path, metavar="DIR", help="where to save screenshots, light and dark")
-    arguments = parser.parse_args()
-    released.enter_grpc_environment()
-    os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0", GRPC_VERBOSITY="ERROR", no_proxy="127.0.0.1")
-    folder, names = arguments.binaries or binaries(True), ["coordinator", "entry", "provider", "bystander"]
-    # The checks make more administrative requests than an operator would.
-    with Cluster(folder, names, {"rate_limit_default_requests": 0}) as cluster, ExitStack() as running:
-        os.environ.update(XDG_CONFIG_HOME=cluster.directory)
-        upstreams = {name: f"http://127.0.0.1:{running.enter_context(instance(name == 'b'))}" for name in "abc"}
-        services = [{"name": SERVICE, "instance": name, "upstream": url} for name, url in upstreams.items()]
-        nodes = {
-            name: cluster.start(name, settings={"services": services if name == "provider" else []}) for name in names
-        }
-        for node in nodes.values():
-            wait_for(node.ready, f"{node.name} is ready")
-        wait_for(lambda: "provider/c" in cluster.p2pctl("services", "list", at=nodes["entry"].address), "the service")
-        bystander = nodes["bystander"]
-        p2pctl = [program(folder, "p2pctl"), "--endpoint", bystander.address, *cluster.tls_arguments("admin")]
-        check_commands(cluster, p2pctl, lambda name: running.enter_context(caller(cluster, nodes["entry"], name)))
-        check_page(cluster, bystander, arguments.pictures)
-
-
-if __name__ == "__main__":
-    main_with(main)
+def test_every_view_names_a_broken_instance_and_a_slow_caller(new_cluster, stack):
+    names = ["coordinator", "entry", "provider", "bystander"]
+    cluster = new_cluster(*names)
+    upstreams = {name: f"http://127.0.0.1:{stack.enter_context(instance(name == 'b'))}" for name in "abc"}
+    services = [{"name": SERVICE, "instance": name, "upstream": url} for name, url in upstreams.items()]
+    nodes = {name: cluster.start(name, settings={"services": services if name == "provider" else []}) for name in names}
+    for node in nodes.values():
+        wait_for(node.ready, f"{node.name} is ready")
+    wait_for(lambda: "provider/c" in cluster.p2pctl("services", "list", at=nodes["entry"].address), "the service")
+    bystander = nodes["bystander"]
+    p2pctl = ["p2pctl", "--endpoint", bystander.address, *cluster.tls_arguments("admin")]
+    check_commands(cluster, p2pctl, lambda name: stack.enter_context(caller(cluster, nodes["entry"], name)))
+    check_page(cluster, bystander)

@@ -1,16 +1,11 @@
-#!/usr/bin/env python3
 """Stock HTTP clients reach uvicorn, Node.js and nginx through the listeners of one node and a second node.
 
-  curl          verbs, targets, credentials, HTTP/1.0, uploads and downloads; also behind nginx
-  http.client   one keep-alive connection, whose requests are balanced, and avoid a drained or failing instance
-  Chromium      a service's own page has cookies, events and WebSockets; a rebound name has no rights
-  and Firefox   links, a login through another site and allowed origins work; foreign POSTs and WebSockets do not
-
-Listens on loopback only. Needs node, curl, chromium, chromedriver, firefox-esr, and nginx or else apt-get.
-Installs the rest in the target directory.
+curl          verbs, targets, credentials, HTTP/1.0, uploads and downloads; also behind nginx
+http.client   one keep-alive connection, whose requests are balanced, and avoid a drained or failing instance
+Chromium      a service's own page has cookies, events and WebSockets; a rebound name has no rights
+and Firefox   links, a login through another site and allowed origins work; foreign POSTs and WebSockets do not
 """
 
-import argparse
 import os
 import sys
 from collections.abc import Iterator
@@ -20,21 +15,21 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
+from types import SimpleNamespace
 from typing import ClassVar
 
-sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import pytest
+
 import firefox
 import http_nodes
 import page_guard
 import released
 import servers
 from browser import Browser
-from expectations import expect
-from nodes import ROOT, Cluster, Node, binaries, free_ports, main_with, wait_for
+from nodes import ROOT, free_ports, wait_for
 from proxy_pairs import listens
 
 LIB = Path(ROOT, "scripts/lib")
-UVICORN = "uvicorn==0.58.0"
 SERVERS = ["uvicorn", "node", "nginx"]
 CALLER = "spiffe://bench/workload/app"
 NGINX = """default_type text/html;
@@ -58,33 +53,36 @@ def curl(*arguments: str) -> str:
     return released.run("curl", "-sS", "--noproxy", "*", "--max-time", "30", *arguments)
 
 
-def check_curl(server: str, listener: int) -> None:
-    host = f"{server}-api.localhost:{listener}"
+@pytest.mark.parametrize("server", SERVERS)
+def test_requests_of_curl_arrive_unchanged(shop, server):
+    host = f"{server}-api.localhost:{shop.listener}"
     target = "/a/..//b%2Fc?d=e+f&d"
     headers = ["-Hauthorization: Bearer own", "-Hcookie: c=3", "-Hp2p-principal: admin", "-Hconnection: p2p-principal"]
     # With --http2, curl offers an upgrade to h2c.
     for version in "--http1.0", "--http1.1", "--http2":
         for verb in "GET", "POST", "DELETE", "PURGE":
             seen = curl(version, "-X", verb, *headers, "--path-as-is", f"http://{host}{target}")
-            expect(seen, f"{server}|{verb}|{target}|{host}|{CALLER}|Bearer own|c=3", f"curl {version}")
-    expect(curl("--head", f"http://{host}/").lower().count("set-cookie:"), 2, f"cookies of {server}")
+            assert seen == f"{server}|{verb}|{target}|{host}|{CALLER}|Bearer own|c=3", f"curl {version}"
+    assert curl("--head", f"http://{host}/").lower().count("set-cookie:") == 2, f"cookies of {server}"
     for header in "expect: 100-continue", "transfer-encoding: chunked":
         data = os.urandom(6_000_000)
         Path("upload").write_bytes(data)
         curl("--fail", "-H", header, "--expect100-timeout", "60", "-T", "upload", f"http://{host}/files/a")
         curl("--fail", "-o", "download", f"http://{host}/files/a")
-        expect(Path("download").read_bytes() == data, True, f"a file on {server}, sent with {header}")
+        assert Path("download").read_bytes() == data, f"a file on {server}, sent with {header}"
 
 
-def check_behind_nginx(port: int) -> None:
-    url = f"http://127.0.0.1:{port}/front"
-    expect(curl("-Hhost: shop.example", url), f"uvicorn|GET|/front|shop.example|{CALLER}||", "a listed name")
+def test_behind_nginx_only_listed_names_are_served(shop):
+    url = f"http://127.0.0.1:{shop.nginx}/front"
+    assert curl("-Hhost: shop.example", url) == f"uvicorn|GET|/front|shop.example|{CALLER}||", "a listed name"
     refusal = curl("-Hhost: other.example", "--include", url).lower()
-    expect(refusal.split()[1] in ("401", "403") and "proxy-status:" in refusal, True, f"a refusal ({refusal})")
+    assert refusal.split()[1] in ("401", "403") and "proxy-status:" in refusal, f"a refusal ({refusal})"
 
 
-def check_keep_alive(cluster: Cluster, listener: int, second: Node) -> None:
-    with closing(HTTPConnection("127.0.0.1", listener, timeout=30)) as connection:
+def test_one_connection_is_balanced_and_avoids_drained_and_failing_instances(shop):
+    second = shop.nodes["second"]
+    cluster = second.cluster
+    with closing(HTTPConnection("127.0.0.1", shop.listener, timeout=30)) as connection:
         connection.connect()
         first_socket = connection.sock
 
@@ -93,17 +91,17 @@ def check_keep_alive(cluster: Cluster, listener: int, second: Node) -> None:
             for _ in range(30):
                 connection.request("POST", path, b"{}", {"host": "shop-api.localhost"})
                 names.add(connection.getresponse().read().decode().partition("|")[0])
-            expect(names - set(SERVERS), set(), "responses that no server has sent")
+            assert names - set(SERVERS) == set(), "responses that no server has sent"
             return names
 
         wait_for(lambda: responders() == {"uvicorn", "node"}, "both instances get requests")
         cluster.p2pctl("services", "drain", "shop-api", "--wait=20s", at=second.address)
-        expect(responders(), {"uvicorn"}, "the instances after a drain")
+        assert responders() == {"uvicorn"}, "the instances after a drain"
         cluster.p2pctl("services", "enable", "shop-api", "--wait=20s", at=second.address)
         wait_for(lambda: "node" in responders(), "the enabled instance gets requests")
         wait_for(lambda: "node" in responders("/fails-on-node"), "an instance responds 500")
         wait_for(lambda: responders("/fails-on-node") == {"uvicorn"}, "requests avoid the failing instance")
-        expect(connection.sock, first_socket, "the client's connection")
+        assert connection.sock == first_socket, "the client's connection"
 
 
 class CarelessHandler(BaseHTTPRequestHandler):
@@ -126,28 +124,28 @@ class CarelessHandler(BaseHTTPRequestHandler):
             super().handle()
 
 
-def check_unread_body(listener: int) -> None:
-    url = f"http://careless-api.localhost:{listener}/"
+def test_an_unread_body_is_no_request(shop):
+    url = f"http://careless-api.localhost:{shop.listener}/"
     curl("--data-binary", "POST / HTTP/1.1\r\np2p-principal: forged\r\n\r\n", url)
     curl("--json", "{}", *[url] * 20)
     callers, ports = zip(*CarelessHandler.seen, strict=True)
-    expect(callers, (CALLER,) * 21, "the callers that the server has seen")
-    expect(len(set(ports)) < 10, True, "whether requests with JSON share connections")
+    assert callers == (CALLER,) * 21, "the callers that the server has seen"
+    assert len(set(ports)) < 10, "whether requests with JSON share connections"
 
 
-def check_browser(listener: int, named_listener: int) -> None:
+def test_a_page_has_cookies_events_and_websockets_but_a_rebound_name_has_no_rights(shop):
     with Browser(*BROWSER_FLAGS) as browser:
         for server in SERVERS:
-            host = f"{server}-api.localhost:{listener}"
+            host = f"{server}-api.localhost:{shop.listener}"
             browser.open(f"http://{host}/")
-            expect(browser.run(POST), f"{server}|POST|/orders|{host}|{CALLER}||a=1; b=2", "a page's own request")
+            assert browser.run(POST) == f"{server}|POST|/orders|{host}|{CALLER}||a=1; b=2", "a page's own request"
             if server != "nginx":
-                expect(browser.run(FIRST_EVENT), "first", f"an event of {server}")
-        browser.open(f"http://uvicorn-api.localhost:{listener}")
-        expect(browser.run(ECHO), "hello", "a WebSocket")
+                assert browser.run(FIRST_EVENT) == "first", f"an event of {server}"
+        browser.open(f"http://uvicorn-api.localhost:{shop.listener}")
+        assert browser.run(ECHO) == "hello", "a WebSocket"
         for name, is_served in ("shop.example", True), ("rebound.example", False):
-            browser.open(f"http://{name}:{named_listener}/")
-            expect(browser.text("body").startswith("uvicorn|GET"), is_served, f"whether {name} is served")
+            browser.open(f"http://{name}:{shop.named_listener}/")
+            assert browser.text("body").startswith("uvicorn|GET") == is_served, f"whether {name} is served"
 
 
 @contextmanager
@@ -158,12 +156,14 @@ def chromium_showing(url: str) -> Iterator[None]:
         yield
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
-    arguments = parser.parse_args()
-    released.enter_grpc_environment()
-    released.run(sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", UVICORN)
+@pytest.mark.parametrize("showing", [chromium_showing, firefox.showing], ids=["chromium", "firefox"])
+def test_links_logins_and_allowed_origins_pass_and_foreign_pages_do_not(shop, showing):
+    page_guard.check_refusals(shop.sites)
+    page_guard.check_pages(shop.sites, showing, shop.listener)
+
+
+@pytest.fixture
+def shop(new_cluster):
     listener, named_listener = free_ports(2)
     ports = dict(zip(SERVERS, free_ports(len(SERVERS)), strict=True))
     careless = ThreadingHTTPServer(("127.0.0.1", 0), CarelessHandler)
@@ -173,43 +173,30 @@ def main() -> None:
     def service(name: str, server: str) -> dict[str, str]:
         return {"name": name, "upstream": f"http://127.0.0.1:{ports[server]}", "health_url": "/healthz"}
 
-    with Cluster(Path(arguments.binaries or binaries(True)).resolve(), ["entry", "first", "second"]) as cluster:
-        os.chdir(cluster.directory)
-        os.environ.update(XDG_CONFIG_HOME=cluster.directory)
-        options = [f"--app-dir={LIB}", f"--port={ports['uvicorn']}", "--lifespan=off"]
-        uvicorn = cluster.run("uvicorn", [sys.executable, "-m", "uvicorn", *options, "rest_server:app"])
-        node = cluster.run("node", ["node", LIB / "rest_server.cjs", str(ports["node"])])
-        servers.start_nginx(cluster, ports["nginx"], NGINX % {"port": named_listener})
-        for process in uvicorn, node:
-            wait_for(partial(listens, process, ports[process.name]), f"{process.name} listens")
-        named = {"service": "uvicorn-api", "protocol": "http", "hosts": ["shop.example"]}
-        nodes = http_nodes.start(
-            cluster,
-            [
-                {"listen": f"127.0.0.1:{listener}"},
-                {"listen": f"127.0.0.1:{named_listener}", **named},
-                *sites.listeners(),
-            ],
-            first=[service("shop-api", "uvicorn"), *(service(f"{it}-api", it) for it in SERVERS)],
-            second=[
-                service("shop-api", "node"),
-                {"name": "careless-api", "upstream": f"http://127.0.0.1:{careless.server_port}"},
-                {"name": page_guard.SERVICE, "upstream": f"http://127.0.0.1:{sites.server_port}"},
-            ],
-        )
-        for server in SERVERS:
-            check_curl(server, listener)
-        check_behind_nginx(ports["nginx"])
-        check_unread_body(listener)
-        print("curl: passed", flush=True)
-        check_keep_alive(cluster, listener, nodes["second"])
-        print("a keep-alive client: passed", flush=True)
-        page_guard.check_refusals(sites)
-        check_browser(listener, named_listener)
-        for name, showing in ("Chromium", chromium_showing), ("Firefox", firefox.showing):
-            page_guard.check_pages(sites, showing, listener)
-            print(f"{name}: passed", flush=True)
-
-
-if __name__ == "__main__":
-    main_with(main)
+    cluster = new_cluster("entry", "first", "second")
+    options = [f"--app-dir={LIB}", f"--port={ports['uvicorn']}", "--lifespan=off"]
+    uvicorn = cluster.run("uvicorn", [sys.executable, "-m", "uvicorn", *options, "rest_server:app"])
+    node = cluster.run("node", ["node", LIB / "rest_server.cjs", str(ports["node"])])
+    servers.start_nginx(cluster, ports["nginx"], NGINX % {"port": named_listener})
+    for process in uvicorn, node:
+        wait_for(partial(listens, process, ports[process.name]), f"{process.name} listens")
+    named = {"service": "uvicorn-api", "protocol": "http", "hosts": ["shop.example"]}
+    nodes = http_nodes.start(
+        cluster,
+        [
+            {"listen": f"127.0.0.1:{listener}"},
+            {"listen": f"127.0.0.1:{named_listener}", **named},
+            *sites.listeners(),
+        ],
+        first=[service("shop-api", "uvicorn"), *(service(f"{it}-api", it) for it in SERVERS)],
+        second=[
+            service("shop-api", "node"),
+            {"name": "careless-api", "upstream": f"http://127.0.0.1:{careless.server_port}"},
+            {"name": page_guard.SERVICE, "upstream": f"http://127.0.0.1:{sites.server_port}"},
+        ],
+    )
+    yield SimpleNamespace(
+        listener=listener, named_listener=named_listener, nginx=ports["nginx"], nodes=nodes, sites=sites
+    )
+    careless.shutdown()
+    sites.shutdown()

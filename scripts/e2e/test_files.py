@@ -1,20 +1,15 @@
-#!/usr/bin/env python3
 """Checks what operators save and type against programs that others wrote.
 
-  json         JSON calls agree with protobuf's json_format, in both directions; -o yaml reads back with PyYAML
-  rpc          /rpc takes a body as editors save it, and carries metadata and status details to and from grpcio
-  first steps  generate_certs.sh, a coordinator with its files in the working directory and worker.yaml, in either order
-  company CA   an intermediate by openssl issues, joins and signs tokens; curl trusts only the root
-  TLS          the versions, ciphers and protocols that openssl can negotiate; curl with a client certificate
-  grpcurl      lists and calls by reflection, over TLS and over the node's socket
-  open files   more idle connections than the hard limit allows
-  traces       a collector that requires a client certificate, and asks for a pause
-
-Listens on loopback only. Needs openssl, curl, and grpcurl or micromamba.
-Installs grpcio and PyYAML in the target directory.
+json         JSON calls agree with protobuf's json_format, in both directions; -o yaml reads back with PyYAML
+rpc          /rpc takes a body as editors save it, and carries metadata and status details to and from grpcio
+first steps  generate_certs.sh, a coordinator with its files in the working directory and worker.yaml, in either order
+company CA   an intermediate by openssl issues, joins and signs tokens; curl trusts only the root
+TLS          the versions, ciphers and protocols that openssl can negotiate; curl with a client certificate
+grpcurl      lists and calls by reflection, over TLS and over the node's socket
+open files   more idle connections than the hard limit allows
+traces       a collector that requires a client certificate, and asks for a pause
 """
 
-import argparse
 import base64
 import http.client
 import http.server
@@ -26,17 +21,19 @@ import shutil
 import ssl
 import struct
 import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import grpc
+import pytest
+import yaml
+from google.protobuf import json_format
+
 import released
-from expectations import expect
-from nodes import ROOT, Cluster, Node, Process, binaries, free_ports, main_with, wait_for
+from nodes import ROOT, Cluster, Node, Process, free_ports, wait_for
 from servers import install_from_conda
 
 PROTO = """
@@ -95,9 +92,25 @@ def request(method: str, params: object) -> str:
     return json.dumps({"jsonrpc": "2.0", "id": 1, "method": f"mirror.Mirror/{method}", "params": params}, indent=1)
 
 
-def serve_mirror(cluster: Cluster, received: list[bytes]) -> Any:
-    """Starts a service that returns its request, or fails with its metadata as a status detail."""
-    import grpc
+@pytest.fixture
+def cluster(new_cluster):
+    return new_cluster("entry", "traced", "limited", rate_limit_enabled=False)
+
+
+@pytest.fixture
+def node(cluster):
+    node = cluster.start("entry", settings={"listen_socket": f"{cluster.directory}/entry.sock"})
+    wait_for(node.ready, "entry is ready")
+    return node
+
+
+@pytest.fixture
+def mirror(cluster, node, monkeypatch):
+    """Starts a service that returns its request, or fails with its metadata as a status detail. Yields the requests."""
+    Path("mirror.proto").write_text(PROTO)
+    released.protoc("-I.", "--python_out=.", "mirror.proto")
+    monkeypatch.syspath_prepend(cluster.directory)
+    received = []
 
     def echo(message: bytes, _: Any) -> bytes:
         received.append(message)
@@ -116,12 +129,12 @@ def serve_mirror(cluster: Cluster, received: list[bytes]) -> Any:
     cluster.p2pctl(
         "services", "register", f"--proto={cluster.directory}/mirror.proto", f"--upstream=http://127.0.0.1:{port}"
     )
-    return server
+    wait_for(lambda: "result" in post(node, request("Echo", {}).encode()), "the mirror serves")
+    yield received
+    server.stop(0)
 
 
-def check_json(node: Node, received: list[bytes]) -> None:
-    import yaml
-    from google.protobuf import json_format
+def test_json_agrees_with_protobuf_and_yaml_with_pyyaml(node, mirror):
     from mirror_pb2 import Value
 
     def canonical(message: Any) -> str:
@@ -142,28 +155,26 @@ def check_json(node: Node, received: list[bytes]) -> None:
         response = post(node, request("Echo", params).encode())
         found = ["refused"] * 2
         if "result" in response:
-            found = [canonical(Value.FromString(received[-1])), reference(response["result"])]
+            found = [canonical(Value.FromString(mirror[-1])), reference(response["result"])]
         if found != [reference(params)] * 2:
             differences.append(f"{str(params)[:200]}: expected {reference(params)[:200]}, got {str(found)[:400]}")
-    expect(differences, [], "differences from json_format")
+    assert differences == [], "differences from json_format"
     texts = json.dumps({"value": {text: text for text in FIELDS["text"][:-1]}, "doubles": [1e300, 1e-7, 0.1]})
     printed = [node.cluster.p2pctl("rpc", "call", "mirror.Mirror/Echo", texts, "-o", form) for form in ("yaml", "json")]
-    expect(yaml.safe_load(printed[0]), json.loads(printed[1]), "-o yaml")
-    expect([text for text in printed if "\x9b" in text], [], "terminal controls")
-    print(f"json: {len(samples)} messages agree with json_format", flush=True)
+    assert yaml.safe_load(printed[0]) == json.loads(printed[1]), "-o yaml"
+    assert [text for text in printed if "\x9b" in text] == [], "terminal controls"
 
 
-def check_rpc(node: Node) -> None:
+def test_bodies_and_tokens_are_read_as_editors_save_them(node, mirror):
     body = request("Echo", {"text": "süd"}).replace("\n", "\r\n")
     for encoding in "utf-8", "utf-8-sig", "utf-16":
-        expect(post(node, body.encode(encoding))["result"]["text"], "süd", encoding)
+        assert post(node, body.encode(encoding))["result"]["text"] == "süd", encoding
     details = post(node, request("Fail", {}).encode(), {"x-tenant": "north"})["error"]["data"]["details"]
-    expect(details, [{"type": "a/B", "value": base64.b64encode(b"north").decode()}], "status details")
+    assert details == [{"type": "a/B", "value": base64.b64encode(b"north").decode()}], "status details"
     token = node.cluster.p2pctl("token", "issue", "--subject", "ci", "--scope", "p2p.v1.ClusterService/*")
     saved = Path(node.cluster.directory, "token")
     saved.write_text(f"Bearer {token}\r\n", encoding="utf-16")
-    expect("entry" in node.cluster.p2pctl(f"--token=@{saved}", "cluster", "nodes"), True, "a token as it is saved")
-    print("rpc: passed", flush=True)
+    assert "entry" in node.cluster.p2pctl(f"--token=@{saved}", "cluster", "nodes"), "a token as it is saved"
 
 
 def start(cluster: Cluster, folder: Path, config: str, *settings: str) -> tuple[Process, str]:
@@ -180,7 +191,8 @@ def as_admin(folder: Path, address: str, *arguments: str) -> str:
     return released.run("p2pctl", "--endpoint", address, *identity, *arguments, cwd=folder)
 
 
-def check_first_steps(cluster: Cluster, script_first: bool) -> None:
+@pytest.mark.parametrize("script_first", [True, False])
+def test_the_first_steps_form_a_cluster_in_either_order(cluster, script_first):
     folder = Path(cluster.directory, f"clone-{script_first}")
     shutil.copytree(Path(ROOT, "config"), folder / "config")
     (folder / "scripts").mkdir()
@@ -197,10 +209,9 @@ def check_first_steps(cluster: Cluster, script_first: bool) -> None:
         released.run("bash", script)
     _, worker = start(cluster, folder, "config/worker.yaml", f"coordinator_addresses=[{seed}]")
     wait_for(lambda: "coordinator-1" in as_admin(folder, worker, "cluster", "nodes"), "one cluster", pause=0.2)
-    print(f"first steps, {'script' if script_first else 'coordinator'} first: passed", flush=True)
 
 
-def check_company_ca(cluster: Cluster) -> None:
+def test_an_intermediate_of_openssl_enrols_renews_and_signs_tokens(cluster):
     folder = Path(cluster.directory, "company")
     (folder / "certs").mkdir(parents=True)
     new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -addext keyUsage=keyCertSign -subj"
@@ -229,11 +240,10 @@ def check_company_ca(cluster: Cluster) -> None:
             f"authorization: Bearer {token}",
         ]
         nodes = json.loads(released.run(*curl, f"https://{address}/cluster/nodes", cwd=folder))
-        expect(len(nodes["items"]), 2, "members")
-    print("company CA: passed", flush=True)
+        assert len(nodes["items"]) == 2, "members"
 
 
-def check_tls(node: Node) -> None:
+def test_openssl_and_curl_negotiate_only_sound_tls(node):
     cluster = node.cluster
     ca = cluster.certificate("ca")
     client = ["openssl", "s_client", "-connect", node.address, "-CAfile", ca, "-verify_return_error"]
@@ -248,40 +258,37 @@ def check_tls(node: Node) -> None:
         "-verify_hostname localhost": "Verified peername: localhost",
     }.items():
         done = subprocess.run([*client, *options.split()], input=b"", capture_output=True, timeout=30)
-        expect(wanted.encode() in done.stdout + done.stderr, True, f"openssl s_client {options} prints {wanted!r}")
+        assert wanted.encode() in done.stdout + done.stderr, f"openssl s_client {options} prints {wanted!r}"
     curl = ["curl", "-sS", "--noproxy", "*", "--cacert", ca, "-o", os.devnull, "-w", "%{http_code} %{http_version}"]
     admin = ["--cert", cluster.certificate("admin"), "--key", cluster.key("admin")]
     for version in "1.1", "2":
         command = [*curl, f"--http{version}", f"https://{node.address}/cluster/nodes"]
-        expect(released.run(*command), f"401 {version}", "curl without a certificate")
-        expect(released.run(*command, *admin), f"200 {version}", "curl as the admin")
-    print("TLS: passed", flush=True)
+        assert released.run(*command) == f"401 {version}", "curl without a certificate"
+        assert released.run(*command, *admin) == f"200 {version}", "curl as the admin"
 
 
-def check_grpcurl(node: Node, socket: str) -> None:
+def test_grpcurl_lists_and_calls_over_tls_and_the_socket(node, mirror):
     install_from_conda("grpcurl", "grpcurl")
     cluster = node.cluster
     tls = ["-cacert", cluster.certificate("ca"), "-cert", cluster.certificate("admin"), "-key", cluster.key("admin")]
-    for target in [*tls, node.address], ["-plaintext", f"unix://{socket}"]:
-        expect("mirror.Mirror" in released.run("grpcurl", *target, "list").split(), True, f"list at {target[-1]}")
+    for target in [*tls, node.address], ["-plaintext", f"unix://{cluster.directory}/entry.sock"]:
+        assert "mirror.Mirror" in released.run("grpcurl", *target, "list").split(), f"list at {target[-1]}"
         response = released.run("grpcurl", "-d", '{"text": "tea"}', *target, "mirror.Mirror/Echo")
-        expect(json.loads(response), {"text": "tea"}, f"a call at {target[-1]}")
-    print("grpcurl: passed", flush=True)
+        assert json.loads(response) == {"text": "tea"}, f"a call at {target[-1]}"
 
 
-def check_open_files(cluster: Cluster) -> None:
+def test_idle_connections_do_not_use_up_open_files(cluster):
     node = cluster.start("limited", joins=False, before=["prlimit", "--nofile=64:256"])
     wait_for(node.ready, "limited is ready")
-    expect(node.metric("process_max_fds"), 256, "the soft limit")
+    assert node.metric("process_max_fds") == 256, "the soft limit"
     anonymous = ssl.create_default_context(cafile=cluster.certificate("ca"))
     idle = [http.client.HTTPSConnection("127.0.0.1", node.port, timeout=10, context=anonymous) for _ in range(300)]
     for connection in idle:
         connection.request("GET", "/livez")
-        expect(connection.getresponse().read(), b'{"status":"alive"}', "a request beside many idle connections")
-    print("open files: passed", flush=True)
+        assert connection.getresponse().read() == b'{"status":"alive"}', "a request beside many idle connections"
 
 
-def check_traces(cluster: Cluster) -> None:
+def test_traces_reach_a_collector_that_wants_a_certificate_and_a_pause(cluster):
     arrivals: list[float] = []
 
     class Collector(http.server.BaseHTTPRequestHandler):
@@ -312,44 +319,4 @@ def check_traces(cluster: Cluster) -> None:
     wait_for(node.ready, "traced is ready")
     node.states()
     wait_for(lambda: node.metric("p2p_trace_spans_total", '{result="exported"}'), "spans are exported", 30, 0.5)
-    expect(arrivals[1] - arrivals[0] >= 3, True, "Retry-After is honoured")
-    print("traces: passed", flush=True)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
-    arguments = parser.parse_args()
-    released.enter_grpc_environment()
-    folder = Path(arguments.binaries or binaries(True)).resolve()
-    with (
-        Cluster(folder, ["entry", "traced", "limited"], {"rate_limit_enabled": False}) as cluster,
-        ThreadPoolExecutor() as pool,
-    ):
-        os.environ.update(PATH=f"{folder}:{os.environ['PATH']}", XDG_CONFIG_HOME=cluster.directory)
-        os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0")
-        Path(cluster.directory, "mirror.proto").write_text(PROTO)
-        released.protoc(f"-I{cluster.directory}", f"--python_out={cluster.directory}", "mirror.proto")
-        sys.path.insert(0, cluster.directory)
-        socket = f"{cluster.directory}/entry.sock"
-        node = cluster.start("entry", settings={"listen_socket": socket})
-        wait_for(node.ready, "entry is ready")
-        # These two mostly wait.
-        waiting = [pool.submit(check, cluster) for check in (check_company_ca, check_traces)]
-        check_first_steps(cluster, True)
-        check_first_steps(cluster, False)
-        check_tls(node)
-        check_open_files(cluster)
-        received: list[bytes] = []
-        server = serve_mirror(cluster, received)
-        wait_for(lambda: "result" in post(node, request("Echo", {}).encode()), "the mirror serves")
-        check_rpc(node)
-        check_grpcurl(node, socket)
-        for check in waiting:
-            check.result()
-        check_json(node, received)
-        server.stop(0)
-
-
-if __name__ == "__main__":
-    main_with(main)
+    assert arrivals[1] - arrivals[0] >= 3, "Retry-After is honoured"

@@ -1,14 +1,10 @@
-#!/usr/bin/env python3
 """Puts servers that others wrote behind one node, with one command each, and calls them through another.
 
-  etcd       driven by etcdctl; a watch survives restarts of etcd and of both nodes
-  grpcio     Python's server, with and without reflection and gzip
-  grpc-js    Node.js's server, likewise
-
-Listens on loopback only. Needs npm, and etcd with etcdctl or else apt-get. Installs the rest in the target directory.
+etcd       driven by etcdctl; a watch survives restarts of etcd and of both nodes
+grpcio     Python's server, with and without reflection and gzip
+grpc-js    Node.js's server, likewise
 """
 
-import argparse
 import itertools
 import json
 import os
@@ -18,18 +14,25 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import grpc
+import pytest
+from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.message_factory import GetMessageClass
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1.health_pb2_grpc import HealthStub
+from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+
 import released
-from expectations import expect, has_printed
+from expectations import has_printed
 from node_pair import Pair
-from nodes import ROOT, Cluster, Process, binaries, free_ports, main_with, wait_for
-from servers import TOOLS, install_etcd
+from nodes import ROOT, Process, free_ports, wait_for
+from servers import TOOLS, install_etcd, install_from_npm
 
 LIB = Path(ROOT, "scripts/lib")
 NPM = ["@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1", "@grpc/reflection@1.0.4", "grpc-health-check@2.1.0"]
 
 
-def check_etcd(pair: Pair) -> None:
+def test_a_watch_of_etcd_sees_each_change_once_across_all_restarts(pair):
     install_etcd()
     cluster = pair.cluster
     url, peer_url = (f"http://127.0.0.1:{port}" for port in free_ports(2))
@@ -51,11 +54,11 @@ def check_etcd(pair: Pair) -> None:
     etcd = start_etcd()
     pair.services("register", "etcdserverpb.*", "--upstream", url)
     pair.awaits("etcdserverpb.*", "serving")
-    expect(released.run(*routed, "put", "tea", "green"), "OK", "put")
-    expect(released.run(*routed, "get", "tea", "--print-value-only"), "green", "get")
+    assert released.run(*routed, "put", "tea", "green") == "OK", "put"
+    assert released.run(*routed, "get", "tea", "--print-value-only") == "green", "get"
     lease = released.run(*routed, "lease", "grant", "60").split()[1]
-    expect("keepalived" in released.run(*routed, "lease", "keep-alive", "--once", lease), True, "lease keep-alive")
-    expect("started" in released.run(*routed, "member", "list"), True, "member list")
+    assert "keepalived" in released.run(*routed, "lease", "keep-alive", "--once", lease), "lease keep-alive"
+    assert "started" in released.run(*routed, "member", "list"), "member list"
     released.run(*routed, "snapshot", "save", Path(cluster.directory, "snapshot.db"))
 
     watch = cluster.run("watch", [*routed, "watch", "--rev=1", "tea"])
@@ -66,7 +69,6 @@ def check_etcd(pair: Pair) -> None:
         released.run(*direct, "put", "tea", value)
         values.append(value)
         wait_for(partial(has_printed, watch, value), f"the watch sees {value}", 60, 0.1)
-        print(f"etcd: the watch sees a change {value}", flush=True)
 
     is_seen("at-first")
     for how in signal.SIGTERM, signal.SIGKILL:
@@ -78,13 +80,12 @@ def check_etcd(pair: Pair) -> None:
         pair.entry = pair.restart(pair.entry, how)
         is_seen(f"after-{how.name}-of-the-entry-node")
     lines = Path(watch.log).read_text().splitlines()
-    expect([value for key, value in itertools.pairwise(lines) if key == "tea"], values, "each change, once")
+    assert [value for key, value in itertools.pairwise(lines) if key == "tea"] == values, "each change, once"
     watch.stop()
     etcd.stop()
 
 
 def call_with_stubs(pair: Pair) -> None:
-    import grpc
     import stock_pb2_grpc
     from stock_pb2 import Item
 
@@ -98,32 +99,26 @@ def call_with_stubs(pair: Pair) -> None:
         stub, item = stock_pb2_grpc.StockStub(channel), Item(name="tea" * 200, amount=3)
         options: dict[str, Any] = {"timeout": 10, "metadata": metadata}
         level = stub.Get(item, **options)
-        expect((level.name, level.caller), (item.name, "Bearer key-of-the-service"), "Get")
-        expect([level.amount for level in stub.Watch(item, **options)], [0, 1, 2], "Watch")
-        expect(stub.Count(iter([item, item]), **options).amount, 6, "Count")
-        expect([level.amount for level in stub.Trade(iter([item, item]), **options)], [4, 4], "Trade")
+        assert (level.name, level.caller) == (item.name, "Bearer key-of-the-service"), "Get"
+        assert [level.amount for level in stub.Watch(item, **options)] == [0, 1, 2], "Watch"
+        assert stub.Count(iter([item, item]), **options).amount == 6, "Count"
+        assert [level.amount for level in stub.Trade(iter([item, item]), **options)] == [4, 4], "Trade"
         failed = stub.Get.future(Item(), **options)
-        expect((failed.code().name, failed.details()), ("INVALID_ARGUMENT", "which item?"), "an error")
+        assert (failed.code().name, failed.details()) == ("INVALID_ARGUMENT", "which item?"), "an error"
 
 
 def call_with_json(pair: Pair) -> None:
     # Long enough to be compressed.
     name = "tea" * 200
     request = json.dumps({"name": name})
-    expect(json.loads(pair.cluster.p2pctl("rpc", "call", "shop.Stock/Get", request))["name"], name, "rpc call")
+    assert json.loads(pair.cluster.p2pctl("rpc", "call", "shop.Stock/Get", request))["name"] == name, "rpc call"
     generic = json.dumps({"method": "shop.Stock/Get", "json": request})
     response = json.loads(pair.cluster.p2pctl("rpc", "call", "p2p.v1.RpcService/Call", generic))
-    expect(json.loads(response["json"])["name"], name, "a generic call")
+    assert json.loads(response["json"])["name"] == name, "a generic call"
 
 
 def call_with_reflection(pair: Pair) -> None:
     """The entry node answers grpcio's reflection and health clients for a service of another node."""
-    import grpc
-    from google.protobuf.descriptor_pool import DescriptorPool
-    from google.protobuf.message_factory import GetMessageClass
-    from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
-    from grpc_health.v1.health_pb2_grpc import HealthStub
-    from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
     cluster = pair.cluster
     files = cluster.certificate("ca"), cluster.key("admin"), cluster.certificate("admin")
@@ -132,21 +127,31 @@ def call_with_reflection(pair: Pair) -> None:
         database = ProtoReflectionDescriptorDatabase(channel)
         pool = DescriptorPool(database)
         for service, name, field in ("shop.Stock", "Get", "name"), ("p2p.v1.SystemService", "Echo", "message"):
-            expect(service in database.get_services(), True, f"reflection lists {service}")
+            assert service in database.get_services(), f"reflection lists {service}"
             method = pool.FindServiceByName(service).FindMethodByName(name)
             request = GetMessageClass(method.input_type)(**{field: "tea"})
             call = channel.unary_unary(f"/{service}/{name}", None, GetMessageClass(method.output_type).FromString)
-            expect(getattr(call(request.SerializeToString(), timeout=10), field), "tea", f"{name} by reflection")
+            assert getattr(call(request.SerializeToString(), timeout=10), field) == "tea", f"{name} by reflection"
         health = HealthStub(channel)
         for service in "", "shop.Stock":
             request = HealthCheckRequest(service=service)
-            expect(health.Check(request, timeout=10).status, HealthCheckResponse.SERVING, f"Check of {service!r}")
-            expect(next(health.Watch(request, timeout=10)).status, HealthCheckResponse.SERVING, f"Watch of {service!r}")
+            assert health.Check(request, timeout=10).status == HealthCheckResponse.SERVING, f"Check of {service!r}"
+            assert next(health.Watch(request, timeout=10)).status == HealthCheckResponse.SERVING, (
+                f"Watch of {service!r}"
+            )
         unknown = health.Check.future(HealthCheckRequest(service="no.Such"), timeout=10)
-        expect(unknown.code().name, "NOT_FOUND", "Check of an unknown service")
+        assert unknown.code().name == "NOT_FOUND", "Check of an unknown service"
 
 
-def check_server(pair: Pair, name: str, command: list[str | Path]) -> None:
+@pytest.mark.parametrize("name", ["grpcio", "grpc-js"])
+def test_a_stock_server_works_with_and_without_reflection_and_gzip(pair, name, monkeypatch):
+    released.protoc(f"-I{LIB}", "--python_out=.", "--grpc_python_out=.", "stock.proto")
+    monkeypatch.syspath_prepend(pair.cluster.directory)
+    os.environ["PYTHONPATH"] = pair.cluster.directory
+    command = [sys.executable, LIB / "stock_server.py"]
+    if name == "grpc-js":
+        install_from_npm(TOOLS / "npm", NPM)
+        command = ["node", LIB / "stock_server.cjs"]
     for features in [], ["gzip"], ["reflection"], ["reflection", "gzip"]:
         port = free_ports(1)[0]
         server = pair.cluster.run(f"{name}-{port}", [*command, str(port), *features])
@@ -165,28 +170,3 @@ def check_server(pair: Pair, name: str, command: list[str | Path]) -> None:
         server.child.send_signal(signal.SIGUSR1)
         pair.awaits("shop.Stock", "not_serving")
         server.stop(signal.SIGKILL)
-        print(f"{name} with {' and '.join(features) or 'neither reflection nor gzip'}: passed", flush=True)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
-    arguments = parser.parse_args()
-    released.enter_grpc_environment()
-    released.run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", TOOLS / "npm", *NPM)
-    # The checks make more administrative requests than an operator would.
-    settings = {"rate_limit_default_requests": 0}
-    with Cluster(arguments.binaries or binaries(True), ["entry", "provider"], settings) as cluster:
-        stubs = cluster.directory
-        released.protoc(f"-I{LIB}", f"--python_out={stubs}", f"--grpc_python_out={stubs}", "stock.proto")
-        sys.path.insert(0, stubs)
-        os.environ.update(PYTHONPATH=stubs, NODE_PATH=f"{TOOLS}/npm/node_modules", XDG_CONFIG_HOME=stubs)
-        os.environ.update(ETCDCTL_API="3", GRPC_ENABLE_FORK_SUPPORT="0", no_proxy="127.0.0.1")
-        pair = Pair(cluster)
-        check_server(pair, "grpcio", [sys.executable, LIB / "stock_server.py"])
-        check_server(pair, "grpc-js", ["node", LIB / "stock_server.cjs"])
-        check_etcd(pair)
-
-
-if __name__ == "__main__":
-    main_with(main)

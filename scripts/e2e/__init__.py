@@ -1,0 +1,1 @@
+"""End-to-end tests: real nodes, with programs that others wrote. CONTRIBUTING.md says how to run and add one."""

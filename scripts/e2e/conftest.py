@@ -1,0 +1,88 @@
+"""Fixtures: binaries, clusters and the scripts that bring their own hosts."""
+
+import os
+import subprocess
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, chdir
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import released
+from node_pair import Pair
+from nodes import ROOT, Cluster
+
+# grpcio reads these when it is imported.
+os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0", GRPC_VERBOSITY="ERROR")
+
+LOG_LINES = 40
+CLUSTERS = pytest.StashKey[list[Cluster]]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--binaries", type=Path, metavar="DIR", help="p2p-node and p2pctl; default: a debug build")
+    parser.addoption("--released", type=Path, metavar="DIR", help="those of the latest release; default: build them")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Adds the end of each process's log to a failure."""
+    report = yield
+    for cluster in item.stash.get(CLUSTERS, []) if report.failed else []:
+        for log in sorted(Path(cluster.directory).glob("*.log")):
+            lines = log.read_text(errors="replace").splitlines()
+            report.sections.append((log.name, "\n".join(lines[-LOG_LINES:])))
+    return report
+
+
+@pytest.fixture(scope="session")
+def binaries(pytestconfig: pytest.Config) -> Path:
+    return Path(pytestconfig.getoption("binaries") or released.build(Path(ROOT))).resolve()
+
+
+@pytest.fixture(scope="session")
+def released_binaries(pytestconfig: pytest.Config) -> Path:
+    return released.binaries(pytestconfig.getoption("released"))
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    """What ends with the test, including its changes to the environment."""
+    with mock.patch.dict(os.environ), ExitStack() as running:
+        yield running
+
+
+@pytest.fixture
+def new_cluster(binaries: Path, stack: ExitStack, request: pytest.FixtureRequest) -> Callable[..., Cluster]:
+    """Makes certificates for nodes, the first a coordinator, and enters their directory. Keywords are settings."""
+
+    def create(*names: str, **settings: Any) -> Cluster:
+        # Tests make more administrative requests than an operator would.
+        cluster: Cluster = stack.enter_context(Cluster(binaries, names, {"rate_limit_default_requests": 0} | settings))
+        request.node.stash.setdefault(CLUSTERS, []).append(cluster)
+        stack.enter_context(chdir(cluster.directory))
+        os.environ.update(
+            PATH=f"{binaries}:{os.environ['PATH']}",
+            XDG_CONFIG_HOME=cluster.directory,
+            no_proxy=f"localhost,127.0.0.1,{os.environ.get('no_proxy', '')}",
+        )
+        return cluster
+
+    return create
+
+
+@pytest.fixture
+def pair(new_cluster: Callable[..., Cluster]) -> Pair:
+    return Pair(new_cluster("entry", "provider"))
+
+
+@pytest.fixture
+def script() -> Callable[..., None]:
+    """Runs a program of scripts/, which must succeed."""
+
+    def run(name: str, *arguments: str | Path) -> None:
+        assert subprocess.call([Path(ROOT, "scripts", name), *arguments], cwd=ROOT, stdin=subprocess.DEVNULL) == 0
+
+    return run

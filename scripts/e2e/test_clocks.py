@@ -1,0 +1,61 @@
+"""Wall clocks that are wrong for a while. Nodes must then work again by themselves, and have all revocations."""
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from clocks import BEYOND, DAY, HOUR, SETTINGS, Campaign, Clocks, is_replaced
+from nodes import Cluster, wait_for
+
+
+def jump(campaign: Campaign, names: list[str], restarts: bool) -> None:
+    """Restarts the nodes when their clocks are changed, or lets them run."""
+    files = [Path(campaign.cluster.certificate(name)) for name in names]
+    before = [file.read_text() for file in files]
+    for seconds in 25 * DAY, 0:
+        for name in names:
+            if restarts:
+                campaign.kill(name)
+            campaign.clocks.set(name, seconds)
+            if restarts:
+                campaign.start(name)
+        for file, text in zip(files, before, strict=True):
+            wait_for(partial(is_replaced, file, text), f"a new {file.name}", 60, 0.2)
+    what = f"{' and '.join(names)} ahead, {'with' if restarts else 'without'} restarts"
+    campaign.well(list(campaign.ports), what)
+
+
+@pytest.mark.release
+def test_other_nodes_work_throughout_a_jump_of_any_size(new_cluster):
+    campaign = start(new_cluster("c1", "c2:coordinator", "w1", **SETTINGS))
+    short = [HOUR, -HOUR, DAY, -DAY]
+    for name in "c1", "w1":
+        for seconds in *short, 40 * DAY, BEYOND, -BEYOND:
+            campaign.jump(name, seconds, restart=False)
+        for seconds in short:
+            campaign.jump(name, seconds, restart=True)
+
+
+def shorten_certificates(cluster: Cluster) -> None:
+    """Makes them as short-lived as those of nodes that have joined."""
+    nodes = ["--node=c1:coordinator", "--node=c2:coordinator", "--node=w1"]
+    cluster.seed = "127.0.0.1:1"
+    cluster.p2pctl("certs", "generate", "--out", cluster.certificates, "--days=30", "--force", *nodes)
+    cluster.seed = None
+
+
+def start(cluster: Cluster) -> Campaign:
+    campaign = Campaign(cluster, Clocks(cluster.directory))
+    campaign.well(list(campaign.ports), "at the start")
+    for number, name in enumerate(["c1", "c2"]):
+        campaign.revoke(name, number)
+    return campaign
+
+
+def test_nodes_recover_from_renewals_under_a_clock_that_was_ahead(new_cluster):
+    cluster = new_cluster("c1", "c2:coordinator", "w1", **SETTINGS)
+    shorten_certificates(cluster)
+    campaign = start(cluster)
+    jump(campaign, ["c1"], restarts=True)
+    jump(campaign, ["c1", "c2", "w1"], restarts=False)
