@@ -2,6 +2,7 @@
 
 import glob
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -20,20 +21,45 @@ http {
   server { listen 127.0.0.1:%d; %s }
 }
 """
+APACHE = """ServerName localhost
+Listen 127.0.0.1:%d
+PidFile apache.pid
+ErrorLog apache.log
+"""
+# PostgreSQL and Apache refuse to serve as root.
+AS_NOBODY = ["unshare", "--user", "--map-user=nobody"] if os.geteuid() == 0 else []
 
 
 def install_from_debian(packages: list[str], programs: list[str]) -> None:
     """Unpacks Debian's packages: installing them would start a service."""
     folder = TOOLS / programs[0]
     os.environ["PATH"] += f":{folder}/usr/bin:{folder}/usr/sbin"
-    if all(map(shutil.which, programs)):
-        return
+    if not all(map(shutil.which, programs)):
+        unpack(packages, folder)
+
+
+def unpack(packages: list[str], folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     download = f"apt-get download -q {' '.join(packages)}"
     # A new machine has no list of packages yet.
     released.run("sh", "-c", f"{download} || {{ apt-get update -q && {download}; }}", cwd=folder)
     for package in folder.glob("*.deb"):
         released.run("dpkg-deb", "-x", package, folder)
+        package.unlink()
+
+
+def unpack_with_dependencies(*packages: str) -> Path:
+    """Unpacks Debian's packages and the dependencies that this machine lacks. Returns their /usr."""
+    folder = TOOLS / packages[0]
+    if not (folder / "complete").exists():
+        unpack(list(packages), folder)
+        plan = released.run("apt-get", "install", "--simulate", "--no-install-recommends", *packages)
+        if missing := set(re.findall(r"^Inst (\S+)", plan, re.MULTILINE)) - set(packages):
+            unpack(sorted(missing), folder)
+        (folder / "complete").touch()
+    libraries = [*glob.glob(f"{folder}/usr/lib/*-linux-gnu"), *glob.glob(f"{folder}/lib/*-linux-gnu")]
+    os.environ["LD_LIBRARY_PATH"] = ":".join(filter(None, [*libraries, os.environ.get("LD_LIBRARY_PATH")]))
+    return folder / "usr"
 
 
 def install_from_npm(folder: Path, packages: list[str]) -> None:
@@ -52,6 +78,18 @@ def start_nginx(cluster: Cluster, port: int, directives: str) -> None:
     Path(cluster.directory, "nginx.conf").write_text(NGINX % (port, directives))
     nginx = cluster.run("nginx", ["nginx", "-e", "stderr", "-p", cluster.directory, "-c", "nginx.conf"])
     wait_for(lambda: listens(nginx, port), "nginx listens")
+
+
+def start_apache(cluster: Cluster, port: int, modules: list[str], directives: str) -> None:
+    usr = unpack_with_dependencies("apache2-bin")
+    modules = ["mpm_event", "authz_core", *modules]
+    loads = "".join(f'LoadModule {it}_module "{usr}/lib/apache2/modules/mod_{it}.so"\n' for it in modules)
+    Path(cluster.directory, "apache.conf").write_text(loads + APACHE % port + directives)
+    # With -X, no worker outlives the test.
+    apache = cluster.run(
+        "apache", [*AS_NOBODY, usr / "sbin/apache2", "-X", "-d", cluster.directory, "-f", "apache.conf"]
+    )
+    wait_for(lambda: listens(apache, port), "Apache listens")
 
 
 def install_from_conda(package: str, program: str) -> None:
