@@ -1,0 +1,85 @@
+"""The interoperability client and server of grpc-go."""
+
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+
+import released
+import servers
+from nodes import free_ports, wait_for
+from proxy_pairs import listens
+
+VERSION = "1.33.3"
+PROGRAMS = servers.TOOLS / f"grpc-go-{VERSION}"
+PACKAGES = ["golang-1.19-go", "golang-1.19-src", "golang-google-grpc-dev", "golang-github-golang-protobuf-1-5-dev"]
+# The others need Google's credentials or a balancer in the client.
+CASES = [
+    "empty_unary",
+    "large_unary",
+    "client_streaming",
+    "server_streaming",
+    "ping_pong",
+    "empty_stream",
+    "timeout_on_sleeping_server",
+    "cancel_after_begin",
+    "cancel_after_first_response",
+    "status_code_and_message",
+    "special_status_message",
+    "custom_metadata",
+    "unimplemented_method",
+    "unimplemented_service",
+]
+
+
+def build(work):
+    """Only Debian's source package has the two programs."""
+    usr = servers.unpack_with_dependencies(*PACKAGES)
+    # Few machines list source packages, so apt gets lists of its own, from the same mirror.
+    archives = ["apt-get", "indextargets", "--format=deb-src $(REPO_URI) $(RELEASE) main", "Origin: Debian"]
+    (work / "sources.list").write_text(released.run(*archives, "Codename: bookworm").splitlines()[0])
+    (work / "lists").mkdir()
+    folders = [
+        f"Etc::SourceList={work}/sources.list",
+        "Etc::SourceParts=-",
+        f"State::Lists={work}/lists",
+        f"Cache={work}",
+    ]
+    apt = ["apt-get", "-q", *(f"-oDir::{it}" for it in folders)]
+    released.run(*apt, "update")
+    released.run(*apt, "source", "--download-only", "golang-google-grpc", cwd=work)
+    (archive,) = work.glob(f"*_{VERSION}.orig.tar.*")
+    source = work / "src/google.golang.org/grpc"
+    source.mkdir(parents=True)
+    released.run("tar", "-xf", archive, "--strip-components=1", "-C", source)
+    os.environ.update(
+        GO111MODULE="off",
+        CGO_ENABLED="0",
+        GOROOT=f"{usr}/lib/go-1.19",
+        GOPATH=f"{work}:{usr}/share/gocode:/usr/share/gocode",
+        GOCACHE=f"{work}/cache",
+    )
+    go = usr / "lib/go-1.19/bin/go"
+    released.run(go, "build", "-o", f"{PROGRAMS}/", "./interop/client", "./interop/server", cwd=source)
+
+
+@pytest.mark.release
+def test_grpc_interop_cases_pass_as_they_do_directly(pair):
+    if not all((PROGRAMS / it).exists() for it in ("client", "server")):
+        with tempfile.TemporaryDirectory() as work:
+            build(Path(work))
+    port = free_ports(1)[0]
+    server = pair.cluster.run("interop", [PROGRAMS / "server", f"--port={port}"])
+    wait_for(lambda: listens(server, port), "the server listens")
+    pair.services("register", "grpc.testing.*", f"--upstream=http://127.0.0.1:{port}")
+    pair.awaits("grpc.testing.*", "serving")
+    pair.cluster.p2pctl("policy", "default", "deny")
+    pair.cluster.p2pctl(
+        "policy", "allow", "grpc.testing.*", "--workload=app", f"--user={os.geteuid()}", "--nodes=entry"
+    )
+    for target in port, pair.listen():
+        for case in CASES:
+            released.run(
+                PROGRAMS / "client", "--server_host=127.0.0.1", f"--server_port={target}", f"--test_case={case}"
+            )
