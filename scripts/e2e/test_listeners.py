@@ -32,8 +32,6 @@ access:
   - {{methods: ["staging.*", "production.*"], allow: ["workload:app", admin], via: [old]}}
 """
 NAMESPACES = ["staging", "production"]
-# PostgreSQL refuses to run as root.
-AS_NOBODY = ["unshare", "--user", "--map-user=nobody"] if os.geteuid() == 0 else []
 
 
 def test_namespaces_keep_two_etcd_apart_also_beside_the_latest_release(new_cluster, released_binaries):
@@ -77,13 +75,8 @@ def test_namespaces_keep_two_etcd_apart_also_beside_the_latest_release(new_clust
     assert set(old.states().values()) == {"alive"}
 
 
-def test_postgresql_executes_each_transaction_once(pair):
-    servers.install_postgresql()
-    data, port = Path(pair.cluster.directory, "postgresql"), free_ports(1)[0]
-    released.run(*AS_NOBODY, "initdb", "--no-sync", "--auth=trust", "--username=shop", "--locale=C", data)
-    options = ["-D", data, "-p", str(port), "-h", "127.0.0.1", "-k", "", "-F"]
-    server = pair.cluster.run("postgresql", [*AS_NOBODY, "postgres", *options])
-    wait_for(partial(has_printed, server, "ready to accept connections"), "PostgreSQL is ready")
+def test_postgresql_executes_each_transaction_once(pair, stack):
+    port = servers.start_postgresql(pair.cluster, stack)
     listener = pair.offer("db.orders", port)
     url = f"postgresql://shop@127.0.0.1:{listener}/postgres"
 
@@ -98,7 +91,6 @@ def test_postgresql_executes_each_transaction_once(pair):
         assert "processed: 400/400" in report, f"pgbench {mode}"
     assert psql("select count(*) from pgbench_history") == "800", "each transaction, once"
     assert psql("copy pgbench_accounts to stdout").count("\n") == 99_999, "rows that COPY has received"
-    server.stop(signal.SIGINT)
 
 
 def test_redis_reaches_a_subscriber_and_sees_it_go(pair):

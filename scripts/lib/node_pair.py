@@ -1,5 +1,6 @@
 """Two nodes, for checks with servers that others wrote."""
 
+import copy
 import json
 import os
 import signal
@@ -23,6 +24,12 @@ class Pair:
         node.stop(how)
         return self.start(node.name, node.port)
 
+    def reversed(self) -> "Pair":
+        """The same nodes with their roles swapped, for a server that is also a client."""
+        other = copy.copy(self)
+        other.entry, other.provider = self.provider, self.entry
+        return other
+
     def services(self, *arguments: str) -> None:
         self.cluster.p2pctl("services", *arguments, at=self.provider.address)
 
@@ -31,21 +38,22 @@ class Pair:
         self.services("register", name, f"--upstream={protocol}://127.0.0.1:{port}", f"--protocol={protocol}", *options)
         self.awaits(name, "serving")
         self.cluster.p2pctl("policy", "default", "deny")
-        self.cluster.p2pctl("policy", "allow", name, "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")
+        workload = "--workload=app", f"--user={os.geteuid()}", f"--nodes={self.entry.name}"
+        self.cluster.p2pctl("policy", "allow", name, *workload)
         return self.listen(name)
 
     def listen(self, *arguments: str) -> int:
         """Opens a listener at the entry node, and returns its port."""
         port: int = free_ports(1)[0]
-        file = f"--file={self.cluster.directory}/entry.yaml"
-        self.cluster.p2pctl("listeners", "add", *arguments, f"--listen={port}", file)
+        file = f"--file={self.cluster.directory}/{self.entry.name}.yaml"
+        self.cluster.p2pctl("listeners", "add", *arguments, f"--listen={port}", file, at=self.entry.address)
         return port
 
     def awaits(self, service: str, state: str | None) -> None:
         """Waits until the entry node lists the service in `state`, or not at all."""
 
         def listed() -> bool:
-            items = json.loads(self.cluster.p2pctl("services", "list", "-o", "json"))["items"]
+            items = json.loads(self.cluster.p2pctl("services", "list", "-o", "json", at=self.entry.address))["items"]
             return bool({item["name"]: item["state"] for item in items}.get(service) == state)
 
         wait_for(listed, f"{service} is {state}", pause=0.2)

@@ -4,10 +4,13 @@ import glob
 import os
 import re
 import shutil
+import signal
+from contextlib import ExitStack
 from pathlib import Path
 
 import released
-from nodes import Cluster, Trouble, wait_for
+from expectations import has_printed
+from nodes import Cluster, Trouble, free_ports, wait_for
 from proxy_pairs import listens
 
 TOOLS = released.TARGET / "interop"
@@ -105,6 +108,29 @@ def install_from_conda(package: str, program: str) -> None:
 def install_postgresql() -> None:
     os.environ["PATH"] += "".join(f":{debians}" for debians in glob.glob("/usr/lib/postgresql/*/bin"))
     install_from_conda("postgresql", "initdb")
+
+
+def start_postgresql(cluster: Cluster, stack: ExitStack, tls: bool = False) -> int:
+    """Returns the port of a server that trusts the user `shop`."""
+    install_postgresql()
+    data = Path(cluster.directory, "postgresql")
+    port: int = free_ports(1)[0]
+    released.run(*AS_NOBODY, "initdb", "--no-sync", "--auth=trust", "--username=shop", "--locale=C", "-EUTF8", data)
+    options = ["-D", data, "-p", str(port), "-h", "127.0.0.1", "-k", "", "-F"]
+    if tls:
+        self_sign(data / "server")
+        options.append("--ssl=on")
+    server = cluster.run("postgresql", [*AS_NOBODY, "postgres", *options])
+    # A kill would leave its shared memory behind.
+    stack.callback(server.stop, signal.SIGINT)
+    wait_for(lambda: has_printed(server, "ready to accept connections"), "PostgreSQL is ready")
+    return port
+
+
+def self_sign(stem: Path) -> None:
+    """Writes STEM.crt and STEM.key, for the host that the files are named after."""
+    key = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{stem}.key"
+    released.run("openssl", "req", "-x509", *key, "-subj", f"/CN={stem.name}", "-out", f"{stem}.crt")
 
 
 def install_redis() -> None:
