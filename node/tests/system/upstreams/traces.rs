@@ -210,8 +210,10 @@ async fn a_collector_that_hangs_disturbs_neither_calls_nor_the_end_of_a_node() {
     let config = config.variable("OTEL_EXPORTER_OTLP_TIMEOUT", "200");
     let mut node = TestNode::start(Binary::Node, config).await;
     let client = certificates.client(&node, "admin").await;
-    for _ in 0..3_000 {
-        client.call("p2p.v1.SystemService/Echo", "", "{}").await.expect("answered");
+    // Concurrently, so that the queue fills before the exporter gives up its first batch.
+    for _ in 0..40 {
+        let calls = (0..100).map(|_| client.call("p2p.v1.SystemService/Echo", "", "{}"));
+        futures_util::future::try_join_all(calls).await.expect("answered");
     }
     node.logs("the collector does not accept spans").await;
     let metrics = client.metrics().await;
