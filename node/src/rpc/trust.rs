@@ -82,18 +82,19 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
             format!("{node} is evicted, and forgetting lifts no ban; `p2pctl cluster readmit {node}` does");
         return Err(Fault::new(Reason::Precondition, message));
     }
-    let Some(member) = view.members.get(&node) else {
+    let member = view.members.get(&node);
+    let Some(epoch) = member.map(|it| it.epoch).or_else(|| parts.enrolment.last_epoch(&node)) else {
         let hint = meant(&node, view.members.keys());
         return Err(Fault::new(Reason::NotFound, format!("no node {node} is known here{hint}")));
     };
-    if !matches!(member.state, MemberState::Down | MemberState::Left) {
+    if let Some(member) = member.filter(|it| !matches!(it.state, MemberState::Down | MemberState::Left)) {
         let message = format!(
             "{node} is {}; only a member that is down or has left can be forgotten",
             member.state.word()
         );
         return Err(Fault::new(Reason::Precondition, message));
     }
-    let (receipt, too_old) = announce(parts, Notice::Forget(node.clone(), member.epoch)).await?;
+    let (receipt, too_old) = announce(parts, Notice::Forget(node.clone(), epoch)).await?;
     tracing::info!(member = %node, %by, "node forgotten");
     let too_old = too_old.into_iter().filter(|old| old != node.as_str()).collect();
     Ok(ForgetNodeResponse {

@@ -123,8 +123,13 @@ async fn a_forgotten_worker_may_return_until_another_host_takes_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_coordinator_that_has_met_no_saved_member_keeps_their_names() {
+async fn a_coordinator_that_has_met_no_saved_member_keeps_their_names_until_they_are_forgotten() {
     let Cluster { certificates, mut c1, w1, g1, .. } = Cluster::start().await;
+    eventually("the worker's key on disk", async || {
+        let state = fs::read_to_string(c1.state_directory().join("identity_state.json")).expect("a file");
+        state.contains("\"w1\"").then_some(()).ok_or_else(String::new)
+    })
+    .await;
     c1.signal(Signal::TERM);
     c1.ends().await;
     drop((w1, g1));
@@ -135,8 +140,15 @@ async fn a_coordinator_that_has_met_no_saved_member_keeps_their_names() {
     for node_id in ["", "w*"] {
         let request = CreateJoinTokenRequest { node_id: node_id.to_owned(), ..Default::default() };
         let log = TestNode::run(&joining(&certificates, &admin, "w1", request).await).await.log;
-        assert!(log.contains("not in contact with the cluster"), "{log}");
+        assert!(log.contains("node id w1 is taken"), "{log}");
     }
+    assert_eq!(forget(&admin, "w1").await, Ok(()));
+    TestNode::start(
+        Binary::Node,
+        joining(&certificates, &admin, "w1", CreateJoinTokenRequest::default()).await,
+    )
+    .await;
+    assert!(!admits(&certificates, &c1, &certificates.pair("w1")).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

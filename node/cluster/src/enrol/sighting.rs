@@ -4,7 +4,7 @@ use super::{
     store::MAX_NEWEST,
     token::{Base64, hash},
 };
-use p2p_core::NodeId;
+use p2p_core::{Epoch, NodeId};
 use p2p_identity::{PeerCertificate, UnixTime, bans::Bans};
 use p2p_proto::v1::GetNewestCertificateResponse;
 use serde::{Deserialize, Serialize};
@@ -18,11 +18,13 @@ const LISTED_MAX: usize = 32;
 pub(super) struct Sighting {
     pub(super) key_sha256: Base64,
     pub(super) not_before: u64,
-    not_after: u64,
+    pub(super) not_after: u64,
     pub(super) held_since: u64,
     /// The coordinators on whose word it rests.
-    vouchers: Vec<NodeId>,
+    pub(super) vouchers: Vec<NodeId>,
     pub(super) addresses: Vec<SocketAddr>,
+    /// The last start that published it here.
+    pub(super) epoch: Option<Epoch>,
 }
 
 fn parsed<T: FromStr>(texts: &[String]) -> impl Iterator<Item = T> {
@@ -38,6 +40,7 @@ impl Sighting {
             held_since: certificate.held_since.as_secs(),
             vouchers: certificate.vouchers.clone(),
             addresses: parsed(addresses).collect(),
+            epoch: None,
         }
     }
 
@@ -49,6 +52,7 @@ impl Sighting {
             held_since: report.held_since,
             vouchers: parsed(&report.vouchers).chain([coordinator.clone()]).collect(),
             addresses: parsed(&report.addresses).collect(),
+            epoch: None,
         })
     }
 

@@ -2,11 +2,11 @@
 
 use crate::cluster::{START_MS, at_ms, cluster, drain, engine, introduced, node};
 use p2p_config::{Config, ConfigErrors};
-use p2p_core::{gossip, portable, wire};
+use p2p_core::{gossip, portable, revocation::Notice, wire};
 use p2p_node::{identity, server};
 use p2p_proto::v1::{
-    GossipFrame, GossipMessage, Hello, OwnerState, OwnerStates, PolicyOffer, PolicyStamp, RevocationSegment,
-    RevocationSegments, SignedPolicy, gossip_message::Kind,
+    GossipFrame, GossipMessage, Hello, OwnerState, OwnerStates, PolicyOffer, PolicyStamp, Revocation,
+    RevocationSegment, RevocationSegments, SignedPolicy, gossip_message::Kind, revocation::What,
 };
 use p2pctl_edit::{
     policy::{Declaration, Draft, Grant, Methods, Others, workload_entry},
@@ -177,6 +177,11 @@ fn names(bytes: &[u8]) {
         }
     }
     for text in String::from_utf8_lossy(bytes).lines() {
+        if let Some(notice) =
+            Notice::of(&Revocation { expires_at: 0, what: Some(What::Token(text.to_owned())) })
+        {
+            assert_eq!(Notice::of(&notice.entry(0)), Some(notice));
+        }
         read::<p2p_core::NodeId>(text);
         read::<p2p_core::MethodPath>(text);
         read::<p2p_core::Scope>(text);

@@ -108,7 +108,8 @@ impl Enrolment {
         };
         let token = proven.token;
         self.catch_up(token).await?;
-        if proven.has_pattern {
+        // Members that are down enter the view some seconds after the live ones.
+        if proven.has_pattern || self.view.borrow().members.len() > 1 {
             self.await_members().await;
         }
         if proven.address != OUTBOUND_ONLY {
@@ -187,7 +188,7 @@ impl Enrolment {
         now: UnixTime,
     ) -> Result<bool, Refusal> {
         let taken = |holder: String| Err(Refusal::NodeIdTaken { node: node.clone(), holder });
-        let view = self.view.borrow();
+        let view = self.view.borrow().clone();
         let member = view.members.get(node);
         let is_coordinators = member.is_some_and(|member| member.role() == Role::Coordinator);
         if *node == self.identity.current().spiffe().name
@@ -212,7 +213,8 @@ impl Enrolment {
         let key = hash(public_key);
         let used = store.issued_to(node).map(|used| (&used.key_sha256, used.not_after));
         let newest = store.newest(node).map(|newest| (&newest.key_sha256, newest.not_after));
-        let mut issued = used.chain(newest);
+        let seen = self.sighting(node);
+        let mut issued = used.chain(newest).chain(seen.iter().map(|seen| (&seen.key_sha256, seen.not_after)));
         match issued.find(|(holder, not_after)| *not_after >= now.as_secs() && **holder != key) {
             Some((_, not_after)) => taken(format!(
                 "a node that joined with another key has a certificate until {}",

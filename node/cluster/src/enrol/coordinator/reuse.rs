@@ -21,11 +21,13 @@ pub(super) const CUT_OFF: &str =
 impl Enrolment {
     /// Whether `node` is a worker that an admin has declared gone, so that any token may take its name.
     pub(super) fn is_forgotten(&self, node: &NodeId, view: &View) -> bool {
-        view.members.get(node).is_some_and(|member| {
-            member.role() == Role::Worker
-                && member.state == MemberState::Left
-                && self.revocations.is_forgotten(node, member.epoch)
-        })
+        let epoch = match view.members.get(node) {
+            Some(member) => {
+                (member.role() == Role::Worker && member.state == MemberState::Left).then_some(member.epoch)
+            }
+            None => self.last_epoch(node),
+        };
+        epoch.is_some_and(|epoch| self.revocations.is_forgotten(node, epoch))
     }
 
     /// Fails if `node` may still be in use. Returns whether it has had a holder, whose certificates must be voided. Every
@@ -45,14 +47,15 @@ impl Enrolment {
         let member = view.members.get(node);
         let assigned = self.identity.bans().held_since(node).max(newest.map_or(0, |it| it.held_since));
         match member {
-            Some(_) if self.is_forgotten(node, &view) => {}
+            _ if self.is_forgotten(node, &view) => {}
             Some(member) => check_departed(&view, node, member, now).map_err(|why| taken(&why))?,
             None if self.is_cut_off_from(node, &view) => return Err(taken(CUT_OFF)),
             None if assigned == 0 && newest.is_none() && self.sighting(node).is_none() => return Ok(false),
             None if self.has_complete_view() => {}
             None => return Err(taken(CUT_OFF)),
         }
-        let published = member.and_then(|it| certificate_of(it)).map_or(0, |it| it.held_since.as_secs());
+        let published = member.and_then(|it| certificate_of(it)).map(|it| it.held_since.as_secs());
+        let published = published.or_else(|| Some(self.sighting(node)?.held_since)).unwrap_or(0);
         // `held_since` is backdated like the start of a certificate.
         let backdated = Validity::lasting(now, self.policy.ttl).not_before.as_secs();
         if published < assigned && backdated.saturating_sub(assigned) < RESERVED_FOR.as_secs() {

@@ -5,7 +5,7 @@ use super::{Enrolment, blocking, is_there};
 use crate::enrol::sighting::{Sighting, Sightings};
 use futures_util::future::join_all;
 use p2p_auth::revocation::Live;
-use p2p_core::{NodeId, Role, gossip::View, revocation::Notice};
+use p2p_core::{Epoch, NodeId, Role, gossip::View, revocation::Notice};
 use p2p_identity::{Identity, PeerCertificate, UnixTime};
 use p2p_peer::{PeerPool, dial};
 use p2p_proto::v1::{
@@ -59,14 +59,15 @@ impl Enrolment {
             if change.before.is_none_or(|before| !Arc::ptr_eq(&before.records, &member.records))
                 && let Ok(certificate) = PeerCertificate::parse_chain(&record.certificate_chain)
             {
-                let seen = Sighting::of(&certificate, &record.addresses);
+                let seen =
+                    Sighting { epoch: Some(member.epoch), ..Sighting::of(&certificate, &record.addresses) };
                 observed.is_unsaved |= observed.sightings.note(change.node, seen, self.identity.bans());
             }
         }
         observed
     }
 
-    pub(super) fn save_sightings(&self) {
+    fn save_sightings(&self) {
         let mut observed = self.observed();
         observed.is_unsaved = false;
         observed.sightings.trim(self.forget_before(UnixTime::now()));
@@ -86,7 +87,9 @@ impl Enrolment {
         let bans = self.identity.bans();
         let mut observed = self.observed();
         let known = observed.sightings.get(node, bans);
-        if known.is_none_or(|known| known.key_sha256 != seen.key_sha256 || known.addresses.is_empty()) {
+        if known.is_none_or(|known| {
+            known.key_sha256 != seen.key_sha256 || (known.epoch.is_none() && !seen.addresses.is_empty())
+        }) {
             observed.is_unsaved |= observed.sightings.note(node, seen, bans);
         }
     }
@@ -94,6 +97,11 @@ impl Enrolment {
     /// The newest certificate of the worker `node` that is known here, for another coordinator.
     pub fn newest_certificate(&self, node: &NodeId) -> GetNewestCertificateResponse {
         self.sighting(node).map(Sighting::report).unwrap_or_default()
+    }
+
+    /// The last start of a worker that was seen here, which may be from before this coordinator's own.
+    pub fn last_epoch(&self, node: &NodeId) -> Option<Epoch> {
+        self.sighting(node)?.epoch
     }
 
     /// Asks the other coordinators, since this one may have missed a renewal. There is no quorum, so none has to respond.
