@@ -48,7 +48,7 @@ pub(crate) struct AddArgs {
     /// Further name to accept in the Host header; may be repeated
     #[arg(long = "host", value_name = "NAME")]
     hosts: Vec<String>,
-    /// Also let pages of this origin, such as https://app.example, use the HTTP service; '*' for all; may be repeated
+    /// Also let pages of this origin, such as `https://app.example`, use the HTTP service; '*' for all; may be repeated
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = origin)]
     origins: Vec<WebOrigin>,
     #[command(flatten)]
