@@ -14,7 +14,7 @@ ScriptAlias / "%s/git-http-backend/"
 
 
 def git(*arguments):
-    return released.run("git", "-c", "user.name=Ada", "-c", "user.email=ada@shop.example", *arguments)
+    return released.run("git", "-c", "user.name=test", "-c", "user.email=test@shop.example", *arguments)
 
 
 def test_git_clones_what_it_has_pushed_in_chunks(pair):
