@@ -115,6 +115,13 @@ async fn the_users_of_an_instance_that_stops_stay_in_their_subset_while_it_has_a
     let (at_w1, client) = (certificates.client(&w1, "admin").await, certificates.client(&c1, "admin").await);
     let (first, last) = (instance(&at_w1, "blue1").await, instance(&client, "blue2").await);
     let _canary = instance(&at_w1, "green1").await;
+    // Otherwise an instance that is still starting could pass for the news below.
+    eventually("all instances", async || {
+        let providers = find(&client).await.unwrap().unwrap().providers;
+        let serving = providers.iter().filter(|it| it.state() == ServiceState::Serving).count();
+        if serving == 3 { Ok(()) } else { Err(format!("{providers:?}")) }
+    })
+    .await;
     let split = "[{labels: {release: blue}, weight: 99}, {labels: {release: green}, weight: 1}]";
     apply(&client, &format!("routes: [{{methods: ['demo.*'], hash_on: x-user, split: {split}}}]")).await;
     let served = async |user: &str| hello(&client.channel, &[("x-user", user)]).await.unwrap().node;

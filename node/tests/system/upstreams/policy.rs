@@ -18,7 +18,6 @@ use p2p_proto::v1::{
     policy_service_client::PolicyServiceClient, system_service_client::SystemServiceClient,
 };
 use rustix::process::Signal;
-use std::time::Duration;
 use tonic::{Code, Request, Status, transport::Channel};
 
 const HELLO: &str = "demo.v1.Greeter/SayHello";
@@ -318,7 +317,7 @@ async fn routes_steer_by_labels_and_keys_from_every_entry_node() {
     );
 
     apply(&admin, &route(1, 0, ", timeout: 200ms")).await;
-    processes.iter().for_each(|process| process.stall(Duration::from_secs(30)));
+    let _frozen = futures_util::future::join_all(processes.iter().map(Process::freeze)).await;
     assert!(admin.hello("you").await.unwrap_err().message().contains("`timeout` of its route"));
     apply(&admin, &route(0, 1, "")).await;
     assert_eq!(admin.hello("you").await.unwrap_err().code(), Code::Unavailable);
