@@ -168,3 +168,20 @@ async fn an_evicted_node_says_so_also_after_a_restart() {
     kill(&mut cluster.w1).await;
     says_so(&cluster.w1.start_again(Binary::Node).await).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_host_to_boot_keeps_its_name() {
+    let Cluster { certificates, mut c1, mut w1, g1, .. } = Cluster::start().await;
+    c1.signal(Signal::TERM);
+    c1.ends().await;
+    kill(&mut w1).await;
+    drop(g1);
+    let c1 = c1.start_again(Binary::Node).await;
+    w1.config = w1.config.clone().seeds(&[&c1.address.to_string()]);
+    let _w1 = w1.start_again(Binary::Node).await;
+    let admin = certificates.client(&c1, "admin").await;
+    admin.awaits_state("w1", MemberState::Alive).await;
+    let request = CreateJoinTokenRequest { node_id: "g*".to_owned(), ..Default::default() };
+    let log = TestNode::run(&joining(&certificates, &admin, "g1", request).await).await.log;
+    assert!(log.contains("its holder was a member before"), "{log}");
+}

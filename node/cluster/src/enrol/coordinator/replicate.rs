@@ -38,6 +38,7 @@ pub(super) struct Replication {
     loaded: BTreeSet<TokenId>,
     /// The members before this start.
     saved: BTreeSet<NodeId>,
+    started: Instant,
     catch_up_deadline: Instant,
 }
 
@@ -51,6 +52,7 @@ impl Enrolment {
             gossip: gossip.clone(),
             loaded: loaded.clone(),
             saved,
+            started: Instant::now(),
             catch_up_deadline: Instant::now() + timeout,
         });
         // Adds the entries that a crash or an older release has left out.
@@ -102,6 +104,15 @@ impl Enrolment {
             it.saved.contains(node)
                 && !is_long_ago(it.catch_up_deadline)
                 && !it.saved.iter().any(|saved| view.members.contains_key(saved))
+        })
+    }
+
+    /// Whether `node` may have been a member within the last `period`, before this start.
+    pub(super) fn was_member_within(&self, node: &NodeId, period: Duration) -> bool {
+        self.replication.get().is_some_and(|it| {
+            let was_purged =
+                it.gossip.saved_members.iter().any(|saved| saved.node_id == *node && saved.forgotten_at != 0);
+            it.saved.contains(node) && !was_purged && it.started.elapsed() < period
         })
     }
 

@@ -50,6 +50,10 @@ impl Enrolment {
             _ if self.is_forgotten(node, &view) => {}
             Some(member) => check_departed(&view, node, member, now).map_err(|why| taken(&why))?,
             None if self.is_cut_off_from(node, &view) => return Err(taken(CUT_OFF)),
+            // After a power failure, the holder may only be the last host to boot.
+            None if self.was_member_within(node, RESERVED_FOR) => {
+                return Err(taken("its holder was a member before this coordinator's recent start"));
+            }
             None if assigned == 0 && newest.is_none() && self.sighting(node).is_none() => return Ok(false),
             None if self.has_complete_view() => {}
             None => return Err(taken(CUT_OFF)),
