@@ -13,11 +13,9 @@ import itertools
 import os
 import random
 import re
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter
@@ -31,6 +29,7 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import namespaces
 import released
 from nodes import Trouble, binaries, main_with, wait_for
 from testbed import NODE_PORT, SERVICE, SERVICE_PORT, WORKERS, Host, prepare
@@ -291,20 +290,6 @@ def run_random(seconds: float, seed: int) -> None:
     print(f"no duplicates; slowest idempotent call: {max(c.ended - c.began for c in calls if c.method == 'Get'):.1f} s")
 
 
-def isolated(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Runs this script in new namespaces and a new folder."""
-    folder = tempfile.mkdtemp(prefix="p2p-chaos-")
-    unshare = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
-    command = [*unshare, sys.executable, str(Path(__file__).resolve()), *arguments, "--isolated"]
-    environment = os.environ | {"XDG_CONFIG_HOME": folder, "GRPC_ENABLE_FORK_SUPPORT": "0", "GRPC_VERBOSITY": "NONE"}
-    done = subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True)
-    if done.returncode == 0:
-        shutil.rmtree(folder)
-    else:
-        print(f"{' '.join(arguments)} failed; logs are in {folder}", file=sys.stderr)
-    return done
-
-
 def main() -> bool:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("mode", choices=["table", "random"])
@@ -312,17 +297,15 @@ def main() -> bool:
     parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
     parser.add_argument("--seconds", type=float, default=600, help="of random faults (default: 600)")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
-    parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if unknown := set(arguments.rows) - set(ROWS):
         parser.error(f"unknown rows: {' '.join(unknown)}")
-    if arguments.isolated:
-        if os.getpid() != 1:
-            raise Trouble("--isolated needs new namespaces")
+    if namespaces.is_inside():
         run_row(*arguments.rows) if arguments.rows else run_random(arguments.seconds, arguments.seed)
         return False
     released.enter_grpc_environment()
-    os.environ["PATH"] = f"{Path(arguments.binaries or binaries(True)).resolve()}:{os.environ['PATH']}:/usr/sbin"
+    os.environ["PATH"] = f"{Path(arguments.binaries or binaries(True)).resolve()}:{os.environ['PATH']}"
+    isolated = partial(namespaces.rerun, stdout=subprocess.PIPE)
     if arguments.mode == "random":
         results = [isolated("random", f"--seconds={arguments.seconds}", f"--seed={arguments.seed}")]
     else:

@@ -18,7 +18,6 @@ import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -28,11 +27,11 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import h2load
-import internet
+import namespaces
 import proxy_pairs
 import released
 from expectations import has_printed
-from internet import on
+from namespaces import drop, on
 from nodes import ROOT, Process, Trouble, binaries, main_with, wait_for
 from released import run
 
@@ -45,15 +44,15 @@ SLOW = 0.5
 
 
 def address(host: str) -> str:
-    return f"{internet.SUBNET}.{PUBLIC[host]}"
+    return f"{namespaces.SUBNET}.{PUBLIC[host]}"
 
 
 def build_network() -> None:
-    internet.create_bridge()
+    namespaces.create_bridge()
     for host in PUBLIC:
-        internet.add_host(host, address(host))
+        namespaces.add_host(host, address(host))
     for host in "a", "b":
-        internet.add_host_behind(f"nat-{host}", host)
+        namespaces.add_host_behind(f"nat-{host}", host)
 
 
 def start(host: str, name: str, *command: str | Path) -> Process:
@@ -175,14 +174,9 @@ def awaits_relays() -> None:
     wait_for(has_both, "a and b have both relays", 60, 0.3)
 
 
-def drop(host: str, hook: str, match: str) -> None:
-    chain = f"add chain ip cut {hook} {{ type filter hook {hook} priority 0 ; }}"
-    on(host, f"nft add table ip cut ; {chain} ; add rule ip cut {hook} {match} drop")
-
-
 def measure_detour(client: Any, match: str, cause: str) -> float:
     """Drops packets from hub to shop, and returns how long calls were interrupted. They must stay on the relay."""
-    seconds = interruption(client, "shop", partial(drop, "shop", "input", f"ip saddr {address('hub')} {match}"))
+    seconds = interruption(client, "shop", partial(drop, "shop", "cut", f"ip saddr {address('hub')} {match}"))
     if interruption(client, "shop", lambda: None, calm=8, timeout=5) > 0 or not members("hub")["shop"].get("via"):
         raise Trouble("calls do not stay on the relay, or `cluster nodes` does not show it")
     doctor = ["p2pctl", "--endpoint", f"unix:{Path('hub.sock').resolve()}", "doctor"]
@@ -197,7 +191,7 @@ def measure_detour(client: Any, match: str, cause: str) -> float:
 def check_proxy() -> None:
     proxy = start("proxy", "proxy", sys.executable, LIB / "connect_proxy.py", "3128", "ada:s3cret")
     wait_for(lambda: has_printed(proxy, "ready"), "the proxy listens")
-    drop("edge", "output", f"oifname eth0 ip daddr != {address('proxy')}")
+    drop("edge", "cut", f"oifname eth0 ip daddr != {address('proxy')}", hook="output")
     start("edge", "edge.stock", sys.executable, LIB / "stock_server.py", "50051")
     join("edge", [f"HTTPS_PROXY=http://ada:s3cret@{address('proxy')}:3128"], services=[STOCK])
     # As systemd would start it.
@@ -263,8 +257,6 @@ def check_released() -> None:
 def isolated(arguments: argparse.Namespace) -> None:
     build_network()
     released.protoc(f"-I{LIB}", "--python_out=.", "--grpc_python_out=.", "stock.proto")
-    sys.path.insert(0, os.getcwd())
-    os.environ.update(PYTHONPATH=os.getcwd(), XDG_CONFIG_HOME=os.getcwd(), GRPC_ENABLE_FORK_SUPPORT="0")
     hosts = " ".join(f"--node {host}" for host in ("hub:coordinator", "r1", "r2", "shop", "old"))
     run("sh", "-c", f"p2pctl certs generate --out . {hosts} 2>&1")
     services = [STOCK, ECHO] if arguments.throughput else [STOCK]
@@ -301,24 +293,15 @@ def main() -> int:
     parser.add_argument("--binaries", **folder, help="default: build them in the release profile")
     parser.add_argument("--released", **folder, help=f"add a node from the binaries of {released.COMMIT}")
     parser.add_argument("--throughput", action="store_true", help="also compare relayed with direct; needs h2load")
-    parser.add_argument("--isolated", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    if arguments.isolated:
-        if os.getpid() != 1:
-            raise Trouble("--isolated needs new namespaces")
-        os.chdir(arguments.isolated)
+    if namespaces.is_inside():
         isolated(arguments)
         return 0
     released.enter_grpc_environment()
     built = arguments.binaries or binaries(True, "--bins")
-    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
-        del os.environ[name]
-    os.environ["PATH"] = f"{built}:{os.environ['PATH']}:/usr/sbin"
-    logs = tempfile.mkdtemp(prefix="p2p-nat-")
-    unshare = ["unshare", "--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    code = subprocess.call([*unshare, sys.executable, *sys.argv, f"--binaries={built}", f"--isolated={logs}"])
-    print(f"the logs are in {logs}", file=sys.stderr) if code else run("rm", "-r", logs)
-    return code
+    os.environ["PATH"] = f"{built}:{os.environ['PATH']}"
+    old = [f"--released={arguments.released}"] if arguments.released else []
+    return namespaces.rerun(*sys.argv[1:], f"--binaries={built}", *old).returncode
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import namespaces
 import released
 from nodes import ROOT, Process, main_with, wait_for
 from released import run
@@ -239,12 +240,9 @@ def main() -> None:
     released.enter_grpc_environment()
     folder = released.binaries(arguments.released)
     if not arguments.unshared:
-        # The end of the PID namespace also ends every node.
-        unshare = ["unshare", "--map-root-user", "--uts", "--net", "--pid", "--mount-proc", "--kill-child"]
-        run(*unshare, sys.executable, __file__, "--released", folder, "--unshared", released.source())
+        run(*namespaces.isolate(sys.executable, __file__, "--released", folder, "--unshared", released.source()))
         return
     socket.sethostname("example")
-    run("ip", "link", "set", "lo", "up")
     run("mount", "-t", "tmpfs", "tmpfs", "/srv")
     os.chdir("/srv")
     os.environ.update(PATH=f"{folder}:{os.environ['PATH']}", XDG_CONFIG_HOME="/srv")

@@ -27,7 +27,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
-import network
+import namespaces
 import parity_http
 import parity_tcp
 import released
@@ -73,7 +73,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--binaries", type=Path, metavar="DIR", help="p2p-node and p2pctl (default: build them)")
     parser.add_argument("--only", choices=["grpc", "tcp", "http"], help="default: all")
-    # network.enter adds it.
+    # namespaces.enter adds it.
     parser.add_argument("--no-build", action="store_true", help=argparse.SUPPRESS)
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--seeds", type=seed_range, default="0..40", metavar="FIRST..END", help="default: %(default)s")
@@ -81,7 +81,7 @@ def main() -> int:
     mode.add_argument("--stalled", type=int, metavar="N", help="instead, print the memory that N unread streams take")
     arguments = parser.parse_args()
     if arguments.only in ("tcp", "http") and arguments.binaries:
-        if not network.enter():
+        if not namespaces.enter():
             raise Trouble("cannot create a network namespace")
         protocol = parity_tcp if arguments.only == "tcp" else parity_http
         return 0 if protocol.compare(arguments.binaries.resolve(), arguments.seeds) else 1

@@ -26,7 +26,7 @@ import sys
 import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-import network  # noqa: E402
+import namespaces  # noqa: E402
 from nodes import ROOT, Cluster, Trouble, binaries, main_with, program, wait_for  # noqa: E402
 
 # The node's address in the namespace, the first address of the stalling clients, and that of the calling
@@ -129,7 +129,7 @@ def run():
         if arguments.debug
         else binaries(not arguments.no_build, "--bins", "--example", "greeter", "--example", "bench")
     )
-    if not network.enter(f"{NODE}/16"):
+    if not namespaces.enter(f"{NODE}/16"):
         raise Trouble("this user may not create a network namespace, which this script needs; run it as root")
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if most < arguments.connections + 200:

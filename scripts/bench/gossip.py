@@ -28,7 +28,7 @@ import os
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-import network  # noqa: E402
+import namespaces  # noqa: E402
 import own_gossip  # noqa: E402
 import rival_gossip  # noqa: E402
 from gossip_answers import OTHERS, Answers  # noqa: E402
@@ -69,7 +69,7 @@ def measure(arguments, folder):
 def run():
     arguments = options()
     folder = binaries(not arguments.no_build, "--bins")
-    if not network.enter():
+    if not namespaces.enter():
         print("cannot create a network namespace (unshare): other traffic on loopback is counted, too")
     found = Run({"gossip": Answers()})
     found.measure(folder, arguments.json or os.path.join(os.path.dirname(folder), "gossip.jsonl"), {"gossip": measure(arguments, folder)})

@@ -22,7 +22,7 @@ import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import gossip  # noqa: E402
-import network  # noqa: E402
+import namespaces  # noqa: E402
 import path  # noqa: E402
 import telemetry  # noqa: E402
 from gossip_answers import OTHERS, Answers  # noqa: E402
@@ -50,7 +50,7 @@ def measure(arguments, found):
     folder = binaries(not arguments.no_build, "--bins", *(f"--example={name}" for part in found.parts for name in EXAMPLES[part]))
     if not arguments.no_build and "path" in found.parts and subprocess.run([os.path.join(ROOT, "scripts", "build_optimized.sh")]).returncode:
         raise Trouble("the packaged node could not be built")
-    if not network.enter():
+    if not namespaces.enter():
         print("cannot create a network namespace (unshare): other traffic on loopback is counted, too")
     results = {part: PARTS[part][0].measure(chosen, folder) for part, chosen in settings.items()}
     found.measure(folder, arguments.out or os.path.join(os.path.dirname(folder), "bench.jsonl"), results)

@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, chdir
 from pathlib import Path
@@ -10,6 +11,7 @@ from unittest import mock
 
 import pytest
 
+import namespaces
 import released
 from node_pair import Pair
 from nodes import ROOT, Cluster
@@ -37,6 +39,19 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Runs a test with the marker `namespaces` in a pytest of its own."""
+    if not pyfuncitem.get_closest_marker("namespaces") or namespaces.is_inside():
+        return None
+    arguments = [
+        f"{pyfuncitem.path}::{pyfuncitem.name}",
+        "-mnamespaces",
+        f"--binaries={pyfuncitem.funcargs['binaries']}",
+    ]
+    assert subprocess.call(namespaces.isolate(sys.executable, "-m", "pytest", *arguments)) == 0
+    return True
+
+
 @pytest.fixture(scope="session")
 def binaries(pytestconfig: pytest.Config) -> Path:
     return Path(pytestconfig.getoption("binaries") or released.build(Path(ROOT))).resolve()
@@ -58,9 +73,9 @@ def stack() -> Iterator[ExitStack]:
 def new_cluster(binaries: Path, stack: ExitStack, request: pytest.FixtureRequest) -> Callable[..., Cluster]:
     """Makes certificates for nodes, the first a coordinator, and enters their directory. Keywords are settings."""
 
-    def create(*names: str, **settings: Any) -> Cluster:
+    def create(*names: str, folder: Path = binaries, **settings: Any) -> Cluster:
         # Tests make more administrative requests than an operator would.
-        cluster: Cluster = stack.enter_context(Cluster(binaries, names, {"rate_limit_default_requests": 0} | settings))
+        cluster: Cluster = stack.enter_context(Cluster(folder, names, {"rate_limit_default_requests": 0} | settings))
         request.node.stash.setdefault(CLUSTERS, []).append(cluster)
         stack.enter_context(chdir(cluster.directory))
         os.environ.update(

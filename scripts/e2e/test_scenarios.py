@@ -13,24 +13,8 @@ def test_calls_avoid_silent_links_frozen_hosts_and_hung_services(script, binarie
     script("chaos.py", "table", "--binaries", binaries)
 
 
-def test_day_400_is_like_day_1(script, binaries):
-    script("check_year.py", "--binaries", binaries)
-
-
 def test_hosts_behind_nat_are_reached_through_relays(script, binaries):
     script("check_nat.py", "--binaries", binaries)
-
-
-def test_a_listener_on_a_bridge_admits_no_other_machine(script, binaries):
-    script("check_bridges.py", "--binaries", binaries)
-
-
-def test_programs_of_the_latest_release_compile(script):
-    script("check_released_api.py")
-
-
-def test_an_upgrade_and_a_rollback_fail_no_call(script, binaries, released_binaries):
-    script("check_upgrade.py", "--head", binaries, "--released", released_binaries)
 
 
 def test_the_rehearsal_of_a_year_has_no_violation(script, binaries):

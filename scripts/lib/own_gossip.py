@@ -13,7 +13,7 @@ import subprocess
 import time
 
 from members import MemberLog, count
-from network import loopback
+from namespaces import loopback
 from nodes import Cluster, Trouble, wait_for
 
 # Seconds between two reads of the logs. This does not limit the precision, because the logs have timestamps.

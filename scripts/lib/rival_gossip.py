@@ -12,7 +12,7 @@ import subprocess
 import threading
 import time
 
-from network import loopback
+from namespaces import loopback
 from nodes import Trouble
 from own_gossip import CALM, FIRST_PORT, PAUSE, spread
 

@@ -1,4 +1,4 @@
-"""A gRPC service in Python that knows nothing of nodes, for scripts/check_upgrade.py. Usage: stock_service.py PORT NAME"""
+"""A gRPC service in Python that knows nothing of nodes, for scripts/e2e/test_upgrade.py. Usage: stock_service.py PORT NAME"""
 
 import signal
 import sys

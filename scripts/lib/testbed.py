@@ -1,7 +1,4 @@
-"""Hosts on a bridge, each with a node and perhaps a service, and the faults that can befall them.
-
-Use it only in new network, mount and PID namespaces: they contain every fault, and their end cleans up.
-"""
+"""Hosts on a bridge, each with a node and perhaps a service, and the faults that can befall them."""
 
 import json
 import re
@@ -12,13 +9,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from namespaces import SUBNET, add_host, create_bridge, drop
 from nodes import Process
 from released import run
 
 SERVICE = "chaos.Store"
 NODE_PORT, RELAY_PORT, SERVICE_PORT = 8001, 8002, 50051
 WORKERS = 8
-SUBNET = "10.99.0"
 
 
 def descriptors() -> Any:
@@ -37,14 +34,7 @@ def descriptors() -> Any:
 
 def prepare(hosts: int) -> None:
     """Creates the bridge, and certificates in the current directory."""
-    run("mount", "-t", "tmpfs", "tmpfs", "/run")
-    # Without an address of its own, a bridge changes it when a port is added.
-    for line in (
-        "link add hub address 02:00:00:00:00:01 type bridge",
-        f"addr add {SUBNET}.100/24 dev hub",
-        "link set hub up",
-    ):
-        run("ip", *line.split())
+    create_bridge()
     workers = " ".join(f"--node n{number}" for number in range(2, hosts + 1))
     run("sh", "-c", f"p2pctl certs generate --out . --node n1:coordinator {workers} 2>&1")
     Path("chaos.binpb").write_bytes(descriptors().SerializeToString())
@@ -57,10 +47,7 @@ class Host:
         self.name, self.ip = f"n{number}", f"{SUBNET}.{number}"
         self.enter = ["ip", "netns", "exec", self.name]
         self.processes: dict[str, Process] = {}
-        run("ip", "netns", "add", self.name)
-        run("ip", *f"link add {self.name} up master hub type veth peer name eth0 netns {self.name}".split())
-        for line in "link set lo up", f"addr add {self.ip}/24 dev eth0", "link set eth0 up":
-            self.run(f"ip {line}")
+        add_host(self.name, self.ip)
         service = {"name": SERVICE, "upstream": f"http://127.0.0.1:{SERVICE_PORT}"}
         settings = {
             "node_id": self.name,
@@ -85,16 +72,11 @@ class Host:
         command = ["p2p-node", "--config", f"{self.name}.yaml"] if program == "node" else server
         self.processes[program] = Process(program, self.enter + command, f"{self.name}.{program}.log")
 
-    def drop(self, table: str, *matches: str) -> None:
-        self.run(f"nft add table ip {table} ; add chain ip {table} in {{ type filter hook input priority 0 ; }}")
-        for match in matches:
-            self.run(f"nft add rule ip {table} in {match} drop")
-
     @contextmanager
     def cut_from(self, other: "Host") -> Iterator[None]:
         table = f"cut_{self.name}_{other.name}"
-        self.drop(table, f"ip saddr {other.ip}")
-        other.drop(table, f"ip saddr {self.ip}")
+        drop(self.name, table, f"ip saddr {other.ip}")
+        drop(other.name, table, f"ip saddr {self.ip}")
         yield
         for host in self, other:
             host.run(f"nft delete table ip {table}")
@@ -104,8 +86,8 @@ class Host:
         """Drops the packets of the open connections to `others` for ever. New ones work."""
         for other in others:
             ports = re.findall(r":(\d+)\s+\S+:(\d+)", self.run(f"ss -Htn state established dst {other.ip}"))
-            self.drop("old", *(f"ip saddr {other.ip} tcp sport {far} tcp dport {own}" for own, far in ports))
-            other.drop("old", *(f"ip saddr {self.ip} tcp sport {own} tcp dport {far}" for own, far in ports))
+            drop(self.name, "old", *(f"ip saddr {other.ip} tcp sport {far} tcp dport {own}" for own, far in ports))
+            drop(other.name, "old", *(f"ip saddr {self.ip} tcp sport {own} tcp dport {far}" for own, far in ports))
         yield
 
     @contextmanager

@@ -14,7 +14,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import internet
+import namespaces
 from nodes import Process, Trouble, wait_for
 from released import run
 
@@ -29,7 +29,7 @@ MAY_READ = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
 
 def prepare_hosts(binaries: Path) -> None:
     """Adds the users and programs of all hosts, in overlays that leave this machine's files alone."""
-    internet.create_bridge()
+    namespaces.create_bridge()
     run("mount", "-t", "tmpfs", "tmpfs", "/dev/shm")
     for number, folder in enumerate(["/etc", "/var/lib", INSTALLED]):
         layer = f"/run/overlay{number}"
@@ -47,13 +47,13 @@ def prepare_hosts(binaries: Path) -> None:
 class Host:
     def __init__(self, name: str, number: int, behind_nat: bool = False) -> None:
         self.name = name
-        self.address = f"{internet.SUBNET}.{number}"
+        self.address = f"{namespaces.SUBNET}.{number}"
         self.behind_nat = behind_nat
         self.folder = Path(name).resolve()
         self.processes: dict[str, Process] = {}
-        internet.add_host(f"nat-{name}" if behind_nat else name, self.address)
+        namespaces.add_host(f"nat-{name}" if behind_nat else name, self.address)
         if behind_nat:
-            internet.add_host_behind(f"nat-{name}", name)
+            namespaces.add_host_behind(f"nat-{name}", name)
         run("mkdir", "-p", *(self.folder / own for own in FOLDERS))
         shutil.chown(self.folder / "run", "p2p", "p2p")
         mounts = "".join(f"mount --bind {name}/{own} {path} && " for own, path in FOLDERS.items())

@@ -15,16 +15,14 @@ faketime and curl; installs PostgreSQL, Redis, Prometheus and their clients in t
 import argparse
 import os
 import re
-import shutil
-import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 from random import Random
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 import leaks
+import namespaces
 import payments
 import released
 import servers
@@ -47,7 +45,7 @@ def operate(company: Company, names: list[str], random: Random, seconds: float) 
         company.ledger.note(name)
         OPERATIONS[name](company, random)
         company.settle()
-        time.sleep(random.uniform(0, 15))
+        time.sleep(random.uniform(0, 8))
 
 
 def print_logs() -> None:
@@ -57,9 +55,12 @@ def print_logs() -> None:
 
 
 def rehearse(arguments: argparse.Namespace) -> int:
+    os.umask(0o022)
+    os.chmod(".", 0o755)
+    for name in set(os.environ) - {"PATH", "PYTHONPATH", "GRPC_VERBOSITY", namespaces.INSIDE}:
+        del os.environ[name]
     prepare_hosts(arguments.binaries)
     released.protoc(f"-I{HERE}", "--python_out=.", "--grpc_python_out=.", HERE / "orders.proto")
-    os.environ.update(PYTHONPATH=os.getcwd(), GRPC_VERBOSITY="none")
     ledger = Ledger()
     ledger.note(f"seed {arguments.seed}")
     try:
@@ -89,12 +90,8 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--only", nargs="+", choices=OPERATIONS, default=list(OPERATIONS), metavar="OPERATION")
     parser.add_argument("--keep", action="store_true", help="keep the logs even if it passes")
-    parser.add_argument("--isolated", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    if arguments.isolated:
-        if os.getpid() != 1:
-            raise Trouble("--isolated needs new namespaces")
-        os.chdir(arguments.isolated)
+    if namespaces.is_inside():
         return rehearse(arguments)
     if os.geteuid() != 0:
         raise Trouble("run it as root: its hosts have several users")
@@ -103,17 +100,7 @@ def main() -> int:
     servers.install_redis()
     servers.install_prometheus()
     built = Path(arguments.binaries or binaries(True)).resolve()
-    os.umask(0o022)
-    folder = tempfile.mkdtemp(prefix="p2p-rehearsal-", dir="/tmp")
-    os.chmod(folder, 0o755)
-    unshare = ["unshare", "--net", "--ipc", "--pid", "--mount-proc", "--kill-child"]
-    command = [*unshare, sys.executable, *sys.argv, f"--binaries={built}", f"--isolated={folder}"]
-    code = subprocess.call(command, env={"PATH": f"{os.environ['PATH']}:/usr/sbin", "PYTHONDONTWRITEBYTECODE": "1"})
-    if code or arguments.keep:
-        print(f"the logs are in {folder}", file=sys.stderr)
-    else:
-        shutil.rmtree(folder)
-    return code
+    return namespaces.rerun(*sys.argv[1:], f"--binaries={built}", keep=arguments.keep).returncode
 
 
 if __name__ == "__main__":

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Upgrades a cluster of the latest release to this tree node by node, and rolls it back, under load.
 
     grpcio client -> entry-1 or entry-2 -> provider-1 or provider-2 -> grpcio server
@@ -10,11 +9,8 @@ After it, every node must know all of that, and each entry must reach each provi
 Each entry must also reach the servers as a TCP service in a namespace, through a listener.
 An HTTP service gets up to 100 POSTs per second through the listeners, and each entry must reach it at each provider.
 A node of each version also joins at a coordinator of the other.
-
-Exit code 1 if a call fails or state is lost. Listens on loopback only, and installs grpcio in target/released.
 """
 
-import argparse
 import itertools
 import json
 import os
@@ -29,10 +25,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import grpc
+
 import released
 from expectations import expect
-from nodes import ROOT, Cluster, Node, Trouble, free_ports, main_with, wait_for
+from nodes import ROOT, Cluster, Node, Trouble, free_ports, wait_for
 
 LIB = Path(ROOT, "scripts/lib")
 ENTRIES, PROVIDERS = ["entry-1", "entry-2"], ["provider-1", "provider-2"]
@@ -58,7 +55,6 @@ class Client:
     """A grpcio client that balances its calls over `nodes`."""
 
     def __init__(self, cluster: Cluster, nodes: list[Node], token: str) -> None:
-        import grpc
         import stock_pb2_grpc
 
         tls = grpc.ssl_channel_credentials(Path(cluster.certificate("ca")).read_bytes())
@@ -76,7 +72,6 @@ class Client:
 
     def call(self, method: str, provider: str = "") -> str:
         """Checks the response to one call, and returns the name of its provider."""
-        import grpc
         import stock_pb2
 
         item = stock_pb2.Item(name="tea", amount=3)
@@ -109,7 +104,6 @@ class Client:
 
 
 def responds_over_tcp(port: int) -> bool:
-    import grpc
     import stock_pb2
     import stock_pb2_grpc
 
@@ -151,7 +145,7 @@ def post(port: int, provider: str = "") -> str:
             connection.request("POST", "/orders", body, {"p2p-target-node": provider} if provider else {})
             response = connection.getresponse()
             found = response.status, response.read(), response.headers["x-caller"]
-            expect(found, (200, body, "spiffe://shop/workload/app"), "an HTTP response")
+            expect(found, (200, body, "spiffe://bench/workload/app"), "an HTTP response")
         return response.headers["x-provider"]
 
 
@@ -321,37 +315,24 @@ class Rollout:
                 raise Trouble(f"{entry} does not enforce the policy")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--released", type=Path, metavar="DIR", help="released binaries (default: build them from git)")
-    parser.add_argument("--head", type=Path, metavar="DIR", help="this tree's binaries (default: build them)")
-    arguments = parser.parse_args()
-    released.enter_grpc_environment()
-    old = released.binaries(arguments.released)
-    new = arguments.head.resolve() if arguments.head else released.build(Path(ROOT))
-    if not (new / "p2p-node").exists():
-        raise Trouble(f"{new} has no p2p-node")
-
-    with Cluster(old, sorted(ORDER), {"rate_limit_enabled": False}, "shop") as cluster:
-        out = cluster.directory
-        released.protoc(f"-I{LIB}", f"--python_out={out}", f"--grpc_python_out={out}", "stock.proto")
-        sys.path.append(out)
-        os.environ.update(PYTHONPATH=out, XDG_CONFIG_HOME=out, GRPC_VERBOSITY="ERROR", GRPC_ENABLE_FORK_SUPPORT="0")
-        rollout = Rollout(cluster, old)
-        rollout.add_state()
-        rollout.check()
-        for direction, before, after in ("upgrade", old, new), ("rollback", new, old):
-            for name in ORDER:
-                entries = [it for it in ENTRIES if it != name]
-                client = Client(cluster, [rollout.nodes[it] for it in entries], rollout.tokens[0])
-                with load(client, [rollout.http_listeners[it] for it in entries], f"{direction} of {name}"):
-                    rollout.add_state()
-                    rollout.restart(name, after)
-                    rollout.check()
-                    if name == "coordinator":
-                        rollout.join(f"joined-in-{direction}", before)
-    print("no call and no state was lost")
-
-
-if __name__ == "__main__":
-    main_with(main)
+def test_an_upgrade_and_a_rollback_fail_no_call(new_cluster, binaries, released_binaries, monkeypatch):
+    old = released_binaries
+    new = binaries
+    cluster = new_cluster(*sorted(ORDER), folder=old, rate_limit_enabled=False)
+    out = cluster.directory
+    released.protoc(f"-I{LIB}", f"--python_out={out}", f"--grpc_python_out={out}", "stock.proto")
+    monkeypatch.syspath_prepend(out)
+    os.environ.update(PYTHONPATH=out)
+    rollout = Rollout(cluster, old)
+    rollout.add_state()
+    rollout.check()
+    for direction, before, after in ("upgrade", old, new), ("rollback", new, old):
+        for name in ORDER:
+            entries = [it for it in ENTRIES if it != name]
+            client = Client(cluster, [rollout.nodes[it] for it in entries], rollout.tokens[0])
+            with load(client, [rollout.http_listeners[it] for it in entries], f"{direction} of {name}"):
+                rollout.add_state()
+                rollout.restart(name, after)
+                rollout.check()
+                if name == "coordinator":
+                    rollout.join(f"joined-in-{direction}", before)

@@ -1,18 +1,16 @@
-#!/usr/bin/env python3
 """Compiles the p2pctl and the examples of the latest release, unchanged, against the crates of this tree.
 
 Unlike the list of released paths in the tests, this sees signatures, and messages that callers build in full.
 """
 
-import argparse
 import re
 import shutil
-import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
+import pytest
+
 import released
-from nodes import ROOT, main_with
+from nodes import ROOT
 
 # The crates that have examples, by their folder.
 WITH_EXAMPLES = {"node": "p2p-node", "node/client": "p2p-client"}
@@ -26,8 +24,8 @@ def keep_only_examples(folder: Path, crate: str) -> None:
     (folder / "Cargo.toml").write_text(manifest.replace("[dependencies]", f"[dependencies]\n{crate}.workspace = true"))
 
 
-def main() -> None:
-    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+@pytest.mark.compiles
+def test_programs_of_the_latest_release_compile():
     workspace = released.WORK / "programs"
     shutil.rmtree(workspace, ignore_errors=True)
     shutil.copytree(released.source(), workspace)
@@ -38,8 +36,3 @@ def main() -> None:
     (workspace / "Cargo.toml").write_text(manifest.replace('{ path = "', f'{{ path = "{ROOT}/'))
     shutil.copy(Path(ROOT, "Cargo.lock"), workspace)
     released.cargo(workspace, "check", "--workspace", "--bins", "--examples")
-    print(f"the p2pctl and the examples of {released.COMMIT} compile")
-
-
-if __name__ == "__main__":
-    main_with(main)

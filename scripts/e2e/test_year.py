@@ -1,24 +1,18 @@
-#!/usr/bin/env python3
 """Takes a cluster with default lifetimes through 400 days of a virtual wall clock, restarting it at each renewal.
 
 That outlasts the own CA of c2, a coordinator that joined. On every visit the members must renew, see each other, accept
 new tokens, and hold the policy and the eviction that c2 signed on day 0. So must a node that joins on the last day.
-Listens on loopback only. Needs libfaketime (Debian: faketime).
 """
 
-import argparse
 import json
-import os
 import subprocess
-import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 from clocks import DAY, Clocks, is_replaced
 from expectations import expect
-from nodes import Cluster, Node, Trouble, binaries, free_ports, main_with, program, wait_for
+from nodes import Cluster, Node, Trouble, free_ports, program, wait_for
 
 # A certificate of 30 days is then due, and still valid.
 STEP_DAYS = 25
@@ -53,10 +47,7 @@ class Year:
         return done.stdout.strip()
 
     def wait(self, name: str, condition: Callable[[], object], what: str) -> None:
-        try:
-            wait_for(condition, f"{name} {what}", pause=0.2)
-        except Trouble as trouble:
-            raise Trouble(f"{trouble}\n{Path(self.nodes[name].log).read_text()[-4000:]}") from trouble
+        wait_for(condition, f"{name} {what}", pause=0.2)
 
     def file(self, name: str, file: str) -> Path:
         return Path(self.cluster.directory, f"{name}-certs", file)
@@ -99,31 +90,24 @@ class Year:
         print(f"day {day}: passed", flush=True)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
-    with Cluster(parser.parse_args().binaries or binaries(True), ["c1"], {"rate_limit_enabled": False}) as cluster:
-        os.environ.update(XDG_CONFIG_HOME=cluster.directory)
-        year = Year(cluster)
-        year.join("c2", "coordinator", "c1")
-        year.join("w1", "worker", "c2")
-        policy = Path(cluster.directory, "policy.yaml")
-        policy.write_text(POLICY)
-        year.p2pctl("c2", "cluster evict stolen --unknown --yes")
-        year.p2pctl("c2", f"policy apply {policy}")
-        year.check(0)
-        issuer = year.file("c2", "ca_issuer_cert.pem")
-        first = issuer.read_text()
-        for day in range(STEP_DAYS, LAST_DAY + 1, STEP_DAYS):
-            year.advance(day)
-            year.check(day)
-            if day > 365 * 2 / 3:
-                year.wait("c2", partial(is_replaced, issuer, first), f"has a new CA on day {day}")
-            else:
-                expect(issuer.read_text(), first, f"day {day}: the CA of c2")
-        year.join("w2", "worker", "c2")
-        year.check(LAST_DAY)
-
-
-if __name__ == "__main__":
-    main_with(main)
+def test_day_400_is_like_day_1(new_cluster):
+    cluster = new_cluster("c1", rate_limit_enabled=False)
+    year = Year(cluster)
+    year.join("c2", "coordinator", "c1")
+    year.join("w1", "worker", "c2")
+    policy = Path(cluster.directory, "policy.yaml")
+    policy.write_text(POLICY)
+    year.p2pctl("c2", "cluster evict stolen --unknown --yes")
+    year.p2pctl("c2", f"policy apply {policy}")
+    year.check(0)
+    issuer = year.file("c2", "ca_issuer_cert.pem")
+    first = issuer.read_text()
+    for day in range(STEP_DAYS, LAST_DAY + 1, STEP_DAYS):
+        year.advance(day)
+        year.check(day)
+        if day > 365 * 2 / 3:
+            year.wait("c2", partial(is_replaced, issuer, first), f"has a new CA on day {day}")
+        else:
+            expect(issuer.read_text(), first, f"day {day}: the CA of c2")
+    year.join("w2", "worker", "c2")
+    year.check(LAST_DAY)
