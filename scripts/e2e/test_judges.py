@@ -8,10 +8,11 @@ import pytest
 
 import leaks
 import payments
-from alarms import Alarm, Alarms, Fault
-from company import SECRET
+from alarms import Alarm, Alarms, Fault, speed_up
+from company import SECRET, Company
 from ledger import HANG, Ledger, Request, Window
-from levels import CLUSTER, CLUSTER_TOLERANCES, CONNECTIONS, TOLERANCES, Levels
+from levels import CLUSTER, CLUSTER_TOLERANCES, CONNECTIONS, STARTED, TOLERANCES, Levels
+from nodes import Trouble
 
 
 @pytest.fixture(autouse=True)
@@ -37,6 +38,32 @@ def test_a_failure_needs_a_reason_and_a_denied_caller_must_fail(user, kind, erro
     ledger.must_fail.append(Window("no rule", lambda it: it.user == "intern", 0))
     ledger.requests.append(Request("web-1", user, kind, "brief", "", error, at, at, at, at + 1))
     assert any(ledger.violations()) != is_sound
+
+
+@pytest.mark.parametrize(
+    ("crashed", "kind", "start", "is_excused"),
+    [
+        ("app-1", "post", 99, True),
+        ("app-1", "post", 105, False),
+        ("app-1", "sql", 105, True),
+        ("app-2", "sql", 105, False),
+        ("c-1", "post", 99, True),
+        ("c-1", "post", 105, False),
+    ],
+)
+def test_a_crash_excuses_only_what_was_in_flight_or_has_no_other_way(crashed, kind, start, is_excused, monkeypatch):
+    hosts = {}
+
+    def host(name, _number, behind_nat):
+        hosts[name] = MagicMock(behind_nat=behind_nat)
+        hosts[name].name = name
+        return hosts[name]
+
+    monkeypatch.setattr("company.Host", host)
+    company = Company(Ledger())
+    company.providers = {it: [company.primary, company.standby] for it in company.providers}
+    request = Request("web-1", "shop", kind, "brief", "", "reset", start, start, start, start + 2)
+    assert company.is_lost_in_crash(request, hosts[crashed], 100) == is_excused
 
 
 def test_a_silent_client_hangs():
@@ -67,19 +94,42 @@ def test_an_alarm_needs_a_fault_of_its_subject(subject, is_alert, start, end, is
     assert any(alarms.violations()) != is_sound
 
 
+@pytest.mark.parametrize(("starts", "is_sound"), [([10, 50], False), ([10, 110, 150], True)])
+def test_a_false_finding_must_not_recur(starts, is_sound):
+    alarms = Alarms(Ledger(), [], None)
+    alarms.sampled_at = time.monotonic()
+    alarms.faults.append(Fault(("db.orders",), 100, 200))
+    alarms.seen += [Alarm("failing", "db.orders", False, "", it, it + 1) for it in starts]
+    assert any(alarms.violations()) != is_sound
+
+
+def test_another_alert_does_not_stand_in_for_the_right_one():
+    alarms = Alarms(Ledger(), [], None)
+    alarms.faults.append(Fault(("db.orders",), -100))
+    alarms.seen.append(Alarm("P2pServiceSlow", "db.orders", True, "", 1, 2))
+    with pytest.raises(Trouble, match="P2pNoProvider names"):
+        alarms.await_alert("db.orders", "P2pNoProvider")
+
+
+def test_the_times_of_alerts_are_shortened_alike():
+    assert speed_up("expr: rate(a:rate5m[1h])\nfor: 2m") == "expr: rate(a:rate5m[600s])\nfor: 20s"
+
+
 def test_alarms_that_cannot_be_read_do_not_count_as_silent():
     assert any(Alarms(Ledger(), [], None).violations())
 
 
 @pytest.mark.parametrize("name", [*TOLERANCES, *CLUSTER_TOLERANCES])
-def test_steady_growth_is_a_leak(name, monkeypatch):
+@pytest.mark.parametrize("life", [48, 24, 12])
+def test_steady_growth_is_a_leak_despite_restarts(name, life, monkeypatch):
     monkeypatch.setattr("levels.threading", MagicMock())
     levels = Levels(MagicMock(nodes={}))
     for group in *levels.groups, CLUSTER:
-        levels.samples.update({(group, it): [0] * 20 for it in (*TOLERANCES, *CONNECTIONS, *CLUSTER_TOLERANCES)})
+        levels.samples.update({(group, it): [0] * 48 for it in (*TOLERANCES, *CONNECTIONS, *CLUSTER_TOLERANCES)})
+        levels.samples[group, STARTED] = [it // life for it in range(48)]
     assert not any(levels.violations())
-    step = (TOLERANCES | CLUSTER_TOLERANCES)[name] / 4
-    levels.samples["the coordinators" if name in TOLERANCES else CLUSTER, name] = [it * step for it in range(20)]
+    step = (TOLERANCES | CLUSTER_TOLERANCES)[name] / 12
+    levels.samples["the coordinators" if name in TOLERANCES else CLUSTER, name] = [it % life * step for it in range(48)]
     assert next(levels.violations()).startswith(name)
 
 

@@ -2,8 +2,10 @@
 
 import json
 import math
+import re
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -18,6 +20,14 @@ INTERVAL = 2
 TIMEOUT = 30
 # Prometheus sees a change after a node's next refresh, a scrape and an evaluation.
 ALERT_DELAY = 15
+# A minute of the alerts' rules then still has two scrapes.
+SPEED = 6
+SECONDS = {"m": 60, "h": 3600, "d": 86400}
+
+
+def speed_up(rules: str) -> str:
+    """Shortens each `for:` and each range of Prometheus rules alike, so that alerts can fire within a rehearsal."""
+    return re.sub(r"(for: |\[)(\d+)([mhd])\b", lambda it: f"{it[1]}{int(it[2]) * SECONDS[it[3]] // SPEED}s", rules)
 
 
 @dataclass
@@ -92,18 +102,25 @@ class Alarms:
         yield
         fault.end = time.monotonic()
 
-    def await_finding(self, subject: str, *kinds: str) -> None:
+    def await_finding(self, subject: str, *kinds: str, timeout: float = TIMEOUT) -> None:
         """Waits until the current fault is named."""
         start = self.faults[-1].start
         wait_for(
             lambda: any(it.subject == subject and it.kind in kinds and it.end > start for it in self.seen),
             f"{' or '.join(kinds)} names {subject}",
-            max(start + TIMEOUT - time.monotonic(), INTERVAL),
+            max(start + timeout - time.monotonic(), INTERVAL),
             pause=0.2,
         )
 
+    def await_alert(self, subject: str, name: str) -> None:
+        self.await_finding(subject, name, timeout=TIMEOUT + SECONDS["m"] / SPEED + ALERT_DELAY)
+
+    def has_cause(self, alarm: Alarm) -> bool:
+        faults = (it for it in self.faults if alarm.subject in ("", *it.subjects))
+        return any(it.start <= alarm.end and alarm.start <= it.end + TIMEOUT for it in faults)
+
     def is_due(self, alarm: Alarm) -> bool:
-        """Whether it was brief, or a fault explains it. Findings may flicker during planned work; alerts may not."""
+        """Whether it was brief, or a fault explains it. A finding may flicker once; an alert may not."""
         delay = TIMEOUT + ALERT_DELAY * alarm.is_alert
         until = -math.inf if alarm.is_alert else alarm.start + TIMEOUT
         for fault in self.faults:
@@ -121,6 +138,8 @@ class Alarms:
             if not self.is_due(alarm):
                 when = f"{self.ledger.clock(alarm.start)} to {self.ledger.clock(alarm.end)}"
                 yield f"{when} false alarm: {alarm.kind} {alarm.subject}: {alarm.text}"
+        flickers = Counter(f"{it.kind} {it.subject}" for it in self.seen if not it.is_alert and not self.has_cause(it))
+        yield from (f"a false finding came {count} times: {it}" for it, count in flickers.items() if count > 1)
 
     def is_sampling(self) -> bool:
         return time.monotonic() - self.sampled_at < TIMEOUT

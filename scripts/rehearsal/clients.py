@@ -3,15 +3,17 @@
 Usage: clients.py KIND:HABIT...
 """
 
+import hashlib
 import itertools
 import json
 import os
+import socket
 import sys
 import threading
 import time
-import uuid
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import closing
+from functools import partial
 
 import grpc
 import orders_pb2
@@ -22,6 +24,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 from urllib3 import HTTPConnectionPool
 from urllib3.exceptions import HTTPError
+from websockets.exceptions import WebSocketException
+from websockets.sync.client import connect
 
 TIMEOUT = 10
 # Longer than a certificate lasts.
@@ -71,28 +75,48 @@ def cache() -> Connection:
             yield client.get("host").decode()
 
 
-def post() -> Connection:
-    with HTTPConnectionPool("127.0.0.1", 8000, timeout=TIMEOUT, retries=False) as pool:
+def http(verb: str, path: str, size: int = 32, timeout: float = TIMEOUT) -> Connection:
+    with HTTPConnectionPool("127.0.0.1", 8000, timeout=timeout, retries=False) as pool:
         while True:
-            payment = uuid.uuid4().hex.encode()
-            response = pool.request("POST", "/payments", body=payment, headers={"host": "shop-api.localhost"})
-            if response.status != 201 or response.data != payment:
+            body = os.urandom(size // 2).hex().encode()
+            response = pool.request(verb, path, body=body or None, headers={"host": "shop-api.localhost"})
+            if response.status != 200 or response.data != hashlib.sha256(body).digest():
                 raise HTTPError(response.status, response.data)
             yield response.headers["served-by"]
 
 
+def websocket() -> Connection:
+    with connect("ws://shop-api.localhost/", sock=socket.create_connection(("127.0.0.1", 8000))) as connection:
+        while True:
+            connection.send("host?")
+            yield connection.recv(TIMEOUT)
+
+
+KINDS: dict[str, Callable[[], Connection]] = {
+    "unary": unary,
+    "watch": watch,
+    "sql": sql,
+    "cache": cache,
+    "post": partial(http, "POST", "/payments"),
+    "checkout": partial(http, "POST", "/checkout"),
+    "upload": partial(http, "POST", "/files", size=1 << 20),
+    "poll": partial(http, "GET", "/poll", size=0, timeout=60),
+    "websocket": websocket,
+}
+FAILURES = (grpc.RpcError, psycopg.Error, redis.RedisError, HTTPError, WebSocketException, OSError, StopIteration)
+
+
 def keep_requesting(kind: str, habit: str) -> None:
-    connect = {"unary": unary, "watch": watch, "sql": sql, "cache": cache, "post": post}[kind]
     pause, stays_open = HABITS[habit]
     while True:
-        with closing(connect()) as connection:
+        with closing(KINDS[kind]()) as connection:
             opened = since = time.monotonic()
             provider = error = ""
             while True:
                 start = time.monotonic()
                 try:
                     provider = next(connection)
-                except (grpc.RpcError, psycopg.Error, redis.RedisError, HTTPError, StopIteration) as failure:
+                except FAILURES as failure:
                     error = " ".join(repr(failure).split()).partition(" debug_error_string")[0]
                 times = {"opened": opened, "since": since, "start": start, "end": time.monotonic()}
                 line = json.dumps({"kind": kind, "habit": habit, "provider": provider, "error": error, **times})

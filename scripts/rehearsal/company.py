@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from alarms import Alarms
+from alarms import Alarms, speed_up
 from host import Host
 from ledger import Ledger, Request, Window
 from nodes import ROOT, Trouble
@@ -29,6 +29,8 @@ LIFETIMES = {
     "coordinator_ca_ttl": f"{9 * TOKEN_TTL}s",
 }
 HEAL_TIMEOUT = 45
+# A request may still be sent to a killed node until its reset has arrived.
+RESET_DELAY = 1
 LISTENERS = {"shop.Orders": 8000, "db.orders": 15432, "db.cache": 16379}
 SECRET = "Planted4711"
 REGISTRATIONS = {
@@ -42,8 +44,10 @@ SERVICE_OF = {
     "watch": "shop.Orders",
     "sql": "db.orders",
     "cache": "db.cache",
-    "post": "shop-api",
+    **dict.fromkeys(["post", "checkout", "upload", "poll", "websocket"], "shop-api"),
 }
+WEB = ["post:steady", "upload:brief", "websocket:steady"]
+NEED_DATABASE = ("sql", "checkout")
 STEADY = ["unary:steady", "watch:steady", "sql:steady", "cache:steady"]
 BRIEF = ["unary:brief", "sql:brief", "cache:brief"]
 IDLE = ["unary:idle", "sql:idle", "cache:idle"]
@@ -101,8 +105,8 @@ class Company:
         self.start_office()
         self.settle()
         for host in web:
-            self.start_clients(host, "shop", STEADY + BRIEF + IDLE + ["post:steady"])
-        self.start_clients(web[0], "intern", BRIEF)
+            self.start_clients(host, "shop", STEADY + BRIEF + IDLE + WEB)
+        self.start_clients(web[0], "intern", [*BRIEF, "post:brief"])
         self.start_clients(web[1], "report", STEADY)
         self.start_clients(batch, "shop", RARE)
         self.start_clients(self.office, "shop", OFFICE)
@@ -169,7 +173,7 @@ class Company:
             self.register(host, "db.orders")
             self.start_orders(host)
             self.register(host, "shop.Orders")
-            host.start("api", f"api_server.py {host.name} 0", "shop", ready="ready")
+            host.start("api", f"api_server.py {host.name} 0", "shop", ready="Uvicorn running")
             self.register(host, "shop-api")
         self.primary.run("psql -h 127.0.0.1 -c 'create table orders (host text)' postgres shop")
         self.standby.start("redis", "redis-server --bind 127.0.0.1 --save ''", "dba", ready="Ready to accept")
@@ -222,6 +226,8 @@ class Company:
         threading.Thread(target=self.keep_replacing_tokens, daemon=True).start()
         self.connect(self.office)
         shutil.copytree(Path(ROOT, "deploy/prometheus"), folder, dirs_exist_ok=True)
+        for rules in folder / "alerts.yml", folder / "rules.yml":
+            rules.write_text(speed_up(rules.read_text()))
         text = (folder / "prometheus.yml").read_text()
         for old, new in {
             "/etc/prometheus/p2p/token": "prometheus.token",
@@ -249,6 +255,16 @@ class Company:
         ends = [request.provider] if request.is_on_stream else [it.name for it in providers]
         is_relayed = any(it.behind_nat and it.name in ends for it in providers)
         return host.name in (self.entry_of(request), *ends) or (is_relayed and host in self.coordinators)
+
+    def needs(self, request: Request, host: Host) -> bool:
+        """Whether a request has no way around the node of `host`."""
+        is_sole_provider = self.providers[SERVICE_OF[request.kind]] == [host]
+        is_database = request.kind in NEED_DATABASE and host is self.primary
+        return self.entry_of(request) == host.name or is_sole_provider or is_database
+
+    def is_lost_in_crash(self, request: Request, host: Host, crashed_at: float) -> bool:
+        began = request.opened if request.is_on_stream else request.start
+        return self.needs(request, host) or (began < crashed_at + RESET_DELAY and self.may_pass(request, host))
 
     def problems(self, since: float) -> Iterator[str]:
         """Yields what is not as it should be, the cheapest checks first."""

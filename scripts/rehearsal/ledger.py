@@ -11,6 +11,7 @@ from pathlib import Path
 
 # Longer than any client pauses and then waits for a response.
 HANG = 90
+STREAMS = ("watch", "sql", "cache", "websocket")
 
 
 @dataclass(frozen=True)
@@ -30,8 +31,8 @@ class Request:
 
     @property
     def is_on_stream(self) -> bool:
-        """Whether it used a watch or TCP connection that was already open, and so is bound to `provider`."""
-        return self.kind not in ("unary", "post") and bool(self.provider)
+        """Whether it used a stream or TCP connection that was already open, and so is bound to `provider`."""
+        return self.kind in STREAMS and bool(self.provider)
 
 
 Selector = Callable[[Request], bool]

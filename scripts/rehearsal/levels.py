@@ -36,6 +36,14 @@ CALL_CONNECTIONS = min(len(os.sched_getaffinity(0)), 8) + 1
 TCP_CONNECTIONS = 12
 # The longest average time between two expiries: a dozen in ten minutes. A CA must outlast three signers.
 PERIODS = {"certificate": 50, "token signer": 50, "CA": 150}
+STARTED = "process_start_time_seconds"
+# A process with fewer samples is still warming up in its second quarter.
+SHORTEST_LIFE = 12
+
+
+def rise(samples: list[float]) -> float:
+    quarter = max(len(samples) // 4, 1)
+    return min(samples[-quarter:]) - statistics.median(samples[: 2 * quarter][-quarter:])
 
 
 class Levels:
@@ -58,7 +66,7 @@ class Levels:
                 with suppress(OSError, HTTPException, Trouble):
                     samples = [self.sample(host) for host in hosts]
                     sampled += samples
-                    for name in *TOLERANCES, *CONNECTIONS:
+                    for name in *TOLERANCES, *CONNECTIONS, STARTED:
                         self.samples[group, name].append(statistics.mean(it[name] for it in samples))
             if len(sampled) == sum(map(len, self.groups.values())):
                 self.sample_cluster(sampled)
@@ -68,6 +76,7 @@ class Levels:
         def total(name: str) -> float:
             return sum(value for it in nodes for series, value in it.items() if series.partition("{")[0] == name)
 
+        self.samples[CLUSTER, STARTED].append(total(STARTED))
         unpooled = total("p2p_connections") - total("p2p_peer_connections")
         self.samples[CLUSTER, "connections outside pools"].append(unpooled)
         unused = total("p2p_relay_tunnels") - total("p2p_peer_connections_relayed")
@@ -97,9 +106,12 @@ class Levels:
         return metrics
 
     def growth(self, group: str, name: str) -> float:
+        """A restart frees what has leaked, so the lives of a process are also judged one by one."""
         samples = self.samples[group, name]
-        quarter = max(len(samples) // 4, 1)
-        return min(samples[-quarter:]) - statistics.median(samples[: 2 * quarter][-quarter:])
+        lives: dict[float, list[float]] = defaultdict(list)
+        for started, sample in zip(self.samples[group, STARTED], samples, strict=False):
+            lives[started].append(sample)
+        return max(rise(samples), sum(rise(life) for life in lives.values() if len(life) >= SHORTEST_LIFE))
 
     def violations(self) -> Iterator[str]:
         if not self.sampler.is_alive():

@@ -8,19 +8,29 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
 
-from company import BRIEF, CERTIFICATE_TTL, OFFICE, SCOPES, SECRET, SERVICE_OF, STEADY, TOKEN_TTL, Company
+from company import (
+    BRIEF,
+    CERTIFICATE_TTL,
+    NEED_DATABASE,
+    OFFICE,
+    SCOPES,
+    SECRET,
+    STEADY,
+    TOKEN_TTL,
+    Company,
+)
 from expectations import expect
 from host import HERE, Host
-from ledger import Request
+from ledger import STREAMS, Request
 from nodes import wait_for
 
 # tokens.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
 SPREAD = 2
 ENDS_WITH_NODE = "a stream ends with a node on its way (operating.md)"
+ENDED_BY_DRAIN = "drain --end-streams ends streams (services.md)"
 PORTS_CLOSE = "without systemd, a restart closes the host's ports (operating.md)"
-STREAMS = ("watch", "sql", "cache")
-RESTART_TIMEOUT = 5
-SLOW_RESTART = f"calls wait {RESTART_TIMEOUT} s for their only provider (operating.md)"
+# listeners.md promises that TCP connections survive it.
+OUTAGE = 15
 Operation = Callable[[Company, Random], None]
 OPERATIONS: dict[str, Operation] = {}
 
@@ -33,8 +43,9 @@ def operation(function: Operation) -> Operation:
 @contextmanager
 def crash_of(company: Company, host: Host) -> Iterator[None]:
     company.ledger.note(f"  {host.name} crashes")
+    now = time.monotonic()
     with (
-        company.ledger.tolerating("a node on the way has crashed", lambda it: company.may_pass(it, host)),
+        company.ledger.tolerating("a node on the way has crashed", lambda it: company.is_lost_in_crash(it, host, now)),
         company.alarms.fault(host.name, *company.providers),
     ):
         yield
@@ -78,11 +89,12 @@ def mistype_policy(company: Company, random: Random) -> None:
     host = random.choice(company.coordinators)
     (host.folder / "policy.yaml").write_text(host.run("p2pctl policy get").replace("db.", "bd."))
     with (
-        company.ledger.tolerating("the policy has a typo", lambda it: it.kind in ("sql", "cache")),
-        company.alarms.fault("db.orders", "db.cache"),
+        company.ledger.tolerating("the policy has a typo", lambda it: it.kind in (*NEED_DATABASE, "cache")),
+        company.alarms.fault("db.orders", "db.cache", "shop-api"),
     ):
         host.run("p2pctl policy apply policy.yaml")
         company.alarms.await_finding("db.orders", "all_denied")
+        company.alarms.await_alert("db.orders", "P2pAllCallsDenied")
         host.run("p2pctl policy rollback")
         company.settle()
 
@@ -110,8 +122,7 @@ def refused_reload(company: Company, random: Random) -> None:
 
 
 def deploy(company: Company, host: Host, seconds_to_start: float = 0, fault: str = "") -> None:
-    reason = "drain --end-streams ends watches (services.md)"
-    with company.ledger.tolerating(reason, lambda it: it.kind == "watch" and it.provider == host.name):
+    with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind == "watch" and it.provider == host.name):
         # Exit code 8 says to run it again, as while a hung call waits for its deadline.
         drain = "p2pctl services drain shop.Orders --wait 3s --end-streams"
         wait_for(lambda: host.attempt(drain).returncode == 0, f"{host.name} drains")
@@ -134,8 +145,10 @@ def rolling_deploy_of_api(company: Company, random: Random) -> None:
     company.start_clients(busy, "shop", ["post:steady", "post:busy", "post:busy"])
     company.settle()
     for host in hosts:
-        host.run("p2pctl services drain shop-api --wait 30s")
-        host.stop("api")
+        with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind in ("websocket", "poll")):
+            host.run("p2pctl services drain shop-api --wait 3s --end-streams")
+        # Killed, so that only the drain protects running requests.
+        host.stop("api", signal.SIGKILL)
         host.start("api", f"api_server.py {host.name} {random.uniform(0, 3)}", "shop")
         host.run("p2pctl services enable shop-api --wait 30s")
     company.settle()
@@ -168,21 +181,15 @@ def bad_release(company: Company, random: Random) -> None:
 
 
 def restart(company: Company, host: Host) -> None:
-    def is_sole_provider(request: Request) -> bool:
-        providers = [company.primary] if request.kind == "sql" else company.providers[SERVICE_OF[request.kind]]
-        return providers == [host] and not request.is_on_stream
-
     ledger = company.ledger
     ledger.note(f"  {host.name} restarts")
     node = host.processes["node"]
-    held_until = time.monotonic() + RESTART_TIMEOUT
-    with ledger.tolerating(SLOW_RESTART, lambda it: is_sole_provider(it) and it.end > held_until):
-        with ledger.tolerating(PORTS_CLOSE, lambda it: company.entry_of(it) == host.name):
-            with ledger.tolerating(ENDS_WITH_NODE, lambda it: it.kind in STREAMS and company.may_pass(it, host)):
-                host.stop("node")
-            expect(node.child.returncode, 0, f"the exit code of the {node.name}")
-            host.start_node()
-        company.settle()
+    with ledger.tolerating(PORTS_CLOSE, lambda it: company.entry_of(it) == host.name):
+        with ledger.tolerating(ENDS_WITH_NODE, lambda it: it.kind in STREAMS and company.may_pass(it, host)):
+            host.stop("node")
+        expect(node.child.returncode, 0, f"the exit code of the {node.name}")
+        host.start_node()
+    company.settle()
 
 
 @operation
@@ -318,11 +325,12 @@ def restore_coordinator(company: Company, random: Random) -> None:
 @operation
 def promote_standby(company: Company, _random: Random) -> None:
     with (
-        company.ledger.tolerating("the database has no primary", lambda it: it.kind == "sql"),
-        company.alarms.fault("db.orders"),
+        company.ledger.tolerating("the database has no primary", lambda it: it.kind in NEED_DATABASE),
+        company.alarms.fault("db.orders", "shop-api"),
     ):
         company.primary.stop("postgresql", signal.SIGINT)
         company.alarms.await_finding("db.orders", "no_provider")
+        company.alarms.await_alert("db.orders", "P2pNoProvider")
         company.standby.run("pg_ctl promote -D dba/data", "dba")
         company.primary, company.standby = company.standby, company.primary
         company.standby.run("touch dba/data/standby.signal", "dba")
@@ -337,9 +345,9 @@ def lose_coordinator(company: Company, random: Random) -> None:
         with crash_of(company, host):
             del company.nodes[host.name]
             host.stop("node", signal.SIGKILL)
-        # Long enough for renewals to fall due, and short of the third of their lifetime that other CAs have left.
-        time.sleep(CERTIFICATE_TTL / 4)
         company.alarms.await_finding(host.name, "node_down")
+        # Long enough for renewals to fall due, and short of the third of their lifetime that other CAs have left.
+        company.alarms.await_alert(host.name, "P2pNodeDown")
         company.ledger.note(f"  {host.name} returns")
         host.start_node()
     company.nodes[host.name] = host
@@ -350,22 +358,26 @@ def short_outage(company: Company, random: Random) -> None:
     """An entry node loses its network. Its open TCP connections, direct and relayed, must survive."""
     host = company.nodes[f"web-{random.randint(1, 2)}"]
 
-    def may_fail(request: Request) -> bool:
-        is_open_tcp = request.host == host.name and request.kind in ("sql", "cache") and request.is_on_stream
-        # The Redis client gives up by itself, as it would on a direct connection.
-        return company.entry_of(request) == host.name and (not is_open_tcp or "TimeoutError" in request.error)
-
     # No connection outlasts its certificates, which are short here. A renewal proves those of both ends anew.
     await_renewal(host)
     peers = [company.primary, company.standby, *company.coordinators]
-    expiries = [it.certificate_expiry() - time.time() for it in peers]
-    is_near_renewal = any(not 25 < left < CERTIFICATE_TTL - 3 for left in expiries if left <= CERTIFICATE_TTL)
-    seconds = 5 if is_near_renewal else 11
+    remaining = {it: it.certificate_expiry() - time.time() for it in peers}
+    # TCP's backoff may double the outage, and a certificate of the last seconds may not be proved yet.
+    expiring = [
+        it for it, left in remaining.items() if left < 2 * OUTAGE or CERTIFICATE_TTL - 3 < left <= CERTIFICATE_TTL
+    ]
+
+    def may_fail(request: Request) -> bool:
+        is_open_tcp = request.host == host.name and request.kind in ("sql", "cache") and request.is_on_stream
+        # The Redis client gives up by itself, as it would on a direct connection.
+        may_end = "TimeoutError" in request.error or any(company.may_pass(request, it) for it in expiring)
+        return company.entry_of(request) == host.name and (not is_open_tcp or may_end)
+
     time.sleep(1)
-    company.ledger.note(f"  {host.name} is offline for {seconds} s")
+    company.ledger.note(f"  {host.name} is offline; expiring meanwhile: {[it.name for it in expiring]}")
     with (
         company.ledger.tolerating("the network is down", may_fail),
         company.alarms.fault(host.name, *company.providers),
     ):
-        host.go_offline(seconds)
+        host.go_offline(OUTAGE)
         company.settle()
