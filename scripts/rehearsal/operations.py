@@ -21,14 +21,15 @@ from company import (
 )
 from expectations import expect
 from host import HERE, Host
-from ledger import STREAMS, Request
+from ledger import STREAMS, Request, Window
 from nodes import wait_for
 
 # tokens.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
 SPREAD = 2
-ENDS_WITH_NODE = "a stream ends with a node on its way (operating.md)"
+ENDS_WITH_NODE = "a stream or long poll ends with a node on its way (operating.md)"
 ENDED_BY_DRAIN = "drain --end-streams ends streams (services.md)"
 PORTS_CLOSE = "without systemd, a restart closes the host's ports (operating.md)"
+LASTING = (*STREAMS, "poll")
 # listeners.md promises that TCP connections survive it.
 OUTAGE = 15
 Operation = Callable[[Company, Random], None]
@@ -185,7 +186,7 @@ def restart(company: Company, host: Host) -> None:
     ledger.note(f"  {host.name} restarts")
     node = host.processes["node"]
     with ledger.tolerating(PORTS_CLOSE, lambda it: company.entry_of(it) == host.name):
-        with ledger.tolerating(ENDS_WITH_NODE, lambda it: it.kind in STREAMS and company.may_pass(it, host)):
+        with ledger.tolerating(ENDS_WITH_NODE, lambda it: it.kind in LASTING and company.may_pass(it, host)):
             host.stop("node")
         expect(node.child.returncode, 0, f"the exit code of the {node.name}")
         host.start_node()
@@ -370,9 +371,16 @@ def short_outage(company: Company, random: Random) -> None:
     def may_fail(request: Request) -> bool:
         is_open_tcp = request.host == host.name and request.kind in ("sql", "cache") and request.is_on_stream
         # The Redis client gives up by itself, as it would on a direct connection.
-        may_end = "TimeoutError" in request.error or any(company.may_pass(request, it) for it in expiring)
-        return company.entry_of(request) == host.name and (not is_open_tcp or may_end)
+        return company.entry_of(request) == host.name and (not is_open_tcp or "TimeoutError" in request.error)
 
+    def may_expire(request: Request) -> bool:
+        is_cut_off = company.entry_of(request) == host.name and request.opened < start + 2 * OUTAGE
+        return is_cut_off and request.kind in LASTING and any(company.may_pass(request, it) for it in expiring)
+
+    start = time.monotonic()
+    company.ledger.may_fail.append(
+        Window("a certificate expires in an outage", may_expire, end=start + CERTIFICATE_TTL)
+    )
     time.sleep(1)
     company.ledger.note(f"  {host.name} is offline; expiring meanwhile: {[it.name for it in expiring]}")
     with (
