@@ -1,5 +1,6 @@
 """Servers that others wrote. Those that are missing are unpacked in cargo's target directory."""
 
+import fcntl
 import glob
 import os
 import re
@@ -98,11 +99,15 @@ def start_apache(cluster: Cluster, port: int, modules: list[str], directives: st
 def install_from_conda(package: str, program: str) -> None:
     folder = TOOLS / f"conda-{package}"
     os.environ["PATH"] += f":{folder}/bin"
-    if shutil.which(program):
-        return
-    if not shutil.which("micromamba"):
-        raise Trouble(f"{program} is missing; install {package}, or micromamba")
-    released.run("micromamba", "create", "-q", "-y", "-p", folder, "-c", "conda-forge", package)
+    TOOLS.mkdir(parents=True, exist_ok=True)
+    # Checks run side by side.
+    with (TOOLS / "conda.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if shutil.which(program):
+            return
+        if not shutil.which("micromamba"):
+            raise Trouble(f"{program} is missing; install {package}, or micromamba")
+        released.run("micromamba", "create", "-q", "-y", "-p", folder, "-c", "conda-forge", package)
 
 
 def install_postgresql() -> None:
