@@ -188,9 +188,9 @@ mod tests {
         // Stubs for systemd's commands. The shell writes them, because a file that another thread has open for writing cannot be
         // run.
         let commands = format!(
-            "for name in systemctl systemd-sysusers systemd-tmpfiles; do echo 'echo $1' >$name; done\n\
+            "for name in systemctl deb-systemd-invoke systemd-sysusers systemd-tmpfiles; do echo 'echo $1' >$name; done\n\
              echo 'exit {code}' >systemd-run\n\
-             chmod +x system*\n\
+             chmod +x *system*\n\
              PATH=$PWD:$PATH\n"
         );
         let postinst = include_str!("../../../../deploy/debian/postinst").replace("/run/systemd/system", "/");
