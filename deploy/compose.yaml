@@ -11,8 +11,8 @@ x-node: &node
   build: { context: .., dockerfile: deploy/Dockerfile }
   image: p2p-core
   restart: on-failure
-  # Longer than shutdown_grace (10 s) plus the 2 s that leaving takes.
-  stop_grace_period: 20s
+  # A stop takes up to 27 s with the default shutdown_grace.
+  stop_grace_period: 30s
 
 x-worker: &worker
   P2PNODE_PORT: "8001"

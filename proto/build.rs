@@ -23,6 +23,7 @@ const FILES: [&str; 13] = [
 const EXTENSIBLE: &[&str] = &[
     "AwaitPolicyRequest",
     "CheckPolicyRequest",
+    "AwaitCallsRequest",
     "CloseConnectionsRequest",
     "ControlServiceRequest",
     "EndStreamsRequest",

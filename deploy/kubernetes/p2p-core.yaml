@@ -57,7 +57,7 @@ items:
         spec:
           enableServiceLinks: false
           automountServiceAccountToken: false
-          # Longer than shutdown_grace (10 s) plus the 2 s that leaving takes.
+          # A stop takes up to 27 s with the default shutdown_grace.
           terminationGracePeriodSeconds: 30
           securityContext: &pod
             runAsNonRoot: true

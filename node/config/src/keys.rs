@@ -297,9 +297,9 @@ settings! {
     /// 1024. A call in flight may need twice as much memory.
     rpc_max_message_bytes: u32 = "4194304", at start;
 
-    /// How long calls in flight may take to finish after a stop signal. Keep it below 28s, or have the
-    /// service manager wait longer: our systemd unit and Kubernetes kill the node after 30s, and leaving the
-    /// cluster takes 2s of that. 0 ends the calls at once.
+    /// How long a stopping node waits for a call, from the signal or from the call's start if that is later. The
+    /// whole stop can take 2.5 times as long, and 2s more. The node asks systemd for that time; give a container
+    /// as much. 0 ends the calls at once.
     shutdown_grace: Duration = "10s", at reload;
 
     /// The maximum number of open connections on the port. Beyond it, a connection without a certificate is

@@ -20,6 +20,7 @@
 //! | [`balancer`] [`retry`] | choice of provider; the retry budget |
 //! | [`outcome`] | how a call ended, and what that counts as |
 //! | [`instance`] | what health checks mean for the calls and streams of an instance |
+//! | [`stop`] | which calls a stopping node waits for |
 //! | `relay` | choice of relays |
 //! | [`calls`] | bookkeeping for a peer stream: calls in flight and their credit |
 //! | `flow` | the windows of connections, and their limit under a memory budget |
@@ -60,6 +61,7 @@ pub mod snapshots;
 pub mod spiffe;
 #[doc(hidden)]
 pub mod stats;
+pub mod stop;
 pub mod suggest;
 mod tag;
 #[cfg(test)]

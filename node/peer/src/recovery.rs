@@ -116,7 +116,7 @@ impl PeerPool {
                 Err(_)
                     if self.awaits_relay(&place)
                         && first_failure.get_or_insert_with(Instant::now).elapsed()
-                            < MemberView::RESTART_TIMEOUT => {}
+                            < MemberView::RESTART_TIMEOUT_MAX => {}
                 result => return result.inspect(|connection| self.monitor(connection)),
             }
             sleep(RELAY_PAUSE).await;

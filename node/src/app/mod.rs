@@ -2,8 +2,8 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | [`builder`] | start-up, in order, in one function |
-//! | [`node`] | a running node and its shutdown, in order |
+//! | [`builder`] `start` | start-up, in order; its steps |
+//! | [`node`] `stop` | a running node and its shutdown, in order; the steps of that |
 //! | [`error`] | errors that keep a node from starting |
 //! | `state` | the state on disk at start |
 //! | `listen` | the port and the local socket, and their security |
@@ -30,7 +30,9 @@ mod publish;
 mod ready;
 pub mod reload;
 mod run;
+mod start;
 mod state;
+mod stop;
 mod systemd;
 mod upkeep;
 

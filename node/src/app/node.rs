@@ -4,6 +4,7 @@ use super::{
     publish::{self, Publisher, keep_rotating},
     ready,
     reload::{Live, ReloadError},
+    stop::Stop,
     upkeep,
 };
 use crate::{
@@ -15,7 +16,8 @@ use crate::{
     peer::PeerPool,
     registry::Registry,
     revocation::KeeperEnd,
-    shutdown::{Phase, Shutdown},
+    server::Server,
+    shutdown::Shutdown,
     telemetry::{Metrics, trace::Tracer},
     token::{self, SignerFile, Verifier},
     upstream::Upstreams,
@@ -24,18 +26,12 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use p2p_cluster::policy::{PolicyKeeper, Wait};
 use p2p_core::{Role, gossip::View, record::Refusal};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
-use tokio::{sync::watch, task::JoinHandle, time::Instant};
+use tokio::{sync::watch, task::JoinHandle};
 
-/// How long a leaving node still accepts connections, for callers that do not know yet that it is leaving.
-const ACCEPT_WHILE_LEAVING: Duration = Duration::from_secs(1);
 /// Interval at which idle clients of the rate limits and idle connections to other nodes are dropped.
 const EVICTION_PAUSE: Duration = Duration::from_secs(20);
 /// How long a start waits for the view to show this node.
 const OWN_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long requests may still arrive after the GOAWAY.
-const LAST_REQUESTS: Duration = Duration::from_millis(500);
-/// Timeout for leaving the cluster.
-const FAREWELL: Duration = Duration::from_secs(1);
 
 /// The parts of a running node.
 #[derive(Debug)]
@@ -60,7 +56,7 @@ pub(super) struct NodeParts {
     pub(super) tracer: Tracer,
     pub(super) metrics: Arc<Metrics>,
     pub(super) shutdown: Shutdown,
-    pub(super) server_task: JoinHandle<()>,
+    pub(super) server: Arc<Server>,
     pub(super) listening: SocketAddr,
 }
 
@@ -68,12 +64,13 @@ pub(super) struct NodeParts {
 #[derive(Debug)]
 pub struct Node {
     parts: NodeParts,
+    server_task: JoinHandle<()>,
     background: FuturesUnordered<JoinHandle<()>>,
 }
 
 impl Node {
     /// Publishes the node and starts its background tasks.
-    pub(super) async fn start(mut parts: NodeParts) -> Result<Self, Refusal> {
+    pub(super) async fn start(mut parts: NodeParts, server_task: JoinHandle<()>) -> Result<Self, Refusal> {
         let publisher = parts.publisher.clone();
         ready::upstreams(&parts.upstreams).await;
         publisher.publish().await?;
@@ -104,7 +101,7 @@ impl Node {
         let autosave = parts.live.config().state_autosave_interval;
         let memory = parts.memory.clone();
         background.extend(memory.map(|memory| tokio::spawn(memory.keep(autosave))));
-        Ok(Self { parts, background })
+        Ok(Self { parts, server_task, background })
     }
 
     /// The address on which the node accepts connections.
@@ -220,69 +217,20 @@ impl Node {
             // Other tasks end with gossip, so it is checked first.
             biased;
             _ended = &mut self.parts.gossip_task => "gossip",
-            _ended = &mut self.parts.server_task => "server",
+            _ended = &mut self.server_task => "server",
             () = self.parts.keeper_ended.ended() => "revocation storage",
             () = one_ended(&mut self.background) => "upkeep",
         }
     }
 
-    /// Stops the node gracefully, within about `shutdown_grace` + 2 s: it announces that it is leaving → accepts new
-    /// connections for 1 s more → sends GOAWAY and finishes the calls in flight → leaves the cluster.
-    pub async fn shutdown(mut self) {
-        // 1. Not ready, and shown as leaving, so that nobody sends new calls. The present members are saved for the next
-        // start.
-        if let Some(memory) = &self.parts.memory {
-            memory.save().await;
-        }
-        self.parts.shutdown.advance(Phase::Leaving);
-        if let Err(refusal) = self.parts.gossip.announce_leaving().await {
-            tracing::warn!(error = %refusal, "could not tell the cluster that this node is leaving");
-        }
-        tokio::time::sleep(ACCEPT_WHILE_LEAVING).await;
-
-        // 2. Calls in flight finish. Gossip streams would never end by themselves, so gossip leaves at the same time.
-        self.parts.shutdown.advance(Phase::Draining);
-        if tokio::time::timeout(FAREWELL, self.parts.gossip.leave()).await.is_err() {
-            tracing::warn!("gossip did not leave the cluster in time");
-        }
-        let (grace, pool) = (self.parts.live.config().shutdown_grace, self.parts.pool.clone());
-        let server_task = &mut self.parts.server_task;
-        let tracer = self.parts.tracer.clone();
-        let finished = async {
-            if !server_task.is_finished() && server_task.await.is_err() {
-                tracing::warn!("the server task panicked");
-            }
-            // Calls that arrived over connections dialled by this node.
-            pool.streams().ended().await;
-        };
-        let release = async {
-            tokio::time::sleep(LAST_REQUESTS).await;
-            pool.release_own_tunnels();
-        };
-        let finished = p2p_transport::liveness::beside(release, finished);
-        let until = Instant::now() + grace;
-        match tokio::time::timeout_at(until, finished).await {
-            Err(_elapsed) => {
-                tracing::warn!(
-                    grace_seconds = grace.as_secs(),
-                    "calls in flight did not finish; ending them"
-                );
-            }
-            Ok(()) if tokio::time::timeout_at(until, tracer.close()).await.is_err() => {
-                tracing::warn!("the trace collector did not accept the last spans in time");
-            }
-            Ok(()) => {}
-        }
-
-        // 3. Everything ends.
-        self.parts.shutdown.advance(Phase::Stopped);
-        for task in &self.background {
-            task.abort();
-        }
-        self.parts.upstreams.close();
-        self.parts.pool.close();
-        tokio::join!(self.parts.audit.flush(), self.parts.insight.flush());
-        tracing::info!("stopped");
+    /// Stops the node gracefully: in about a second if it is idle, and within 2.5 × `shutdown_grace` + 3 s.
+    pub async fn shutdown(self) {
+        let stop = Stop::new(&self.parts);
+        stop.save_members().await;
+        stop.finish().await;
+        stop.leave().await;
+        stop.cut_over(self.server_task).await;
+        stop.exit(self.background).await;
     }
 }
 
@@ -348,7 +296,7 @@ mod tests {
             assert!(idle.is_err(), "{idle:?} has ended");
             let task = match part {
                 "gossip" => &node.parts.gossip_task,
-                "server" => &node.parts.server_task,
+                "server" => &node.server_task,
                 _ => node.background.iter().last().expect("upkeep"),
             };
             task.abort();

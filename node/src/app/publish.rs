@@ -47,6 +47,13 @@ struct Expiry {
     ca: Gauge,
 }
 
+/// How far a node's stop has come, as others must know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Departure {
+    Stopping,
+    Leaving { exits_within: Duration },
+}
+
 /// Publishes the node's records whenever they change.
 #[derive(Debug)]
 pub(super) struct Publisher {
@@ -62,6 +69,7 @@ pub(super) struct Publisher {
     policy: watch::Receiver<Standing>,
     expiry: Expiry,
     orphaned_signers: watch::Sender<Vec<TokenSigner>>,
+    departure: watch::Sender<Option<Departure>>,
     /// Held while certificates change, so that the last publication matches the certificate in force.
     change: Mutex<()>,
 }
@@ -106,6 +114,7 @@ impl Publisher {
             policy,
             expiry,
             orphaned_signers: watch::Sender::default(),
+            departure: watch::Sender::default(),
             change: Mutex::new(()),
         }
     }
@@ -148,13 +157,20 @@ impl Publisher {
         let (zone, labels) = self.spoken_of.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let outbound_only = self.advertised() == Some(relay::OUTBOUND_ONLY);
         let relays = (self.relay_enabled && !outbound_only).then_some(relay::RELAY);
+        let departure = *self.departure.borrow();
+        let exits_within = match departure {
+            Some(Departure::Leaving { exits_within }) => Some(exits_within),
+            Some(Departure::Stopping) | None => None,
+        };
         let node = NodeRecord {
             certificate_chain: identity.chain_der().iter().map(|der| Bytes::copy_from_slice(der)).collect(),
             addresses: self.addresses().iter().filter(|_| !outbound_only).map(ToString::to_string).collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             zone,
             labels: labels.as_map().clone(),
-            leaving: false,
+            stopping: departure.is_some(),
+            leaving: exits_within.is_some(),
+            exits_within_ms: exits_within.map_or(0, |it| it.as_millis().try_into().unwrap_or(u32::MAX)),
             token_signers: signers.collect(),
             orphaned_signers: self.orphaned_signers.borrow().clone(),
             bundle_serial: self.anchors.serial(),
@@ -177,6 +193,13 @@ impl Publisher {
             policy: self.policy.borrow().enforced.clone(),
         };
         self.gossip.publish(OwnRecords { node, services: self.registry.records() }).await
+    }
+
+    pub(super) async fn announce(&self, departure: Departure) {
+        self.departure.send_replace(Some(departure));
+        if let Err(refusal) = self.publish().await {
+            tracing::warn!(error = %refusal, "could not tell the cluster that this node is stopping");
+        }
     }
 
     /// Publishes a new zone and new labels.

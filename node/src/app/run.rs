@@ -163,7 +163,9 @@ async fn shut_down(
     systemd::stopping();
     tracing::info!("shutting down; a second signal ends the node at once");
     let shutdown = async {
-        node.await?.shutdown().await;
+        let node = node.await?;
+        systemd::extend_timeout(super::stop::longest(node.config().shutdown_grace));
+        node.shutdown().await;
         Ok(())
     };
     tokio::select! {

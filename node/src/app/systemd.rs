@@ -26,6 +26,13 @@ pub(super) fn stopping() {
     tell(&[NotifyState::Stopping, NotifyState::Status("finishing the calls in flight")]);
 }
 
+/// Asks not to be killed for the time that a `stop` may take, and a margin.
+pub(super) fn extend_timeout(stop: Duration) {
+    const MARGIN: Duration = Duration::from_secs(5);
+    let microseconds = stop.saturating_add(MARGIN).as_micros().try_into().unwrap_or(u32::MAX);
+    tell(&[NotifyState::ExtendTimeoutUsec(microseconds)]);
+}
+
 fn tell(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::warn!(%error, "could not notify the service manager of this node's state");

@@ -187,7 +187,10 @@ impl Gateway {
     }
 
     fn ready(&self, query: Option<&str>) -> Response<Body> {
-        let (code, word) = match self.is_ready() {
+        let view = self.parts.gossip.view();
+        let is_stopping =
+            view.borrow().members.get(&self.parts.facts.node).is_some_and(|it| it.records.node.stopping);
+        let (code, word) = match self.is_ready() && !is_stopping {
             true if self.parts.router.auth().cluster_policy().awaited().is_some() => {
                 (StatusCode::SERVICE_UNAVAILABLE, "waiting for the policy")
             }

@@ -7,6 +7,7 @@
 //! | `p2p.v1.RelayService` | nodes | `relay` |
 //! | `p2p.v1.SessionService` | nodes | `session` |
 //! | `p2p.v1.TrustService` | admins; nodes: GetNewestCertificate | `trust` |
+//! | `p2p.v1.TunnelEndService` | nodes | `tunnel_end` |
 //! | `p2p.v1.UpstreamService` | nodes | `upstream` |
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
 //! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, DeregisterService, SetServiceState, EndStreams, ControlService; coordinators: ControlNodeService | `registry` `services` |
@@ -51,6 +52,7 @@ mod session;
 mod settings;
 mod system;
 mod trust;
+pub(crate) mod tunnel_end;
 mod upstream;
 
 pub use system::NodeFacts;

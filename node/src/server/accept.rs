@@ -2,7 +2,7 @@
 
 use super::{
     AnswerBody, Security, Server, Stack,
-    admission::Ticket,
+    admission::{Activity, Ticket},
     authority::Authority,
     drain,
     ends::{Ends, Offence},
@@ -459,22 +459,30 @@ fn answer_http1(
     if connection.user.is_some() && connection.listener().is_none() {
         super::host::replace_path(request.headers_mut());
     }
+    let activity = activity.clone();
     if let Some(ingress) = ingress.cloned()
         && let Some(service) = ingress.service(&stack, &request)
     {
         return Box::pin(async move {
-            Ok(announce_close(&stack, ingress.answer(&stack, service, request, begun).await))
+            Ok(announce_close(&stack, &activity, ingress.answer(&stack, service, request, begun).await))
         });
     }
     Box::pin(async move {
         let response = stack.answer(connection, request).await;
-        Ok(announce_close(&stack, response.map(|body| body.of_connection(begun))))
+        Ok(announce_close(&stack, &activity, response.map(|body| body.of_connection(begun))))
     })
 }
 
 /// HTTP/1.1 has no GOAWAY: a connection that closes unannounced fails the request that is on its way.
-fn announce_close(stack: &Stack, mut response: Response<AnswerBody>) -> Response<AnswerBody> {
-    if stack.is_stopping() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+fn announce_close(
+    stack: &Stack,
+    activity: &Activity,
+    mut response: Response<AnswerBody>,
+) -> Response<AnswerBody> {
+    let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    let is_last = stack.is_stopping();
+    activity.set_keeps_alive(!is_last && !is_upgraded);
+    if is_last && !is_upgraded {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     response

@@ -92,6 +92,7 @@ impl Admission {
             counted: AtomicBool::new(!exempt),
             live: OnceLock::new(),
             calls: AtomicU32::new(0),
+            keeps_alive: AtomicBool::new(false),
             idle_since: AtomicU64::new(0),
             resets: Mutex::new(Resets::for_streams(limits.streams)),
             ended: Mutex::default(),
@@ -102,6 +103,14 @@ impl Admission {
         self.show(&table);
         drop(table);
         Ok(Ticket { admission: self.clone(), number, entry })
+    }
+
+    pub(super) fn expects_requests(&self, pause: Duration) -> bool {
+        let now = Instant::now();
+        locked(&self.table)
+            .open
+            .values()
+            .any(|it| it.keeps_alive.load(Ordering::Relaxed) && it.idle(now) < pause)
     }
 
     fn show(&self, table: &Table) {
@@ -197,6 +206,10 @@ impl Drop for Ticket {
 pub(super) struct Activity(Arc<Entry>);
 
 impl Activity {
+    pub(super) fn set_keeps_alive(&self, keeps_alive: bool) {
+        self.0.keeps_alive.store(keeps_alive, Ordering::Relaxed);
+    }
+
     /// Counts a call that begins.
     pub(super) fn begin(&self) -> Begun {
         self.0.calls.fetch_add(1, Ordering::Relaxed);

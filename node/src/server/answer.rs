@@ -4,6 +4,7 @@ use super::{
     admission::Begun,
     boundary::Boundary,
     idle::Activity,
+    in_flight::Registration,
     kind::{grpc_media_type, is_stream},
 };
 use crate::{
@@ -136,6 +137,7 @@ pub struct AnswerBody {
     activity: Option<Activity>,
     /// Counts the call as in flight.
     slot: Option<Slot>,
+    _registration: Option<Registration>,
     /// Counts the call on its connection.
     begun: Option<Begun>,
     /// The size of trailers that the client accepts.
@@ -167,6 +169,7 @@ impl AnswerBody {
             drained: None,
             activity: None,
             slot: None,
+            _registration: None,
             begun: None,
             header_limit: u32::MAX,
         }
@@ -182,6 +185,11 @@ impl AnswerBody {
     /// Adds who chose the deadline of a call, and the activity counter of a stream.
     pub(super) fn of_call(self, source: DeadlineSource, activity: Option<Activity>) -> Self {
         Self { source, activity, ..self }
+    }
+
+    /// Lets a stopping node wait for the call until this body is dropped.
+    pub(super) fn registered(self, registration: Option<Registration>) -> Self {
+        Self { _registration: registration, ..self }
     }
 
     /// Attaches `span`, which then ends with the call; returns it if there is no call.

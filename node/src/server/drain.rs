@@ -1,5 +1,4 @@
-//! What a stopping node waits for. Its ports are closed meanwhile, so only unary calls and finite HTTP responses get the
-//! whole `shutdown_grace`.
+//! How the connections and streams of a stopping node end. Its ports are closed meanwhile, so they get little time.
 
 use super::idle::Activity;
 use crate::{
@@ -16,11 +15,11 @@ use tokio::{
 /// A connection or stream on which nothing happens for so long is not in the middle of an exchange.
 const QUIET: Duration = Duration::from_millis(250);
 /// How long a stream has to fall quiet.
-const STREAM_GRACE: Duration = Duration::from_secs(1);
+pub(crate) const STREAM_GRACE: Duration = Duration::from_secs(1);
 /// How long a new connection has to send its first request, which its client would not repeat.
 const FIRST_REQUEST: Duration = Duration::from_millis(500);
 /// Time for the last bytes of a tunnel to leave: unlike those of a socket, they are lost with the process.
-const TUNNEL_FLUSH: Duration = Duration::from_millis(500);
+pub(crate) const TUNNEL_FLUSH: Duration = Duration::from_millis(500);
 
 /// Resolves when a connection that was just opened should take no more requests.
 pub(super) async fn connection(shutdown: &mut ShutdownWatch) {
@@ -39,7 +38,7 @@ pub(super) async fn idle(mut shutdown: ShutdownWatch) {
 pub(super) async fn stream(mut shutdown: ShutdownWatch, activity: Activity, may_be_unary: bool) -> Fault {
     shutdown.reached(Phase::Draining).await;
     let quiet = async {
-        while activity.is_finite() || (may_be_unary && !activity.has_responded()) {
+        while activity.ends_by_itself(may_be_unary) {
             sleep(QUIET).await;
         }
         timeout(STREAM_GRACE, activity.pauses(QUIET)).await.ok();

@@ -43,10 +43,6 @@ pub(crate) fn inherit() {
     }
 }
 
-pub(super) fn is_available() -> bool {
-    STORED.get().is_some()
-}
-
 /// Closes the stored sockets that `config` does not name.
 pub(crate) fn retain(config: &Config) {
     let Some(stored) = STORED.get() else { return };

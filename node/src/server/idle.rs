@@ -49,6 +49,11 @@ impl Activity {
         self.0.responded_at.load(Ordering::Relaxed) > 0
     }
 
+    /// Whether it is no stream, as far as is known. Without a schema, a gRPC call `may_be_unary` until it has responded.
+    pub(super) fn ends_by_itself(&self, may_be_unary: bool) -> bool {
+        self.is_finite() || (may_be_unary && !self.has_responded())
+    }
+
     /// Waits until no message has passed for `pause`, and the last one was not the client's.
     pub(super) async fn pauses(&self, pause: Duration) {
         loop {

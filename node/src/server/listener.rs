@@ -6,7 +6,7 @@ use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, http_service::ListenerConf
 use crate::{
     auth::{Connection, LocalUser},
     config::Listener,
-    shutdown::{Phase, ShutdownWatch},
+    shutdown::{Phase, Shutdown, ShutdownWatch},
 };
 use futures_util::FutureExt as _;
 use p2p_core::{MethodPath, Principal, ServiceName};
@@ -41,6 +41,8 @@ struct Port {
     current: ListenerConfig,
     /// Ends it, with its connections: their rights came from its settings.
     closed: CancellationToken,
+    /// Drains it ahead of the node.
+    draining: CancellationToken,
     warnings: Throttle,
     activity: Arc<ListenerActivity>,
 }
@@ -111,20 +113,46 @@ impl Server {
         }
     }
 
-    async fn accept_at(self: Arc<Self>, socket: Arc<TcpListener>, port: Arc<Port>) {
-        let mut shutdown = self.stack.shutdown();
-        // A TCP connection would be cut a moment later, so it had better wait for the next process.
-        let can_wait = port.config.protocol.carries_connections() && super::fdstore::is_available();
-        let last = if can_wait { Phase::Leaving } else { Phase::Draining };
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                () = port.closed.cancelled() => return,
-                () = shutdown.reached(last) => return,
-                accepted = socket.accept() => accepted,
+    /// Drains the listeners that can bring requests to servers of this host. Those servers may still need the others.
+    pub(crate) fn drain_listeners_of_local_services(&self) {
+        let local = self.stack.registry().local();
+        for (_, port, _) in lock(&self.listeners.0).values() {
+            let is_local = |service: &ServiceName| match &port.config.namespace {
+                Some(namespace) => namespace.service(service).is_ok_and(|full| local.contains_key(&full)),
+                None => local.contains_key(service),
             };
-            match accepted.and_then(|(stream, peer)| Ok((stream.into_std()?, peer))) {
-                Ok((stream, peer)) => self.admit_at(&port, stream, peer, shutdown.clone()),
+            let may_lead_here = port.config.service.as_ref().is_none_or(is_local);
+            if may_lead_here && !port.config.protocol.carries_connections() {
+                port.draining.cancel();
+            }
+        }
+    }
+
+    /// Serves a listener, whose connections get a shutdown signal of their own.
+    async fn accept_at(self: Arc<Self>, socket: Arc<TcpListener>, port: Arc<Port>) {
+        let mut node = self.stack.shutdown();
+        let (signal, shutdown) = Shutdown::new();
+        tokio::select! {
+            biased;
+            () = port.closed.cancelled() => return,
+            () = port.draining.cancelled() => {}
+            () = node.reached(Phase::Draining) => {}
+            () = self.keep_accepting(socket, &port, shutdown) => {}
+        }
+        signal.advance(Phase::Draining);
+        node.reached(Phase::Stopped).await;
+        signal.advance(Phase::Stopped);
+    }
+
+    async fn keep_accepting(
+        self: &Arc<Self>,
+        socket: Arc<TcpListener>,
+        port: &Arc<Port>,
+        shutdown: ShutdownWatch,
+    ) {
+        loop {
+            match socket.accept().await.and_then(|(stream, peer)| Ok((stream.into_std()?, peer))) {
+                Ok((stream, peer)) => self.admit_at(port, stream, peer, shutdown.clone()),
                 Err(error) => {
                     self.not_accepted(&error);
                     tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -238,6 +266,7 @@ impl Port {
             config: Arc::new(config),
             current: Arc::new(current.into()),
             closed,
+            draining: CancellationToken::new(),
             warnings: Throttle::new(),
             activity,
         }

@@ -7,7 +7,7 @@
 //! | `threads` | the threads that serve connections |
 //! | `http2` | the streams of an HTTP/2 connection |
 //! | `ends` | what closes an open connection |
-//! | `drain` `fdstore` | restarts: what a stopping node waits for; the sockets that outlive it |
+//! | `in_flight` `drain` `fdstore` | restarts: the calls that a stopping node waits for; how streams end; the sockets that outlive it |
 //! | `expiry` | closing connections whose certificate has expired |
 //! | [`local`] `authority` | the Unix socket for users of this host; how gRPC's C core names it |
 //! | `listener` `interface` `namespace` | ports without TLS for programs on this host; where their clients may be; the namespace of a request |
@@ -31,7 +31,7 @@ mod answer;
 mod ask;
 mod authority;
 mod boundary;
-mod drain;
+pub(crate) mod drain;
 mod ends;
 mod expiry;
 mod faults;
@@ -43,6 +43,7 @@ mod host;
 mod http2;
 pub mod http_service;
 mod idle;
+pub(crate) mod in_flight;
 mod interface;
 mod kind;
 pub(crate) mod listener;
@@ -192,6 +193,15 @@ impl Server {
     /// Begins to serve clients.
     pub(crate) fn set_ready(&self) {
         self.stack.ready.set(()).ok();
+    }
+
+    pub(crate) fn in_flight(&self) -> &in_flight::InFlight {
+        &self.stack.in_flight
+    }
+
+    /// Whether an HTTP/1.1 client that was not told to close has had a response within `pause`.
+    pub(crate) fn expects_requests(&self, pause: Duration) -> bool {
+        self.admission.expects_requests(pause)
     }
 
     /// Whether a member of the cluster listens at `address`.

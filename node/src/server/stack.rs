@@ -8,6 +8,7 @@ mod steps;
 use super::{
     answer::AnswerBody,
     faults::Faults,
+    in_flight::InFlight,
     messages::WholeMessages,
     unseen::Unseen,
     web::{self, Dialect, Origins},
@@ -143,6 +144,7 @@ pub struct Stack {
     http_requests: Family<HttpLabels, Counter>,
     faults: Faults,
     pub(super) origins: Origins,
+    pub(crate) in_flight: InFlight,
     /// Until it is set, clients wait, and so do the calls that other nodes forward.
     pub(super) ready: SetOnce<()>,
 }
@@ -185,6 +187,7 @@ impl Stack {
             http_requests,
             faults,
             origins: Origins::default(),
+            in_flight: InFlight::default(),
             ready: SetOnce::new(),
         }
     }

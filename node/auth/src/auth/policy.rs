@@ -156,6 +156,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.TrustService/GetNewestCertificate", Access::Node),
     ("p2p.v1.TrustService/KeepBans", Access::Admin),
     ("p2p.v1.TrustService/RevokeAdmin", Access::Admin),
+    ("p2p.v1.TunnelEndService/AwaitCalls", Access::Node),
     ("p2p.v1.UpstreamService/CloseConnections", Access::Node),
     ("*", Access::Authenticated),
 ];

@@ -76,6 +76,7 @@ struct State {
     methods: BTreeMap<u64, History>,
     breaker: Breaker,
     condition: Condition,
+    is_stopping: bool,
     backoff_until: Moment,
     latency: Option<(Duration, Moment)>,
 }
@@ -93,7 +94,10 @@ impl State {
     }
 
     fn gate(&self, now: Moment) -> Gate {
-        self.condition.gate(self.breaker.circuit.gate(now))
+        match self.condition.gate(self.breaker.circuit.gate(now)) {
+            Gate::Free | Gate::Trial if self.is_stopping => Gate::Shut { left: Duration::ZERO },
+            gate @ (Gate::Free | Gate::Trial | Gate::Shut { .. }) => gate,
+        }
     }
 
     fn latency(&self, now: Moment) -> Option<Duration> {
@@ -124,6 +128,18 @@ impl EndpointState {
             return condition;
         }
         std::mem::replace(&mut self.state().condition, condition)
+    }
+
+    /// Sets whether its node is stopping, which makes it a last resort.
+    pub fn set_stopping(&self, is_stopping: bool) {
+        if is_stopping || self.0.get().is_some() {
+            self.state().is_stopping = is_stopping;
+        }
+    }
+
+    /// Whether its node is stopping.
+    pub fn is_stopping(&self) -> bool {
+        self.read().is_stopping
     }
 
     /// Records that a connection to it works, which ends an ejection for being unreachable.

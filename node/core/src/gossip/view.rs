@@ -55,8 +55,10 @@ impl PartialEq for MemberView {
 }
 
 impl MemberView {
-    /// How long calls that have no other way wait for a member that has left. It cannot say whether it will be back.
+    /// How long calls that have no other way wait for a member that has exited. It cannot say whether it will be back.
     pub const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+    /// How long they wait at most, however late a member says that it exits.
+    pub const RESTART_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
     /// [`Self::address`], and then the others that it advertises along with that one.
     pub fn addresses(&self) -> Vec<SocketAddr> {
@@ -77,10 +79,12 @@ impl MemberView {
         self.current && matches!(self.state, MemberState::Alive | MemberState::Suspect)
     }
 
-    /// Whether it has left or come back within [`Self::RESTART_TIMEOUT`].
+    /// Whether it may have exited, or has come back, within [`Self::RESTART_TIMEOUT`].
     pub fn may_be_restarting(&self, unix_ms: u64) -> bool {
+        let exits_within = Duration::from_millis(self.records.node.exits_within_ms.into());
+        let timeout = (Self::RESTART_TIMEOUT + exits_within).min(Self::RESTART_TIMEOUT_MAX);
         matches!(self.state, MemberState::Left | MemberState::Alive)
-            && Duration::from_millis(unix_ms.abs_diff(self.since_unix_ms)) < Self::RESTART_TIMEOUT
+            && Duration::from_millis(unix_ms.abs_diff(self.since_unix_ms)) < timeout
     }
 
     /// Whether it may receive calls.

@@ -11,7 +11,7 @@ use p2p_core::{NodeId, relay::OUTBOUND_ONLY};
 use p2p_proto::v1::IncomingTunnel;
 use p2p_runtime::shutdown::{Phase, ShutdownWatch};
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -126,6 +126,11 @@ impl Drop for Unaccepted<'_> {
 }
 
 impl PeerPool {
+    /// The members to which this node relays tunnels of others.
+    pub fn tunnel_ends(&self) -> BTreeSet<NodeId> {
+        lock(&self.relays.forwarder).open.values().flatten().map(|open| open.to.clone()).collect()
+    }
+
     /// Relays a tunnel that carries TCP streams, over a leg of its own, and returns its other direction.
     pub async fn forward_tcp(
         self: &Arc<Self>,

@@ -191,7 +191,7 @@ impl Registry {
                 tokio::time::timeout(UPDATE_PAUSE, updates.changed()).await.ok();
             }
         };
-        let found = tokio::time::timeout(MemberView::RESTART_TIMEOUT, wait).await.ok().flatten();
+        let found = tokio::time::timeout(MemberView::RESTART_TIMEOUT_MAX, wait).await.ok().flatten();
         // The call was admitted as one of this kind.
         found.filter(|found| found.protocol() == method.protocol())
     }

@@ -443,6 +443,9 @@ impl Table {
         table.tell_releases_apart(&inputs.view);
         table.tell_of_conflicts(before);
         table.describe_endpoints(&serving, inputs);
+        if inputs.view.members.get(here).is_some_and(|own| own.records.node.stopping) {
+            table.instances.values().flatten().for_each(|endpoint| endpoint.state.set_stopping(true));
+        }
         table.prepare_layouts(basis);
         table.list_paths(basis.names);
         table
@@ -498,6 +501,7 @@ impl Table {
                 let endpoint = &endpoints[*node];
                 let relayed = member.records.node.outbound_only || detoured.contains(node);
                 endpoint.relayed.store(relayed, std::sync::atomic::Ordering::Relaxed);
+                endpoint.state.set_stopping(member.records.node.stopping);
                 endpoint.set_instances(instances(remote), most);
                 endpoint.set_condition(if unreachable.contains(node) {
                     Condition::Unreachable

@@ -47,6 +47,7 @@ fn facts(member: &MemberView) -> impl PartialEq {
         member.address,
         member.evicted,
         node.outbound_only,
+        node.stopping,
         &node.zone,
         &node.labels,
     )

@@ -90,7 +90,8 @@ impl Call<'_> {
                     let permit = upstream.connect(matches!(request, OutboundRequest::Streaming(_))).await?;
                     self.commit(request.headers_mut(), permit.liveness(), sent);
                     if unary {
-                        permit.send(request).await
+                        let sent = upstream.unless_drained(std::pin::pin!(permit.send(request))).await;
+                        sent.unwrap_or_else(|fault| Ok(fault.to_status().into_http()))
                     } else {
                         Box::pin(permit.send_stream(request)).await
                     }
@@ -160,7 +161,9 @@ impl Call<'_> {
                 drop(request);
                 match stream.call_packed(&packed).await {
                     Ok(response) => return attempt.track(Ok(name_server(response, node))),
-                    Err(StreamUnanswered::Lost(why)) => return attempt.track::<Body>(Err(lost(node, &why))),
+                    Err(StreamUnanswered::Lost(why)) => {
+                        return attempt.track::<Body>(Err(lost(endpoint, &why)));
+                    }
                     Err(StreamUnanswered::NotCarried(_)) => sent.set(None),
                 }
                 OutboundRequest::Complete(packed.unpack())
@@ -217,7 +220,7 @@ impl Call<'_> {
                 Err(error) if is_reset_here(&error) => return Ok(request_cut_off().into_http()),
                 Err(error) => {
                     attempt.broke(&error);
-                    return Err(lost(node, &error));
+                    return Err(lost(endpoint, &error));
                 }
             },
         };
@@ -252,10 +255,15 @@ fn traced(outcome: Outcome, span: Option<Box<Span>>) -> Outcome {
     outcome.map(|response| span.follow(response))
 }
 
-fn lost(node: &NodeId, error: &dyn std::error::Error) -> Box<AttemptError> {
+fn lost(endpoint: &Endpoint, error: &dyn std::error::Error) -> Box<AttemptError> {
+    let node = &endpoint.node;
     let text =
         format!("the call to node {node} was cut off and may have been processed: {}", error_chain(error));
-    AttemptError::new(RetryReason::Lost, Fault::new(Reason::ProviderLost, text))
+    let fault = Fault::new(Reason::ProviderLost, text);
+    AttemptError::new(
+        RetryReason::Lost,
+        if endpoint.state.is_stopping() { fault.planned("shutdown") } else { fault },
+    )
 }
 
 /// Corrects the node named in a response: this node knows which one responded, whatever the header claims.

@@ -120,6 +120,18 @@ impl Upstream {
         StreamEnd(ended.boxed().shared())
     }
 
+    /// Waits for a `response`, unless [`Traffic::end_streams`] finds it overdue, like that of a long poll.
+    pub(crate) async fn unless_drained<F: Future>(&self, response: Pin<&mut F>) -> Result<F::Output, Fault> {
+        tokio::select! {
+            biased;
+            response = response => Ok(response),
+            () = self.traffic.request_end() => {
+                let why = "is drained; the request was ended, and may have been processed";
+                Err(self.fault(Reason::ProviderLost, why).planned("drain"))
+            }
+        }
+    }
+
     fn take_slot(self: &Arc<Self>) -> Result<Slot, Box<AttemptError>> {
         if self.traffic.barred.load(Ordering::SeqCst) {
             let fault = self.fault(Reason::NotProvided, "fails its health check");

@@ -7,8 +7,12 @@ use std::{
         Arc, Mutex, PoisonError, Weak,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
+    time::Duration,
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
+
+/// How long a request may wait for its response even if a drain ends streams at once.
+const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
@@ -32,6 +36,15 @@ impl Traffic {
         if !self.fenced.swap(fenced, Ordering::SeqCst) && fenced {
             self.end_streams();
         }
+    }
+
+    /// Resolves when a drain ends a request that is sent now, and has no response by then.
+    pub(super) async fn request_end(&self) {
+        let earliest = Instant::now() + RESPONSE_GRACE;
+        let mut signal = self.end_streams.subscribe();
+        while signal.changed().await.is_ok() && self.fenced.load(Ordering::SeqCst) {}
+        // Boxed, so that the future of each call stays small.
+        Box::pin(tokio::time::sleep_until(earliest)).await;
     }
 
     /// Resolves when a stream that opens now must end, with whether the instance is fenced rather than drained.

@@ -49,6 +49,8 @@ pub(super) struct Entry {
     /// The credentials that it depends on, once they are known; never set for users of this host.
     pub(super) live: OnceLock<LiveConnection>,
     pub(super) calls: AtomicU32,
+    /// Whether its last response was one of HTTP/1.1 that lets the client send another request.
+    pub(super) keeps_alive: AtomicBool,
     /// End of the last call, in milliseconds since `opened`; 0 until one has ended.
     pub(super) idle_since: AtomicU64,
     pub(super) resets: Mutex<Resets>,

@@ -5,7 +5,7 @@ use super::{
     steps::{Authorized, Route},
 };
 use crate::{
-    auth::{Caller, Withdrawn as Cancellation},
+    auth::{Access, Caller, Withdrawn as Cancellation},
     error::{Fault, Reason},
     limit::Client,
     registry::Method,
@@ -16,6 +16,7 @@ use crate::{
         drain,
         http_service::after_sending,
         idle::{Activity, first},
+        in_flight::{Entry, Registration},
         kind::{asks_on, is_stream},
     },
     shutdown::{Phase, ShutdownWatch},
@@ -24,7 +25,7 @@ use crate::{
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::Body as _;
-use p2p_core::Protocol;
+use p2p_core::{Protocol, method::Idempotency, stop::Direction};
 use p2p_transport::http_call;
 use std::{
     pin::Pin,
@@ -65,6 +66,7 @@ where
                 // A tunnel has a signal of its own.
                 let shutdown = request.extensions().get().unwrap_or(&stack.shutdown);
                 ends = Ends { source, ..Ends::of_call(stack, method, caller, *deadline, shutdown) };
+                ends.registration = register(stack, method, caller, ends.activity.as_ref());
                 if asks_on(method.info.streaming) && !request.body().is_end_stream() {
                     ends.cover(request.body_mut());
                 }
@@ -72,10 +74,53 @@ where
             Route::Gateway(endpoint) if !endpoint.keeps_time() => {
                 (*deadline, ends.source) = (default_deadline(stack), DeadlineSource::Node)
             }
-            Route::Gateway(_) | Route::Options => {}
+            Route::Gateway(_) => ends.registration = Some(stack.in_flight.register(unary_call(caller))),
+            Route::Options => {}
         }
         ResponseFuture { timer: deadline.map(sleep_until), ends, inner: self.0.call(authorized) }
     }
+}
+
+fn unary_call(caller: &Caller) -> Entry {
+    Entry {
+        arrived: caller.arrived,
+        direction: Direction::Outbound,
+        is_repeatable: false,
+        activity: None,
+        may_be_unary: false,
+    }
+}
+
+/// Lets a stopping node wait for a call, unless it is a stream or the nodes' own business.
+fn register(
+    stack: &Stack,
+    method: &Method,
+    caller: &Caller,
+    activity: Option<&Activity>,
+) -> Option<Registration> {
+    let is_of_peer = caller.forwarded_by.is_some();
+    let is_built_in = method.info.path.is_reserved();
+    if (method.is_described() && is_stream(method.info.streaming)) || method.access == Access::Node {
+        return None;
+    }
+    let direction = match method.is_here() && !is_built_in {
+        true if is_of_peer => Direction::Inbound,
+        true => Direction::Local,
+        false => Direction::Outbound,
+    };
+    let is_http = method.protocol() == Protocol::Http;
+    Some(stack.in_flight.register(Entry {
+        direction,
+        // A PUT may be a long upload.
+        is_repeatable: if is_http {
+            method.info.idempotency == Idempotency::NoSideEffects
+        } else {
+            method.is_repeatable()
+        },
+        activity: activity.cloned(),
+        may_be_unary: !method.is_described() && !is_http,
+        ..unary_call(caller)
+    }))
 }
 
 fn default_deadline(stack: &Stack) -> Option<Instant> {
@@ -107,6 +152,7 @@ struct Ends {
     cancellation: Option<Cancellation>,
     /// Set for streams of user services.
     activity: Option<Activity>,
+    registration: Option<Registration>,
 }
 
 impl Ends {
@@ -204,7 +250,8 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
         }
         let source = this.ends.source;
         polled.map_err(|fault| source.explain(fault)).map_ok(|mut response| {
-            let Ends { mut deadline, source, cancellation, activity } = std::mem::take(this.ends);
+            let Ends { mut deadline, source, cancellation, activity, registration } =
+                std::mem::take(this.ends);
             if let Some(activity) = activity.as_ref().filter(|activity| activity.is_finite()) {
                 activity.set_finite(!http_call::is_endless(response.headers()));
                 // A timeout covers the handshake, but not the upgraded connection.
@@ -215,7 +262,11 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
             let drained =
                 response.extensions_mut().remove().map(|StreamEnd(end)| -> Cancellation { Box::pin(end) });
             let cancellation = first(cancellation, drained);
-            response.map(|body| AnswerBody::new(body, deadline, cancellation).of_call(source, activity))
+            response.map(|body| {
+                AnswerBody::new(body, deadline, cancellation)
+                    .of_call(source, activity)
+                    .registered(registration)
+            })
         })
     }
 }

@@ -40,7 +40,7 @@ const SYSTEMCTL_PATIENCE: Duration = Duration::from_secs(200);
 const NO_SUCH_UNIT: i32 = 5;
 /// The number of journal lines shown if the node does not start.
 const JOURNAL_LINES: &str = "10";
-/// The time limit for a process to leave: more than the default `shutdown_grace` and the 2 s that leaving takes.
+/// The time limit for a process to leave: more than the 27 s that a stop can take by default.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(30);
 const LEAVE_PAUSE: Duration = Duration::from_millis(50);
 

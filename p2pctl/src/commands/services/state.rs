@@ -161,7 +161,7 @@ pub(crate) struct DrainArgs {
     /// How long to wait for calls in flight; 0 does not wait
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = p2p_node::config::parse_duration)]
     wait: Duration,
-    /// End the streams that outlast --wait with UNAVAILABLE, so that their clients open them elsewhere
+    /// End the streams and the unanswered requests, such as long polls, that outlast --wait
     #[arg(long)]
     end_streams: bool,
 }

@@ -5,8 +5,8 @@ use crate::{ServiceName, suggest::nearest};
 use p2p_proto::v1::{Finding, MemberState, NodeInfo, ServiceState};
 use std::{collections::BTreeMap, net::SocketAddr};
 
-/// How long a host that has left is taken to be restarting.
-const RESTART_SECONDS: i64 = 10;
+/// How long a host that has left is taken to be restarting. By default, it exits within 17 s.
+const RESTART_SECONDS: i64 = 20;
 /// The limit of hosts that a finding names.
 const NAMED_MAX: usize = 5;
 

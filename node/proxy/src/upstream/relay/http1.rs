@@ -18,7 +18,7 @@ use hyper_util::rt::TokioIo;
 use p2p_core::{NodeId, balancer::RetryReason};
 use p2p_runtime::error::{Reason, trailers_of};
 use p2p_transport::{error_chain, http_call};
-use std::{error::Error, sync::Arc};
+use std::{error::Error, pin::pin, sync::Arc};
 use tonic::{Status, body::Body};
 
 /// Whether a message is the last one on its connection (RFC 9112 § 9.3).
@@ -48,9 +48,11 @@ impl Upstream {
         let is_safe = request.method().is_safe();
         let upload = Upload::watch(request.body_mut(), length);
         let expectation = Expectation::of(&mut request);
-        let (mut response, connection) = match self.channel.connector().http.send(owner, request).await {
-            Ok(responded) => responded,
-            Err(error) => return self.no_response(&error, &upload).map(Status::into_http),
+        let sent = self.unless_drained(pin!(self.channel.connector().http.send(owner, request))).await;
+        let (mut response, connection) = match sent {
+            Ok(Ok(responded)) => responded,
+            Ok(Err(error)) => return self.no_response(&error, &upload).map(Status::into_http),
+            Err(drained) => return Ok(drained.into_grpc()),
         };
         let is_body_sent = expectation.as_ref().is_none_or(|it| it.respond(response.status()));
         let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;

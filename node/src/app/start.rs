@@ -1,0 +1,582 @@
+//! The steps of a start, in their order. [`NodeBuilder`](super::NodeBuilder) takes them.
+
+use super::{
+    certificate,
+    error::StartError,
+    listen::{listen, listen_locally, security},
+    node::{Node, NodeParts},
+    preflight::{self, Prepared},
+    publish::Publisher,
+    reload::{Live, LiveParts},
+    state::{self, State, is_incomplete, seeds},
+};
+use crate::{
+    audit::Audit,
+    auth::{Auth, PolicyState},
+    config::{Config, ReloadSource, Running, advertise},
+    enrol::{
+        CaKeeper, CaMetrics, Enrolment, IssuePolicy, Issuing, JoinSource, RenewalMetrics, Renewer, Rotation,
+        RotationFile, TokenStore,
+    },
+    gateway::Gateway,
+    gossip::{self, Gossip, GossipSetup, Memory, Revoke, Revoking},
+    identity::{Anchors, AnchorsFile, IdentityStore, UnixTime},
+    limit::Limits,
+    peer::{self, PeerPool},
+    persist::{GossipFile, Writes},
+    registry::{LocalService, Registry},
+    revocation::{Keeper, KeeperEnd, Kept, Revocations},
+    router::Router,
+    rpc::{self, NodeFacts, Parts},
+    server::{CallThreads, LocalSocket, Server, ServerLimits, Stack, listener::Bound},
+    shutdown::{Shutdown, ShutdownWatch},
+    telemetry::{
+        Metrics,
+        trace::{self, Tracer},
+    },
+    token::{AccessToken, Issuer, Signers, TokenRefusal, Verifier, signers::Chain},
+    upstream::{ServiceFile, Upstreams},
+};
+use futures_util::{FutureExt as _, future::BoxFuture};
+use p2p_cluster::policy::{Enforcer, PolicyFile, PolicyKeeper, Wait};
+use p2p_core::{ClusterId, NodeId, SpiffeId, Subject, gossip::IntervalSettings, membership::Life};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Instant, SystemTime},
+};
+use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
+use tonic::body::Body;
+
+/// Runs the preflight, locks the state directory and stores the epoch. What a node cannot run without fails when it is opened.
+pub(super) async fn open_state(
+    config: &Config,
+    accept_state_loss: bool,
+) -> Result<(Prepared, State), StartError> {
+    let wanted = config.clone();
+    let (prepared, mut state) = tokio::task::spawn_blocking(move || {
+        let prepared = preflight::prepare(&wanted, &wanted, &[]);
+        prepared.log_warnings();
+        state::open(&wanted).map(|state| (prepared, state))
+    })
+    .await??;
+    if !config.coordinator_mode && state.tokens.has_signed() {
+        return Err(StartError::WasCoordinator { node: config.node_id.clone() });
+    }
+    state.kept.incomplete = is_incomplete(&state.kept, accept_state_loss);
+    Ok((prepared, state))
+}
+
+/// The node's sockets, and the threads that will serve them.
+pub(super) struct Ports {
+    listener: TcpListener,
+    listening: SocketAddr,
+    local: Option<LocalSocket>,
+    threads: CallThreads,
+    shutdown: Shutdown,
+    watch: ShutdownWatch,
+}
+
+impl Ports {
+    /// Comes before the certificate: the port determines the address to advertise, and a coordinator dials it at a join.
+    pub(super) async fn bind(config: &Config, is_daemon: bool) -> Result<Self, StartError> {
+        let address = SocketAddr::new(config.bind_address, config.port);
+        let listener = listen(address).await?;
+        let listening = listener.local_addr().map_err(|error| StartError::Listen { address, error })?;
+        let local = config.listen_socket.as_deref().map(listen_locally).transpose()?;
+        let default_threads = if is_daemon { CallThreads::default_count() } else { 0 };
+        let (shutdown, watch) = Shutdown::new();
+        let threads = config.call_threads.map_or(default_threads, |threads| threads as usize);
+        let threads = CallThreads::start(threads, &watch).await.map_err(|error| StartError::Listen {
+            address: listening,
+            error: io::Error::new(error.kind(), format!("cannot start {threads} call_threads: {error}")),
+        })?;
+        Ok(Self { listener, listening, local, threads, shutdown, watch })
+    }
+}
+
+/// Who and where this node is, which all later steps need.
+pub(super) struct Host {
+    /// With the seeds of the join token, if it names none.
+    config: Config,
+    in_force: watch::Sender<Config>,
+    unavailable: watch::Sender<Vec<String>>,
+    identity: Arc<IdentityStore>,
+    anchors: Arc<Anchors>,
+    id: SpiffeId,
+    cluster: ClusterId,
+    /// Whether it can never have peers.
+    is_alone: bool,
+    has_joined_by_token: bool,
+    listening: SocketAddr,
+    advertised: Vec<SocketAddr>,
+    metrics: Arc<Metrics>,
+    renewals: RenewalMetrics,
+    audit: Arc<Audit>,
+    shutdown: ShutdownWatch,
+}
+
+/// What carries calls.
+pub(super) struct Routing {
+    pub(super) registry: Arc<Registry>,
+    pub(super) verifier: Arc<Verifier>,
+    revocations: Arc<Revocations>,
+    pool: Arc<PeerPool>,
+    auth: Arc<Auth>,
+    tracer: Tracer,
+    router: Arc<Router>,
+}
+
+/// What follows the cluster.
+pub(super) struct Membership {
+    gossip: Gossip,
+    task: JoinHandle<()>,
+    file: Arc<GossipFile>,
+    keeper_ended: KeeperEnd,
+    policy: Arc<PolicyKeeper>,
+    wait: Wait,
+}
+
+impl Membership {
+    pub(super) fn has_cluster(&self) -> bool {
+        !matches!(self.wait, Wait::No)
+    }
+}
+
+/// What issues credentials, if this is a coordinator.
+pub(super) struct Authority {
+    enrolment: Arc<Enrolment>,
+    issuer: Arc<Issuer>,
+    rotation: Arc<Rotation>,
+}
+
+/// What waits until the node is ready for clients.
+pub(super) struct Opening {
+    server: Arc<Server>,
+    listeners: Bound,
+    live: Live,
+    policy: Arc<PolicyKeeper>,
+    wait: Wait,
+    export_findings: BoxFuture<'static, ()>,
+}
+
+impl Host {
+    /// Loads the certificates. Without one, the node joins if it was given a token.
+    pub(super) async fn identify(
+        mut config: Config,
+        join: Option<JoinSource>,
+        ports: &Ports,
+        tokens: &mut TokenStore,
+        anchors: AnchorsFile,
+        writes: &Writes,
+    ) -> Result<Self, StartError> {
+        if config.outbound_only {
+            p2p_transport::connect::allow_proxy();
+        }
+        let source = join.or_else(|| config.join_token_file.clone().map(JoinSource::File));
+        let metrics = Arc::new(Metrics::default());
+        metrics.register(|registry| writes.register(registry));
+        let audit = Audit::open(config.audit_log.as_ref(), &metrics)?;
+        let renewals = metrics.register(RenewalMetrics::register);
+        let identity = certificate::obtain(&config, source, ports.listening, tokens, &renewals).await?;
+        if let Some(files) = p2p_identity::public::PublicFiles::of(&config) {
+            identity.set_public(&files.load()?);
+        }
+        let identity = Arc::new(identity);
+        let anchors = Anchors::new(anchors, identity.clone());
+        let present = identity.current();
+        let in_force = watch::Sender::new(config.clone());
+        config.coordinator_addresses = seeds(&config, tokens);
+        Ok(Self {
+            id: present.spiffe().clone(),
+            cluster: present.cluster_id().clone(),
+            is_alone: present.stands_alone() || !config.https_enabled,
+            has_joined_by_token: !tokens.coordinators().is_empty(),
+            listening: ports.listening,
+            advertised: advertise::addresses(&config, ports.listening).await,
+            shutdown: ports.watch.clone(),
+            unavailable: watch::Sender::default(),
+            config,
+            in_force,
+            identity,
+            anchors,
+            metrics,
+            renewals,
+            audit,
+        })
+    }
+
+    pub(super) fn is_coordinator(&self) -> bool {
+        self.config.coordinator_mode
+    }
+
+    fn address(&self) -> SocketAddr {
+        self.advertised.first().copied().unwrap_or(self.listening)
+    }
+
+    fn seeds(&self) -> &[crate::config::SeedAddress] {
+        if self.is_alone { &[] } else { &self.config.coordinator_addresses }
+    }
+
+    /// Builds the connections to other nodes, the registry, authentication and the router.
+    pub(super) async fn build_routing(
+        &self,
+        Ports { threads, .. }: &Ports,
+        known_signers: &[Chain],
+    ) -> Routing {
+        let Self { config, identity, id, cluster, metrics, .. } = self;
+        let peers_max = config.peer_connections_max.get() as usize;
+        let revocations = Revocations::new(metrics);
+        let pool = Arc::new(PeerPool::new(identity.clone(), revocations.clone(), peers_max, metrics));
+        if threads.main().is_some() {
+            pool.reserve_for_gossip();
+        }
+        super::buffers::start(config, metrics);
+        metrics.observe_runtimes(threads.runtimes());
+        let registry = Arc::new(Registry::new(id.name.clone(), metrics));
+        let revoked = revocations.clone();
+        let objection = move |token: &AccessToken| {
+            let lost = revoked.is_incomplete().then_some(TokenRefusal::StateLost);
+            let taken_back = || {
+                let mut lineage = token.lineage();
+                lineage.any(|(holder, issued_at, signer)| revoked.is_revoked(holder, issued_at, signer))
+            };
+            lost.or_else(|| taken_back().then_some(TokenRefusal::Revoked))
+        };
+        let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(objection), metrics));
+        verifier.signers().restore(known_signers, &identity.current().trust(), UnixTime::now());
+        let auth = Arc::new(Auth::new(verifier.clone(), revocations.clone(), metrics).of_cluster(cluster));
+        let max_message_bytes = config.rpc_max_message_bytes as usize;
+        let tracer = Tracer::start(trace::Settings::from_environment(), id, metrics).await;
+        let router = Arc::new(Router::new(
+            registry.clone(),
+            pool.clone(),
+            auth.clone(),
+            config.rpc_default_timeout,
+            max_message_bytes,
+            tracer.clone(),
+            metrics,
+        ));
+        Routing { registry, verifier, revocations, pool, auth, tracer, router }
+    }
+
+    /// Starts gossip, which has no peers yet, and enforces the stored policy.
+    pub(super) async fn start_gossip(
+        &self,
+        routing: &Routing,
+        file: GossipFile,
+        keeper: Keeper,
+        kept: Kept,
+        policy: PolicyFile,
+    ) -> Membership {
+        let Self { config, identity, metrics, .. } = self;
+        let file = Arc::new(file);
+        let knows_members = !file.members().is_empty();
+        let wait = if self.is_alone || (self.seeds().is_empty() && !knows_members) {
+            Wait::No
+        } else if self.has_joined_by_token && !knows_members {
+            Wait::ForMember
+        } else {
+            Wait::ForSeeds
+        };
+        let own = Life {
+            node: self.id.name.clone(),
+            epoch: file.epoch(),
+            generation: 0,
+            instance: rand::random(),
+            address: self.address(),
+        };
+        let keeper_ended = keeper.end();
+        let setup = GossipSetup {
+            cluster: self.cluster.clone(),
+            own: own.into(),
+            identity: identity.clone(),
+            anchors: self.anchors.clone(),
+            pool: routing.pool.clone(),
+            seeds: self.seeds().to_vec(),
+            interval: IntervalSettings::new(
+                config.gossip_interval_min,
+                config.gossip_interval_current,
+                config.gossip_interval_max,
+            ),
+            compression: config
+                .gossip_compression_enabled
+                .then_some(usize::try_from(config.gossip_compression_threshold).unwrap_or(usize::MAX)),
+            links_max: config.peer_connections_max.get() as usize,
+            may_have_peers: !self.is_alone,
+            file: file.clone(),
+            revoking: Revoking {
+                table: routing.revocations.clone(),
+                keeper,
+                kept,
+                autosave: config.state_autosave_interval,
+            },
+        };
+        let (gossip, task) = gossip::spawn(setup, metrics);
+        let enforcer = Box::new(DataPlane(routing.router.clone()));
+        let revocations = routing.revocations.clone();
+        let policy =
+            PolicyKeeper::new(policy, identity.clone(), gossip.clone(), enforcer, revocations, metrics).await;
+        Membership { gossip, task, file, keeper_ended, policy, wait }
+    }
+
+    pub(super) fn build_authority(
+        &self,
+        routing: &Routing,
+        membership: &Membership,
+        tokens: TokenStore,
+        rotation: RotationFile,
+    ) -> Authority {
+        let Self { config, identity, anchors, advertised, metrics, .. } = self;
+        let Routing { revocations, verifier, .. } = routing;
+        let gossip = &membership.gossip;
+        let teller = gossip.clone();
+        let runtime = tokio::runtime::Handle::current();
+        let hand_over = move |node: &NodeId, held_since: u64| {
+            let told = teller.revoke(Revoke::HandOver { node: node.clone(), held_since });
+            runtime.block_on(told).map(drop)
+        };
+        let issuing = Issuing {
+            identity: identity.clone(),
+            store: tokens,
+            view: gossip.view(),
+            advertised: advertised.clone(),
+            revocations: revocations.clone(),
+            hand_over: Box::new(hand_over),
+            policy: IssuePolicy {
+                ttl: config.enrolled_certificate_ttl,
+                recover_window: config.recover_window,
+            },
+        };
+        let enrolment = Enrolment::new(issuing, metrics);
+        enrolment.set_coordinator_ca_ttl(config.coordinator_ca_ttl);
+        enrolment.follow(gossip.clone(), membership.has_cluster());
+        let revoked = revocations.clone();
+        let revoked_before = move |subject: &Subject| revoked.subject_before(subject.as_str());
+        let issuer =
+            Issuer::new(identity.clone(), enrolment.clone(), verifier.clone(), Box::new(revoked_before));
+        let issuer = Arc::new(issuer.with_signer_ttl(config.token_signer_ttl));
+        let heir = gossip.clone();
+        let runtime = tokio::runtime::Handle::current();
+        let inherit = move |left_behind: &BTreeSet<NodeId>| runtime.block_on(heir.inherit(left_behind));
+        let rotation =
+            Rotation::new(rotation, identity.clone(), anchors.clone(), gossip.view(), Box::new(inherit));
+        Authority { enrolment, issuer, rotation }
+    }
+
+    /// Gathers what the built-in services and the gateway use.
+    pub(super) fn gather_parts(
+        &self,
+        Routing { registry, revocations, pool, tracer, router, .. }: &Routing,
+        membership: &Membership,
+        Authority { enrolment, issuer, rotation }: Authority,
+        services: ServiceFile,
+        reload_source: Option<ReloadSource>,
+    ) -> Parts {
+        let Self { config, identity, metrics, .. } = self;
+        let remote = config.register_remote_upstreams;
+        Parts {
+            facts: Arc::new(NodeFacts {
+                node: self.id.name.clone(),
+                cluster: self.cluster.clone(),
+                role: self.id.role,
+                epoch: membership.file.epoch(),
+                started: SystemTime::now(),
+                started_at: Instant::now(),
+                seeds: self.seeds().len(),
+            }),
+            upstreams: Upstreams::new(
+                registry.clone(),
+                identity.clone(),
+                services,
+                remote,
+                tracer.clone(),
+                metrics,
+            ),
+            limits: Arc::new(Limits::new(config, metrics)),
+            audit: self.audit.clone(),
+            gossip: membership.gossip.clone(),
+            enrolment,
+            issuer,
+            rotation,
+            router: router.clone(),
+            revocations: revocations.clone(),
+            streams: pool.streams().clone(),
+            shutdown: self.shutdown.clone(),
+            max_message_bytes: config.rpc_max_message_bytes as usize,
+            running: Running::new(self.in_force.subscribe(), reload_source)
+                .with_unavailable(self.unavailable.subscribe()),
+        }
+    }
+
+    /// Builds the request stack, and installs the program's `services` and the built-in ones.
+    pub(super) fn build_stack(
+        &self,
+        parts: &Parts,
+        membership: &Membership,
+        mut services: Vec<LocalService>,
+    ) -> Result<Arc<Stack>, StartError> {
+        let stack = Stack::new(
+            parts.router.clone(),
+            Gateway::new(parts.clone(), self.metrics.clone(), self.config.metrics_require_auth),
+            parts.limits.clone(),
+            self.audit.clone(),
+            self.config.rpc_stream_idle_timeout,
+            self.shutdown.clone(),
+            &self.metrics,
+        );
+        services.extend(rpc::built_in(parts)?);
+        services.push(rpc::policy::service(parts, membership.policy.clone())?);
+        services.push(rpc::tunnel_end::service(stack.in_flight.clone())?);
+        parts.router.registry().install(services)?;
+        Ok(Arc::new(stack))
+    }
+
+    /// Applies the configuration, accepts other nodes, and publishes this one.
+    pub(super) async fn serve_peers(
+        &self,
+        ports: Ports,
+        routing: &Routing,
+        parts: Parts,
+        stack: Arc<Stack>,
+        membership: Membership,
+        prepared: Prepared,
+    ) -> Result<(Node, Opening), StartError> {
+        let Membership { gossip, task: gossip_task, file, keeper_ended, policy, wait } = membership;
+        let export_findings = rpc::insight::export_findings(parts.clone(), &self.metrics).boxed();
+        let server = self.server(ports.threads, &stack, &parts);
+        let publisher = self.publisher(routing, &parts, &policy);
+        let reloadable = LiveParts {
+            limits: parts.limits.clone(),
+            auth: routing.auth.clone(),
+            upstreams: parts.upstreams.clone(),
+            stack: stack.clone(),
+            server: server.clone(),
+            publisher: publisher.clone(),
+        };
+        let live = Live::new(self.in_force.clone(), self.unavailable.clone(), reloadable, &self.metrics);
+        let listeners = live.start(prepared).await?;
+        if self.config.peer_stream_enabled && !self.is_alone {
+            let registry = routing.registry.clone();
+            let is_unary = Arc::new(move |path: &str| registry.is_unary(path));
+            parts.streams.switch_on(
+                calls_of_peers(stack.clone()),
+                is_unary,
+                self.address(),
+                self.shutdown.clone(),
+            );
+        }
+        let server_task = tokio::spawn(server.clone().run(ports.listener, ports.local, ports.watch));
+        let running = NodeParts {
+            insight: stack.insight().clone(),
+            live: live.clone(),
+            publisher,
+            renewer: (!self.is_alone)
+                .then(|| (self.renewer(routing, &gossip), self.renewals.clone(), parts.enrolment)),
+            ca_keeper: self.ca_keeper(routing, &gossip),
+            memory: (!self.is_alone).then(|| Memory::new(file, self.id.name.clone(), gossip.view())),
+            gossip,
+            gossip_task,
+            keeper_ended,
+            registry: routing.registry.clone(),
+            upstreams: parts.upstreams,
+            pool: routing.pool.clone(),
+            limits: parts.limits,
+            audit: parts.audit,
+            tracer: routing.tracer.clone(),
+            metrics: self.metrics.clone(),
+            shutdown: ports.shutdown,
+            server: server.clone(),
+            listening: self.listening,
+        };
+        let node = Node::start(running, server_task).await?;
+        Ok((node, Opening { server, listeners, live, policy, wait, export_findings }))
+    }
+
+    /// Waits for the policy and the routes, and then opens the listeners.
+    pub(super) async fn serve_clients(self, node: &mut Node, opening: Opening) {
+        if !self.is_alone {
+            node.stay_reachable(self.config);
+        }
+        node.follow_policy(opening.policy, opening.wait).await;
+        opening.server.set_ready();
+        opening.server.open_listeners(opening.listeners);
+        tokio::spawn(opening.export_findings);
+        tokio::spawn(opening.live.retry_unavailable(self.shutdown));
+        tracing::info!(
+            target: "p2p_node::app::builder",
+            node = %self.id.name,
+            cluster = %self.cluster,
+            role = %self.id.role,
+            address = %self.listening,
+            advertised = %node.advertised(),
+            "listening"
+        );
+    }
+
+    fn server(&self, threads: CallThreads, stack: &Arc<Stack>, parts: &Parts) -> Arc<Server> {
+        Server::on_threads(
+            threads,
+            stack.clone(),
+            security(&self.config, &self.identity, &self.cluster),
+            parts.revocations.clone(),
+            ServerLimits::from(&self.config),
+            parts.gossip.view(),
+            &self.metrics,
+        )
+    }
+
+    fn publisher(&self, routing: &Routing, parts: &Parts, policy: &PolicyKeeper) -> Arc<Publisher> {
+        Arc::new(Publisher::new(
+            (self.identity.clone(), parts.issuer.clone(), self.anchors.clone()),
+            parts.gossip.clone(),
+            routing.registry.clone(),
+            (self.advertised.clone(), self.config.relay_enabled),
+            (self.config.zone.clone(), self.config.labels.clone()),
+            policy.standing(),
+            &self.metrics,
+        ))
+    }
+
+    fn renewer(&self, routing: &Routing, gossip: &Gossip) -> Renewer {
+        Renewer {
+            identity: self.identity.clone(),
+            pool: routing.pool.clone(),
+            view: gossip.view(),
+            seeds: self.config.coordinator_addresses.clone(),
+            names: certificate::names(&self.config, &self.advertised),
+            ttl: self.config.enrolled_certificate_ttl,
+        }
+    }
+
+    fn ca_keeper(&self, routing: &Routing, gossip: &Gossip) -> CaKeeper {
+        CaKeeper {
+            identity: self.identity.clone(),
+            anchors: self.anchors.clone(),
+            pool: routing.pool.clone(),
+            view: gossip.view(),
+            metrics: self.metrics.register(CaMetrics::register),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct DataPlane(Arc<Router>);
+
+impl Enforcer for DataPlane {
+    fn enforce(&self, state: PolicyState) {
+        // Providers first: a node that opens must not send a call to one that the policy excludes.
+        self.0.registry().set_policy(state.policy().cloned());
+        self.0.auth().set_cluster_policy(state);
+    }
+}
+
+/// Handles calls that arrive over peer streams with the same stack as all others.
+fn calls_of_peers(stack: Arc<Stack>) -> peer::stream::Service {
+    Arc::new(move |connection, request| {
+        let stack = stack.clone();
+        Box::pin(async move { stack.answer(connection, request).await.map(Body::new) })
+    })
+}

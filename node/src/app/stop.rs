@@ -1,0 +1,170 @@
+//! The steps of a stop. Inbound calls may need the host's listeners, so those close last.
+
+use super::{node::NodeParts, publish::Departure};
+use crate::{
+    server::{
+        drain::{STREAM_GRACE, TUNNEL_FLUSH},
+        in_flight::POLL_INTERVAL,
+    },
+    shutdown::Phase,
+};
+use futures_util::future::join_all;
+use p2p_core::{
+    NodeId,
+    stop::{Direction, LEAVE_MIN, Step},
+};
+use p2p_proto::v1::{AwaitCallsRequest, tunnel_end_service_client::TunnelEndServiceClient};
+use p2p_transport::liveness::beside;
+use std::time::{Duration, Instant};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+
+/// Apache HttpClient reuses a connection without checking it for this long.
+const KEEP_ALIVE_PAUSE: Duration = Duration::from_secs(2);
+/// How long requests may still arrive after the GOAWAY.
+const LAST_REQUESTS: Duration = Duration::from_millis(500);
+/// Timeout for leaving the cluster.
+const FAREWELL: Duration = Duration::from_secs(1);
+
+/// The longest time from the announcement that a node is leaving to its exit.
+fn longest_exit(grace: Duration) -> Duration {
+    Step::Leave(Direction::Inbound).timeout(grace).saturating_add(grace).saturating_add(LEAVE_MIN + FAREWELL)
+}
+
+/// The longest time that a stop takes.
+pub(super) fn longest(grace: Duration) -> Duration {
+    longest_exit(grace).saturating_add(grace)
+}
+
+pub(super) struct Stop<'a> {
+    node: &'a NodeParts,
+    grace: Duration,
+}
+
+impl<'a> Stop<'a> {
+    pub(super) fn new(node: &'a NodeParts) -> Self {
+        Self { node, grace: node.live.config().shutdown_grace }
+    }
+
+    /// Saves the present members for the next start, before others stop, too.
+    pub(super) async fn save_members(&self) {
+        if let Some(memory) = &self.node.memory {
+            memory.save().await;
+        }
+    }
+
+    /// Serves as a last resort until the calls now in flight have ended or expired.
+    pub(super) async fn finish(&self) {
+        if self.may_carry_calls() {
+            self.node.publisher.announce(Departure::Stopping).await;
+            timeout(self.grace, self.await_calls(Step::Finish)).await.ok();
+        }
+    }
+
+    /// Has other nodes send no more calls, and keeps the listeners open while this host's servers and clients need them.
+    pub(super) async fn leave(&self) {
+        let NodeParts { server, publisher, gossip, shutdown, .. } = self.node;
+        let began = Instant::now();
+        shutdown.advance(Phase::Leaving);
+        publisher.announce(Departure::Leaving { exits_within: longest_exit(self.grace) }).await;
+        // A refusal was logged just now.
+        gossip.announce_leaving().await.ok();
+        sleep(LEAVE_MIN).await;
+
+        let inbound = Step::Leave(Direction::Inbound);
+        server.in_flight().wait(inbound, began, self.grace).await;
+        while server.expects_requests(KEEP_ALIVE_PAUSE) && began.elapsed() < inbound.timeout(self.grace) {
+            sleep(POLL_INTERVAL).await;
+        }
+
+        // No announcement keeps this host's own clients away from its servers.
+        server.drain_listeners_of_local_services();
+        sleep(POLL_INTERVAL).await;
+        server.in_flight().wait(Step::Leave(Direction::Local), began + LEAVE_MIN, self.grace).await;
+
+        // Other nodes hold calls until then, even if this one never returns.
+        let rest = if self.may_carry_calls() { self.grace } else { Duration::ZERO };
+        publisher.announce(Departure::Leaving { exits_within: began.elapsed().saturating_add(rest) }).await;
+    }
+
+    /// Stops accepting, and waits until the `server` has no connections, or only those of expired calls.
+    pub(super) async fn cut_over(&self, server: JoinHandle<()>) {
+        let NodeParts { gossip, pool, shutdown, tracer, .. } = self.node;
+        let began = Instant::now();
+        shutdown.advance(Phase::Draining);
+        // Gossip streams would never end by themselves.
+        if timeout(FAREWELL, gossip.leave()).await.is_err() {
+            tracing::warn!("gossip did not leave the cluster in time");
+        }
+        let closed = async {
+            if !server.is_finished() && server.await.is_err() {
+                tracing::warn!("the server task panicked");
+            }
+            // Calls that arrived over connections dialled by this node.
+            pool.streams().ended().await;
+        };
+        let release = async {
+            sleep(LAST_REQUESTS).await;
+            pool.release_own_tunnels();
+        };
+        tokio::select! {
+            biased;
+            () = beside(release, closed) => {}
+            _ = timeout(self.grace, self.only_expired_calls_remain()) => {
+                tracing::warn!(grace_seconds = self.grace.as_secs(), "calls in flight did not finish; ending them");
+            }
+        }
+        if timeout(self.grace.saturating_sub(began.elapsed()), tracer.close()).await.is_err() {
+            tracing::warn!("the trace collector did not accept the last spans in time");
+        }
+    }
+
+    /// Ends everything.
+    pub(super) async fn exit(&self, background: impl IntoIterator<Item = JoinHandle<()>>) {
+        self.node.shutdown.advance(Phase::Stopped);
+        background.into_iter().for_each(|task| task.abort());
+        self.node.upstreams.close();
+        self.node.pool.close();
+        tokio::join!(self.node.audit.flush(), self.node.insight.flush());
+        tracing::info!("stopped");
+    }
+
+    fn may_carry_calls(&self) -> bool {
+        !self.node.server.in_flight().is_empty() || !self.node.pool.tunnel_ends().is_empty()
+    }
+
+    /// Never resolves without an expired call: what then keeps a connection open is a response that is still being sent.
+    async fn only_expired_calls_remain(&self) {
+        let began = Instant::now();
+        let (has_expired, ()) = tokio::join!(self.await_calls(Step::CutOver), sleep(STREAM_GRACE));
+        if has_expired != Some(true) {
+            return std::future::pending().await;
+        }
+        // Those that have arrived since.
+        self.node.server.in_flight().wait(Step::CutOver, began, self.grace).await;
+        sleep(TUNNEL_FLUSH).await;
+    }
+
+    /// Waits for this node's calls, and for those that it may relay. Returns whether one has expired, if all ends have told.
+    async fn await_calls(&self, step: Step) -> Option<bool> {
+        let ends = self.node.pool.tunnel_ends();
+        let (own, relayed) = tokio::join!(
+            self.node.server.in_flight().wait(step, Instant::now(), self.grace),
+            join_all(ends.iter().map(|end| self.await_calls_at(end, step)))
+        );
+        relayed.into_iter().try_fold(own, |any, has_expired| Some(any | has_expired?))
+    }
+
+    async fn await_calls_at(&self, end: &NodeId, step: Step) -> Option<bool> {
+        let address = self.node.gossip.view().borrow().members.get(end)?.address?;
+        let connection = self.node.pool.get(end, address).await.ok()?;
+        let mut request = tonic::Request::new(AwaitCallsRequest::default());
+        request.get_mut().grace_ms = self.grace.as_millis().try_into().ok()?;
+        request.get_mut().cutting_over = step == Step::CutOver;
+        request.set_timeout(longest(self.grace));
+        let response = TunnelEndServiceClient::new(connection.channel()).await_calls(request).await;
+        Some(response.ok()?.into_inner().overdue)
+    }
+}

@@ -1,0 +1,49 @@
+//! `p2p.v1.TunnelEndService`: tells a stopping relay when the calls that it may carry have ended.
+
+use crate::{
+    registry::{LocalService, ServiceError},
+    schema::Schema,
+    server::in_flight::InFlight,
+};
+use p2p_core::stop::Step;
+use p2p_proto::v1::{
+    AwaitCallsRequest, AwaitCallsResponse,
+    tunnel_end_service_server::{TunnelEndService, TunnelEndServiceServer},
+};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+/// Each wait polls all calls. A node has few relays, and one that is refused only takes longer to stop.
+const WAITS_MAX: usize = 8;
+
+pub(crate) fn service(calls: InFlight) -> Result<LocalService, ServiceError> {
+    let server = TunnelEndServiceServer::new(TunnelEnd { calls, waits: Semaphore::new(WAITS_MAX) });
+    LocalService::new(decompressing!(server), Arc::new(Schema::built_in(p2p_proto::DESCRIPTORS)))
+}
+
+#[derive(Debug)]
+struct TunnelEnd {
+    calls: InFlight,
+    waits: Semaphore,
+}
+
+#[tonic::async_trait]
+impl TunnelEndService for TunnelEnd {
+    async fn await_calls(
+        &self,
+        request: Request<AwaitCallsRequest>,
+    ) -> Result<Response<AwaitCallsResponse>, Status> {
+        let _permit = self
+            .waits
+            .try_acquire()
+            .map_err(|_| Status::resource_exhausted("too many relays are waiting"))?;
+        let request = request.into_inner();
+        let step = if request.cutting_over { Step::CutOver } else { Step::Finish };
+        let grace = Duration::from_millis(request.grace_ms.into());
+        Ok(Response::new(AwaitCallsResponse { overdue: self.calls.wait(step, Instant::now(), grace).await }))
+    }
+}
