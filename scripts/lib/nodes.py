@@ -97,7 +97,7 @@ class Process:
                 raise Trouble(f"{self.name} has exited ({self.child.returncode}):\n{log.read()[-2000:]}")
         return True
 
-    def stop(self, how=signal.SIGTERM, patience=15):
+    def stop(self, how=signal.SIGTERM, patience=30):
         if self.child.poll() is None:
             self.child.send_signal(how)
             try:

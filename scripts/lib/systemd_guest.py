@@ -1,4 +1,7 @@
-"""What check_systemd.py runs in its machine. The unit's node joins a coordinator that has a gRPC service and Redis."""
+"""What check_systemd.py runs in its machine. The unit's node joins a coordinator that has a gRPC service and Redis.
+
+The unit's own service connects to Redis for each call, as a web application does to its database.
+"""
 
 import socket
 import subprocess
@@ -25,13 +28,15 @@ advertise_addresses: [127.0.0.1]
 listen_socket: /run/c-1.sock
 ssl_cert_file: c-1_cert.pem
 ssl_key_file: c-1_key.pem
+listeners: [{listen: "127.0.0.1:8010"}]
 services:
   - {name: shop.Echo, upstream: "http://127.0.0.1:50051", reflection: false, health: tcp}
   - {name: db.cache, upstream: "tcp://127.0.0.1:6379"}
 """
-POLICY = """workloads: {shop: {nodes: [w-1], user: root}}
+POLICY = """workloads: {shop: {nodes: [w-1, c-1], user: root}}
 access: [{methods: ["*"], allow: ["workload:shop"]}]
 """
+CART = '{name: shop.Cart, upstream: "http://127.0.0.1:50051", reflection: false, health: tcp}'
 GRPC_LISTENER = '{listen: "127.0.0.1:8000"}'
 LISTENERS = f'{GRPC_LISTENER}, {{listen: "127.0.0.1:16379", service: db.cache}}'
 
@@ -73,6 +78,17 @@ def ping() -> socket.socket:
     return connection
 
 
+def serve_checkout(request: bytes, _context: object) -> bytes:
+    time.sleep(0.5)
+    ping().close()
+    return request
+
+
+def check_out() -> None:
+    with open_channel("127.0.0.1:8010") as channel:
+        channel.unary_unary("/shop.Cart/CheckOut")(b"", timeout=TIMEOUT)
+
+
 @contextmanager
 def load() -> Iterator[None]:
     """Runs clients without retries beside an idle connection, and raises the first error of any."""
@@ -87,7 +103,7 @@ def load() -> Iterator[None]:
         return waits
 
     with open_channel() as port, open_channel("unix:/run/p2p/node.sock") as local, ping(), ThreadPoolExecutor() as pool:
-        requests = [lambda: call(port), lambda: call(local), call_once, lambda: ping().close()]
+        requests = [lambda: call(port), lambda: call(local), call_once, lambda: ping().close(), check_out, check_out]
         clients = [pool.submit(repeat, request) for request in requests]
         try:
             yield
@@ -125,7 +141,18 @@ def join_with_the_released_package() -> None:
 
 def upgrade() -> None:
     install("new")
+    # Its process still is the released one, which holds calls for only 5 s.
+    sh("systemctl restart c-1")
+    sh(f"{CTL} config set services '[{CART}]' --reload")
+    wait_for(lambda: "shop.Cart" in sh(f"{ADMIN} services list"), "the service", TIMEOUT, pause=1)
     call_once()
+
+
+def obey_the_policy_for_services() -> None:
+    process = unit("MainPID")
+    sh("printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin /usr/sbin/policy-rc.d")
+    sh("dpkg --install /mnt/new.deb && rm /usr/sbin/policy-rc.d")
+    expect(unit("MainPID"), process, "the process")
 
 
 def restart_under_load() -> None:
@@ -195,6 +222,8 @@ def main() -> None:
         raise Trouble("this changes its machine; run check_systemd.py")
     methods = {"Say": grpc.unary_unary_rpc_method_handler(lambda request, _: request)}
     server = grpc.server(ThreadPoolExecutor(), [grpc.method_handlers_generic_handler("shop.Echo", methods)])
+    cart = {"CheckOut": grpc.unary_unary_rpc_method_handler(serve_checkout)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("shop.Cart", cart)])
     server.add_insecure_port("127.0.0.1:50051")
     server.add_insecure_port("unix:/tmp/echo.sock")
     server.start()
@@ -202,6 +231,7 @@ def main() -> None:
         for step in (
             join_with_the_released_package,
             upgrade,
+            obey_the_policy_for_services,
             name_the_hardening,
             release_a_removed_listener,
             return_after_a_crash,

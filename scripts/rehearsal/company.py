@@ -46,7 +46,7 @@ SERVICE_OF = {
     "cache": "db.cache",
     **dict.fromkeys(["post", "checkout", "upload", "poll", "websocket"], "shop-api"),
 }
-WEB = ["post:steady", "upload:brief", "websocket:steady"]
+WEB = ["post:steady", "checkout:steady", "poll:busy", "upload:brief", "websocket:steady"]
 NEED_DATABASE = ("sql", "checkout")
 STEADY = ["unary:steady", "watch:steady", "sql:steady", "cache:steady"]
 BRIEF = ["unary:brief", "sql:brief", "cache:brief"]
@@ -254,6 +254,7 @@ class Company:
         providers = self.providers[SERVICE_OF[request.kind]]
         ends = [request.provider] if request.is_on_stream else [it.name for it in providers]
         is_relayed = any(it.behind_nat and it.name in ends for it in providers)
+        is_relayed |= request.kind in NEED_DATABASE and self.primary.behind_nat
         return host.name in (self.entry_of(request), *ends) or (is_relayed and host in self.coordinators)
 
     def needs(self, request: Request, host: Host) -> bool:

@@ -1,0 +1,151 @@
+"""A node restarts under an application whose requests call another service through the same node."""
+
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from nodes import free_ports, wait_for
+
+from .service_manager import ServiceManager
+
+# Less than shutdown_grace, so a request that waits for a long poll fails.
+TIMEOUT = 9
+
+
+def post(connection, path="/"):
+    connection.request("POST", path)
+    response = connection.getresponse()
+    return response.status, response.read()
+
+
+def post_once(port, path="/", timeout=TIMEOUT):
+    with closing(HTTPConnection("127.0.0.1", port, timeout=timeout)) as connection:
+        return post(connection, path)
+
+
+class Shop:
+    """hub provides the TCP service db.orders, and app provides api. Each node has listeners for both."""
+
+    def __init__(self, new_cluster, stack, restarted, is_relayed=False):
+        self.cluster = new_cluster("hub", "app", "web")
+        self.manager = ServiceManager(stack)
+        self.polled = threading.Event()
+        self.api = dict(zip(["hub", "app", "web"], free_ports(3), strict=True))
+        self.db = dict(zip(self.api, free_ports(3), strict=True))
+        port = self.serve(stack)
+        settings = {
+            "hub": {"services": [{"name": "db.orders", "upstream": f"tcp://127.0.0.1:{port}"}]},
+            "app": {"services": [{"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{port}"}]},
+            "web": {"relay_enabled": False},
+        }
+        if is_relayed:
+            settings["app"] |= {"outbound_only": True, "advertise_addresses": []}
+        self.nodes = {}
+        for name, own in settings.items():
+            own["listeners"] = [
+                {"listen": self.api[name], "service": "api", "protocol": "http"},
+                {"listen": self.db[name], "service": "db.orders"},
+            ]
+            before = self.manager.environment if name == restarted else []
+            self.nodes[name] = self.cluster.start(name, settings=own, before=before)
+            wait_for(self.nodes[name].ready, f"{name} is ready")
+        self.restart = partial(self.manager.restart, self.nodes[restarted])
+        workloads = f'workloads: {{shop: {{nodes: ["*"], user: {os.geteuid()}}}}}'
+        Path("policy.yaml").write_text(f'{workloads}\naccess: [{{methods: ["*"], allow: ["workload:shop"]}}]')
+        self.cluster.p2pctl("policy", "apply", "policy.yaml")
+        wait_for(lambda: all(post_once(it, "/checkout")[0] == 200 for it in self.api.values()), "a checkout")
+
+    def serve(self, stack):
+        shop = self
+
+        class Handler(BaseHTTPRequestHandler):
+            protocol_version = "HTTP/1.1"
+
+            def do_POST(self):
+                if self.path == "/poll":
+                    shop.polled.set()
+                    self.rfile.read()
+                    return
+                if self.path == "/checkout":
+                    time.sleep(0.3)
+                    post_once(shop.db["app"])
+                self.wfile.write(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
+
+            def handle(self):
+                with suppress(ConnectionResetError):
+                    super().handle()
+
+        server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
+        server.socket.listen(128)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        stack.callback(server.shutdown)
+        return server.server_port
+
+    def poll(self, node):
+        response = ThreadPoolExecutor().submit(post_once, self.api[node], "/poll", 60)
+        assert self.polled.wait(30)
+        return response
+
+
+@contextmanager
+def load(requests, pause=0.05):
+    """Repeats each request from before the block until after it. All must succeed."""
+    done = threading.Event()
+
+    def repeat(request):
+        is_last = False
+        while not is_last:
+            is_last = done.is_set()
+            assert request() == (200, b"")
+            time.sleep(pause)
+
+    with ThreadPoolExecutor(len(requests)) as pool:
+        clients = []
+        for request in requests:
+            clients.append(pool.submit(repeat, request))
+            time.sleep(0.15)
+        try:
+            yield
+        finally:
+            done.set()
+    for client in clients:
+        client.result()
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_a_request_reaches_its_database_while_the_node_restarts(new_cluster, stack, is_relayed):
+    shop = Shop(new_cluster, stack, "app", is_relayed)
+    with load([partial(post_once, shop.api[it], "/checkout") for it in ("app", "app", "web", "web")]):
+        shop.restart()
+
+
+@pytest.mark.parametrize(("restarted", "is_relayed"), [("web", False), ("app", True), ("hub", True)])
+def test_a_long_poll_holds_up_no_other_request(new_cluster, stack, restarted, is_relayed):
+    shop = Shop(new_cluster, stack, restarted, is_relayed)
+    shop.poll("web")
+    with load([partial(post_once, port) for port in (*shop.api.values(), *shop.db.values())], pause=0.2):
+        shop.restart()
+
+
+def test_a_client_that_pauses_between_requests_loses_none(new_cluster, stack):
+    shop = Shop(new_cluster, stack, "web")
+    connections = [HTTPConnection("127.0.0.1", shop.api["web"], timeout=TIMEOUT) for _ in range(10)]
+    with load([partial(post, it) for it in connections], pause=1.5):
+        shop.restart()
+
+
+def test_a_drain_can_end_a_long_poll(new_cluster, stack):
+    shop = Shop(new_cluster, stack, "app")
+    poll = shop.poll("web")
+    shop.cluster.p2pctl("services", "drain", "api", "--wait=3s", "--end-streams", at=shop.nodes["app"].address)
+    status, problem = poll.result()
+    assert status == 502
+    assert b"may have been processed" in problem
