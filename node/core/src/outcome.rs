@@ -157,16 +157,21 @@ impl CallOutcome {
 
     /// Its row of the table.
     pub fn class(self) -> Class {
-        let [failed, span_error, endpoint_error] = match self {
-            Self::Success | Self::ClientError | Self::Denied | Self::Planned => [false; 3],
-            Self::Cancelled => [false, false, true],
-            Self::Unimplemented => [false, true, true],
-            Self::Overloaded => [true, false, true],
-            Self::Timeout | Self::ServerError(_) | Self::Reset => [true; 3],
+        match self {
+            Self::Success | Self::ClientError | Self::Denied | Self::Planned => {
+                Class { failed: false, span_error: false, endpoint_error: false }
+            }
+            Self::Cancelled => Class { failed: false, span_error: false, endpoint_error: true },
+            Self::Unimplemented => Class { failed: false, span_error: true, endpoint_error: true },
+            Self::Overloaded => Class { failed: true, span_error: false, endpoint_error: true },
+            Self::Timeout | Self::ServerError(_) | Self::Reset => {
+                Class { failed: true, span_error: true, endpoint_error: true }
+            }
             // Harmless while another endpoint takes the call.
-            Self::ConnectFailure | Self::Refused => [true, true, false],
-        };
-        Class { failed, span_error, endpoint_error }
+            Self::ConnectFailure | Self::Refused => {
+                Class { failed: true, span_error: true, endpoint_error: false }
+            }
+        }
     }
 }
 

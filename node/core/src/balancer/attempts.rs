@@ -98,6 +98,7 @@ impl Attempts {
     }
 
     /// The cheapest endpoint, for the first attempt.
+    #[deprecated(note = "use `Picker::pick` and `first_at`, which also take turns")]
     pub fn first(&mut self, look: impl Fn(usize) -> Candidate, rng: &mut impl Rng) -> Option<usize> {
         self.tiers.choose(&[], look, rng).map(|endpoint| self.first_at(endpoint))
     }
@@ -173,5 +174,58 @@ fn without_trials(look: impl Fn(usize) -> Candidate) -> impl Fn(usize) -> Candid
             Candidate { gate: Gate::Shut { left: Duration::ZERO }, cost }
         }
         candidate => candidate,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+
+    fn free(_: usize) -> Candidate {
+        Candidate { cost: 1.0, gate: Gate::Free }
+    }
+
+    #[test]
+    fn an_idempotent_call_finds_the_one_healthy_endpoint_and_no_other_runs_twice() {
+        for seed in 0..5000 {
+            let rng = &mut StdRng::seed_from_u64(seed);
+            let faults = [(); 4].map(|()| RetryReason::ALL[rng.random_range(0..RetryReason::ALL.len())]);
+            let healthy = rng.random_range(0..4);
+            let is_idempotent = rng.random();
+            let mut attempts = Attempts::new(Tiers { local: 1, near: 2, far: 1 }, is_idempotent);
+            let mut next = Some(attempts.first_at(rng.random_range(0..4)));
+            let mut stalled = Vec::new();
+            while let Some(at) = next.filter(|at| *at != healthy) {
+                next = if faults[at] == RetryReason::Stalled {
+                    assert_eq!(attempts.hedge(&[(at, Progress::Live)], faults[at], free, rng), None);
+                    stalled.push((at, Progress::Stalled));
+                    attempts.hedge(&stalled, faults[at], free, rng)
+                } else {
+                    attempts.retry(at, faults[at], free, rng)
+                };
+            }
+            let runs =
+                attempts.tried().iter().filter(|at| **at == healthy || faults[**at].is_possibly_processed());
+            assert!(
+                if is_idempotent { next.is_some() } else { runs.count() == 1 },
+                "seed {seed}: {attempts:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn attempts_are_bounded_and_a_sole_endpoint_gets_one_second_chance() {
+        let count = |far, idempotent, reason| {
+            let rng = &mut StdRng::seed_from_u64(0);
+            let mut attempts = Attempts::new(Tiers { local: 1, near: 0, far }, idempotent);
+            let first = attempts.first_at(0);
+            std::iter::successors(Some(first), |failed| attempts.retry(*failed, reason, free, rng)).count()
+        };
+        assert_eq!(count(9, true, RetryReason::Lost), 5);
+        assert_eq!(count(9, false, RetryReason::Lost), 1);
+        assert_eq!(count(9, false, RetryReason::Refused), ATTEMPTS_MAX);
+        assert_eq!(count(0, false, RetryReason::Closed), 2);
+        assert_eq!(count(0, true, RetryReason::NotSent), 1);
     }
 }

@@ -35,7 +35,11 @@ pub struct Ticket {
     pub(super) key: Option<u64>,
     /// Whether it counts as load.
     pub is_busy: bool,
+    /// Whether it has no outcome yet.
     is_pending: bool,
+    is_waiting: bool,
+    /// Whether it has turned out to be something like a long poll, whose time says nothing about the endpoint.
+    is_overtaken: bool,
 }
 
 /// The state of an endpoint, for display.
@@ -60,6 +64,8 @@ pub(super) struct Look {
     pub(super) is_failing: bool,
     /// Whether it is ejected although it can be reached.
     pub(super) is_outlier: bool,
+    /// Whether it has an old HTTP request that no later one has overtaken.
+    pub(super) may_hold_poll: bool,
 }
 
 /// One endpoint as seen from this node. It takes memory only once there is something to know: in a large cluster, a node never
@@ -97,6 +103,23 @@ impl State {
         match self.condition.gate(self.breaker.circuit.gate(now)) {
             Gate::Free | Gate::Trial if self.is_stopping => Gate::Shut { left: Duration::ZERO },
             gate @ (Gate::Free | Gate::Trial | Gate::Shut { .. }) => gate,
+        }
+    }
+
+    fn stop_waiting(&mut self, now: Moment, method: &MethodState, ticket: &mut Ticket) {
+        if std::mem::take(&mut ticket.is_waiting)
+            && let Some(history) = self.methods.get_mut(&method.id)
+        {
+            ticket.is_overtaken = !history.stop_waiting(now, ticket.began);
+        }
+        let was_busy = std::mem::take(&mut ticket.is_busy) && !ticket.is_overtaken;
+        self.busy = self.busy.saturating_sub(was_busy.into());
+    }
+
+    /// An HTTP request that `began` then has succeeded, so those that were already of that `age` hold nothing up.
+    fn overtake(&mut self, now: Moment, began: Moment, age: Duration) {
+        for history in self.methods.values_mut().filter(|it| it.waited(began) > age) {
+            self.busy = self.busy.saturating_sub(history.overtake(now));
         }
     }
 
@@ -169,13 +192,15 @@ impl EndpointState {
         let responds = state.condition == Condition::Responsive;
         let is_outlier =
             responds && matches!(state.breaker.ejection, Some(Ejection::Errors(_) | Ejection::Broken));
-        Look { candidate, history, is_failing, is_outlier }
+        let may_hold_poll =
+            usual.poll_age().is_some_and(|age| state.methods.values().any(|it| it.waited(now) > age));
+        Look { candidate, history, is_failing, is_outlier, may_hold_poll }
     }
 
     /// Records the start of a call, which must be followed by [`Self::end`].
     pub fn begin(&self, now: Moment, method: &MethodState, workload: Workload, key: Option<u64>) -> Ticket {
         let is_busy = workload == Workload::Unary
-            || (workload == Workload::Unknown && lock(&method.usual).latency.is_known());
+            || (workload == Workload::Unknown && lock(&method.usual).is_like_unary());
         let mut state = self.state();
         let ahead = state.ahead();
         state.busy += u32::from(is_busy);
@@ -183,7 +208,16 @@ impl EndpointState {
             state.methods.pop_first();
         }
         state.methods.entry(method.id).or_default().begin(now);
-        Ticket { began: now, trial: state.breaker.circuit.begin(now), ahead, key, is_busy, is_pending: true }
+        Ticket {
+            began: now,
+            trial: state.breaker.circuit.begin(now),
+            ahead,
+            key,
+            is_busy,
+            is_pending: true,
+            is_waiting: true,
+            is_overtaken: false,
+        }
     }
 
     /// Records that a call no longer loads the endpoint, though it may stay open.
@@ -191,6 +225,13 @@ impl EndpointState {
         if std::mem::take(&mut ticket.is_busy) {
             let mut state = self.state();
             state.busy = state.busy.saturating_sub(1);
+        }
+    }
+
+    /// [`Self::release`] for an HTTP request whose response has begun. It no longer counts as waiting either.
+    pub fn respond(&self, now: Moment, method: &MethodState, ticket: &mut Ticket) {
+        if ticket.is_waiting {
+            self.state().stop_waiting(now, method, ticket);
         }
     }
 
@@ -205,11 +246,17 @@ impl EndpointState {
     ) -> Option<Change> {
         let usual = &mut *lock(&method.usual);
         let state = &mut *self.state();
-        state.busy = state.busy.saturating_sub(ticket.is_busy.into());
-        if let Some(history) = state.methods.get_mut(&method.id).filter(|_| ticket.is_pending) {
+        state.stop_waiting(now, method, ticket);
+        let is_abandoned_poll = ticket.is_overtaken && outcome == CallOutcome::Cancelled;
+        if let Some(age) = usual.poll_age().filter(|_| outcome == CallOutcome::Success) {
+            state.overtake(now, ticket.began, age);
+        }
+        if let Some(history) =
+            state.methods.get_mut(&method.id).filter(|_| ticket.is_pending && !is_abandoned_poll)
+        {
             history.end(now, ticket, outcome);
         }
-        match (outcome, took) {
+        match (outcome, took.filter(|_| !ticket.is_overtaken)) {
             (CallOutcome::Success, Some(took)) => {
                 state.load.observe(now, ticket.ahead.into(), took, &mut usual.latency);
                 state.latency =

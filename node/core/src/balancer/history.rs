@@ -23,6 +23,8 @@ pub(super) struct History {
     pending: u32,
     oldest: u32,
     oldest_since: Moment,
+    /// HTTP requests that began by then are no longer `pending`, since a later one has overtaken them.
+    overtaken: Option<Moment>,
 }
 
 impl History {
@@ -34,14 +36,33 @@ impl History {
         self.oldest += u32::from(now <= self.oldest_since);
     }
 
-    pub(super) fn end(&mut self, now: Moment, ticket: &Ticket, outcome: CallOutcome) {
-        self.pending = self.pending.saturating_sub(1);
-        self.oldest =
-            self.oldest.saturating_sub(u32::from(ticket.began <= self.oldest_since)).min(self.pending);
+    /// Records that a call no longer waits. Returns whether it still counted.
+    pub(super) fn stop_waiting(&mut self, now: Moment, began: Moment) -> bool {
+        let counts = Some(began) > self.overtaken;
+        if counts {
+            self.remove(now, 1, u32::from(began <= self.oldest_since));
+        }
+        counts
+    }
+
+    /// Stops counting its oldest calls, and returns their number.
+    pub(super) fn overtake(&mut self, now: Moment) -> u32 {
+        let count = self.oldest;
+        self.overtaken = Some(self.oldest_since);
+        self.remove(now, count, count);
+        count
+    }
+
+    fn remove(&mut self, now: Moment, count: u32, of_oldest: u32) {
+        self.pending = self.pending.saturating_sub(count);
+        self.oldest = self.oldest.saturating_sub(of_oldest).min(self.pending);
         if self.oldest == 0 {
             self.oldest = self.pending;
             self.oldest_since = self.oldest_since.max(now);
         }
+    }
+
+    pub(super) fn end(&mut self, now: Moment, ticket: &Ticket, outcome: CallOutcome) {
         self.proven_load = self.proven_load.max((outcome == CallOutcome::Success).then_some(ticket.ahead));
         let is_client_error = outcome == CallOutcome::ClientError;
         // A server may shed load with any status, but rare successes say little about its limit.

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 /// Added to every latency: differences below it are noise of the scheduler.
 const JITTER: Duration = Duration::from_millis(1);
+/// The same for HTTP, whose paths differ anyway. With [`TOLERANCE`], latencies within 5 ms are equal.
+const HTTP_JITTER: Duration = Duration::from_millis(20);
 /// The number of calls that a method's mean follows. While it lags behind a change, whichever endpoint gets the calls looks slow.
 const MEAN_WINDOW: f64 = 10.0;
 const INITIAL_VARIANCE: f64 = 0.1;
@@ -26,6 +28,7 @@ const INITIAL_INCREASE: f64 = 0.2;
 /// The latency of one method's calls that did not queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Baseline {
+    pub(super) is_http: bool,
     mean: f64,
     variance: f64,
     samples: f64,
@@ -46,7 +49,7 @@ impl Baseline {
 
     /// The logarithm of how much longer than usual a call took.
     fn excess(&self, took: Duration) -> f64 {
-        (took + JITTER).as_secs_f64().ln() - self.mean
+        (took + if self.is_http { HTTP_JITTER } else { JITTER }).as_secs_f64().ln() - self.mean
     }
 }
 
@@ -100,8 +103,13 @@ impl LoadModel {
     /// Records a successful call.
     pub(super) fn observe(&mut self, now: Moment, ahead: f64, took: Duration, usual: &mut Baseline) {
         if !usual.is_known() {
-            *usual =
-                Baseline { mean: usual.excess(took), variance: INITIAL_VARIANCE, samples: 1.0, peak: took };
+            *usual = Baseline {
+                mean: usual.excess(took),
+                variance: INITIAL_VARIANCE,
+                samples: 1.0,
+                peak: took,
+                ..*usual
+            };
         }
         if let Some(residual) = self.update(now, ahead, usual.excess(took), usual.variance) {
             usual.samples = WINDOW.min(usual.samples + 1.0);

@@ -1,13 +1,21 @@
 //! What is usual for one method over all its endpoints, which are compared with that.
 
 use super::{Rotation, history::WINDOW, load::Baseline, lock};
-use crate::Moment;
-use std::{sync::Mutex, time::Duration};
+use crate::{Moment, Protocol};
+use std::{
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 /// How long a call of a method that has never succeeded may take before it counts as overdue.
 const OVERDUE_UNMEASURED: Duration = Duration::from_secs(3);
 /// A busy host delays any call by this much.
 const OVERDUE_MIN: Duration = Duration::from_millis(50);
+/// Long polls raise the usual latency of their verb, so that alone would not tell them.
+const POLL_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// How long a large response makes the next ones of its method count as large.
 const LARGE_FOR: Duration = Duration::from_secs(300);
@@ -29,6 +37,7 @@ pub struct MethodState {
     pub(super) id: u64,
     pub(super) usual: Mutex<Usual>,
     large_response_at: Mutex<Option<Moment>>,
+    sends_bytes: AtomicBool,
     /// For calls that enter here.
     pub all_endpoints: Rotation,
     /// For calls that must stay at this node.
@@ -56,6 +65,16 @@ impl Usual {
         (self.errors + more) / (self.calls + 1.0)
     }
 
+    /// Whether its calls load their endpoints, although it has no schema.
+    pub(super) fn is_like_unary(&self) -> bool {
+        self.latency.is_http || self.latency.is_known()
+    }
+
+    /// After how long an HTTP request may be a long poll; `None` for other protocols.
+    pub(super) fn poll_age(&self) -> Option<Duration> {
+        self.latency.is_http.then(|| self.overdue(Workload::Unary).min(POLL_AGE_MAX))
+    }
+
     /// After how long a call is so late that its endpoint gets no further turns of others.
     pub(super) fn overdue(&self, workload: Workload) -> Duration {
         let unmeasured = if workload == Workload::Unary { OVERDUE_UNMEASURED } else { Duration::ZERO };
@@ -67,6 +86,23 @@ impl MethodState {
     /// `id` tells it from the other methods of its service.
     pub fn new(id: u64) -> Self {
         Self { id, ..Self::default() }
+    }
+
+    /// [`Self::new`], with the rules for the `protocol` of its service.
+    pub fn of(id: u64, protocol: Protocol) -> Self {
+        let method = Self::new(id);
+        lock(&method.usual).latency.is_http = protocol == Protocol::Http;
+        method
+    }
+
+    /// Records that a server of this TCP service has sent bytes.
+    pub fn note_bytes(&self) {
+        self.sends_bytes.store(true, Relaxed);
+    }
+
+    /// Whether one ever has.
+    pub fn sends_bytes(&self) -> bool {
+        self.sends_bytes.load(Relaxed)
     }
 
     /// Records that a response of this method is large enough to delay others on its connection.

@@ -23,8 +23,6 @@ mod picker;
 mod queues;
 mod silence;
 #[cfg(test)]
-mod simulation;
-#[cfg(test)]
 mod tests;
 
 pub use attempts::{ATTEMPTS_MAX, Attempts, Progress, RetryReason};
@@ -137,6 +135,14 @@ impl Tiers {
 
     fn count(self) -> usize {
         self.local + self.near + self.far
+    }
+
+    /// Ranks this node's endpoints with those of its zone, or with all if it has none. Statistics cannot show that one rare path
+    /// of an HTTP server is broken, so that must cost no more than the server's share.
+    #[must_use]
+    pub fn without_host(self, has_zone: bool) -> Self {
+        let near = if has_zone { self.local + self.near } else { self.count() };
+        Self { local: 0, near, far: self.count() - near }
     }
 
     /// The distance of an endpoint: 0 at this node, 1 in its zone, 2 elsewhere.

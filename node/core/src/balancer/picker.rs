@@ -1,9 +1,10 @@
 //! The endpoint for a call's first attempt: the one whose turn it is, unless a better one has earned that turn.
 
 use super::{
-    CHOICES, Candidate, EndpointState, Gate, LOCALITY, MethodState, Tiers, WEIGHT_MIN, Workload,
-    endpoint::{PENALTY, RELAY_COST},
+    CHOICES, Candidate, Choice, EndpointState, Gate, LOCALITY, MethodState, Tiers, WEIGHT_MIN, Workload,
+    endpoint::{Look, PENALTY, RELAY_COST},
     lock,
+    method::Usual,
 };
 use crate::Moment;
 use rand::{Rng, RngExt as _};
@@ -74,64 +75,121 @@ impl<'a> Picker<'a> {
             self.rotation.0.store(rng.random::<u32>().into(), Relaxed);
         }
         let usual = *lock(&self.method.usual);
-        let look = |index| get(index).state.look(now, self.method, &usual, get(index).relayed);
-        let weight = |index| get(index).weight;
-        let is_stream = self.workload == Workload::Stream;
-        let is_probe = rng.random_bool(PROBE_SHARE);
-
-        // 1. Whose turn is it?
-        let mut ejected = None;
-        let mut may_skip = is_stream && !is_probe;
-        let mut turns = self.rotation.turns(count, weight).map(|index| (index, look(index)));
-        let found = turns.by_ref().take(CHOICES).find(|(index, it)| {
-            ejected = ejected.or(it.is_outlier.then_some(*index));
-            let is_skipped = it.is_failing && std::mem::take(&mut may_skip);
-            it.candidate.gate == Gate::Trial || (it.candidate.gate == Gate::Free && !is_skipped)
-        });
-        let Some((turn, mut owner)) = found else {
-            return self.tiers.choose(&[], |index| look(index).candidate, rng);
+        let pick = Pick { call: self, get, now, usual, is_probe: rng.random_bool(PROBE_SHARE) };
+        let Some(turn) = pick.next_turn() else {
+            return self.tiers.choose(&[], |index| pick.look(index).candidate, rng);
         };
-        // A stream that ends early looks like one that is complete, so no endpoint can earn another's.
-        if is_stream || owner.candidate.gate == Gate::Trial {
-            return Some(turn);
+        if pick.is_owners_alone(&turn) {
+            return Some(turn.index);
         }
-        if is_probe && owner.is_failing && now >= owner.history.probe_at {
+        if pick.probes_failing_owner(&turn) {
             // Bad requests may come in step with the rotation.
-            turns.next();
-            return Some(turn);
+            pick.turns().next();
+            return Some(turn.index);
         }
+        let (chosen, lowest_cost) = pick.earner(&turn, rng);
+        Some(turn.of_ejected.filter(|_| pick.is_overloaded(lowest_cost)).unwrap_or(chosen))
+    }
+}
 
-        // 2. Has a nearer or cheaper endpoint earned it?
-        // A late call elsewhere is no reason to send more to an owner that hangs.
-        let is_timed = self.workload == Workload::Unary;
-        let waited = if is_timed { owner.history.waited(now) } else { Duration::ZERO };
-        let overdue = usual.overdue(self.workload);
-        let penalty = PENALTY * f64::from(waited > overdue);
-        let overdue = overdue.max(waited);
-        owner.candidate.cost += penalty;
-        let is_relayed = get(turn).relayed;
-        let earned = |index| {
-            let rival = look(index);
-            let Candidate { cost, gate } = rival.candidate;
-            let may_replace = !rival.is_failing && rival.history.may_replace(&owner.history, now, overdue);
-            // Its errors may come from the very calls that it would attract by being near.
-            let discount = LOCALITY * f64::from(self.tiers.of(index) < self.tiers.of(turn))
-                + RELAY_COST * f64::from(is_relayed && !get(index).relayed);
-            let cost = if rival.history.has_errors() { cost + discount } else { cost };
-            let cost = cost + penalty * f64::from(index == turn);
-            (gate == Gate::Free && (may_replace || index == turn)).then_some(cost)
+/// The endpoint whose turn it is.
+struct Turn {
+    index: usize,
+    owner: Look,
+    /// An ejected endpoint that can be reached, and whose turn was passed over.
+    of_ejected: Option<usize>,
+}
+
+/// One choice. Its methods are the rules of docs/design/routing.md.
+struct Pick<'p, 'a, G> {
+    call: &'p Picker<'a>,
+    get: G,
+    now: Moment,
+    usual: Usual,
+    /// Whether this call measures an owner again that would lose its turn.
+    is_probe: bool,
+}
+
+impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
+    fn look(&self, index: usize) -> Look {
+        let Subchannel { state, relayed, .. } = (self.get)(index);
+        state.look(self.now, self.call.method, &self.usual, relayed)
+    }
+
+    fn turns(&self) -> impl Iterator<Item = usize> {
+        self.call.rotation.turns(self.call.tiers.count(), |index| (self.get)(index).weight)
+    }
+
+    /// Available endpoints take turns. A stream passes over one that is failing.
+    fn next_turn(&self) -> Option<Turn> {
+        let mut of_ejected = None;
+        let mut may_skip = self.call.workload == Workload::Stream && !self.is_probe;
+        self.turns().take(CHOICES).find_map(|index| {
+            let owner = self.look(index);
+            of_ejected = of_ejected.or(owner.is_outlier.then_some(index));
+            let is_skipped = owner.is_failing && std::mem::take(&mut may_skip);
+            let is_available =
+                owner.candidate.gate == Gate::Trial || (owner.candidate.gate == Gate::Free && !is_skipped);
+            is_available.then_some(Turn { index, owner, of_ejected })
+        })
+    }
+
+    /// Nobody can earn a trial, or a stream: one that ends early looks like one that is complete.
+    fn is_owners_alone(&self, turn: &Turn) -> bool {
+        self.call.workload == Workload::Stream || turn.owner.candidate.gate == Gate::Trial
+    }
+
+    fn probes_failing_owner(&self, Turn { owner, .. }: &Turn) -> bool {
+        self.is_probe && owner.is_failing && self.now >= owner.history.probe_at
+    }
+
+    /// Only another call shows whether its client errors are its own, or whether an old request holds it up.
+    fn probes_doubted_owner(&self, Turn { owner, .. }: &Turn) -> bool {
+        self.is_probe && (owner.history.has_client_errors() || owner.may_hold_poll)
+    }
+
+    /// The owner, unless a nearer or cheaper endpoint has earned its turn; and the lowest cost among those.
+    fn earner(&self, turn: &Turn, rng: &mut impl Rng) -> Choice {
+        let tiers = self.call.tiers;
+        let (owners_cost, overdue) = self.owners_cost(turn);
+        let cost = |index| {
+            if index == turn.index { Some(owners_cost) } else { self.rivals_cost(index, turn, overdue) }
         };
-        let (best, cost) =
-            self.tiers.cheapest(CHOICES, earned, weight, rng).unwrap_or((turn, owner.candidate.cost));
-        let discount = LOCALITY * f64::from(self.tiers.of(turn).cmp(&self.tiers.of(best)) as i8);
-        let keeps_turn =
-            cost - discount >= owner.candidate.cost || (is_probe && owner.history.has_client_errors());
-        let chosen = if keeps_turn { turn } else { best };
+        let best = tiers.cheapest(CHOICES, cost, |index| (self.get)(index).weight, rng);
+        let (best, cost) = best.unwrap_or((turn.index, owners_cost));
+        let discount = LOCALITY * f64::from(tiers.of(turn.index).cmp(&tiers.of(best)) as i8);
+        let keeps_turn = cost - discount >= owners_cost || self.probes_doubted_owner(turn);
+        (if keeps_turn { turn.index } else { best }, cost)
+    }
 
-        // 3. An ejected endpoint keeps its turn if the others would time out under it, and fail more calls than it does.
-        let budget = self.timeout.zip(usual.latency.above_mean(0.0));
-        let is_overloaded =
-            cost > 2.0 && budget.is_some_and(|(timeout, mean)| 4.0 * cost > timeout.div_duration_f64(mean));
-        Some(ejected.filter(|_| is_overloaded).unwrap_or(chosen))
+    /// An owner with an overdue call costs more. Also returns how long a rival's call may have waited: a late one there is no
+    /// reason to send more to an owner that hangs.
+    fn owners_cost(&self, Turn { owner, .. }: &Turn) -> (f64, Duration) {
+        let is_timed = self.call.workload == Workload::Unary;
+        let waited = if is_timed { owner.history.waited(self.now) } else { Duration::ZERO };
+        let overdue = self.usual.overdue(self.call.workload);
+        (owner.candidate.cost + PENALTY * f64::from(waited > overdue), overdue.max(waited))
+    }
+
+    /// The cost of another endpoint, if its calls end no worse than the owner's.
+    fn rivals_cost(&self, index: usize, turn: &Turn, overdue: Duration) -> Option<f64> {
+        let Look { candidate: Candidate { cost, gate }, history, is_failing, .. } = self.look(index);
+        let has_earned =
+            gate == Gate::Free && !is_failing && history.may_replace(&turn.owner.history, self.now, overdue);
+        // Its errors may come from the very calls that it would attract by being near.
+        has_earned.then(|| if history.has_errors() { cost + self.nearness(index, turn) } else { cost })
+    }
+
+    /// What an endpoint saves by being nearer than the owner.
+    fn nearness(&self, index: usize, turn: &Turn) -> f64 {
+        LOCALITY * f64::from(self.call.tiers.of(index) < self.call.tiers.of(turn.index))
+            + RELAY_COST * f64::from((self.get)(turn.index).relayed && !(self.get)(index).relayed)
+    }
+
+    /// Whether calls would time out at the healthy endpoints, so that more would fail than at an ejected one.
+    fn is_overloaded(&self, lowest_cost: f64) -> bool {
+        let budget = self.call.timeout.zip(self.usual.latency.above_mean(0.0));
+        lowest_cost > 2.0
+            && budget.is_some_and(|(timeout, mean)| 4.0 * lowest_cost > timeout.div_duration_f64(mean))
     }
 }

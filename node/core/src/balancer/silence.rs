@@ -52,3 +52,19 @@ impl SilenceDetector {
         self.quiet_ticks == 0
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_of_a_second_is_no_silence_and_one_of_two_is_whatever_the_deadlines() {
+        for deadline in 1..50 {
+            let mut detector = SilenceDetector::default();
+            let states: Vec<_> = (0..20).map(|tick| detector.tick(false, tick < deadline)).collect();
+            assert_eq!([states[9], states[19]], [ConnectionState::Probing, ConnectionState::Silent]);
+            assert_eq!(detector.tick(true, true), ConnectionState::Live);
+            assert!((0..100).all(|_| detector.tick(false, false) == ConnectionState::Live));
+        }
+    }
+}

@@ -141,7 +141,7 @@ impl MethodMetrics {
     }
 
     /// What the balancer knows of the method at `path`. Methods that share counts are still balanced apart.
-    pub(super) fn balancer(&self, path: &MethodPath) -> Arc<MethodState> {
+    pub(super) fn balancer(&self, path: &MethodPath, protocol: p2p_core::Protocol) -> Arc<MethodState> {
         let id = BuildHasherDefault::<DefaultHasher>::default().hash_one(path.as_str());
         let mut balancers = p2p_transport::lock(&self.0.balancers);
         if balancers.len() > METHODS_MAX {
@@ -150,7 +150,7 @@ impl MethodMetrics {
                 balancers.range(id..).chain(&*balancers).map(|(other, _)| *other).find(|other| *other != id);
             balancers.remove(&next.unwrap_or(id));
         }
-        balancers.entry(id).or_insert_with(|| Arc::new(MethodState::new(id))).clone()
+        balancers.entry(id).or_insert_with(|| Arc::new(MethodState::of(id, protocol))).clone()
     }
 
     /// Records the start of a request. Pass the result to [`Self::ended`].

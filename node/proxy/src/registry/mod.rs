@@ -240,6 +240,10 @@ impl Registry {
         self.upkeep().inputs.view.clone()
     }
 
+    pub(crate) fn has_zone(&self) -> bool {
+        self.members().members.get(&self.node).is_some_and(|own| !own.records.node.zone.is_empty())
+    }
+
     pub(crate) fn members(&self) -> arc_swap::Guard<Arc<View>> {
         self.members.load()
     }

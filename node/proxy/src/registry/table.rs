@@ -132,7 +132,7 @@ impl Method {
     }
 
     pub(crate) fn balancer(&self) -> &Arc<MethodState> {
-        self.balancer.get_or_init(|| self.metrics.balancer(&self.info.path))
+        self.balancer.get_or_init(|| self.metrics.balancer(&self.info.path, self.protocol))
     }
 
     pub(crate) fn workload(&self) -> Workload {

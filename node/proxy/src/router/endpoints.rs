@@ -4,7 +4,10 @@ use crate::{
     endpoint::{Endpoint, moment},
     registry::Method,
 };
-use p2p_core::balancer::{Candidate, Gate, Picker, Rotation, Subchannel, Tiers};
+use p2p_core::{
+    Protocol,
+    balancer::{Candidate, Gate, Picker, Rotation, Subchannel, Tiers},
+};
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -83,12 +86,19 @@ impl<'a> Endpoints<'a> {
     }
 
     /// The endpoint for the first attempt, which goes where the route prefers.
-    pub(super) fn pick(self, method: &'a Method, deadline: Option<Instant>) -> Option<usize> {
+    pub(super) fn pick(
+        self,
+        method: &'a Method,
+        deadline: Option<Instant>,
+        has_zone: impl FnOnce() -> bool,
+    ) -> Option<usize> {
         let tiers = self.preferred.map_or(self.tiers(), |among| {
             let local = among.partition_point(|index| self.tier(*index) < 1);
             let zone = among.partition_point(|index| self.tier(*index) < 2);
             Tiers { local, near: zone - local, far: among.len() - zone }
         });
+        let is_beside_web_server = tiers.local > 0 && method.protocol() == Protocol::Http;
+        let tiers = if is_beside_web_server { tiers.without_host(has_zone()) } else { tiers };
         let index = |nth: usize| self.preferred.map_or(nth, |among| among[nth]);
         let state = method.balancer();
         let rotation = if self.remote.is_empty() { &state.local_endpoints } else { &state.all_endpoints };

@@ -23,9 +23,9 @@ fn row(node: &str, instance: &str, chosen: bool, reason: String) -> ExplainedEnd
 }
 
 /// The places of the endpoints that the balancer chooses for first attempts now.
-fn draw(method: &Method, endpoints: Endpoints<'_>) -> Vec<usize> {
+fn draw(method: &Method, endpoints: Endpoints<'_>, has_zone: bool) -> Vec<usize> {
     let once = |_| {
-        let at = endpoints.pick(method, None)?;
+        let at = endpoints.pick(method, None, || has_zone)?;
         // The trial of an ejected one says nothing about its neighbours.
         endpoints.get(at).ejection().is_none().then(|| place(endpoints, at))
     };
@@ -83,7 +83,11 @@ impl Router {
         for subset in usable.iter().copied().map(Some).chain(route.split.is_empty().then_some(None)) {
             let Some(selection) = route.select(all, None, subset, &mut rand::rng()) else { continue };
             let plan = Ranking::of(&subsets, selection.subset, endpoint, endpoints, false);
-            let drawn = if plan.in_process { Vec::new() } else { draw(method, plan.endpoints()) };
+            let drawn = if plan.in_process {
+                Vec::new()
+            } else {
+                draw(method, plan.endpoints(), self.registry.has_zone())
+            };
             let any_healthy = selection.preferred.iter().any(|at| all[*at].healthy);
             let share = subset.map(|at| &route.split[at]).map_or_else(String::new, |subset| {
                 format!(
@@ -98,6 +102,11 @@ impl Router {
                     endpoint[at].filter(|_| !all[at].healthy).map(|at| endpoints.get(at).condition());
                 let place = PLACES[distance];
                 (rows[at].chosen, rows[at].reason) = match condition {
+                    Some(Condition::Responsive)
+                        if endpoint[at].is_some_and(|at| endpoints.get(at).state.is_stopping()) =>
+                    {
+                        (!any_healthy, "its node is stopping; a last resort".to_owned())
+                    }
                     Some(Condition::Responsive) => {
                         (!any_healthy, "ejected because its calls fail; a last resort".to_owned())
                     }

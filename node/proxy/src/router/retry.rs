@@ -53,7 +53,8 @@ pub(super) struct Call<'a> {
 
 impl Call<'_> {
     fn first(&self, attempts: &mut Attempts) -> Option<usize> {
-        let chosen = self.endpoints.pick(self.method, self.deadline.map(Instant::into_std))?;
+        let has_zone = || self.router.registry.has_zone();
+        let chosen = self.endpoints.pick(self.method, self.deadline.map(Instant::into_std), has_zone)?;
         Some(attempts.first_at(chosen))
     }
 

@@ -4,7 +4,7 @@ mod fault;
 mod scenario;
 mod world;
 
-use crate::outcome::CallOutcome;
+use crate::{Protocol, outcome::CallOutcome};
 use fault::Fault;
 use scenario::{Instance, Scenario};
 use world::{Policy, Run, run};
@@ -204,5 +204,43 @@ fn a_rare_call_is_not_always_the_trial_of_a_failing_instance() {
     }) {
         let failed = run.failed();
         assert!(failed < 0.55, "seed {seed}: {failed}");
+    }
+}
+
+fn http(seed: u64, rate: f64) -> Scenario {
+    let plain = Scenario::plain(seed, on(&[0, 1, 2]), rate, 120.0);
+    Scenario { protocol: Protocol::Http, methods: vec![0.001], timeout: 60.0, ..plain }
+}
+
+#[test]
+fn a_rare_broken_path_beside_the_caller_costs_its_share() {
+    for (seed, run) in ours(|seed| {
+        let mut scenario = http(seed, 200.0);
+        scenario.instances[0].fault = Fault::errors(0.01, 0.0..f64::MAX);
+        scenario
+    }) {
+        assert!(run.failed() < 0.0045, "seed {seed}: {}", run.failed());
+    }
+}
+
+#[test]
+fn long_polls_drive_no_requests_out_of_their_zone() {
+    for (rate, open_polls) in [(5.0, 1.0), (100.0, 1.0), (100.0, 20.0)] {
+        let polls = open_polls / 30.0 / rate;
+        for (seed, run) in
+            ours(|seed| Scenario { zones: vec![0, 1, 1], distance: 0.08, polls, ..http(seed, rate) })
+        {
+            let near = run.share(0.0..f64::MAX, |it| it.instance == 0);
+            assert!(near > 0.95, "{rate} a second, {open_polls} polls, seed {seed}: {near}");
+        }
+    }
+}
+
+#[test]
+fn any_fault_of_an_http_server_costs_at_most_3_points_more_than_under_round_robin() {
+    for seed in seeds(50) {
+        let scenario = Scenario { protocol: Protocol::Http, streams: 0.0, ..Scenario::with_any_fault(seed) };
+        let [ours, turns] = [Policy::Ours, Policy::RoundRobin].map(|it| run(&scenario, it).failed());
+        assert!(ours <= turns + 0.03, "{ours:.3} against {turns:.3}: {scenario:?}");
     }
 }

@@ -1,7 +1,7 @@
 //! Seeded clusters, faults and calls. Times are in seconds.
 
 use super::fault::Fault;
-use crate::outcome::CallOutcome;
+use crate::{Protocol, outcome::CallOutcome};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 #[derive(Clone, Debug)]
@@ -48,6 +48,9 @@ pub(super) struct Scenario {
     pub bad_outcome: CallOutcome,
     /// Until then, calls arrive at four times the rate.
     pub burst_until: f64,
+    pub protocol: Protocol,
+    /// The share of calls that the server holds for half a minute.
+    pub polls: f64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +84,8 @@ impl Scenario {
             streams: 0.0,
             bad_outcome: CallOutcome::ServerError("INTERNAL"),
             burst_until: 0.0,
+            protocol: Protocol::Grpc,
+            polls: 0.0,
         }
     }
 
@@ -125,6 +130,8 @@ impl Scenario {
             streams: if rng.random_ratio(1, 4) { 0.01 } else { 0.0 },
             bad_outcome: CallOutcome::ServerError("INTERNAL"),
             burst_until: 0.0,
+            protocol: Protocol::Grpc,
+            polls: 0.0,
         };
         scenario.add_fault(rng);
         scenario

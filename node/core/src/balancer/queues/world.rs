@@ -1,7 +1,7 @@
 //! Runs a scenario against servers with queues, in virtual time.
 
 use super::scenario::{Call, Scenario};
-use crate::{Moment, balancer::*, outcome::CallOutcome};
+use crate::{Moment, Protocol, balancer::*, outcome::CallOutcome};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use std::{cmp::Reverse, collections::BinaryHeap, time::Duration};
 
@@ -69,7 +69,9 @@ impl Balancer {
             states: targets.iter().map(|_| EndpointState::default()).collect(),
             weights: vec![1.0; targets.len()],
             targets,
-            methods: (0..2 * scenario.methods.len() as u64).map(MethodState::new).collect(),
+            methods: (0..2 * scenario.methods.len() as u64)
+                .map(|id| MethodState::of(id, scenario.protocol))
+                .collect(),
         }
     }
 
@@ -77,13 +79,21 @@ impl Balancer {
         &self.methods[call.method + usize::from(call.is_stream) * self.methods.len() / 2]
     }
 
-    fn choose(&self, tiers: Tiers, call: &Call, timeout: f64, rng: &mut StdRng) -> (usize, Ticket) {
+    fn choose(&self, tiers: Tiers, call: &Call, scenario: &Scenario, rng: &mut StdRng) -> (usize, Ticket) {
         let method = self.method(call);
-        let workload = if call.is_stream { Workload::Stream } else { Workload::Unary };
+        let is_http = scenario.protocol == Protocol::Http;
+        let unary = if is_http { Workload::Unknown } else { Workload::Unary };
+        let workload = if call.is_stream { Workload::Stream } else { unary };
         let rotation =
             if tiers.count() == tiers.local { &method.local_endpoints } else { &method.all_endpoints };
-        let picker =
-            Picker { method, workload, timeout: Some(Duration::from_secs_f64(timeout)), tiers, rotation };
+        let tiers = if is_http { tiers.without_host(true) } else { tiers };
+        let picker = Picker {
+            method,
+            workload,
+            timeout: Some(Duration::from_secs_f64(scenario.timeout)),
+            tiers,
+            rotation,
+        };
         let get =
             |at: usize| Subchannel { state: &self.states[at], weight: self.weights[at], relayed: false };
         let at = picker.pick(moment(call.at), get, rng).unwrap();
@@ -119,8 +129,7 @@ impl World<'_> {
                 .min_by_key(|at| self.in_flight[call.entry][*at])
                 .unwrap(),
             Policy::Ours => loop {
-                let (at, ticket) =
-                    self.balancers[node].choose(tiers, call, self.scenario.timeout, &mut self.rng);
+                let (at, ticket) = self.balancers[node].choose(tiers, call, self.scenario, &mut self.rng);
                 self.tickets.last_mut().unwrap().push((node, at, ticket));
                 match self.balancers[node].targets[at] {
                     Target::Instance(instance) => break instance,
@@ -143,6 +152,8 @@ impl World<'_> {
             (self.scenario.bad_outcome, round_trip)
         } else if call.is_stream && (!strikes || fault.after_message) {
             (CallOutcome::Success, round_trip)
+        } else if call.luck < self.scenario.polls {
+            (CallOutcome::Success, 30.0)
         } else if strikes {
             (fault.outcome, round_trip + fault.delay * call.work)
         } else {
