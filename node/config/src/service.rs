@@ -433,6 +433,8 @@ pub struct UpstreamConfig {
     pub labels: Labels,
     /// Whether the clients of one caller at one entry node share connections to its HTTP server.
     pub share_connections: bool,
+    /// Whether it fails its health check on purpose while another instance is the active one.
+    pub standby: bool,
     /// Replaces `rpc_default_timeout`; zero for no limit.
     pub timeout: Option<Duration>,
     /// Replaces `rpc_stream_idle_timeout`; zero for no limit.
@@ -504,6 +506,7 @@ impl From<ServiceConfig> for UpstreamConfig {
             protocol: Protocol::Grpc,
             health_url: None,
             share_connections: false,
+            standby: false,
             descriptors: service.descriptors,
             proto: Vec::new(),
             import_paths: Vec::new(),
@@ -548,7 +551,7 @@ impl fmt::Display for Services {
     }
 }
 
-const FIELDS: [&str; 20] = [
+const FIELDS: [&str; 21] = [
     "name",
     "instance",
     "namespace",
@@ -563,6 +566,7 @@ const FIELDS: [&str; 20] = [
     "health_interval",
     "max_concurrent",
     "share_connections",
+    "standby",
     "tls_ca",
     "tls_cert",
     "tls_key",
@@ -598,6 +602,7 @@ impl Setting for UpstreamConfig {
             health_interval: field(mapping.get("health_interval"))?.unwrap_or(HEALTH_INTERVAL),
             max_concurrent: field(mapping.get("max_concurrent"))?,
             share_connections: field(mapping.get("share_connections"))?.unwrap_or_default(),
+            standby: field(mapping.get("standby"))?.unwrap_or_default(),
             tls_ca: field(mapping.get("tls_ca"))?,
             tls_cert: field(mapping.get("tls_cert"))?,
             tls_key: field(mapping.get("tls_key"))?,
@@ -624,6 +629,7 @@ impl Setting for UpstreamConfig {
             ("health_interval", self.health_interval.show()),
             ("max_concurrent", self.max_concurrent.show()),
             ("share_connections", self.share_connections.then_some(true).show()),
+            ("standby", self.standby.then_some(true).show()),
             ("tls_ca", self.tls_ca.show()),
             ("tls_cert", self.tls_cert.show()),
             ("tls_key", self.tls_key.show()),

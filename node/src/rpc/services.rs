@@ -230,6 +230,7 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
         namespace: None,
         health_url: None,
         share_connections: false,
+        standby: false,
         descriptors: some(request.file_descriptor_set),
         reflection: !request.no_reflection,
         health,

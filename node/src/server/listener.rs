@@ -206,15 +206,16 @@ impl Server {
             let _counted = counted;
             tokio::select! {
                 served = server.serve_tcp(&port, stream, peer, uid) => match served {
+                    Err(broken) if broken.is_by_a_program() => {}
                     Err(Broken::Call(status)) if status.metadata().contains_key(IDLE.as_str()) => {}
                     Err(Broken::Call(status))
                         if closed_early && [Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
                     {
                         port.report(CLOSED_EARLY);
                     }
-                    // Denials are logged with their remedy, and resets are the business of both ends.
+                    // Denials are logged with their remedy.
                     Err(Broken::Call(status))
-                        if ![Code::PermissionDenied, Code::Unauthenticated, Code::Aborted, Code::Cancelled].contains(&status.code()) =>
+                        if ![Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
                     {
                         port.report(status.message());
                     }

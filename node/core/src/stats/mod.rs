@@ -135,6 +135,7 @@ fn add(to: &mut StatsRow, from: &StatsRow) {
         to.calls_per_second += from.calls_per_second;
     }
     to.tcp |= from.tcp;
+    to.http |= from.http;
     for (to, from) in [(&mut to.errors, &from.errors), (&mut to.earlier_errors, &from.earlier_errors)] {
         for (status, count) in from.iter().filter(|(status, _)| status.len() <= TEXT_MAX) {
             if to.len() < ERRORS_MAX || to.contains_key(status) {

@@ -143,18 +143,24 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
     let slow_callers = rows.iter().filter(|row| row.by == "caller" && slowness(row, &caller).is_some());
     let of_slow_callers = slow_callers.fold(0, |sum: u64, row| sum.saturating_add(row.calls));
     let context = Context::of(&Vec::from_iter(&rows));
+    // One verb has both quick requests and long polls. Where even the fastest instance has slow ones, they prove nothing.
+    let is_http = rows.iter().any(|row| row.http);
+    let is_fastest =
+        |row: &StatsRow| row.by == "instance" && instance.as_ref().is_some_and(|(_, name)| *name == row.name);
+    let has_slow_paths = is_http && rows.iter().any(|row| is_fastest(row) && (slow_calls(row) > 0));
     for row in &mut rows {
         let slowness = || match row.by.as_str() {
             // It is over, although a row with few calls keeps its median for a minute.
             _ if context.is_busy && slow_calls(row) <= row.earlier_slow => None,
-            "caller" => slowness(row, &caller),
+            "caller" if !is_http => slowness(row, &caller),
             // Otherwise their calls may be all that makes it seem slow.
-            "instance" if of_slow_callers < row.calls / 2 => slowness(row, &instance),
+            "instance" if !has_slow_paths && of_slow_callers < row.calls / 2 => slowness(row, &instance),
             _ => None,
         };
-        // Its node may have reported one already.
-        if let Some((problem, why)) =
-            context.failure(row).or_else(|| slowness().filter(|_| row.problem.is_empty()))
+        // Its node may have reported one already, and a failed check says more than failed calls.
+        if row.problem != FAILING
+            && let Some((problem, why)) =
+                context.failure(row).or_else(|| slowness().filter(|_| row.problem.is_empty()))
         {
             let ejected = if row.problem == EJECTED { "; it is ejected" } else { "" };
             (row.problem, row.why) = (problem.to_owned(), why + ejected);

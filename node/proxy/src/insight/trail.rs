@@ -1,6 +1,7 @@
 //! What is learned about one call on its way.
 
 use super::Insight;
+use crate::upstream::hang_up;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use p2p_auth::auth::{Caller, SERVED_BY};
 use p2p_config::InstanceName;
@@ -121,6 +122,7 @@ impl Trail {
         let names = [self.path.method(), instance.unwrap_or(NOWHERE), caller];
         table.update(Key { service: self.path.service(), names }, |row| {
             row.tcp = known.tcp;
+            row.http = known.http.is_some();
             change(row);
         });
     }
@@ -139,6 +141,9 @@ impl Trail {
                 error: http_error_name(status),
                 is_stream,
             };
+        }
+        if known.tcp && known.code.is_none_or(tcp::is_end_by_a_program) {
+            return End { code: Code::Ok, outcome: CallOutcome::Success, error: None, is_stream };
         }
         let is_due = |deadline| now + EARLY + (now - self.began) / 50 >= deadline;
         let cancelled =
@@ -244,7 +249,10 @@ impl Tracked {
         let code = Code::from_bytes(status.as_bytes());
         let mut known = lock(&self.trail.known);
         known.code = Some(code);
-        if code != Code::Ok {
+        if known.tcp && hang_up::has_failed(headers) {
+            known.code = Some(Code::Unavailable);
+            known.outcome = Some(CallOutcome::Reset);
+        } else if code != Code::Ok {
             known.outcome = call_outcome(headers);
             known.reason = reason_in(headers).map(|reason| reason.row().word);
         }

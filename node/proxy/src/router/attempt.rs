@@ -8,6 +8,7 @@ use crate::{
     endpoint::moment,
     insight::counted_code,
     registry::{Endpoint, Method},
+    upstream::hang_up,
 };
 use bytes::Bytes;
 use http::{HeaderMap, Response};
@@ -22,6 +23,7 @@ use p2p_transport::{
     http_call,
     liveness::{Liveness, OutageGuard},
     replay::is_reset_here,
+    tcp,
 };
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -42,6 +44,7 @@ pub(super) struct Attempt {
     method: Arc<MethodState>,
     workload: Workload,
     is_http: bool,
+    is_tcp: bool,
     began: Moment,
     ticket: Ticket,
     /// When the headers of the response arrived. The rest also depends on how fast the caller reads.
@@ -69,6 +72,7 @@ impl Attempt {
             method: method.balancer().clone(),
             workload: method.workload(),
             is_http: method.protocol() == Protocol::Http,
+            is_tcp: method.protocol() == Protocol::Tcp,
             ticket: provider.state.begin(began, method.balancer(), method.workload(), key),
             began,
             answered: None,
@@ -144,6 +148,12 @@ impl Attempt {
 
     /// Records a part of the response. The first is the success of a stream, which may never end.
     pub(super) fn data(&mut self, length: usize) {
+        if self.is_tcp && !self.settled {
+            if !tcp::has_payload(length) {
+                return;
+            }
+            self.method.note_bytes();
+        }
         if let Some(bytes) = &mut self.response_bytes {
             *bytes += length as u64;
             if *bytes >= LARGE_BODY {
@@ -153,13 +163,23 @@ impl Attempt {
         }
         match self.workload {
             Workload::Stream => self.settle(CallOutcome::Success),
+            Workload::Unknown if self.is_http => {
+                self.provider.state.respond(now(), &self.method, &mut self.ticket)
+            }
             Workload::Unknown => self.provider.state.release(&mut self.ticket),
             Workload::Unary => {}
         }
     }
 
     /// Records the end of the response.
-    pub(super) fn trailers(&mut self, trailers: &HeaderMap) {
+    pub(super) fn trailers(&mut self, trailers: &mut HeaderMap) {
+        if self.is_tcp {
+            hang_up::judge(trailers, &self.method);
+            if hang_up::has_failed(trailers) {
+                self.code = Code::Unavailable;
+                return self.settle(CallOutcome::Reset);
+            }
+        }
         self.note(trailers);
         self.settle(attempt_outcome(trailers).unwrap_or(CallOutcome::of_status(Code::Unknown)));
     }

@@ -49,9 +49,9 @@ impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for Forwarded<B> {
                 this.attempt.broke(&error);
                 Some(Ok(Frame::trailers(lost(this.attempt.provider(), &error))))
             }
-            frame => {
-                if let Some(Ok(frame)) = &frame {
-                    match frame.trailers_ref() {
+            mut frame => {
+                if let Some(Ok(frame)) = &mut frame {
+                    match frame.trailers_mut() {
                         Some(trailers) => this.attempt.trailers(trailers),
                         None => this.attempt.data(frame.data_ref().map_or(0, Bytes::len)),
                     }

@@ -106,6 +106,8 @@ pub struct Settings {
     pub max_concurrent: Option<NonZeroU32>,
     /// Whether the clients of one caller at one entry node share connections to its HTTP server.
     pub share_connections: bool,
+    /// Whether it fails its health check on purpose while another instance is the active one.
+    pub standby: bool,
     /// The CA certificates against which its certificate is verified, as PEM.
     pub ca_pem: Option<Bytes>,
     /// The file on this host that they came from, which is read again for each connection.
@@ -158,6 +160,7 @@ impl Definition {
             health_interval: config.health_interval,
             max_concurrent: config.max_concurrent,
             share_connections: config.share_connections,
+            standby: config.standby,
             ca_pem: config
                 .tls_ca
                 .as_deref()
@@ -189,6 +192,11 @@ impl Definition {
 impl Settings {
     pub(super) fn protocol(&self) -> Protocol {
         self.protocol
+    }
+
+    /// Whether it must get no call unless its check passes. A web server's check may just be waiting for a worker.
+    pub(super) fn is_fenced_by_check(&self) -> bool {
+        self.health_url.is_some() && (self.standby || self.protocol != Protocol::Http)
     }
 
     /// Its address as users write it.

@@ -98,11 +98,14 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
     tokio::time::timeout(CHECK_TIMEOUT, asked).await.unwrap_or_else(timeout)
 }
 
-/// Whether a health URL has declined on purpose, as Patroni's does with 503 and Vault's with 429. A 404 suggests a wrong URL, and
-/// a 500 a fault.
-pub(super) fn is_standby(problem: &Problem) -> bool {
+/// Whether a server may have declined on purpose, as Patroni does with 503 and Vault with 429. A 404 suggests a wrong URL, and a
+/// 500 a fault.
+pub(super) fn has_declined(problem: &Problem) -> bool {
     let Problem::Unhealthy(response) = problem else { return false };
-    response.strip_prefix("HTTP ").is_some_and(|status| !matches!(status.get(..3), Some("404" | "500")))
+    response == ServingStatus::NotServing.as_str_name()
+        || response
+            .strip_prefix("HTTP ")
+            .is_some_and(|status| !matches!(status.get(..3), Some("404" | "500")))
 }
 
 /// Any 2xx passes.

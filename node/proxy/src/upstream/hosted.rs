@@ -137,7 +137,7 @@ impl Hosted {
     /// Records the result of a check.
     pub(super) fn record(&mut self, result: Result<(), Failure>) {
         let settings = &self.upstream.settings;
-        let rules = Rules { interval: settings.health_interval, fences: settings.health_url.is_some() };
+        let rules = Rules { interval: settings.health_interval, fences: settings.is_fenced_by_check() };
         let check = result.as_ref().map_or_else(|failure| failure.check, |()| Check::Passed);
         self.health.record(check, self.checked.map_or(Duration::ZERO, |at| at.elapsed()), rules);
         self.checked = Some(Instant::now());
@@ -185,6 +185,16 @@ impl Hosted {
         timed_out && self.asked == ServiceState::Serving && self.learned.is_some()
     }
 
+    /// Whether it fails its check on purpose. Broken web servers respond with 503, too, so only the operator can say that of them.
+    pub(super) fn is_standby(&self) -> bool {
+        let settings = &self.upstream.settings;
+        (settings.standby || settings.protocol() == p2p_core::Protocol::Tcp) && self.has_declined()
+    }
+
+    fn has_declined(&self) -> bool {
+        self.problem.as_ref().is_some_and(super::health::has_declined)
+    }
+
     pub(super) fn info(&self) -> UpstreamInfo {
         let (id, spec) = (&self.upstream.id, &self.upstream.settings);
         let expires = self.lease().and_then(|lease| self.renewed.1.checked_add(lease));
@@ -206,7 +216,8 @@ impl Hosted {
             lease_expires_at: expires.map(timestamp),
             lease_renewed: expires.is_some() && !self.silent,
             checked: self.checked.is_some(),
-            standby: self.problem.as_ref().is_some_and(super::health::is_standby),
+            standby: self.is_standby(),
+            declines: self.has_declined(),
             starting: self.starting_since.is_some_and(|since| since.elapsed() < START_GRACE),
         }
     }
@@ -378,7 +389,7 @@ impl Upstreams {
     fn update(&self, services: &mut Hosting, id: &UpstreamId) -> bool {
         let Some(hosted) = services.get(id) else { return false };
         let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_unresponsive());
-        let is_barred = hosted.problem.is_some() && upstream.settings.health_url.is_some();
+        let is_barred = hosted.problem.is_some() && upstream.settings.health_url.is_some() && !unresponsive;
         upstream.traffic.barred.store(is_barred, Ordering::SeqCst);
         // An HTTP server fails its check in order to finish its requests before it stops.
         let ends_streams = upstream.protocol() != p2p_core::Protocol::Http;

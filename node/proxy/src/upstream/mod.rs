@@ -13,6 +13,7 @@
 //! | `traffic` | the open calls of an instance, which outlive its definitions |
 //! | `learn` `descriptors` | discovery of its methods by reflection or from descriptors; validation of descriptors |
 //! | `health` | health checks; `p2p_core::instance` decides what they mean |
+//! | `hang_up` | TCP connections that the server ends at once |
 //! | `problem` | everything that can be wrong with it, with labels for metrics |
 //! | `configured` | upstreams in the configuration: starting them, and applying a reload |
 //! | `listing` | entries of the configuration without a name, which stand for all services of their process |
@@ -37,6 +38,7 @@ mod configured;
 mod definition;
 mod descriptors;
 mod dial;
+pub(crate) mod hang_up;
 mod health;
 mod hosted;
 mod http_client;

@@ -425,6 +425,7 @@ pub(super) mod tests {
             namespace: None,
             health_url: None,
             share_connections: false,
+            standby: false,
             reflection: true,
             timeouts: Timeouts::default(),
             // Nobody listens on the discard port.

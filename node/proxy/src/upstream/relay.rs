@@ -9,6 +9,7 @@ mod upload;
 use super::{
     Settings, UpstreamId,
     channel::Channel,
+    hang_up,
     metrics::{ServiceMetrics, UpstreamMetrics},
     status,
     traffic::Traffic,
@@ -163,8 +164,10 @@ impl Upstream {
             .await
             .map_err(|error| failed(error.word(), error.to_string()))?;
         let socket = tcp::Socket::new(stream).map_err(|error| failed("network", error.to_string()))?;
+        let traffic = self.traffic.clone();
         Ok(move |request| {
-            let mut response = tcp::serve(socket, request, slot);
+            let mut response =
+                tcp::serve(socket.clone(), request, slot).map(|body| hang_up::mark(body, socket, traffic));
             response.extensions_mut().insert(end);
             response
         })

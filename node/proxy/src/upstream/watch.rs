@@ -136,11 +136,11 @@ impl Upstreams {
         let first = matches!(hosted.problem, Some(Problem::Starting));
         // It is out of service, or starting after that.
         let is_planned = hosted.asked != ServiceState::Serving || (first && hosted.learned.is_some());
-        let was_standby = hosted.problem.as_ref().is_some_and(health::is_standby);
+        let was_standby = hosted.is_standby();
         let result = seen.map(|learned| hosted.learned = learned.or(hosted.learned.take()));
         hosted.record(result);
         let healthy = hosted.problem.is_none();
-        let is_standby = hosted.problem.as_ref().is_some_and(health::is_standby);
+        let is_standby = hosted.is_standby();
         let has_changed = was_healthy || first || is_standby != was_standby;
         match (&hosted.problem, was_healthy) {
             (None, false) => {

@@ -98,7 +98,7 @@ function show(found, health, metrics, newest, told) {
 
 function drawHead({ status, cluster, reasons = [] }) {
   reasons = stats?.findings.map((finding) => finding.summary) ?? reasons;
-  if (status === "healthy" && reasons.length) status = "degraded";
+  if (status === "healthy" && stats?.degraded) status = "degraded";
   const title = cluster?.cluster_id ?? "P2P Core";
   document.title = `${reasons.length ? `(${reasons.length}) ` : ""}${title}`;
   $("cluster").textContent = title;

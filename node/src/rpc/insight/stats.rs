@@ -59,6 +59,9 @@ fn problem(
     };
     match own {
         Some(upstream) if (upstream.standby || upstream.starting) && has_provider() => None,
+        Some(upstream) if upstream.declines && !upstream.standby => {
+            Some((FAILING, format!("{} (a standby needs `standby: true` in `services`)", upstream.problem)))
+        }
         Some(upstream) if !upstream.healthy => Some((FAILING, upstream.problem.clone())),
         _ if !provider.ejection.is_empty() && (own.is_some() || is_sole()) => {
             Some((EJECTED, provider.ejection.clone()))
@@ -176,5 +179,14 @@ pub(crate) async fn of_cluster(parts: &Parts) -> Stats {
         gathered.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     let rows = table.into_report();
     let findings = findings::of_cluster(&nodes, &rows, &admitted, reported, unix_seconds());
-    Stats { rows, missing, findings, has_findings: true, listeners: own.listeners, ..Stats::default() }
+    let degraded = Some(!findings.is_empty());
+    Stats {
+        rows,
+        missing,
+        findings,
+        degraded,
+        has_findings: true,
+        listeners: own.listeners,
+        ..Stats::default()
+    }
 }

@@ -72,6 +72,26 @@ pub enum Broken {
     Write(#[from] io::Error),
 }
 
+impl Broken {
+    /// Whether the client or the server has reset the connection. Many do that in ordinary use.
+    pub fn is_by_a_program(&self) -> bool {
+        match self {
+            Self::Call(status) => is_end_by_a_program(status.code()),
+            Self::Write(_) => true,
+        }
+    }
+}
+
+/// Whether the call of a connection ends with `code` if one of its programs closes or resets it.
+pub fn is_end_by_a_program(code: Code) -> bool {
+    [Code::Ok, Code::Aborted, Code::Cancelled].contains(&code)
+}
+
+/// Whether `length` bytes of a call's body have any of its connection, and not only its end.
+pub fn has_payload(length: usize) -> bool {
+    length > messages::PREFIX
+}
+
 fn reset() -> Status {
     Status::aborted("the connection was reset")
 }

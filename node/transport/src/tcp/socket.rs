@@ -8,11 +8,11 @@ use std::{
     net::SocketAddr,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, ready},
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
@@ -57,6 +57,8 @@ struct Shared {
     was_reset: AtomicBool,
     /// The output is complete, but the connection has not ended cleanly.
     is_half_closed: AtomicBool,
+    /// Set by the first read: its time, if it found the end of input while the output was open.
+    hung_up_at: OnceLock<Option<Instant>>,
 }
 
 impl Drop for Shared {
@@ -87,6 +89,7 @@ impl Socket {
             writer: Some(writer),
             was_reset: false.into(),
             is_half_closed: false.into(),
+            hung_up_at: OnceLock::new(),
         })))
     }
 
@@ -94,6 +97,11 @@ impl Socket {
     pub fn end_cleanly(&self) {
         self.0.is_half_closed.store(false, Ordering::Relaxed);
         set_socket_linger(self.stream(), None).ok();
+    }
+
+    /// When the other side ended the connection, if it did so first, and without sending a byte.
+    pub fn hung_up_at(&self) -> Option<Instant> {
+        *self.0.hung_up_at.get()?
     }
 
     fn stream(&self) -> &TcpStream {
@@ -122,7 +130,12 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let (mut stream, before) = (crate::lock(&self.0.reader), buffer.filled().len());
-        ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
+        let read = ready!(Pin::new(&mut *stream).poll_read(context, buffer));
+        self.0.hung_up_at.get_or_init(|| {
+            (buffer.filled().len() == before && !self.0.is_half_closed.load(Ordering::Relaxed))
+                .then(Instant::now)
+        });
+        read?;
         let is_reset = buffer.filled().len() == before && self.0.was_reset.load(Ordering::Relaxed);
         Poll::Ready(if is_reset { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) })
     }

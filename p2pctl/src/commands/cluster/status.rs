@@ -22,8 +22,8 @@ const KIND: &str = "ClusterStatus";
 
 /// Summarizes the cluster: members by state, coordinators, services and problems
 ///
-/// Use it in cron jobs and dashboards: exit code 0 means no problems, 6 that some are listed. Other findings, as about services, do
-/// not change it. With --watch, p2pctl continues with another node if the answering one stops.
+/// Use it in cron jobs and dashboards: exit code 0 means healthy, and 6 degraded, with the problems and findings that are
+/// listed. With --watch, p2pctl continues with another node if the answering one stops.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -40,6 +40,7 @@ struct Report {
     #[serde(flatten)]
     status: ClusterStatus,
     findings: Vec<Finding>,
+    degraded: bool,
 }
 
 /// Runs the verb.
@@ -50,15 +51,19 @@ pub(crate) async fn run(args: &StatusArgs, session: &Session<'_>, output: &Outpu
     let connection = session.connect().await?;
     let report = session.answer(Report::ask(&connection)).await?;
     output.object(KIND, &report, |output| output.render(&table(&report)))?;
-    Ok(exit(&report.status))
+    Ok(if report.degraded { Exit::Degraded } else { Exit::Success })
 }
 
 impl Watched for Report {
     async fn ask(connection: &Connection) -> Result<Self, CallError> {
         let status = connection.cluster_status().await?;
         // The node may be too old for statistics, or the caller's token may not cover them.
-        let findings = stats::findings(&connection.stats("").await.unwrap_or_default());
-        Ok(Self { status, findings })
+        let stats = connection.stats("").await.unwrap_or_default();
+        Ok(Self {
+            degraded: stats::is_degraded(&status, Some(&stats)),
+            findings: stats::findings(&stats),
+            status,
+        })
     }
 
     fn lasting(mut self) -> Self {
@@ -74,17 +79,9 @@ impl Watched for Report {
     }
 }
 
-fn exit(status: &ClusterStatus) -> Exit {
-    if status.problems.is_empty() { Exit::Success } else { Exit::Degraded }
-}
-
-fn table(Report { status, findings }: &Report) -> Table {
+fn table(Report { status, findings, degraded }: &Report) -> Table {
     let mut lines = Table::lines("");
-    let (word, tone) = if status.problems.is_empty() && findings.is_empty() {
-        ("healthy", Tone::Good)
-    } else {
-        ("degraded", Tone::Warn)
-    };
+    let (word, tone) = stats::verdict(*degraded);
     let ClusterStatus { alive, suspect, down, left, .. } = status;
     lines.row(vec!["cluster".into(), status.cluster_id.as_str().into()]);
     lines.row(vec!["status".into(), Cell::new(word, tone)]);
@@ -121,13 +118,15 @@ mod tests {
             services: 2,
             ..ClusterStatus::default()
         };
-        assert_eq!(exit(&status), Exit::Success);
+        assert!(!stats::is_degraded(&status, None));
+        let judged = p2p_proto::v1::Stats { degraded: Some(true), ..Default::default() };
+        assert!(stats::is_degraded(&status, Some(&judged)));
         status.problems.push("worker-2 is down".into());
-        assert_eq!(exit(&status), Exit::Degraded);
+        assert!(stats::is_degraded(&status, None));
         let findings = ["shop.Stock has no provider", "worker-2 is down"]
             .map(|summary| Finding { summary: summary.into(), ..Finding::default() });
         assert_eq!(
-            table(&Report { status, findings: findings.into() }).render(false),
+            table(&Report { status, findings: findings.into(), degraded: true }).render(false),
             "\
 cluster       p2p-dev
 status        degraded

@@ -4,6 +4,7 @@ use super::Finding;
 use crate::output::{Output, printable, quoted, time::relative};
 use futures_util::{StreamExt as _, stream};
 use p2p_client::{CallError, Connection};
+use p2p_core::stats::findings::Kind;
 use p2p_proto::v1::{ServiceState, UpstreamInfo};
 use std::collections::BTreeSet;
 
@@ -33,6 +34,24 @@ pub(super) async fn ending(entry: &Connection, output: &Output, now: i64) -> Res
         }
     }
     Ok(findings)
+}
+
+/// Adds the finding about a `lease`, or makes it a part of the one that its process fails.
+pub(super) fn add(lease: Finding, findings: &mut Vec<Finding>) {
+    let is_outage = |it: &Finding| {
+        matches!(
+            Kind::named(&it.check),
+            Some(Kind::NoProvider | Kind::ServiceFailing | Kind::InstanceFailing)
+        )
+    };
+    match findings.iter_mut().find(|it| it.subject == lease.subject && is_outage(it)) {
+        Some(outage) => {
+            let end = lease.what.split(": ").next().unwrap_or_default();
+            outage.what = format!("{}; {end}, which removes its registration", outage.what);
+            outage.fix = lease.fix;
+        }
+        None => findings.push(lease),
+    }
 }
 
 fn finding(node: &str, upstream: &UpstreamInfo, now: i64) -> Option<Finding> {

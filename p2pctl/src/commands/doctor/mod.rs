@@ -138,7 +138,7 @@ async fn of_cluster(
     let mut findings: Vec<_> =
         stats::findings(&stats.unwrap_or_default()).iter().map(Finding::from).collect();
     match waiting("asking for leases", leases::ending(&entry, output, now)).await {
-        Ok(ending) => findings.extend(ending),
+        Ok(ending) => ending.into_iter().for_each(|lease| leases::add(lease, &mut findings)),
         Err(error) => output.note(&format!("Leases were not examined: {error}")),
     }
     findings.extend(expiry::of_nodes(&nodes, args.expires_within.unwrap_or(NODES_WITHIN), now));

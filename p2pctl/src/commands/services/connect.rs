@@ -247,7 +247,10 @@ impl Port {
         };
         let socket = Socket::new(stream)?;
         let send = |request| channel.oneshot(confined(request, self.namespace.as_ref()));
-        Ok(tcp::forward(path, &socket, send, |_, _| Poll::Pending).await?)
+        match tcp::forward(path, &socket, send, |_, _| Poll::Pending).await {
+            Err(broken) if !broken.is_by_a_program() => Err(broken.into()),
+            Ok(()) | Err(_) => Ok(()),
+        }
     }
 
     async fn serve_requests(self, stream: TcpStream, channel: Channel) -> anyhow::Result<()> {

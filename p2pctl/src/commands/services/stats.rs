@@ -79,6 +79,17 @@ pub(crate) fn findings(stats: &Stats) -> Vec<Finding> {
     }
 }
 
+/// The node's verdict on the cluster. One before 0.4.0 gives none, and without `stats` only the problems of members are known.
+pub(crate) fn is_degraded(status: &p2p_proto::v1::ClusterStatus, stats: Option<&Stats>) -> bool {
+    !status.problems.is_empty()
+        || stats.is_some_and(|it| it.degraded.unwrap_or_else(|| !findings(it).is_empty()))
+}
+
+/// That verdict as it is printed.
+pub(crate) fn verdict(is_degraded: bool) -> (&'static str, Tone) {
+    if is_degraded { ("degraded", Tone::Warn) } else { ("healthy", Tone::Good) }
+}
+
 /// The share of the calls whose status is not OK.
 pub(crate) fn error_share(row: &StatsRow) -> f64 {
     row.errors.values().fold(0.0, |sum, count| sum + *count as f64) / row.calls.max(1) as f64

@@ -155,6 +155,24 @@ pub fn reported_by(node: &str, findings: &[Finding]) -> Vec<Finding> {
     credible.take(REPORTED_MAX).collect()
 }
 
+/// Lets the finding that a service fails absorb those that say the same of its calls and instances, and name the first few.
+fn one_per_cause(mut findings: Vec<Finding>) -> Vec<Finding> {
+    findings.sort_by_cached_key(|it| (it.service.clone(), Kind::named(&it.check)));
+    findings.dedup_by(|next, first| {
+        let is_absorbed = next.service == first.service
+            && first.severity == "critical"
+            && !matches!(Kind::named(&next.check), Some(Kind::InstanceSlow | Kind::CallerSlow));
+        if is_absorbed && next.severity != "critical" && first.what.len() + next.what.len() < TEXT_MAX {
+            first.what = format!("{}; {}", first.what, next.what);
+            if Kind::named(&first.check) == Some(Kind::ServiceFailing) {
+                first.summary = format!("{}; {}", first.summary, next.what);
+            }
+        }
+        is_absorbed
+    });
+    findings
+}
+
 /// The list, the most urgent first. `rows` are the cluster's judged statistics, `admitted` the services to which the access rules
 /// in force have admitted a call, and `reported` is what [`reported_by`] returned for each node.
 pub fn of_cluster(
@@ -165,12 +183,8 @@ pub fn of_cluster(
     unix_seconds: i64,
 ) -> Vec<Finding> {
     let mut findings = members::without_provider(members, unix_seconds);
-    let mut of_calls = of_calls(rows, members);
-    of_calls.retain(|it| {
-        Kind::named(&it.check) != Some(Kind::ServiceFailing)
-            || findings.iter().all(|lost| lost.service != it.service)
-    });
-    findings.extend(of_calls);
+    findings.extend(of_calls(rows, members));
+    let mut findings = one_per_cause(findings);
     findings.extend(calls::all_denied(rows, admitted));
     findings
         .extend(members.iter().filter(|it| !it.evicted).filter_map(|it| of_member(&it.node_id, it.state())));

@@ -60,6 +60,7 @@ async fn process() -> Settings {
         namespace: None,
         health_url: None,
         share_connections: false,
+        standby: false,
         reflection: true,
         timeouts: crate::registry::Timeouts::default(),
         address: format!("http://{address}").parse().expect("a URL"),

@@ -6,6 +6,7 @@ use super::{
     grid::GAP,
     put,
 };
+use crate::commands::services::stats;
 use ratatui::{
     buffer::Buffer,
     layout::Rect,
@@ -30,8 +31,7 @@ pub(super) fn draw(buffer: &mut Buffer, area: Rect, model: &Model, setting: &Set
 fn members(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
     let (status, paint, clock) = (&model.status, setting.paint, clock(setting.now));
     put(buffer, row, &clock, true, paint.style(Tone::Dim));
-    let (health, tone) =
-        if model.problems().is_empty() { ("healthy", Tone::Good) } else { ("degraded", Tone::Warn) };
+    let (health, tone) = stats::verdict(stats::is_degraded(status, model.stats.as_ref()));
     let mut words = vec![
         (status.cluster_id.clone(), Style::new().add_modifier(Modifier::BOLD)),
         (health.to_owned(), paint.style(tone)),

@@ -1,0 +1,112 @@
+"""A healthy server looks healthy, and a dead one does not."""
+
+import json
+import socket
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from socketserver import BaseRequestHandler, ThreadingTCPServer
+from urllib.request import urlopen
+
+import psycopg
+import pytest
+
+import servers
+from nodes import free_ports, wait_for
+
+
+def serve(stack, kind, handler):
+    server = stack.enter_context(kind(("127.0.0.1", 0), handler))
+    server.socket.listen(128)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    stack.callback(server.shutdown)
+    return server.server_address[1]
+
+
+def stats(pair):
+    return json.loads(pair.entry.get("/health?stats")[1])["stats"]
+
+
+def p2pctl(pair, *arguments):
+    command = ["p2pctl", "--endpoint", pair.entry.address, *pair.cluster.tls_arguments("admin"), *arguments]
+    return subprocess.run(command, capture_output=True, text=True)
+
+
+def test_postgresql_has_no_errors_under_tls_or_when_queries_are_cancelled(pair, stack):
+    port = pair.offer("db.orders", servers.start_postgresql(pair.cluster, stack, tls=True))
+    for mode in ["require", "disable"] * 10:
+        with psycopg.connect(f"postgresql://shop@127.0.0.1:{port}/postgres?sslmode={mode}") as connection:
+            connection.execute("select 1")
+            connection.cancel()
+    wait_for(lambda: any(row["calls"] == 40 for row in stats(pair)["rows"]), "all connections", pause=0.5)
+    assert [row for row in stats(pair)["rows"] if row["errors"]] == []
+
+
+def test_a_dead_server_behind_a_published_port_is_avoided_and_named(pair, stack):
+    class Greeter(BaseRequestHandler):
+        def handle(self):
+            with suppress(OSError):
+                self.request.sendall(b"hello")
+
+    def is_greeted():
+        with socket.create_connection(("127.0.0.1", port), 10) as connection:
+            return connection.recv(5) == b"hello"
+
+    port = pair.offer("db.orders", serve(stack, ThreadingTCPServer, Greeter))
+    dead = serve(stack, ThreadingTCPServer, BaseRequestHandler)
+    pair.services("register", "db.orders", "--instance=dead", f"--upstream=tcp://127.0.0.1:{dead}")
+    assert 160 <= sum(is_greeted() for _ in range(200)) < 200
+
+    def is_named():
+        for _ in range(20):
+            is_greeted()
+        return "provider/dead" in str(stats(pair)["findings"])
+
+    wait_for(is_named, "a finding", pause=0.5)
+
+
+def test_a_stopped_server_is_one_finding_and_the_exit_code_follows_the_verdict(pair):
+    assert p2pctl(pair, "cluster", "status").returncode == 0
+    pair.services("register", "db.cache", f"--upstream=tcp://127.0.0.1:{free_ports(1)[0]}")
+    pair.awaits("db.cache", "not_serving")
+    status = p2pctl(pair, "cluster", "status")
+    assert (status.returncode, "degraded" in status.stdout) == (6, True)
+    findings = json.loads(p2pctl(pair, "doctor", "-ojson").stdout)["items"]
+    assert [it["check"] for it in findings if it["subject"] == "db.cache"] == ["no_provider"]
+    assert json.loads(pair.entry.get("/health")[1])["status"] == "healthy"
+
+
+@pytest.mark.parametrize("standby", [False, True])
+def test_only_a_declared_standby_may_fail_its_check(new_cluster, stack, standby):
+    class Status(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(int(self.path[1:]))
+            self.end_headers()
+
+    api = {"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{serve(stack, HTTPServer, Status)}"}
+    services = [api | {"instance": f"i{it}", "health_url": f"/{it}", "standby": standby} for it in (200, 503)]
+    node = new_cluster("host", services=services).start("host")
+    wait_for(node.ready, "the first checks")
+    findings = json.loads(node.get("/health?stats")[1])["stats"]["findings"]
+    assert ["`standby: true`" in it["what"] for it in findings] == ([] if standby else [True])
+
+
+def test_requests_wait_for_the_only_worker_while_its_check_times_out(pair, stack):
+    is_free = threading.Event()
+
+    class Worker(BaseHTTPRequestHandler):
+        def do_GET(self):
+            is_free.wait(60)
+            self.send_response(200)
+            self.end_headers()
+
+    is_free.set()
+    port = pair.offer("api", serve(stack, HTTPServer, Worker), "http", "--health-url=/", "--health-interval=1s")
+    is_free.clear()
+    pair.awaits("api", "not_serving")
+    response = ThreadPoolExecutor().submit(urlopen, f"http://127.0.0.1:{port}/")
+    wait_for(lambda: response.done() or any(it["in_flight"] for it in stats(pair)["rows"]), "the request", pause=0.5)
+    is_free.set()
+    assert response.result().status == 200
