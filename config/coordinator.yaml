@@ -42,7 +42,7 @@ bind_address: "0.0.0.0"
 
 # The addresses of any other nodes of the cluster: "IP:port", "[IPv6]:port" or "host:port". The first node of a cluster
 # needs none; it waits for others to join. A second coordinator also needs a token for its first start, from `p2pctl
-# cluster join-token create --role coordinator`: without one it founds a CA of its own and never joins.
+# cluster join-token create --role coordinator`: without one it founds a CA of its own and never joins. [reload]
 coordinator_addresses: []
 
 # A file with a join token from `p2pctl cluster join-token create`. A node without a certificate joins with it, as with

@@ -41,7 +41,7 @@ port: 8002
 bind_address: "0.0.0.0"
 
 # The addresses of any other nodes of the cluster: "IP:port", "[IPv6]:port" or "host:port". Two or three that are rarely
-# down are best. Names are resolved again at each attempt. At most 64.
+# down are best. Names are resolved again at each attempt. At most 64. [reload]
 coordinator_addresses: ["127.0.0.1:8001"]
 
 # A file with a join token from `p2pctl cluster join-token create`. A node without a certificate joins with it, as with

@@ -134,7 +134,12 @@ impl Check<'_> {
         let min = ("gossip_interval_min", parsed.gossip_interval_min);
         let current = ("gossip_interval_current", parsed.gossip_interval_current);
         let max = ("gossip_interval_max", parsed.gossip_interval_max);
-        for ((low, low_value), (high, high_value)) in [(min, current), (current, max)] {
+        let pairs = if self.sources.is_given(current.0) {
+            vec![(min, current), (current, max)]
+        } else {
+            vec![(min, max)]
+        };
+        for ((low, low_value), (high, high_value)) in pairs {
             let (Some(low_value), Some(high_value)) = (low_value, high_value) else { continue };
             if low_value > high_value {
                 let why = format!(

@@ -65,7 +65,7 @@ settings! {
     /// The addresses of any nodes of the cluster, as "IP:port" (an IPv6 address in brackets) or "host:port".
     /// Two or three that are rarely down are best. Names are resolved again at each attempt. Leave it empty
     /// on the first node of a cluster, which waits for others to join. At most 64.
-    coordinator_addresses: Vec<SeedAddress> = "[]", at start;
+    coordinator_addresses: Vec<SeedAddress> = "[]", at reload;
 
     /// A file with a join token, as printed by `p2pctl cluster join-token create`. A node without a
     /// certificate joins with it, as with --join. Once the node has a certificate, the file is no longer read
@@ -106,8 +106,8 @@ settings! {
     /// The initial interval at which this node compares records with a peer, to repair what the immediate
     /// push of changes missed. It then adapts to the load. It delays neither changes nor the detection of
     /// failures. A longer interval saves traffic on large clusters, a shorter one repairs sooner on lossy
-    /// networks.
-    gossip_interval_current: Duration = "10s", at start;
+    /// networks. If it is not set, it stays between the shortest and the longest interval.
+    gossip_interval_current: Duration = "10s" or interval_within_bounds, at start;
 
     /// Whether large gossip messages are compressed with LZ4, for peers that can read it. Compressed messages
     /// from others are always accepted. Turn it off only to inspect the traffic.
@@ -398,6 +398,11 @@ fn host_node_id(_: &Parsed, host_name: &str) -> Derived<NodeId> {
     name.parse().map(Some).map_err(|why| {
         format!("not set, and the host's name {name:?} cannot stand in for it ({why}); set node_id")
     })
+}
+
+fn interval_within_bounds(parsed: &Parsed, _: &str) -> Derived<Duration> {
+    let bounds = parsed.gossip_interval_min.zip(parsed.gossip_interval_max);
+    Ok(bounds.map(|(min, max)| Duration::from_secs(10).min(max).max(min)))
 }
 
 fn ca_cert_beside(parsed: &Parsed, _: &str) -> Derived<PathBuf> {

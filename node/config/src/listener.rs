@@ -146,8 +146,18 @@ impl Setting for Listener {
             service: service
                 .map_err(|_| Wrong::because(&value["service"], "service is one name, such as db.orders"))?,
             protocol: parsed(mapping.get("protocol"))?.unwrap_or(implied),
-            hosts: mapping.get("hosts").map(hosts).transpose()?.unwrap_or_default(),
-            allowed_origins: mapping.get("allowed_origins").map(origins).transpose()?.unwrap_or_default(),
+            hosts: mapping
+                .get("hosts")
+                .filter(|it| !it.is_null())
+                .map(hosts)
+                .transpose()?
+                .unwrap_or_default(),
+            allowed_origins: mapping
+                .get("allowed_origins")
+                .filter(|it| !it.is_null())
+                .map(origins)
+                .transpose()?
+                .unwrap_or_default(),
             workload: parsed(mapping.get("workload"))?,
         };
         listener.contradiction().map_or(Ok(listener), |why| Err(Wrong::because(value, why)))

@@ -686,6 +686,7 @@ pub(super) fn parsed<T: FromStr<Err: fmt::Display>>(value: Option<&Value>) -> Re
 fn paths(value: Option<&Value>) -> Result<Vec<PathBuf>, Wrong> {
     match value {
         Some(value) if value.is_sequence() => list(value, MAX_PATHS),
+        Some(Value::Null) => Ok(Vec::new()),
         value => Ok(field(value)?.into_iter().collect()),
     }
 }

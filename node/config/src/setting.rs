@@ -202,6 +202,9 @@ impl Setting for Duration {
 impl Setting for Labels {
     const EXPECTED: &'static str = "a mapping such as {disk: ssd}";
     fn read(value: &Value) -> Result<Self, Wrong> {
+        if value.is_null() {
+            return Ok(Self::default());
+        }
         let mut labels = BTreeMap::new();
         for (name, value) in value.as_mapping().ok_or_else(|| Wrong::kind(value))? {
             labels.insert(text(name)?.to_owned(), text(value)?.to_owned());

@@ -4,10 +4,11 @@
 //! with strict booleans, reads `yes` and `on` as text.
 
 use super::{
-    ENV_PREFIX, GivenBy, drop_in,
+    ENV_PREFIX, GivenBy, Listener, drop_in,
     error::{ConfigError, Origin, Problem, one_line},
     keys::KEYS,
     lines::Lines,
+    setting::Setting as _,
 };
 use p2p_core::suggest::nearest;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -87,13 +88,23 @@ impl Sources {
         self.drop_ins.iter().flat_map(move |file| file.values(key)).filter(|it| !it.value.is_null())
     }
 
-    /// The items of the list `key`: those of its last value, then those of the drop-ins.
+    /// The items of the list `key`: those of its last value, then those of the drop-ins. Several applications may need
+    /// the same listener, so only its first copy counts.
     pub(super) fn items(&self, key: &str) -> Vec<Item<'_>> {
         let mut items = Vec::new();
+        let mut listeners = Vec::new();
         for file in std::iter::once(self).chain(&self.drop_ins) {
             let Some(list) = file.values(key).last() else { continue };
             let drop_in = file.is_drop_in.then_some(&file.name);
             for (index, value) in list.value.as_sequence().into_iter().flatten().enumerate() {
+                if key == "listeners"
+                    && let Ok(listener) = Listener::read(value)
+                {
+                    if file.is_drop_in && listeners.contains(&listener) {
+                        continue;
+                    }
+                    listeners.push(listener);
+                }
                 items.push(Item { value, origin: list.origin_at(&[index]), drop_in });
             }
         }

@@ -99,6 +99,22 @@ impl GossipFile {
         Ok(Self { file, state: ArcSwap::from_pointee(state), change: Mutex::new(()), moved_aside })
     }
 
+    /// Checks that the file at `path` is not another node's. It changes nothing, and leaves other errors to [`Self::start`].
+    ///
+    /// # Errors
+    ///
+    /// [`PersistError::OtherNode`].
+    pub fn check_owner(path: PathBuf, node_id: &NodeId) -> Result<(), PersistError> {
+        let is_sane = path.metadata().is_ok_and(|it| it.is_file() && it.len() <= super::MAX_FILE_LEN);
+        let read = || serde_json::from_slice::<GossipState>(&std::fs::read(&path).ok()?).ok();
+        match is_sane.then(read).flatten() {
+            Some(state) if state.node_id != *node_id => {
+                Err(PersistError::OtherNode { path, found: state.node_id, expected: node_id.clone() })
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
     /// The epoch of this start.
     pub fn epoch(&self) -> Epoch {
         self.state.load().epoch

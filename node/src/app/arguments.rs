@@ -17,7 +17,7 @@ use std::{convert::Infallible, path::PathBuf};
     version,
     after_help = "Examples:\n  \
         p2p-node --config config/coordinator.yaml\n  \
-        p2p-node --config config/worker.yaml --set port=8003 --set node_id=worker-2\n  \
+        p2p-node --config config/worker.yaml --set port=8003 --set zone=rack-7\n  \
         P2PNODE_LOG_LEVEL=debug p2p-node --config config/worker.yaml\n  \
         p2p-node --config config/worker.yaml --join @join-token\n  \
         p2p-node --config config/worker.yaml --check\n\n\

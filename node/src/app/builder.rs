@@ -111,15 +111,16 @@ impl NodeBuilder {
         // Compiled-in services may block, or rely on work stealing; an embedding program has chosen its runtime.
         let is_daemon = reload_source.is_some() && services.is_empty();
 
-        let (prepared, mut state) = start::open_state(&config, accept_state_loss).await?;
+        let (prepared, mut state) = start::open_state(&config, join.is_some(), accept_state_loss).await?;
         let ports = Ports::bind(&config, is_daemon).await?;
         let host =
             Host::identify(config, join, &ports, &mut state.tokens, state.anchors, &state.writes).await?;
+        let gossip_file = host.claim_state(state.directory).await?;
         is_visible.store(true, Ordering::Relaxed);
 
         let routing = host.build_routing(&ports, &state.signers.1).await;
         let membership =
-            host.start_gossip(&routing, state.gossip_file, state.keeper, state.kept, state.policy).await;
+            host.start_gossip(&routing, gossip_file, state.keeper, state.kept, state.policy).await;
         state.known_services.restore(&routing.registry, membership.has_cluster() && !host.is_coordinator());
         let authority = host.build_authority(&routing, &membership, state.tokens, state.rotation);
         let parts = host.gather_parts(&routing, &membership, authority, state.services, reload_source);

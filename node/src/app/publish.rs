@@ -60,7 +60,7 @@ pub(super) struct Publisher {
     pub(super) identity: Arc<IdentityStore>,
     issuer: Arc<Issuer>,
     pub(super) anchors: Arc<Anchors>,
-    gossip: Gossip,
+    pub(super) gossip: Gossip,
     registry: Arc<Registry>,
     advertised: std::sync::Mutex<Vec<SocketAddr>>,
     relay_enabled: bool,

@@ -99,6 +99,7 @@ struct Labels {
 pub(super) struct LiveParts {
     pub(super) limits: Arc<Limits>,
     pub(super) auth: Arc<Auth>,
+    pub(super) joined_at: Vec<crate::config::SeedAddress>,
     pub(super) upstreams: Arc<Upstreams>,
     pub(super) stack: Arc<Stack>,
     pub(super) server: Arc<Server>,
@@ -312,6 +313,9 @@ impl Live {
         let before = self.config.send_replace(config.clone());
         super::buffers::resize(&config);
         let parts = &self.parts;
+        if before.coordinator_addresses != config.coordinator_addresses {
+            parts.publisher.gossip.set_seeds(super::state::seeds(&config, &parts.joined_at)).await;
+        }
         parts.limits.reconfigure(&config);
         parts.server.limit_to((&config).into());
         parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);

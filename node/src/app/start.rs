@@ -13,17 +13,17 @@ use super::{
 use crate::{
     audit::Audit,
     auth::{Auth, PolicyState},
-    config::{Config, ReloadSource, Running, advertise},
+    config::{Config, ReloadSource, Running, SeedAddress, advertise},
     enrol::{
         CaKeeper, CaMetrics, Enrolment, IssuePolicy, Issuing, JoinSource, RenewalMetrics, Renewer, Rotation,
         RotationFile, TokenStore,
     },
     gateway::Gateway,
     gossip::{self, Gossip, GossipSetup, Memory, Revoke, Revoking},
-    identity::{Anchors, AnchorsFile, IdentityStore, UnixTime},
+    identity::{Anchors, AnchorsFile, IdentityFiles, IdentityStore, UnixTime, configured},
     limit::Limits,
     peer::{self, PeerPool},
-    persist::{GossipFile, Writes},
+    persist::{GossipFile, StateDirectory, Writes},
     registry::{LocalService, Registry},
     revocation::{Keeper, KeeperEnd, Kept, Revocations},
     router::Router,
@@ -50,15 +50,20 @@ use std::{
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tonic::body::Body;
 
-/// Runs the preflight, locks the state directory and stores the epoch. What a node cannot run without fails when it is opened.
+/// Runs the preflight, and locks and reads the state directory. What a node cannot run without fails when it is opened.
 pub(super) async fn open_state(
     config: &Config,
+    may_join: bool,
     accept_state_loss: bool,
 ) -> Result<(Prepared, State), StartError> {
     let wanted = config.clone();
     let (prepared, mut state) = tokio::task::spawn_blocking(move || {
         let prepared = preflight::prepare(&wanted, &wanted, &[]);
         prepared.log_warnings();
+        // A first start that its certificate rules out creates nothing.
+        if !may_join && !wanted.state_directory.exists() {
+            configured::usable(&wanted, &IdentityFiles::of(&wanted), UnixTime::now())?;
+        }
         state::open(&wanted).map(|state| (prepared, state))
     })
     .await??;
@@ -109,7 +114,8 @@ pub(super) struct Host {
     cluster: ClusterId,
     /// Whether it can never have peers.
     is_alone: bool,
-    has_joined_by_token: bool,
+    /// The coordinators that its join token has named.
+    joined_at: Vec<SeedAddress>,
     listening: SocketAddr,
     advertised: Vec<SocketAddr>,
     metrics: Arc<Metrics>,
@@ -188,12 +194,12 @@ impl Host {
         let anchors = Anchors::new(anchors, identity.clone());
         let present = identity.current();
         let in_force = watch::Sender::new(config.clone());
-        config.coordinator_addresses = seeds(&config, tokens);
+        config.coordinator_addresses = seeds(&config, &tokens.coordinators());
         Ok(Self {
             id: present.spiffe().clone(),
             cluster: present.cluster_id().clone(),
             is_alone: present.stands_alone() || !config.https_enabled,
-            has_joined_by_token: !tokens.coordinators().is_empty(),
+            joined_at: tokens.coordinators(),
             listening: ports.listening,
             advertised: advertise::addresses(&config, ports.listening).await,
             shutdown: ports.watch.clone(),
@@ -208,6 +214,12 @@ impl Host {
         })
     }
 
+    /// Makes the state this node's, now that its certificate has proved its name.
+    pub(super) async fn claim_state(&self, directory: StateDirectory) -> Result<GossipFile, StartError> {
+        let config = self.config.clone();
+        Ok(tokio::task::spawn_blocking(move || state::claim(&config, &directory)).await??)
+    }
+
     pub(super) fn is_coordinator(&self) -> bool {
         self.config.coordinator_mode
     }
@@ -216,7 +228,7 @@ impl Host {
         self.advertised.first().copied().unwrap_or(self.listening)
     }
 
-    fn seeds(&self) -> &[crate::config::SeedAddress] {
+    fn seeds(&self) -> &[SeedAddress] {
         if self.is_alone { &[] } else { &self.config.coordinator_addresses }
     }
 
@@ -276,7 +288,7 @@ impl Host {
         let knows_members = !file.members().is_empty();
         let wait = if self.is_alone || (self.seeds().is_empty() && !knows_members) {
             Wait::No
-        } else if self.has_joined_by_token && !knows_members {
+        } else if !self.joined_at.is_empty() && !knows_members {
             Wait::ForMember
         } else {
             Wait::ForSeeds
@@ -451,6 +463,7 @@ impl Host {
         let reloadable = LiveParts {
             limits: parts.limits.clone(),
             auth: routing.auth.clone(),
+            joined_at: self.joined_at.clone(),
             upstreams: parts.upstreams.clone(),
             stack: stack.clone(),
             server: server.clone(),

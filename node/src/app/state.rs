@@ -5,18 +5,17 @@ use crate::{
     config::{Config, SeedAddress},
     enrol::{RotationFile, TokenStore},
     identity::AnchorsFile,
-    persist::{GossipFile, StateDirectory, Writes},
+    persist::{GossipFile, PersistError, StateDirectory, Writes},
     registry::KnownServices,
     revocation::{Keeper, Kept},
     token::{SignerFile, signers::Chain},
     upstream::ServiceFile,
 };
 use p2p_cluster::policy::PolicyFile;
-use std::time::SystemTime;
 
 /// The state that start-up reads, and the files that keep it.
 pub(super) struct State {
-    pub(super) gossip_file: GossipFile,
+    pub(super) directory: StateDirectory,
     pub(super) tokens: TokenStore,
     pub(super) keeper: Keeper,
     pub(super) kept: Kept,
@@ -29,10 +28,8 @@ pub(super) struct State {
     pub(super) writes: Writes,
 }
 
-/// Opens the state directory and reads its contents. Once this returns, the epoch of this start is on disk. Blocks.
+/// Opens the state directory and reads its contents. Blocks.
 pub(super) fn open(config: &Config) -> Result<State, StartError> {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let unix_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     let directory = StateDirectory::open(&config.state_directory)?;
     tracing::info!(directory = %directory.path().display(), "state directory");
     directory.follow_names(&[
@@ -44,20 +41,12 @@ pub(super) fn open(config: &Config) -> Result<State, StartError> {
     let signers = SignerFile::load(&directory)?;
     // Whoever has verified tokens has stored revocations before.
     let has_run = tokens.has_signed() || !signers.1.is_empty();
-    let gossip_file =
-        GossipFile::start(&directory, config.gossip_state_file.as_str(), &config.node_id, unix_ms)?;
-    if let Some(moved_to) = gossip_file.moved_aside() {
-        tracing::error!(
-            moved_to = %moved_to.display(),
-            "damaged gossip state moved aside; taking the epoch from the clock"
-        );
-    }
+    check_owner(config)?;
     let (keeper, kept) = Keeper::reopen(&directory, &config.jwt_blacklist_file, has_run)?;
     let (anchors, rotation) = (AnchorsFile::load(&directory)?, RotationFile::load(&directory)?);
     let services = ServiceFile::load(&directory, &config.service_state_file)?;
     let writes = directory.writes().clone();
     Ok(State {
-        gossip_file,
         tokens,
         keeper,
         kept,
@@ -68,7 +57,30 @@ pub(super) fn open(config: &Config) -> Result<State, StartError> {
         known_services: KnownServices::load(&directory)?,
         policy: PolicyFile::load(&directory)?,
         writes,
+        directory,
     })
+}
+
+/// Fails if the state directory is another node's. Blocks.
+pub(super) fn check_owner(config: &Config) -> Result<(), PersistError> {
+    GossipFile::check_owner(config.state_directory.join(config.gossip_state_file.as_str()), &config.node_id)
+}
+
+/// Stores the node's name and the epoch of this start. Blocks.
+pub(super) fn claim(config: &Config, directory: &StateDirectory) -> Result<GossipFile, PersistError> {
+    let gossip_file = GossipFile::start(
+        directory,
+        config.gossip_state_file.as_str(),
+        &config.node_id,
+        p2p_runtime::unix_ms(),
+    )?;
+    if let Some(moved_to) = gossip_file.moved_aside() {
+        tracing::error!(
+            moved_to = %moved_to.display(),
+            "damaged gossip state moved aside; taking the epoch from the clock"
+        );
+    }
+    Ok(gossip_file)
 }
 
 /// Whether revocations may be missing, so that no token can be accepted.
@@ -90,9 +102,9 @@ pub(super) fn is_incomplete(kept: &Kept, accept_state_loss: bool) -> bool {
 }
 
 /// The seeds to find the cluster by: those configured, or else those of the join token.
-pub(super) fn seeds(config: &Config, tokens: &TokenStore) -> Vec<SeedAddress> {
+pub(super) fn seeds(config: &Config, joined_at: &[SeedAddress]) -> Vec<SeedAddress> {
     match config.coordinator_addresses.is_empty() {
-        true => tokens.coordinators(),
+        true => joined_at.to_vec(),
         false => config.coordinator_addresses.clone(),
     }
 }

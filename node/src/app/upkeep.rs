@@ -112,7 +112,7 @@ pub(super) async fn follow_trust(publisher: Arc<Publisher>) {
 /// Renews the node's certificate when it is due, and when another root has become the issuer.
 pub(super) async fn renew(
     publisher: Arc<Publisher>,
-    renewer: Renewer,
+    mut renewer: Renewer,
     metrics: RenewalMetrics,
     enrolment: Arc<Enrolment>,
 ) {
@@ -131,6 +131,7 @@ pub(super) async fn renew(
         }
         let pause_max = if bundle.is_some() || is_of_future { REISSUE_PAUSE } else { Duration::MAX };
         let has_rotation_begun = bundle.is_some() && backoff < REISSUE_PAUSE;
+        renewer.seeds = publisher.gossip.seeds();
         match renew_once(&publisher, &renewer, bundle).await {
             Ok(word) => metrics.count(word),
             // A coordinator that joined issues below the old root for a moment, until its own CA is reissued.

@@ -11,11 +11,12 @@ use crate::{
 };
 use p2p_core::Role;
 use p2p_proto::v1::Finding;
+use rustix::{fs::StatVfsMountFlags, process::geteuid};
 use rustls_pki_types::UnixTime;
 use std::{
     fs::{self, OpenOptions},
     io::{self, Write as _},
-    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -56,13 +57,37 @@ fn open_bits(path: &Path, bits: u32) -> Option<u32> {
     (mode & bits != 0).then_some(mode)
 }
 
+fn argument(path: &Path) -> String {
+    p2p_core::stats::findings::quoted(&path.to_string_lossy())
+}
+
+/// The advice to change the mode of `path`. In a container, that is often on a read-only mount.
+fn chmod(mode: &str, path: &Path) -> String {
+    let is_read_only =
+        rustix::fs::statvfs(path).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::RDONLY));
+    // The unit's hardening makes files read-only for the node alone.
+    if is_read_only && !crate::config::hardening::under_systemd() {
+        return format!(
+            "it is mounted read-only; at its source, make the node's user its owner, and set the mode {mode}"
+        );
+    }
+    let is_own = fs::metadata(path).is_ok_and(|it| it.uid() == geteuid().as_raw());
+    // Without the rights of others, the node itself could no longer read it.
+    let chown = if is_own || mode == "go-w" {
+        String::new()
+    } else {
+        format!("chown {} {} && ", geteuid().as_raw(), argument(path))
+    };
+    format!("on its host, `{chown}chmod {mode} {}`", argument(path))
+}
+
 fn secret(path: &Path) -> Option<Finding> {
     let mode = open_bits(path, OTHERS)?;
     Some(finding(
         "file_permissions",
         format!("other users of its host may read {} (mode {mode:04o})", path.display()),
         "whoever reads it can impersonate its holder",
-        format!("on its host, `chmod 600 {}`", path.display()),
+        chmod("600", path),
     ))
 }
 
@@ -72,7 +97,7 @@ fn configuration(path: &Path) -> Option<Finding> {
         "file_permissions",
         format!("other users of its host may change {} (mode {mode:04o})", path.display()),
         "whoever changes it decides who may call what, and which files the node reads and writes",
-        format!("on its host, `chmod go-w {}`", path.display()),
+        chmod("go-w", path),
     ))
 }
 
@@ -84,7 +109,7 @@ fn state_directory(path: &Path) -> Vec<Finding> {
             "file_permissions",
             format!("other users of its host have access to {shown} (mode {mode:04o})"),
             "it contains the keys that sign access tokens, and the revocations",
-            format!("on its host, `chmod 700 {shown}`"),
+            chmod("700", path),
         ));
     }
     if let Err(error) = probe(path) {
@@ -108,7 +133,7 @@ fn state_directory(path: &Path) -> Vec<Finding> {
             "state_directory",
             format!("damaged state was moved aside in {shown}: {}", damaged.join(", ")),
             "its contents are lost, unless other nodes have restored them; a disk that damages one file may damage more",
-            format!("check the host's disk, then `rm {shown}/*.corrupt-*` there"),
+            format!("check the host's disk, then `rm {}/*.corrupt-*` there", argument(path)),
         ));
     }
     findings
@@ -175,8 +200,8 @@ fn own_ca(key: &Path, now: UnixTime) -> Option<Finding> {
 fn ca_options(cert: &Path, key: &Path) -> String {
     let usual_names = key.ends_with("ca_key.pem") && cert == key.with_file_name("ca_cert.pem");
     match key.parent().filter(|_| usual_names) {
-        Some(directory) => format!("--ca-dir {}", directory.display()),
-        None => format!("--ca-cert-file {} --ca-key-file {}", cert.display(), key.display()),
+        Some(directory) => format!("--ca-dir {}", argument(directory)),
+        None => format!("--ca-cert-file {} --ca-key-file {}", argument(cert), argument(key)),
     }
 }
 

@@ -152,7 +152,7 @@ fn problems(parts: &Parts, view: &View) -> Vec<String> {
 /// What this node lacks.
 pub(super) fn own_problems(parts: &Parts, view: &View) -> Vec<String> {
     let mut problems = Vec::new();
-    if parts.facts.seeds > 0 && view.members.len() <= 1 {
+    if !parts.gossip.seeds().is_empty() && view.members.len() <= 1 {
         problems.push(
             "this node has reached none of its coordinator_addresses; see its log for each address"
                 .to_owned(),

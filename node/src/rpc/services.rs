@@ -186,6 +186,7 @@ pub(super) async fn register(
         service,
         services,
         replaced: registered.replaced,
+        unchanged: !registered.changed,
         warnings: registered.warnings,
     })
 }

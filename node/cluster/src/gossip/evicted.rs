@@ -21,7 +21,7 @@ impl Gossip {
         let config = Arc::new(config);
         let view = self.view.borrow().clone();
         let is_refused = async {
-            let seeds = resolve_all(&self.seeds).await;
+            let seeds = resolve_all(&self.seeds()).await;
             let members = view.members.values().filter_map(|member| member.address);
             let saved = self.saved_members.iter().map(|member| member.address);
             let addresses = seeds.into_iter().chain(members).chain(saved).take(ADDRESSES_MAX);

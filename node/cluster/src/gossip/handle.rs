@@ -5,6 +5,7 @@ use super::{
     link::{self, Accepted, Introduction, Link, LinkError},
     revoke::{Answer, Enforced, Revoke},
 };
+use p2p_config::SeedAddress;
 use p2p_core::{
     ClusterId, Epoch, NodeId,
     gossip::{Evidence, HeldPolicy, View, hello},
@@ -35,6 +36,7 @@ pub(super) enum Command {
     SeedAnswered(PeerConnection),
     SeedsDone,
     Moved(std::net::SocketAddr),
+    SetSeeds(Vec<SeedAddress>),
     AdoptPolicy {
         revision: Arc<Revision>,
         done: oneshot::Sender<()>,
@@ -136,7 +138,7 @@ pub struct Gossip {
     pub(super) inbox: Inbox,
     pub(super) pool: Arc<PeerPool>,
     pub(super) twin_noticed: watch::Receiver<Option<SystemTime>>,
-    pub(super) seeds: Arc<[p2p_config::SeedAddress]>,
+    pub(super) seeds: watch::Receiver<Vec<SeedAddress>>,
     /// The members that were on disk at the start.
     pub(crate) saved_members: Arc<[p2p_persist::KnownMember]>,
     pub(super) revocations_compared: watch::Receiver<bool>,
@@ -248,6 +250,16 @@ impl Gossip {
         let (done, answer) = oneshot::channel();
         self.tell(Command::Publish { records: Box::new(records), done }).await;
         answer.await.unwrap_or(Ok(()))
+    }
+
+    /// The addresses by which this node finds its cluster.
+    pub fn seeds(&self) -> Vec<SeedAddress> {
+        self.seeds.borrow().clone()
+    }
+
+    /// Replaces them, and dials the new ones. A stand-alone node ignores this.
+    pub async fn set_seeds(&self, seeds: Vec<SeedAddress>) {
+        self.tell(Command::SetSeeds(seeds)).await;
     }
 
     /// Continues at a new address.

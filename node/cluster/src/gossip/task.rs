@@ -102,6 +102,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         registry.register_collector(Box::new(Zones { view: view.clone(), start }));
         GossipMetrics::register(registry, setup.links_max)
     });
+    let seeds = watch::Sender::new(setup.seeds.clone());
     let gossip = Gossip {
         commands: commands.clone(),
         view,
@@ -111,7 +112,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         inbox: Inbox::new(commands.clone(), metrics.clone()),
         pool: setup.pool.clone(),
         twin_noticed,
-        seeds: setup.seeds.as_slice().into(),
+        seeds: seeds.subscribe(),
         saved_members: setup.file.members().into(),
         revocations_compared,
         knows_members,
@@ -141,6 +142,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         links: HashMap::new(),
         dialling: HashMap::new(),
         seeds_running: false,
+        seeds,
         probing_rival: false,
         complaints: HashSet::new(),
         estranged: HashSet::new(),
@@ -187,6 +189,7 @@ struct Task {
     /// Messages waiting for a dial in progress.
     dialling: HashMap<NodeId, VecDeque<Outgoing>>,
     seeds_running: bool,
+    seeds: watch::Sender<Vec<SeedAddress>>,
     probing_rival: bool,
     /// Seeds that were already warned about. Cleared when one answers.
     complaints: HashSet<String>,
@@ -376,6 +379,7 @@ impl Task {
             Command::Dialled { node, result } => self.dialled(&node, result),
             Command::SeedAnswered(connection) => self.seed_answered(connection),
             Command::SeedsDone => (self.seeds_running, self.seeds_dialled) = (false, true),
+            Command::SetSeeds(seeds) => self.set_seeds(seeds),
             Command::Moved(address) => {
                 self.links.clear();
                 self.engine.move_to(now, address);

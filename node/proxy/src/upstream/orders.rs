@@ -39,6 +39,8 @@ pub struct Selector {
 /// The result of a registration.
 #[derive(Debug, Default)]
 pub struct Registered {
+    /// Whether any registration is new, or differs from the one that it replaces.
+    pub changed: bool,
     /// The services, or the pattern.
     pub names: Vec<ServiceName>,
     /// The registrations that they replaced.
@@ -118,6 +120,8 @@ impl Upstreams {
                 let upstream = this.upstream(id, settings.clone(), channel);
                 let hosted = Hosted::new(upstream, Some((by.clone(), lease)), asked);
                 let before = this.insert(hosted, Some((learned, health)));
+                registered.changed |=
+                    before.as_ref().is_none_or(|it| it.upstream.settings != settings || it.lease() != lease);
                 registered.replaced.extend(before.map(|before| before.info()));
             }
             Ok(registered)

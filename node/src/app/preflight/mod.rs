@@ -47,6 +47,8 @@ pub struct Verdict {
     pub errors: Vec<String>,
     /// What may not work.
     pub warnings: Vec<String>,
+    /// Whether a warning is about something that keeps the node from starting.
+    pub prevents_start: bool,
 }
 
 /// Checks `config`, or only what differs from `previous`. Relative paths start at the working directory. Blocks.
@@ -55,7 +57,7 @@ pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Ve
     let on_host =
         context != Context::Unknown || (existing.ssl_key_file.exists() && existing.state_directory.exists());
     let prepared = Preflight::new(config, previous, context).run(&[]);
-    let mut verdict = Verdict { errors: Vec::new(), warnings: prepared.warnings };
+    let mut verdict = Verdict { warnings: prepared.warnings, ..Verdict::default() };
     for issue in prepared.issues {
         let is_old = issue.part.as_ref().zip(previous).is_some_and(|(part, previous)| part.is_in(previous));
         let is_error = match issue.cause {
@@ -65,6 +67,7 @@ pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Ve
             // An edit may name certificates that are issued afterwards.
             Cause::Identity => previous.is_none(),
         };
+        verdict.prevents_start |= matches!(issue.cause, Cause::Identity);
         let list = if is_error && !is_old { &mut verdict.errors } else { &mut verdict.warnings };
         list.push(issue.message());
     }
@@ -190,6 +193,7 @@ impl<'a> Preflight<'a> {
     fn run(mut self, loaded: &[Service]) -> Prepared {
         let config = self.config;
         self.identity();
+        self.owner_of_state();
         self.port();
         self.listeners();
         self.log("audit_log", "the audit log", config.audit_log.as_ref());
@@ -258,6 +262,15 @@ impl<'a> Preflight<'a> {
                 ));
             }
             Err(error) => self.issues.push(Issue { part: None, error: error.into(), cause: Cause::Identity }),
+        }
+    }
+
+    fn owner_of_state(&mut self) {
+        if self.changed(&["node_id", "state_directory"])
+            && let Err(error) = super::state::check_owner(self.config)
+        {
+            let cause = if self.previous.is_some() { Cause::Identity } else { Cause::Host };
+            self.issues.push(Issue::new("state_directory", error.to_string(), cause));
         }
     }
 

@@ -49,6 +49,13 @@ struct Round {
 }
 
 impl Task {
+    pub(super) fn set_seeds(&mut self, seeds: Vec<SeedAddress>) {
+        if self.setup.may_have_peers {
+            self.seeds.send_replace(seeds);
+            self.dial_seeds();
+        }
+    }
+
     /// Dials the seeds and some remembered addresses, except where a live member is.
     pub(super) fn dial_seeds(&mut self) {
         let own = self.engine.own();
@@ -72,7 +79,7 @@ impl Task {
         let remembered = [recent, forgotten]
             .map(|members| lost(members.iter().map(|member| member.address), &reached, alone))
             .concat();
-        if self.seeds_running || self.leaving || (self.setup.seeds.is_empty() && remembered.is_empty()) {
+        if self.seeds_running || self.leaving || (self.seeds.borrow().is_empty() && remembered.is_empty()) {
             return;
         }
         self.seeds_running = true;
@@ -80,7 +87,7 @@ impl Task {
         let is_restarting =
             |it: &Arc<MemberView>| it.state == MemberState::Left && it.may_be_restarting(super::unix_ms());
         let is_planned = self.coordinators.borrow().members.values().any(is_restarting);
-        for seed in self.setup.seeds.clone() {
+        for seed in self.seeds.borrow().iter().cloned() {
             let first = !is_planned && self.complaints.insert(seed.to_string());
             places.push(Place::Seed { seed, first });
         }
