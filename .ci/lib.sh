@@ -38,7 +38,7 @@ install_tools() {
     local promtool deny
     install_packages curl:curl python3:python3 ip:iproute2 nft:nftables sysctl:procps unshare:util-linux jq:jq \
         openssl:openssl faketime:faketime chromium:chromium chromedriver:chromium-driver firefox-esr:firefox-esr \
-        dpkg-deb:dpkg strip:binutils "$@"
+        dpkg-deb:dpkg strip:binutils setfacl:acl "$@"
     target=$(cargo metadata --format-version 1 --no-deps --locked | jq -er .target_directory)
     mkdir -p "$target/interop"
     promtool=$(prometheus_program promtool "$target/interop")

@@ -57,6 +57,8 @@ services:
       - |
         test -f tokens/ca_cert.pem && exit 0
         p2pctl cluster join-token create --uses 2 > tokens/join
+        chown p2p tokens/join
+        chmod 600 tokens/join
         p2pctl token issue --subject prometheus --ttl 30d --scope p2p.v1.ClusterService/ListNodes --scope p2p.v1.SystemService/GetMetrics > tokens/token
         cp certs/ca_cert.pem tokens/
     environment:

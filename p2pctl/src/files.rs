@@ -1,5 +1,6 @@
 //! Atomic file writes: a temporary file in the same directory is synced, and then gets the target's name.
 
+use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions, TryLockError},
     io::{self, Write as _},
@@ -12,6 +13,9 @@ use std::{
 /// Longest wait for the lock of another p2pctl.
 const LOCK_PATIENCE: Duration = Duration::from_secs(10);
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
+const ACL: &str = "system.posix_acl_access";
+/// Linux's limit for an extended attribute.
+const ACL_MAX: usize = 64 * 1024;
 
 /// Keeps other p2pctl processes from changing files beside the target until it is dropped. It locks the directory, because
 /// replacing a file changes its inode.
@@ -44,6 +48,30 @@ pub(crate) fn replace(target: &Path, text: &str, like: Option<&Metadata>) -> io:
     write(target, text, 0o600, like, |temporary| fs::rename(temporary, target))
 }
 
+/// Replaces the content of a file, and keeps who may use it. That is atomic unless this user may write only the file itself, or
+/// cannot give a new one the same owner.
+pub(crate) fn rewrite(target: &Path, text: &str, metadata: &Metadata) -> io::Result<()> {
+    match replace(target, text, Some(metadata)) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let mut file = OpenOptions::new().write(true).open(target)?;
+            file.write_all(text.as_bytes())?;
+            file.set_len(text.len() as u64)?;
+            file.sync_all()
+        }
+        replaced => replaced,
+    }
+}
+
+fn copy_acl(from: &Path, to: &File) -> io::Result<()> {
+    let mut acl = vec![0; ACL_MAX];
+    match getxattr(from, ACL, &mut acl[..]) {
+        Ok(length) => fsetxattr(to, ACL, &acl[..length], XattrFlags::empty())?,
+        // The new file may have inherited one from its directory.
+        Err(_none) => fremovexattr(to, ACL).unwrap_or_default(),
+    }
+    Ok(())
+}
+
 /// Creates a file; fails if it exists.
 pub(crate) fn create(path: &Path, text: &str) -> io::Result<()> {
     // Unlike a rename, a link never replaces a file.
@@ -63,20 +91,21 @@ fn write(
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
     let temporary = target.with_file_name(format!(".{name}.{}.{now}.tmp", std::process::id()));
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-    let published = fill(file, text, like).and_then(|()| publish(&temporary));
+    let published = fill(file, target, text, like).and_then(|()| publish(&temporary));
     // After a rename it is gone already. Report the first error, not one of the cleanup.
     fs::remove_file(&temporary).ok();
     published?;
     File::open(directory(target))?.sync_all()
 }
 
-fn fill(mut file: File, text: &str, like: Option<&Metadata>) -> io::Result<()> {
+fn fill(mut file: File, target: &Path, text: &str, like: Option<&Metadata>) -> io::Result<()> {
     file.write_all(text.as_bytes())?;
     if let Some(like) = like {
         let ours = file.metadata()?;
         if (ours.uid(), ours.gid()) != (like.uid(), like.gid()) {
             fchown(&file, Some(like.uid()), Some(like.gid()))?;
         }
+        copy_acl(target, &file)?;
         // After the owner: chown may clear mode bits.
         file.set_permissions(Permissions::from_mode(like.mode() & 0o7777))?;
     }

@@ -149,8 +149,9 @@ impl<'a> Session<'a> {
             }
             Err(error) => return Err(self.connect_failure(&error)),
         };
+        let why = error.to_string();
         for endpoint in error.coordinators().into_iter().take(COORDINATORS_TRIED) {
-            output.note(&format!("{} is not a coordinator; trying {endpoint}", self.global.endpoint));
+            output.note(&format!("{}; trying {endpoint}", why.split("; ask ").next().unwrap_or_default()));
             match self.dial(&ConnectOptions { endpoint, ..options.clone() }).await {
                 Ok(coordinator) => {
                     return self.answer(act(&coordinator)).await;
@@ -243,8 +244,12 @@ impl<'a> Session<'a> {
     /// Turns a connection error into a failure with advice.
     pub(crate) fn connect_failure(&self, error: &ConnectError) -> Failure {
         let message = error.to_string();
+        let stopped =
+            || if self.global.endpoint_given() { None } else { crate::commands::host::why_stopped() };
         match error {
             ConnectError::NoCa if !self.global.endpoint_given() && self.global.endpoint_of.is_none() && let Some(advice) = crate::context::socket_denied() => Failure::usage(advice),
+            ConnectError::NoCa if let Some(why) = stopped() => Failure::usage(why),
+            ConnectError::Unreachable { .. } if let Some(why) = stopped() => Failure::unreachable(format!("{message}; {why}")),
             ConnectError::NoCa => Failure::usage(format!(
                 "no CA certificate to verify the node at {} with. Pass --ca FILE (or set P2PCTL_CA), the \
                  ca_cert.pem of its cluster, use a context (`p2pctl context list`), or start a local cluster \

@@ -65,6 +65,8 @@ impl Format {
 struct List<'a, T> {
     schema: &'static str,
     kind: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    changed: Option<bool>,
     items: &'a [T],
 }
 
@@ -72,6 +74,8 @@ struct List<'a, T> {
 struct Object<'a, T> {
     schema: &'static str,
     kind: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    changed: Option<bool>,
     #[serde(flatten)]
     body: &'a T,
 }
@@ -94,6 +98,7 @@ pub(crate) struct Output {
     color: bool,
     /// The width of the terminal in characters; none without a terminal, or with `-o wide`.
     width: Option<usize>,
+    changed: Option<bool>,
 }
 
 impl Output {
@@ -106,7 +111,12 @@ impl Output {
             (terminal && format == Format::Table).then(|| rustix::termios::tcgetwinsize(io::stdout()).ok());
         // Terminals of unknown size report 0.
         let width = size.flatten().map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0);
-        Self { format, color: terminal && !set("NO_COLOR") && !dumb, width }
+        Self { format, color: terminal && !set("NO_COLOR") && !dumb, width, changed: None }
+    }
+
+    /// The same, with the field `changed` in structured output, as configuration management needs it.
+    pub(crate) fn changed(&self, changed: bool) -> Self {
+        Self { changed: Some(changed), ..*self }
     }
 
     /// The chosen format.
@@ -126,7 +136,7 @@ impl Output {
         items: &[T],
         table: impl FnOnce(Detail) -> Table,
     ) -> Result<(), Failure> {
-        let list = List { schema: SCHEMA, kind, items };
+        let list = List { schema: SCHEMA, kind, changed: self.changed, items };
         match self.format {
             Format::Json => self.data(&json_text(&list)?),
             Format::Yaml => self.data(&yaml::text(&list)?),
@@ -142,7 +152,7 @@ impl Output {
         items: &[T],
         table: impl FnOnce(Detail) -> Table,
     ) -> Result<(), Failure> {
-        let list = List { schema: SCHEMA, kind, items };
+        let list = List { schema: SCHEMA, kind, changed: self.changed, items };
         match self.format {
             Format::Json | Format::Yaml => self.next_data(&list),
             Format::Table | Format::Wide => self.list(kind, items, table),
@@ -161,7 +171,7 @@ impl Output {
         body: &T,
         text: impl FnOnce(&Self) -> String,
     ) -> Result<(), Failure> {
-        let object = Object { schema: SCHEMA, kind, body };
+        let object = Object { schema: SCHEMA, kind, changed: self.changed, body };
         match self.format {
             Format::Json => self.data(&json_text(&object)?),
             Format::Yaml => self.data(&yaml::text(&object)?),
@@ -176,7 +186,7 @@ impl Output {
         body: &T,
         line: impl FnOnce(&Self) -> String,
     ) -> Result<(), Failure> {
-        let object = Object { schema: SCHEMA, kind, body };
+        let object = Object { schema: SCHEMA, kind, changed: self.changed, body };
         match self.format {
             Format::Json | Format::Yaml => self.next_data(&object),
             Format::Table | Format::Wide => self.data(&line(self)),
@@ -240,7 +250,7 @@ impl Output {
     fn tell(&self, kind: &str, body: &impl Serialize, line: &str) {
         let text = match self.format {
             Format::Json | Format::Yaml => {
-                let object = Object { schema: SCHEMA, kind, body };
+                let object = Object { schema: SCHEMA, kind, changed: self.changed, body };
                 self.one_of_many(&object).unwrap_or_else(|failure| failure.message)
             }
             Format::Table | Format::Wide => printable(line) + "\n",
@@ -310,14 +320,14 @@ mod tests {
 
     #[test]
     fn lists_and_objects_carry_schema_and_kind_first() {
-        let list = List { schema: SCHEMA, kind: "NodeList", items: &["a"] };
+        let list = List { schema: SCHEMA, kind: "NodeList", changed: None, items: &["a"] };
         assert_eq!(
             serde_json::to_string(&list).expect("serializes"),
             r#"{"schema":"p2pctl/v1","kind":"NodeList","items":["a"]}"#
         );
         let body = ErrorBody { code: "unavailable", message: "why" };
         assert_eq!(
-            serde_json::to_string(&Object { schema: SCHEMA, kind: "Error", body: &body })
+            serde_json::to_string(&Object { schema: SCHEMA, kind: "Error", changed: None, body: &body })
                 .expect("serializes"),
             r#"{"schema":"p2pctl/v1","kind":"Error","code":"unavailable","message":"why"}"#
         );

@@ -71,6 +71,6 @@ pub(crate) async fn run(args: &BackupArgs, output: &Output) -> Outcome {
         ca.subject()
     ));
     let made = Made { file: &args.out, made_at: contents.made_at(), ca: ca.subject(), ca_pin: pin(&ca) };
-    output.object("CaBackup", &made, |_| format!("{}\n", args.out.display()))?;
+    output.changed(true).object("CaBackup", &made, |_| format!("{}\n", args.out.display()))?;
     Ok(Exit::Success)
 }

@@ -68,7 +68,7 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     let files = contents.restore(&cert, &key).map_err(failure)?;
     output.note(&format!("Restored {} as it was on {made_at}.", ca.subject()));
     let restored = Restored { files: &files, made_at: &made_at, ca: ca.subject() };
-    output.object("CaRestored", &restored, |_| {
+    output.changed(true).object("CaRestored", &restored, |_| {
         files.iter().map(|file| format!("{}\n", file.display())).collect()
     })?;
     Ok(Exit::Success)

@@ -1,7 +1,7 @@
 //! `p2pctl certs generate`
 
 use crate::{
-    context::{Context, Contexts},
+    context::{CERTIFICATES, Context, Contexts},
     error::{Exit, Failure, Outcome},
     output::{Output, table::Table},
 };
@@ -10,7 +10,11 @@ use p2p_client::Endpoint;
 use p2p_core::{ClusterId, NodeId, Role};
 use p2p_node::identity::{self, GenerateError, GenerateRequest, San, UnixTime};
 use serde::Serialize;
-use std::{net::SocketAddr, path::PathBuf, str::FromStr};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    str::FromStr,
+};
 
 /// The default port of a node.
 const DEFAULT_PORT: u16 = 8001;
@@ -80,6 +84,7 @@ struct WrittenFile {
 
 /// Runs the verb.
 pub(crate) fn run(args: GenerateArgs, endpoint: Option<&Endpoint>, output: &Output) -> Outcome {
+    refuse_second_ca(&args)?;
     let request = GenerateRequest {
         out: args.out,
         cluster_id: args.cluster_id,
@@ -118,10 +123,28 @@ pub(crate) fn run(args: GenerateArgs, endpoint: Option<&Endpoint>, output: &Outp
     Ok(Exit::Success)
 }
 
+/// The directory of this host's CA, if `out` is the default and has none.
+pub(super) fn ca_elsewhere(out: &Path) -> Option<&'static str> {
+    let has_ca = |directory: &Path| directory.join("ca_key.pem").exists();
+    let found = [".", CERTIFICATES].into_iter().find(|directory| has_ca(Path::new(directory)));
+    found.filter(|_| out == Path::new("certs") && !has_ca(out))
+}
+
+/// Workers alone are meant for an existing cluster, which would refuse those of a new CA.
+fn refuse_second_ca(args: &GenerateArgs) -> Result<(), Failure> {
+    let adds_workers =
+        !args.self_signed && args.cluster_id.is_none() && args.nodes.iter().all(|it| it.role == Role::Worker);
+    let Some(directory) = ca_elsewhere(&args.out).filter(|_| adds_workers) else { return Ok(()) };
+    Err(Failure::usage(format!(
+        "this would create a second CA beside {directory}/ca_key.pem; nothing was written"
+    ))
+    .hint(&format!("Add `--out {directory}` to use that one, or --cluster-id for a new cluster")))
+}
+
 /// Prints the written files.
 pub(super) fn written(files: &[PathBuf], output: &Output) -> Result<(), Failure> {
     let files: Vec<WrittenFile> = files.iter().map(|path| WrittenFile { path: path.clone() }).collect();
-    output.list("FileList", &files, |_| {
+    output.changed(true).list("FileList", &files, |_| {
         let mut lines = Table::lines("");
         for file in &files {
             lines.row(vec![file.path.display().to_string().into()]);

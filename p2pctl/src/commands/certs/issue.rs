@@ -26,7 +26,7 @@ pub(crate) struct IssueArgs {
     /// Validity in days
     #[arg(long, default_value = "30", value_parser = super::days)]
     days: u32,
-    /// Directory with ca_cert.pem and ca_key.pem, where the new files are written, too
+    /// Directory with ca_cert.pem and ca_key.pem, where the new files are written, too; if the default has no CA, . or /etc/p2p/certs
     #[arg(long, value_name = "DIR", default_value = "certs")]
     out: PathBuf,
     /// Replace an existing certificate
@@ -36,7 +36,8 @@ pub(crate) struct IssueArgs {
 
 /// Runs the verb.
 pub(crate) fn run(args: IssueArgs, output: &Output) -> Outcome {
-    let request = AdminRequest { out: args.out, name: args.admin, days: args.days, force: args.force };
+    let out = super::generate::ca_elsewhere(&args.out).map_or(args.out, PathBuf::from);
+    let request = AdminRequest { out, name: args.admin, days: args.days, force: args.force };
     let files = issue_admin(&request, UnixTime::now()).map_err(failure)?;
     written(&files, output)?;
     Ok(Exit::Success)

@@ -50,7 +50,7 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
         missing: &receipt.missing,
         too_old: &receipt.too_old,
     };
-    output.object("AdminRevocation", &body, |_| {
+    output.changed(true).object("AdminRevocation", &body, |_| {
         format!("revoked the certificates of admin {admin}: enforced on {} of {} nodes\n", body.enforced, body.nodes)
             + &unconfirmed(body.missing)
             + &line("still admitted by nodes before 0.4.0:", body.too_old, "; upgrade them")

@@ -96,7 +96,7 @@ pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output
         others: OtherBans::of(receipt.ban_changes.clone()),
         seconds: (took.as_secs_f64() * 1000.0).round() / 1000.0,
     };
-    output.object("Eviction", &body, |_| {
+    output.changed(true).object("Eviction", &body, |_| {
         let mut text =
             sentence(node, &receipt, took) + &line("kept its bans of", &kept_bans, "") + &body.others.text();
         if !body.others.readmitted.is_empty() || !body.others.former_holders.is_empty() {

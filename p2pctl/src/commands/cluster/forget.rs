@@ -48,7 +48,7 @@ pub(crate) async fn run(args: &ForgetArgs, session: &Session<'_>, output: &Outpu
         missing: &receipt.missing,
         too_old: &receipt.too_old,
     };
-    output.object("ForgottenNode", &body, |_| {
+    output.changed(true).object("ForgottenNode", &body, |_| {
         format!("forgot {node_id}: known to {} of {} nodes; it is not banned\n", body.enforced, body.nodes)
             + &unconfirmed(body.missing)
             + &line("still shown as down by nodes before 0.4.0:", body.too_old, "")

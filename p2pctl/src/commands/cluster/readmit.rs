@@ -48,7 +48,7 @@ pub(crate) async fn run(args: &ReadmitArgs, session: &Session<'_>, output: &Outp
         missing: &receipt.missing,
         others: OtherBans::of(receipt.ban_changes),
     };
-    output.object("Readmission", &body, |_| {
+    output.changed(true).object("Readmission", &body, |_| {
         format!("readmitted {}: known to {} of {} nodes\n", args.node, receipt.enforced, receipt.nodes)
             + &body.others.text()
     })?;

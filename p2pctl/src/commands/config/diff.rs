@@ -22,7 +22,7 @@ use std::time::Duration;
 Examples:
   p2pctl config diff --file config/worker.yaml
   p2pctl config diff --file config/coordinator.yaml -o json
-  p2pctl config diff --running --file config/coordinator.yaml")]
+  p2pctl config diff --running --file .p2p-dev/coordinator-1/config.yaml")]
 pub(crate) struct DiffArgs {
     #[command(flatten)]
     file: FileOption,

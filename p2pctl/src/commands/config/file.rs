@@ -87,7 +87,7 @@ impl ConfigFile {
         patch::unified(&self.name(), &self.text, text)
     }
 
-    /// Replaces the content of the file atomically, keeping its mode and owner. A symbolic link is followed.
+    /// Replaces the content of the file, keeping its mode, owner and ACL. A symbolic link is followed.
     pub(crate) fn replace(&self, text: &str) -> Result<(), Failure> {
         debug_assert!(self.lock.is_some(), "read_to_change comes before replace");
         let failed = |error: &io::Error| {
@@ -105,7 +105,7 @@ impl ConfigFile {
             let message = format!("{} was changed by another program at the same time", self.name());
             return Err(Failure::other(message).hint("Nothing was written; try again"));
         }
-        files::replace(&target, text, Some(&metadata)).map_err(|error| failed(&error))
+        files::rewrite(&target, text, &metadata).map_err(|error| failed(&error))
     }
 }
 

@@ -108,7 +108,7 @@ pub(super) fn run(args: &InitArgs, output: &Output) -> Outcome {
     }
     files::create(path, &text)
         .map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))?;
-    output.object("File", &WrittenFile { path }, |_| format!("{}\n", path.display()))?;
+    output.changed(true).object("File", &WrittenFile { path }, |_| format!("{}\n", path.display()))?;
     output.note(&answers.next(args));
     Ok(Exit::Success)
 }

@@ -95,6 +95,15 @@ impl ListEdit<'_> {
         })
     }
 
+    /// Fails if a drop-in has the listener at `address`, too, and so would keep it open.
+    pub(crate) fn check_unshared(&self, address: std::net::SocketAddr) -> Result<(), Failure> {
+        let Ok(drop_ins) = Config::from_yaml_at("node_id: any", &self.file.path) else { return Ok(()) };
+        let index = drop_ins.listeners.iter().position(|it| it.listen == address);
+        let Some(file) = index.and_then(|index| drop_ins.drop_in_of(self.key, index)) else { return Ok(()) };
+        Err(Failure::other(format!("{file} has the listener {address}, too; nothing was written"))
+            .hint("Remove it there first"))
+    }
+
     /// Writes the items, and reloads the node even if they are unchanged: an earlier run may have been interrupted.
     pub(crate) async fn commit(
         mut self,

@@ -42,7 +42,11 @@ pub(super) struct Reload {
 /// Runs the verb.
 pub(super) async fn run(args: &ReloadArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let reload = ask(session, args.dry_run).await?;
-    output.object("ConfigReload", &reload, |_| reload.text())?;
+    output.changed(!reload.applied.is_empty() || reload.certificates_replaced).object(
+        "ConfigReload",
+        &reload,
+        |_| reload.text(),
+    )?;
     reload.advise(output);
     Ok(reload.exit())
 }

@@ -31,6 +31,18 @@ pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Outp
     let connection = session.connect().await?;
     let running = session.answer(connection.config()).await?;
     let differences = differences(&config, &running);
+    let is_its_file = std::fs::canonicalize(&running.file).ok() == file.path.canonicalize().ok();
+    let other_name = differences.iter().find(|it| it.key == "node_id" && it.given_by == GivenBy::File.word());
+    if let Some(name) = other_name.filter(|_| !is_its_file) {
+        let running = render::shown(&name.running);
+        let endpoint = &session.global().endpoint;
+        return Err(Failure::usage(format!(
+            "{} is for {}, but the node at {endpoint} is {running}",
+            file.name(),
+            config.node_id
+        ))
+        .hint(&format!("Select {} with --endpoint HOST:{}", config.node_id, config.port)));
+    }
     output.list("RunningDifferenceList", &differences, |_| {
         let mut table = Table::new(&["KEY", "FILE", "RUNNING", "WHY"]);
         for one in &differences {

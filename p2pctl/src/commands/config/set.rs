@@ -158,9 +158,10 @@ pub(super) async fn change(
     // Locked until the node has responded, so that no other edit builds on one that is rolled back.
     let mut file = if options.dry_run { options.file.read() } else { options.file.read_to_change() }?;
     let (mut change, text) = plan(&file, edits)?;
+    let mut may_start = true;
     if change.changed {
         check(&file, edits, &text, output)?;
-        preflight(&file, &text, matches!(reader, Some(Ok(_))), output)?;
+        may_start = preflight(&file, &text, matches!(reader, Some(Ok(_))), output)?;
         if !options.dry_run {
             file.replace(&text)?;
             change.written = true;
@@ -190,7 +191,12 @@ pub(super) async fn change(
             Ok(done.exit())
         }
         (None, None) => {
-            if change.written {
+            if change.written && !may_start {
+                output.note(&format!(
+                    "Updated {}, but the node would not start with it; fix what is noted above first.",
+                    change.file
+                ));
+            } else if change.written {
                 output.note(&format!("Updated {}; {}.", change.file, effect::sentence(change.effect)));
             } else if options.dry_run && !change.changed {
                 output.note("Nothing would change.");
@@ -318,14 +324,14 @@ pub(super) fn same_file(
 }
 
 /// Fails if the edit names a file or port that the node cannot use, unless the node is about to decide that itself, with its
-/// own user and environment.
+/// own user and environment. Returns whether the node may start with the file.
 pub(super) fn preflight(
     file: &ConfigFile,
     text: &str,
     node_decides: bool,
     output: &Output,
-) -> Result<(), Failure> {
-    let Ok(config) = Config::from_yaml_at(text, &file.path) else { return Ok(()) };
+) -> Result<bool, Failure> {
+    let Ok(config) = Config::from_yaml_at(text, &file.path) else { return Ok(false) };
     let previous = Config::from_yaml_at(&file.text, &file.path).ok();
     // An edit that repairs a file is not refused for what else is wrong with it.
     let is_repair = previous.is_none();
@@ -335,7 +341,7 @@ pub(super) fn preflight(
     }
     verdict.warnings.iter().for_each(|warning| output.note(&format!("note: {warning}")));
     if node_decides || verdict.errors.is_empty() {
-        return Ok(());
+        return Ok(!verdict.prevents_start);
     }
     Err(Failure::usage(verdict.errors.join("\n")).hint("Nothing was written"))
 }

@@ -22,7 +22,10 @@ pub(crate) struct UseArgs {
 
 /// Runs the verb.
 pub(super) fn run(args: &UseArgs, output: &Output) -> Outcome {
+    let was_current = Contexts::load()?.current().is_ok_and(|it| it.is_some_and(|it| it.name == args.name));
     let context = Contexts::choose(&args.name)?;
-    output.object("Context", &context, |_| format!("{} is the current context\n", context.name))?;
+    output
+        .changed(!was_current)
+        .object("Context", &context, |_| format!("{} is the current context\n", context.name))?;
     Ok(Exit::Success)
 }

@@ -7,6 +7,7 @@
 //! | [`settings`] [`options`] | the node's configuration: the existing one, or a new one from the flags |
 //! | [`certificates`] | the node's certificate: the existing one, or one from a new CA |
 //! | [`coordinator`] | the connection to the coordinator of a join token, checked step by step |
+//! | [`diagnosis`] | why the node does not run, or would not start |
 //! | [`proxy`] | the HTTP proxy of an outbound-only node |
 //! | [`rights`] | the user that the node runs as, and the owners of its files |
 //! | [`service`] | the systemd unit, and the node's process on hosts without systemd |
@@ -23,6 +24,7 @@
 
 mod certificates;
 mod coordinator;
+mod diagnosis;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod leave;
@@ -35,6 +37,7 @@ mod settings;
 mod setup;
 mod steps;
 
+pub(crate) use diagnosis::why_stopped;
 pub(crate) use place::preflight_of;
 
 use clap::Args;

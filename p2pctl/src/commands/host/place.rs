@@ -26,6 +26,8 @@ pub(super) struct Place {
 }
 
 impl Place {
+    pub(super) const THIS_HOST: Self = Self { root: None };
+
     /// The place selected by the options. Setting up this host requires root; with `--root`, owning the files is enough.
     pub(super) fn of(options: &HostOptions, verb: &str) -> Result<Self, Failure> {
         Self::for_user(options, verb, rustix::process::geteuid().is_root())
@@ -112,7 +114,10 @@ pub(crate) fn preflight_of(
     // Under sudo, the current directory may be one that this user cannot enter again, or use.
     let current = std::env::current_dir().ok().filter(|current| enter(current).is_ok());
     enter(Path::new(CONFIG_DIRECTORY))?;
-    let verdict = preflight::check(&config, previous.as_ref(), Context::Unit);
+    let mut verdict = preflight::check(&config, previous.as_ref(), Context::Unit);
+    let unreadable = super::diagnosis::unreadable_files(&config);
+    verdict.prevents_start |= !unreadable.is_empty();
+    if previous.is_some() { &mut verdict.warnings } else { &mut verdict.errors }.extend(unreadable);
     current.as_deref().map(enter).transpose()?;
     Ok(verdict)
 }

@@ -45,7 +45,7 @@ pub(crate) struct AddArgs {
     /// Treat every caller as this workload, whatever its Unix user, as for containers
     #[arg(long, value_name = "NAME")]
     workload: Option<NodeId>,
-    /// Further name to accept in the Host header; may be repeated
+    /// Further name to accept in the Host header; may be repeated, and replaces the listener's earlier names
     #[arg(long = "host", value_name = "NAME")]
     hosts: Vec<String>,
     /// Also let pages of this origin, such as `https://app.example`, use the HTTP service; '*' for all; may be repeated
@@ -97,6 +97,9 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
     };
     report(&change, &state, &args.edit, output)?;
     if !args.edit.dry_run {
+        for what in existing.map(|before| replaced(args, protocol, before)).unwrap_or_default() {
+            output.note(&format!("Replaced {what}."));
+        }
         output.note(&format!("Next, as an admin: {next}"));
     }
     Ok(Exit::Success)
@@ -168,6 +171,19 @@ fn changed_fields(
         fields.push(("allowed_origins", allowed.iter().chain(added).map(ToString::to_string).collect()));
     }
     fields
+}
+
+/// What a listener had `before`, and loses.
+fn replaced(args: &AddArgs, protocol: Protocol, before: &Listener) -> Vec<String> {
+    let is_kept =
+        |host: &str| args.hosts.is_empty() || args.hosts.iter().any(|it| it.eq_ignore_ascii_case(host));
+    let hosts = before.hosts.iter().filter(|host| !is_kept(host));
+    let workload =
+        before.workload.as_ref().filter(|old| args.workload.as_ref().is_some_and(|new| new != *old));
+    (hosts.map(|host| format!("the name {host}; to keep it, add --host {}", quoted(host))))
+        .chain(workload.map(|name| format!("the workload {name}")))
+        .chain((protocol != before.protocol).then(|| format!("the protocol {}", before.protocol.word())))
+        .collect()
 }
 
 /// A reload tolerates a port that was already busy when the node started.

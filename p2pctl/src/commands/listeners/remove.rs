@@ -44,6 +44,7 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
         let has_name = name.as_ref().is_none_or(|name| *name == target_of(listener));
         if args.listen.map_or(has_name, |listen| listen == listener.listen && (has_name || is_shared)) {
             edit.item_mut(index)?;
+            edit.check_unshared(listener.listen)?;
             edit.items.remove(index);
         } else if is_shared && args.listen.is_none() {
             shared = Some(listener.listen);

@@ -121,7 +121,7 @@ pub(super) fn report(
     if version == before.version {
         output.note(&format!("Nothing was changed: this is version {version}."));
     }
-    output.object("PolicyChange", &body, |_| {
+    output.changed(version != before.version).object("PolicyChange", &body, |_| {
         format!("{}version {version} is enforced on {enforced} of {nodes} nodes\n", printable(&diff))
     })?;
     if !after.absent.is_empty() {

@@ -178,8 +178,10 @@ async fn propose(
     if diff.is_empty() {
         output.note("The policy needs no change.");
     }
-    output.object("PolicyEdit", &Proposed { diff, warnings: &draft.warnings }, |_| {
-        printable(&diff.replace("\r\n", "\n"))
-    })?;
+    output.changed(!diff.is_empty()).object(
+        "PolicyEdit",
+        &Proposed { diff, warnings: &draft.warnings },
+        |_| printable(&diff.replace("\r\n", "\n")),
+    )?;
     Ok((draft, Exit::Success))
 }

@@ -66,7 +66,7 @@ pub(crate) struct ConnectArgs {
     /// A TCP or HTTP service
     #[arg(required_unless_present = "listen")]
     name: Option<ServiceName>,
-    /// A loopback address and port
+    /// PORT, localhost:PORT, or a loopback address and port
     #[arg(long, value_name = "ADDRESS", value_parser = loopback)]
     listen: Option<SocketAddr>,
     /// What NAME speaks; needed for HTTP if your token may not list methods
@@ -78,8 +78,11 @@ pub(crate) struct ConnectArgs {
 }
 
 fn loopback(text: &str) -> Result<SocketAddr, &'static str> {
-    let address = text.parse::<SocketAddr>().ok().filter(|address| address.ip().is_loopback());
-    address.ok_or("expected a loopback address such as 127.0.0.1:15432, because the port has your rights")
+    let address =
+        p2p_node::config::Listener::parse_address(text).filter(|address| address.ip().is_loopback());
+    address.ok_or(
+        "expected a port, or a loopback address such as 127.0.0.1:15432, because the port has your rights",
+    )
 }
 
 /// Runs the verb.

@@ -39,7 +39,7 @@ pub(crate) async fn run(args: &DeregisterArgs, session: &Session<'_>, output: &O
     let connection = session.connect().await?;
     let in_flight = session.answer(connection.deregister_service(&args.target.to_string())).await?;
     let body = Deregistered { name: args.target.name.as_str(), in_flight };
-    output.object("Deregistration", &body, |_| {
+    output.changed(true).object("Deregistration", &body, |_| {
         format!("deregistered {}; {in_flight} calls still in flight\n", args.target)
     })?;
     Ok(Exit::Success)

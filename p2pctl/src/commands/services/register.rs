@@ -141,6 +141,7 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
             failure
         }
     })?;
+    let output = &output.changed(!response.unchanged);
     let service = response.service.unwrap_or_default();
     let is_older = response.services.is_empty();
     let services = if is_older { vec![service.clone()] } else { response.services };

@@ -42,6 +42,8 @@ struct Controlled<'a> {
     target: &'a Target,
     node: Option<&'a NodeId>,
     connection: Connection,
+    /// Whether it had another state before.
+    changed: bool,
 }
 
 impl<'a> Controlled<'a> {
@@ -56,15 +58,33 @@ impl<'a> Controlled<'a> {
         let node = at.node.as_ref();
         let Some(member) = node else {
             let connection = session.connect().await?.waiting_for_rate_limits(wait.max(RATE_LIMIT_WAIT));
-            let service = session.answer(connection.set_service_state(&target.to_string(), to)).await?;
-            return Ok((Self { target, node, connection }, service));
+            let this = Self::before(to, target, node, connection, output).await;
+            let service = session.answer(this.connection.set_service_state(&target.to_string(), to)).await?;
+            return Ok((this, service));
         };
         let set = async |connection: &Connection| {
-            let this = Self { target, node, connection: connection.clone() };
+            let this = Self::before(to, target, node, connection.clone(), output).await;
             let response = this.control(member, to, false).await?;
             Ok((this, response.service.unwrap_or_default()))
         };
         session.at_coordinator(output, set).await
+    }
+
+    /// Only structured output says whether the state changes, so only that costs a request.
+    async fn before(
+        to: ServiceState,
+        target: &'a Target,
+        node: Option<&'a NodeId>,
+        connection: Connection,
+        output: &Output,
+    ) -> Self {
+        let mut this = Self { target, node, connection, changed: true };
+        if output.format().is_structured()
+            && let Ok(service) = this.look().await
+        {
+            this.changed = target.upstreams(&service).any(|it| it.state() != to);
+        }
+        this
     }
 
     async fn control(
@@ -177,7 +197,7 @@ pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Ou
         let serving = serving::until_serving(&enabled, &mut service, wait, session, output);
         result = waiting("waiting until it serves", serving).await;
     }
-    show(&service, subject, output)?;
+    show(&service, subject, &output.changed(enabled.changed))?;
     match result {
         Err(failure) if args.wait.is_none() => output.note(&format!("warning: {}", failure.message)),
         result => result?,
@@ -191,9 +211,9 @@ pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &
         format!("Disable {} on {}? New calls will go to other nodes or fail.", args.target, args.at.name());
     confirm(&question, args.yes)?;
     let subject = (&args.target, &args.at);
-    let (_, service) =
+    let (disabled, service) =
         Controlled::set(subject, ServiceState::Disabled, Duration::ZERO, session, output).await?;
-    show(&service, subject, output)?;
+    show(&service, subject, &output.changed(disabled.changed))?;
     Ok(Exit::Success)
 }
 
@@ -215,7 +235,7 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
         let wait = args.wait.min(2 * QUIET);
         settled = waiting(WAITING, settles(wait, &drained, session, &mut service)).await?;
     }
-    show(&service, (target, &args.at), output)?;
+    show(&service, (target, &args.at), &output.changed(drained.changed))?;
     if settled {
         return Ok(Exit::Success);
     }

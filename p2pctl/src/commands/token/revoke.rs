@@ -82,7 +82,7 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
         before: time(&info.before),
         expires_at: time(&info.expires_at),
     };
-    output.object("Revocation", &body, |_| sentence(&info, unix_now()))?;
+    output.changed(true).object("Revocation", &body, |_| sentence(&info, unix_now()))?;
     if args.jti.is_some() {
         output.note(
             "Nodes keep no list of issued tokens, so p2pctl cannot tell whether one has this id. `p2pctl token inspect` \

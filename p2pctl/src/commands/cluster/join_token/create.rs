@@ -103,7 +103,7 @@ pub(crate) async fn run(args: &CreateArgs, session: &Session<'_>, output: &Outpu
         output.note(&advice);
     }
     let body = Created { token: &created.token, info: &info };
-    output.object("JoinToken", &body, |_| format!("{}\n", created.token))?;
+    output.changed(true).object("JoinToken", &body, |_| format!("{}\n", created.token))?;
     Ok(Exit::Success)
 }
 

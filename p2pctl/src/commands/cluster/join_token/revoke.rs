@@ -30,6 +30,6 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
     if !info.joined.is_empty() {
         output.note(&format!("These nodes joined with it, and stay members: {}", info.joined.join(", ")));
     }
-    output.object("JoinToken", &info, |_| format!("revoked {}\n", info.id))?;
+    output.changed(true).object("JoinToken", &info, |_| format!("revoked {}\n", info.id))?;
     Ok(Exit::Success)
 }

@@ -1,0 +1,75 @@
+//! Why this host's node does not run, or would not start.
+
+use super::{
+    place::{CONFIG, Place, preflight_of},
+    rights::USER,
+    service::Process,
+};
+use nix::unistd::{Gid, Uid, User, getegid, geteuid, getgrouplist, getgroups, setegid, seteuid, setgroups};
+use p2p_node::config::Config;
+use std::{ffi::CString, fs::File, io::ErrorKind, path::Path};
+
+/// What to say instead of a connection error, if this host is set up and its node does not run.
+pub(crate) fn why_stopped() -> Option<String> {
+    if !Path::new(CONFIG).exists() || Process::find(&Place::THIS_HOST).ok()?.is_some() {
+        return None;
+    }
+    let errors = match load() {
+        Ok(config) => preflight_of(Path::new(CONFIG), config, None).ok()?.errors,
+        Err(errors) => errors,
+    };
+    let advice = match errors.is_empty() {
+        true => "`systemctl start p2p-node` starts it, and `journalctl -u p2p-node` says why it stopped"
+            .to_owned(),
+        false => format!("It would not start: {}", errors.join("; ")),
+    };
+    Some(format!("the node of this host is not running. {advice}"))
+}
+
+fn load() -> Result<Config, Vec<String>> {
+    let loaded = Config::load(Path::new(CONFIG), std::iter::empty(), &[]);
+    loaded.map_err(|all| all.errors.iter().map(ToString::to_string).collect())
+}
+
+/// The errors about files that root can read, and the node's user cannot.
+pub(super) fn unreadable_files(config: &Config) -> Vec<String> {
+    let own = [&config.ssl_cert_file, &config.ssl_key_file, &config.ssl_ca_cert_file];
+    let of_services = config.services.entries().iter().flat_map(|it| {
+        [&it.descriptors, &it.tls_ca, &it.tls_cert, &it.tls_key].into_iter().flatten().chain(&it.proto)
+    });
+    let named =
+        own.into_iter().chain(&config.public_cert_file).chain(&config.public_key_file).chain(of_services);
+    let existing: Vec<_> = named.filter(|path| path.is_file()).collect();
+    let is_valid = load().is_ok();
+    let check = || {
+        let denied = existing
+            .iter()
+            .filter(|path| File::open(path).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied));
+        let denied =
+            denied.map(|path| format!("{} cannot be read by the node's user, {USER}", path.display()));
+        load().err().filter(|_| is_valid).into_iter().flatten().chain(denied).collect()
+    };
+    as_node(check).unwrap_or_default()
+}
+
+/// Runs `work` with the rights of the node's user, if this is root.
+fn as_node<T>(work: impl FnOnce() -> T) -> Option<T> {
+    let user = User::from_name(USER).ok()?.filter(|_| geteuid().is_root())?;
+    let groups = getgrouplist(&CString::new(USER).ok()?, user.gid).ok()?;
+    let _root = Root { group: getegid(), groups: getgroups().ok()? };
+    setgroups(&groups).and_then(|()| setegid(user.gid)).and_then(|()| seteuid(user.uid)).ok()?;
+    Some(work())
+}
+
+/// Takes root's rights back.
+struct Root {
+    group: Gid,
+    groups: Vec<Gid>,
+}
+
+impl Drop for Root {
+    fn drop(&mut self) {
+        // Fails only where giving them up has failed, too.
+        seteuid(Uid::from_raw(0)).and(setegid(self.group)).and(setgroups(&self.groups)).ok();
+    }
+}
