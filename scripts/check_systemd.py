@@ -10,13 +10,12 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
 import released
 from nodes import ROOT, Trouble, main_with
-from released import run
+from released import pack, run
 
 WORK = released.TARGET / "systemd"
 PACKAGES = "systemd-sysv,dbus,udev,kmod,linux-image-amd64,redis-server,python3-grpcio"
@@ -37,15 +36,6 @@ def build_image() -> None:
         shutil.copy(root / name, WORK)
     shutil.rmtree(root)
     (WORK / "new.img").rename(WORK / "disk.img")
-
-
-def pack(source: Path, binaries: Path, package: Path) -> None:
-    """Packs binaries with the script, unit and maintainer scripts of `source`."""
-    with tempfile.TemporaryDirectory() as target:
-        Path(target, "debug").symlink_to(binaries.resolve())
-        variables = [f"CARGO_TARGET_DIR={target}", "DPKG_DEB_COMPRESSOR_TYPE=none"]
-        run("env", *variables, source / "scripts/build_release.sh", "--debug", "--no-build")
-        shutil.move(next(Path(target, "dist").glob("*.deb")), package)
 
 
 def boot(share: Path) -> None:

@@ -2,8 +2,10 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
 import tomllib
 from pathlib import Path
 
@@ -68,6 +70,15 @@ def build(workspace: Path) -> Path:
 def binaries(given: Path | None) -> Path:
     """Returns the folder of the released binaries, which are built unless one is given."""
     return given.resolve() if given else build(source())
+
+
+def pack(source: Path, binaries: Path, package: Path) -> None:
+    """Packs binaries with the script, unit and maintainer scripts of `source`."""
+    with tempfile.TemporaryDirectory() as target:
+        Path(target, "debug").symlink_to(binaries.resolve())
+        variables = [f"CARGO_TARGET_DIR={target}", "DPKG_DEB_COMPRESSOR_TYPE=none"]
+        run("env", *variables, source / "scripts/build_release.sh", "--debug", "--no-build")
+        shutil.move(next(Path(target, "dist").glob("*.deb")), package)
 
 
 def enter_grpc_environment() -> None:

@@ -1,0 +1,19 @@
+---
+# The Debian package, on the control machine. Leave it empty if the hosts get the package in another way.
+p2p_node_package: ""
+p2p_node_cluster_id: p2p-core
+# The first one creates the cluster and keeps the CA's key. The others join it as coordinators.
+p2p_node_coordinators: "{{ groups['p2p_coordinators'] }}"
+# Where nodes look for the cluster.
+p2p_node_coordinator_addresses: >-
+  {{ p2p_node_coordinators
+     | map('extract', hostvars) | map(attribute='ansible_host', default='') | zip(p2p_node_coordinators)
+     | map('select') | map('first') | map('regex_replace', '^(.*:.*)$', '[\1]') | product([':8001']) | map('join') }}
+p2p_node_name: "{{ inventory_hostname | lower }}"
+# More flags of `p2pctl init` or `join`, such as [--outbound-only] or [--advertise, 10.0.0.5].
+p2p_node_flags: []
+# As the keys `services` and `listeners` of the configuration.
+p2p_node_services: []
+p2p_node_listeners: []
+# The cluster's policy, on the control machine. Leave it empty to manage the policy with p2pctl.
+p2p_node_policy_file: ""

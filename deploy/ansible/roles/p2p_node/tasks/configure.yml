@@ -1,0 +1,42 @@
+---
+- name: Name the coordinators
+  ansible.builtin.command: >-
+    {{ p2p_node_ctl }} config set coordinator_addresses {{ p2p_node_coordinator_addresses | to_json | quote }}
+  register: p2p_node_named
+  changed_when: p2p_node_named.rc == 0 and (p2p_node_named.stdout | from_json).changed
+  # An only coordinator has no other to look for.
+  when: p2p_node_coordinators != [inventory_hostname]
+
+- name: Create the directory for drop-ins
+  ansible.builtin.file:
+    path: "{{ p2p_node_drop_in | dirname }}"
+    state: directory
+    group: p2p
+    mode: "0750"
+
+- name: Write the services and listeners
+  ansible.builtin.copy:
+    content: "{{ {'services': p2p_node_services, 'listeners': p2p_node_listeners} | to_nice_yaml }}"
+    dest: "{{ p2p_node_drop_in }}"
+    group: p2p
+    mode: "0640"
+    backup: true
+  register: p2p_node_written
+
+- name: Put the configuration in force
+  block:
+    # No handler: an earlier run may have ended before its reload.
+    - name: Reload the node
+      ansible.builtin.command: "{{ p2p_node_ctl }} config reload"
+      register: p2p_node_reloaded
+      changed_when: p2p_node_reloaded.rc == 0 and (p2p_node_reloaded.stdout | from_json).changed
+  rescue:
+    - name: Restore the drop-in, so that the node can still start
+      ansible.builtin.command:
+        argv: "{{ (['mv', p2p_node_written.backup_file] if 'backup_file' in p2p_node_written else ['rm']) + [p2p_node_drop_in] }}"
+      changed_when: true
+      when: p2p_node_written is changed # noqa: no-handler
+
+    - name: Report the refusal
+      ansible.builtin.fail:
+        msg: "{{ p2p_node_reloaded.stdout or p2p_node_reloaded.stderr }}"

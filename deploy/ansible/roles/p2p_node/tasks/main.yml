@@ -1,0 +1,21 @@
+---
+- name: Install or upgrade the package
+  ansible.builtin.import_tasks: package.yml
+  when: p2p_node_package | length > 0
+
+- name: Become a member
+  ansible.builtin.import_tasks: member.yml
+
+- name: Configure the node
+  ansible.builtin.import_tasks: configure.yml
+
+- name: Apply the policy
+  ansible.builtin.command:
+    cmd: "{{ p2p_node_ctl }} policy apply -"
+    stdin: "{{ lookup('ansible.builtin.file', p2p_node_policy_file, rstrip=false) }}"
+    stdin_add_newline: false
+  register: p2p_node_policy
+  # 6: some nodes get it later.
+  failed_when: p2p_node_policy.rc not in [0, 6]
+  changed_when: p2p_node_policy.rc in [0, 6] and (p2p_node_policy.stdout | from_json).changed
+  when: p2p_node_policy_file | length > 0 and inventory_hostname == p2p_node_first

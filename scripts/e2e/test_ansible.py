@@ -1,0 +1,113 @@
+"""The role in deploy/ansible, over SSH to Debian hosts that run systemd."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import namespaces
+import released
+from nodes import ROOT, Process, wait_for
+from released import run
+
+WORK = released.TARGET / "ansible"
+TOOLS = ["ansible-core==2.19.15", "ansible-lint==26.11.0"]
+PACKAGES = "systemd-sysv,dbus,openssh-server,sudo,python3-apt,xz-utils,postgresql"
+HOSTS = {name: f"{namespaces.SUBNET}.{number}" for number, name in enumerate(["c-1", "db-1", "web-1"], 1)}
+SSH = "-i key -oStrictHostKeyChecking=accept-new -oUserKnownHostsFile=known_hosts -oLogLevel=ERROR"
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    if not (WORK / "venv/bin/ansible-lint").exists():
+        run(sys.executable, "-m", "venv", WORK / "venv")
+        run(WORK / "venv/bin/pip", "install", "-q", *TOOLS)
+    monkeypatch.setenv("PATH", str(WORK / "venv/bin"), prepend=":")
+    monkeypatch.setenv("ANSIBLE_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("LC_ALL", "C.UTF-8")
+    monkeypatch.chdir(shutil.copytree(Path(ROOT, "deploy/ansible"), tmp_path / "project"))
+
+
+@pytest.fixture(scope="session")
+def debian():
+    if not (WORK / "debian").exists():
+        new = WORK / "new"
+        shutil.rmtree(new, ignore_errors=True)
+        run("unshare", "--mount", "debootstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", new)
+        new.rename(WORK / "debian")
+    return WORK / "debian"
+
+
+def on(host, line):
+    return subprocess.run(["ssh", *SSH.split(), HOSTS[host], line], capture_output=True, text=True)
+
+
+def boot(host, debian, stack):
+    root = Path("/run/hosts", host)
+    run("mkdir", "-p", root, f"{root}.upper", f"{root}.work")
+    run("mount", "-t", "overlay", f"-olowerdir={debian},upperdir={root}.upper,workdir={root}.work", "none", root)
+    run("install", "-D", "key.pub", root / "root/.ssh/authorized_keys")
+    (root / "etc/postgresql/15/main/pg_hba.conf").write_text("host all all 127.0.0.1/32 trust\n")
+    if host != "db-1":
+        (root / "etc/postgresql/15/main/start.conf").write_text("disabled\n")
+    (root / "etc/hostname").write_text(host)
+    (root / "etc/hosts").write_text(f"127.0.0.1 localhost {host}\n")
+    namespaces.add_host(host, HOSTS[host])
+    namespaces.on(host, f"ip route add default via {namespaces.SUBNET}.254")
+    options = [f"--machine={host}", f"--directory={root}", f"--network-namespace-path=/run/netns/{host}"]
+    machine = Process(host, ["systemd-nspawn", "--register=no", "--keep-unit", "--boot", *options], f"{host}.log")
+    stack.callback(machine.stop)
+    wait_for(lambda: machine.alive() and on(host, "true").returncode == 0, f"{host} boots", 90, pause=1)
+
+
+def play(*arguments, succeeds=True):
+    """Returns the number of changes on each host that it has reached."""
+    options = ["-vvv", "--diff", "--inventory=inventory.yml", f"--ssh-common-args={SSH}", "-ep2p_node_package=p2p.deb"]
+    environment = os.environ | {"ANSIBLE_PIPELINING": "1", "ANSIBLE_SSH_CONTROL_PATH_DIR": "/run"}
+    command = ["ansible-playbook", *options, *arguments, "site.yml"]
+    done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert "p2pjoin1." not in done.stdout
+    assert (done.returncode == 0) == succeeds, done.stdout[-5000:]
+    return [int(count) for count in re.findall(r": ok=\d+ +changed=(\d+)", done.stdout)]
+
+
+def query(user):
+    return on("web-1", f"runuser -u {user} -- psql -h 127.0.0.1 -p 15432 -U postgres -XAtc 'select 6 * 7'").stdout
+
+
+def test_the_role_passes_ansible_lint(project):
+    assert subprocess.call(["ansible-lint", "--offline", "--strict", "--profile=production", "site.yml"]) == 0
+
+
+@pytest.mark.release
+@pytest.mark.namespaces
+def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, debian, binaries, stack):
+    released.pack(Path(ROOT), binaries, Path("p2p.deb"))
+    run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "key")
+    run("sed", "-i", f"s/10.0.0./{namespaces.SUBNET}./", "inventory.yml")
+    namespaces.create_bridge()
+    for host in HOSTS:
+        boot(host, debian, stack)
+    assert all(play())
+    assert (query("www-data"), query("nobody")) == ("42\n", "")
+    assert play() == [0, 0, 0]
+    assert all("p2pjoin1." not in on(host, "journalctl").stdout for host in HOSTS)
+
+    # A mistake stops at the first host, and leaves it as it was.
+    assert len(play('-e{"p2p_node_listeners": [{"listen": "nowhere"}]}', succeeds=False)) == 1
+    assert on("c-1", "p2pctl config validate").returncode == 0
+
+    processes = {host: on(host, "pidof p2p-node").stdout for host in HOSTS}
+    run("sh", "-ec", "dpkg-deb -R p2p.deb next; sed -i 's/^Version: .*/&.1/' next/DEBIAN/control")
+    run("dpkg-deb", "-Znone", "--build", "next", "p2p.deb")
+    assert play() == [2, 2, 2]
+    assert all(on(host, "pidof p2p-node").stdout not in (before, "") for host, before in processes.items())
+    assert query("www-data") == "42\n"
+
+    # A first coordinator with an empty disk must not begin another cluster.
+    assert on("c-1", "systemctl stop p2p-node && rm -r /etc/p2p/* /var/lib/p2p-node/*").returncode == 0
+    assert play(succeeds=False) == [0]
