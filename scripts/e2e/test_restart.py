@@ -1,6 +1,8 @@
 """A node restarts under an application whose requests call another service through the same node."""
 
 import os
+import socket
+import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -140,6 +142,36 @@ def test_a_client_that_pauses_between_requests_loses_none(new_cluster, stack):
     connections = [HTTPConnection("127.0.0.1", shop.api["web"], timeout=TIMEOUT) for _ in range(10)]
     with load([partial(post, it) for it in connections], pause=1.5):
         shop.restart()
+
+
+def test_a_client_of_http_1_0_is_told_to_close_and_nothing_else(new_cluster, stack):
+    shop = Shop(new_cluster, stack, "web")
+    with socket.create_connection(("127.0.0.1", shop.api["web"]), TIMEOUT) as client, ThreadPoolExecutor() as pool:
+        restart = pool.submit(shop.restart)
+        head = b""
+        while b"close" not in head:
+            client.sendall(b"POST / HTTP/1.0\r\nhost: localhost\r\nconnection: keep-alive\r\ncontent-length: 0\r\n\r\n")
+            head = client.recv(4096)
+            assert b" 200 " in head
+        restart.result()
+    assert b"keep-alive" not in head
+
+
+@pytest.mark.parametrize(("other", "is_relayed"), [("app", False), ("hub", True)])
+def test_a_stopping_node_hears_that_the_node_of_a_held_request_is_back(new_cluster, stack, other, is_relayed):
+    shop = Shop(new_cluster, stack, "web", is_relayed)
+    web = shop.nodes["web"]
+    node = shop.nodes[other]
+    node.stop()
+    with ThreadPoolExecutor() as pool, open(node.log, "ab") as log:
+        web.child.terminate()
+        wait_for(lambda: not web.ready(), "the stop has begun")
+        response = pool.submit(post_once, shop.api["web"])
+        # An idle node would have stopped by then.
+        with pytest.raises(subprocess.TimeoutExpired):
+            web.child.wait(1.3)
+        node.child = subprocess.Popen(node.child.args, stdout=log, stderr=log)
+        assert response.result() == (200, b"")
 
 
 def test_a_drain_can_end_a_long_poll(new_cluster, stack):

@@ -109,6 +109,7 @@ impl PeerPool {
         class: Class,
     ) -> Result<PeerConnection, Arc<DialError>> {
         let mut first_failure = None;
+        let mut held = None;
         loop {
             let slot = self.slot_for(&place, &class);
             slot.connector().has_calls.store(true, Ordering::Relaxed);
@@ -119,8 +120,14 @@ impl PeerPool {
                             < MemberView::RESTART_TIMEOUT_MAX => {}
                 result => return result.inspect(|connection| self.monitor(connection)),
             }
+            held.get_or_insert_with(|| self.relays().held_calls.clone());
             sleep(RELAY_PAUSE).await;
         }
+    }
+
+    /// Whether a call waits for a restarting relay.
+    pub fn holds_calls(&self) -> bool {
+        Arc::strong_count(&self.relays().held_calls) > 1
     }
 
     /// Drops a connection that takes no more calls.

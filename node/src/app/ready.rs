@@ -7,8 +7,8 @@ use p2p_core::relay;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
-/// How long the first checks of the node's upstreams may take.
-const UPSTREAMS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the first checks of the node's upstreams may take: more than one check, and less than peers wait for a restart.
+const UPSTREAMS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it may take to meet a member, and then again to catch up with it.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

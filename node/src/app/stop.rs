@@ -65,7 +65,7 @@ impl<'a> Stop<'a> {
 
     /// Has other nodes send no more calls, and keeps the listeners open while this host's servers and clients need them.
     pub(super) async fn leave(&self) {
-        let NodeParts { server, publisher, gossip, shutdown, .. } = self.node;
+        let NodeParts { server, publisher, gossip, shutdown, registry, pool, .. } = self.node;
         let began = Instant::now();
         shutdown.advance(Phase::Leaving);
         publisher.announce(Departure::Leaving { exits_within: longest_exit(self.grace) }).await;
@@ -75,7 +75,10 @@ impl<'a> Stop<'a> {
 
         let inbound = Step::Leave(Direction::Inbound);
         server.in_flight().wait(inbound, began, self.grace).await;
-        while server.expects_requests(KEEP_ALIVE_PAUSE) && began.elapsed() < inbound.timeout(self.grace) {
+        // After this step, the node would not hear that the provider or relay of a held call is back.
+        let is_needed =
+            || server.expects_requests(KEEP_ALIVE_PAUSE) || registry.holds_calls() || pool.holds_calls();
+        while is_needed() && began.elapsed() < inbound.timeout(self.grace) {
             sleep(POLL_INTERVAL).await;
         }
 

@@ -459,17 +459,23 @@ fn answer_http1(
     if connection.user.is_some() && connection.listener().is_none() {
         super::host::replace_path(request.headers_mut());
     }
+    let version = request.version();
     let activity = activity.clone();
     if let Some(ingress) = ingress.cloned()
         && let Some(service) = ingress.service(&stack, &request)
     {
         return Box::pin(async move {
-            Ok(announce_close(&stack, &activity, ingress.answer(&stack, service, request, begun).await))
+            Ok(announce_close(
+                &stack,
+                &activity,
+                version,
+                ingress.answer(&stack, service, request, begun).await,
+            ))
         });
     }
     Box::pin(async move {
         let response = stack.answer(connection, request).await;
-        Ok(announce_close(&stack, &activity, response.map(|body| body.of_connection(begun))))
+        Ok(announce_close(&stack, &activity, version, response.map(|body| body.of_connection(begun))))
     })
 }
 
@@ -477,6 +483,7 @@ fn answer_http1(
 fn announce_close(
     stack: &Stack,
     activity: &Activity,
+    version: http::Version,
     mut response: Response<AnswerBody>,
 ) -> Response<AnswerBody> {
     let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
@@ -484,6 +491,8 @@ fn announce_close(
     activity.set_keeps_alive(!is_last && !is_upgraded);
     if is_last && !is_upgraded {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        // Otherwise hyper appends `keep-alive` for a client of HTTP/1.0.
+        *response.version_mut() = version;
     }
     response
 }

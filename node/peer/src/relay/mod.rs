@@ -55,6 +55,8 @@ pub struct Relays {
     server: OnceLock<mpsc::Sender<(NodeId, Tunnel)>>,
     /// Names members whose streams should move to a new connection.
     pub(crate) relink: broadcast::Sender<NodeId>,
+    /// Each call that waits for a restarting relay holds a clone.
+    pub(crate) held_calls: std::sync::Arc<()>,
     metrics: RelayMetrics,
 }
 
@@ -99,6 +101,7 @@ impl Relays {
             detours: watch::Sender::default(),
             causes: Mutex::default(),
             refusing: Mutex::default(),
+            held_calls: std::sync::Arc::default(),
             moved: Mutex::default(),
             homes: watch::Sender::default(),
             undialable: AtomicBool::new(false),

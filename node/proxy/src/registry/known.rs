@@ -176,6 +176,7 @@ impl Registry {
 
     /// Waits while `method` lacks a provider because a node may be restarting, and returns it once it has one.
     pub async fn await_restart(&self, method: &Method) -> Option<Arc<Method>> {
+        let _held = self.held_calls.clone();
         let mut updates = self.updates();
         let wait = async {
             loop {
@@ -194,6 +195,11 @@ impl Registry {
         let found = tokio::time::timeout(MemberView::RESTART_TIMEOUT_MAX, wait).await.ok().flatten();
         // The call was admitted as one of this kind.
         found.filter(|found| found.protocol() == method.protocol())
+    }
+
+    /// Whether a call waits for a restarting provider.
+    pub fn holds_calls(&self) -> bool {
+        Arc::strong_count(&self.held_calls) > 1
     }
 
     fn is_restarting(&self, path: &MethodPath) -> bool {

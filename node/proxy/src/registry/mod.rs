@@ -78,6 +78,8 @@ pub struct Registry {
     /// The cluster's policy, for its `providers`.
     policy: ArcSwapOption<Policy>,
     remembered: ArcSwap<known::Remembered>,
+    /// Each call that waits for a restarting provider holds a clone.
+    held_calls: Arc<()>,
     updated: watch::Sender<()>,
     local_changed: watch::Sender<()>,
     schemas: SchemaCache,
@@ -97,6 +99,7 @@ impl Registry {
             detoured: ArcSwap::default(),
             policy: ArcSwapOption::empty(),
             remembered: ArcSwap::default(),
+            held_calls: Arc::default(),
             updated: watch::Sender::new(()),
             local_changed: watch::Sender::new(()),
             schemas: SchemaCache::default(),
