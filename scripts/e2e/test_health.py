@@ -4,6 +4,7 @@ import json
 import socket
 import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -65,6 +66,46 @@ def test_a_dead_server_behind_a_published_port_is_avoided_and_named(pair, stack)
         return "provider/dead" in str(stats(pair)["findings"])
 
     wait_for(is_named, "a finding", pause=0.5)
+
+
+def test_an_idle_connection_of_a_pool_does_not_vouch_for_a_dead_server(pair, stack):
+    class Greeter(BaseRequestHandler):
+        greeting = b"hello"
+
+        def handle(self):
+            with suppress(OSError):
+                self.request.sendall(self.greeting)
+
+    def has_failed():
+        with socket.create_connection(("127.0.0.1", port), 10) as connection:
+            assert connection.recv(1) == b""
+        return any(row["errors"] for row in stats(pair)["rows"])
+
+    port = pair.offer("db.orders", serve(stack, ThreadingTCPServer, Greeter))
+    pooled = stack.enter_context(socket.create_connection(("127.0.0.1", port), 10))
+    assert pooled.recv(6, socket.MSG_WAITALL) == b"hello"
+    Greeter.greeting = b""
+    wait_for(has_failed, "an error", pause=0.5)
+
+
+def test_a_slow_request_that_keeps_the_check_waiting_runs_once(pair, stack):
+    exports = []
+
+    class Worker(BaseHTTPRequestHandler):
+        def do_GET(self):
+            if self.path == "/export":
+                exports.append(self.server)
+                time.sleep(9)
+            self.send_response(200)
+            self.end_headers()
+
+    checks = ["--health-url=/", "--health-interval=200ms"]
+    port = pair.offer("api", serve(stack, HTTPServer, Worker), "http", *checks)
+    second = f"--upstream=http://127.0.0.1:{serve(stack, HTTPServer, Worker)}"
+    pair.services("register", "api", "--protocol=http", "--instance=second", second, *checks)
+    for path in [*"/" * 20, "/export"]:
+        assert urlopen(f"http://127.0.0.1:{port}{path}").status == 200
+    assert len(exports) == 1
 
 
 def test_a_stopped_server_is_one_finding_and_the_exit_code_follows_the_verdict(pair):

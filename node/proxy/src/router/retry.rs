@@ -5,7 +5,7 @@
 //! | was not sent, or provably not processed | yes | no |
 //! | still waits for a connection to an unreachable endpoint | in its place, at a healthy endpoint | no |
 //! | waits for a node that has stopped responding | if idempotent: beside it, at a healthy endpoint | no |
-//! | waits for a process that does not respond, and far longer than usual | the same | yes |
+//! | waits for a process that does not respond, and far longer than usual | the same, except for HTTP | yes |
 //! | broke, and nothing of a response was passed on | if idempotent | yes |
 //! | got UNAVAILABLE with `grpc-retry-pushback-ms` (gRFC A6) | if idempotent, after that time | yes |
 //! | got any other response | no | |
@@ -190,7 +190,9 @@ impl Call<'_> {
         waited: Duration,
     ) -> Option<usize> {
         let (mut pending, mut reason, mut may_be_busy) = (Vec::new(), RetryReason::NotSent, false);
-        let overdue = self.method.balancer().is_worth_hedging(waited);
+        // A slow page can be what silences a web server, and would silence the next one, too.
+        let overdue =
+            self.method.protocol() != Protocol::Http && self.method.balancer().is_worth_hedging(waited);
         for (number, &endpoint) in
             attempts.tried().iter().enumerate().filter(|(number, _)| running[*number].is_some())
         {

@@ -26,8 +26,10 @@ pub(super) fn mark(response: Body, socket: Socket, traffic: Arc<Traffic>) -> Bod
     let serves_others = Arc::strong_count(&traffic.responding) > 1;
     let mut responding = None;
     Body::new(response.map_frame(move |mut frame| {
-        if frame.data_ref().is_some_and(|data| tcp::has_payload(data.len())) {
-            responding.get_or_insert_with(|| traffic.responding.clone());
+        if let Some(data) = frame.data_ref() {
+            // The server's close ends the proof, however long a pool keeps its side open.
+            responding = tcp::has_payload(data.len())
+                .then(|| responding.take().unwrap_or_else(|| traffic.responding.clone()));
         } else if let Some(trailers) = frame.trailers_mut()
             && !serves_others
             && socket.hung_up_at().is_some_and(|at| at - opened < AT_ONCE)

@@ -19,7 +19,7 @@ pub(super) struct Traffic {
     pub(super) in_flight: AtomicU32,
     /// Whether it may get no call at all, whatever other nodes still believe.
     pub(super) barred: AtomicBool,
-    /// Each open TCP connection on which it has sent bytes holds a clone.
+    /// Each TCP connection on which it has sent bytes, and which it has not closed, holds a clone.
     pub(super) responding: Arc<()>,
     fenced: AtomicBool,
     end_streams: watch::Sender<()>,

@@ -62,7 +62,7 @@ fn finding(kind: Kind, row: &StatsRow) -> Finding {
     };
     let matters = match problem.as_str() {
         SLOW => "these calls take far longer than the same ones beside them",
-        EJECTED | OVERLOADED => "its calls go to other instances, or fail if there are none",
+        EJECTED | OVERLOADED => "its calls go to other instances, and may fail if there are none",
         _ => "callers get errors, or will once no other instance is left",
     };
     let fix = format!(

@@ -73,7 +73,7 @@ proptest! {
     ) {
         let phases: [(u64, &[Call]); 3] = [(before, &[SERVED]), (during, &[["Get", "w1", "web", status]]), (20, &[SERVED])];
         let found = kinds(&[], &rows(&phases[..2]), 0);
-        prop_assert!(found[0] == "service_failing" && found[1].starts_with("instance_"), "{found:?}");
+        prop_assert!(found == ["service_failing"], "{found:?}");
         prop_assert_eq!(kinds(&[], &rows(&phases), 0), NONE);
     }
 
@@ -113,8 +113,8 @@ fn a_service_lacks_a_provider_unless_that_is_planned() {
     let serving = host(MemberState::Alive, None);
     let found =
         |members: &[&NodeInfo], now| kinds(&Vec::from_iter(members.iter().copied().cloned()), &[], now);
-    assert_eq!(found(&[&left], 9), NONE);
-    assert_eq!(found(&[&left], 10), ["no_provider"]);
+    assert_eq!(found(&[&left], 19), NONE);
+    assert_eq!(found(&[&left], 20), ["no_provider"]);
     assert_eq!(found(&[&standby], 0), ["no_provider"]);
     assert_eq!(found(&[&down], 0), ["no_provider", "node_down"]);
     assert_eq!(found(&[&left, &standby, &serving], 99), NONE);
@@ -150,7 +150,7 @@ fn a_broken_instance_is_found_although_it_is_avoided() {
 fn a_primary_whose_node_restarts_still_counts_as_the_provider() {
     let members = [host(MemberState::Left, None), host(MemberState::Alive, Some("not_serving"))];
     assert!(has_provider(&members, SERVICE, 5));
-    assert!(!has_provider(&members, SERVICE, 15));
+    assert!(!has_provider(&members, SERVICE, 25));
     assert!(!has_provider(&members, "shop.Other", 5));
 }
 
