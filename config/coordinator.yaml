@@ -22,7 +22,8 @@ node_id: "coordinator"
 # cluster_id: "p2p-core"
 
 # A coordinator also enrols nodes, issues access tokens and signs revocations. Run one or two per cluster, on hosts that
-# few people can log in to. While they are down the cluster keeps serving, and only those three tasks wait.
+# few people can log in to. While they are down the cluster keeps serving, but those tasks, changes of the policy and
+# renewals of certificates wait.
 coordinator_mode: true
 
 # The node's location: a rack, data centre or cloud zone. Shown in the cluster view; calls received by this node go to

@@ -59,7 +59,7 @@ settings! {
 
     /// Whether this node is a coordinator, which also enrols nodes, issues access tokens and signs
     /// revocations. Run one or two per cluster, on hosts that few people can log in to. While they are down
-    /// the cluster keeps serving, and only those three tasks wait.
+    /// the cluster keeps serving, but those tasks, changes of the policy and renewals of certificates wait.
     coordinator_mode: bool = "false", at start;
 
     /// The addresses of any nodes of the cluster, as "IP:port" (an IPv6 address in brackets) or "host:port".
@@ -85,8 +85,9 @@ settings! {
     /// Turn it off where traffic is scarce or expensive.
     relay_enabled: bool = "true", at start;
 
-    /// The node's location: a rack, data centre or cloud zone. It is shown in the cluster view, and calls
-    /// received by this node go to providers in the same zone until calls queue there. Give nodes that are close
+    /// The node's location: a rack, data centre or cloud zone. It is shown in the cluster view, and unary calls
+    /// and HTTP requests received by this node go to providers in the same zone until they queue there. Streams
+    /// and TCP connections take turns across all zones. Give nodes that are close
     /// to each other the same zone, or leave it empty everywhere. At most 63 bytes.
     zone: String = "\"\"", at reload;
 

@@ -104,7 +104,10 @@ pub fn usable(config: &Config, files: &IdentityFiles, now: UnixTime) -> Result<V
         {
             Ok(vec!["a join or renewal was interrupted; the next start completes it".to_owned()])
         }
-        Err(error) => Err(error),
+        // A file with two purposes is the likely cause.
+        Err(error) => Err(files
+            .check_replaceable()
+            .map_or_else(|shared| crate::GenerateError::from(shared).into(), |()| error)),
     }
 }
 

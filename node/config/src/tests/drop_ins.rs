@@ -51,7 +51,7 @@ fn errors_and_clashes_name_their_files() {
         ("listeners: [", "not valid YAML"),
         ("listeners: {listen: 2}", "expected a list"),
         ("listeners: [{listen: x}]", "item 1: listen: \"x\""),
-        ("listeners: [{listen: '127.0.0.1:1'}]", "node.yaml:3"),
+        ("listeners: [{listen: '127.0.0.1:1', service: db}]", "node.yaml:3"),
         ("listeners: [{listen: 9}]", "own listener"),
         ("services: [{name: db, upstream: 'tcp://localhost:8'}]", "node.yaml:4"),
     ] {

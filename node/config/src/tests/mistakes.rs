@@ -14,7 +14,7 @@ fn every_mistake_of_every_source_is_reported_at_once_in_order() {
             "node.yaml:1: prot: unknown key, did you mean port?",
             "node.yaml:3: port: given more than once, first on line 2; keep one of them",
             "node.yaml:4: zone: found 5 (put it in quotes to make it text), expected text",
-            "node.yaml:6: gossip_interval_max: gossip_interval_current (10s) is above gossip_interval_max (3s), \
+            "node.yaml:6: gossip_interval_max: gossip_interval_min (5s) is above gossip_interval_max (3s), \
              expected gossip_interval_min <= gossip_interval_current <= gossip_interval_max",
             "node.yaml:7: nonsense_of_ours: unknown key; config/coordinator.yaml explains the known ones",
             "P2PNODE_PROT: prot: unknown key, did you mean P2PNODE_PORT?",
@@ -57,8 +57,8 @@ fn too_many_or_too_long_is_refused() {
 fn rules_between_keys_name_a_key_that_was_set() {
     for (text, message) in [
         (
-            "gossip_interval_min: 15",
-            "gossip_interval_min: gossip_interval_min (15s) is above gossip_interval_current (10s), expected \
+            "gossip_interval_min: 45",
+            "gossip_interval_min: gossip_interval_min (45s) is above gossip_interval_max (30s), expected \
              gossip_interval_min <= gossip_interval_current <= gossip_interval_max",
         ),
         (
@@ -95,6 +95,7 @@ fn rules_between_keys_let_through_what_they_should() {
     valid("https_enabled: false\nbind_address: '::1'\n");
     valid("rate_limit_enabled: false\nrate_limit_rpc_burst: 0\n");
     valid("gossip_interval_min: 3\ngossip_interval_max: 60\n");
+    valid("gossip_interval_min: 15\n");
     valid("coordinator_mode: false\ncoordinator_addresses: []\n");
     valid("shutdown_grace: 0\nport: 0\n");
     valid("enrolled_certificate_ttl: 10s\nrecover_window: 0\n");

@@ -67,7 +67,7 @@ pub(crate) async fn run(args: &RotateArgs, session: &Session<'_>, output: &Outpu
         let done =
             matches!(status.step(), RotationStep::Done | RotationStep::Idle | RotationStep::Unspecified);
         if done || args.no_wait || args.status {
-            return show(&status, output);
+            return show(&status, &output.changed(!args.status));
         }
         // If the final answer is lost, `Begin` would start another rotation.
         action = RotateCaAction::GoOn;
@@ -139,8 +139,8 @@ fn show(status: &RotateCaStatus, output: &Output) -> Outcome {
         Shown { step: word(status.step()), waiting_for: &status.waiting_for, bundle_serial: status.serial };
     if status.step() == RotationStep::Done {
         output.note(
-            "The old root is dropped. Back up the new CA (p2pctl ca backup --out FILE), give clients the new \
-             ca_cert.pem, and admins new certificates (p2pctl certs issue --admin NAME, on the host with the CA's key).",
+            "The old root is dropped. Back up the new CA (p2pctl ca backup --ca-dir DIR --out FILE), give clients the new \
+             ca_cert.pem, and admins new certificates (p2pctl certs issue --admin NAME --force, on the host with the CA's key).",
         );
     }
     output.object("CaRotation", &shown, |output| {

@@ -7,6 +7,10 @@ use super::{
 };
 use nix::unistd::{Gid, Uid, User, getegid, geteuid, getgrouplist, getgroups, setegid, seteuid, setgroups};
 use p2p_node::config::Config;
+use rustix::{
+    fs::{Access, AtFlags, CWD, accessat},
+    io::Errno,
+};
 use std::{ffi::CString, fs::File, io::ErrorKind, path::Path};
 
 /// What to say instead of a connection error, if this host is set up and its node does not run.
@@ -31,8 +35,8 @@ fn load() -> Result<Config, Vec<String>> {
     loaded.map_err(|all| all.errors.iter().map(ToString::to_string).collect())
 }
 
-/// The errors about files that root can read, and the node's user cannot.
-pub(super) fn unreadable_files(config: &Config) -> Vec<String> {
+/// The errors about files that root can open, and the node's user cannot.
+pub(super) fn denied_files(config: &Config) -> Vec<String> {
     let own = [&config.ssl_cert_file, &config.ssl_key_file, &config.ssl_ca_cert_file];
     let of_services = config.services.entries().iter().flat_map(|it| {
         [&it.descriptors, &it.tls_ca, &it.tls_cert, &it.tls_key].into_iter().flatten().chain(&it.proto)
@@ -47,9 +51,22 @@ pub(super) fn unreadable_files(config: &Config) -> Vec<String> {
             .filter(|path| File::open(path).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied));
         let denied =
             denied.map(|path| format!("{} cannot be read by the node's user, {USER}", path.display()));
-        load().err().filter(|_| is_valid).into_iter().flatten().chain(denied).collect()
+        let log = config.audit_log.as_ref().and_then(|it| it.file()).filter(|path| is_unwritable(path));
+        let log = log.map(|path| {
+            format!("{} cannot be written by the node's user, {USER}; use /var/log/p2p", path.display())
+        });
+        load().err().filter(|_| is_valid).into_iter().flatten().chain(denied).chain(log).collect()
     };
     as_node(check).unwrap_or_default()
+}
+
+/// Whether the effective user may neither write `file` nor create it.
+fn is_unwritable(file: &Path) -> bool {
+    let file = Path::new(".").join(file);
+    let tested = file.parent().filter(|_| !file.exists()).unwrap_or(&file);
+    // /dev/stderr is another file for the node.
+    !file.starts_with("/dev")
+        && accessat(CWD, tested, Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS)
 }
 
 /// Runs `work` with the rights of the node's user, if this is root.

@@ -150,7 +150,7 @@ fn has_names(args: &InitArgs, identity: &Identity, place: &Place) -> Result<(), 
     let message = format!("this host already has a certificate, without the name {missing}");
     Err(Failure::usage(message).hint(&format!(
         "Nothing was changed. `p2pctl certs generate --out {} --node {node}:coordinator --san {missing} --force` creates one \
-         that includes it; or omit --san",
+         that includes it, and also a new key and certificate for admin, even if that was revoked; or omit --san",
         directory.display()
     )))
 }

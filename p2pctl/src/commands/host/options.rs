@@ -3,7 +3,7 @@
 use crate::commands::config::shown;
 use clap::Args;
 use p2p_core::{NodeId, ServiceName};
-use p2p_node::config::{AdvertiseAddress, Config, UpstreamAddress};
+use p2p_node::config::{AdvertiseAddress, Config, service::UpstreamTarget};
 use serde_yaml::{Mapping, Value};
 use std::str::FromStr;
 
@@ -35,7 +35,7 @@ pub(super) struct NodeOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Upstream {
     name: ServiceName,
-    url: UpstreamAddress,
+    url: UpstreamTarget,
 }
 
 impl FromStr for Upstream {
@@ -45,15 +45,15 @@ impl FromStr for Upstream {
             text.split_once('=').ok_or("expected NAME=URL, as in shop.Orders=http://127.0.0.1:50051")?;
         let name = ServiceName::or_pattern(name)
             .map_err(|_| "a name is package.Service or package.*, as in shop.Orders")?;
-        if p2p_core::method::is_hyphenated(name.as_str()) {
+        let url: UpstreamTarget =
+            url.parse().map_err(|why| format!("{}: {why}", p2p_core::redact::Redacted::new(url)))?;
+        if !url.tcp && p2p_core::method::is_hyphenated(name.as_str()) {
             return Err(
                 "the name of a gRPC service has no hyphens; add others with `p2pctl services register`"
                     .to_owned(),
             );
         }
-        let url: UpstreamAddress =
-            url.parse().map_err(|why| format!("{}: {why}", p2p_core::redact::Redacted::new(url)))?;
-        match url.is_tls() {
+        match url.address.is_tls() {
             true => {
                 Err("an https upstream needs its CA: add it to `services` in the configuration".to_owned())
             }
@@ -117,11 +117,11 @@ impl NodeOptions {
             return difference("--advertise", "advertise_addresses", says, format!("'{asked}'"));
         }
         let is_there = |asked: &Upstream| {
-            config
-                .services
-                .entries()
-                .iter()
-                .any(|known| known.name.as_ref() == Some(&asked.name) && known.upstream == asked.url)
+            config.services.entries().iter().any(|known| {
+                known.name.as_ref() == Some(&asked.name)
+                    && known.upstream == asked.url.address
+                    && known.tcp == asked.url.tcp
+            })
         };
         let missing = self.services.iter().find(|asked| !is_there(asked))?;
         let says = format!("missing {} at {}", missing.name, missing.url);
@@ -211,6 +211,8 @@ mod tests {
 
     #[test]
     fn a_service_is_a_name_and_a_url() {
+        let database: Upstream = "db-1=tcp://127.0.0.1:5432".parse().unwrap();
+        assert_eq!(database.entry()["upstream"], "tcp://127.0.0.1:5432");
         for (text, why) in [
             ("shop.Orders", "expected NAME=URL"),
             ("shop orders=http://127.0.0.1:1", "package.Service"),

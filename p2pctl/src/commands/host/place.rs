@@ -115,9 +115,9 @@ pub(crate) fn preflight_of(
     let current = std::env::current_dir().ok().filter(|current| enter(current).is_ok());
     enter(Path::new(CONFIG_DIRECTORY))?;
     let mut verdict = preflight::check(&config, previous.as_ref(), Context::Unit);
-    let unreadable = super::diagnosis::unreadable_files(&config);
-    verdict.prevents_start |= !unreadable.is_empty();
-    if previous.is_some() { &mut verdict.warnings } else { &mut verdict.errors }.extend(unreadable);
+    let denied = super::diagnosis::denied_files(&config);
+    verdict.prevents_start |= !denied.is_empty();
+    if previous.is_some() { &mut verdict.warnings } else { &mut verdict.errors }.extend(denied);
     current.as_deref().map(enter).transpose()?;
     Ok(verdict)
 }

@@ -61,10 +61,16 @@ impl Settings {
         };
         let Difference { flag, key, says, fix } = difference;
         let (name, file) = (path.display(), place.config_flag());
+        let advice = match key == "node_id" && place.identity(&config).cert.exists() {
+            true => "Its certificate has that name, so another takes `p2pctl leave --purge` first".to_owned(),
+            false => {
+                format!("`p2pctl {fix}{file}` changes it. Apply that as it says, and run this command again")
+            }
+        };
         Err(Failure::usage(format!(
             "{name} already exists, and {key} is {says}, which conflicts with {flag}"
         ))
-        .hint(&format!("Nothing was changed. `p2pctl {fix}{file}` changes it; or omit {flag}")))
+        .hint(&format!("Nothing was changed. {advice}; or omit {flag}")))
     }
 
     /// Drafts a new configuration.

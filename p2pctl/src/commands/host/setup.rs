@@ -220,10 +220,8 @@ fn not_ready(alive: Result<usize, CallError>, others: usize) -> Result<(), Failu
             Err(Failure::timed_out(format!("the node is running, but sees no other node after {seconds} s"))
                 .hint(advice))
         }
-        Err(error) => {
-            Err(Failure::timed_out(format!("the node does not answer after {seconds} s: {error}"))
-                .hint(advice))
-        }
+        Err(error) => Err(Failure::timed_out(format!("the node does not answer after {seconds} s: {error}"))
+            .hint("See `journalctl -u p2p-node`; a changed port needs `systemctl restart p2p-node`")),
     }
 }
 
