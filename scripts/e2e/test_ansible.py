@@ -92,6 +92,7 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     namespaces.create_bridge()
     for host in HOSTS:
         boot(host, debian, stack)
+    assert all(play("--check"))
     assert all(play())
     assert (query("www-data"), query("nobody")) == ("42\n", "")
     assert play() == [0, 0, 0]
@@ -110,4 +111,4 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
 
     # A first coordinator with an empty disk must not begin another cluster.
     assert on("c-1", "systemctl stop p2p-node && rm -r /etc/p2p/* /var/lib/p2p-node/*").returncode == 0
-    assert play(succeeds=False) == [0]
+    assert play("--limit=c-1", succeeds=False) == [0]

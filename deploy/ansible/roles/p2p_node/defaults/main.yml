@@ -4,6 +4,8 @@ p2p_node_package: ""
 p2p_node_cluster_id: p2p-core
 # The first one creates the cluster and keeps the CA's key. The others join it as coordinators.
 p2p_node_coordinators: "{{ groups['p2p_coordinators'] }}"
+# All hosts of the cluster, whatever --limit says. No cluster is created while one of them is set up.
+p2p_node_hosts: "{{ p2p_node_coordinators + groups['p2p_workers'] | default([]) }}"
 # Where nodes look for the cluster.
 p2p_node_coordinator_addresses: >-
   {{ p2p_node_coordinators

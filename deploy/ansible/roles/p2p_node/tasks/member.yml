@@ -4,14 +4,18 @@
     path: /etc/p2p/node.yaml
   register: p2p_node_setup
 
-- name: Refuse to begin a second cluster
+- name: Look for an existing cluster
   ansible.builtin.stat:
     path: /etc/p2p/node.yaml
   delegate_to: "{{ item }}"
-  loop: "{{ (p2p_node_coordinators + ansible_play_hosts_all) | unique }}"
+  loop: "{{ (p2p_node_hosts + ansible_play_hosts_all) | unique }}"
   register: p2p_node_other
-  failed_when: p2p_node_other.stat.exists
   when: inventory_hostname == p2p_node_first and not p2p_node_setup.stat.exists
+
+- name: Refuse to begin a second cluster
+  ansible.builtin.fail:
+    msg: Other hosts are members of a cluster. Restore its CA here with `p2pctl ca restore`, and run `p2pctl init`.
+  when: p2p_node_other is not skipped and p2p_node_other.results | selectattr('stat.exists') | list | length > 0
 
 - name: Create the cluster
   ansible.builtin.command:
