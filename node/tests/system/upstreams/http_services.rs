@@ -345,7 +345,7 @@ async fn a_failing_health_url_stops_new_requests_and_lets_running_ones_finish() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_ends_only_streams_and_finishes_while_clients_keep_their_connections() {
+async fn a_drain_ends_streams_and_long_polls_and_finishes_while_clients_keep_their_connections() {
     let blue = Server::start("blue").await;
     let cluster = Cluster::start(&[blue.service("")]).await;
     let slow = tokio::spawn(send(cluster.request("POST", "/slow")));
@@ -359,11 +359,10 @@ async fn a_drain_ends_only_streams_and_finishes_while_clients_keep_their_connect
     drain.state = ServiceState::Draining.into();
     drain.end_streams = true;
     let drained = RegistryServiceClient::new(cluster.admin.channel.clone()).control_service(drain).await;
-    assert_eq!(drained.unwrap().into_inner().ended, 2);
+    assert_eq!(drained.unwrap().into_inner().ended, 3);
     assert!(!events.text().await.unwrap_err().is_timeout());
     timeout(PATIENCE, socket.read_u8()).await.unwrap().unwrap_err();
-    blue.finish.set(()).unwrap();
-    assert_eq!(slow.await.unwrap().0, 200);
+    assert_eq!(slow.await.unwrap().0, 502);
     cluster.awaits_no_requests().await;
     assert_eq!(rows(&cluster.admin, "service").await[""].failed, 0);
 }

@@ -230,7 +230,7 @@ async fn a_misspelled_listener_and_a_missing_primary_are_findings_but_a_standby_
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
     let (c1, mut w1) = two_nodes(&certificates, &format!("[{a}, {b}]")).await;
     let admin = certificates.client(&c1, "admin").await;
-    awaits_findings(&admin, &["db.orders has no provider: w1 fails", "503", "503"]).await;
+    awaits_findings(&admin, &["db.orders has no provider: w1 fails"]).await;
     has_primary.store(true, Ordering::Relaxed);
     awaits_findings(&admin, &[]).await;
     let listeners = format!("[{{listen: '{}', service: db.order}}]", reserve_address());
