@@ -11,7 +11,7 @@
 #
 # Arguments: --clone (use a new clone of the last commit, built as the pages say), --install (as root: install Go with the command
 # in languages.md, for the parts that need it), --binaries DIR (with DIR/examples; default: build them in the release profile),
-# --links-only, --tutorial-only
+# --links-only, --tutorial-only (with the two nodes by hand)
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -93,6 +93,8 @@ follow() {
     folder=$(mktemp -d "$work/XXXXXX")
     XDG_CONFIG_HOME=$folder python3 scripts/lib/run_docs.py --folder "$folder" "$@"
 }
+follow README.md#two-nodes-by-hand --with-files
+follow docs/by-hand.md --with-files
 if [ -n "$tutorial_only" ]; then
     follow docs/tutorial.md
     exit 0

@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from pathlib import Path
 
 from pages import anchor, options, special, steps
 
@@ -228,6 +229,7 @@ def main():
     parser.add_argument("--folder", default=".", help="where to work")
     parser.add_argument("--only", choices=["clone", "install"], help="run only blocks of this kind")
     parser.add_argument("--hosts", metavar="DIRECTORY", help="run only blocks for the hosts whose files scripts/check_hosts.sh has there")
+    parser.add_argument("--with-files", action="store_true", help="copy config/ and proto/ into the folder, as in a clone")
     parser.add_argument("pages", nargs="+", metavar="PAGE")
     arguments = parser.parse_args()
     # A process started in the background ignores Ctrl-C, and so would its children.
@@ -235,6 +237,11 @@ def main():
     root = os.getcwd()
     os.chdir(arguments.folder)
     reader = Reader(arguments.only, arguments.hosts)
+    if arguments.with_files:
+        for name in "config", "proto":
+            shutil.copytree(os.path.join(root, name), name)
+        for file in Path("config").glob("*.yaml"):
+            file.write_text(reader.here(file.read_text()).replace("0.0.0.0", "127.0.0.1"))
     try:
         for page in arguments.pages:
             reader.follow(root, page)
