@@ -231,6 +231,13 @@ async fn a_misspelled_listener_and_a_missing_primary_are_findings_but_a_standby_
     let (c1, mut w1) = two_nodes(&certificates, &format!("[{a}, {b}]")).await;
     let admin = certificates.client(&c1, "admin").await;
     awaits_findings(&admin, &["db.orders has no provider: w1 fails"]).await;
+    eventually("both instances in that finding", async || {
+        let stats =
+            InsightServiceClient::new(admin.channel.clone()).get_stats(GetStatsRequest::default()).await;
+        let what = stats.unwrap().into_inner().findings.remove(0).what;
+        if what.matches("HTTP 503").count() == 2 { Ok(()) } else { Err(what) }
+    })
+    .await;
     has_primary.store(true, Ordering::Relaxed);
     awaits_findings(&admin, &[]).await;
     let listeners = format!("[{{listen: '{}', service: db.order}}]", reserve_address());

@@ -74,6 +74,8 @@ proptest! {
         let phases: [(u64, &[Call]); 3] = [(before, &[SERVED]), (during, &[["Get", "w1", "web", status]]), (20, &[SERVED])];
         let found = kinds(&[], &rows(&phases[..2]), 0);
         prop_assert!(found == ["service_failing"], "{found:?}");
+        let what = of_cluster(&[], &rows(&phases[..2]), &BTreeSet::new(), Vec::new(), 0).remove(0).what;
+        prop_assert!(what.contains("the instance w1 is"), "{what}");
         prop_assert_eq!(kinds(&[], &rows(&phases), 0), NONE);
     }
 
