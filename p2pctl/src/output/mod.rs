@@ -250,7 +250,7 @@ impl Output {
     fn tell(&self, kind: &str, body: &impl Serialize, line: &str) {
         let text = match self.format {
             Format::Json | Format::Yaml => {
-                let object = Object { schema: SCHEMA, kind, changed: self.changed, body };
+                let object = Object { schema: SCHEMA, kind, changed: None, body };
                 self.one_of_many(&object).unwrap_or_else(|failure| failure.message)
             }
             Format::Table | Format::Wide => printable(line) + "\n",
