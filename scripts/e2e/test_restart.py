@@ -22,15 +22,15 @@ from .service_manager import ServiceManager
 TIMEOUT = 9
 
 
-def post(connection, path="/"):
-    connection.request("POST", path)
+def post(connection, path="/", verb="POST"):
+    connection.request(verb, path)
     response = connection.getresponse()
     return response.status, response.read()
 
 
-def post_once(port, path="/", timeout=TIMEOUT):
+def post_once(port, path="/", timeout=TIMEOUT, verb="POST"):
     with closing(HTTPConnection("127.0.0.1", port, timeout=timeout)) as connection:
-        return post(connection, path)
+        return post(connection, path, verb)
 
 
 class Shop:
@@ -81,6 +81,9 @@ class Shop:
                     post_once(shop.db["app"])
                 self.wfile.write(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
 
+            def do_GET(self):
+                self.do_POST()
+
             def handle(self):
                 with suppress(ConnectionResetError):
                     super().handle()
@@ -91,8 +94,8 @@ class Shop:
         stack.callback(server.shutdown)
         return server.server_port
 
-    def poll(self, node):
-        response = ThreadPoolExecutor().submit(post_once, self.api[node], "/poll", 60)
+    def poll(self, node, verb="POST"):
+        response = ThreadPoolExecutor().submit(post_once, self.api[node], "/poll", 60, verb)
         assert self.polled.wait(30)
         return response
 
@@ -174,9 +177,10 @@ def test_a_stopping_node_hears_that_the_node_of_a_held_request_is_back(new_clust
         assert response.result() == (200, b"")
 
 
-def test_a_drain_can_end_a_long_poll(new_cluster, stack):
+@pytest.mark.parametrize("verb", ["GET", "POST"])
+def test_a_drain_can_end_a_long_poll(new_cluster, stack, verb):
     shop = Shop(new_cluster, stack, "app")
-    poll = shop.poll("web")
+    poll = shop.poll("web", verb)
     shop.cluster.p2pctl("services", "drain", "api", "--wait=3s", "--end-streams", at=shop.nodes["app"].address)
     status, problem = poll.result()
     assert status == 502

@@ -149,7 +149,7 @@ impl Fault {
         let set = HeaderValue::from_static("1");
         if row.retry == Retry::Elsewhere && row.source != Source::Caller {
             status.metadata_mut().as_mut().insert(UNPROCESSED, set);
-        } else if self.reason == Reason::ProviderLost {
+        } else if self.reason == Reason::ProviderLost && !self.has_fact(PLANNED) {
             status.metadata_mut().as_mut().insert(LOST, set);
         } else if row.source == Source::Caller
             && CallOutcome::of_status(code).class().failed

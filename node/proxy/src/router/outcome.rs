@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, HeaderName, Response};
 use p2p_core::{balancer::RetryReason, outcome::CallOutcome};
-use p2p_runtime::error::{Fault, LOST, attempt_outcome};
+use p2p_runtime::error::{Fault, attempt_outcome};
 use std::time::Duration;
 use tonic::{Code, body::Body};
 
@@ -46,7 +46,6 @@ pub(super) fn retry_reason(headers: &HeaderMap) -> Option<RetryReason> {
     match attempt_outcome(headers) {
         Some(CallOutcome::Refused) => Some(RetryReason::Refused),
         Some(CallOutcome::Reset) => Some(RetryReason::Lost),
-        Some(CallOutcome::Planned) if headers.contains_key(LOST) => Some(RetryReason::Lost),
         outcome if outcome == Some(CallOutcome::of_status(Code::Unavailable)) => {
             pushback().filter(|pause| *pause <= PUSHBACK_MAX).map(RetryReason::Pushback)
         }
@@ -70,8 +69,6 @@ mod tests {
         assert_eq!(why(&[unavailable]), None);
         assert_eq!(why(&[unavailable, ("p2p-unprocessed", "1")]), Some(RetryReason::Refused));
         assert_eq!(why(&[unavailable, ("p2p-lost", "1")]), Some(RetryReason::Lost));
-        assert_eq!(why(&[unavailable, ("p2p-lost", "1"), ("p2p-idle", "1")]), Some(RetryReason::Lost));
-        assert_eq!(why(&[unavailable, ("p2p-idle", "1")]), None);
         let pushback = |text| why(&[unavailable, ("grpc-retry-pushback-ms", text)]);
         assert_eq!(pushback("0"), Some(RetryReason::Pushback(Duration::ZERO)));
         assert_eq!(pushback("2000"), Some(RetryReason::Pushback(PUSHBACK_MAX)));

@@ -6,9 +6,8 @@ use p2p_core::outcome::CallOutcome;
 use p2p_transport::{http_call, status};
 use tonic::{Code, Status};
 
-/// The first counts: a call that planned work has cut is also marked as lost.
 static MARKS: [(HeaderName, CallOutcome); 3] =
-    [(IDLE, CallOutcome::Planned), (LOST, CallOutcome::Reset), (REJECTED, CallOutcome::Denied)];
+    [(LOST, CallOutcome::Reset), (IDLE, CallOutcome::Planned), (REJECTED, CallOutcome::Denied)];
 
 /// The outcome of a call that ends with `headers`; `None` if they have no status.
 pub fn call_outcome(headers: &HeaderMap) -> Option<CallOutcome> {
