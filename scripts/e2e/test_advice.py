@@ -103,6 +103,7 @@ def test_the_advice_on_a_host_removes_each_finding(clone, binaries):
     (host.folder / "passphrase").write_text("correct horse battery staple")
     for mistake, answer in {
         "true": "--passphrase-file passphrase",
+        "rm /etc/p2p/certs/ca_key.pem": "--passphrase-file passphrase",
         "chmod 666 /etc/p2p/node.yaml": "",
         "chmod 755 /var/lib/p2p-node": "",
         "chown root /etc/p2p/certs/ca_key.pem && chmod 644 /etc/p2p/certs/ca_key.pem": "",

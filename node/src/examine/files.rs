@@ -42,6 +42,7 @@ pub(super) fn all(config: &Config, role: Role, file: Option<&Path>) -> Vec<Findi
     findings.extend(file.and_then(configuration));
     findings.extend(state_directory(&absolute(&config.state_directory)));
     findings.extend(ca_key.and_then(|key| ca_backup(&absolute(&config.ssl_ca_cert_file), &absolute(key))));
+    findings.extend(ca_key.and_then(|key| lost_ca_key(&absolute(&config.ssl_ca_cert_file), &absolute(key))));
     findings.extend(ca_key.and_then(|key| own_ca(key, UnixTime::now())));
     findings
 }
@@ -179,6 +180,26 @@ fn ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
     })
 }
 
+/// A coordinator need not have a CA. That it had one shows in the files that belong beside the key.
+fn lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
+    if key.try_exists().unwrap_or(true) {
+        return None;
+    }
+    let fix = if issuer_cert_path(key).exists() {
+        "put the file back, or let this host leave and join again as a coordinator".to_owned()
+    } else {
+        // With the marker of a backup, this fails to read the key.
+        backup::last(key).err()?;
+        format!("on its host, `p2pctl ca restore ca.backup {}`, and restart the node", ca_options(cert, key))
+    };
+    Some(finding(
+        "certificate_renewal",
+        format!("the CA's key {} is missing", key.display()),
+        "without it, this coordinator can neither add nodes nor renew certificates, its own included",
+        fix,
+    ))
+}
+
 /// A coordinator's own CA that was not reissued in time.
 fn own_ca(key: &Path, now: UnixTime) -> Option<Finding> {
     let end = issuer_not_after(key)?;
@@ -290,6 +311,20 @@ mod tests {
             let named = format!("backup --ca-cert-file {at}/{cert} --ca-key-file {at}/{key} --out");
             assert!(fix(cert, key).contains(&named), "{}", fix(cert, key));
         }
+    }
+
+    #[test]
+    fn a_missing_ca_key_is_found_if_the_coordinator_had_one() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let key = directory.path().join("ca_key.pem");
+        let fix = || lost_ca_key(&directory.path().join("ca_cert.pem"), &key).map(|found| found.fix);
+        assert_eq!(fix(), None);
+        write(&directory.path().join("ca_backup.json"), 0o644);
+        assert!(fix().expect("a root").contains("`p2pctl ca restore ca.backup --ca-dir /"));
+        write(&issuer_cert_path(&key), 0o644);
+        assert!(fix().expect("its own CA").contains("join again"));
+        write(&key, 0o600);
+        assert_eq!(fix(), None);
     }
 
     #[test]

@@ -66,7 +66,7 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     let ca = contents.ca().map_err(failure)?;
     let made_at = contents.made_at().to_owned();
     let files = contents.restore(&cert, &key).map_err(failure)?;
-    output.note(&format!("Restored {} as it was on {made_at}.", ca.subject()));
+    output.note(&format!("Restored {} as it was on {made_at}. If the root was rotated after that, the cluster no longer trusts this CA.", ca.subject()));
     let restored = Restored { files: &files, made_at: &made_at, ca: ca.subject() };
     output.changed(true).object("CaRestored", &restored, |_| {
         files.iter().map(|file| format!("{}\n", file.display())).collect()
