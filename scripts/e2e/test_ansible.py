@@ -102,6 +102,9 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     assert len(play('-e{"p2p_node_listeners": [{"listen": "nowhere"}]}', succeeds=False)) == 1
     assert on("c-1", "p2pctl config validate").returncode == 0
 
+    assert on("web-1", "systemctl stop p2p-node && sed -i s/listen:/lsten:/ /etc/p2p/*.d/*.yaml").returncode == 0
+    assert play("--limit=web-1") == [2]
+
     processes = {host: on(host, "pidof p2p-node").stdout for host in HOSTS}
     run("sh", "-ec", "dpkg-deb -R p2p.deb next; sed -i 's/^Version: .*/&.1/' next/DEBIAN/control")
     run("dpkg-deb", "-Znone", "--build", "next", "p2p.deb")
@@ -111,4 +114,5 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
 
     # A first coordinator with an empty disk must not begin another cluster.
     assert on("c-1", "systemctl stop p2p-node && rm -r /etc/p2p/* /var/lib/p2p-node/*").returncode == 0
-    assert play("--limit=c-1", succeeds=False) == [0]
+    play("--limit=c-1", succeeds=False)
+    assert on("c-1", "find /etc/p2p /var/lib/p2p-node -type f").stdout == ""

@@ -1,12 +1,4 @@
 ---
-- name: Name the coordinators
-  ansible.builtin.command: >-
-    {{ p2p_node_ctl }} config set coordinator_addresses {{ p2p_node_coordinator_addresses | to_json | quote }}
-  register: p2p_node_named
-  changed_when: p2p_node_named.rc == 0 and (p2p_node_named.stdout | from_json).changed
-  # An only coordinator has no other to look for.
-  when: p2p_node_coordinators != [inventory_hostname]
-
 - name: Create the directory for drop-ins
   ansible.builtin.file:
     path: "{{ p2p_node_drop_in | dirname }}"
@@ -14,6 +6,7 @@
     group: p2p
     mode: "0750"
 
+# Before the node starts, which a damaged drop-in would prevent.
 - name: Write the services and listeners
   ansible.builtin.copy:
     content: "{{ {'services': p2p_node_services, 'listeners': p2p_node_listeners} | to_nice_yaml }}"
@@ -25,6 +18,17 @@
 
 - name: Put the configuration in force
   block:
+    - name: Become a member
+      ansible.builtin.import_tasks: member.yml
+
+    - name: Name the coordinators
+      ansible.builtin.command: >-
+        {{ p2p_node_ctl }} config set coordinator_addresses {{ p2p_node_coordinator_addresses | to_json | quote }}
+      register: p2p_node_named
+      changed_when: p2p_node_named.rc == 0 and (p2p_node_named.stdout | from_json).changed
+      # An only coordinator has no other to look for.
+      when: p2p_node_coordinators != [inventory_hostname]
+
     # No handler: an earlier run may have ended before its reload.
     - name: Reload the node
       ansible.builtin.command: "{{ p2p_node_ctl }} config reload"
@@ -37,6 +41,8 @@
       changed_when: true
       when: p2p_node_written is changed # noqa: no-handler
 
-    - name: Report the refusal
+    - name: Report the error
       ansible.builtin.fail:
-        msg: "{{ p2p_node_reloaded.stdout or p2p_node_reloaded.stderr }}"
+        msg: >-
+          {{ ansible_failed_result.stdout | default('') or ansible_failed_result.stderr | default('')
+          or ansible_failed_result.msg }}

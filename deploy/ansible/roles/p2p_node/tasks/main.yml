@@ -3,10 +3,7 @@
   ansible.builtin.import_tasks: package.yml
   when: p2p_node_package | length > 0
 
-- name: Become a member
-  ansible.builtin.import_tasks: member.yml
-
-- name: Configure the node
+- name: Configure and start the node
   ansible.builtin.import_tasks: configure.yml
 
 - name: Apply the policy
