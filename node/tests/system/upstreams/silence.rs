@@ -36,7 +36,11 @@ async fn zoned() -> (Cluster, Process, Client) {
 async fn awaits_server(client: &Client, server: &str) {
     eventually(server, async || match client.hello("x").await.expect("no call fails").node {
         node if node == server => Ok(()),
-        node => Err(node),
+        node => {
+            let metrics = client.metrics().await;
+            let retries: Vec<_> = metrics.lines().filter(|line| line.contains("retries")).collect();
+            Err(format!("{node} serves; {:?}; {retries:?}", find(client).await))
+        }
     })
     .await;
 }
