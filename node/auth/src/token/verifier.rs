@@ -15,7 +15,6 @@ use prometheus_client::metrics::counter::Counter;
 use quick_cache::sync::Cache;
 use std::{
     borrow::Cow,
-    hash::BuildHasher as _,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -24,8 +23,6 @@ use std::{
 
 /// The maximum number of verified tokens to cache; the least useful are evicted.
 pub const CACHE_LIMIT: usize = 65_536;
-/// The number of tokens whose digest is remembered, together with their text.
-const DIGESTS_MAX: usize = 1024;
 /// The maximum length of a token's id, in bytes. Ours are 128 random bits in hexadecimal.
 const MAX_JTI_LEN: usize = 64;
 
@@ -110,9 +107,6 @@ pub struct Verifier {
     objection: Box<Objection>,
     /// Verified tokens with their generation, by SHA-256 of the compact text. Entries of an earlier generation are ignored.
     cache: Cache<[u8; 32], (u64, Arc<AccessToken>)>,
-    /// Spares tokens in use their SHA-256. Found by a seeded hash, so that a guess is never compared with a token.
-    digests: Cache<u64, (Arc<str>, [u8; 32])>,
-    hasher: foldhash::quality::RandomState,
     generation: AtomicU64,
     cached: Counter,
     verified: Counter,
@@ -132,16 +126,7 @@ impl Verifier {
             registry.register("token_signers", "Keys that verify access tokens", signers.count());
         });
         let cache = Cache::new(CACHE_LIMIT);
-        Self {
-            signers,
-            objection,
-            cache,
-            digests: Cache::new(DIGESTS_MAX),
-            hasher: Default::default(),
-            generation: AtomicU64::new(0),
-            cached,
-            verified,
-        }
+        Self { signers, objection, cache, generation: AtomicU64::new(0), cached, verified }
     }
 
     /// The keys.
@@ -160,7 +145,7 @@ impl Verifier {
             return Err(TokenRefusal::TooLarge(compact.len()));
         }
         let now = now.as_secs();
-        let key = self.digest(compact);
+        let key = sha256(compact);
         // Read first, so that a result based on older keys is not cached as newer.
         let generation = self.generation.load(Ordering::Acquire);
         if let Some((_, token)) = self.cache.get(&key).filter(|(known, _)| *known == generation) {
@@ -183,7 +168,7 @@ impl Verifier {
     pub fn remembers(&self, compact: &str) -> bool {
         let generation = self.generation.load(Ordering::Acquire);
         compact.len() <= MAX_TOKEN_BYTES
-            && self.cache.get(&self.digest(compact)).is_some_and(|(known, _)| known == generation)
+            && self.cache.get(&sha256(compact)).is_some_and(|(known, _)| known == generation)
     }
 
     /// Refuses a verified token that was revoked since.
@@ -199,19 +184,6 @@ impl Verifier {
     pub fn forget(&self) {
         self.generation.fetch_add(1, Ordering::AcqRel);
         self.cache.clear();
-    }
-
-    fn digest(&self, compact: &str) -> [u8; 32] {
-        let hash = self.hasher.hash_one(compact);
-        if let Some((_, digest)) = self.digests.get(&hash).filter(|(text, _)| **text == *compact) {
-            return digest;
-        }
-        let digest = sha256(compact);
-        // Only verified tokens, so that made-up ones evict nothing.
-        if self.cache.contains_key(&digest) {
-            self.digests.insert(hash, (compact.into(), digest));
-        }
-        digest
     }
 
     fn verify_anew(&self, compact: &str, now: u64) -> Result<AccessToken, TokenRefusal> {
