@@ -109,8 +109,7 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
                 let authorization = http_call::metadata_name(&header::AUTHORIZATION);
                 stack.auth().remove_token(request.headers_mut(), &authorization);
             }
-            let routed =
-                stack.router.dispatch(method, &caller, deadline, Box::new(std::mem::take(request)))?;
+            let routed = stack.router.dispatch(method, &caller, deadline, std::mem::take(request))?;
             let response = routed.await?.0;
             if is_http && http_call::is_endless(response.headers()) {
                 steps::count_as_connection(exchange, &caller, response.headers())?;
@@ -248,7 +247,7 @@ impl Stack {
         connection: Arc<Connection>,
         request: Box<Request<Body>>,
     ) -> impl Future<Output = Response<AnswerBody>> {
-        let mut exchange = Exchange::new(self, connection, *request);
+        let mut exchange = Exchange::new(self, connection, request);
         async move {
             // Others hear of a starting node a moment before it has the policy.
             if !exchange.stack.ready.initialized() && is_forwarded_user_call(&exchange) {

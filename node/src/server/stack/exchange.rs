@@ -55,7 +55,7 @@ impl Target {
 pub(super) struct Exchange<'a> {
     pub(super) stack: &'a Stack,
     pub(super) connection: Arc<Connection>,
-    pub(super) request: Request<Body>,
+    pub(super) request: Box<Request<Body>>,
     pub(super) target: Target,
     pub(super) call_id: HeaderValue,
     pub(super) is_anonymous: bool,
@@ -102,7 +102,7 @@ impl<'a> Exchange<'a> {
     pub(super) fn new(
         stack: &'a Stack,
         connection: Arc<Connection>,
-        mut request: Request<Body>,
+        mut request: Box<Request<Body>>,
     ) -> Box<Self> {
         let call_id = call_id(&connection, request.headers());
         request.headers_mut().insert(CALL_ID, call_id.clone());
