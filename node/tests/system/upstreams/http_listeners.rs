@@ -299,10 +299,13 @@ async fn an_upload_outlasts_an_early_success_which_does_not_wait_for_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_accepted_upload_that_the_server_cuts_is_an_error_and_ends_the_clients_connection() {
     let shop = Shop::start().await;
-    let (mut client, server) =
-        shop.begin("PUT / HTTP/1.1\ncontent-length: 9", "HTTP/1.1 202 OK\ncontent-length: 0\n\n").await;
-    drop(server);
-    assert_eq!(client.rest().await.unwrap_or_default(), "");
+    // A redirect accepts nothing, so only the second one counts.
+    for status in ["302 Found", "202 OK"] {
+        let response = format!("HTTP/1.1 {status}\ncontent-length: 0\n\n");
+        let (mut client, server) = shop.begin("PUT / HTTP/1.1\ncontent-length: 9", &response).await;
+        drop(server);
+        assert_eq!(client.rest().await.unwrap_or_default(), "");
+    }
     let metrics = shop.admin.metrics().await;
     let is_failure = |line: &str| {
         line.starts_with("p2p_requests_failed_total") && line.contains("shop-api") && line.ends_with(" 1")

@@ -74,17 +74,19 @@ impl Upstream {
             })
         } else {
             let server_closes = closes(response.version(), response.headers());
-            let is_sent_again =
-                [StatusCode::TEMPORARY_REDIRECT, StatusCode::PERMANENT_REDIRECT].contains(&response.status());
+            // Clients such as curl stop sending at a redirect, so no server can count on the rest.
+            let is_redirect = response.status().is_redirection();
             let rest = if !is_body_sent || response.status() >= StatusCode::BAD_REQUEST {
                 RestOfUpload::Refused
-            } else if is_safe || is_sent_again || (server_closes && !asked_to_close) {
+            } else if is_safe || is_redirect || (server_closes && !asked_to_close) {
                 RestOfUpload::Optional
             } else {
                 RestOfUpload::Required
             };
-            let may_close =
-                rest == RestOfUpload::Required && asked_to_close && upload.end() != Some(UploadEnd::Complete);
+            let may_close = rest != RestOfUpload::Refused
+                && !is_safe
+                && asked_to_close
+                && upload.end() != Some(UploadEnd::Complete);
             let exchange =
                 Exchange { slot, connection, upload: upload.clone(), rest, _expectation: expectation };
             let upstream = self.clone();
