@@ -121,6 +121,21 @@ def test_the_advice_on_a_host_removes_each_finding(clone, binaries):
     host.run("p2pctl cluster join-token create")
 
 
+@pytest.mark.namespaces
+def test_a_registration_behind_a_configured_service_is_named_and_removed(clone):
+    sh("p2pctl certs generate")
+    clone("p2p-node --config config/coordinator.yaml")
+    sh("p2pctl services register db.old --upstream tcp://127.0.0.1:5432 --health none")
+    configure = "p2pctl config set services '%s' --file config/coordinator.yaml && p2pctl config reload"
+    sh(configure % '[{name: db.old, upstream: "tcp://127.0.0.1:5433", health: none}]')
+    assert "hides an earlier registration" in sh("! p2pctl services deregister db.old --yes")
+    sh("p2pctl services disable db.old --yes")
+    sh(configure % "[]")
+    assert "disabled" in sh("p2pctl services list")
+    sh("p2pctl services deregister db.old --yes")
+    assert "5432" not in sh("p2pctl services list")
+
+
 def test_an_edit_keeps_the_owner_and_the_acl(clone):
     sh("cp config/worker.yaml . && chown 4000:4002 worker.yaml && chmod 660 worker.yaml")
     sh("setfacl -m u:4001:r worker.yaml && cp $(which p2pctl) .")

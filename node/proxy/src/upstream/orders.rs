@@ -239,12 +239,19 @@ impl Upstreams {
         let commit = tokio::spawn(async move {
             let _change = this.change.lock().await;
             let mut ids = this.select(&selector)?;
+            let stored = this.stored().services;
+            let is_stored =
+                ids.iter().filter_map(|id| stored.get(&id.to_string())).any(|it| it.registration.is_some());
             ids.retain(|id| this.services().get(id).is_some_and(|hosted| hosted.registered.is_some()));
             if ids.is_empty() {
                 let name = &selector.name;
-                let why = format!(
-                    "{name} is in the configuration of this node (services:); remove it there, or disable it"
-                );
+                let advice = if is_stored {
+                    "that entry hides an earlier registration, which returns without it. Disable the service, remove the \
+                     entry, reload, and deregister again"
+                } else {
+                    "remove it there, or disable it"
+                };
+                let why = format!("{name} is in the configuration of this node (services:); {advice}");
                 return Err(Fault::new(Reason::Precondition, why));
             }
             this.forget(&ids, Stored::remove).await
