@@ -8,7 +8,6 @@ use crate::{
 };
 use p2p_core::{NodeId, Principal, Role, gossip::MemberView, suggest};
 use p2p_proto::v1::{BanChanges, EvictRequest, EvictResponse, MemberState, ReadmitRequest, ReadmitResponse};
-use std::collections::BTreeSet;
 
 /// Evicts a node, and waits until all alive members have enforced it.
 pub(super) async fn evict(
@@ -36,8 +35,7 @@ pub(super) async fn evict(
     }
     let already = parts.revocations.is_evicted(&node);
     let (banned_with, may_hold_root) = dependants(parts, &node);
-    let but = banned_with.iter().chain([&node]).cloned().collect();
-    let (receipt, ban_changes) = say(parts, &node, false, &but).await?;
+    let (receipt, ban_changes) = say(parts, &node, false, &banned_with).await?;
     if !parts.revocations.is_evicted(&node) {
         return Err(Fault::new(
             Reason::Precondition,
@@ -89,7 +87,7 @@ pub(super) async fn readmit(
         let hint = meant(&node, &evicted);
         return Err(Fault::new(Reason::NotFound, format!("node {node} is not evicted{hint}")));
     }
-    let (receipt, ban_changes) = say(parts, &node, true, &[node.clone()].into()).await?;
+    let (receipt, ban_changes) = say(parts, &node, true, &[]).await?;
     if parts.revocations.is_evicted(&node) {
         return Err(Fault::new(
             Reason::Precondition,
@@ -105,21 +103,23 @@ pub(super) async fn readmit(
     })
 }
 
-/// Publishes the eviction or readmission, and waits for all members except `but` to enforce it.
+/// Publishes the eviction or readmission, and waits for all other members to enforce it, except those `banned_with` the node.
 async fn say(
     parts: &Parts,
     node: &NodeId,
     readmit: bool,
-    but: &BTreeSet<NodeId>,
+    banned_with: &[NodeId],
 ) -> Result<(Receipt, BanChanges), Fault> {
     let before = parts.gossip.bans().await?;
-    let segments = parts.gossip.revoke(Revoke::Node { node: node.clone(), readmit }).await?;
+    let segments =
+        parts.gossip.revoke_and_tell(Revoke::Node { node: node.clone(), readmit }, banned_with).await?;
     let closed = parts.gossip.closed_here().await?;
     let changes = parts.gossip.bans().await?.changes(&before, node);
     if changes != BanChanges::default() {
         tracing::warn!(member = %node, ?changes, "the bans of other nodes have changed with this one's");
     }
-    Ok((parts.gossip.enforce_everywhere(&segments, but, closed).await, changes))
+    let but = banned_with.iter().chain([node]).cloned().collect();
+    Ok((parts.gossip.enforce_everywhere(&segments, &but, closed).await, changes))
 }
 
 pub(super) fn node_id(text: &str) -> Result<NodeId, Fault> {

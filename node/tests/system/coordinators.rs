@@ -3,8 +3,8 @@
 use crate::support::{Binary, Certificates, Client, NodeConfig, TestNode, eventually};
 use p2p_node::identity::{JoinToken, UnixTime, Validity, verify};
 use p2p_proto::v1::{
-    ControlServiceRequest, CreateJoinTokenRequest, EvictRequest, MemberState, ReissueCaRequest, RenewRequest,
-    TapRequest, cluster_service_client::ClusterServiceClient,
+    ControlServiceRequest, CreateJoinTokenRequest, EvictRequest, MemberState, ReadmitRequest,
+    ReissueCaRequest, RenewRequest, TapRequest, cluster_service_client::ClusterServiceClient,
     enrollment_service_client::EnrollmentServiceClient, insight_service_client::InsightServiceClient,
     registry_service_client::RegistryServiceClient,
 };
@@ -100,6 +100,22 @@ async fn a_second_coordinator_joins_and_both_enrol_workers() {
     let token =
         first.join_token(CreateJoinTokenRequest { replace: true, ..CreateJoinTokenRequest::default() });
     assert!(token.await.is_ok(), "w2 can be taken in again");
+
+    // They know of it, although nobody gossips with them, and return if it is undone.
+    let banned = certificates.client(&w2, "admin").await;
+    eventually("the ban at w2", async || {
+        let members = banned.members().await.expect("listed");
+        members.iter().any(|it| it.node_id == "c2" && it.evicted).then_some(()).ok_or(format!("{members:?}"))
+    })
+    .await;
+    w3.signal(rustix::process::Signal::TERM);
+    let _w3 = w3.start_again(Binary::Node).await;
+    let request = ReadmitRequest { node_id: "c2".to_owned() };
+    ClusterServiceClient::new(first.channel.clone()).readmit(request).await.expect("readmitted");
+    for member in ["c1", "c2", "w1", "w2", "w3"] {
+        stranger.awaits_state(member, MemberState::Alive).await;
+        banned.awaits_state(member, MemberState::Alive).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,21 +1,26 @@
 //! Eviction receipts: every live member is told of an eviction directly and confirms that it is in force.
 
 use super::{
-    Gossip,
+    Gossip, Revoke,
     frame::Outgoing,
     metrics::{FrameSize, GossipMetrics},
 };
 use futures_util::{StreamExt as _, stream};
+use p2p_auth::revocation::Live;
 use p2p_core::NodeId;
-use p2p_peer::PeerPool;
+use p2p_peer::{PeerConnection, PeerPool};
 use p2p_proto::v1::{
     EnforceReceipt, GossipFrame, MemberState, RevocationSegment, RevocationSegments, gossip_message::Kind,
     gossip_service_client::GossipServiceClient,
 };
+use p2p_runtime::error::Fault;
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use tokio::time::sleep;
 
 /// Timeout for all members together. Those that do not answer learn of the eviction by gossip.
 const RECEIPTS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for dialling the members that an eviction cuts off, and for telling them. They may be a thief's, and stall.
+const DEPENDANTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Members that are told concurrently.
 const AT_ONCE: usize = 64;
 
@@ -33,6 +38,38 @@ pub struct Receipt {
 }
 
 impl Gossip {
+    /// [`Self::revoke`] for an eviction that also bans `dependants`. Nobody gossips with them afterwards, so they are told over
+    /// connections from before the ban. Otherwise they would go on admitting the evicted node.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::revoke`].
+    pub async fn revoke_and_tell(
+        &self,
+        what: Revoke,
+        dependants: &[NodeId],
+    ) -> Result<Vec<Arc<RevocationSegment>>, Fault> {
+        let view = self.view.borrow().clone();
+        let addresses: Vec<_> =
+            dependants.iter().filter_map(|node| view.members.get(node)?.address).collect();
+        let config = self.pool.identity().current().peer_client_config();
+        // The ban closes all connections that the node has registered.
+        let exempt = Live::default();
+        let connections: Vec<_> = stream::iter(addresses)
+            .map(|address| p2p_peer::dial(address, config.clone(), &exempt))
+            .buffer_unordered(AT_ONCE)
+            .take_until(sleep(DEPENDANTS_TIMEOUT))
+            .filter_map(|dialled| std::future::ready(dialled.ok()))
+            .collect()
+            .await;
+        let segments = self.revoke(what).await?;
+        let frame = frame_of(&segments);
+        let sent = connections.iter().map(|connection| send(connection, &self.inbox.metrics, frame.clone()));
+        tokio::time::timeout(DEPENDANTS_TIMEOUT, futures_util::future::join_all(sent)).await.ok();
+        connections.iter().for_each(|connection| connection.liveness().closed.cancel());
+        Ok(segments)
+    }
+
     /// Sends `segments` to every live member except `but`, and waits for their answers. `closed_here` is the number of
     /// connections closed on this node.
     pub async fn enforce_everywhere(
@@ -55,8 +92,7 @@ impl Gossip {
         let nodes = u32::try_from(others.len()).unwrap_or(u32::MAX).saturating_add(1);
         let mut receipt =
             Receipt { nodes, enforced: 1, connections_closed: closed_here, missing: Vec::new() };
-        let segments = segments.iter().map(|segment| (**segment).clone()).collect();
-        let frame = Outgoing::of(Kind::Revocations(RevocationSegments { segments })).seal(None);
+        let frame = frame_of(segments);
         let deadline = tokio::time::Instant::now() + RECEIPTS_TIMEOUT;
         let told = others.into_iter().map(|(node, address)| {
             let (pool, metrics, frame) = (self.pool.clone(), self.inbox.metrics.clone(), frame.clone());
@@ -88,6 +124,11 @@ impl Gossip {
     }
 }
 
+fn frame_of(segments: &[Arc<RevocationSegment>]) -> GossipFrame {
+    let segments = segments.iter().map(|segment| (**segment).clone()).collect();
+    Outgoing::of(Kind::Revocations(RevocationSegments { segments })).seal(None)
+}
+
 async fn tell(
     pool: &Arc<PeerPool>,
     metrics: &GossipMetrics,
@@ -97,6 +138,14 @@ async fn tell(
 ) -> Result<EnforceReceipt, String> {
     let address = address.ok_or("no address is known")?;
     let connection = pool.get(node, address).await.map_err(|error| error.to_string())?;
+    send(&connection, metrics, frame).await
+}
+
+async fn send(
+    connection: &PeerConnection,
+    metrics: &GossipMetrics,
+    frame: GossipFrame,
+) -> Result<EnforceReceipt, String> {
     let mut client = GossipServiceClient::new(connection.channel());
     metrics.frame("sent", "revocations", &FrameSize::of(&frame));
     client.enforce(frame).await.map(tonic::Response::into_inner).map_err(|status| status.to_string())
