@@ -107,7 +107,7 @@ fn evicted(node: &NodeId, role: Role) -> Finding {
             .to_owned(),
         "other nodes refuse its certificate: it can neither serve nor call",
         format!(
-            "if it was evicted by mistake, run `p2pctl cluster readmit {node}` at a coordinator; otherwise move its \
+            "if it was itself evicted by mistake, run `p2pctl cluster readmit {node}` at a coordinator; otherwise move its \
              certificate and key away, and join again {token}"
         ),
     )

@@ -140,8 +140,8 @@ fn of_holder(node: &NodeInfo, replace: bool, now: i64) -> Option<String> {
              with --replace"
         )),
         (false, false) if certified => Some(format!(
-            "{id} is {state}, but its certificate is still valid: another host can take the name only with a token created \
-             with --replace"
+            "{id} is {state}, but its certificate is still valid: unless it is a worker that you have forgotten (`cluster forget`), \
+             another host can take the name only with a token created with --replace"
         )),
         (_, false) => None,
     }
