@@ -5,7 +5,8 @@ import contextlib
 import json
 import os
 
-from nodes import Cluster, free_ports, wait_for
+from nodes import Cluster, Node, free_ports, wait_for
+from proxy_pairs import listens
 
 # An attempt to run a script in other people's browsers through a label.
 HOSTILE = "<img src=x onerror=\"document.title='run'\"><script>document.title='run'</script>"
@@ -55,7 +56,25 @@ def shop(folder, python):
         called = [file for file in cluster.tls_arguments("admin") if not file.startswith("--")]
         called += [str(PACE), "shop.Orders", "shop.Orders", "shop.Stock", "shop.Prices"]
         cluster.run("callers", [python, os.path.join(HERE, "any_caller.py"), first.address, *called])
+        add_web(cluster, nodes, python)
         yield cluster, nodes
+
+
+def add_web(cluster: Cluster, nodes: dict[str, Node], python: str) -> None:
+    """Adds an HTTP service and a TCP service, with a client of each. A web server stands in for both."""
+    server = free_ports(1)[0]
+    web = cluster.run("web", [python, "-m", "http.server", "--bind=127.0.0.1", f"--directory={HERE}", str(server)])
+    wait_for(lambda: listens(web, server), "the web server listens")
+    for name, node, upstream in (
+        ("storefront", "api-3", [f"--upstream=http://127.0.0.1:{server}", "--protocol=http"]),
+        ("db.orders", "stock-1", [f"--upstream=tcp://127.0.0.1:{server}"]),
+    ):
+        cluster.p2pctl("services", "register", name, *upstream, at=nodes[node].address)
+        cluster.p2pctl("policy", "allow", name, "--workload=shop", f"--user={os.geteuid()}", "--nodes=api-1")
+        port = free_ports(1)[0]
+        file = os.path.join(cluster.directory, "api-1.yaml")
+        cluster.p2pctl("listeners", "add", name, f"--listen={port}", f"--file={file}", at=nodes["api-1"].address)
+        cluster.run(name, ["curl", "--silent", "--rate", "5/s", f"http://127.0.0.1:{port}/stock.proto?[1-10000]"])
 
 
 def services_of(node):
