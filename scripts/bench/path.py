@@ -1,4 +1,4 @@
-"""The whole path of a call: client → proxy → proxy → service, for nodes, haproxy and nginx.
+"""The whole path of a call: client → proxy → proxy → service, for nodes, haproxy, nginx and Envoy.
 
 A part of run.py; docs/benchmarks.md has the method.
 """
@@ -14,8 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import envoy
 import h2load
 import instructions
+import plot
 import proxy_pairs
 from nodes import Cluster, Process, free_ports, program, wait_for
 from proxy_pairs import SERVICE, Pair
@@ -25,18 +27,28 @@ Result = dict[str, Any]
 PACKAGE = "package, anonymous"
 TOKEN = "package, token and policy"
 AT_LISTENER = " at a listener"
+WORKLOAD = f"package, workload and policy{AT_LISTENER}"
+RIVALS = ["haproxy", "Envoy"]
 # Bytes of a message, connections, and calls in flight on each.
-LOADS = {"small": (100, 8, 32), "half": (100, 8, 32), "lone": (100, 1, 1), "large": (256 << 10, 2, 4)}
+LOADS = {
+    "small": (100, 8, 32),
+    "half": (100, 8, 32),
+    "some": (100, 8, 2),
+    "lone": (100, 1, 1),
+    "large": (256 << 10, 2, 4),
+}
 WATCH_CONNECTIONS, WATCHES = 10, 10_000
-# Heading, load, figure, and whether it is also shown as a multiple of haproxy's.
-COLUMNS = [
-    ("small: CPU us", "small", "cpu_us", True),
-    ("small: calls/s", "small", "calls_per_second", False),
-    ("half load: p99 us", "half", "p99_us", False),
-    ("lone: p50 us", "lone", "p50_us", True),
-    ("large: CPU us", "large", "cpu_us", True),
-    ("idle: MB", "memory", "idle_mb", False),
-    (f"{WATCHES:,} streams: MB", "memory", "watched_mb", False),
+# Heading, load and figure.
+Column = tuple[str, str, str]
+SMALL_CALLS = [("1 in flight", "lone", "cpu_us"), ("16", "some", "cpu_us"), ("256", "small", "cpu_us")]
+CPU = [*SMALL_CALLS, ("256 KiB", "large", "cpu_us")]
+LATENCY = ("1 in flight: p50 µs", "lone", "p50_us")
+OTHERS = [
+    LATENCY,
+    ("256 in flight: calls/s", "small", "calls_per_second"),
+    ("half load: p99 µs", "half", "p99_us"),
+    ("idle: MB", "memory", "idle_mb"),
+    (f"{WATCHES:,} streams: MB", "memory", "watched_mb"),
 ]
 
 
@@ -47,11 +59,13 @@ def options(words: list[str]) -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=0.6)
     parser.add_argument("--warmup", type=float, default=0.15)
     parser.add_argument("--no-instructions", action="store_true")
+    parser.add_argument("--envoy")
     return parser.parse_args(words)
 
 
 def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
-    yield {"kind": "versions", "versions": [proxy_pairs.version(rival) for rival in ("haproxy", "nginx")]}
+    versions = [proxy_pairs.version(rival) for rival in ("haproxy", "nginx")]
+    yield {"kind": "versions", "versions": versions + ([envoy.version(arguments.envoy)] if arguments.envoy else [])}
     for run in range(arguments.runs):
         for result in measure_run(arguments, folder, is_last=run + 1 == arguments.runs):
             yield result | {"run": run}
@@ -81,9 +95,11 @@ def measure_run(arguments: argparse.Namespace, folder: str, is_last: bool) -> It
         guarded = cluster()
         with_token = proxy_pairs.with_token(guarded, packaged(guarded, cores=tested))
         haproxy = proxy_pairs.rival("haproxy", home, port, tested)
+        envoys = envoy.pair(arguments.envoy, home, port, "grpc", tested) if arguments.envoy else None
         pairs = {
             f"haproxy{AT_LISTENER}": haproxy.at_listener(),
-            f"package, workload and policy{AT_LISTENER}": with_token.at_listener(),
+            WORKLOAD: with_token.at_listener(),
+            **({f"Envoy{AT_LISTENER}": envoys.at_listener(), "Envoy": envoys} if envoys else {}),
             TOKEN: with_token,
             PACKAGE: packaged(home, cores=tested),
             "haproxy": haproxy,
@@ -111,6 +127,8 @@ def measure_run(arguments: argparse.Namespace, folder: str, is_last: bool) -> It
             PACKAGE: packaged(cluster(), cores=tested),
             "haproxy": proxy_pairs.rival("haproxy", home, port, tested),
         }
+        if arguments.envoy:
+            fresh["Envoy"] = envoy.pair(arguments.envoy, home, port, "grpc", tested)
         for system, pair in fresh.items():
             yield {"kind": "calls", "system": system, "load": "memory"} | memory(pair, service, home.directory)
         if not arguments.no_instructions and instructions.available():
@@ -146,7 +164,7 @@ class Results:
             self.instructions = result["per_call"]
             return f"{self.instructions:,.0f} instructions per call"
         self.rounds[result["system"], result["load"]].append(result)
-        figures = (f"{heading} {result[key]:,.0f}" for heading, load, key, _ in COLUMNS if load == result["load"])
+        figures = (f"{heading} {result[key]:,.0f}" for heading, load, key in CPU + OTHERS if load == result["load"])
         return f"{result['system']:26} {', '.join(figures)}"
 
     def ratio(self, system: str, other: str, load: str, key: str) -> str:
@@ -157,17 +175,39 @@ class Results:
             runs[ours.get("run", 0)].append(ours[key] / theirs[key])
         return f"{statistics.median(statistics.median(ratios) for ratios in runs.values()):.2f}" if runs else ""
 
-    def cell(self, system: str, load: str, key: str, compared: bool) -> str:
-        figures = [found[key] for found in self.rounds.get((system, load), [])]
-        rival = f"haproxy{AT_LISTENER}" if system.endswith(AT_LISTENER) else "haproxy"
-        ratio = f" ({self.ratio(system, rival, load, key)})" if compared and system != rival else ""
-        return f"{statistics.median(figures):,.0f}{ratio}" if figures else ""
+    def median(self, system: str, load: str, key: str) -> float | None:
+        figures = [float(found[key]) for found in self.rounds.get((system, load), [])]
+        return statistics.median(figures) if figures else None
+
+    def figures(self, title: str, columns: list[Column]) -> Table:
+        table = Table(title, *(column[0] for column in columns))
+        for system in dict.fromkeys(system for system, _ in self.rounds):
+            medians = (self.median(system, *column[1:]) for column in columns)
+            table.row(system, *("" if median is None else f"{median:,.0f}" for median in medians))
+        return table
+
+    def ratios(self) -> Table:
+        table = Table("CPU time of the package", *(column[0] for column in CPU), "latency, 1 in flight")
+        for caller, system, suffix in ("a workload", WORKLOAD, AT_LISTENER), ("a token", TOKEN, ""):
+            for rival in RIVALS:
+                cells = [self.ratio(system, rival + suffix, *column[1:]) for column in [*CPU, LATENCY]]
+                if any(cells):
+                    table.row(f"{caller} ÷ {rival}", *cells)
+        return table
+
+    def draw(self, directory: str) -> None:
+        systems = {"P2P Core": WORKLOAD} | {rival: rival + AT_LISTENER for rival in RIVALS}
+        lines = {
+            name: [median for column in SMALL_CALLS if (median := self.median(system, *column[1:]))]
+            for name, system in systems.items()
+        }
+        steps = [str(LOADS[load][1] * LOADS[load][2]) for _, load, _ in SMALL_CALLS]
+        title = "CPU time of two proxies per small gRPC call, in µs (less is better)"
+        Path(directory, "cpu.svg").write_text(plot.svg(title, "calls in flight", steps, lines))
 
     def tables(self, markdown: bool) -> list[str]:
-        table = Table("pair of", *(column[0] for column in COLUMNS))
-        for system in dict.fromkeys(system for system, _ in self.rounds):
-            table.row(system, *(self.cell(system, *column[1:]) for column in COLUMNS))
-        texts = [table.text(markdown)] if table.rows else []
+        tables = [self.ratios(), self.figures("CPU time per call, µs", CPU), self.figures("pair of", OTHERS)]
+        texts = [table.text(markdown) for table in tables if table.rows]
         if ratio := self.ratio(TOKEN, PACKAGE, "small", "cpu_us"):
             texts.append(f"A small call with a token takes {ratio} times the CPU time of an anonymous one.")
         if self.instructions:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures an HTTP service through a listener and two nodes, beside two haproxies in HTTP mode with TLS between them.
+"""Measures an HTTP service through a listener and two nodes, beside two haproxies and, with --envoy, two Envoys.
 
 Prints a table: the CPU time that both proxies together take for a small request to nginx, on keep-alive connections
 and with one connection per request. The systems take turns; each figure is the median of the rounds. Loopback only.
@@ -20,9 +20,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "lib"))
 import tcp
 
+import envoy
 import h2load
 import http_nodes
-import proxy_pairs
 import released
 import servers
 from expectations import expect
@@ -65,6 +65,7 @@ def main() -> None:
     parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2.5, help="of each measurement")
+    parser.add_argument("--envoy", metavar="FILE", help="compare with this Envoy, too")
     arguments = parser.parse_args()
     server, listener = free_ports(2)
     with Cluster(arguments.binaries or binaries(True), ["entry", "provider"]) as cluster:
@@ -76,11 +77,12 @@ def main() -> None:
         )
         ports, haproxies = tcp.start_haproxies(cluster, {"api": server}, 1000, HTTP_MODE)
         systems: list[tuple[int, list[Process]]] = [(listener, [*nodes.values()]), (ports["api"], haproxies)]
+        if arguments.envoy:
+            pair = envoy.pair(arguments.envoy, cluster, server, "http")
+            systems.append((pair.listener, pair.processes))
         body = Path(cluster.directory, "body")
         body.write_text(BODY)
-        print(
-            f"| CPU per request, µs | two nodes | two of {proxy_pairs.version('haproxy')} | ratio |\n|---|---|---|---|"
-        )
+        tcp.print_heading("CPU per request, µs", arguments.envoy)
         loads: dict[str, Callable[[int, float], int]] = {
             "GET, 64 connections": partial(keep_alive, ["-c64"]),
             "POST, 64 connections": partial(keep_alive, ["-c64", f"--data={body}"]),

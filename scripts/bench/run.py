@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Runs the comparative benchmarks: path (a call through two nodes, beside haproxy and nginx), telemetry (with and without
+"""Runs the comparative benchmarks: path (a call through two nodes, beside haproxy, nginx and Envoy), telemetry (with and without
 traces) and gossip (beside Serf). docs/benchmarks.md has the methods.
 
     scripts/bench/run.py --quick       checks in about two minutes that it works here; too short for reliable figures
-    scripts/bench/run.py --only path   one part; this one takes about five minutes after the build
+    scripts/bench/run.py --only path   one part; this one takes about ten minutes after the build
     scripts/bench/run.py --write       runs everything, in about 40 minutes, and replaces the tables in docs/benchmarks.md
 
 Use a machine that does nothing else: the report says so if other programs took more than 5 % of its time. Serf and valgrind
@@ -46,6 +46,8 @@ def measure(arguments, found):
     words = {part: [*SETTINGS[part], *(QUICK[part] if arguments.quick else [])] for part in found.parts}
     if arguments.nodes and "gossip" in words:
         words["gossip"] += ["--nodes", *map(str, arguments.nodes)]
+    if arguments.envoy and "path" in words:
+        words["path"] += ["--envoy", arguments.envoy]
     settings = {part: PARTS[part][0].options(words[part]) for part in found.parts}
     folder = binaries(not arguments.no_build, "--bins", *(f"--example={name}" for part in found.parts for name in EXAMPLES[part]))
     if not arguments.no_build and "path" in found.parts and subprocess.run([os.path.join(ROOT, "scripts", "build_optimized.sh")]).returncode:
@@ -61,6 +63,7 @@ def run():
     parser.add_argument("--quick", action="store_true", help="as short as possible, to try it")
     parser.add_argument("--only", choices=PARTS, help="run only this part")
     parser.add_argument("--nodes", type=int, nargs="+", help="numbers of nodes for gossip (default 16 128)")
+    parser.add_argument("--envoy", metavar="FILE", help="compare the path with this Envoy, too")
     parser.add_argument("--markdown", action="store_true", help="print the tables as Markdown")
     parser.add_argument("--write", nargs="?", const=PAGE, metavar="PAGE", help="put the tables into the page (default docs/benchmarks.md)")
     parser.add_argument("--out", help="file to append results to (default bench.jsonl in the target folder)")
@@ -82,6 +85,8 @@ def run():
         print(f"\n{found.text(part, arguments.markdown)}")
     if arguments.write:
         found.write(arguments.write)
+        if "path" in found.measured():
+            found.parts["path"].draw(os.path.dirname(arguments.write))
         print(f"\n{arguments.write} has the new tables; check that its text about them is still true")
     return 0 if found.whole else 1
 

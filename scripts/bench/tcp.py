@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures a TCP service through a listener and two nodes, beside two haproxy instances with TLS between them.
+"""Measures a TCP service through a listener and two nodes, beside two haproxies and, with --envoy, two Envoys.
 
 Prints a table: the throughput of one connection in each direction, the round trip of a Redis PING, and what idle
 connections cost. The systems take turns; each figure is the median of the rounds. Loopback only. Needs haproxy, and
@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "lib"))
+import envoy
 import proxy_pairs
 import released
 import servers
@@ -120,8 +121,14 @@ def idle_kilobytes(server: socket.socket, ports: Ports, processes: list[Process]
         return float(sum(process.rss_bytes() for process in processes) - before) / count / 1e3
 
 
-def print_row(what: str, ours: float, theirs: float) -> None:
-    print(f"| {what} | {ours:.0f} | {theirs:.0f} | {ours / theirs:.2f} |", flush=True)
+def print_heading(title: str, envoy_binary: str | None) -> None:
+    rivals = [proxy_pairs.version("haproxy"), *([envoy.version(envoy_binary)] if envoy_binary else [])]
+    print(f"| {title} | two nodes |", *(f"two of {rival} | ratio |" for rival in rivals))
+    print("|---|---" * (1 + len(rivals)) + "|")
+
+
+def print_row(what: str, ours: float, *rivals: float) -> None:
+    print(f"| {what} | {ours:.0f} |", *(f"{theirs:.0f} | {ours / theirs:.2f} |" for theirs in rivals), flush=True)
 
 
 def main() -> None:
@@ -129,6 +136,7 @@ def main() -> None:
     parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--idle", type=int, default=10_000, metavar="CONNECTIONS")
+    parser.add_argument("--envoy", metavar="FILE", help="compare with this Envoy, too")
     arguments = parser.parse_args()
     servers.install_redis()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
@@ -142,9 +150,12 @@ def main() -> None:
         redis = cluster.run("redis", ["redis-server", *options])
         wait_for(partial(proxy_pairs.listens, redis, targets["redis"]), "Redis listens")
         systems = [start_nodes(cluster, targets), start_haproxies(cluster, targets, arguments.idle)]
+        if arguments.envoy:
+            pairs = {name: envoy.pair(arguments.envoy, cluster, port, "tcp") for name, port in targets.items()}
+            systems.append(({name: pair.listener for name, pair in pairs.items()}, pairs["bytes"].processes))
         # First, or they would reuse the memory that transfers have left.
         costs = [idle_kilobytes(server, *system, arguments.idle) for system in systems]
-        print(f"| | two nodes | two of {proxy_pairs.version('haproxy')} | ratio |\n|---|---|---|---|")
+        print_heading("", arguments.envoy)
         measures: dict[str, Callable[[Ports], float]] = {
             "upload, MiB/s": partial(throughput, server, True),
             "download, MiB/s": partial(throughput, server, False),

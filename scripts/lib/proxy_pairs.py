@@ -129,8 +129,8 @@ def find(program: str) -> str:
     return path
 
 
-def version(program: str) -> str:
-    done = subprocess.run([find(program), "-v"], capture_output=True, text=True, check=True)
+def version(program: str, *command: str) -> str:
+    done = subprocess.run(command or [find(program), "-v"], capture_output=True, text=True, check=True)
     number = re.search(r"\d+(\.\d+)+", done.stdout + done.stderr)
     return f"{program} {number[0] if number else '?'}"
 
