@@ -113,6 +113,7 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     assert query("www-data") == "42\n"
 
     # A first coordinator with an empty disk must not begin another cluster.
-    assert on("c-1", "systemctl stop p2p-node && rm -r /etc/p2p/* /var/lib/p2p-node/*").returncode == 0
+    assert on("c-1", "systemctl stop p2p-node").returncode == 0
+    assert on("c-1", "find /etc/p2p /var/lib/p2p-node -mindepth 1 -delete").returncode == 0
     play("--limit=c-1", succeeds=False)
     assert on("c-1", "find /etc/p2p /var/lib/p2p-node -type f").stdout == ""
