@@ -155,8 +155,9 @@ def life(page, node):
     node.child.send_signal(signal.SIGSTOP)
     page.becomes("when the node hangs, the page says so", "#alarm", "does not answer", "Try now")
     page.picture("silent")
-    node.child.send_signal(signal.SIGCONT)
+    # First, because the button goes away as soon as a pending request gets its response.
     page.browser.click("#alarm button")
+    node.child.send_signal(signal.SIGCONT)
     wait_for(lambda: page.browser.text("#alarm") is None, "the page continues", pause=0.2)
     page.told("and continues once the node answers again", True)
     page.browser.complaints()
