@@ -203,7 +203,8 @@ class Results:
         }
         steps = [str(LOADS[load][1] * LOADS[load][2]) for _, load, _ in SMALL_CALLS]
         title = "CPU time of two proxies per small gRPC call, in µs (less is better)"
-        Path(directory, "cpu.svg").write_text(plot.svg(title, "calls in flight", steps, lines))
+        Path(directory, "images").mkdir(exist_ok=True)
+        Path(directory, "images", "cpu.svg").write_text(plot.svg(title, "calls in flight", steps, lines))
 
     def tables(self, markdown: bool) -> list[str]:
         tables = [self.ratios(), self.figures("CPU time per call, µs", CPU), self.figures("pair of", OTHERS)]

@@ -1,13 +1,12 @@
 """Two Envoys in a row, as a mesh runs its sidecars: with mutual TLS, and a rule that admits only the first."""
 
 import json
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 import proxy_pairs
 from nodes import Cluster, free_ports, wait_for
-from proxy_pairs import Pair, listens
+from proxy_pairs import Pair
 
 Message = dict[str, Any]
 Protocol = Literal["grpc", "http", "tcp"]
@@ -91,6 +90,6 @@ def pair(binary: str, cluster: Cluster, server: int, protocol: Protocol, cores: 
         config.write_text(json.dumps({"static_resources": {"listeners": listeners, "clusters": [onward]}}))
         workers = ["--concurrency", "1"] if cores else []
         processes.append(cluster.run(config.name, [binary, "--disable-hot-restart", *workers, "-c", config], cores))
-        # The port with TLS, at which a probe does not reach the server.
-        wait_for(partial(listens, processes[-1], port), "Envoy listens")
+        # No probe of its port, which a TCP proxy would pass on to the server.
+        wait_for(lambda: "starting main dispatch loop" in Path(processes[-1].log).read_text(), "Envoy listens")
     return Pair(f"127.0.0.1:{secure}", processes, plain)
