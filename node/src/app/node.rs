@@ -78,11 +78,10 @@ impl Node {
         let renewing = parts.renewer.take().map(|(renewer, metrics, enrolment)| {
             tokio::spawn(upkeep::renew(publisher.clone(), renewer, metrics, enrolment))
         });
-        // The view follows a moment later, and a node that has started should list itself.
+        // The view follows a moment later, and a node that has started should list itself, and not as its previous life ended.
         let (own, mut view) = (publisher.identity.current().spiffe().name.clone(), parts.gossip.view());
-        tokio::time::timeout(OWN_VIEW_TIMEOUT, view.wait_for(|view| view.members.contains_key(&own)))
-            .await
-            .ok();
+        let listed = view.wait_for(|view| view.members.get(&own).is_some_and(|it| !it.records.node.stopping));
+        tokio::time::timeout(OWN_VIEW_TIMEOUT, listed).await.ok();
         let mut background: FuturesUnordered<_> = [
             tokio::spawn(upkeep::follow_trust(publisher.clone())),
             tokio::spawn(parts.ca_keeper.clone().run()),

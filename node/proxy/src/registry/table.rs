@@ -443,9 +443,9 @@ impl Table {
         table.tell_releases_apart(&inputs.view);
         table.tell_of_conflicts(before);
         table.describe_endpoints(&serving, inputs);
-        if inputs.view.members.get(here).is_some_and(|own| own.records.node.stopping) {
-            table.instances.values().flatten().for_each(|endpoint| endpoint.state.set_stopping(true));
-        }
+        // It can be taken back: until a restarted node first publishes, it may see the last record of its previous life.
+        let is_stopping = inputs.view.members.get(here).is_some_and(|own| own.records.node.stopping);
+        table.instances.values().flatten().for_each(|endpoint| endpoint.state.set_stopping(is_stopping));
         table.prepare_layouts(basis);
         table.list_paths(basis.names);
         table

@@ -67,6 +67,18 @@ fn streaming(member: (NodeId, MemberView)) -> (NodeId, MemberView) {
 }
 
 #[test]
+fn the_stop_of_its_previous_life_does_not_stick_to_the_instances_of_a_node() {
+    let registry = Registry::new("c1".parse().expect("a node id"), &Metrics::default());
+    registry.host(streaming_here(ServiceState::Serving)).expect("hosted");
+    for stopping in [true, false] {
+        let (node, mut own) = member("c1", 1);
+        Arc::make_mut(&mut own.records).node.stopping = stopping;
+        registry.update(Arc::new(View::from_iter([(node, own)])));
+        assert_eq!(registry.instance("shop.Orders", "").expect("serving").state.is_stopping(), stopping);
+    }
+}
+
+#[test]
 fn methods_outside_p2p_v1_have_the_class_grpc_apart_from_health_checks() {
     for (service, class) in [
         ("shop.Orders", RateClass::Grpc),
