@@ -237,10 +237,12 @@ impl Rotation {
         }
         let Some(mut running) = kept.1.running.clone() else { return Ok(self.status(None, forced)) };
         if action == Action::Look {
+            self.review(&mut running, now)?;
             return Ok(self.status(Some(&running), forced));
         }
         if running.step == Step::Spreading {
-            self.spread(&mut running, now)?;
+            self.put_in_force(&running, 0, now)?;
+            self.review(&mut running, now)?;
             if waits(&running, forced) {
                 save(&mut kept, Some(running.clone()))?;
                 return Ok(self.status(Some(&running), forced));
@@ -250,7 +252,8 @@ impl Rotation {
             save(&mut kept, Some(running.clone()))?;
             p2p_runtime::info!("every member trusts the new root; it issues from now on");
         }
-        self.reissue(&mut running, now)?;
+        self.reissue(&running, now)?;
+        self.review(&mut running, now)?;
         if waits(&running, forced) {
             save(&mut kept, Some(running.clone()))?;
             return Ok(self.status(Some(&running), forced));
@@ -265,21 +268,10 @@ impl Rotation {
         Ok(RotateCaStatus { step: RotationStep::Done.into(), ..self.status(None, forced) })
     }
 
-    /// Makes this node trust both roots, and updates who else does.
-    fn spread(&self, running: &mut Running, now: UnixTime) -> Result<(), RotationError> {
-        self.put_in_force(running, 0, now)?;
-        let serial = running.serial;
-        let own = self.identity.current().spiffe().name.clone();
-        self.look(running, now, |node, member| *node == own || member.records.node.bundle_serial >= serial);
-        Ok(())
-    }
-
-    /// Makes the new root the issuing one, reissues this coordinator's certificate, and updates whose certificates lead
-    /// to the new root.
-    fn reissue(&self, running: &mut Running, now: UnixTime) -> Result<(), RotationError> {
+    /// Makes the new root the issuing one, and reissues this coordinator's certificate.
+    fn reissue(&self, running: &Running, now: UnixTime) -> Result<(), RotationError> {
         files::switch(self.identity.files(), running.serial)?;
         self.put_in_force(running, 1, now)?;
-        let identity = self.identity.current();
         if let Some(bundle) = self.anchors.bundle() {
             let files = self.identity.files();
             let issued = self.identity.rewrite(now, |own| files::reissue_own(files, own, &bundle, now))?;
@@ -287,9 +279,22 @@ impl Rotation {
                 self.anchors.touch();
             }
         }
+        Ok(())
+    }
+
+    /// Updates which members have yet to complete the current step.
+    fn review(&self, running: &mut Running, now: UnixTime) -> Result<(), RotationError> {
+        let identity = self.identity.current();
+        let own = &identity.spiffe().name;
+        if running.step == Step::Spreading {
+            let serial = running.serial;
+            self.look(running, now, |node, member| {
+                node == own || member.records.node.bundle_serial >= serial
+            });
+            return Ok(());
+        }
         let root = der(&running.new_root)?;
         let cluster = identity.cluster_id().clone();
-        let own = &identity.spiffe().name;
         self.look(running, now, |node, member| {
             let record = &member.records.node;
             // Token signers must be below the new root as well, or their tokens would become invalid with the old one.

@@ -87,7 +87,8 @@ fn question(force: &[NodeId]) -> String {
         false => format!(" {} may have to join again.", forced.join(", ")),
     };
     format!(
-        "Replace the root of the cluster? Admins will need new certificates, and clients the new ca_cert.pem.{forced}"
+        "Replace the root of the cluster? Access tokens from coordinator hosts that were lost or replaced become void. \
+         Admins will need new certificates, and clients the new ca_cert.pem.{forced}"
     )
 }
 
@@ -140,8 +141,11 @@ fn show(status: &RotateCaStatus, output: &Output) -> Outcome {
     if status.step() == RotationStep::Done {
         output.note(
             "The old root is dropped. Back up the new CA (p2pctl ca backup --ca-dir DIR --out FILE), give clients the new \
-             ca_cert.pem, and admins new certificates (p2pctl certs issue --admin NAME --force, on the host with the CA's key).",
+             ca_cert.pem, and admins new certificates (p2pctl certs issue --admin NAME --force, on the host with the CA's key). \
+             Coordinators have kept the keys that sign access tokens: if a coordinator's disk has leaked, see docs/security.md.",
         );
+    } else if matches!(status.step(), RotationStep::Spreading | RotationStep::Reissuing) {
+        output.note("The rotation takes its next step only while `p2pctl ca rotate` runs.");
     }
     output.object("CaRotation", &shown, |output| {
         let tone = if status.waiting_for.is_empty() { Tone::Good } else { Tone::Warn };

@@ -146,6 +146,7 @@ async fn each_step_waits_for_every_member_and_can_be_resumed() {
     rig.shows(&[("a", 1, &old)]);
     assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Spreading, waiting(&["b"]), 1));
     rig.shows(&[("a", 1, &old), ("b", 1, &old)]);
+    assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Spreading, vec![], 1));
     assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Reissuing, waiting(&["a", "b"]), 2));
     let new = rig.ca();
     assert_ne!(new.cert_pem(), old.cert_pem());
@@ -155,6 +156,7 @@ async fn each_step_waits_for_every_member_and_can_be_resumed() {
 
     let rig = rig.restart();
     rig.shows(&[("a", 2, &new), ("b", 2, &old)]);
+    assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Reissuing, waiting(&["b"]), 2));
     assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Reissuing, waiting(&["b"]), 2));
     assert_eq!(
         rig.run(Action::Look, &["b"]).await,
