@@ -31,7 +31,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The policy of {{ $labels.cluster_id }} denies all calls of {{ $labels.service }}
-          action: Correct the policy, or run `p2pctl policy rollback`.
+          action: Correct the policy, or stop the callers if it locks them out on purpose.
           runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pallcallsdenied
 
       - alert: P2pServiceUnhealthy

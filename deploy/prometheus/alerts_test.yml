@@ -190,7 +190,7 @@ tests:
           - exp_labels: { cluster_id: shop, service: db.orders, severity: critical }
             exp_annotations:
               summary: "The policy of shop denies all calls of db.orders"
-              action: "Correct the policy, or run `p2pctl policy rollback`."
+              action: "Correct the policy, or stop the callers if it locks them out on purpose."
               runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pallcallsdenied
       - eval_time: 5m
         alertname: P2pServiceUnhealthy

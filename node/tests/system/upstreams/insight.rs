@@ -201,7 +201,7 @@ async fn a_policy_that_admits_nobody_is_a_finding_and_a_metric_until_somebody_is
     for _ in 0..3 {
         assert_eq!(admin.hello("x").await.unwrap_err().code(), Code::PermissionDenied);
     }
-    awaits_findings(&at_worker, &["demo.v1.Greeter admits nobody"]).await;
+    awaits_findings(&at_worker, &["demo.v1.Greeter has only denied callers"]).await;
     admin.awaits_sample(&format!("p2p_findings{{kind=\"all_denied\",service=\"{GREETER}\"}}"), 1.0).await;
     certificates.client(&c1, "c1").await.hello("x").await.unwrap();
     admin.hello("x").await.unwrap_err();

@@ -89,11 +89,11 @@ pub(super) fn all_denied(rows: &[StatsRow], admitted: &BTreeSet<String>) -> Vec<
         (denied >= CALLS_MIN && !is_used && exists()).then(|| {
             Kind::AllDenied.of_service(
                 service,
-                format!("it admits nobody: {denied} calls were denied in the last minute"),
-                "the access rules in force lock out all of its callers",
+                format!("it has only denied callers: {denied} calls were denied in the last minute"),
+                "the access rules in force may lock out a program that needs it",
                 format!(
-                    "`p2pctl services stats {} --by caller` names them, and `p2pctl rpc explain` the rule; `p2pctl policy \
-                     rollback` restores the previous policy",
+                    "`p2pctl services stats {} --by caller` names them, and `p2pctl rpc explain` the rule. If they are \
+                     locked out on purpose, stop them; otherwise grant them access with `p2pctl policy allow`",
                     quoted(service)
                 ),
             )
