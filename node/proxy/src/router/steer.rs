@@ -293,7 +293,7 @@ impl Router {
                 (None, false) => Fault::new(
                     Reason::NoProvider,
                     format!(
-                        "no provider of {path} has the labels of its route; see `p2pctl rpc explain {path}`"
+                        "no serving instance of {path} is in a subset to which its route gives weight; see `p2pctl rpc explain {path}`"
                     ),
                 ),
             });
