@@ -3,7 +3,7 @@
 traces) and gossip (beside Serf). docs/benchmarks.md has the methods.
 
     scripts/bench/run.py --quick       checks in about two minutes that it works here; too short for reliable figures
-    scripts/bench/run.py --only path   one part; this one takes about ten minutes after the build
+    scripts/bench/run.py --only path   one part; this one takes about 15 minutes after the build
     scripts/bench/run.py --write       runs everything, in about 40 minutes, and replaces the tables in docs/benchmarks.md
 
 Use a machine that does nothing else: the report says so if other programs took more than 5 % of its time. Serf and valgrind
