@@ -40,7 +40,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(3);
 /// The shortest pause between exchanges.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 
-/// The session of a completed handshake in which a node has presented `certificate`.
+/// The session of a completed handshake in which a node or an admin has presented `certificate`.
 ///
 /// # Errors
 ///

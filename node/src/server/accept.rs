@@ -288,7 +288,7 @@ fn register<S>(
     if let Some(node) = identity.bans().banned_in(chain) {
         return Err(Refusal::Evicted(node));
     }
-    if let Some(certificate) = connection.certificate.clone().filter(|_| connection.peer().is_some()) {
+    if let Some(certificate) = connection.certificate.clone() {
         let session = reauth::session(tls.get_ref().1, Side::Server, certificate, live.clone());
         connection = connection.with_session(session.map_err(|error| Refusal::Handshake(error.to_string()))?);
     }

@@ -15,10 +15,10 @@ pub(super) struct Expiry {
 }
 
 impl Expiry {
-    /// Waits until the certificate has expired; for ever if there is none.
+    /// Waits until the certificate has expired or lost its root; for ever if there is none.
     pub(super) async fn passed(&self) {
         match (self.connection.session(), &self.server.security) {
-            // Boxed, so that the connections of clients do not pay for it.
+            // Boxed, so that the connections without a certificate do not pay for it.
             (Some(session), Security::Tls(identity)) => Box::pin(session.monitor(identity)).await,
             (None, _) | (_, Security::Plain(_)) => self.connection.expired().await,
         }

@@ -46,7 +46,7 @@ struct Credentials {
     chain: Vec<CertificateDer<'static>>,
 }
 
-/// What the node at the other end of a connection has proved.
+/// What the other end of a connection has proved. An admin proves no further certificate, so its session ends with the first.
 #[derive(Debug)]
 pub struct Session {
     side: Side,
@@ -160,7 +160,7 @@ impl Session {
     }
 
     fn is_trusted_by(&self, own: &Identity) -> bool {
-        own.trust().verify(&self.peer.borrow().chain, Usage::Manifest, UnixTime::now()).is_ok()
+        own.trust().verify(&self.peer.borrow().chain, Usage::Client, UnixTime::now()).is_ok()
     }
 }
 
