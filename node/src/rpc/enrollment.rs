@@ -5,6 +5,7 @@ use crate::{
     audit::Note,
     enrol::{self, Enrolment, NewToken, Refusal, Request as EnrolRequest, Rotation, rotation::Action},
     error::{Fault, Reason},
+    gossip::Gossip,
     identity::{Enrolled, PeerCertificate, TokenId},
 };
 use p2p_core::{NodeId, Principal, Role, SpiffeId, grant::Grant};
@@ -18,7 +19,15 @@ use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
 use tonic::{Extensions, Request, Response, Status};
 
 #[derive(Debug)]
-pub(super) struct Enrollment(pub(super) Arc<Enrolment>, pub(super) Arc<Rotation>);
+pub(super) struct Enrollment(pub(super) Arc<Enrolment>, pub(super) Arc<Rotation>, pub(super) Gossip);
+
+impl Enrollment {
+    /// A coordinator that was restored under a banned id meets nobody, so it would rotate alone and report success.
+    async fn is_shut_out(&self) -> bool {
+        let is_alone = self.2.view().borrow().members.values().filter(|it| it.serves()).count() < 2;
+        is_alone && self.2.is_refused_as_evicted().await
+    }
+}
 
 #[tonic::async_trait]
 impl EnrollmentService for Enrollment {
@@ -126,6 +135,11 @@ impl EnrollmentService for Enrollment {
             Action::Begin => tracing::info!(%by, ?forced, "asked to rotate the CA"),
             // Repeated until all members are ready.
             Action::Look | Action::GoOn => tracing::debug!(%by, ?forced, "asked about the CA's rotation"),
+        }
+        if action == Action::Begin && self.is_shut_out().await {
+            let why = "this coordinator is evicted, so no member would learn the new root; restore the CA's \
+                       backup on a fresh host, and give `p2pctl init --node` a new id";
+            return Err(Fault::new(Reason::Precondition, why).to_status());
         }
         let status = self.1.run(action, forced).await.map_err(|fault| fault.to_status())?;
         Ok(Response::new(status))

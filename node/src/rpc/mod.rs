@@ -169,9 +169,12 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
     let registry = RegistryServiceServer::new(registry::Methods(parts.clone()))
         .max_decoding_message_size(MAX_REGISTRATION_BYTES);
     let system = SystemServiceServer::new(system::System::new(parts.clone()));
-    let enrollment =
-        EnrollmentServiceServer::new(enrollment::Enrollment(parts.enrolment.clone(), parts.rotation.clone()))
-            .max_decoding_message_size(MAX_ENROLMENT_BYTES);
+    let enrollment = EnrollmentServiceServer::new(enrollment::Enrollment(
+        parts.enrolment.clone(),
+        parts.rotation.clone(),
+        parts.gossip.clone(),
+    ))
+    .max_decoding_message_size(MAX_ENROLMENT_BYTES);
     let auth =
         AuthServiceServer::new(auth::AccessTokens(parts.clone())).max_decoding_message_size(MAX_AUTH_BYTES);
     let insight =

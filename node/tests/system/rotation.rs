@@ -3,10 +3,11 @@
 use crate::support::{Binary, Certificates, Chat, Client, NodeConfig, TestNode, eventually};
 use p2p_node::identity::{Ca, UnixTime, Validity};
 use p2p_proto::v1::{
-    ApplyPolicyRequest, CreateJoinTokenRequest, IssueTokenRequest, MemberState, RotateCaAction,
+    ApplyPolicyRequest, CreateJoinTokenRequest, EvictRequest, IssueTokenRequest, MemberState, RotateCaAction,
     RotateCaRequest, RotateCaStatus, RotationStep, VerifyTokenRequest,
-    auth_service_client::AuthServiceClient, enrollment_service_client::EnrollmentServiceClient,
-    policy_service_client::PolicyServiceClient, revoke_token_request::What,
+    auth_service_client::AuthServiceClient, cluster_service_client::ClusterServiceClient,
+    enrollment_service_client::EnrollmentServiceClient, policy_service_client::PolicyServiceClient,
+    revoke_token_request::What,
 };
 use std::fs;
 use tonic::{Code, Status};
@@ -42,6 +43,20 @@ async fn join(certificates: &Certificates, admin: &Client, name: &str, role: &st
     let file = certificates.path(&format!("{name}.token"));
     fs::write(&file, admin.join_token(request).await.expect("a token")).expect("written");
     TestNode::start(Binary::Node, NodeConfig::joining(name, &file)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_coordinator_under_a_banned_id_does_not_rotate_alone() {
+    let certificates = Certificates::new(&["c1:coordinator", "c2:coordinator"]);
+    let c2 = start(&certificates, "c2", &[]).await;
+    let request = EvictRequest { node_id: "c1".to_owned(), unknown_too: true };
+    let channel = certificates.client(&c2, "admin").await.channel;
+    ClusterServiceClient::new(channel).evict(request).await.expect("evicted");
+    let c1 = start(&certificates, "c1", &[&c2.address.to_string()]).await;
+    let refusal =
+        rotate(&certificates.client(&c1, "admin").await, RotateCaAction::Begin, &[]).await.unwrap_err();
+    assert!(refusal.message().contains("is evicted"), "{refusal}");
+    assert_eq!(roots(&certificates, "c1"), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -215,7 +230,7 @@ async fn what_a_coordinator_has_revoked_that_is_gone_stays_revoked_for_those_who
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relayed_stream_outlives_the_old_root_and_a_node_certificate_below_it_does_not() {
+async fn a_relayed_stream_outlives_the_old_root_and_a_certificate_below_it_does_not() {
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker", "g1:worker"]);
     let c1 = start(&certificates, "c1", &[]).await;
     let behind_nat = |name| {
@@ -226,13 +241,17 @@ async fn a_relayed_stream_outlives_the_old_root_and_a_node_certificate_below_it_
     let client = certificates.client(&w1, "admin").await;
     client.awaits_provider("demo.v1.Greeter/SayHello", "g1").await;
     eventually("a tunnel", async || client.hello("you").await.map(drop).map_err(|it| it.to_string())).await;
-    let mut relayed = Chat::open(&client).await;
+    let admin = certificates.client(&c1, "admin").await;
+    let token = admin.issue("app", &["demo.*"]).await.expect("issued");
+    client.awaits_verdict(&token, "").await;
+    certificates.client(&g1, "admin").await.awaits_verdict(&token, "").await;
+    let app = Client::connect_without_identity(w1.address, &certificates.read("ca_cert.pem"));
+    let mut relayed = Chat::with_token(&app, Some(&token)).await;
     let mut by_old_keys = Vec::new();
-    for (node, name) in [(&g1, "w1"), (&c1, "w1"), (&w1, "g1")] {
+    for (node, name) in [(&g1, "w1"), (&c1, "w1"), (&w1, "g1"), (&w1, "admin")] {
         by_old_keys.push(Chat::open(&certificates.client(node, name).await).await);
     }
 
-    let admin = certificates.client(&c1, "admin").await;
     rotate(&admin, RotateCaAction::Begin, &[]).await.expect("begun");
     eventually("the last step", async || match rotate(&admin, RotateCaAction::GoOn, &[]).await {
         Ok(status) if status.step() == RotationStep::Done => Ok(()),

@@ -16,8 +16,16 @@ pub struct Chat {
 
 impl Chat {
     pub async fn open(client: &Client) -> Self {
+        Self::with_token(client, None).await
+    }
+
+    pub async fn with_token(client: &Client, token: Option<&str>) -> Self {
         let (requests, receiver) = mpsc::channel(1);
-        let replies = client.greeter().chat(ReceiverStream::new(receiver)).await.expect("open").into_inner();
+        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+        if let Some(token) = token {
+            request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().expect("ASCII"));
+        }
+        let replies = client.greeter().chat(request).await.expect("open").into_inner();
         let mut chat = Self { requests, replies };
         assert!(chat.responds().await);
         chat
