@@ -111,7 +111,9 @@ impl Bans {
         with.said.retain(|node, _| node != own && node != coordinator);
         with.decided = with.decided();
         let mut without = with.clone();
-        without.said.values_mut().for_each(|by| by.retain(|signer, _| signer != coordinator));
+        // The coordinators that it has evicted stay out, so their statements cannot stand in for its own.
+        let counts = |signer: &NodeId| signer != coordinator && !with.decided.mute.contains(signer);
+        without.said.values_mut().for_each(|by| by.retain(|signer, _| counts(signer)));
         let without = without.decided();
         let is_lifted = |node: &&NodeId| {
             (with.banned().contains(*node) && !without.banned.contains(*node))
@@ -213,7 +215,7 @@ mod tests {
     proptest! {
         #[test]
         fn inherited_bans_outlast_their_coordinator_in_either_order(
-            history in prop::collection::vec(("c[123]", "w[123]", any::<bool>(), 0..3_u64), 0..16),
+            history in prop::collection::vec(("c[123]", "w[12]|c3", any::<bool>(), 0..3_u64), 0..16),
             evicts_first: bool,
         ) {
             let mut bans = Bans::default();
