@@ -82,9 +82,9 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     let (stack, request) = (exchange.stack, &mut exchange.request);
     match &mut route {
         Route::Method(method) => {
-            if !method.is_provided()
-                && caller.forwarded_by.is_none()
-                && let Some(provided) = Box::pin(stack.registry().await_restart(method)).await
+            if caller.forwarded_by.is_none()
+                && !stack.router.can_route(method)
+                && let Some(provided) = Box::pin(stack.router.await_restart(method)).await
             {
                 *method = provided;
             }

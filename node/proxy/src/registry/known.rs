@@ -176,14 +176,21 @@ impl Registry {
 
     /// Waits while `method` lacks a provider because a node may be restarting, and returns it once it has one.
     pub async fn await_restart(&self, method: &Method) -> Option<Arc<Method>> {
+        self.await_restart_until(method, Method::is_provided).await
+    }
+
+    pub(crate) async fn await_restart_until(
+        &self,
+        method: &Method,
+        is_ready: impl Fn(&Method) -> bool,
+    ) -> Option<Arc<Method>> {
         let _held = self.held_calls.clone();
         let mut updates = self.updates();
         let wait = async {
             loop {
                 // Before the lookup, or a provider that returns in between would be missed.
                 let is_restarting = self.is_restarting(&method.info.path);
-                if let Some(found) = self.find(method.info.path.as_wire()).filter(|found| found.is_provided())
-                {
+                if let Some(found) = self.find(method.info.path.as_wire()).filter(|found| is_ready(found)) {
                     return Some(found);
                 }
                 if !is_restarting {

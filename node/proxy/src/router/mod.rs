@@ -181,12 +181,11 @@ impl Router {
         let (mut idempotent, mut plan) = (method.is_repeatable(), None);
         if let Some(route) = self.auth.cluster_policy().route(method.access, method.info.path.as_str()) {
             idempotent = route.idempotent.unwrap_or(idempotent);
-            let drawn = request.headers_mut().remove(steer::SUBSET).filter(|_| forwarded);
-            let drawn = drawn.and_then(|subset| subset.to_str().ok()?.parse().ok());
+            let drawn = steer::Drawn::take(request.headers_mut()).filter(|_| forwarded);
             // A caller that names a node has overruled the route.
             if route.steers() && target.is_none() && forwarded == drawn.is_some() {
                 let entry_node = caller.forwarded_by.as_ref().unwrap_or(here);
-                plan = Some(self.plan(route, method, drawn, entry_node, request.headers_mut())?);
+                plan = Some(self.plan(route, method, drawn.as_ref(), entry_node, request.headers_mut())?);
             }
         }
         // A service inside this node cannot fail apart from it, so there is nothing to balance or to keep for a retry.

@@ -26,10 +26,32 @@ use std::{
     time::Instant,
 };
 
-/// Tells the provider that the call follows a route, and which subset of its split was drawn.
+/// Tells the provider that the call follows a route, and which subset of its split was drawn: its index, and in a second
+/// value its labels as JSON. Nodes before 0.4.0 neither send nor read the second.
 pub(super) const SUBSET: HeaderName = HeaderName::from_static("p2p-subset");
 /// Its value when the subset that was drawn has no endpoint left.
 pub(super) const ANY_SUBSET: HeaderValue = HeaderValue::from_static("4294967295");
+
+/// What an entry node has said in [`SUBSET`].
+pub(super) struct Drawn {
+    index: usize,
+    labels: Option<HeaderValue>,
+}
+
+impl Drawn {
+    pub(super) fn take(headers: &mut HeaderMap) -> Option<Self> {
+        let labels = headers.get_all(SUBSET).iter().nth(1).cloned();
+        Some(Self { index: headers.remove(SUBSET)?.to_str().ok()?.parse().ok()?, labels })
+    }
+
+    /// A route to the subset that was drawn, if `layout` does not send calls there. The entry node then holds another version of
+    /// the policy, and it has decided.
+    fn overruling(&self, route: &Route, layout: &Layout) -> Option<Route> {
+        let labels = self.labels.as_ref().filter(|_| layout.labels.get(self.index) != Some(&self.labels))?;
+        let subset = Subset { labels: serde_json::from_slice(labels.as_bytes()).ok()?, weight: 1 };
+        Some(Route { split: vec![subset], ..route.clone() })
+    }
+}
 
 static NO_LABELS: Labels = Labels::new();
 
@@ -124,6 +146,8 @@ struct Layout {
     /// Whether it is for forwarded calls, which stay at this node.
     forwarded: bool,
     subsets: Subsets,
+    /// [`Drawn::labels`] of each subset that has a weight.
+    labels: Vec<Option<HeaderValue>>,
     /// The node and name of each instance.
     names: Vec<(NodeId, Box<str>)>,
     /// [`Instances::endpoint`].
@@ -142,8 +166,14 @@ impl Layout {
         let Instances { all, endpoint: places } = Instances::of(here, method, endpoints, view, local);
         let node = |place: &Option<usize>| place.map_or(here, |at| &endpoints.get(at).node).clone();
         let subsets = route.arrange(&all);
+        let labels = |at: usize| {
+            let labels =
+                route.split.get(at).map_or(Some(&NO_LABELS), |it| (it.weight > 0).then_some(&it.labels))?;
+            HeaderValue::try_from(serde_json::to_vec(labels).ok()?).ok()
+        };
         Self {
             split: route.split.clone(),
+            labels: (0..subsets.members.len()).map(labels).collect(),
             forwarded,
             names: places.iter().zip(&all).map(|(place, it)| (node(place), it.name.into())).collect(),
             rankings: subsets.members.iter().map(|_| Default::default()).collect(),
@@ -255,6 +285,19 @@ impl Router {
         layout
     }
 
+    /// Whether `method` has an instance to which its route lets calls go.
+    pub fn can_route(&self, method: &Method) -> bool {
+        let policy = self.auth.cluster_policy();
+        let split = policy.route(method.access, method.info.path.as_str()).filter(|it| !it.split.is_empty());
+        method.is_provided()
+            && split.is_none_or(|route| !self.layout(route, method, false).subsets.eligible.is_empty())
+    }
+
+    /// Waits while `method` [cannot be routed](Self::can_route) because a node may be restarting, and returns it once it can.
+    pub async fn await_restart(&self, method: &Method) -> Option<Arc<Method>> {
+        self.registry.await_restart_until(method, |found| self.can_route(found)).await
+    }
+
     /// Whether another node has a healthy instance of `method` in the `subset` of `route`.
     fn is_elsewhere(&self, route: &Route, method: &Method, subset: usize, now: Instant) -> bool {
         let all = Endpoints::of(method, false);
@@ -270,11 +313,15 @@ impl Router {
         &self,
         route: &Route,
         method: &Method,
-        drawn: Option<usize>,
+        drawn: Option<&Drawn>,
         entry_node: &NodeId,
         headers: &mut HeaderMap,
     ) -> Result<Plan, Fault> {
         let (layout, now) = (self.layout(route, method, drawn.is_some()), Instant::now());
+        if let Some(route) = drawn.and_then(|drawn| drawn.overruling(route, &layout)) {
+            return self.plan(&route, method, Some(&Drawn { index: 0, labels: None }), entry_node, headers);
+        }
+        let drawn = drawn.map(|drawn| drawn.index);
         let endpoints = Endpoints::of(method, layout.forwarded);
         let healthy = |at: usize| is_healthy(layout.places[at], endpoints, now);
         let header = |name: &String| match method.protocol() == Protocol::Http {
@@ -319,6 +366,9 @@ impl Router {
         };
         if !plan.in_process && !plan.ranking.remote.is_empty() {
             headers.insert(SUBSET, subset.into());
+            if let Some(labels) = &layout.labels[subset] {
+                headers.append(SUBSET, labels.clone());
+            }
         }
         Ok(plan)
     }

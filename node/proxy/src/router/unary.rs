@@ -219,10 +219,10 @@ impl Router {
 
     /// The method after the restart of its only provider, if the call has to wait for that.
     async fn await_provider(&self, call: &UnaryCall<'_>) -> Result<Option<Arc<Method>>, Fault> {
-        if call.method.is_provided() {
+        if self.can_route(call.method) {
             return Ok(None);
         }
-        within(call.deadline, Box::pin(self.registry.await_restart(call.method))).await
+        within(call.deadline, Box::pin(self.await_restart(call.method))).await
     }
 
     async fn route_to(

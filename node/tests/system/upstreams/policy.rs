@@ -458,3 +458,52 @@ async fn the_loser_of_a_partition_is_reported_and_can_be_read() {
     let examined = SystemServiceClient::new(loser.channel.clone()).examine(ExamineRequest {}).await.unwrap();
     assert!(examined.into_inner().findings.iter().any(|finding| finding.what.contains("lost to version 1")));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_a_switch_between_blue_and_green_nor_the_restart_of_the_active_one_fails_a_call() {
+    let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
+    let (c1, w1) = two_nodes(&certificates, "[]").await;
+    let admin = certificates.client(&c1, "admin").await;
+    let at_w1 = certificates.client(&w1, "admin").await;
+    let mut processes = Vec::new();
+    for (client, release) in [(&admin, "blue"), (&at_w1, "green"), (&at_w1, "dark")] {
+        processes.push(Process::start(release, Kind::default()).await);
+        let request = named(&format!("{GREETER}@{release}"), processes.last().unwrap());
+        let labels = [("release".to_owned(), release.to_owned())].into();
+        register(client, RegisterServiceRequest { labels, ..request }).await.unwrap();
+    }
+    admin.awaits_provider(HELLO, "w1").await;
+    at_w1.awaits_provider(HELLO, "c1").await;
+    let switch = async |weights: &[(&str, u8)]| {
+        let split = weights
+            .iter()
+            .map(|(release, weight)| format!("{{labels: {{release: {release}}}, weight: {weight}}}"));
+        apply(
+            &admin,
+            &format!("routes: [{{methods: ['demo.*'], split: [{}]}}]", Vec::from_iter(split).join(",")),
+        )
+        .await;
+    };
+    let calls = async |client: &Client| {
+        loop {
+            assert_ne!(client.hello("x").await.expect("no call fails").node, "dark");
+        }
+    };
+    switch(&[("green", 1)]).await;
+    let switches = async {
+        switch(&[("blue", 1), ("green", 0)]).await;
+        switch(&[("blue", 0), ("green", 1)]).await;
+        switch(&[("blue", 1)]).await;
+        switch(&[("green", 1)]).await;
+    };
+    tokio::select! {
+        () = switches => {}
+        () = calls(&admin) => {}
+        () = calls(&at_w1) => {}
+    }
+
+    w1.signal(Signal::TERM);
+    admin.awaits_state("w1", MemberState::Left).await;
+    let (reply, _w1) = tokio::join!(admin.hello("x"), w1.start_again(Binary::Node));
+    assert_eq!(reply.expect("held").node, "green");
+}
