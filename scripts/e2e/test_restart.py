@@ -132,6 +132,12 @@ def test_a_request_reaches_its_database_while_the_node_restarts(new_cluster, sta
         shop.restart()
 
 
+def test_a_request_from_the_databases_host_reaches_it_while_that_node_restarts(new_cluster, stack):
+    shop = Shop(new_cluster, stack, "hub")
+    with load([partial(post_once, shop.api[it], "/checkout") for it in ("hub", "hub", "web")]):
+        shop.restart()
+
+
 @pytest.mark.parametrize(("restarted", "is_relayed"), [("web", False), ("app", True), ("hub", True)])
 def test_a_long_poll_holds_up_no_other_request(new_cluster, stack, restarted, is_relayed):
     shop = Shop(new_cluster, stack, restarted, is_relayed)

@@ -36,7 +36,7 @@ pub enum Direction {
 pub enum Step {
     /// Everything serves as usual.
     Finish,
-    /// Listeners still accept, because the servers of the calls in this direction may need them.
+    /// The node still offers what the servers of the calls in this direction may need: its listeners, or its TCP services.
     Leave(Direction),
     /// Nothing is accepted.
     CutOver,

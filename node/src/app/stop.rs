@@ -10,7 +10,7 @@ use crate::{
 };
 use futures_util::future::join_all;
 use p2p_core::{
-    NodeId,
+    NodeId, Protocol,
     stop::{Direction, LEAVE_MIN, Step},
 };
 use p2p_proto::v1::{AwaitCallsRequest, tunnel_end_service_client::TunnelEndServiceClient};
@@ -65,22 +65,19 @@ impl<'a> Stop<'a> {
 
     /// Has other nodes send no more calls, and keeps the listeners open while this host's servers and clients need them.
     pub(super) async fn leave(&self) {
-        let NodeParts { server, publisher, gossip, shutdown, registry, pool, .. } = self.node;
+        let NodeParts { server, publisher, gossip, shutdown, .. } = self.node;
         let began = Instant::now();
         shutdown.advance(Phase::Leaving);
+        if self.provides_only_tcp() && server.has_request_listeners() {
+            self.finish_outbound(began).await;
+        }
         publisher.announce(Departure::Leaving { exits_within: longest_exit(self.grace) }).await;
         // A refusal was logged just now.
         gossip.announce_leaving().await.ok();
         sleep(LEAVE_MIN).await;
 
-        let inbound = Step::Leave(Direction::Inbound);
-        server.in_flight().wait(inbound, began, self.grace).await;
-        // After this step, the node would not hear that the provider or relay of a held call is back.
-        let is_needed =
-            || server.expects_requests(KEEP_ALIVE_PAUSE) || registry.holds_calls() || pool.holds_calls();
-        while is_needed() && began.elapsed() < inbound.timeout(self.grace) {
-            sleep(POLL_INTERVAL).await;
-        }
+        server.in_flight().wait(Step::Leave(Direction::Inbound), began, self.grace).await;
+        self.await_clients(began).await;
 
         // No announcement keeps this host's own clients away from its servers.
         server.drain_listeners_of_local_services();
@@ -90,6 +87,32 @@ impl<'a> Stop<'a> {
         // Other nodes hold calls until then, even if this one never returns.
         let rest = if self.may_carry_calls() { self.grace } else { Duration::ZERO };
         publisher.announce(Departure::Leaving { exits_within: began.elapsed().saturating_add(rest) }).await;
+    }
+
+    /// A request from this host may need its database, which other nodes stop reaching once it leaves. Such requests can
+    /// therefore end first, as long as no inbound ones need the listeners.
+    async fn finish_outbound(&self, began: Instant) {
+        let server = &self.node.server;
+        self.await_clients(began).await;
+        server.drain_request_listeners();
+        sleep(POLL_INTERVAL).await;
+        server.in_flight().wait(Step::Leave(Direction::Outbound), began, self.grace).await;
+    }
+
+    fn provides_only_tcp(&self) -> bool {
+        let records = self.node.registry.records();
+        !records.is_empty() && records.iter().all(|it| Protocol::of(it) == Some(Protocol::Tcp))
+    }
+
+    /// Waits while a client may reuse its connection, or its call is held.
+    async fn await_clients(&self, began: Instant) {
+        let NodeParts { server, registry, pool, .. } = self.node;
+        // After this step, the node would not hear that the provider or relay of a held call is back.
+        let is_needed =
+            || server.expects_requests(KEEP_ALIVE_PAUSE) || registry.holds_calls() || pool.holds_calls();
+        while is_needed() && began.elapsed() < Step::Leave(Direction::Inbound).timeout(self.grace) {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Stops accepting, and waits until the `server` has no connections, or only those of expired calls.

@@ -113,16 +113,30 @@ impl Server {
         }
     }
 
+    /// The listeners for gRPC and HTTP.
+    fn request_listeners(&self) -> Vec<Arc<Port>> {
+        let listeners = lock(&self.listeners.0);
+        let ports = listeners.values().map(|(_, port, _)| port.clone());
+        ports.filter(|port| !port.config.protocol.carries_connections()).collect()
+    }
+
+    pub(crate) fn has_request_listeners(&self) -> bool {
+        !self.request_listeners().is_empty()
+    }
+
+    pub(crate) fn drain_request_listeners(&self) {
+        self.request_listeners().iter().for_each(|port| port.draining.cancel());
+    }
+
     /// Drains the listeners that can bring requests to servers of this host. Those servers may still need the others.
     pub(crate) fn drain_listeners_of_local_services(&self) {
         let local = self.stack.registry().local();
-        for (_, port, _) in lock(&self.listeners.0).values() {
+        for port in self.request_listeners() {
             let is_local = |service: &ServiceName| match &port.config.namespace {
                 Some(namespace) => namespace.service(service).is_ok_and(|full| local.contains_key(&full)),
                 None => local.contains_key(service),
             };
-            let may_lead_here = port.config.service.as_ref().is_none_or(is_local);
-            if may_lead_here && !port.config.protocol.carries_connections() {
+            if port.config.service.as_ref().is_none_or(is_local) {
                 port.draining.cancel();
             }
         }
