@@ -67,7 +67,7 @@ fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str], runs: bool) 
         )
     } else {
         (
-            format!("{by} cannot reach it{at} ({reason}); {} can", reach.join(", ")),
+            format!("{by} cannot reach it{at} ({reason}); no such problem at {}", reach.join(", ")),
             "calls from one to the other fail; and if more such connections break, each side considers the other down",
             format!(
                 "on the host of {}, run `nc -vz {}`: check firewalls and routes between the two, or set advertise_addresses of \
@@ -140,7 +140,10 @@ mod tests {
         let seen = |by, legs| Seen { by, at: "10.0.0.1:8001", legs };
         let found = broken(&[seen("c", &c), seen("w-1", &[]), seen("w-2", &w2), seen("w-3", &w3)]);
         assert_eq!(found.len(), 1);
-        assert_eq!(found[0].what, "c, w-2 cannot reach it at 10.0.0.7:8001 (no answer in time); w-3 can");
+        assert_eq!(
+            found[0].what,
+            "c, w-2 cannot reach it at 10.0.0.7:8001 (no answer in time); no such problem at w-3"
+        );
         assert!(found[0].fix.contains("on the host of c, run `nc -vz 10.0.0.7 8001`"), "{}", found[0].fix);
 
         let found = broken(&[seen("c", &c), seen("w-2", &w2)]);
