@@ -36,9 +36,8 @@ machines=
 
 # shellcheck disable=SC2317  # called by the trap
 stop() {
-    # The containers power off on SIGTERM.
-    for pid in $machines; do kill "$pid" 2>/dev/null || true; done
-    for pid in $machines; do wait "$pid" 2>/dev/null || true; done
+    # The containers power off on SIGTERM. In turn, because they share control groups, which one would remove under another.
+    for pid in $machines; do { kill "$pid" && wait "$pid"; } 2>/dev/null || true; done
     rm -rf "$work"
 }
 trap stop EXIT
