@@ -4,6 +4,8 @@
 A release keeps the paths of those before it, so this one list serves for all.
 It covers modules, items, re-exports, variants, public fields, and the functions and constants of types and traits.
 They are read from rustdoc's JSON, an unstable format: a later toolchain may need changes here, but not in the output.
+cargo-semver-checks 0.51 cannot replace it: that misses a lost re-export from another crate, and takes an item that has
+moved behind one for a break.
 """
 
 import argparse
