@@ -42,7 +42,7 @@ class Shop:
         self.polled = threading.Event()
         self.api = dict(zip(["hub", "app", "web"], free_ports(3), strict=True))
         self.db = dict(zip(self.api, free_ports(3), strict=True))
-        port = self.serve(stack)
+        port = self.serve(stack, "app")
         settings = {
             "hub": {"services": [{"name": "db.orders", "upstream": f"tcp://127.0.0.1:{port}"}]},
             "app": {"services": [{"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{port}"}]},
@@ -65,7 +65,7 @@ class Shop:
         self.cluster.p2pctl("policy", "apply", "policy.yaml")
         wait_for(lambda: all(post_once(it, "/checkout")[0] == 200 for it in self.api.values()), "a checkout")
 
-    def serve(self, stack):
+    def serve(self, stack, host):
         shop = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -78,7 +78,10 @@ class Shop:
                     return
                 if self.path == "/checkout":
                     time.sleep(0.3)
-                    post_once(shop.db["app"])
+                    post_once(shop.db[host])
+                if self.path == "/nested":
+                    time.sleep(0.3)
+                    assert post_once(shop.api[host])[0] == 200
                 self.wfile.write(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
 
             def do_GET(self):
@@ -93,6 +96,16 @@ class Shop:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         stack.callback(server.shutdown)
         return server.server_port
+
+    def add_to_hub(self, stack, name):
+        """Has the database's host provide an HTTP service, too. Returns the port of its listener at web."""
+        upstream = f"--upstream=http://127.0.0.1:{self.serve(stack, 'hub')}"
+        self.cluster.p2pctl("services", "register", name, upstream, "--protocol=http")
+        port = free_ports(1)[0]
+        listener = name, "--protocol=http", f"--listen={port}", "--file=web.yaml"
+        self.cluster.p2pctl("listeners", "add", *listener, at=self.nodes["web"].address)
+        wait_for(lambda: post_once(port)[0] == 200, f"{name} serves")
+        return port
 
     def poll(self, node, verb="POST"):
         response = ThreadPoolExecutor().submit(post_once, self.api[node], "/poll", 60, verb)
@@ -132,9 +145,27 @@ def test_a_request_reaches_its_database_while_the_node_restarts(new_cluster, sta
         shop.restart()
 
 
-def test_a_request_from_the_databases_host_reaches_it_while_that_node_restarts(new_cluster, stack):
+@pytest.mark.parametrize("provides_api", [False, True])
+def test_a_request_from_the_databases_host_reaches_it_while_that_node_restarts(new_cluster, stack, provides_api):
     shop = Shop(new_cluster, stack, "hub")
+    if provides_api:
+        shop.add_to_hub(stack, "api")
     with load([partial(post_once, shop.api[it], "/checkout") for it in ("hub", "hub", "web")]):
+        shop.restart()
+
+
+@pytest.mark.parametrize("has_idle_twin", [False, True])
+def test_the_only_server_beside_a_database_calls_others_while_the_node_restarts(new_cluster, stack, has_idle_twin):
+    shop = Shop(new_cluster, stack, "hub")
+    port = shop.add_to_hub(stack, "reports")
+    if has_idle_twin:
+        shop.cluster.p2pctl("config", "set", "labels", "{release: blue}", "--file=hub.yaml", "--reload")
+        twin = "reports", f"--upstream=http://127.0.0.1:{shop.serve(stack, 'app')}", "--protocol=http"
+        shop.cluster.p2pctl("services", "register", *twin, at=shop.nodes["app"].address)
+        with open("policy.yaml", "a") as policy:
+            policy.write("\nroutes: [{methods: [reports/*], split: [{labels: {release: blue}, weight: 1}]}]")
+        shop.cluster.p2pctl("policy", "apply", "policy.yaml")
+    with load([partial(post_once, port, "/nested")] * 3):
         shop.restart()
 
 

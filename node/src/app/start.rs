@@ -494,6 +494,7 @@ impl Host {
             gossip_task,
             keeper_ended,
             registry: routing.registry.clone(),
+            router: routing.router.clone(),
             upstreams: parts.upstreams,
             pool: routing.pool.clone(),
             limits: parts.limits,

@@ -10,7 +10,7 @@ use crate::{
 };
 use futures_util::future::join_all;
 use p2p_core::{
-    NodeId, Protocol,
+    NodeId,
     stop::{Direction, LEAVE_MIN, Step},
 };
 use p2p_proto::v1::{AwaitCallsRequest, tunnel_end_service_client::TunnelEndServiceClient};
@@ -65,19 +65,16 @@ impl<'a> Stop<'a> {
 
     /// Has other nodes send no more calls, and keeps the listeners open while this host's servers and clients need them.
     pub(super) async fn leave(&self) {
-        let NodeParts { server, publisher, gossip, shutdown, .. } = self.node;
+        let NodeParts { server, publisher, gossip, router, shutdown, .. } = self.node;
         let began = Instant::now();
         shutdown.advance(Phase::Leaving);
-        if self.provides_only_tcp() && server.has_request_listeners() {
-            self.finish_outbound(began).await;
+        if router.is_needed_only_for_tcp() && server.has_request_listeners() {
+            self.finish_own_requests(began).await;
         }
         publisher.announce(Departure::Leaving { exits_within: longest_exit(self.grace) }).await;
         // A refusal was logged just now.
         gossip.announce_leaving().await.ok();
-        sleep(LEAVE_MIN).await;
-
-        server.in_flight().wait(Step::Leave(Direction::Inbound), began, self.grace).await;
-        self.await_clients(began).await;
+        self.await_users_of_listeners(began).await;
 
         // No announcement keeps this host's own clients away from its servers.
         server.drain_listeners_of_local_services();
@@ -90,23 +87,24 @@ impl<'a> Stop<'a> {
     }
 
     /// A request from this host may need its database, which other nodes stop reaching once it leaves. Such requests can
-    /// therefore end first, as long as no inbound ones need the listeners.
-    async fn finish_outbound(&self, began: Instant) {
-        let server = &self.node.server;
-        self.await_clients(began).await;
+    /// therefore end first, once the inbound ones, which may need the listeners, have moved to other providers.
+    async fn finish_own_requests(&self, began: Instant) {
+        let NodeParts { server, publisher, .. } = self.node;
+        publisher.announce(Departure::Stopping).await;
+        self.await_users_of_listeners(began).await;
         server.drain_request_listeners();
         sleep(POLL_INTERVAL).await;
-        server.in_flight().wait(Step::Leave(Direction::Outbound), began, self.grace).await;
+        for direction in [Direction::Local, Direction::Outbound] {
+            server.in_flight().wait(Step::Leave(direction), began, self.grace).await;
+        }
     }
 
-    fn provides_only_tcp(&self) -> bool {
-        let records = self.node.registry.records();
-        !records.is_empty() && records.iter().all(|it| Protocol::of(it) == Some(Protocol::Tcp))
-    }
-
-    /// Waits while a client may reuse its connection, or its call is held.
-    async fn await_clients(&self, began: Instant) {
+    /// Waits until an announcement has spread, and then while an inbound call is served, a client may reuse its connection,
+    /// or its call is held.
+    async fn await_users_of_listeners(&self, began: Instant) {
         let NodeParts { server, registry, pool, .. } = self.node;
+        sleep(LEAVE_MIN).await;
+        server.in_flight().wait(Step::Leave(Direction::Inbound), began, self.grace).await;
         // After this step, the node would not hear that the provider or relay of a held call is back.
         let is_needed =
             || server.expects_requests(KEEP_ALIVE_PAUSE) || registry.holds_calls() || pool.holds_calls();

@@ -327,6 +327,16 @@ impl Table {
         listed.filter(|endpoint| is_remote(endpoint)).chain(self.instances.values().flatten())
     }
 
+    /// The methods of user services that this node serves, with an example for each service without a schema.
+    pub(crate) fn served_here(&self) -> impl Iterator<Item = Arc<Method>> {
+        let examples = self
+            .undescribed
+            .examples()
+            .filter(|it| self.paths.get(it.info.path.service()).is_none_or(|all| all.is_empty()));
+        let all = self.methods.values().cloned().chain(examples);
+        all.filter(|method| method.local.is_some() && !method.info.path.is_reserved())
+    }
+
     /// Whether any provider takes calls of `service`; `None` if it is unknown.
     #[doc(hidden)]
     pub fn is_served(&self, service: &str) -> Option<bool> {

@@ -61,6 +61,13 @@ impl Undescribed {
         Some(Arc::new(method))
     }
 
+    /// One method of each template, with a path to which the policy's routes for the whole service or package apply.
+    pub(super) fn examples(&self) -> impl Iterator<Item = Arc<Method>> {
+        let services = self.services.keys().map(|service| format!("{service}/{UNLISTED}"));
+        let packages = self.packages.keys().map(|package| format!("{package}.{UNLISTED}/{UNLISTED}"));
+        services.chain(packages).filter_map(|path| self.method(&path))
+    }
+
     pub(super) fn services(&self) -> impl Iterator<Item = (&str, bool)> {
         self.services.iter().filter_map(|(name, template)| Some((&**name, template.as_ref()?.is_provided())))
     }

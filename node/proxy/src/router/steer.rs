@@ -298,6 +298,24 @@ impl Router {
         self.registry.await_restart_until(method, |found| self.can_route(found)).await
     }
 
+    /// Whether some calls can go to this node alone, and all of those are TCP connections.
+    #[doc(hidden)]
+    pub fn is_needed_only_for_tcp(&self) -> bool {
+        let table = self.registry.table();
+        let mut needed = table.served_here().filter(|method| !self.can_route_elsewhere(method)).peekable();
+        needed.peek().is_some() && needed.all(|method| method.protocol().carries_connections())
+    }
+
+    fn can_route_elsewhere(&self, method: &Method) -> bool {
+        let now = Instant::now();
+        let policy = self.auth.cluster_policy();
+        match policy.route(method.access, method.info.path.as_str()).filter(|it| !it.split.is_empty()) {
+            Some(route) => (0..route.split.len())
+                .any(|at| route.split[at].weight > 0 && self.is_elsewhere(route, method, at, now)),
+            None => method.providers.iter().any(|provider| provider.ejected_for(now).is_none()),
+        }
+    }
+
     /// Whether another node has a healthy instance of `method` in the `subset` of `route`.
     fn is_elsewhere(&self, route: &Route, method: &Method, subset: usize, now: Instant) -> bool {
         let all = Endpoints::of(method, false);
