@@ -379,7 +379,7 @@ def short_outage(company: Company, random: Random) -> None:
 
     start = time.monotonic()
     company.ledger.may_fail.append(
-        Window("a certificate expires in an outage", may_expire, end=start + CERTIFICATE_TTL)
+        Window("a certificate expires in an outage (listeners.md)", may_expire, end=start + CERTIFICATE_TTL)
     )
     time.sleep(1)
     company.ledger.note(f"  {host.name} is offline; expiring meanwhile: {[it.name for it in expiring]}")
