@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by run and release-check, in the root of the repository: their environment and tools. They remove $work.
+# Sourced by run and release-check, in the root of the repository: their environment and tools.
 
 # shellcheck source=scripts/lib/programs.sh
 . scripts/lib/programs.sh
@@ -13,6 +13,15 @@ PATH=$PATH:/usr/sbin
 work=$(mktemp -d)
 # Keep the contexts that p2pctl writes here away from the user's own.
 export XDG_CONFIG_HOME=$work/config
+
+# Ends the jobs, each of which has a process group.
+cleanup() {
+    for group in $(jobs -pr); do kill -INT -- "-$group" 2>/dev/null || true; done
+    wait
+    rm -rf "$work"
+}
+trap cleanup EXIT
+trap 'exit 130' INT TERM
 
 fail() {
     printf 'ci: %s\n' "$*" >&2
