@@ -22,8 +22,8 @@ from .service_manager import ServiceManager
 TIMEOUT = 9
 
 
-def post(connection, path="/", verb="POST"):
-    connection.request(verb, path)
+def post(connection, path="/", verb="POST", body=None):
+    connection.request(verb, path, body)
     response = connection.getresponse()
     return response.status, response.read()
 
@@ -72,6 +72,7 @@ class Shop:
             protocol_version = "HTTP/1.1"
 
             def do_POST(self):
+                self.rfile.read(int(self.headers.get("content-length", 0)))
                 if self.path == "/poll":
                     shop.polled.set()
                     self.rfile.read()
@@ -106,6 +107,11 @@ class Shop:
         self.cluster.p2pctl("listeners", "add", *listener, at=self.nodes["web"].address)
         wait_for(lambda: post_once(port)[0] == 200, f"{name} serves")
         return port
+
+    def route_to_blue(self, name):
+        with open("policy.yaml", "a") as policy:
+            policy.write(f"\nroutes: [{{methods: [{name}/*], split: [{{labels: {{release: blue}}, weight: 1}}]}}]")
+        self.cluster.p2pctl("policy", "apply", "policy.yaml")
 
     def poll(self, node, verb="POST"):
         response = ThreadPoolExecutor().submit(post_once, self.api[node], "/poll", 60, verb)
@@ -162,9 +168,7 @@ def test_the_only_server_beside_a_database_calls_others_while_the_node_restarts(
         shop.cluster.p2pctl("config", "set", "labels", "{release: blue}", "--file=hub.yaml", "--reload")
         twin = "reports", f"--upstream=http://127.0.0.1:{shop.serve(stack, 'app')}", "--protocol=http"
         shop.cluster.p2pctl("services", "register", *twin, at=shop.nodes["app"].address)
-        with open("policy.yaml", "a") as policy:
-            policy.write("\nroutes: [{methods: [reports/*], split: [{labels: {release: blue}, weight: 1}]}]")
-        shop.cluster.p2pctl("policy", "apply", "policy.yaml")
+        shop.route_to_blue("reports")
     with load([partial(post_once, port, "/nested")] * 3):
         shop.restart()
 
@@ -222,3 +226,18 @@ def test_a_drain_can_end_a_long_poll(new_cluster, stack, verb):
     status, problem = poll.result()
     assert status == 502
     assert b"may have been processed" in problem
+
+
+def test_a_drain_beside_an_instance_of_another_subset_fails_no_upload(new_cluster, stack):
+    shop = Shop(new_cluster, stack, "app")
+    services = partial(shop.cluster.p2pctl, "services")
+    for host in "hub", "app":
+        blue = f"--upstream=http://127.0.0.1:{shop.serve(stack, host)}", "--instance=blue", "--label=release=blue"
+        services("register", "api", "--protocol=http", *blue, at=shop.nodes[host].address)
+    shop.route_to_blue("api")
+    wait_for(lambda: post_once(shop.api["web"])[0] == 200, "blue serves")
+    connections = [HTTPConnection("127.0.0.1", shop.api["web"], timeout=TIMEOUT) for _ in range(4)]
+    # Too large to be sent again.
+    with load([partial(post, it, body=bytes(400_000)) for it in connections], pause=0):
+        for verb in ["drain", "enable"] * 10:
+            services(verb, "api", "--instance=blue", at=shop.nodes["app"].address)

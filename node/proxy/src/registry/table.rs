@@ -57,6 +57,8 @@ pub struct Method {
     pub metrics: MethodMetrics,
     /// The processes behind `local` or `draining`.
     pub(crate) instances: Arc<Vec<Arc<Endpoint>>>,
+    /// The processes that are draining while others serve.
+    pub(super) draining_instances: Arc<[Arc<Endpoint>]>,
     pub(super) protocol: Protocol,
     pub(crate) timeouts: Timeouts,
     pub(crate) layouts: Arc<Layouts>,
@@ -93,6 +95,7 @@ impl Method {
             releases: Vec::new(),
             metrics,
             instances: Arc::default(),
+            draining_instances: Arc::default(),
             protocol: Protocol::Grpc,
             timeouts: Timeouts::default(),
             layouts: Arc::default(),
@@ -105,12 +108,26 @@ impl Method {
     pub(super) fn serve_by<'a>(&mut self, processes: impl Iterator<Item = &'a Arc<Process>>) {
         let (serving, draining): (Vec<_>, Vec<_>) =
             processes.filter(|process| process.takes_calls()).partition(|process| process.is_serving());
+        if !serving.is_empty() {
+            self.draining_instances = draining.iter().map(|process| process.endpoint.clone()).collect();
+        }
         let (slot, chosen) =
             if serving.is_empty() { (&mut self.draining, draining) } else { (&mut self.local, serving) };
         let Some(first) = chosen.first() else { return };
         *slot = Some(LocalHandler { handler: first.handler.clone(), process: Some(first.endpoint.clone()) });
         self.instances = Arc::new(chosen.iter().map(|process| process.endpoint.clone()).collect());
         self.metrics.clone().provided(true);
+    }
+
+    /// This method with its draining processes in place of the serving ones, if it has both.
+    #[cold]
+    pub(crate) fn at_draining_instances(&self) -> Option<Self> {
+        (!self.draining_instances.is_empty()).then(|| Self {
+            instances: Arc::new(self.draining_instances.to_vec()),
+            draining_instances: Arc::default(),
+            layouts: Arc::default(),
+            ..self.clone()
+        })
     }
 
     /// Whether a provider's schema has it. If not, it may be of any streaming kind.

@@ -44,6 +44,10 @@ impl Drawn {
         Some(Self { index: headers.remove(SUBSET)?.to_str().ok()?.parse().ok()?, labels })
     }
 
+    fn is_empty_in(&self, layout: &Layout) -> bool {
+        layout.subsets.members.get(self.index).is_some_and(Vec::is_empty)
+    }
+
     /// A route to the subset that was drawn, if `layout` does not send calls there. The entry node then holds another version of
     /// the policy, and it has decided.
     fn overruling(&self, route: &Route, layout: &Layout) -> Option<Route> {
@@ -338,6 +342,13 @@ impl Router {
         let (layout, now) = (self.layout(route, method, drawn.is_some()), Instant::now());
         if let Some(route) = drawn.and_then(|drawn| drawn.overruling(route, &layout)) {
             return self.plan(&route, method, Some(&Drawn { index: 0, labels: None }), entry_node, headers);
+        }
+        // The entry node has not heard of the drain yet, and could not repeat a large request after a refusal.
+        if let Some(drawn) = drawn.filter(|drawn| drawn.is_empty_in(&layout))
+            && let Some(draining) = method.at_draining_instances()
+            && !drawn.is_empty_in(&self.layout(route, &draining, true))
+        {
+            return self.plan(route, &draining, Some(drawn), entry_node, headers);
         }
         let drawn = drawn.map(|drawn| drawn.index);
         let endpoints = Endpoints::of(method, layout.forwarded);
