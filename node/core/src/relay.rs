@@ -4,6 +4,7 @@ use crate::{
     Moment, NodeId,
     gossip::{MemberView, View},
 };
+use p2p_proto::v1::MemberState;
 use rand::{Rng, RngExt as _};
 use std::{
     collections::BTreeMap,
@@ -128,6 +129,7 @@ impl Homes {
     /// A further relay to connect to now, if one is needed: a random one, preferably in the zone of `own`. If all are
     /// elsewhere, as after a restart of the zone's relay, one in the zone is added: replacing one would end its tunnels.
     pub fn next(&mut self, now: Moment, view: &View, own: &NodeId, rng: &mut impl Rng) -> Option<NodeId> {
+        self.excuse_stops(now, view);
         let is_near = |relay: &NodeId| locality(view, own, own, relay) == Locality::OwnZone;
         let lacks_near = is_near(own) && !self.chosen.iter().any(is_near);
         if self.chosen.len() >= HOMES + usize::from(lacks_near) || now < self.next_at {
@@ -151,6 +153,16 @@ impl Homes {
             self.next_at = now + SPREAD_URGENT.mul_f64(rng.random());
         }
         Some(relay)
+    }
+
+    /// A relay that has left on purpose is needed as soon as it is back, however often it restarts.
+    fn excuse_stops(&mut self, now: Moment, view: &View) {
+        for (relay, (until, backoff)) in &mut self.failed {
+            if view.members.get(relay).is_some_and(|member| member.state == MemberState::Left) {
+                *until = now.min(*until);
+                *backoff = BACKOFF;
+            }
+        }
     }
 
     /// Records that the connection to `relay` has failed or ended.
@@ -189,7 +201,7 @@ mod tests {
         membership::Rtt,
         record::{RecordView, Signer},
     };
-    use p2p_proto::v1::{MemberState, NodeRecord};
+    use p2p_proto::v1::NodeRecord;
     use proptest::{
         collection::vec,
         prelude::{any, proptest},
@@ -219,6 +231,28 @@ mod tests {
             evicted: false,
         };
         (format!("n{index}").parse().unwrap(), member)
+    }
+
+    #[test]
+    fn only_a_relay_that_fails_is_avoided_for_longer_each_time() {
+        let own = "own".parse().unwrap();
+        let (relay, alive) = member(1, 0);
+        let view = |state| View::from_iter([(relay.clone(), MemberView { state, ..alive.clone() })]);
+        for (state, expected) in [(MemberState::Left, 10), (MemberState::Down, 4)] {
+            let mut rng = StdRng::seed_from_u64(1);
+            let mut homes = Homes::default();
+            let mut sessions = 0;
+            for second in (0..20).step_by(2) {
+                let now = Moment::at(Duration::from_secs(second));
+                if homes.next(now, &view(MemberState::Alive), &own, &mut rng).is_none() {
+                    break;
+                }
+                sessions += 1;
+                homes.ended(now, &relay, &mut rng);
+                assert_eq!(homes.next(now, &view(state), &own, &mut rng), None);
+            }
+            assert_eq!(sessions, expected);
+        }
     }
 
     proptest! {
