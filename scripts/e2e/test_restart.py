@@ -1,6 +1,7 @@
 """A node restarts under an application whose requests call another service through the same node."""
 
 import os
+import signal
 import socket
 import subprocess
 import threading
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from expectations import has_printed
 from nodes import free_ports, wait_for
 
 from .service_manager import ServiceManager
@@ -241,3 +243,31 @@ def test_a_drain_beside_an_instance_of_another_subset_fails_no_upload(new_cluste
     with load([partial(post, it, body=bytes(400_000)) for it in connections], pause=0):
         for verb in ["drain", "enable"] * 10:
             services(verb, "api", "--instance=blue", at=shop.nodes["app"].address)
+
+
+def test_a_relay_does_not_wait_for_the_gossip_of_nodes_that_hear_late_of_its_stop(new_cluster, stack):
+    cluster = new_cluster("entry", *"abcdef")
+    server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    port = free_ports(1)[0]
+    listener = {"listen": port, "service": "api", "protocol": "http"}
+    service = {"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{server.getsockname()[1]}"}
+    relay = cluster.start("entry", settings={"listeners": [listener], "services": [service | {"health": "tcp"}]})
+    wait_for(relay.ready, "the relay is ready")
+    cluster.p2pctl("policy", "default", "deny")
+    cluster.p2pctl("policy", "allow", "api", "--workload=app", f"--user={os.geteuid()}", "--nodes=entry")
+    nodes = [cluster.start(it, settings={"outbound_only": True, "advertise_addresses": []}) for it in "abcdef"]
+    wait_for(lambda: relay.metric("p2p_relay_tunnels") >= 15, "tunnels between all", pause=0.5)
+    # An unanswered request keeps the relay in its first step, until half of the nodes are frozen.
+    with closing(HTTPConnection("127.0.0.1", port)) as client:
+        client.request("POST", "/")
+        wait_for(lambda: relay.metric("p2p_upstream_calls_in_flight", '{service="api"}'), "the request", pause=0.2)
+        relay.child.terminate()
+        with pytest.raises(subprocess.TimeoutExpired):
+            relay.child.wait(0.5)
+        for node in nodes[::2]:
+            node.child.send_signal(signal.SIGSTOP)
+    wait_for(lambda: all(has_printed(it, 'to="left"') for it in nodes[1::2]), "the others hear of the stop", pause=0.2)
+    for node in nodes[::2]:
+        node.child.send_signal(signal.SIGCONT)
+    assert relay.child.wait(30) == 0
+    assert "did not finish" not in Path(relay.log).read_text()

@@ -86,6 +86,8 @@ pub(super) struct Link {
     pub(super) ahead: Option<f64>,
     /// Whether this side opened the stream, and therefore closes it when idle.
     pub(super) dialled: bool,
+    /// The relay through which this side opened it.
+    pub(super) via: Option<NodeId>,
     /// Ends the reader when the link is dropped.
     _held: oneshot::Sender<()>,
 }
@@ -202,8 +204,9 @@ fn link(
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
     let (held, let_go) = oneshot::channel();
     let is_dialled = dialled.is_some();
+    let via = dialled.as_ref().and_then(PeerConnection::via).cloned();
     tokio::spawn(read(id, peer.identity.node.clone(), frames_in, inbox, dialled, let_go));
-    Link { id, peer, frames, ahead, dialled: is_dialled, _held: held }
+    Link { id, peer, frames, ahead, dialled: is_dialled, via, _held: held }
 }
 
 /// Reads frames until the stream ends. A frame that does not decode ends it: the peer is broken. On a dialled connection,

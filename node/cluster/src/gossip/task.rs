@@ -32,7 +32,7 @@ use p2p_core::{
 use p2p_identity::{Anchors, IdentityStore};
 use p2p_peer::PeerPool;
 use p2p_persist::GossipFile;
-use p2p_proto::v1::gossip_message::Kind;
+use p2p_proto::v1::{MemberState, gossip_message::Kind};
 use p2p_runtime::telemetry::Metrics;
 pub(crate) use p2p_runtime::unix_ms;
 use rand::SeedableRng as _;
@@ -223,6 +223,9 @@ impl Task {
             if self.engine.view_changed() {
                 wake = wake.min(self.show_at);
             }
+            if self.misses_coordinator() {
+                wake = wake.min(self.redial_at);
+            }
             let command = tokio::select! {
                 command = commands.recv() => command,
                 changed = trust.changed() => {
@@ -352,9 +355,13 @@ impl Task {
         }
         self.views.count(self.now());
         self.show_at = (now + VIEW_PAUSE).max(self.start + self.views.due().elapsed());
-        let (view, before) = (self.engine.view(), self.view.borrow().clone());
+        let (view, before) = (self.engine.view().clone(), self.view.borrow().clone());
         for change in view.changes(&before) {
             self.metrics.member(change.before.map(Arc::as_ref), change.now.map(Arc::as_ref));
+            let has_left = change.now.is_some_and(|member| member.state == MemberState::Left);
+            if has_left && *change.node != self.engine.own().node {
+                self.leave_relay(change.node);
+            }
             if change.now.is_none() {
                 self.estranged.remove(change.node);
             }
@@ -368,7 +375,7 @@ impl Task {
                 });
             }
         }
-        self.view.send_replace(view.clone());
+        self.view.send_replace(view);
     }
 
     /// Handles one command. Returns the waiter if the task is to end.

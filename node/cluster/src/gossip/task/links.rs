@@ -90,6 +90,15 @@ impl Task {
         self.links.remove(node);
     }
 
+    /// Closes the streams through a relay that has left, whose stop would wait for them. The pool cannot name them all: it has
+    /// forgotten a connection whose other end heard of the stop first, and sent a GOAWAY.
+    pub(super) fn leave_relay(&mut self, relay: &NodeId) {
+        self.links.retain(|_, entry| {
+            entry.links.retain(|link| link.via.as_ref() != Some(relay));
+            !entry.links.is_empty()
+        });
+    }
+
     /// Records that a frame has arrived from `peer`.
     pub(super) fn heard(&mut self, peer: &NodeId) {
         if let Some(entry) = self.links.get_mut(peer) {

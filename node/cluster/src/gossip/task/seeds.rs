@@ -110,11 +110,16 @@ impl Task {
             return;
         }
         self.redial_at = now + REDIAL_PAUSE;
-        let is_absent = self.coordinators.borrow().members.values().any(|it| !it.may_serve() && !it.evicted);
         let live = self.engine.members().iter().filter(|(_, member)| member.serves());
-        if is_absent && live.take(REDIALLING_MEMBERS).any(|(node, _)| *node == self.engine.own().node) {
+        if self.misses_coordinator()
+            && live.take(REDIALLING_MEMBERS).any(|(node, _)| *node == self.engine.own().node)
+        {
             self.dial_seeds();
         }
+    }
+
+    pub(super) fn misses_coordinator(&self) -> bool {
+        self.coordinators.borrow().members.values().any(|it| !it.may_serve() && !it.evicted)
     }
 
     pub(super) fn seed_answered(&mut self, connection: PeerConnection) {
