@@ -262,8 +262,9 @@ def test_a_relay_does_not_wait_for_the_gossip_of_nodes_that_hear_late_of_its_sto
         client.request("POST", "/")
         wait_for(lambda: relay.metric("p2p_upstream_calls_in_flight", '{service="api"}'), "the request", pause=0.2)
         relay.child.terminate()
+        # Meanwhile it asks the nodes for their calls.
         with pytest.raises(subprocess.TimeoutExpired):
-            relay.child.wait(0.5)
+            relay.child.wait(3)
         for node in nodes[::2]:
             node.child.send_signal(signal.SIGSTOP)
     wait_for(lambda: all(has_printed(it, 'to="left"') for it in nodes[1::2]), "the others hear of the stop", pause=0.2)
