@@ -129,7 +129,7 @@ impl Homes {
     /// A further relay to connect to now, if one is needed: a random one, preferably in the zone of `own`. If all are
     /// elsewhere, as after a restart of the zone's relay, one in the zone is added: replacing one would end its tunnels.
     pub fn next(&mut self, now: Moment, view: &View, own: &NodeId, rng: &mut impl Rng) -> Option<NodeId> {
-        self.excuse_stops(now, view);
+        self.reset_backoff_after_stop(now, view);
         let is_near = |relay: &NodeId| locality(view, own, own, relay) == Locality::OwnZone;
         let lacks_near = is_near(own) && !self.chosen.iter().any(is_near);
         if self.chosen.len() >= HOMES + usize::from(lacks_near) || now < self.next_at {
@@ -156,7 +156,7 @@ impl Homes {
     }
 
     /// A relay that has left on purpose is needed as soon as it is back, however often it restarts.
-    fn excuse_stops(&mut self, now: Moment, view: &View) {
+    fn reset_backoff_after_stop(&mut self, now: Moment, view: &View) {
         for (relay, (until, backoff)) in &mut self.failed {
             if view.members.get(relay).is_some_and(|member| member.state == MemberState::Left) {
                 *until = now.min(*until);

@@ -223,7 +223,7 @@ impl Task {
             if self.engine.view_changed() {
                 wake = wake.min(self.show_at);
             }
-            if self.misses_coordinator() {
+            if self.is_coordinator_absent() {
                 wake = wake.min(self.redial_at);
             }
             let command = tokio::select! {

@@ -111,14 +111,14 @@ impl Task {
         }
         self.redial_at = now + REDIAL_PAUSE;
         let live = self.engine.members().iter().filter(|(_, member)| member.serves());
-        if self.misses_coordinator()
+        if self.is_coordinator_absent()
             && live.take(REDIALLING_MEMBERS).any(|(node, _)| *node == self.engine.own().node)
         {
             self.dial_seeds();
         }
     }
 
-    pub(super) fn misses_coordinator(&self) -> bool {
+    pub(super) fn is_coordinator_absent(&self) -> bool {
         self.coordinators.borrow().members.values().any(|it| !it.may_serve() && !it.evicted)
     }
 
