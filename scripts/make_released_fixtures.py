@@ -77,7 +77,7 @@ def start(name: str, *arguments: str) -> Process:
         "node_id": name,
         "coordinator_mode": str(name.startswith("c")).lower(),
         "bind_address": "127.0.0.1",
-        "port": PORTS[name],
+        "port": PORTS.get(name, 0),
         "listen_socket": f"/srv/{name}.sock",
         "ssl_cert_file": f"{name}_cert.pem",
         "ssl_key_file": f"{name}_key.pem",
@@ -136,6 +136,14 @@ def apply_policies() -> None:
         p2pctl("policy apply policy.yaml", "c1")
 
 
+def forget_a_host() -> None:
+    spot = start("spot", "--join", p2pctl("cluster join-token create --node spot", "c1"))
+    wait_for(lambda: all(http(it, "/cluster/nodes").count('"state":"alive"') > len(PORTS) for it in PORTS), "it joins")
+    spot.stop(signal.SIGKILL)
+    wait_for(lambda: all('"state":"down"' in http(it, "/cluster/nodes") for it in PORTS), "it is down")
+    p2pctl("cluster forget spot", "c1")
+
+
 def write_nodes() -> None:
     p2pctl("certs generate --out c1 --cluster-id shop --node c1:coordinator")
     nodes = {"c1": start("c1")}
@@ -156,15 +164,18 @@ def write_nodes() -> None:
 
     p2pctl(f"token revoke --token {tokens['in-snapshot']}", "c1")
     p2pctl("cluster evict stolen-1 --unknown --yes", "c1")
-    converge(2)
+    p2pctl("certs revoke --admin ann", "c1")
+    forget_a_host()
+    converge(3)
     # A clean stop saves the members and merges the journal. Later revocations are only in the journal.
     for name in PORTS:
         nodes[name].stop()
         nodes[name] = start(name)
-        converge(2)
+        converge(3)
     p2pctl("token revoke --subject in-journal", "c2")
     p2pctl("cluster evict stolen-2 --unknown --yes", "c1")
-    converge(4)
+    p2pctl("certs revoke --admin ben", "c1")
+    converge(6)
 
     # The local socket of a worker has no admin rights.
     responses = {name: [exchange(name, "AuthService/ListRevocations")] if name != "w1" else [] for name in PORTS}

@@ -6,7 +6,7 @@ import subprocess
 from nodes import program, wait_for
 
 
-def test_the_latest_release_stores_and_passes_on_entries_that_it_does_not_know(new_cluster, released_binaries):
+def test_the_latest_release_enforces_and_passes_on_the_entries_of_a_new_coordinator(new_cluster, released_binaries):
     def start(name, binary=None, **options):
         node = cluster.start(name, binary, **options)
         wait_for(node.ready, f"{name} is ready")
@@ -24,9 +24,9 @@ def test_the_latest_release_stores_and_passes_on_entries_that_it_does_not_know(n
     lost.stop(signal.SIGKILL)
     wait_for(lambda: coordinator.states()["lost"] == "down", "the loss")
     cluster.p2pctl("certs", "issue", "--admin=ann", "--out=certs")
-    assert exit_code(coordinator, "admin", "cluster forget lost") == 6
-    assert exit_code(coordinator, "admin", "certs revoke --admin ann") == 6
-    assert exit_code(old, "ann", "cluster nodes") == 0
+    assert exit_code(coordinator, "admin", "cluster forget lost") == 0
+    assert exit_code(coordinator, "admin", "certs revoke --admin ann") == 0
+    assert exit_code(old, "ann", "cluster nodes") != 0
     coordinator.stop()
 
     cluster.seed = old.address

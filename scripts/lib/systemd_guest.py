@@ -141,7 +141,7 @@ def join_with_the_released_package() -> None:
 
 def upgrade() -> None:
     install("new")
-    # Its process still is the released one, which holds calls for only 5 s.
+    # Its process still is the released one.
     sh("systemctl restart c-1")
     sh(f"{CTL} config set services '[{CART}]' --reload")
     wait_for(lambda: "shop.Cart" in sh(f"{ADMIN} services list"), "the service", TIMEOUT, pause=1)

@@ -16,8 +16,8 @@ use std::{
 use tempfile::TempDir;
 
 /// Its interface includes those of the releases before it.
-const LATEST: &str = "38bfc5d3";
-const RELEASES: [&str; 4] = ["f5b34c1", "14e6974", "6daf612", LATEST];
+const LATEST: &str = "8425918a";
+const RELEASES: [&str; 5] = ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", LATEST];
 
 /// `first` and the releases after it.
 fn since(first: &str) -> &[&str] {
@@ -98,7 +98,13 @@ async fn state_files_and_journals_open_whole() {
             let now = fs::read(home.path().join("state").join(file.file_name())).expect("not moved aside");
             if matches!(
                 file.file_name().to_str(),
-                Some("gossip_state.json" | "ca_rotation.json" | "trust_bundle.json" | "service_state.json")
+                Some(
+                    "gossip_state.json"
+                        | "ca_rotation.json"
+                        | "trust_bundle.json"
+                        | "service_state.json"
+                        | ".file_names.json"
+                )
             ) {
                 let now: Value = serde_json::from_slice(&now).unwrap();
                 let mut released: Value = serde_json::from_slice(&fs::read(file.path()).unwrap()).unwrap();
