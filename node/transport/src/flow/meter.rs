@@ -1,6 +1,6 @@
 //! What arrives on a connection, by the heads of its frames (RFC 9113 § 4.1). h2 does not tell before a reader asks.
 
-use super::Shared;
+use super::{Shared, early_ack::EarlyAck};
 use crate::{lock, tap::Reading};
 use p2p_core::calls::PART_MIN;
 use std::{
@@ -14,13 +14,19 @@ use tokio::{
     time::Instant,
 };
 
-const HEAD: usize = 9;
-/// Frame types, and a flag.
+pub(super) const HEAD: usize = 9;
+/// Frame types, and flags.
 const DATA: u8 = 0;
+const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
+const PUSH_PROMISE: u8 = 5;
 const GOAWAY: u8 = 7;
+const CONTINUATION: u8 = 9;
 const ACK: u8 = 1;
+const END_HEADERS: u8 = 4;
+/// A whole frame.
+pub(super) const SETTINGS_ACK: [u8; HEAD] = [0, 0, 0, SETTINGS, ACK, 0, 0, 0, 0];
 /// The length of a setting, and the id of one (RFC 9113 § 6.5).
 const SETTING: usize = 6;
 const MAX_HEADER_LIST_SIZE: u8 = 6;
@@ -29,6 +35,10 @@ const MAX_HEADER_LIST_SIZE: u8 = 6;
 const UNCOUNTED_MAX: usize = 32 * 1024;
 /// How much h2 may read in one go. It would go on as long as the socket has data.
 const BATCH_MAX: usize = 256 * 1024;
+
+pub(super) fn is_settings_ack(head: &[u8]) -> bool {
+    matches!(head, [0, 0, 0, SETTINGS, flags, ..] if flags & ACK != 0)
+}
 
 /// What has happened since the connection's task last asked.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -53,6 +63,8 @@ pub(super) struct Meter {
     current: Option<u32>,
     /// The last bytes of the current frame, if that has settings.
     setting: Option<[u8; SETTING]>,
+    /// Whether a CONTINUATION frame must follow.
+    is_in_header_block: bool,
     header_limit: Option<u32>,
     /// The RST_STREAM frames that were not reported yet.
     resets: usize,
@@ -69,7 +81,21 @@ impl Meter {
         Self { rest: preface, ..Self::default() }
     }
 
-    fn read(&mut self, mut bytes: &[u8]) {
+    pub(super) fn is_between_frames(&self) -> bool {
+        self.rest == 0 && self.known == 0
+    }
+
+    /// Whether a frame of any type may come next (RFC 9113 § 4.3).
+    pub(super) fn admits_any_frame(&self) -> bool {
+        self.is_between_frames() && !self.is_in_header_block
+    }
+
+    /// The bytes that complete the current payload, or else the next head.
+    pub(super) fn rest_of_part(&self) -> usize {
+        if self.rest > 0 { self.rest } else { HEAD - self.known }
+    }
+
+    pub(super) fn read(&mut self, mut bytes: &[u8]) {
         self.arrivals.any |= !bytes.is_empty();
         while !bytes.is_empty() {
             if self.rest > 0 {
@@ -94,6 +120,8 @@ impl Meter {
         self.rest = u32::from_be_bytes([0, high, middle, low]) as usize;
         self.current = (kind == DATA).then(|| u32::from_be_bytes(stream) & (u32::MAX >> 1));
         self.arrivals.acknowledged |= kind == SETTINGS && flags & ACK != 0;
+        self.is_in_header_block =
+            matches!(kind, HEADERS | PUSH_PROMISE | CONTINUATION) && flags & END_HEADERS == 0;
         self.going_away |= kind == GOAWAY;
         self.setting = (kind == SETTINGS).then_some([0; SETTING]);
         self.resets += usize::from(kind == RST_STREAM);
@@ -132,6 +160,13 @@ impl Meter {
     }
 }
 
+/// What the bytes of a connection pass on their way to h2.
+#[derive(Debug)]
+pub(super) struct Reader {
+    pub(super) meter: Meter,
+    pub(super) early_ack: EarlyAck,
+}
+
 /// Feeds the meter of a connection.
 #[derive(Debug)]
 pub struct Metered(pub(super) Arc<Shared>);
@@ -139,18 +174,27 @@ pub struct Metered(pub(super) Arc<Shared>);
 impl Reading for Metered {
     fn poll_read<S: AsyncRead>(
         &mut self,
-        stream: Pin<&mut S>,
+        mut stream: Pin<&mut S>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut meter = lock(&self.0.meter);
-        if meter.uncounted >= BATCH_MAX {
-            context.waker().wake_by_ref();
-            return Poll::Pending;
+        let mut reader = lock(&self.0.reader);
+        let Reader { meter, early_ack } = &mut *reader;
+        while !early_ack.deliver(buffer) {
+            if meter.uncounted >= BATCH_MAX {
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            let before = buffer.filled().len();
+            ready!(stream.as_mut().poll_read(context, buffer))?;
+            let bytes = &buffer.filled()[before..];
+            if bytes.is_empty() || !early_ack.is_active() {
+                meter.read(bytes);
+                break;
+            }
+            early_ack.receive(bytes, meter);
+            buffer.set_filled(before);
         }
-        let before = buffer.filled().len();
-        ready!(stream.poll_read(context, buffer))?;
-        meter.read(&buffer.filled()[before..]);
         if let Some(limit) = meter.header_limit.take() {
             self.0.header_limit.store(limit as usize, Relaxed);
         }
@@ -173,6 +217,8 @@ pub fn fuzz_meter(bytes: &[u8]) {
         (meter.arrivals, meter.streams, meter.going_away, meter.header_limit, meter.resets)
     };
     assert_eq!(read(0), read(bytes.len() / 2));
+    let (before, after) = bytes.split_at(bytes.len() / 2);
+    assert_eq!(EarlyAck::replay(before, after, 1), EarlyAck::replay(before, after, usize::MAX));
 }
 
 #[cfg(test)]

@@ -7,10 +7,12 @@
 //! |---|---|
 //! | `mod` | what a connection's task does after each poll of h2: count, ping, resize |
 //! | `meter` `resets` | what has arrived; streams that the other side has reset |
+//! | `early_ack` | larger windows apply before they are acknowledged |
 //! | `budget` | the memory that waiting data may take |
 //! | `receive` `send` | the two halves of a stream |
 
 mod budget;
+mod early_ack;
 mod meter;
 mod receive;
 mod resets;
@@ -32,8 +34,9 @@ use crate::{
     tap::Tap,
 };
 use bytes::Bytes;
+use early_ack::EarlyAck;
 use h2::{Ping, PingPong, RecvStream, client, server};
-use meter::Meter;
+use meter::{Meter, Reader};
 use p2p_core::{
     Moment,
     flow::{WINDOW_BASE, WindowEstimator, connection_window},
@@ -56,6 +59,8 @@ use tokio::{
 
 /// The length of a client's preface (RFC 9113 § 3.4).
 const PREFACE: usize = 24;
+/// The window of a stream before any settings (RFC 9113 § 6.9.2).
+const WINDOW_DEFAULT: u32 = 65_535;
 /// The largest window of HTTP/2 (RFC 9113 § 6.9.1).
 const WINDOW_LIMIT: usize = (1 << 31) - 1;
 
@@ -63,7 +68,7 @@ const WINDOW_LIMIT: usize = (1 << 31) - 1;
 #[derive(Debug)]
 pub(crate) struct Shared {
     budget: &'static Budget,
-    meter: Mutex<Meter>,
+    reader: Mutex<Reader>,
     inboxes: Mutex<BTreeMap<u32, Arc<Mutex<Inbox>>>>,
     /// The bytes that its streams hold.
     held: AtomicUsize,
@@ -169,9 +174,13 @@ pub struct FlowControl {
 impl FlowControl {
     fn new(budget: &'static Budget, preface: usize, keep_alive: Option<KeepAlive>) -> Self {
         let stream_window = WINDOW_BASE.min(budget.window_limit());
+        let mut early_ack = EarlyAck::default();
+        if stream_window > WINDOW_DEFAULT {
+            early_ack.begin();
+        }
         let shared = Shared {
             budget,
-            meter: Mutex::new(Meter::after(preface)),
+            reader: Mutex::new(Reader { meter: Meter::after(preface), early_ack }),
             inboxes: Mutex::default(),
             held: AtomicUsize::new(0),
             header_limit: AtomicUsize::new(HEAD_TAKEN as usize),
@@ -252,7 +261,7 @@ impl FlowControl {
             self.shared.budget.subscribe(Arc::as_ptr(&self.shared).addr(), context.waker());
             self.shared.task.get_or_init(|| context.waker().clone());
         }
-        let (arrivals, streams) = lock(&self.shared.meter).take();
+        let (arrivals, streams) = lock(&self.shared.reader).meter.take();
         if !streams.is_empty() {
             let inboxes = lock(&self.shared.inboxes);
             streams.iter().filter_map(|id| inboxes.get(id)).for_each(|inbox| lock(inbox).count(&self.shared));
@@ -286,6 +295,10 @@ impl FlowControl {
     fn resize(&mut self, context: &mut Context<'_>, http2: &mut impl Windows) {
         let window = self.estimator.window().min(self.shared.budget.window_limit());
         if window != self.stream_window && http2.set_stream_window(window).is_ok() {
+            // Data under the former window may be on its way, so a smaller one waits for the real ACK.
+            if window > self.stream_window {
+                lock(&self.shared.reader).early_ack.begin();
+            }
             (self.stream_window, self.announcement) = (window, Announcement::Pending);
             // h2 sends the settings when it is polled again.
             context.waker().wake_by_ref();

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::connection::{Connection, OutboundRequest};
+use futures_util::FutureExt as _;
 use h2::{SendStream, client::SendRequest, server::SendResponse};
 use http::{Request, Response, uri};
 use http_body_util::{BodyExt as _, Full};
@@ -246,4 +247,57 @@ async fn a_client_with_a_tcp_stream_outlasts_an_outage_but_not_a_vanished_host()
         sleep(Duration::from_secs(40)).await;
         assert!(client.is_closed() && server.task.is_finished(), "phase {phase}");
     }
+}
+
+/// Passes frames on, but each ACK of settings only after a round trip: the peer uses a window before it acknowledges it.
+fn with_late_acks(inner: DuplexStream, preface: usize) -> DuplexStream {
+    let (outer, inside) = tokio::io::duplex(1 << 16);
+    let (mut from_peer, mut to_peer) = tokio::io::split(inside);
+    let (mut from_us, mut to_us) = tokio::io::split(inner);
+    let (send, mut frames) = mpsc::unbounded_channel();
+    tokio::spawn(async move { tokio::io::copy(&mut from_us, &mut to_peer).await });
+    tokio::spawn(async move {
+        let mut frame = vec![0; preface];
+        from_peer.read_exact(&mut frame).await.unwrap();
+        send.send(frame).unwrap();
+        let mut head = [0; 9];
+        while from_peer.read_exact(&mut head).await.is_ok() {
+            let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+            from_peer.read_exact(&mut payload).await.unwrap();
+            let send = send.clone();
+            if head == meter::SETTINGS_ACK {
+                tokio::spawn(async move { send.send(sleep(FAR).map(|()| head.into()).await).ok() });
+            } else {
+                send.send([&head[..], &payload].concat()).ok();
+            }
+        }
+    });
+    tokio::spawn(async move {
+        while let Some(frame) = frames.recv().await {
+            to_us.write_all(&frame).await.ok();
+        }
+    });
+    outer
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_may_overtake_the_ack_of_its_window() {
+    let (near, far) = link(FAR);
+    let mut server = Server::start(far, 256 << 20);
+    let (client, connection) = h2::client::handshake(with_late_acks(near, PREFACE)).await.unwrap();
+    tokio::spawn(connection);
+    let _stream = upload(&client, [zeros(20 << 20)]);
+    assert_eq!(length(server.accept().await.0).await, 20 << 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_may_overtake_the_ack_of_its_window() {
+    let (near, far) = link(FAR);
+    let mut server = Server::start(with_late_acks(far, 0), 256 << 20);
+    let client = our_client(near).await;
+    let response = client.send(OutboundRequest::Complete(Box::default())).unwrap();
+    let (_request, mut responder) = server.accept().await;
+    let mut stream = responder.send_response(Response::new(()), false).unwrap();
+    stream.send_data(zeros(20 << 20), true).unwrap();
+    assert_eq!(length(response.await.unwrap().into_body()).await, 20 << 20);
 }
