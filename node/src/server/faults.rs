@@ -1,11 +1,13 @@
 //! Metrics of requests that failed at this node.
 
 use crate::error::{Fault, Reason};
+use p2p_runtime::log::Throttle;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family},
     registry::Registry,
 };
+use std::net::IpAddr;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Labels {
@@ -14,7 +16,11 @@ struct Labels {
 
 /// The counters of faults, one per reason, resolved in advance.
 #[derive(Debug)]
-pub(super) struct Faults([Counter; Reason::ALL.len()]);
+pub(super) struct Faults {
+    by_reason: [Counter; Reason::ALL.len()],
+    violations: Counter,
+    warnings: Throttle,
+}
 
 impl Faults {
     pub(super) fn register(registry: &mut Registry) -> Self {
@@ -24,12 +30,28 @@ impl Faults {
             "Requests that this node refused or could not get served, by reason; errors returned by services do not count",
             faults.clone(),
         );
-        Self(Reason::ALL.map(|reason| faults.get_or_create_owned(&Labels { reason: reason.row().word })))
+        let violations = Counter::default();
+        registry.register(
+            "stream_protocol_errors",
+            "HTTP/2 streams that this node reset because their client violated the protocol",
+            violations.clone(),
+        );
+        let by_reason =
+            Reason::ALL.map(|reason| faults.get_or_create_owned(&Labels { reason: reason.row().word }));
+        Self { by_reason, violations, warnings: Throttle::new() }
+    }
+
+    /// Counts and logs a stream that was reset with `error`. Its call only looks cancelled.
+    pub(super) fn count_violation(&self, error: h2::Reason, client: IpAddr) {
+        self.violations.inc();
+        if let Some(count) = self.warnings.admit(u32::from(error)) {
+            tracing::warn!(%client, ?error, count, "reset a stream whose client violates HTTP/2");
+        }
     }
 
     /// Counts a fault on its way to the caller.
     pub(super) fn count(&self, fault: Fault) -> Fault {
-        self.0[fault.reason as usize].inc();
+        self.by_reason[fault.reason as usize].inc();
         fault
     }
 }
@@ -49,7 +71,7 @@ mod tests {
             assert_eq!(reason as usize, place, "{reason:?}");
             let faults = Faults::register(&mut Registry::default());
             faults.count(Fault::new(reason, ""));
-            assert_eq!(faults.0[place].get(), 1);
+            assert_eq!(faults.by_reason[place].get(), 1);
         }
     }
 

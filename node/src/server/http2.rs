@@ -41,7 +41,8 @@ pub(super) async fn serve(
 ) -> Result<(), h2::Error> {
     let Requests { stack, mut connection, activity } = requests;
     let stream = Cork::new(stream, || activity.are_several());
-    let stream = super::unseen::watched(stream, |unseen| stack.note_unseen(unseen));
+    let address = connection.address;
+    let stream = super::unseen::watched(stream, |unseen| stack.note_unseen(unseen, address));
     let inbound = if connection.peer().is_some() { Inbound::Peer } else { Inbound::Client { streams } };
     // Boxed, so that the open connection does not keep the memory that only its handshake needs.
     let (mut http2, mut flow) = Box::pin(FlowControl::accept(stream, inbound, Budget::global())).await?;

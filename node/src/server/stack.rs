@@ -37,6 +37,7 @@ use prometheus_client::{
     registry::Unit,
 };
 use std::{
+    net::IpAddr,
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
@@ -207,10 +208,11 @@ impl Stack {
     }
 
     /// Counts a request that the HTTP/2 library has refused itself.
-    pub(super) fn note_unseen(&self, unseen: Unseen) {
+    pub(super) fn note_unseen(&self, unseen: Unseen, client: IpAddr) {
         match unseen {
             Unseen::Stream => self.limits.note_refused_stream(),
             Unseen::Head => drop(self.faults.count(Fault::new(Reason::HeadersTooLarge, ""))),
+            Unseen::Violation(reason) => self.faults.count_violation(reason, client),
         }
     }
 

@@ -1,8 +1,9 @@
 //! Requests that the HTTP/2 library refuses itself.
 //!
-//! h2 resets streams above the connection's limit, and answers a head above its limit with a bare 431. It reports neither, so
-//! this wrapper recognizes both by the frames that it sends (RFC 9113 § 4.1, § 6).
+//! h2 resets streams that are above the connection's limit or violate the protocol, and answers a head above its limit with a
+//! bare 431. It reports none of that, so this wrapper recognizes it by the frames that h2 sends (RFC 9113 § 4.1, § 6).
 
+use h2::Reason;
 use std::collections::BTreeSet;
 use tokio::io::AsyncWrite;
 use tokio_util::io::InspectWriter;
@@ -19,6 +20,9 @@ const RST_STREAM: u8 = 3;
 const END_STREAM: u8 = 1;
 /// An error code.
 const REFUSED_STREAM: [u8; 4] = [0, 0, 0, 7];
+/// The error codes that blame the client. STREAM_CLOSED also follows frames that merely crossed the end of their stream.
+const VIOLATIONS: [Reason; 3] =
+    [Reason::PROTOCOL_ERROR, Reason::FLOW_CONTROL_ERROR, Reason::FRAME_SIZE_ERROR];
 /// Maximum length of a header block with nothing but a status (RFC 7541 § 6.2.1). Our own answers always have more.
 const BARE: usize = 5;
 /// Maximum number of responses in progress that are remembered per connection. A client that cancels them ends them without a
@@ -32,6 +36,8 @@ pub(super) enum Unseen {
     Stream,
     /// The head is too large.
     Head,
+    /// The stream violates the protocol.
+    Violation(Reason),
 }
 
 /// Follows the frames of a connection.
@@ -46,6 +52,8 @@ struct Frames {
     answering: BTreeSet<u32>,
     /// The newest stream that was forgotten there. Refused streams are newer, so how older ones end says nothing.
     forgotten: u32,
+    /// The last stream whose head was too large. h2 resets it next.
+    too_large: u32,
 }
 
 impl Frames {
@@ -89,14 +97,25 @@ impl Frames {
                 None
             }
             // The end of a response, or all of it.
-            HEADERS => (self.ends_unanswered(stream) && length <= BARE).then_some(Unseen::Head),
+            HEADERS => (self.ends_unanswered(stream) && length <= BARE).then(|| {
+                self.too_large = stream;
+                Unseen::Head
+            }),
             DATA if ends => {
                 self.answering.remove(&stream);
                 None
             }
             RST_STREAM => {
-                let refused = self.start[HEAD..] == REFUSED_STREAM;
-                (self.ends_unanswered(stream) && refused).then_some(Unseen::Stream)
+                // A head that was too large has been reported with its response.
+                if std::mem::take(&mut self.too_large) == stream {
+                    return None;
+                }
+                let [_, _, _, _, _, _, _, _, _, code @ ..] = self.start;
+                let reason = Reason::from(u32::from_be_bytes(code));
+                if self.ends_unanswered(stream) && code == REFUSED_STREAM {
+                    return Some(Unseen::Stream);
+                }
+                VIOLATIONS.contains(&reason).then_some(Unseen::Violation(reason))
             }
             _ => None,
         }
@@ -186,9 +205,10 @@ mod tests {
                 frame(HEADERS, 4 | END_STREAM, 13, &status),
                 frame(RST_STREAM, 0, 13, &[0, 0, 0, 1]),
                 frame(HEADERS, 4 | END_STREAM, 15, &[0xbe]),
+                frame(RST_STREAM, 0, 17, &[0, 0, 0, 3]),
             ];
             let all = [&answered[..], &unseen].concat();
-            prop_assert_eq!(refused(&all, &lengths), [Unseen::Stream, Unseen::Head, Unseen::Head]);
+            prop_assert_eq!(refused(&all, &lengths), [Unseen::Stream, Unseen::Head, Unseen::Head, Unseen::Violation(Reason::FLOW_CONTROL_ERROR)]);
         }
     }
 }

@@ -54,6 +54,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "methods",
             "trace_",
             "stream_idle",
+            "stream_protocol",
             "access_log_",
         ],
     ),

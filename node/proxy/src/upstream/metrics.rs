@@ -49,7 +49,7 @@ fn code_labels(service: &UpstreamId) -> impl Iterator<Item = CodeLabels> {
 }
 
 /// The reasons for failed calls, in addition to the words of [`DialError`].
-const CALL_FAILURES: [&str; 5] = ["busy", "closed", "lost", "not_grpc", "no_status"];
+const CALL_FAILURES: [&str; 6] = ["busy", "closed", "lost", "not_grpc", "no_status", "protocol"];
 
 /// Metrics of all upstreams of a node.
 #[derive(Clone, Debug, Default)]

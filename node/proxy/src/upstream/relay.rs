@@ -29,6 +29,7 @@ use p2p_config::{SeedHost, UpstreamAddress};
 use p2p_core::{Protocol, balancer::RetryReason};
 use p2p_runtime::{
     error::{Fault, Reason, trailers_of},
+    log::Throttle,
     telemetry::trace::Span,
 };
 use p2p_transport::{
@@ -242,6 +243,9 @@ impl Upstream {
             // Its caller is gone, or has lost its access. That is not the process's fault.
             return request_cut_off();
         }
+        if error.is_library() {
+            return self.violated(error).to_status_with(Code::Unavailable);
+        }
         let reset = error.reason().filter(|_| error.is_reset() && error.is_remote());
         let code = reset.map_or(Code::Unavailable, status::of_reset);
         if code == Code::Cancelled {
@@ -252,6 +256,17 @@ impl Upstream {
             ));
         }
         self.lost(error).to_status_with(code)
+    }
+
+    /// The fault of a call that this node has reset, because the process violates HTTP/2.
+    fn violated(&self, error: &h2::Error) -> Fault {
+        static WARNINGS: Throttle = Throttle::new();
+        self.gone.notify_one();
+        self.metrics.call_failed("protocol");
+        if let Some(count) = WARNINGS.admit(self.name().to_string()) {
+            p2p_runtime::warn!(service = %self.name(), %error, count, "reset a stream whose server violates HTTP/2");
+        }
+        self.fault(Reason::ProviderLost, "violated HTTP/2 during the call, which may have been processed")
     }
 
     fn lost(&self, error: &dyn std::error::Error) -> Fault {
