@@ -6,7 +6,7 @@ use super::{
     dial::{DialError, Dialler},
     http_socket::ServerSocket,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Version, header};
 use hyper::{
     body::Incoming,
     client::conn::http1::{Builder, SendRequest},
@@ -79,9 +79,22 @@ pub(super) struct ServerConnection {
     sender: SendRequest<Body>,
     owner: Owner,
     generation: u64,
+    /// Whether the server has responded in HTTP/1.0. hyper then sends later requests in that version, too.
+    is_downgraded: bool,
 }
 
 impl ServerConnection {
+    /// Whether `request` would arrive whole. HTTP/1.0 has no chunks, upgrades or interim responses.
+    fn can_carry(&self, request: &Request<Body>) -> bool {
+        let needs_http11 = [header::TRANSFER_ENCODING, header::UPGRADE, header::EXPECT];
+        !self.is_downgraded || !needs_http11.iter().any(|name| request.headers().contains_key(name))
+    }
+
+    fn responded(mut self, response: Response<Incoming>) -> (Response<Incoming>, Self) {
+        self.is_downgraded |= response.version() < Version::HTTP_11;
+        (response, self)
+    }
+
     /// Whether it belongs to one client connection.
     pub(super) fn is_private(&self) -> bool {
         matches!(self.owner.client, Client::Connection(_))
@@ -154,17 +167,20 @@ impl HttpClient {
             request.headers_mut().insert(header::HOST, host);
         }
         while let Some((mut connection, expires)) = self.take_idle(&owner) {
-            if expires <= Instant::now() || connection.sender.ready().await.is_err() {
+            if expires <= Instant::now()
+                || !connection.can_carry(&request)
+                || connection.sender.ready().await.is_err()
+            {
                 continue;
             }
             request = match connection.sender.try_send_request(request).await {
-                Ok(response) => return Ok((response, connection)),
+                Ok(response) => return Ok(connection.responded(response)),
                 Err(mut error) => error.take_message().ok_or_else(|| SendError::Sent(error.into_error()))?,
             };
         }
         let mut connection = Box::pin(self.connect(owner)).await?;
         match connection.sender.try_send_request(request).await {
-            Ok(response) => Ok((response, connection)),
+            Ok(response) => Ok(connection.responded(response)),
             Err(error) if error.message().is_some() => Err(SendError::Unsent(error.into_error())),
             Err(error) => Err(SendError::Sent(error.into_error())),
         }
@@ -189,7 +205,7 @@ impl HttpClient {
             .await
             .map_err(SendError::Unsent)?;
         tokio::spawn(connection.with_upgrades());
-        Ok(ServerConnection { sender, owner, generation })
+        Ok(ServerConnection { sender, owner, generation, is_downgraded: false })
     }
 
     /// Takes back a connection whose request and response are both complete.
@@ -241,7 +257,12 @@ mod tests {
         let client = HttpClient::new(Arc::new(Dialler::at("http://127.0.0.1:1".parse().unwrap(), None)));
         for id in ["1", "2", "none"] {
             let (sender, _) = Builder::new().handshake(TokioIo::new(tokio::io::empty())).await.unwrap();
-            client.release(ServerConnection { sender, owner: owner("w1", "shop", id), generation: 0 });
+            client.release(ServerConnection {
+                sender,
+                owner: owner("w1", "shop", id),
+                generation: 0,
+                is_downgraded: false,
+            });
             for other in [owner("w2", "shop", id), owner("w1", "cron", id), owner("w1", "shop", "3")] {
                 assert!(client.take_idle(&other).is_none(), "{other:?}");
             }

@@ -207,19 +207,34 @@ async fn a_server_gets_an_expected_body_only_if_it_does_not_refuse_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_body_that_could_pass_for_a_request_is_the_last_on_its_connection() {
+async fn a_body_that_begins_with_a_request_line_is_refused_and_nothing_of_it_is_forwarded() {
     let shop = Shop::start().await;
     let inner = "DELETE / HTTP/1.1\np2p-principal: forged\n\n";
-    let head = format!("POST / HTTP/1.1\n{HOST}\ncontent-length: {}\n\n", inner.replace('\n', "\r\n").len());
-    let mut client = Wire::request(shop.by_name, "").await;
-    for (early, late) in [0, 3, inner.len()].map(|at| inner.split_at(at)) {
-        client.send(&format!("{head}{early}")).await;
-        let mut server = shop.accept(&["POST", "connection: close"]).await.0;
+    let length = inner.replace('\n', "\r\n").len();
+    for (verb, at) in [("POST", 0), ("POST", 3), ("GET", 17)] {
+        let (early, late) = inner.split_at(at);
+        let request = format!("{verb} / HTTP/1.1\n{HOST}\ncontent-length: {length}\n\n{early}");
+        let mut client = Wire::request(shop.by_name, &request).await;
+        let mut server = shop.accept(&[verb]).await.0;
         client.send(late).await;
-        assert_eq!(server.until("\n\n").await, inner);
-        server.respond("200 OK").await;
-        assert!(!client.head(&["200 OK"]).await.contains("close"), "the client keeps its own");
+        client.head(&[" 400 "]).await;
+        client.until("chunked, or register the server as a TCP service").await;
+        assert_eq!(server.rest().await.unwrap_or_default(), "");
     }
+    let chunked =
+        format!("POST / HTTP/1.1\n{HOST}\ntransfer-encoding: chunked\n\n{length:x}\n{inner}\n0\n\n");
+    let _client = Wire::request(shop.by_name, &chunked).await;
+    shop.accept(&["chunked"]).await.0.until(inner).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chunked_body_arrives_after_a_response_in_http_1_0() {
+    let shop = Shop::start().await;
+    let response = "HTTP/1.0 200 OK\nconnection: keep-alive\ncontent-length: 0\n\n";
+    let (mut client, mut server) = shop.begin("GET / HTTP/1.1", response).await;
+    client.send(&format!("POST / HTTP/1.1\n{HOST}\ntransfer-encoding: chunked\n\n4\nbody\n0\n\n")).await;
+    assert_eq!(server.rest().await.unwrap_or_default(), "");
+    shop.accept(&["POST / HTTP/1.1", "chunked"]).await.0.until("body\n0\n\n").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -314,15 +329,16 @@ async fn an_accepted_upload_that_the_server_cuts_is_an_error_and_ends_the_client
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_is_told_if_its_connection_may_end_with_an_upload() {
+async fn text_that_follows_an_early_success_arrives_on_a_connection_that_is_kept() {
     let shop = Shop::start().await;
+    let accepted = "HTTP/1.1 202 OK\ncontent-length: 0\n\n";
     let mut client =
-        Wire::request(shop.dedicated, &format!("PUT / HTTP/1.1\n{HOST}\ncontent-length: 9\n\nDear ")).await;
-    let mut server = shop.accept(&["connection: close"]).await.0;
-    server.send("HTTP/1.1 202 OK\ncontent-length: 0\n\n").await;
-    client.head(&["connection: close"]).await;
-    client.send("you,").await;
-    server.until("Dear you,").await;
+        Wire::request(shop.dedicated, &format!("PUT / HTTP/1.1\n{HOST}\ncontent-length: 9\n\n")).await;
+    let (mut server, head) = shop.accept(&["PUT"]).await;
+    server.send(accepted).await;
+    assert!(!(head + &client.head(&["202"]).await).contains("close"));
+    client.send(&format!("Dear you,GET /next HTTP/1.1\n{HOST}\n\n")).await;
+    server.head(&["Dear you,GET /next"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,6 +21,7 @@ mod unread;
 mod upgrade;
 
 pub use headers::metadata_name;
+#[allow(deprecated)]
 pub use unread::close_after_ambiguous_body;
 pub use upgrade::{ClientUpgrade, Upgrade};
 
@@ -40,7 +41,7 @@ use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
 /// The server's status, in the headers of a response. From 400 on, its trailers repeat it.
 pub const STATUS: HeaderName = HeaderName::from_static("p2p-http-status");
-/// In a response: the server may close before the upload has ended, and the client's connection would end with it.
+/// In a response of a provider before 0.5.0: the server may close before the upload has ended, and the client's connection would end with it.
 pub const MAY_CLOSE: HeaderName = HeaderName::from_static("p2p-http-close");
 /// The server's reason phrase, if it is not the usual one.
 const REASON: HeaderName = HeaderName::from_static("p2p-http-reason");
@@ -144,7 +145,8 @@ pub fn to_call(
     Ok((call, upgrade))
 }
 
-/// The provider's end: the HTTP/1.1 request in `call`. Any caller can write such a call, so every check is made again.
+/// The provider's end: the HTTP/1.1 request in `call`. Any caller can write such a call, so every check is made again. Its body
+/// fails with INVALID_ARGUMENT if a server could take it for a second request.
 ///
 /// # Errors
 ///
@@ -171,7 +173,7 @@ pub fn from_call(call: Request<Body>) -> Result<(Request<Body>, Option<Upgrade>)
     } else if framing == Framing::Length(0) {
         (Body::empty(), None)
     } else {
-        (Body::new(Decoded::new(messages, Direction::Request, framing, drop)), None)
+        (unread::guard(Decoded::new(messages, Direction::Request, framing, drop), framing), None)
     };
     let mut request = Request::new(body);
     *request.method_mut() = verb;
@@ -270,7 +272,7 @@ where
 /// Reads `bytes` as lines of metadata, an empty line, and messages. What a server gets must be unambiguous. For the fuzz targets.
 pub fn fuzz_call(bytes: &[u8]) {
     let end = bytes.windows(2).position(|pair| pair == b"\n\n").map_or(bytes.len(), |at| at + 2);
-    assert!(unread::may_begin_request(bytes, false) >= unread::may_begin_request(bytes, true));
+    assert_eq!(unread::judge(bytes, 1), unread::judge(bytes, usize::MAX));
     let mut call = Request::new(Body::new(Full::new(Bytes::copy_from_slice(&bytes[end..]))));
     *call.uri_mut() = Uri::from_static("/shop/POST");
     for line in bytes[..end].split(|byte| *byte == b'\n').take(100) {

@@ -1,80 +1,210 @@
 //! A server that responds without reading a body, as handlers of Python's `http.server` may, reads it as the next request. The
-//! caller would choose that one's verb and `p2p-principal`.
+//! caller would choose that one's verb and `p2p-principal`, so a body that begins with a request line is refused.
 
 use super::headers::Framing;
-use futures_util::{StreamExt as _, stream};
-use http::{HeaderValue, Method, Request, header};
-use http_body_util::{BodyExt as _, BodyStream, StreamBody};
-use std::time::Duration;
-use tonic::body::Body;
+use bytes::{Bytes, BytesMut};
+use http::{Method, Request};
+use http_body::{Body as HttpBody, Frame};
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+use tonic::{Status, body::Body};
 
-/// How long a head waits for the start of its body. The client may be waiting for the response.
-const PEEK_TIMEOUT: Duration = Duration::from_millis(50);
+/// That server reads no longer request line.
+const LINE_MAX: usize = 64 * 1024;
 /// No server knows a longer verb.
 const VERB_MAX: usize = 64;
+const VERSION: &[u8] = b"HTTP/";
+const REFUSAL: &str = "the body begins with an HTTP request line, which a server could take for a second request; send it \
+    with Transfer-Encoding: chunked, or register the server as a TCP service";
 
-/// Makes `request` the last one on its connection, unless its body cannot pass for a request. JSON, XML and forms cannot.
+/// Makes the body of `request` fail, with nothing of it forwarded, if it begins with a request line.
+#[deprecated(note = "`from_call` guards every body, and no request needs to close its connection")]
 pub async fn close_after_ambiguous_body(request: &mut Request<Body>) {
-    let is_ambiguous = match Framing::of_request(request.headers()) {
-        Ok(Framing::Length(0)) => false,
-        // Few servers expect a body here.
-        _ if request.method().is_safe() => true,
-        // The line with the first chunk's size is no request.
-        Ok(Framing::Streamed) => false,
-        Ok(Framing::Length(length)) => {
-            peek(request.body_mut(), |start| may_begin_request(start, start.len() as u64 == length)).await
-        }
-        Err(_) => true,
-    };
-    if is_ambiguous {
-        request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    if let Ok(framing) = Framing::of_request(request.headers()) {
+        *request.body_mut() = guard(std::mem::take(request.body_mut()), framing);
     }
 }
 
-/// Applies `test` to the first bytes of `body`, which keeps them. There are none if they are late.
-async fn peek(body: &mut Body, test: impl FnOnce(&[u8]) -> bool) -> bool {
-    let first = tokio::time::timeout(PEEK_TIMEOUT, body.frame()).await.ok().flatten();
-    let data = first.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
-    let result = test(data.map_or(&[], |data| data));
-    let rest = BodyStream::new(std::mem::take(body));
-    *body = Body::new(StreamBody::new(stream::iter(first).chain(rest)));
-    result
+/// Withholds `body` while it can still become a request line. The line with the size of a first chunk cannot.
+pub(super) fn guard(
+    body: impl HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
+    framing: Framing,
+) -> Body {
+    match framing {
+        Framing::Length(length @ 1..) => {
+            Body::new(Guarded { body, length, start: Some((BytesMut::new(), FirstLine::default())) })
+        }
+        Framing::Length(0) | Framing::Streamed => Body::new(body),
+    }
 }
 
-/// Whether a body with this `start` may begin with a verb and a space, by the most lenient notion of a space.
-pub(super) fn may_begin_request(start: &[u8], is_whole: bool) -> bool {
-    let is_space = |byte: &u8| char::from(*byte).is_whitespace() || (0x1c..=0x1f).contains(byte);
-    let line = &start[start.iter().position(|byte| !is_space(byte)).unwrap_or(start.len())..];
-    let (verb, rest) =
-        line.split_at(line.iter().take(VERB_MAX + 1).take_while(|byte| !is_space(byte)).count());
-    let is_verb = verb.is_empty() || (verb.len() <= VERB_MAX && Method::from_bytes(verb).is_ok());
-    let ends_line = rest.starts_with(b"\r\n") || rest.starts_with(b"\n") || (rest.is_empty() && is_whole);
-    is_verb && !ends_line
+struct Guarded<B> {
+    body: B,
+    length: u64,
+    /// What is withheld, and how it reads; `None` once it has been released.
+    start: Option<(BytesMut, FirstLine)>,
+}
+
+impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for Guarded<B> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        while let Some((withheld, line)) = &mut this.start {
+            // That server takes the end of its connection for the end of a line, so a cut body releases nothing.
+            let frame = ready!(Pin::new(&mut this.body).poll_frame(context)).transpose()?;
+            let data = frame.and_then(|frame| frame.into_data().ok());
+            let mut data = data.ok_or_else(|| Status::cancelled("the body was cut off"))?;
+            match line.read(&data, (withheld.len() + data.len()) as u64 >= this.length) {
+                Verdict::Undecided => withheld.extend_from_slice(&data),
+                Verdict::Request => return Poll::Ready(Some(Err(Status::invalid_argument(REFUSAL)))),
+                Verdict::Harmless => {
+                    if !withheld.is_empty() {
+                        withheld.extend_from_slice(&data);
+                        data = std::mem::take(withheld).freeze();
+                    }
+                    this.start = None;
+                    return Poll::Ready(Some(Ok(Frame::data(data))));
+                }
+            }
+        }
+        Pin::new(&mut this.body).poll_frame(context)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Undecided,
+    Request,
+    Harmless,
+}
+
+/// Recognizes `GET TARGET` and `VERB TARGET HTTP/…`, by the most lenient notion of a space.
+#[derive(Debug, Default)]
+struct FirstLine {
+    length: usize,
+    /// The words that have begun.
+    words: usize,
+    /// The length of the current word; zero between words.
+    word_length: usize,
+    /// Whether the verb so far differs from the start of GET.
+    is_other_verb: bool,
+}
+
+impl FirstLine {
+    /// Reads the next `bytes` of a body.
+    fn read(&mut self, bytes: &[u8], are_last: bool) -> Verdict {
+        let end = are_last.then_some(b'\n');
+        let mut verdicts = bytes.iter().copied().chain(end).map(|byte| self.next(byte));
+        let otherwise = if are_last { Verdict::Harmless } else { Verdict::Undecided };
+        verdicts.find(|verdict| *verdict != Verdict::Undecided).unwrap_or(otherwise)
+    }
+
+    fn next(&mut self, byte: u8) -> Verdict {
+        self.length += 1;
+        let is_space = char::from(byte).is_whitespace() || (0x1c..=0x1f).contains(&byte);
+        let fits = if is_space { self.end_word() } else { self.extend_word(byte) };
+        match (byte, self.words) {
+            _ if !fits || self.length > LINE_MAX + 1 => Verdict::Harmless,
+            (b'\n', 2) if !self.is_other_verb => Verdict::Request,
+            (b'\n', 3) => Verdict::Request,
+            (b'\n', 1..) => Verdict::Harmless,
+            _ => Verdict::Undecided,
+        }
+    }
+
+    /// Returns whether the line can still be a request line.
+    fn extend_word(&mut self, byte: u8) -> bool {
+        let at = self.word_length;
+        self.words += usize::from(at == 0);
+        self.word_length += 1;
+        match self.words {
+            1 => {
+                self.is_other_verb |= b"GET".get(at) != Some(&byte);
+                at < VERB_MAX && Method::from_bytes(&[byte]).is_ok()
+            }
+            2 => true,
+            3 => VERSION.get(at).is_none_or(|expected| *expected == byte),
+            _ => false,
+        }
+    }
+
+    /// The same for a space.
+    fn end_word(&mut self) -> bool {
+        let length = std::mem::take(&mut self.word_length);
+        self.is_other_verb |= self.words == 1 && (1..b"GET".len()).contains(&length);
+        self.words != 3 || !(1..VERSION.len()).contains(&length)
+    }
+}
+
+/// The verdict on a whole `body` that arrives in pieces of this length.
+pub(super) fn judge(body: &[u8], piece: usize) -> Verdict {
+    let mut line = FirstLine::default();
+    let last = body.len().div_ceil(piece);
+    let mut verdicts = body.chunks(piece).zip(1..).map(|(bytes, number)| line.read(bytes, number == last));
+    verdicts.find(|verdict| *verdict != Verdict::Undecided).unwrap_or(Verdict::Harmless)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::{prelude::*, string::bytes_regex};
+    use futures_util::{FutureExt as _, stream};
+    use http_body_util::{BodyExt as _, StreamBody};
+    use proptest::{prelude::*, string::bytes_regex, test_runner::RngSeed};
+
+    /// As `http.server` reads it, after any empty lines.
+    fn is_request(body: &[u8]) -> bool {
+        let text: String = body
+            .iter()
+            .map(|byte| if (0x1c..=0x1f).contains(byte) { ' ' } else { char::from(*byte) })
+            .collect();
+        match Vec::from_iter(text.trim_start().split('\n').next().unwrap().split_whitespace())[..] {
+            [verb, _] => verb == "GET",
+            [verb, _, version] => verb.parse::<Method>().is_ok() && version.starts_with("HTTP/"),
+            _ => false,
+        }
+    }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 5000, ..ProptestConfig::default() })]
+
         #[test]
-        fn a_request_is_noticed_wherever_its_body_is_split(
-            body in bytes_regex(r"(?-u)[ \t\r\n\x1c\xa0]{0,3}[A-Za-z-]{1,20}[ \t\r\x0b\x1f\x85]/a( HTTP/1\.1)?\r?\n").unwrap(),
+        fn exactly_the_request_lines_are_refused_however_they_are_split(
+            body in bytes_regex(r"(?-u)[ \n\xa0]{0,2}(GET|GE|GETS|PUT|\{)([ \t\r\n\x1f\x85]{1,2}(/a|HTTP/|HTTP/1\.1|HTT)){0,3}[ \r\n]{0,2}").unwrap(),
+            piece in 1..30_usize,
         ) {
-            for end in 0..=body.len() {
-                prop_assert!(may_begin_request(&body[..end], end == body.len()), "after {end} bytes");
-            }
+            prop_assert_eq!(judge(&body, piece) == Verdict::Request, is_request(&body));
         }
     }
 
     #[test]
-    fn common_bodies_keep_their_connection() {
-        for body in
-            ["{ }", " [1, 2]", "<?xml ?>", "a=1&b=2", "--boundary\r\n", "\u{8}\u{1} ", &"x".repeat(99)]
+    fn common_bodies_are_released_with_their_first_bytes() {
+        for start in
+            ["{", " [1", "<?xml", "a=1", "--boundary\r\n", "\u{8}", "2024-05-01 12:00:00 I", &"x".repeat(65)]
         {
-            assert!(!may_begin_request(body.as_bytes(), false), "{body}");
+            assert_eq!(FirstLine::default().read(start.as_bytes(), false), Verdict::Harmless, "{start}");
         }
-        assert!(!may_begin_request(b"true", true));
+    }
+
+    #[test]
+    fn no_more_than_a_line_is_withheld() {
+        let line = |length| format!("GET {}", "x".repeat(length - 4));
+        assert_eq!(judge(line(LINE_MAX).as_bytes(), 999), Verdict::Request);
+        assert_eq!(FirstLine::default().read(line(LINE_MAX + 2).as_bytes(), false), Verdict::Harmless);
+    }
+
+    #[test]
+    fn a_body_that_is_cut_within_its_first_line_yields_nothing() {
+        for end in [None, Some(Err(Status::aborted("cut")))] {
+            let frames = [Ok(Frame::data(Bytes::from("GET /a")))].into_iter().chain(end);
+            let mut body = guard(StreamBody::new(stream::iter(frames)), Framing::Length(99));
+            assert!(body.frame().now_or_never().unwrap().unwrap().is_err());
+        }
     }
 }

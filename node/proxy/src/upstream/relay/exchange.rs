@@ -4,7 +4,6 @@
 use super::{
     Slot,
     expect::Expectation,
-    request_cut_off,
     upload::{Upload, UploadEnd},
 };
 use crate::upstream::http_client::ServerConnection;
@@ -46,15 +45,15 @@ impl Exchange {
     }
 
     /// The trailers of the call, given those of a complete response.
-    fn finish(self, end: Option<UploadEnd>, trailers: HeaderMap) -> HeaderMap {
+    fn finish(self, trailers: HeaderMap) -> HeaderMap {
         let upstream = &self.slot.0;
-        match (end, self.rest) {
+        match (self.upload.end(), self.rest) {
             (Some(UploadEnd::Complete), _) => {
                 upstream.channel.connector().http.release(self.connection);
                 trailers
             }
             (None, _) | (_, RestOfUpload::Refused | RestOfUpload::Optional) => trailers,
-            (Some(UploadEnd::ClientAborted), RestOfUpload::Required) => trailers_of(request_cut_off()),
+            (Some(UploadEnd::Failed(status)), RestOfUpload::Required) => trailers_of(status.clone()),
             (Some(UploadEnd::ServerClosed), RestOfUpload::Required) => {
                 upstream.metrics.call_failed("lost");
                 let why = "accepted an upload, but closed the connection before its end";
@@ -68,8 +67,8 @@ impl Exchange {
         // The server's own trailers can only travel with the status.
         let early_end = (trailers.len() == 1).then(|| Frame::data(EARLY_END));
         let status = stream::once(async move {
-            let end = self.upload.ended().await;
-            Frame::trailers(self.finish(Some(end), trailers))
+            self.upload.ended().await;
+            Frame::trailers(self.finish(trailers))
         });
         Body::new(StreamBody::new(stream::iter(early_end).chain(status).map(Ok::<_, Status>)))
     }
@@ -96,12 +95,12 @@ impl HttpBody for ResponseBody {
             };
         let is_complete = status::code(&trailers).is_some_and(|code| code == "0");
         if let Some(exchange) = self.exchange.take().filter(|_| is_complete) {
-            let end = exchange.upload.end();
-            if end != Some(UploadEnd::Complete) && exchange.rest != RestOfUpload::Refused {
+            let is_uploaded = matches!(exchange.upload.end(), Some(UploadEnd::Complete));
+            if !is_uploaded && exchange.rest != RestOfUpload::Refused {
                 self.messages = exchange.finish_later(trailers);
                 return self.poll_frame(context);
             }
-            trailers = exchange.finish(end, trailers);
+            trailers = exchange.finish(trailers);
         }
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }

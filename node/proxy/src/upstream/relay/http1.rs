@@ -4,7 +4,6 @@ use super::{
     Upstream,
     exchange::{Exchange, RestOfUpload},
     expect::Expectation,
-    request_cut_off,
     upload::{Upload, UploadEnd},
 };
 use crate::{
@@ -43,8 +42,6 @@ impl Upstream {
             Ok(decoded) => decoded,
             Err(status) => return Ok(status.into_http()),
         };
-        http_call::close_after_ambiguous_body(&mut request).await;
-        let asked_to_close = closes(request.version(), request.headers());
         let is_safe = request.method().is_safe();
         let upload = Upload::watch(request.body_mut(), length);
         let expectation = Expectation::of(&mut request);
@@ -78,23 +75,16 @@ impl Upstream {
             let is_redirect = response.status().is_redirection();
             let rest = if !is_body_sent || response.status() >= StatusCode::BAD_REQUEST {
                 RestOfUpload::Refused
-            } else if is_safe || is_redirect || (server_closes && !asked_to_close) {
+            } else if is_safe || is_redirect || server_closes {
                 RestOfUpload::Optional
             } else {
                 RestOfUpload::Required
             };
-            let may_close = rest != RestOfUpload::Refused
-                && !is_safe
-                && asked_to_close
-                && upload.end() != Some(UploadEnd::Complete);
             let exchange =
                 Exchange { slot, connection, upload: upload.clone(), rest, _expectation: expectation };
             let upstream = self.clone();
             let cut = move |error: hyper::Error| trailers_of(upstream.disconnected(&error, &upload));
             let mut response = http_call::to_call_response(response, cut);
-            if may_close {
-                response.headers_mut().insert(http_call::MAY_CLOSE, HeaderValue::from_static("1"));
-            }
             if exchange.connection.is_private() && !server_closes {
                 response.headers_mut().insert(KEEPS_CONNECTION, HeaderValue::from_static("1"));
             }
@@ -125,9 +115,9 @@ impl Upstream {
 
     /// The status of a request whose connection has ended with `error`.
     fn disconnected(&self, error: &dyn Error, upload: &Upload) -> Status {
-        match upload.end() == Some(UploadEnd::ClientAborted) {
-            true => request_cut_off(),
-            false => self.lost(error).to_status(),
+        match upload.end() {
+            Some(UploadEnd::Failed(status)) => status.clone(),
+            Some(UploadEnd::Complete | UploadEnd::ServerClosed) | None => self.lost(error).to_status(),
         }
     }
 

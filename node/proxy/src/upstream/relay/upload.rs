@@ -1,20 +1,23 @@
 //! How far the body of an HTTP request has got. hyper sends it in a task of its own, and does not tell.
 
+use super::request_cut_off;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame};
+use p2p_runtime::error::{Fault, Reason};
 use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
 };
 use tokio::sync::SetOnce;
-use tonic::{Status, body::Body};
+use tonic::{Code, Status, body::Body};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) enum UploadEnd {
     Complete,
-    /// The body has failed. hyper then closes the connection, which must not count against the server.
-    ClientAborted,
+    /// The body was cut or refused, and the call ends with this status. hyper then closes the connection, which must not count
+    /// against the server.
+    Failed(Status),
     ServerClosed,
 }
 
@@ -33,14 +36,13 @@ impl Upload {
         Self(Some(end))
     }
 
-    pub(super) fn end(&self) -> Option<UploadEnd> {
-        self.0.as_ref().map_or(Some(UploadEnd::Complete), |end| end.get().copied())
+    pub(super) fn end(&self) -> Option<&UploadEnd> {
+        self.0.as_ref().map_or(Some(&UploadEnd::Complete), |end| end.get())
     }
 
-    pub(super) async fn ended(&self) -> UploadEnd {
-        match &self.0 {
-            Some(end) => *end.wait().await,
-            None => UploadEnd::Complete,
+    pub(super) async fn ended(&self) {
+        if let Some(end) = &self.0 {
+            end.wait().await;
         }
     }
 }
@@ -67,7 +69,10 @@ impl HttpBody for Watched {
                 (self.remaining == Some(0)).then_some(UploadEnd::Complete)
             }
             Some(Ok(None)) | None => Some(UploadEnd::Complete),
-            Some(Err(_)) => Some(UploadEnd::ClientAborted),
+            Some(Err(status)) if status.code() == Code::InvalidArgument => {
+                Some(UploadEnd::Failed(Fault::new(Reason::InvalidArgument, status.message()).to_status()))
+            }
+            Some(Err(_)) => Some(UploadEnd::Failed(request_cut_off())),
         };
         if let Some(end) = end {
             self.end.set(end).ok();
