@@ -10,8 +10,8 @@ use p2p_core::{
     },
 };
 use p2p_proto::v1::{
-    Finding, GetNodeStatsRequest, MemberState, ServiceInfo, ServiceProvider, ServiceState, Stats, StatsRow,
-    insight_service_client::InsightServiceClient,
+    Finding, GetNodeStatsRequest, MemberState, NodeInfo, ServiceInfo, ServiceProvider, ServiceState, Stats,
+    StatsRow, insight_service_client::InsightServiceClient,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,6 +41,21 @@ fn unix_seconds() -> i64 {
     p2p_proto::Timestamp::from(SystemTime::now()).seconds
 }
 
+/// The members, whose services count as serving while they get calls as a last resort.
+fn members_as_routed(parts: &Parts) -> Vec<NodeInfo> {
+    let view = parts.gossip.view().borrow().clone();
+    let mut members = cluster::members(parts);
+    for member in members.iter_mut().filter(|it| !it.service_states.is_empty()) {
+        let Some(known) = member.node_id.parse::<NodeId>().ok().and_then(|it| view.members.get(&it)) else {
+            continue;
+        };
+        for (name, _) in known.records.services.iter().filter(|(_, record)| record.unresponsive) {
+            member.service_states.remove(name.as_str());
+        }
+    }
+    members
+}
+
 /// What this node finds wrong with an instance, apart from the results of calls.
 fn problem(
     parts: &Parts,
@@ -55,7 +70,7 @@ fn problem(
     let is_sole = || service.providers.iter().filter(|other| other.node_id == provider.node_id).count() == 1;
     let has_provider = || {
         service.state() == ServiceState::Serving
-            || findings::has_provider(&cluster::members(parts), &service.name, unix_seconds())
+            || findings::has_provider(&members_as_routed(parts), &service.name, unix_seconds())
     };
     match own {
         Some(upstream) if (upstream.standby || upstream.starting) && has_provider() => None,
@@ -152,7 +167,7 @@ pub(crate) async fn of_cluster(parts: &Parts) -> Stats {
     let mut gathered = Gathered { table, admitted: BTreeSet::new(), reported: Vec::new() };
     let own = of_node(parts);
     gathered.add(&parts.facts.node, &own);
-    let nodes = cluster::members(parts);
+    let nodes = members_as_routed(parts);
     for member in nodes.iter().filter(|it| !it.evicted && it.node_id != parts.facts.node.as_str()) {
         match member.state() {
             MemberState::Alive | MemberState::Suspect => asked.extend(member.node_id.parse().ok()),

@@ -22,7 +22,7 @@ fn is_instance(row: &StatsRow) -> bool {
     row.by == "instance" && row.name != NOWHERE
 }
 
-/// The failing services, troubled instances and slow callers in judged `rows`.
+/// The failing services and troubled instances in judged `rows`.
 pub fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> {
     let gone: BTreeSet<_> =
         members.iter().filter(|it| !is_running(it)).map(|it| it.node_id.as_str()).collect();
@@ -36,7 +36,6 @@ pub fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> {
             let kind = match (row.by.as_str(), row.problem.as_str()) {
                 // Its problem may be only that of an instance which callers no longer reach.
                 ("service", FAILING) if Context::of(rows).failure(row).is_some() => Kind::ServiceFailing,
-                ("caller", SLOW) => Kind::CallerSlow,
                 _ if !is_instance(row) || !is_in_use(row) => continue,
                 (_, FAILING) => Kind::InstanceFailing,
                 (_, OVERLOADED) => Kind::InstanceOverloaded,
@@ -55,11 +54,7 @@ fn finding(kind: Kind, row: &StatsRow) -> Finding {
     let service = quoted(&row.service);
     let subject = if kind == Kind::ServiceFailing { "it".to_owned() } else { format!("the {by} {name}") };
     let dimension = if kind == Kind::ServiceFailing { "method" } else { by };
-    let filter = match (kind == Kind::CallerSlow, problem == SLOW) {
-        (true, _) => format!("--caller {}", quoted(name)),
-        (false, true) => "--slower-than 400ms".to_owned(),
-        (false, false) => "--errors".to_owned(),
-    };
+    let filter = if problem == SLOW { "--slower-than 400ms" } else { "--errors" };
     let matters = match problem.as_str() {
         SLOW => "these calls take far longer than the same ones beside them",
         EJECTED | OVERLOADED => "its calls go to other instances, and may fail if there are none",

@@ -93,17 +93,12 @@ pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<F
             continue;
         }
         let fix = format!(
-            "start its process or host, or give a busy server more workers; if it is retired, `p2pctl services deregister {}` there, \
+            "start its process or host; if it is retired, `p2pctl services deregister {}` there, \
              or `p2pctl cluster forget` a host that is gone",
             quoted(service)
         );
         let what = format!("it has no provider: {}", reasons.join(", "));
-        findings.push(Kind::NoProvider.of_service(
-            service,
-            what,
-            "its calls fail, or wait if the check only times out",
-            fix,
-        ));
+        findings.push(Kind::NoProvider.of_service(service, what, "its calls fail", fix));
     }
     findings
 }

@@ -42,7 +42,7 @@ pub enum Kind {
     InstanceEjected,
     /// An instance is far slower than another.
     InstanceSlow,
-    /// A caller's calls are far slower than another's.
+    /// Reported only by nodes before 0.5.0: a caller's calls are far slower than another's, as those of an idle long poller are.
     CallerSlow,
     /// A member is down, and has neither left nor been evicted.
     NodeDown,
@@ -161,7 +161,7 @@ fn one_per_cause(mut findings: Vec<Finding>) -> Vec<Finding> {
     findings.dedup_by(|next, first| {
         let is_absorbed = next.service == first.service
             && first.severity == "critical"
-            && !matches!(Kind::named(&next.check), Some(Kind::InstanceSlow | Kind::CallerSlow));
+            && Kind::named(&next.check) != Some(Kind::InstanceSlow);
         if is_absorbed && next.severity != "critical" && first.what.len() + next.what.len() < TEXT_MAX {
             first.what = format!("{}; {}", first.what, next.what);
             if Kind::named(&first.check) == Some(Kind::ServiceFailing) {

@@ -83,14 +83,10 @@ proptest! {
     fn slowness_is_found_while_it_lasts_and_cleared_within_20_seconds(
         before in 1..90_u64,
         during in 3..90_u64,
-        (late, kind) in select(&[
-            (["Get", "w2", "web", LATE], "instance_slow"),
-            (["Get", "w1", "batch", LATE], "caller_slow"),
-            (["Get", "w2", "batch", LATE], "caller_slow"),
-        ][..]),
     ) {
+        let late = ["Get", "w2", "web", LATE];
         let phases: [(u64, &[Call]); 3] = [(before, &[SERVED]), (during, &[SERVED, SERVED, late]), (20, &[SERVED])];
-        prop_assert_eq!(kinds(&[], &rows(&phases[..2]), 0), [kind]);
+        prop_assert_eq!(kinds(&[], &rows(&phases[..2]), 0), ["instance_slow"]);
         prop_assert_eq!(kinds(&[], &rows(&phases), 0), NONE);
     }
 }
@@ -102,6 +98,8 @@ fn what_a_caller_does_by_itself_is_no_finding() {
         ["Gte", "w1", "stray", "UNIMPLEMENTED"],
         ["Get", "w1", "stray", "CANCELLED"],
         ["Get", "w1", "stray", "NOT_FOUND"],
+        ["Get", "w1", "poller", LATE],
+        ["Get", "w2", "poller", LATE],
     ] {
         assert_eq!(kinds(&[], &rows(&[(30, &[SERVED, stray, stray])]), 0), NONE, "{stray:?}");
     }
