@@ -147,6 +147,7 @@ def test_requests_wait_for_the_only_worker_while_its_check_times_out(pair, stack
     port = pair.offer("api", serve(stack, HTTPServer, Worker), "http", "--health-url=/", "--health-interval=1s")
     is_free.clear()
     pair.awaits("api", "not_serving")
+    assert [it["check"] for it in stats(pair)["findings"]] == ["instance_failing"]
     response = ThreadPoolExecutor().submit(urlopen, f"http://127.0.0.1:{port}/")
     wait_for(lambda: response.done() or any(it["in_flight"] for it in stats(pair)["rows"]), "the request", pause=0.5)
     is_free.set()

@@ -8,6 +8,8 @@ use std::time::Duration;
 const MISSES_TO_AVOID: u32 = 2;
 /// The same for ending open streams.
 const MISSES_TO_FENCE: u32 = 3;
+/// Consecutive checks that have not passed, after which that is no longer put down to chance. haproxy's `fall` is the same.
+const FAILURES_TO_REFUSE: u32 = 3;
 
 /// The outcome of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +57,8 @@ pub struct Health {
     misses: u32,
     /// The time from the first of them to the last.
     silence: Duration,
+    /// How many more checks may fail by chance. Only a check that passes gives any.
+    allowance: u32,
 }
 
 impl Health {
@@ -63,8 +67,18 @@ impl Health {
         self.state
     }
 
+    /// Whether the process has passed a check, and what came since may be chance, such as a dead connection in its pool.
+    pub fn may_be_transient(&self) -> bool {
+        self.allowance > 0
+    }
+
     /// Records a check that ended `elapsed` after the previous one.
     pub fn record(&mut self, check: Check, elapsed: Duration, rules: Rules) {
+        self.allowance = match check {
+            Check::Passed => FAILURES_TO_REFUSE,
+            Check::Failed | Check::NoResult => self.allowance.saturating_sub(1),
+            Check::Unavailable => 0,
+        };
         self.misses = if check == Check::NoResult { self.misses.saturating_add(1) } else { 0 };
         self.silence = if self.misses > 1 { self.silence.saturating_add(elapsed) } else { Duration::ZERO };
         // Failures bring checks forward, which must not shorten the time that open streams get.
@@ -117,6 +131,8 @@ mod tests {
                     .any(|run| run.len() >= 3 && run[1..].iter().map(|it| it.1).sum::<u64>() >= 10);
                 prop_assert_eq!(health.state() == State::Up, only_missed && since.len() < 2);
                 prop_assert_eq!(health.state() == State::Silent, only_missed && since.len() >= 2 && !fences);
+                let is_transient = passed.is_some() && since.len() < 3 && since.iter().all(|it| it.0 != Check::Unavailable);
+                prop_assert_eq!(health.may_be_transient(), is_transient);
                 prop_assert_eq!(health.state() == State::Fenced, fences && (failed || lost));
             }
         }

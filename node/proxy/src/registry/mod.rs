@@ -153,6 +153,7 @@ impl Registry {
             offer,
             state,
             unresponsive: false,
+            not_serving: Default::default(),
             ejection: None,
             coverage: Coverage::Listed,
             endpoint,

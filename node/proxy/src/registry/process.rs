@@ -11,7 +11,11 @@ use p2p_core::{
 };
 use p2p_proto::v1::{Coverage, ServiceRecord, ServiceState};
 use p2p_schema::Schema;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 /// The timeouts of a service. `None` leaves the node's setting in force, zero is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,11 +91,14 @@ impl Offer {
 }
 
 /// A process in its current state.
+#[derive(Clone)]
 pub(crate) struct Process {
     pub(crate) offer: Offer,
     pub(crate) state: ServiceState,
     /// Whether it is busy or hangs, and gets calls only as a last resort.
     pub(crate) unresponsive: bool,
+    /// The services of its pattern that get no calls, whatever its state.
+    pub(crate) not_serving: BTreeSet<ServiceName>,
     /// Why its endpoint is ejected.
     pub(crate) ejection: Option<Ejection>,
     pub(crate) coverage: Coverage,
@@ -106,6 +113,20 @@ impl std::fmt::Debug for Process {
 }
 
 impl Process {
+    /// The process as it appears under `name`. A service of a pattern may have a state of its own, or lack its schema.
+    fn under(self: &Arc<Self>, name: &ServiceName) -> Arc<Self> {
+        let mut process = self.clone();
+        if self.is_serving() && self.not_serving.contains(name) {
+            let process = Arc::make_mut(&mut process);
+            process.state = ServiceState::NotServing;
+            process.unresponsive = false;
+        }
+        if self.offer.service(name.as_str()).is_some_and(|service| service.methods.is_empty()) {
+            Arc::make_mut(&mut process).coverage = Coverage::All;
+        }
+        process
+    }
+
     pub(super) fn is_serving(&self) -> bool {
         self.unresponsive || self.state == ServiceState::Serving
     }
@@ -127,7 +148,7 @@ pub(super) fn combine(processes: &[Arc<Process>]) -> LocalServices {
     let mut by_name = BTreeMap::<&ServiceName, Vec<Arc<Process>>>::new();
     for process in processes {
         for name in process.offer.names() {
-            by_name.entry(name).or_default().push(process.clone());
+            by_name.entry(name).or_default().push(process.under(name));
         }
     }
     by_name.into_iter().map(|(name, processes)| (name.clone(), service(name, processes))).collect()

@@ -167,9 +167,9 @@ impl Table {
                 providers.remote.extend(endpoint.map(|endpoint| (coverage, protocol, endpoint.clone())));
             }
         }
-        // A process with a schema is in its pattern, and in each service that it describes.
+        // A process with a schema is in each service that it describes, which comes first, and again in its pattern.
         providers.processes.sort_by_key(|process| &process.offer.instance);
-        providers.processes.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        providers.processes.dedup_by(|one, other| Arc::ptr_eq(&one.endpoint, &other.endpoint));
         providers
     }
 }

@@ -125,7 +125,7 @@ impl Upstreams {
         registered: bool,
     ) -> Result<FirstLook, Problem> {
         self.granted(id, settings, registered)?;
-        let learned = learn(&id.name, settings, channel).await?;
+        let learned = self.within_bounds(id, settings, learn(&id.name, settings, channel).await?);
         self.fits(&self.services(), &[offer(id, settings, Some(&learned))])?;
         Ok((learned, health::check(&id.name, settings, channel).await))
     }

@@ -199,6 +199,11 @@ impl Settings {
         self.health_url.is_some() && (self.standby || self.protocol != Protocol::Http)
     }
 
+    /// Whether its schema comes from reflection.
+    pub(super) fn is_reflected(&self) -> bool {
+        self.protocol().is_grpc() && self.reflection && self.descriptors.is_none()
+    }
+
     /// Its address as users write it.
     pub(super) fn target(&self) -> UpstreamTarget {
         UpstreamTarget { address: self.address.clone(), tcp: self.protocol == Protocol::Tcp }

@@ -4,7 +4,10 @@
 //! descriptors from other nodes (`schema/descriptors.rs`). The limits here are lower, because every node must accept what this
 //! one publishes.
 
-use super::problem::Problem;
+use super::{
+    imports::{self, File},
+    problem::Problem,
+};
 use bytes::Bytes;
 use p2p_core::{
     ServiceName,
@@ -33,7 +36,7 @@ pub(super) const METHOD_BYTES: usize = 16;
 /// Files by name, each with its original bytes, within the limits.
 #[derive(Debug, Default)]
 pub(super) struct Files {
-    files: BTreeMap<String, (FileDescriptorProto, Bytes)>,
+    files: BTreeMap<String, File>,
     bytes: usize,
     elements: usize,
 }
@@ -65,17 +68,35 @@ impl Files {
                 "more than {MAX_ELEMENTS} messages, fields, enum values and methods"
             )));
         }
-        self.files.entry(file.name().to_owned()).or_insert((file, encoded));
-        if self.files.len() > MAX_FILES {
+        if self.files.len() == MAX_FILES && !self.contains(file.name()) {
             return Err(Problem::Bounds(format!("more than {MAX_FILES} files")));
         }
+        self.files.entry(file.name().to_owned()).or_insert((file, encoded));
         Ok(())
+    }
+
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.files.contains_key(name)
     }
 
     /// An import that is still missing.
     pub(super) fn missing(&self) -> Option<&str> {
         let imports = self.files.values().flat_map(|(file, _)| &file.dependency);
         imports.map(String::as_str).find(|name| !self.files.contains_key(*name))
+    }
+
+    /// The schema of files from reflection, whose imports may need repair.
+    pub(super) fn reflected_schema(&self) -> Result<Schema, Problem> {
+        self.schema().or_else(|problem| self.with_imports().and_then(|it| it.schema()).map_err(|_| problem))
+    }
+
+    fn with_imports(&self) -> Result<Self, Problem> {
+        let mut files = Self::default();
+        imports::declare(self.files.values()).into_iter().try_for_each(|file| files.add(file))?;
+        while let Some(file) = files.missing().and_then(imports::well_known) {
+            files.add(file)?;
+        }
+        Ok(files)
     }
 
     /// The schema that they make.
@@ -168,6 +189,36 @@ mod tests {
         // The encoded set can be read back as a descriptor file.
         let again = Files::of_set(first.encoded()).expect("reads").schema();
         assert_eq!(again.expect("fine").digest(), first.digest());
+    }
+
+    #[test]
+    fn reflected_files_get_the_imports_that_they_use_but_do_not_declare() {
+        let message = |name: &str, types: &[&str]| DescriptorProto {
+            name: Some(name.to_owned()),
+            field: Vec::from_iter(types.iter().zip(1..).map(|(name, number)| {
+                prost_types::FieldDescriptorProto {
+                    name: Some(format!("f{number}")),
+                    number: Some(number),
+                    type_name: Some((*name).to_owned()),
+                    ..Default::default()
+                }
+            })),
+            ..DescriptorProto::default()
+        };
+        let package = |name: &str, message| FileDescriptorProto {
+            package: Some(name.to_owned()),
+            message_type: vec![message],
+            ..file(&format!("{name}.proto"), &[], &[])
+        };
+        let all = files(&[
+            FileDescriptorProto { message_type: vec![message("M", &["common.Money"])], ..service(1) },
+            package("t.common", message("Money", &["google.protobuf.Timestamp"])),
+            package("google.protobuf", message("Timestamp", &[])),
+        ]);
+        assert!(all.schema().is_err());
+        let schema = all.reflected_schema().unwrap();
+        let timestamp = schema.pool().get_message_by_name("google.protobuf.Timestamp").unwrap();
+        assert_eq!(timestamp.parent_file().name(), "google/protobuf/timestamp.proto");
     }
 
     #[test]

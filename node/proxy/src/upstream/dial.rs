@@ -295,8 +295,8 @@ async fn half_open(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     #[cfg(target_os = "linux")]
     {
-        rustix::net::sockopt::set_tcp_quickack(&socket, false)?;
-        rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?;
+        rustix::net::sockopt::set_tcp_quickack(&socket, false).ok();
+        rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).ok();
     }
     socket.connect(address).await
 }

@@ -16,8 +16,11 @@ use p2p_proto::health::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 use p2p_transport::liveness::beside;
-use std::{future::pending, time::Duration};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use std::{collections::BTreeSet, future::pending, time::Duration};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
+    time::{Instant, timeout_at},
+};
 use tonic::{Code, codec::CompressionEncoding};
 
 /// Timeout of a health check.
@@ -34,6 +37,9 @@ pub(super) struct Failure {
     /// Whether no response came. Only that uses up a lease.
     pub(super) silent: bool,
     pub(super) check: Check,
+    /// Whether the server may have declined on purpose, as with NOT_SERVING, Patroni's 503 or Vault's 429. A 404 suggests a
+    /// wrong URL, and a 500 a fault.
+    pub(super) has_declined: bool,
 }
 
 impl From<Problem> for Failure {
@@ -60,7 +66,7 @@ impl From<Problem> for Failure {
         } else {
             Check::NoResult
         };
-        Self { problem, silent, check }
+        Self { problem, silent, check, has_declined: false }
     }
 }
 
@@ -98,14 +104,36 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
     tokio::time::timeout(CHECK_TIMEOUT, asked).await.unwrap_or_else(timeout)
 }
 
-/// Whether a server may have declined on purpose, as Patroni does with 503 and Vault with 429. A 404 suggests a wrong URL, and a
-/// 500 a fault.
-pub(super) fn has_declined(problem: &Problem) -> bool {
-    let Problem::Unhealthy(response) = problem else { return false };
-    response == ServingStatus::NotServing.as_str_name()
-        || response
-            .strip_prefix("HTTP ")
-            .is_some_and(|status| !matches!(status.get(..3), Some("404" | "500")))
+/// Those of the `services` of a pattern that say NOT_SERVING. One that does not respond stays as it was `before`.
+pub(super) async fn not_serving(
+    services: impl Iterator<Item = &ServiceName>,
+    before: &BTreeSet<ServiceName>,
+    settings: &Settings,
+    channel: &Channel,
+) -> BTreeSet<ServiceName> {
+    let mut found = BTreeSet::new();
+    if settings.health_url.is_some() || !matches!(settings.health, HealthCheck::Grpc | HealthCheck::Auto) {
+        return found;
+    }
+    let deadline = Instant::now() + CHECK_TIMEOUT;
+    // In turn, so that the checks take at most one worker.
+    for name in services {
+        let has_declined =
+            match timeout_at(deadline, ask_for(settings.own_name(name).as_str(), channel)).await {
+                Ok(Ok(Ok(()))) => false,
+                Ok(Ok(Err(failure))) if !failure.silent => failure.has_declined,
+                Ok(Err(status)) if status.code() == Code::Unimplemented => break,
+                Ok(Err(status)) if status.code() == Code::NotFound => false,
+                Ok(Ok(Err(_)) | Err(_)) | Err(_) => before.contains(name),
+            };
+        found.extend(has_declined.then(|| name.clone()));
+    }
+    found
+}
+
+/// The problem of a server that responds with NOT_SERVING, or another `status` but SERVING.
+pub(super) fn reported(status: ServingStatus) -> Problem {
+    Problem::Unhealthy(status.as_str_name().to_owned())
 }
 
 /// Any 2xx passes.
@@ -114,6 +142,7 @@ async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> R
         problem: Problem::Unhealthy(format!("nothing at {}: {}", url.redacted(), short(&error.to_string()))),
         silent: true,
         check: Check::NoResult,
+        has_declined: false,
     };
     let is_own_port = url.is_relative()
         || matches!(process, UpstreamAddress::Tcp(own) if own.address == url.server.address);
@@ -137,7 +166,8 @@ async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> R
         if status.is_success() {
             Ok(())
         } else {
-            Err(Problem::Unhealthy(format!("HTTP {} at {}", status.as_u16(), url.redacted())).into())
+            let problem = Problem::Unhealthy(format!("HTTP {} at {}", status.as_u16(), url.redacted()));
+            Err(Failure { has_declined: !matches!(status.as_u16(), 404 | 500), ..problem.into() })
         }
     };
     let drive = async {
@@ -196,8 +226,9 @@ async fn ask_for(service: &str, channel: &Channel) -> Result<Result<(), Failure>
     match client.check(request).await {
         Ok(answer) => {
             let status = answer.into_inner().status();
-            let serving = status == ServingStatus::Serving;
-            Ok(if serving { Ok(()) } else { Err(Problem::Unhealthy(status.as_str_name().to_owned()).into()) })
+            let failure =
+                || Failure { has_declined: status == ServingStatus::NotServing, ..reported(status).into() };
+            Ok(if status == ServingStatus::Serving { Ok(()) } else { Err(failure()) })
         }
         Err(status) => match broken(&status) {
             Some(problem) => Ok(Err(problem.into())),

@@ -11,7 +11,7 @@ use crate::{
 };
 use p2p_config::service::HealthUrl;
 use p2p_core::{
-    ServiceName,
+    Protocol, ServiceName,
     balancer::Condition,
     grant::Grant,
     instance::{Check, Health, Rules, State},
@@ -19,11 +19,12 @@ use p2p_core::{
 use p2p_identity::IdentityStore;
 use p2p_proto::{
     Timestamp,
+    health::health_check_response::ServingStatus,
     v1::{Coverage, ServiceState, UpstreamInfo},
 };
 use p2p_runtime::telemetry::{Metrics, trace::Tracer};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -61,6 +62,10 @@ pub(super) struct Hosted {
     pub(super) checked: Option<Instant>,
     /// Why it is not healthy; `None` if it is.
     pub(super) problem: Option<Problem>,
+    /// Whether that problem is a response which may be on purpose.
+    has_declined: bool,
+    /// The services of its pattern that say NOT_SERVING, while the process serves.
+    pub(super) not_serving: BTreeSet<ServiceName>,
     /// When its lease began to run.
     pub(super) renewed: (Instant, SystemTime),
     /// Whether its last check got no response.
@@ -105,6 +110,8 @@ impl Hosted {
             starting_since: None,
             checked: None,
             problem: Some(Problem::Starting),
+            has_declined: false,
+            not_serving: BTreeSet::new(),
             renewed: (Instant::now(), SystemTime::now()),
             silent: false,
             shown: None,
@@ -142,10 +149,14 @@ impl Hosted {
         self.health.record(check, self.checked.map_or(Duration::ZERO, |at| at.elapsed()), rules);
         self.checked = Some(Instant::now());
         self.starting_since.take_if(|_| check == Check::Passed);
-        match result.err().filter(|_| self.health.state() != State::Up).map(|failure| failure.problem) {
+        match result.err().filter(|_| self.health.state() != State::Up) {
             // The negative response still explains its state.
-            Some(Problem::Timeout(_)) if matches!(self.problem, Some(Problem::Unhealthy(_))) => {}
-            problem => self.problem = problem,
+            Some(Failure { problem: Problem::Timeout(_), .. })
+                if matches!(self.problem, Some(Problem::Unhealthy(_))) => {}
+            failure => {
+                self.has_declined = failure.as_ref().is_some_and(|it| it.has_declined);
+                self.problem = failure.map(|it| it.problem);
+            }
         }
         self.upstream.metrics.set_healthy(self.problem.is_none());
     }
@@ -163,6 +174,8 @@ impl Hosted {
             self.starting_since = before.starting_since;
             self.checked = before.checked;
             self.problem.clone_from(&before.problem);
+            self.has_declined = before.has_declined;
+            self.not_serving.clone_from(&before.not_serving);
         }
     }
 
@@ -171,28 +184,52 @@ impl Hosted {
         self.health = Health::default();
         self.starting_since = Some(Instant::now());
         self.problem = Some(Problem::Starting);
+        self.has_declined = false;
         // The old process may still respond on these connections. Calls in flight finish.
         super::channel::reconnect(&self.upstream.channel);
     }
 
-    /// Whether only timeouts speak against the process. They may mean that it is busy, so it remains a last resort.
-    fn is_unresponsive(&self) -> bool {
-        let timed_out = match self.health.state() {
+    /// Whether it gets the calls that no other instance can take: timeouts may mean that it is busy, and a check or two may
+    /// fail by chance.
+    fn is_last_resort(&self) -> bool {
+        let settings = &self.upstream.settings;
+        let is_in_doubt = match self.health.state() {
             State::Up => *self.upstream.channel.connector().silence().borrow() > 0,
-            State::Silent => matches!(self.problem, Some(Problem::Timeout(_))),
-            State::Unchecked | State::Down | State::Fenced => false,
+            State::Silent if matches!(self.problem, Some(Problem::Timeout(_))) => true,
+            State::Silent | State::Down => {
+                // NOT_SERVING is no accident, unlike an HTTP status.
+                let tolerates = settings.protocol() == Protocol::Http
+                    || (settings.protocol().is_grpc() && !self.has_declined);
+                tolerates
+                    && self.health.may_be_transient()
+                    && !settings.standby
+                    && !settings.is_fenced_by_check()
+            }
+            State::Unchecked | State::Fenced => false,
         };
-        timed_out && self.asked == ServiceState::Serving && self.learned.is_some()
+        is_in_doubt && self.asked == ServiceState::Serving && self.learned.is_some()
     }
 
     /// Whether it fails its check on purpose. Broken web servers respond with 503, too, so only the operator can say that of them.
     pub(super) fn is_standby(&self) -> bool {
         let settings = &self.upstream.settings;
-        (settings.standby || settings.protocol() == p2p_core::Protocol::Tcp) && self.has_declined()
+        (settings.standby || settings.protocol() == Protocol::Tcp) && self.has_declined
     }
 
-    fn has_declined(&self) -> bool {
-        self.problem.as_ref().is_some_and(super::health::has_declined)
+    /// [`Self::info`] for one of the services that it provides.
+    fn info_of(&self, service: &ServiceName) -> UpstreamInfo {
+        let info = self.info();
+        if !info.healthy || !self.not_serving.contains(service) {
+            return info;
+        }
+        let problem = super::health::reported(ServingStatus::NotServing).to_string();
+        UpstreamInfo {
+            healthy: false,
+            problem,
+            declines: true,
+            standby: self.upstream.settings.standby,
+            ..info
+        }
     }
 
     pub(super) fn info(&self) -> UpstreamInfo {
@@ -217,7 +254,7 @@ impl Hosted {
             lease_renewed: expires.is_some() && !self.silent,
             checked: self.checked.is_some(),
             standby: self.is_standby(),
-            declines: self.has_declined(),
+            declines: self.has_declined,
             starting: self.starting_since.is_some_and(|since| since.elapsed() < START_GRACE),
         }
     }
@@ -297,7 +334,7 @@ impl Upstreams {
         let mut all = Vec::new();
         for (id, hosted) in self.services().iter() {
             let offer = offer(id, &hosted.upstream.settings, hosted.learned.as_ref());
-            all.extend(offer.names().map(|name| (name.clone(), hosted.info())));
+            all.extend(offer.names().map(|name| (name.clone(), hosted.info_of(name))));
         }
         all
     }
@@ -388,17 +425,18 @@ impl Upstreams {
     /// Renews the entry of an upstream for the registry. Returns whether it has changed.
     fn update(&self, services: &mut Hosting, id: &UpstreamId) -> bool {
         let Some(hosted) = services.get(id) else { return false };
-        let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_unresponsive());
+        let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_last_resort());
         let is_barred = hosted.problem.is_some() && upstream.settings.health_url.is_some() && !unresponsive;
         upstream.traffic.barred.store(is_barred, Ordering::SeqCst);
         // An HTTP server fails its check in order to finish its requests before it stops.
-        let ends_streams = upstream.protocol() != p2p_core::Protocol::Http;
+        let ends_streams = upstream.protocol() != Protocol::Http;
         upstream.traffic.set_fenced(ends_streams && hosted.health.state() == State::Fenced);
         let is_current = |shown: &Arc<Process>| {
             let same_schema =
                 hosted.learned.as_ref().is_none_or(|it| Arc::ptr_eq(&it.services, &shown.offer.described));
             (shown.state, shown.unresponsive) == (state, unresponsive)
                 && same_schema
+                && shown.not_serving == hosted.not_serving
                 && shown.ejection == shown.endpoint.ejection()
         };
         if hosted.shown.as_ref().is_some_and(is_current) {
@@ -422,6 +460,7 @@ impl Upstreams {
             offer,
             state,
             unresponsive,
+            not_serving: hosted.not_serving.clone(),
             ejection: endpoint.ejection(),
             coverage,
             endpoint,
@@ -473,6 +512,16 @@ impl Upstreams {
         Err(Problem::NotGranted(format!(
             "{remote} is not on this host; set register_remote_upstreams: true in the configuration of this node to allow that"
         )))
+    }
+
+    /// `learned`, or else no schema, if the records of this node have no room for what reflection has delivered.
+    pub(super) fn within_bounds(&self, id: &UpstreamId, settings: &Settings, learned: Learned) -> Learned {
+        match self.fits(&self.services(), &[offer(id, settings, Some(&learned))]) {
+            Err(problem @ Problem::Bounds(_)) if settings.is_reflected() => {
+                Learned { services: Arc::default(), failure: Some(problem), ..learned }
+            }
+            Ok(()) | Err(_) => learned,
+        }
     }
 
     /// Whether `offers` can be published together with the other `services`.

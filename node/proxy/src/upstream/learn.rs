@@ -1,38 +1,41 @@
-//! Discovery of an upstream's services and methods: from the descriptors in its settings, or by gRPC reflection, v1 with a
-//! fallback to v1alpha. Without either, it is served without a schema.
+//! Discovery of an upstream's services and methods, from the descriptors in its settings or by reflection.
+//!
+//! A schema that reflection cannot deliver is no schema, and the upstream serves without one. Only reflection that shows the
+//! upstream to be another server refuses it.
 
 use super::{
     Settings,
     channel::Channel,
-    descriptors::{self, Files, MAX_BYTES},
-    health::{broken, short},
+    descriptors::{self, Files},
+    health::short,
     problem::Problem,
+    reflection,
 };
 use crate::registry::Described;
 use p2p_config::service::MAX_SERVICES;
 use p2p_core::{MethodPath, ServiceName, method::MethodInfo, suggest};
 use p2p_schema::Schema;
-use std::{
-    collections::BTreeSet,
-    sync::Arc,
-    time::{Duration, Instant},
-};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, codec::CompressionEncoding};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-/// Timeout for all reflection requests about one service together.
-const LEARN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of service names considered for a hint.
 const LISTED_MAX: usize = 64;
 
 /// What is known of an upstream's schema.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Learned {
     /// Empty if it has none.
     pub(super) services: Arc<[Described]>,
     /// When the connection used for this was opened. Another process may answer over a later connection.
     pub(super) asked: Option<Instant>,
+    /// Why reflection has not delivered the schema, or not all of it.
+    pub(super) failure: Option<Problem>,
+}
+
+impl Learned {
+    /// Whether the process was too busy to respond, so that it is worth asking again.
+    pub(super) fn is_provisional(&self) -> bool {
+        self.failure.as_ref().is_some_and(|problem| !problem.is_certain())
+    }
 }
 
 /// Discovers the methods of the services that `name` stands for.
@@ -41,6 +44,7 @@ pub(super) async fn learn(
     settings: &Settings,
     channel: &Channel,
 ) -> Result<Learned, Problem> {
+    let mut failure = None;
     let name = &settings.own_name(name);
     let services: Vec<Described> = match (settings.protocol().fixed_methods(), &settings.descriptors) {
         (Some(methods), _) => {
@@ -57,19 +61,24 @@ pub(super) async fn learn(
             vec![Described { name: name.clone(), schema: Arc::new(Schema::built_in(&[])), methods }]
         }
         (None, Some(encoded)) => {
-            let schema = build(Files::of_set(encoded)?).await?;
+            let schema = build(Files::of_set(encoded)?, Files::schema).await?;
             let names = included(name, services_in(&schema))?;
             names.into_iter().map(|name| described(name, schema.clone())).collect::<Result<_, _>>()?
         }
-        (None, None) if settings.reflection => match reflect_all(name, channel).await {
+        (None, None) if settings.reflection => match reflect_all(name, channel, &mut failure).await {
+            Ok(services) => services,
             Err(Problem::NoReflection) => Vec::new(),
-            reflected => reflected?,
+            Err(problem @ (Problem::Dial(_) | Problem::NoService { .. })) => return Err(problem),
+            Err(problem) => {
+                failure = Some(problem);
+                Vec::new()
+            }
         },
         (None, None) => Vec::new(),
     };
     let services =
         services.into_iter().map(|service| in_namespace(service, settings)).collect::<Result<_, _>>()?;
-    Ok(Learned { services, asked: channel.oldest() })
+    Ok(Learned { services, asked: channel.oldest(), failure })
 }
 
 fn in_namespace(mut service: Described, settings: &Settings) -> Result<Described, Problem> {
@@ -84,46 +93,67 @@ fn in_namespace(mut service: Described, settings: &Settings) -> Result<Described
 /// The user services that the descriptors or the reflection of an upstream list; at least one.
 pub(super) async fn list(settings: &Settings, channel: &Channel) -> Result<Vec<ServiceName>, Problem> {
     let names = match &settings.descriptors {
-        Some(encoded) => services_in(&*build(Files::of_set(encoded)?).await?),
-        None => reflected_names(channel).await?,
+        Some(encoded) => services_in(&*build(Files::of_set(encoded)?, Files::schema).await?),
+        None => reflection::list(channel).await?,
     };
     bounded(user_services(&names).collect(), || "it lists no user services".to_owned())
 }
 
-async fn reflect_all(name: &ServiceName, channel: &Channel) -> Result<Vec<Described>, Problem> {
-    let names = match name.package_pattern() {
-        Some(_) => included(name, reflected_names(channel).await?)?,
+/// A service of a pattern that cannot be described keeps its name, and sets `failure`.
+async fn reflect_all(
+    wanted: &ServiceName,
+    channel: &Channel,
+    failure: &mut Option<Problem>,
+) -> Result<Vec<Described>, Problem> {
+    if wanted.package_pattern().is_none() {
         // Not every server lists all that it can describe.
-        None => vec![name.clone()],
-    };
+        let Some(service) = reflect(wanted, channel).await? else {
+            listed_for(wanted, channel).await?;
+            return Err(undescribed(wanted));
+        };
+        return Ok(vec![service]);
+    }
     let mut services = Vec::new();
-    for name in names {
-        let files = either_version(v1::reflect(&name, channel), v1alpha::reflect(&name, channel)).await?;
-        services.push(described(name, build(files).await?)?);
+    for name in listed_for(wanted, channel).await? {
+        match reflect(&name, channel).await.and_then(|found| found.ok_or_else(|| undescribed(&name))) {
+            Ok(service) => services.push(service),
+            Err(problem) if matches!(problem, Problem::Dial(_)) || !problem.is_certain() => {
+                return Err(problem);
+            }
+            Err(problem) => {
+                *failure = Some(problem);
+                services.push(Described {
+                    name,
+                    schema: Arc::new(Schema::built_in(&[])),
+                    methods: Vec::new(),
+                });
+            }
+        }
     }
     Ok(services)
 }
 
-async fn reflected_names(channel: &Channel) -> Result<Vec<String>, Problem> {
-    either_version(v1::list(channel), v1alpha::list(channel)).await
+async fn reflect(name: &ServiceName, channel: &Channel) -> Result<Option<Described>, Problem> {
+    let Some(files) = reflection::files(name, channel).await? else { return Ok(None) };
+    described(name.clone(), build(files, Files::reflected_schema).await?).map(Some)
 }
 
-async fn either_version<T>(
-    v1: impl Future<Output = Result<T, Problem>>,
-    v1alpha: impl Future<Output = Result<T, Problem>>,
-) -> Result<T, Problem> {
-    let asked = async {
-        match v1.await {
-            Err(Problem::NoReflection) => v1alpha.await,
-            reflected => reflected,
-        }
-    };
-    tokio::time::timeout(LEARN_TIMEOUT, asked).await.unwrap_or(Err(Problem::Timeout("reflection requests")))
+/// The services that reflection lists for `wanted`; at least one. A list without user services shows no wrong server.
+async fn listed_for(wanted: &ServiceName, channel: &Channel) -> Result<Vec<ServiceName>, Problem> {
+    let names = reflection::list(channel).await?;
+    if user_services(&names).next().is_none() {
+        return Err(undescribed(wanted));
+    }
+    included(wanted, names)
+}
+
+fn undescribed(name: &ServiceName) -> Problem {
+    Problem::Reflection(format!("it does not describe {name}"))
 }
 
 /// Off the async threads, since there may be a megabyte of descriptors.
-async fn build(files: Files) -> Result<Arc<Schema>, Problem> {
-    let built = tokio::task::spawn_blocking(move || files.schema()).await;
+async fn build(files: Files, schema: fn(&Files) -> Result<Schema, Problem>) -> Result<Arc<Schema>, Problem> {
+    let built = tokio::task::spawn_blocking(move || schema(&files)).await;
     built.map_err(|_| Problem::Descriptors("reading them failed".to_owned()))?.map(Arc::new)
 }
 
@@ -147,7 +177,7 @@ fn included(wanted: &ServiceName, names: Vec<String>) -> Result<Vec<ServiceName>
 
 fn bounded(names: BTreeSet<ServiceName>, hint: impl FnOnce() -> String) -> Result<Vec<ServiceName>, Problem> {
     match names.len() {
-        0 => Err(unknown(hint())),
+        0 => Err(Problem::NoService { listed: hint() }),
         1..=MAX_SERVICES => Ok(names.into_iter().collect()),
         _ => Err(Problem::Bounds(format!("more than {MAX_SERVICES} services"))),
     }
@@ -165,148 +195,3 @@ fn listed(wanted: &ServiceName, names: &[String]) -> String {
         None => format!("it lists {}", short(&names.join(", "))),
     }
 }
-
-fn unknown(listed: String) -> Problem {
-    Problem::NoService { listed }
-}
-
-fn is_unknown(problem: &Problem) -> bool {
-    matches!(problem, Problem::NoService { .. })
-}
-
-macro_rules! reflection {
-    ($version:ident) => {
-        mod $version {
-            use super::*;
-            use tonic_reflection::pb::$version::{
-                ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
-                server_reflection_request::MessageRequest as Ask,
-                server_reflection_response::MessageResponse as Answer,
-            };
-
-            /// A reflection stream. Each question is sent after the previous one was answered.
-            struct Conversation {
-                asking: mpsc::Sender<ServerReflectionRequest>,
-                answers: tonic::Streaming<tonic_reflection::pb::$version::ServerReflectionResponse>,
-            }
-
-            impl Conversation {
-                async fn begin(channel: &Channel, first: Ask) -> Result<Self, Problem> {
-                    let connection = channel.get(()).await?;
-                    let (asking, questions) = mpsc::channel(1);
-                    let mut client = ServerReflectionClient::new(connection)
-                        .accept_compressed(CompressionEncoding::Gzip)
-                        .accept_compressed(CompressionEncoding::Deflate)
-                        .max_decoding_message_size(MAX_BYTES);
-                    // Some servers send even their headers only after the first question.
-                    if asking.send(question(first)).await.is_err() {
-                        return Err(Problem::Reflection("the stream ended".to_owned()));
-                    }
-                    let answers = client.server_reflection_info(ReceiverStream::new(questions)).await;
-                    let answers = answers.map_err(|status| failed(&status))?.into_inner();
-                    Ok(Self { asking, answers })
-                }
-
-                async fn ask(&mut self, ask: Ask) -> Result<Answer, Problem> {
-                    if self.asking.send(question(ask)).await.is_err() {
-                        return Err(Problem::Reflection("the stream ended early".to_owned()));
-                    }
-                    self.answer().await
-                }
-
-                async fn answer(&mut self) -> Result<Answer, Problem> {
-                    let answer = self.answers.message().await;
-                    let answer = answer.map_err(|status| failed(&status))?;
-                    let answer = answer.and_then(|answer| answer.message_response);
-                    answer.ok_or_else(|| Problem::Reflection("the stream ended without an answer".to_owned()))
-                }
-            }
-
-            fn question(ask: Ask) -> ServerReflectionRequest {
-                ServerReflectionRequest { host: String::new(), message_request: Some(ask) }
-            }
-
-            fn failed(status: &tonic::Status) -> Problem {
-                if let Some(problem) = broken(status) {
-                    return problem;
-                }
-                let code = status.code();
-                // The node has none of the service's own credentials.
-                if matches!(code, Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied) {
-                    Problem::NoReflection
-                } else if code == Code::NotFound {
-                    unknown(String::new())
-                } else if code == Code::OutOfRange {
-                    Problem::Bounds(format!("more than {MAX_BYTES} bytes"))
-                } else {
-                    let word = crate::registry::code_word(code);
-                    Problem::Reflection(format!("{word}: {}", short(status.message())))
-                }
-            }
-
-            fn add(files: &mut Files, answer: Answer, wanted: &str) -> Result<(), Problem> {
-                match answer {
-                    Answer::FileDescriptorResponse(found) => {
-                        found.file_descriptor_proto.into_iter().try_for_each(|file| files.add(file.into()))
-                    }
-                    Answer::ErrorResponse(error) => Err(Problem::Reflection(format!(
-                        "asked for {:?}: {}",
-                        short(wanted),
-                        short(&error.error_message)
-                    ))),
-                    Answer::AllExtensionNumbersResponse(_) | Answer::ListServicesResponse(_) => {
-                        Err(Problem::Reflection("the answer does not match the question".to_owned()))
-                    }
-                }
-            }
-
-            /// The services that the upstream lists.
-            pub(super) async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
-                let mut talk = Conversation::begin(channel, Ask::ListServices(String::new())).await?;
-                match talk.answer().await? {
-                    Answer::ListServicesResponse(list) => {
-                        Ok(list.service.into_iter().map(|service| service.name).collect())
-                    }
-                    Answer::FileDescriptorResponse(_)
-                    | Answer::AllExtensionNumbersResponse(_)
-                    | Answer::ErrorResponse(_) => Ok(Vec::new()),
-                }
-            }
-
-            pub(super) async fn reflect(service: &ServiceName, channel: &Channel) -> Result<Files, Problem> {
-                let begun = async {
-                    let first = Ask::FileContainingSymbol(service.to_string());
-                    let mut talk = Conversation::begin(channel, first).await?;
-                    let answer = talk.answer().await?;
-                    Ok((talk, answer))
-                };
-                let not_found = i32::from(Code::NotFound);
-                // Some servers answer with NOT_FOUND, others end the stream with it.
-                let (mut talk, answer) = match begun.await {
-                    Ok((_, Answer::ErrorResponse(error))) if error.error_code == not_found => {
-                        return Err(unknown(listed(service, &list(channel).await?)));
-                    }
-                    Err(problem) if is_unknown(&problem) => {
-                        return Err(unknown(listed(service, &list(channel).await?)));
-                    }
-                    begun => begun?,
-                };
-                let mut files = Files::default();
-                add(&mut files, answer, service.as_str())?;
-                while let Some(missing) = files.missing().map(str::to_owned) {
-                    let none = || Problem::Reflection(format!("it does not provide {:?}", short(&missing)));
-                    let answer = talk.ask(Ask::FileByFilename(missing.clone())).await;
-                    let answer = answer.map_err(|why| if is_unknown(&why) { none() } else { why })?;
-                    add(&mut files, answer, &missing)?;
-                    if files.missing() == Some(missing.as_str()) {
-                        return Err(none());
-                    }
-                }
-                Ok(files)
-            }
-        }
-    };
-}
-
-reflection!(v1);
-reflection!(v1alpha);

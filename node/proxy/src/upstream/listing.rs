@@ -5,6 +5,7 @@
 use super::{Definition, Settings, channel, hosted::Upstreams, learn::list, problem::Problem};
 use p2p_core::ServiceName;
 use p2p_runtime::error::Fault;
+use p2p_transport::lock;
 use std::{
     sync::{Arc, PoisonError},
     time::Duration,
@@ -59,11 +60,13 @@ impl Upstreams {
             if this.stored().listed.get(&address) != Some(&names) {
                 let unnamed = configured.iter().filter(|entry| entry.name.is_none());
                 let current: Vec<String> = unnamed.map(|entry| entry.settings.address.to_string()).collect();
-                this.save(move |stored| {
-                    stored.listed.insert(address, names);
-                    stored.listed.retain(|address, _| current.contains(address));
-                })
-                .await?;
+                let file = this.file.clone();
+                let saved = tokio::task::spawn_blocking(move || {
+                    lock(&file).remember_listing(address, names, &current)
+                });
+                if let Err(error) = saved.await.map_err(Fault::internal)? {
+                    p2p_runtime::warn!(%error, "the services that an upstream lists could not be saved");
+                }
                 this.reconcile(&configured).await;
             }
             Ok(())

@@ -6,12 +6,13 @@
 //! | `spec` | the released API, as adapters |
 //! | `channel` | its pool of connections, and who is blamed for their silence |
 //! | `http_client` `http_socket` | the pool of an HTTP service; its sockets |
-//! | `dial` `trust` `client_certificate` | connecting: TCP, TLS and HTTP/2; whom this node trusts, and what it presents if asked |
+//! | `dial` `trust` `pinned` `client_certificate` | connecting: TCP, TLS and HTTP/2; whom this node trusts, and what it presents if asked |
 //! | `own` | the node's own addresses, which it never dials |
 //! | `preface` | detection of the protocol by the first bytes received |
 //! | `relay` `status` | a call to the process; its status if the process sent none |
 //! | `traffic` | the open calls of an instance, which outlive its definitions |
-//! | `learn` `descriptors` | discovery of its methods by reflection or from descriptors; validation of descriptors |
+//! | `learn` `reflection` | discovery of its methods, from descriptors or by reflection; the client of reflection |
+//! | `descriptors` `imports` | validation of descriptors; repair of their imports |
 //! | `health` | health checks; `p2p_core::instance` decides what they mean |
 //! | `hang_up` | TCP connections that the server ends at once |
 //! | `problem` | everything that can be wrong with it, with labels for metrics |
@@ -43,14 +44,17 @@ mod health;
 mod hosted;
 mod http_client;
 mod http_socket;
+mod imports;
 mod learn;
 mod listing;
 mod metrics;
 mod orders;
 mod own;
+mod pinned;
 mod preface;
 mod problem;
 mod records;
+mod reflection;
 mod relay;
 mod spec;
 mod state;

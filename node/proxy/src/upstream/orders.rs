@@ -80,7 +80,13 @@ impl Upstreams {
             let examined = self.examine(&id, &definition.settings).await;
             let candidate =
                 examined.map_err(|problem| self.refusal(Some(&id), &definition.settings, &problem))?;
-            if candidate.learned.services.is_empty() {
+            if let Some(problem) = &candidate.learned.failure {
+                registered.warnings.push(format!(
+                    "{} lacks a schema, because {problem}. Clients with their own stubs can call it; for JSON and reflection, \
+                     register it with --proto FILE or --descriptors FILE",
+                    id.name
+                ));
+            } else if candidate.learned.services.is_empty() {
                 registered.warnings.push(format!(
                     "{} has no schema, so its name could not be checked. Clients with their own stubs can call it; for JSON and \
                      reflection, register it with --proto FILE or --descriptors FILE",
@@ -185,7 +191,7 @@ impl Upstreams {
         if settings.health != HealthCheck::None && self.services().get(id).is_some_and(works_elsewhere) {
             channel::probe(&channel, settings.protocol()).await?;
         }
-        let learned = learn(&id.name, settings, &channel).await?;
+        let learned = self.within_bounds(id, settings, learn(&id.name, settings, &channel).await?);
         let health = health::check(&id.name, settings, &channel).await;
         Ok(Candidate { id: id.clone(), channel, learned, health })
     }

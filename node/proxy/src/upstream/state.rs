@@ -198,6 +198,19 @@ impl ServiceFile {
         Ok(Self { file, stored })
     }
 
+    /// Keeps the `names` that the process at `address` lists, and forgets processes that are not `configured`. They count even
+    /// if the file cannot be written, since they can be listed again.
+    pub(super) fn remember_listing(
+        &mut self,
+        address: String,
+        names: Vec<String>,
+        configured: &[String],
+    ) -> Result<(), PersistError> {
+        self.stored.listed.insert(address, names);
+        self.stored.listed.retain(|address, _| configured.contains(address));
+        self.file.save(&self.stored)
+    }
+
     /// Applies `change` durably. If the file cannot be written, nothing changes.
     pub(super) fn change(&mut self, change: impl FnOnce(&mut Stored)) -> Result<(), PersistError> {
         let mut changed = self.stored.clone();
@@ -267,6 +280,17 @@ mod tests {
         assert_eq!((registration.lease_seconds, registration.registered_by.as_str()), (9, "admin"));
         again.change(|_| {}).expect("kept");
         assert!(fs::read_to_string(&path).expect("there").contains("\"weight\": 3"));
+    }
+
+    #[test]
+    fn a_listing_counts_although_it_cannot_be_saved() {
+        let home = tempfile::tempdir().unwrap();
+        let mut file = file(&StateDirectory::open(home.path()).unwrap());
+        home.close().unwrap();
+        let address = "http://127.0.0.1:1".to_owned();
+        file.remember_listing(address.clone(), vec!["shop.Stock".to_owned()], std::slice::from_ref(&address))
+            .unwrap_err();
+        assert_eq!(file.stored.listed[&address], ["shop.Stock"]);
     }
 
     #[test]

@@ -3,13 +3,17 @@
 use super::{
     Settings,
     definition::{MAX_CA_BYTES, read_bounded},
+    pinned::PinnedOrIssued,
     problem::Problem,
 };
 use p2p_identity::tls::provider;
 use p2p_transport::lock;
-use rustls::{ClientConfig, RootCertStore, version::TLS12, version::TLS13};
+use rustls::{ClientConfig, RootCertStore, client::WebPkiServerVerifier, version::TLS12, version::TLS13};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
-use std::{path::PathBuf, sync::Mutex};
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex},
+};
 
 /// `tls_ca`.
 #[derive(Debug)]
@@ -54,17 +58,25 @@ fn client_config(pem: &[u8]) -> Result<ClientConfig, Problem> {
     if pem.len() > MAX_CA_BYTES {
         return Err(unusable(format!("more than {MAX_CA_BYTES} bytes")));
     }
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(pem) {
-        let certificate = certificate.map_err(|error| unusable(error.to_string()))?;
-        roots.add(certificate).map_err(|error| unusable(error.to_string()))?;
-    }
-    if roots.is_empty() {
-        return Err(unusable("no certificate in it".to_owned()));
-    }
+    let certificates: Result<_, _> = CertificateDer::pem_slice_iter(pem).collect();
+    let verifier = verifier(certificates.map_err(|error| unusable(error.to_string()))?).map_err(unusable)?;
     Ok(ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13, &TLS12])
         .map_err(|error| unusable(error.to_string()))?
-        .with_root_certificates(roots)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth())
+}
+
+/// Trusts `certificates`, and those that they have issued.
+pub(super) fn verifier(certificates: Vec<CertificateDer<'static>>) -> Result<PinnedOrIssued, String> {
+    if certificates.is_empty() {
+        return Err("no certificate in it".to_owned());
+    }
+    let mut roots = RootCertStore::empty();
+    for certificate in &certificates {
+        roots.add(certificate.clone()).map_err(|error| error.to_string())?;
+    }
+    let issued = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
+    Ok(PinnedOrIssued { pinned: certificates, issued: issued.map_err(|error| error.to_string())? })
 }

@@ -9,10 +9,10 @@ use super::{
 };
 use futures_util::FutureExt as _;
 use p2p_config::{SeedHost, UpstreamAddress};
-use p2p_core::{balancer::Ejection, instance::Check};
+use p2p_core::{ServiceName, balancer::Ejection, instance::Check};
 use p2p_proto::v1::ServiceState;
 use p2p_transport::liveness::beside;
-use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 /// Pause between checks of an unhealthy upstream, unless its health interval is shorter.
 const RETRY: Duration = Duration::from_secs(1);
@@ -54,11 +54,13 @@ impl Upstreams {
                     follow_host_name(upstream);
                 }
             }
-            if seen.is_ok() {
+            let mut not_serving = None;
+            if let Ok(learned) = &seen {
                 self.restore_if_reachable(upstream).await;
+                not_serving = self.check_services(upstream, learned.as_ref()).await;
             }
             let silent = seen.as_ref().is_err_and(|failure| failure.silent);
-            let Some(pause) = self.note(upstream, seen) else {
+            let Some(pause) = self.note(upstream, seen, not_serving) else {
                 return;
             };
             if self.lease_has_expired(upstream, silent).await {
@@ -72,6 +74,20 @@ impl Upstreams {
                 () = asked(upstream) => {}
             }
         }
+    }
+
+    /// The services of a pattern that say NOT_SERVING; `None` for other upstreams. `learned` is newer than what is published.
+    async fn check_services(
+        &self,
+        upstream: &Upstream,
+        learned: Option<&Learned>,
+    ) -> Option<BTreeSet<ServiceName>> {
+        upstream.id.name.package_pattern()?;
+        let (services, before) = current(&mut self.services(), upstream).and_then(|hosted| {
+            Some((learned.or(hosted.learned.as_ref())?.services.clone(), hosted.not_serving.clone()))
+        })?;
+        let names = services.iter().map(|service| &service.name);
+        Some(health::not_serving(names, &before, &upstream.settings, &upstream.channel).await)
     }
 
     /// Ends an ejection for failed connections. The check alone may not have used the port that calls use.
@@ -105,15 +121,15 @@ impl Upstreams {
         channel.close_spare();
         health::check(&id.name, settings, channel).await?;
         // Another release of the process may answer over a new connection.
-        let reflected =
-            settings.protocol().is_grpc() && settings.reflection && settings.descriptors.is_none();
-        let same = |known: &Learned| !reflected || known.asked == channel.oldest();
-        if let Some(known) = known.filter(same) {
-            self.agrees(&offer(id, settings, Some(&known)))?;
+        let is_current = |known: &&Learned| {
+            !settings.is_reflected() || (known.asked == channel.oldest() && !known.is_provisional())
+        };
+        if let Some(known) = known.as_ref().filter(is_current) {
+            self.agrees(&offer(id, settings, Some(known)))?;
             return Ok(None);
         }
-        let learned = match learn(&id.name, settings, channel).await {
-            // It is healthy, but may be too busy to describe itself: keep what is known, and ask again at the next check.
+        let mut learned = match learn(&id.name, settings, channel).await {
+            // It is healthy, but may be too busy to accept a connection.
             Err(problem) if serves && !problem.is_certain() => {
                 upstream.metrics.check_failed(problem.word());
                 return Ok(None);
@@ -122,16 +138,40 @@ impl Upstreams {
             Err(problem) if settings.health_url.is_some() => {
                 return Err(Failure { check: Check::Unavailable, ..problem.into() });
             }
-            learned => learned?,
+            learned => self.within_bounds(id, settings, learned?),
         };
+        if let Some(problem) = &learned.failure {
+            upstream.metrics.check_failed(problem.word());
+            let known = known.unwrap_or_default();
+            if known.failure.is_none_or(|it| it.to_string() != problem.to_string()) {
+                p2p_runtime::warn!(service = %id, %problem, "cannot learn the schema of an upstream; its calls are not affected");
+            }
+            if learned.is_provisional() {
+                learned.services = known.services;
+            }
+        }
         self.fits(&self.services(), &[offer(id, settings, Some(&learned))])?;
         Ok(Some(learned))
     }
 
     /// Publishes the result of a check. Returns the pause until the next; `None` if the upstream is gone.
-    fn note(&self, upstream: &Upstream, seen: Result<Option<Learned>, Failure>) -> Option<Duration> {
+    fn note(
+        &self,
+        upstream: &Upstream,
+        seen: Result<Option<Learned>, Failure>,
+        not_serving: Option<BTreeSet<ServiceName>>,
+    ) -> Option<Duration> {
         let mut services = self.services();
         let hosted = current(&mut services, upstream)?;
+        if let Some(not_serving) = not_serving {
+            for service in not_serving.difference(&hosted.not_serving) {
+                p2p_runtime::warn!(%service, upstream = %upstream.settings.target(), "a service of an upstream is not serving");
+            }
+            for service in hosted.not_serving.difference(&not_serving) {
+                p2p_runtime::info!(%service, upstream = %upstream.settings.target(), "a service of an upstream is serving");
+            }
+            hosted.not_serving = not_serving;
+        }
         let was_healthy = hosted.problem.is_none();
         let first = matches!(hosted.problem, Some(Problem::Starting));
         // It is out of service, or starting after that.
@@ -201,7 +241,7 @@ mod tests {
         let channel = channel::open(&spec, &Arc::default()).unwrap();
         let upstream = upstreams.upstream(UpstreamId::parse("shop.Stock").unwrap(), spec, channel);
         // Learned over a connection that no longer exists.
-        let known = Learned { services: Arc::default(), asked: Some(std::time::Instant::now()) };
+        let known = Learned { asked: Some(std::time::Instant::now()), ..Learned::default() };
         let mut serving = Hosted::new(upstream.clone(), None, ServiceState::Serving);
         serving.learned = Some(known);
         serving.record(Ok(()));

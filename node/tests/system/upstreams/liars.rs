@@ -10,7 +10,10 @@ use crate::support::{Binary, Certificates, TestNode};
 use bytes::Bytes;
 use greeter_proto::DESCRIPTORS;
 use http::Response;
-use p2p_proto::v1::RegisterServiceRequest;
+use p2p_proto::v1::{
+    RegisterServiceRequest, RegisterServiceResponse, ServiceState,
+    registry_service_client::RegistryServiceClient,
+};
 use prost::Message as _;
 use prost_types::{FileDescriptorProto, FileDescriptorSet};
 use std::{net::SocketAddr, sync::Arc};
@@ -105,7 +108,7 @@ fn file(name: &str, imports: &[&str]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn descriptors_are_believed_within_bounds_only() {
+async fn a_process_whose_reflection_is_faulty_is_registered_without_a_schema() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (node, client) = node(&certificates).await;
     let greeter: Vec<Vec<u8>> = greeter_files().iter().map(prost::Message::encode_to_vec).collect();
@@ -135,22 +138,31 @@ async fn descriptors_are_believed_within_bounds_only() {
         file.dependency.push("nowhere.proto".to_owned());
         vec![file.encode_to_vec()]
     };
-    for (files, reason, why) in [
-        (vec![huge.encode_to_vec()], "descriptor_bounds", "more than 1048576 bytes"),
-        (with(&many), "descriptor_bounds", "more than 256 files"),
-        (vec![many_methods], "descriptor_bounds", "more than 512 methods"),
-        (circle, "descriptor_bounds", "imports itself"),
-        (vec![vec![0xff; 64]], "descriptors", "not an encoded FileDescriptorProto"),
-        (vec![file("a.proto", &[])], "descriptors", "no service demo.v1.Greeter"),
-        (importing, "reflection", "it does not provide \"nowhere.proto\""),
-        (Vec::new(), "reflection", "no"),
+    for (files, why) in [
+        (vec![huge.encode_to_vec()], "more than 1048576 bytes"),
+        (with(&many), "more than 256 files"),
+        (vec![many_methods], "more than 512 methods"),
+        (circle, "imports itself"),
+        (vec![vec![0xff; 64]], "not an encoded FileDescriptorProto"),
+        (vec![file("a.proto", &[])], "no service demo.v1.Greeter"),
+        (importing, "it does not provide \"nowhere.proto\""),
+        (Vec::new(), "no"),
     ] {
         let address = liar(files).await;
-        let before = refused(&client, reason).await;
-        let status = register(&client, registration(&format!("http://{address}"))).await.expect_err(why);
-        assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-        assert!(status.message().contains(why) && !status.message().contains('\u{7}'), "{status}");
-        assert_eq!(refused(&client, reason).await, before + 1.0, "{reason}");
+        let request = registration(&format!("http://{address}"));
+        let response = RegistryServiceClient::new(client.channel.clone()).register_service(request).await;
+        let RegisterServiceResponse { warnings, service, .. } = response.expect(why).into_inner();
+        assert!(warnings[0].contains(why) && !warnings[0].contains('\u{7}'), "{warnings:?}");
+        assert!(
+            service.is_some_and(|it| it.methods.is_empty() && it.state() == ServiceState::Serving),
+            "{why}"
+        );
+        // The process itself responds.
+        let status = client.hello("x").await.unwrap_err();
+        assert!(
+            status.code() == Code::Unimplemented && status.metadata().contains_key("p2p-served-by"),
+            "{status}"
+        );
     }
     let silent = Process::start("silent", Kind { reflection: Reflection::None, ..Kind::default() }).await;
     // If its descriptors are supplied, reflection is not needed.
@@ -162,6 +174,17 @@ async fn descriptors_are_believed_within_bounds_only() {
     client.awaits_provider(HELLO, "c1").await;
     assert_eq!(client.hello("x").await.expect("greeted").node, "silent");
     drop(node);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_node_supplies_a_well_known_file_that_reflection_lacks() {
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let (_node, client) = node(&certificates).await;
+    let mut file = greeter_files().remove(0);
+    file.dependency.push("google/protobuf/api.proto".to_owned());
+    let address = liar(vec![file.encode_to_vec()]).await;
+    let service = register(&client, registration(&format!("http://{address}"))).await.unwrap();
+    assert_eq!(service.methods.len(), file.service[0].method.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,179 @@
+//! The client of gRPC reflection: v1, with a fallback to v1alpha.
+
+use super::{
+    channel::Channel,
+    descriptors::{Files, MAX_BYTES},
+    health::{broken, short},
+    imports::well_known,
+    problem::Problem,
+};
+use p2p_core::ServiceName;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, codec::CompressionEncoding};
+
+/// Timeout for all requests about one service together.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The services that the upstream lists.
+pub(super) async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
+    either_version(v1::list(channel), v1alpha::list(channel)).await
+}
+
+/// The file of `service` with its imports; `None` if the upstream denies that name.
+pub(super) async fn files(service: &ServiceName, channel: &Channel) -> Result<Option<Files>, Problem> {
+    either_version(v1::reflect(service, channel), v1alpha::reflect(service, channel)).await
+}
+
+async fn either_version<T>(
+    v1: impl Future<Output = Result<T, Problem>>,
+    v1alpha: impl Future<Output = Result<T, Problem>>,
+) -> Result<T, Problem> {
+    let asked = async {
+        match v1.await {
+            Err(Problem::NoReflection) => v1alpha.await,
+            reflected => reflected,
+        }
+    };
+    tokio::time::timeout(TIMEOUT, asked).await.unwrap_or(Err(Problem::Timeout("reflection requests")))
+}
+
+fn failed(status: &tonic::Status) -> Problem {
+    if let Some(problem) = broken(status) {
+        return problem;
+    }
+    let code = status.code();
+    // The node has none of the service's own credentials.
+    if matches!(code, Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied) {
+        Problem::NoReflection
+    } else if matches!(
+        code,
+        Code::ResourceExhausted | Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
+    ) {
+        // It has no free worker.
+        Problem::Timeout("reflection requests")
+    } else if code == Code::OutOfRange {
+        Problem::Bounds(format!("more than {MAX_BYTES} bytes"))
+    } else {
+        let word = crate::registry::code_word(code);
+        Problem::Reflection(format!("{word}: {}", short(status.message())))
+    }
+}
+
+macro_rules! reflection {
+    ($version:ident) => {
+        mod $version {
+            use super::*;
+            use tonic_reflection::pb::$version::{
+                ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
+                server_reflection_request::MessageRequest as Ask,
+                server_reflection_response::MessageResponse as Answer,
+            };
+
+            /// A reflection stream. Each question is sent after the previous one was answered.
+            struct Conversation {
+                asking: mpsc::Sender<ServerReflectionRequest>,
+                answers: tonic::Streaming<tonic_reflection::pb::$version::ServerReflectionResponse>,
+            }
+
+            impl Conversation {
+                /// `None` if the server ends the stream with NOT_FOUND.
+                async fn begin(channel: &Channel, first: Ask) -> Result<Option<Self>, Problem> {
+                    let connection = channel.get(()).await?;
+                    let (asking, questions) = mpsc::channel(1);
+                    let mut client = ServerReflectionClient::new(connection)
+                        .accept_compressed(CompressionEncoding::Gzip)
+                        .accept_compressed(CompressionEncoding::Deflate)
+                        .max_decoding_message_size(MAX_BYTES);
+                    // Some servers send even their headers only after the first question.
+                    if asking.send(question(first)).await.is_err() {
+                        return Err(Problem::Reflection("the stream ended".to_owned()));
+                    }
+                    match client.server_reflection_info(ReceiverStream::new(questions)).await {
+                        Ok(answers) => Ok(Some(Self { asking, answers: answers.into_inner() })),
+                        Err(status) if status.code() == Code::NotFound => Ok(None),
+                        Err(status) => Err(failed(&status)),
+                    }
+                }
+
+                async fn ask(&mut self, ask: Ask) -> Result<Option<Answer>, Problem> {
+                    if self.asking.send(question(ask)).await.is_err() {
+                        return Err(Problem::Reflection("the stream ended early".to_owned()));
+                    }
+                    self.answer().await
+                }
+
+                /// `None` for NOT_FOUND, with which some servers answer, and others end the stream.
+                async fn answer(&mut self) -> Result<Option<Answer>, Problem> {
+                    match self.answers.message().await.map(|answer| answer?.message_response) {
+                        Ok(Some(Answer::ErrorResponse(error)))
+                            if error.error_code == Code::NotFound as i32 =>
+                        {
+                            Ok(None)
+                        }
+                        Ok(Some(answer)) => Ok(Some(answer)),
+                        Ok(None) => Err(Problem::Reflection("the stream ended without an answer".to_owned())),
+                        Err(status) if status.code() == Code::NotFound => Ok(None),
+                        Err(status) => Err(failed(&status)),
+                    }
+                }
+            }
+
+            fn question(ask: Ask) -> ServerReflectionRequest {
+                ServerReflectionRequest { host: String::new(), message_request: Some(ask) }
+            }
+
+            fn add(files: &mut Files, answer: Answer, wanted: &str) -> Result<(), Problem> {
+                match answer {
+                    Answer::FileDescriptorResponse(found) => {
+                        found.file_descriptor_proto.into_iter().try_for_each(|file| files.add(file.into()))
+                    }
+                    Answer::ErrorResponse(error) => Err(Problem::Reflection(format!(
+                        "asked for {:?}: {}",
+                        short(wanted),
+                        short(&error.error_message)
+                    ))),
+                    Answer::AllExtensionNumbersResponse(_) | Answer::ListServicesResponse(_) => {
+                        Err(Problem::Reflection("the answer does not match the question".to_owned()))
+                    }
+                }
+            }
+
+            pub(super) async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
+                let first = Ask::ListServices(String::new());
+                let Some(mut talk) = Conversation::begin(channel, first).await? else {
+                    return Ok(Vec::new());
+                };
+                let Some(Answer::ListServicesResponse(list)) = talk.answer().await? else {
+                    return Ok(Vec::new());
+                };
+                Ok(list.service.into_iter().map(|service| service.name).collect())
+            }
+
+            pub(super) async fn reflect(
+                service: &ServiceName,
+                channel: &Channel,
+            ) -> Result<Option<Files>, Problem> {
+                let first = Ask::FileContainingSymbol(service.to_string());
+                let Some(mut talk) = Conversation::begin(channel, first).await? else { return Ok(None) };
+                let Some(answer) = talk.answer().await? else { return Ok(None) };
+                let mut files = Files::default();
+                add(&mut files, answer, service.as_str())?;
+                while let Some(missing) = files.missing().map(str::to_owned) {
+                    let answer = talk.ask(Ask::FileByFilename(missing.clone())).await;
+                    let added = answer.and_then(|it| it.map_or(Ok(()), |it| add(&mut files, it, &missing)));
+                    if !files.contains(&missing) {
+                        let absent =
+                            || Problem::Reflection(format!("it does not provide {:?}", short(&missing)));
+                        files.add(well_known(&missing).ok_or_else(|| added.err().unwrap_or_else(absent))?)?;
+                    }
+                }
+                Ok(Some(files))
+            }
+        }
+    };
+}
+
+reflection!(v1);
+reflection!(v1alpha);
