@@ -2,6 +2,7 @@
 
 use super::Parts;
 use crate::{
+    auth::Caller,
     error::{Fault, Reason},
     server::namespace,
     shutdown::Phase,
@@ -11,13 +12,15 @@ use p2p_proto::health::{
     HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
     health_check_response::ServingStatus, health_server,
 };
-use std::{collections::BTreeMap, pin::Pin};
+use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status};
 
 /// Maximum number of services that `List` returns.
 const LIST_LIMIT: usize = 4_096;
+/// How often a watch looks whether a restart is overdue, which no update announces.
+const RESTART_POLL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct Health(pub(super) Parts);
@@ -26,23 +29,37 @@ fn status(up: bool) -> ServingStatus {
     if up { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
-/// `None` if the service is unknown.
-fn serving(parts: &Parts, service: &str) -> Option<ServingStatus> {
-    let running = parts.shutdown.phase() == Phase::Running;
+/// Whether `request` came in at a listener. Its clients have no other address, so the node's own stop does not show there.
+fn is_at_listener<T>(request: &Request<T>) -> bool {
+    request.extensions().get::<Arc<Caller>>().is_some_and(|caller| caller.connection.listener().is_some())
+}
+
+/// Whether the node itself counts as serving.
+fn is_running(parts: &Parts, at_listener: bool) -> bool {
+    at_listener || parts.shutdown.phase() == Phase::Running
+}
+
+/// `None` if the service is unknown. One whose calls wait for a node's restart is serving.
+fn serving(parts: &Parts, service: &str, at_listener: bool) -> Option<ServingStatus> {
+    let running = is_running(parts, at_listener);
     if service.is_empty() {
         return Some(status(running));
     }
-    parts.router.registry().table().is_served(service).map(|served| status(running && served))
+    let registry = parts.router.registry();
+    // Before the lookup, or a provider that returns in between would be missed.
+    let is_restarting = registry.is_restarting(service);
+    registry.table().is_served(service).map(|served| status(running && (served || is_restarting)))
 }
 
 /// The status of the node, and of every known service.
-fn all(parts: &Parts) -> Result<HealthListResponse, Fault> {
-    let running = parts.shutdown.phase() == Phase::Running;
+fn all(parts: &Parts, at_listener: bool) -> Result<HealthListResponse, Fault> {
+    let running = is_running(parts, at_listener);
     let table = parts.router.registry().table();
     let mut up = BTreeMap::from([(String::new(), running)]);
     let described = table.methods.values().map(|method| (method.info.path.service(), method.is_provided()));
     for (service, provided) in described.chain(table.undescribed_services()) {
-        *up.entry(service.to_owned()).or_default() |= running && provided;
+        *up.entry(service.to_owned()).or_default() |=
+            running && (provided || parts.router.registry().is_restarting(service));
         if up.len() > LIST_LIMIT {
             let text = format!("there are more than {LIST_LIMIT} services; ask for one with Check");
             return Err(Fault::new(Reason::TooLarge, text));
@@ -56,9 +73,14 @@ fn answer(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-fn serving_in(parts: &Parts, namespace: Option<&Namespace>, service: &str) -> Option<ServingStatus> {
+fn serving_in(
+    parts: &Parts,
+    namespace: Option<&Namespace>,
+    service: &str,
+    at_listener: bool,
+) -> Option<ServingStatus> {
     namespace::confine(parts.router.registry(), namespace, service).ok()?;
-    serving(parts, service)
+    serving(parts, service, at_listener)
 }
 
 #[tonic::async_trait]
@@ -70,7 +92,12 @@ impl health_server::Health for Health {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
-        match serving_in(&self.0, namespace::of(request.metadata().as_ref()).as_ref(), &service) {
+        match serving_in(
+            &self.0,
+            namespace::of(request.metadata().as_ref()).as_ref(),
+            &service,
+            is_at_listener(&request),
+        ) {
             Some(status) => Ok(Response::new(answer(status))),
             None => Err(Status::not_found(format!("no node of this cluster provides {service:?}"))),
         }
@@ -78,9 +105,9 @@ impl health_server::Health for Health {
 
     async fn list(
         &self,
-        _request: Request<HealthListRequest>,
+        request: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
-        all(&self.0).map(Response::new).map_err(|fault| fault.to_status())
+        all(&self.0, is_at_listener(&request)).map(Response::new).map_err(|fault| fault.to_status())
     }
 
     /// Sends the current status and each change. An unknown service is not refused, because it may still appear.
@@ -90,6 +117,7 @@ impl health_server::Health for Health {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
         let namespace = namespace::of(request.metadata().as_ref());
+        let at_listener = is_at_listener(&request);
         let parts = self.0.clone();
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -97,8 +125,9 @@ impl health_server::Health for Health {
             let mut shutdown = parts.shutdown.clone();
             let mut last = None;
             loop {
-                let status =
-                    serving_in(&parts, namespace.as_ref(), &service).unwrap_or(ServingStatus::ServiceUnknown);
+                let is_restarting = parts.router.registry().is_restarting(&service);
+                let status = serving_in(&parts, namespace.as_ref(), &service, at_listener)
+                    .unwrap_or(ServingStatus::ServiceUnknown);
                 if last.replace(status) != Some(status) && sender.send(Ok(answer(status))).await.is_err() {
                     return;
                 }
@@ -106,6 +135,7 @@ impl health_server::Health for Health {
                 tokio::select! {
                     changed = updates.changed() => if changed.is_err() { return },
                     () = shutdown.reached(Phase::Leaving), if running => {}
+                    () = tokio::time::sleep(RESTART_POLL), if is_restarting => {}
                     () = sender.closed() => return,
                 }
             }

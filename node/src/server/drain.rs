@@ -34,6 +34,17 @@ pub(super) async fn idle(mut shutdown: ShutdownWatch) {
     sleep(QUIET).await;
 }
 
+/// Resolves when one of the node's own watches should end. `at_listener`, that follows the GOAWAY: a client whose watch of
+/// health ends first would fail its calls, instead of connecting again.
+pub(super) async fn watch(mut shutdown: ShutdownWatch, at_listener: bool) -> Fault {
+    if at_listener {
+        connection(&mut shutdown).await;
+        sleep(QUIET).await;
+    }
+    shutdown.reached(Phase::Draining).await;
+    Fault::new(Reason::ShuttingDown, "this node is shutting down").planned("shutdown")
+}
+
 /// Resolves when a stream of a user service should end. Without a schema, it `may_be_unary` until it has responded.
 pub(super) async fn stream(mut shutdown: ShutdownWatch, activity: Activity, may_be_unary: bool) -> Fault {
     shutdown.reached(Phase::Draining).await;

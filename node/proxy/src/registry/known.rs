@@ -81,18 +81,25 @@ impl Remembered {
 /// The names of the cluster's services on disk.
 #[derive(Debug)]
 pub struct KnownServices {
-    file: Arc<StateFile<Remembered>>,
+    /// `None` if it could not be read. The names are then kept in memory only.
+    file: Option<Arc<StateFile<Remembered>>>,
     saved: Remembered,
 }
 
 impl KnownServices {
     /// Reads the file. Blocks.
     pub fn load(directory: &StateDirectory) -> Result<Self, PersistError> {
-        let (file, loaded) = StateFile::load(directory, FILE)?;
+        let (file, loaded) = match StateFile::load(directory, FILE) {
+            Ok(opened) => opened,
+            Err(error) => {
+                p2p_runtime::warn!(%error, "the list of known services cannot be read; going on without it");
+                return Ok(Self { file: None, saved: Remembered::default() });
+            }
+        };
         if let Loaded::Corrupt { moved_to } = &loaded {
             p2p_runtime::warn!(moved_to = %moved_to.display(), "the list of known services was damaged; learning it again");
         }
-        Ok(Self { file: Arc::new(file), saved: loaded.ok().unwrap_or_default() })
+        Ok(Self { file: Some(Arc::new(file)), saved: loaded.ok().unwrap_or_default() })
     }
 
     /// Hands the names to `registry`. A node that is `joining` calls no service unknown before it has met another node.
@@ -108,8 +115,9 @@ impl KnownServices {
         while updates.changed().await.is_ok() {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             let next = Arc::new(registry.remembered.load().updated(&registry.upkeep(), now));
-            if registry.remembered.swap(next.clone()).services != next.services || failed {
-                let file = self.file.clone();
+            if (registry.remembered.swap(next.clone()).services != next.services || failed)
+                && let Some(file) = self.file.clone()
+            {
                 let error = tokio::task::spawn_blocking(move || file.save(&next).err()).await.ok().flatten();
                 if let Some(error) = error.as_ref().filter(|_| !failed) {
                     p2p_runtime::warn!(%error, "the list of known services could not be saved");
@@ -139,7 +147,7 @@ impl Registry {
         let path = path.parse::<MethodPath>().ok().filter(|path| !path.is_reserved())?;
         let (view, remembered) = (self.cluster(), self.remembered.load());
         let providers = self.publishers(&view, path.service());
-        if providers.iter().all(|(node, ..)| self.is_ignored(node, &path))
+        if providers.iter().all(|(node, ..)| self.is_ignored(node, path.service()))
             && self
                 .policy
                 .load()
@@ -189,7 +197,7 @@ impl Registry {
         let wait = async {
             loop {
                 // Before the lookup, or a provider that returns in between would be missed.
-                let is_restarting = self.is_restarting(&method.info.path);
+                let is_restarting = self.is_restarting(method.info.path.service());
                 if let Some(found) = self.find(method.info.path.as_wire()).filter(|found| is_ready(found)) {
                     return Some(found);
                 }
@@ -209,13 +217,14 @@ impl Registry {
         Arc::strong_count(&self.held_calls) > 1
     }
 
-    fn is_restarting(&self, path: &MethodPath) -> bool {
+    /// Whether calls of `service` would wait for a provider's node that may be restarting.
+    pub fn is_restarting(&self, service: &str) -> bool {
         let view = self.cluster();
         let now = p2p_runtime::unix_ms();
-        names(path.service()).flat_map(|name| self.publishers(&view, &name)).any(|(node, member, record)| {
+        names(service).flat_map(|name| self.publishers(&view, &name)).any(|(node, member, record)| {
             member.is_some_and(|member| !member.may_serve() && member.may_be_restarting(now))
                 && record.state() == ServiceState::Serving
-                && !self.is_ignored(node, path)
+                && !self.is_ignored(node, service)
         })
     }
 
@@ -229,7 +238,9 @@ impl Registry {
         let named = providers.iter().take(NAMED_MAX).map(|(node, member, record)| {
             let gone = member.filter(|member| !member.may_serve()).map(|member| member.state);
             match (gone, record.state()) {
-                _ if self.is_ignored(node, path) => format!("the policy does not let {node} provide it"),
+                _ if self.is_ignored(node, path.service()) => {
+                    format!("the policy does not let {node} provide it")
+                }
                 (Some(MemberState::Down), _) => format!("{node} is down"),
                 (Some(_), _) => format!("{node} is down for a stop or restart"),
                 (None, ServiceState::Draining) => format!("it is drained at {node}"),
@@ -244,11 +255,8 @@ impl Registry {
         unavailable(path, if reasons.is_empty() { "it was withdrawn" } else { &reasons })
     }
 
-    fn is_ignored(&self, node: &NodeId, path: &MethodPath) -> bool {
-        matches!(
-            Cause::in_policy(self.policy.load().as_deref(), node, path.service()),
-            Some(Cause::Ignored(_))
-        )
+    fn is_ignored(&self, node: &NodeId, service: &str) -> bool {
+        matches!(Cause::in_policy(self.policy.load().as_deref(), node, service), Some(Cause::Ignored(_)))
     }
 
     /// The nodes that publish `service`, each with its membership unless it is this one.

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     auth::{Access, Caller, Withdrawn as Cancellation},
-    error::{Fault, Reason},
+    error::Fault,
     limit::Client,
     registry::Method,
     router::DeadlineSource,
@@ -19,7 +19,7 @@ use crate::{
         in_flight::{Entry, Registration},
         kind::{asks_on, is_stream},
     },
-    shutdown::{Phase, ShutdownWatch},
+    shutdown::ShutdownWatch,
     upstream::StreamEnd,
 };
 use futures_util::FutureExt as _;
@@ -182,11 +182,7 @@ impl Ends {
             && path.is_reserved()
             && matches!(path.method(), "Watch" | "Events" | "Tap" | "TapNode" | "ServerReflectionInfo");
         let draining = watch.then(|| -> Cancellation {
-            let mut shutdown = shutdown.clone();
-            Box::pin(async move {
-                shutdown.reached(Phase::Draining).await;
-                Fault::new(Reason::ShuttingDown, "this node is shutting down").planned("shutdown")
-            })
+            Box::pin(drain::watch(shutdown.clone(), caller.connection.listener().is_some()))
         });
         let draining = draining.or_else(|| {
             Some(Box::pin(drain::stream(
@@ -274,6 +270,7 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Reason;
     use std::future::{pending, ready};
     use tonic::Status;
 
