@@ -115,9 +115,12 @@ struct Applied {
 }
 
 impl Applied {
-    /// Fails with the first issue of `prepared`, other than those that the node already runs with.
-    fn refuse_new_issues(&self, prepared: &mut Prepared) -> Result<(), ReloadError> {
-        let is_new = |issue: &Issue| issue.part.as_ref().is_none_or(|part| !self.unavailable.contains(part));
+    /// Fails with the first issue of `prepared`, other than those that the node already runs with. An access log that is
+    /// `in_force`, but cannot be opened again, keeps no other change from taking effect.
+    fn refuse_new_issues(&self, prepared: &mut Prepared, in_force: &Config) -> Result<(), ReloadError> {
+        let same_log = Part::AccessLog(in_force.access_log.clone());
+        let is_known = |part: &Part| *part == same_log || self.unavailable.contains(part);
+        let is_new = |issue: &Issue| !issue.part.as_ref().is_some_and(is_known);
         prepared.issues.iter().position(is_new).map_or(Ok(()), |at| Err(prepared.issues.remove(at).error))
     }
 }
@@ -248,7 +251,7 @@ impl Live {
         let in_force = self.config();
         let read = spawn_blocking(move || load().map(|config| prepare(&config, &in_force, &[])));
         let mut prepared = in_time(read).await??;
-        applied.refuse_new_issues(&mut prepared)?;
+        applied.refuse_new_issues(&mut prepared, &self.config())?;
         match self.parts.upstreams.excess_with(&prepared.definitions()) {
             0 => Ok(prepared),
             excess => Err(ReloadError::TooManyServices(excess)),
@@ -264,7 +267,7 @@ impl Live {
         let mut prepared = self.read(load, &applied).await?;
         let log = in_time(self.open_log(&mut prepared)).await?;
         let listeners = self.bind(&mut prepared);
-        applied.refuse_new_issues(&mut prepared)?;
+        applied.refuse_new_issues(&mut prepared, &self.config())?;
         // If the disk answers after the timeout, the certificates may still take effect. That is harmless: they were checked.
         let certificates = in_time(self.parts.publisher.reload()).await??;
 

@@ -127,7 +127,7 @@ pub(super) async fn serve(
     mut shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     let tcp = TcpStream::from_std(tcp)?;
-    tcp.set_nodelay(true)?;
+    tcp.set_nodelay(true).ok();
     match &server.security {
         Security::Plain(principal) => {
             serve_plain(server, tcp, Connection::new(peer.ip(), principal.clone()), None, ticket, shutdown)
@@ -163,7 +163,7 @@ pub(super) async fn serve_plain(
     ticket: Arc<Ticket>,
     mut shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
-    tcp.set_nodelay(true)?;
+    tcp.set_nodelay(true).ok();
     // There is no ALPN; the first bytes tell HTTP/2 from HTTP/1.1.
     let mut first = [0; 3];
     let wait = tokio::time::timeout(server.admission.limits().preface, tcp.peek(&mut first));

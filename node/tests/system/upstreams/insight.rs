@@ -5,7 +5,7 @@ use super::{
     policy::apply,
     process::{GREETER, Kind, Process},
 };
-use crate::support::{Certificates, Client, PATIENCE, TestNode, eventually};
+use crate::support::{Binary, Certificates, Client, PATIENCE, TestNode, eventually};
 use p2p_proto::v1::{
     CallRecord, CallRequest, ControlServiceRequest, GetStatsRequest, ServiceState, SetServiceStateRequest,
     StatsRow, TapRequest, TapResponse, call_request::Payload, insight_service_client::InsightServiceClient,
@@ -150,6 +150,18 @@ async fn scrapes_of_other_members_use_up_no_rate_limit() {
         statuses.push(http.get(admin.url(&format!("/metrics?node={node}"))).send().await.unwrap().status());
     }
     assert_eq!(statuses, [200, 200, 200, 200, 200, 200, 429]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_access_log_whose_directory_is_gone_refuses_no_reload() {
+    let logs = tempfile::tempdir().unwrap();
+    let certificates = Certificates::new(&["c1:coordinator"]);
+    let config =
+        certificates.config("c1").set("access_log", logs.path().join("access.jsonl").to_str().unwrap());
+    let mut c1 = TestNode::start(Binary::Node, config).await;
+    logs.close().unwrap();
+    c1.reloads(|config| config.set("zone", "rack-1"), "reload: done").await;
+    c1.logs("a part of the configuration is unavailable").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

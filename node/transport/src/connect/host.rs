@@ -57,7 +57,7 @@ impl Host {
         let addresses = self.addresses().await.map_err(HostError::Unresolved)?;
         let stream =
             first_address(addresses.into_iter().map(connect).collect()).await.map_err(HostError::Connect)?;
-        stream.set_nodelay(true).map_err(HostError::Connect)?;
+        stream.set_nodelay(true).ok();
         Ok(stream)
     }
 

@@ -57,7 +57,7 @@ pub async fn connect_to_node(address: SocketAddr) -> io::Result<TcpStream> {
         Some(proxy) => Box::pin(proxy.connect(address)).await?,
         None => TcpStream::connect(address).await?,
     };
-    stream.set_nodelay(true)?;
+    stream.set_nodelay(true).ok();
     Ok(stream)
 }
 

@@ -80,9 +80,9 @@ impl Socket {
     ///
     /// It is broken already.
     pub fn new(stream: TcpStream) -> io::Result<Self> {
-        stream.set_nodelay(true)?;
+        stream.set_nodelay(true).ok();
         set_socket_linger(&stream, Some(Duration::ZERO))?;
-        keepalive::enable(&stream)?;
+        keepalive::enable(&stream).ok();
         let (reader, writer) = stream.into_split();
         Ok(Self(Arc::new(Shared {
             reader: reader.into(),
