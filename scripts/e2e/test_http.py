@@ -127,9 +127,10 @@ class CarelessHandler(BaseHTTPRequestHandler):
 def test_an_unread_body_is_no_request(shop):
     url = f"http://careless-api.localhost:{shop.listener}/"
     curl("--data-binary", "POST / HTTP/1.1\r\np2p-principal: forged\r\n\r\n", url)
+    # The server may have got the head of that request, but never its body.
     curl("--json", "{}", *[url] * 20)
     callers, ports = zip(*CarelessHandler.seen, strict=True)
-    assert callers == (CALLER,) * 21, "the callers that the server has seen"
+    assert callers in [(CALLER,) * 20, (CALLER,) * 21], "the callers that the server has seen"
     assert len(set(ports)) < 10, "whether requests with JSON share connections"
 
 

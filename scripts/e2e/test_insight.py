@@ -1,5 +1,5 @@
-"""Breaks one of three instances and slows one caller. Asked at a node that carries none of those calls, `doctor`,
-`services stats`, `rpc tap`, `top` and the page /ui in Chromium must name them.
+"""Breaks one of three instances and slows one caller. Asked at a node that carries none of those calls,
+`services stats`, `rpc tap`, `top` and the page /ui in Chromium must name them, and `doctor` the instance.
 """
 
 import json
@@ -77,9 +77,9 @@ def check_commands(cluster: Cluster, p2pctl: list[str], start_caller: Callable[[
 
     def doctor() -> str:
         text = subprocess.run([*p2pctl, "doctor"], stdout=subprocess.PIPE, text=True).stdout
-        return text if f"the instance {BROKEN} is failing" in text and f"the caller {SLOW} is slow" in text else ""
+        return text if f"the instance {BROKEN} is failing" in text else ""
 
-    print(wait_for(doctor, "doctor names both", 60, 1))
+    assert SLOW not in wait_for(doctor, "doctor names the instance", 60, 1), "a slow caller is no finding"
     errors = cluster.run("errors", [*p2pctl, "rpc", "tap", SERVICE, "--errors"])
     slow = cluster.run("slow", [*p2pctl, "rpc", "tap", "--slower-than", "700ms", "--caller", SLOW])
     # An ejected instance gets a trial call every 20 s at the latest.

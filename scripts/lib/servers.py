@@ -96,7 +96,7 @@ def start_apache(cluster: Cluster, port: int, modules: list[str], directives: st
     wait_for(lambda: listens(apache, port), "Apache listens")
 
 
-def install_from_conda(package: str, program: str) -> None:
+def install_from_conda(package: str, program: str, *other_packages: str) -> None:
     folder = TOOLS / f"conda-{package}"
     os.environ["PATH"] += f":{folder}/bin"
     TOOLS.mkdir(parents=True, exist_ok=True)
@@ -107,7 +107,7 @@ def install_from_conda(package: str, program: str) -> None:
             return
         if not shutil.which("micromamba"):
             raise Trouble(f"{program} is missing; install {package}, or micromamba")
-        released.run("micromamba", "create", "-q", "-y", "-p", folder, "-c", "conda-forge", package)
+        released.run("micromamba", "create", "-q", "-y", "-p", folder, "-c", "conda-forge", package, *other_packages)
 
 
 def install_postgresql() -> None:
