@@ -99,7 +99,7 @@ fn describe(descriptors: &[u8], target: &Target) -> Result<Description, Failure>
         .service(name)
         .ok_or_else(|| Failure::not_found(format!("the node's schema has no service {name}")))?;
     let chosen = chosen(&service, target)?;
-    let methods = chosen.iter().map(method).collect();
+    let methods = chosen.iter().map(|it| method(name, it)).collect();
     Ok(Description { service: name.to_owned(), methods, proto: proto_text::service(&service, &chosen) })
 }
 
@@ -115,10 +115,11 @@ fn chosen(service: &ServiceDescriptor, target: &Target) -> Result<Vec<MethodDesc
     })
 }
 
-fn method(method: &MethodDescriptor) -> Method {
+/// `service` includes the namespace, which descriptors lack.
+fn method(service: &str, method: &MethodDescriptor) -> Method {
     let example_text = example::request(&method.input());
     Method {
-        path: format!("{}/{}", method.parent_service().full_name(), method.name()),
+        path: format!("{service}/{}", method.name()),
         comment: proto_text::comment(&method.parent_file(), method.path()).unwrap_or_default(),
         request: method.input().full_name().to_owned(),
         response: method.output().full_name().to_owned(),
@@ -180,6 +181,12 @@ message EchoResponse {
 # p2pctl rpc call p2p.v1.SystemService/Echo '{"message":""}'
 "#
         );
+    }
+
+    #[test]
+    fn the_example_stays_in_the_namespace() {
+        let description = describe_own("staging.p2p.v1.SystemService/Echo").expect("known");
+        assert!(text(&description).contains("# p2pctl rpc call staging.p2p.v1.SystemService/Echo "));
     }
 
     #[test]
