@@ -15,10 +15,17 @@ use crate::registry::Described;
 use p2p_config::service::MAX_SERVICES;
 use p2p_core::{MethodPath, ServiceName, method::MethodInfo, suggest};
 use p2p_schema::Schema;
-use std::{collections::BTreeSet, sync::Arc, time::Instant};
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 /// The maximum number of service names considered for a hint.
 const LISTED_MAX: usize = 64;
+/// The longest pause before a busy process is asked for its schema again.
+const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// What is known of an upstream's schema.
 #[derive(Clone, Debug, Default)]
@@ -29,12 +36,14 @@ pub(super) struct Learned {
     pub(super) asked: Option<Instant>,
     /// Why reflection has not delivered the schema, or not all of it.
     pub(super) failure: Option<Problem>,
+    /// The first and the latest time in a row at which it was too busy to respond.
+    pub(super) busy: Option<Range<Instant>>,
 }
 
 impl Learned {
-    /// Whether the process was too busy to respond, so that it is worth asking again.
-    pub(super) fn is_provisional(&self) -> bool {
-        self.failure.as_ref().is_some_and(|problem| !problem.is_certain())
+    /// Whether a busy process should be asked again. The pauses double, since each request may take one of its workers.
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        self.busy.as_ref().is_some_and(|busy| now >= busy.end + (busy.end - busy.start).min(PAUSE_MAX))
     }
 }
 
@@ -78,7 +87,9 @@ pub(super) async fn learn(
     };
     let services =
         services.into_iter().map(|service| in_namespace(service, settings)).collect::<Result<_, _>>()?;
-    Ok(Learned { services, asked: channel.oldest(), failure })
+    let now = Instant::now();
+    let busy = failure.as_ref().filter(|problem| !problem.is_certain()).map(|_| now..now);
+    Ok(Learned { services, asked: channel.oldest(), failure, busy })
 }
 
 fn in_namespace(mut service: Described, settings: &Settings) -> Result<Described, Problem> {
@@ -193,5 +204,25 @@ fn listed(wanted: &ServiceName, names: &[String]) -> String {
         Some(near) => format!("did you mean {near}?"),
         None if names.is_empty() => "it lists no user services".to_owned(),
         None => format!("it lists {}", short(&names.join(", "))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_process_is_asked_ever_less_often() {
+        let start = Instant::now();
+        let mut learned = Learned { busy: Some(start..start), ..Learned::default() };
+        let mut asked = Vec::new();
+        for second in 1..1200 {
+            let now = start + Duration::from_secs(second);
+            if learned.is_due(now) {
+                learned.busy = Some(start..now);
+                asked.push(second);
+            }
+        }
+        assert_eq!(asked, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 812, 1112]);
     }
 }

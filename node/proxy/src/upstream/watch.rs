@@ -12,7 +12,12 @@ use p2p_config::{SeedHost, UpstreamAddress};
 use p2p_core::{ServiceName, balancer::Ejection, instance::Check};
 use p2p_proto::v1::ServiceState;
 use p2p_transport::liveness::beside;
-use std::{collections::BTreeSet, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    panic::AssertUnwindSafe,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 /// Pause between checks of an unhealthy upstream, unless its health interval is shorter.
 const RETRY: Duration = Duration::from_secs(1);
@@ -122,7 +127,7 @@ impl Upstreams {
         health::check(&id.name, settings, channel).await?;
         // Another release of the process may answer over a new connection.
         let is_current = |known: &&Learned| {
-            !settings.is_reflected() || (known.asked == channel.oldest() && !known.is_provisional())
+            !settings.is_reflected() || (known.asked == channel.oldest() && !known.is_due(Instant::now()))
         };
         if let Some(known) = known.as_ref().filter(is_current) {
             self.agrees(&offer(id, settings, Some(known)))?;
@@ -146,7 +151,8 @@ impl Upstreams {
             if known.failure.is_none_or(|it| it.to_string() != problem.to_string()) {
                 p2p_runtime::warn!(service = %id, %problem, "cannot learn the schema of an upstream; its calls are not affected");
             }
-            if learned.is_provisional() {
+            if let Some(busy) = &mut learned.busy {
+                busy.start = known.busy.map_or(busy.start, |before| before.start);
                 learned.services = known.services;
             }
         }
