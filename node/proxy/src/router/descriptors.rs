@@ -66,7 +66,7 @@ impl Router {
             return fault;
         }
         let why = format!(
-            "{service} has no schema, so only clients with their own stubs can call it; enable gRPC reflection in its process, or {how}"
+            "{service} has no schema, so only clients with their own stubs can call it; enable gRPC reflection in its process (its node logs why that fails), or {how}"
         );
         Fault::new(Reason::NotFound, why)
     }

@@ -24,6 +24,10 @@ pub(super) struct PinnedOrIssued {
 fn check_dates_and_name(der: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<(), Error> {
     let (_, certificate) =
         x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
+    if certificate.version() != x509_parser::x509::X509Version::V3 {
+        let why = "its certificate is of X.509 version 1; make one with `openssl req -x509`";
+        return Err(Error::General(why.to_owned()));
+    }
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < certificate.validity().not_before.timestamp() {
         return Err(CertificateError::NotValidYet.into());

@@ -68,7 +68,7 @@ fn finding(node: &str, upstream: &UpstreamInfo, now: i64) -> Option<Finding> {
         what: format!("the lease of {url} at {node} ends {}: {problem}", relative(Some(&end), now)),
         why: "its registration is then removed, and the process gets no calls when it comes back".into(),
         fix: format!(
-            "start the process; if it is gone for good, run `p2pctl services deregister {} --instance {}` at {node}",
+            "start the process, or find out why it does not respond; if it is gone for good, run `p2pctl services deregister {} --instance {}` at {node}",
             quoted(name),
             quoted(instance)
         ),

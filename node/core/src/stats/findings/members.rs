@@ -93,8 +93,8 @@ pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<F
             continue;
         }
         let fix = format!(
-            "start its process or host; if it is retired, `p2pctl services deregister {}` there, \
-             or `p2pctl cluster forget` a host that is gone",
+            "start its host, or repair what fails its check; if it is retired, \
+             `p2pctl services deregister {}` there, or `p2pctl cluster forget` a host that is gone",
             quoted(service)
         );
         let what = format!("it has no provider: {}", reasons.join(", "));
