@@ -20,6 +20,7 @@
 //! | [`balancer`] [`retry`] | choice of provider; the retry budget |
 //! | [`outcome`] | how a call ended, and what that counts as |
 //! | [`instance`] | what health checks mean for the calls and streams of an instance |
+//! | [`pump`] | one end of a call that carries a TCP connection, and how it detaches for a restart |
 //! | [`stop`] | which calls a stopping node waits for |
 //! | `relay` | choice of relays |
 //! | [`calls`] | bookkeeping for a peer stream: calls in flight and their credit |
@@ -48,6 +49,7 @@ pub mod policy;
 pub mod portable;
 pub mod principal;
 mod protocol;
+pub mod pump;
 mod queue;
 pub mod record;
 pub mod redact;

@@ -110,11 +110,18 @@ pub struct Charge {
 }
 
 impl Charge {
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(super) fn set(&mut self, bytes: usize) {
+    /// [`Self::set`], which returns false if it has grown beyond the budget.
+    pub(crate) fn try_set(&mut self, bytes: usize) -> bool {
+        let grows = bytes > self.bytes;
+        self.set(bytes);
+        !grows || self.budget.held() <= self.budget.size()
+    }
+
+    pub(crate) fn set(&mut self, bytes: usize) {
         if bytes != self.bytes {
             self.budget.held.fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
             self.bytes = bytes;

@@ -1,22 +1,16 @@
 //! After a 101, the call carries the bytes of both connections as that of a TCP service does.
 
-use crate::tcp::{self, Broken, messages::Encoder};
+use crate::tcp::{self, Broken, CallerEnd};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, Response, response::Parts};
-use http_body::{Body as HttpBody, Frame};
-use http_body_util::StreamBody;
+use http_body::Body as HttpBody;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use std::{
-    future::ready,
     io,
     task::{Context, Poll},
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadHalf},
-    sync::oneshot,
-};
+use tokio::io::{AsyncRead, AsyncWrite, ReadHalf};
 use tonic::{Status, body::Body};
 
 /// The provider's end of a request for another protocol. Drop it if the server declines.
@@ -30,9 +24,7 @@ impl Upgrade {
         head: Parts,
         connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     ) -> Response<Body> {
-        let (reader, writer) = tokio::io::split(connection);
-        let body = tcp::respond(reader, move |downloaded| tcp::upload(self.0, writer, downloaded), || ());
-        super::call_response(&head, body)
+        super::call_response(&head, tcp::serve_stream(connection, self.0))
     }
 }
 
@@ -40,20 +32,14 @@ impl Upgrade {
 #[derive(Debug)]
 pub struct ClientUpgrade {
     connection: OnUpgrade,
-    reader: oneshot::Sender<ReadHalf<TokioIo<Upgraded>>>,
+    end: CallerEnd<ReadHalf<TokioIo<Upgraded>>>,
 }
 
 impl ClientUpgrade {
     /// Also returns the body of the call, which has nothing before the 101.
     pub(super) fn new(connection: OnUpgrade) -> (Body, Self) {
-        let (reader, upgraded) = oneshot::channel::<ReadHalf<TokioIo<Upgraded>>>();
-        let messages = stream::once(upgraded).filter_map(|reader| ready(reader.ok())).flat_map(|reader| {
-            let mut encoder = Encoder::new(reader);
-            // A failed read ends the request without the empty message.
-            stream::poll_fn(move |context| encoder.poll_message(context).map(|next| next?.ok()))
-        });
-        let frames = messages.map(|message| Ok::<_, Status>(Frame::data(message)));
-        (Body::new(StreamBody::new(frames)), Self { connection, reader })
+        let (end, body) = CallerEnd::new();
+        (body, Self { connection, end })
     }
 
     /// Carries the client's connection, once hyper has sent the 101 and given it up. `overdue` is as in [`tcp::call`].
@@ -67,9 +53,6 @@ impl ClientUpgrade {
         overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
     ) -> Result<(), Broken> {
         let connection = self.connection.await.map_err(io::Error::other)?;
-        let (reader, writer) = tokio::io::split(TokioIo::new(connection));
-        self.reader.send(reader).ok();
-        tcp::copy(&mut response, writer, overdue).await?;
-        tcp::final_status(response).await
+        self.end.carry_halves(tokio::io::split(TokioIo::new(connection)), &mut response, overdue).await
     }
 }

@@ -1,6 +1,7 @@
 //! The bytes of a connection as gRPC messages. Neither side waits for a whole message, or keeps a buffer while it is idle.
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use p2p_core::pump::{Ending, Signal};
 use std::{
     io,
     pin::Pin,
@@ -17,31 +18,42 @@ pub(crate) const MESSAGE_MAX: usize = 64 * 1024;
 
 pub(crate) const EMPTY: &[u8] = &[0; PREFIX];
 
-pub(crate) struct Encoder<R> {
-    reader: R,
-    ended: bool,
+/// No older node sends this flag.
+const MARKER: &[u8] = &[0x80, 0, 0, 0, 0];
+
+/// What has arrived at `reader`, as one message. An empty one is the end.
+pub(super) fn poll_read_message(
+    reader: &mut (impl AsyncRead + Unpin),
+    context: &mut Context<'_>,
+) -> Poll<io::Result<Bytes>> {
+    let mut message = BytesMut::with_capacity(MESSAGE_MAX);
+    message.extend_from_slice(EMPTY);
+    let read = ready!(poll_read_buf(Pin::new(reader), context, &mut message))?;
+    let length = u32::try_from(read).map_err(io::Error::other)?;
+    message[1..PREFIX].copy_from_slice(&length.to_be_bytes());
+    // A small one must not keep the whole buffer alive while it waits.
+    let is_small = message.len() < MESSAGE_MAX / 4;
+    Poll::Ready(Ok(if is_small { Bytes::copy_from_slice(&message) } else { message.freeze() }))
 }
 
-impl<R: AsyncRead + Unpin> Encoder<R> {
-    pub(crate) fn new(reader: R) -> Self {
-        Self { reader, ended: false }
+/// The message for `signal`. A close has none.
+pub(super) fn encode(signal: Signal) -> Result<Bytes, Ending> {
+    match signal {
+        Signal::End => Ok(Bytes::from_static(EMPTY)),
+        Signal::Marker => Ok(Bytes::from_static(MARKER)),
+        Signal::Close(ending) => Err(ending),
     }
+}
 
-    /// What has arrived, as one message. The last is empty, or an error.
-    pub(crate) fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
-        if self.ended {
-            return Poll::Ready(None);
-        }
-        let mut message = BytesMut::with_capacity(MESSAGE_MAX);
-        message.extend_from_slice(EMPTY);
-        let read = ready!(poll_read_buf(Pin::new(&mut self.reader), context, &mut message));
-        self.ended = !matches!(read, Ok(1..));
-        let length = u32::try_from(read?).map_err(io::Error::other)?;
-        message[1..PREFIX].copy_from_slice(&length.to_be_bytes());
-        // A small one must not keep the whole buffer alive while it waits.
-        let is_small = message.len() < MESSAGE_MAX / 4;
-        Poll::Ready(Some(Ok(if is_small { Bytes::copy_from_slice(&message) } else { message.freeze() })))
-    }
+/// A message, or a part of one.
+#[derive(Debug)]
+pub(super) enum Piece {
+    Data(Bytes),
+    Signal(Signal),
+}
+
+fn compressed() -> Status {
+    Status::unimplemented("the messages of a TCP service are not compressed")
 }
 
 #[derive(Debug, Default)]
@@ -59,25 +71,37 @@ impl Decoder {
         self.ended
     }
 
-    /// Takes the next bytes of the connection from `data`, if it has any.
+    /// Takes the next bytes from `data`, if it has any, of a body that has nothing else but its end.
     pub(crate) fn next(&mut self, data: &mut Bytes) -> Result<Option<Bytes>, Status> {
-        while self.rest == 0 && !data.is_empty() {
-            if self.ended {
+        loop {
+            if self.ended && !data.is_empty() {
                 return Err(Status::invalid_argument("a message follows the end of the connection"));
             }
+            match self.next_piece(data)? {
+                None => return Ok(None),
+                Some(Piece::Data(bytes)) => return Ok(Some(bytes)),
+                Some(Piece::Signal(Signal::End)) => self.ended = true,
+                Some(Piece::Signal(_)) => return Err(compressed()),
+            }
+        }
+    }
+
+    /// Takes the next piece from `data`, if it has one.
+    pub(super) fn next_piece(&mut self, data: &mut Bytes) -> Result<Option<Piece>, Status> {
+        while self.rest == 0 && !data.is_empty() {
             self.prefix[self.known] = data.get_u8();
             self.known = (self.known + 1) % PREFIX;
-            if let (0, [compressed, length @ ..]) = (self.known, self.prefix) {
-                if compressed != 0 {
-                    return Err(Status::unimplemented("the messages of a TCP service are not compressed"));
-                }
-                self.rest = u32::from_be_bytes(length) as usize;
-                self.ended = self.rest == 0;
+            match self.prefix {
+                _ if self.known > 0 => {}
+                prefix if prefix == EMPTY => return Ok(Some(Piece::Signal(Signal::End))),
+                prefix if prefix == MARKER => return Ok(Some(Piece::Signal(Signal::Marker))),
+                [0, length @ ..] => self.rest = u32::from_be_bytes(length) as usize,
+                _ => return Err(compressed()),
             }
         }
         let bytes = data.split_to(self.rest.min(data.len()));
         self.rest -= bytes.len();
-        Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))
+        Ok((!bytes.is_empty()).then_some(Piece::Data(bytes)))
     }
 }
 
@@ -95,6 +119,7 @@ fn decode<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Option<(Vec<u8>, bo
 /// Reads `bytes` in one piece and in many, which must come to the same. For the fuzz targets.
 pub fn fuzz_decoder(bytes: &[u8]) {
     assert_eq!(decode([bytes]), decode(bytes.chunks(3)));
+    super::parked::fuzz_header(bytes);
 }
 
 #[cfg(test)]
@@ -106,9 +131,13 @@ mod tests {
         #[test]
         fn bytes_and_their_end_survive_however_the_messages_are_cut(length in 0..200_000_usize, piece in 1..70_000_usize) {
             let sent: Vec<u8> = (0..=250).cycle().take(length).collect();
-            let (mut encoder, mut encoded) = (Encoder::new(&sent[..]), Vec::new());
-            while let Poll::Ready(Some(message)) = encoder.poll_message(&mut Context::from_waker(Waker::noop())) {
-                encoded.extend(message.unwrap());
+            let mut reader = &sent[..];
+            let mut encoded = Vec::new();
+            while let Poll::Ready(Ok(message)) = poll_read_message(&mut reader, &mut Context::from_waker(Waker::noop())) {
+                encoded.extend(&message);
+                if message == EMPTY {
+                    break;
+                }
             }
             assert_eq!(decode(encoded.chunks(piece)), Some((sent.clone(), true)));
             assert_eq!(decode([&encoded[..encoded.len() - 1]]), Some((sent, false)));

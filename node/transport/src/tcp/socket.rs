@@ -6,6 +6,7 @@ use std::{
     convert::Infallible,
     io,
     net::SocketAddr,
+    os::fd::{AsFd as _, OwnedFd},
     pin::Pin,
     sync::{
         Arc, OnceLock,
@@ -91,6 +92,18 @@ impl Socket {
             is_half_closed: false.into(),
             hung_up_at: OnceLock::new(),
         })))
+    }
+
+    /// Takes over a parked socket. Its other side has not hung up at once, whatever it does now.
+    pub(super) fn resumed(parked: OwnedFd) -> io::Result<Self> {
+        let socket = Self::new(TcpStream::from_std(parked.into())?)?;
+        socket.0.hung_up_at.get_or_init(|| None);
+        Ok(socket)
+    }
+
+    /// A descriptor that keeps the connection open after this is dropped.
+    pub(super) fn duplicate(&self) -> io::Result<OwnedFd> {
+        self.stream().as_fd().try_clone_to_owned()
     }
 
     /// Lets what was written arrive after it is dropped.

@@ -1,0 +1,352 @@
+//! One end of a call that carries a TCP connection: what it sends, what it writes to its socket, and how it ends.
+//!
+//! Each direction has data, then [`Signal::End`], and finally the close of its half of the call. A call that may be resumed
+//! can also be *detached* from its sockets: each end stops reading and sends a [`Signal::Marker`]. Once both have arrived, no
+//! byte is on its way, and a new call can go on from [`Progress`] and the *tail* that each end has yet to write.
+//!
+//! A wrong byte is worse than a reset, so whatever is not foreseen here ends in [`Ending::Reset`].
+
+use bytes::{Buf as _, Bytes, BytesMut};
+
+/// An end of the call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// It has the client's socket, and sends the request.
+    Caller,
+    /// It has the server's socket, and sends the response.
+    Provider,
+}
+
+/// What both ends understand. Each includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Mode {
+    /// The request closes after its end.
+    Plain,
+    /// The request stays open until the response is written, and a second end says that the client's socket has failed.
+    Abort,
+    /// The call can be detached.
+    Resume,
+}
+
+/// What an end sends besides data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Signal {
+    /// Its program sends no more.
+    End,
+    /// It has stopped reading its socket.
+    Marker,
+    /// Its half of the call is over. A request cannot tell how, so it counts as clean unless it breaks.
+    Close(Ending),
+}
+
+/// How a call ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// Both directions are complete.
+    Clean,
+    /// The socket waits for another call.
+    Detached,
+    /// The socket must be reset.
+    Reset,
+}
+
+/// What an end does next for its half of the call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outbound {
+    /// It reads its socket, and sends the data or the end that it finds.
+    Read,
+    /// It sends this.
+    Send(Signal),
+    /// Nothing yet.
+    Wait,
+}
+
+/// What an end does next with its socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Write<'a> {
+    /// It writes these bytes, or some of them.
+    Data(&'a [u8]),
+    /// It shuts the output down.
+    End,
+    /// Nothing yet.
+    Wait,
+}
+
+/// How a socket has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// A read has failed.
+    Read,
+    /// A write has failed.
+    Write,
+    /// The system has reported an error. What the program sent before it can still be read.
+    Reported,
+}
+
+/// One direction of a connection, over all its calls.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The bytes so far.
+    pub bytes: u64,
+    /// Whether its end has followed them.
+    pub has_ended: bool,
+}
+
+/// How far a connection has come at one end.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// From its socket to the other end.
+    pub sent: Position,
+    /// From the other end, including its tail.
+    pub received: Position,
+}
+
+impl Progress {
+    /// Whether nothing is missing or doubled between this end and the `other`.
+    pub fn matches(self, other: Self) -> bool {
+        self.sent == other.received && self.received == other.sent
+    }
+}
+
+/// How far a half of the call has come, apart from the data and their end.
+#[derive(Clone, Copy, Debug, Default)]
+struct Half {
+    is_marked: bool,
+    is_closed: bool,
+}
+
+/// The state of one end.
+#[derive(Debug)]
+pub struct Pump {
+    side: Side,
+    mode: Mode,
+    progress: Progress,
+    /// The bytes to write next. Only a detaching end receives more meanwhile, which gather in `behind`.
+    front: Bytes,
+    behind: BytesMut,
+    is_shut_down: bool,
+    outbound: Half,
+    inbound: Half,
+    is_asked_to_detach: bool,
+    failure: Option<Failure>,
+    has_aborted: bool,
+    /// The call has failed, or the other end has broken the rules.
+    is_broken: bool,
+    ending: Option<Ending>,
+}
+
+impl Pump {
+    /// An end of a new connection.
+    pub fn new(side: Side, mode: Mode) -> Self {
+        Self::resume(side, mode, Progress::default(), Bytes::new())
+    }
+
+    /// An end that goes on where a detached one has stopped.
+    pub fn resume(side: Side, mode: Mode, progress: Progress, tail: Bytes) -> Self {
+        Self {
+            side,
+            mode,
+            progress,
+            front: tail,
+            behind: BytesMut::new(),
+            is_shut_down: false,
+            outbound: Half::default(),
+            inbound: Half::default(),
+            is_asked_to_detach: false,
+            failure: None,
+            has_aborted: false,
+            is_broken: false,
+            ending: None,
+        }
+    }
+
+    /// Changes to [`Mode::Resume`], on which the ends have agreed.
+    pub fn allow_detaching(&mut self) {
+        self.mode = Mode::Resume;
+    }
+
+    /// Begins to detach, if the mode allows it.
+    pub fn detach(&mut self) {
+        self.is_asked_to_detach |= self.mode == Mode::Resume;
+    }
+
+    /// Never after a failure of the socket: Linux reports a reset only once, so the next reader would see a clean end.
+    pub fn is_detaching(&self) -> bool {
+        self.is_asked_to_detach && self.failure.is_none()
+    }
+
+    /// What it sends next.
+    pub fn outbound(&self) -> Outbound {
+        let close = |ending| Outbound::Send(Signal::Close(ending));
+        let is_reading = !self.progress.sent.has_ended && !self.outbound.is_marked;
+        match (self.side, self.failure) {
+            _ if self.outbound.is_closed => Outbound::Wait,
+            _ if self.is_broken => close(Ending::Reset),
+            (_, Some(Failure::Read)) => close(Ending::Reset),
+            // A program that takes no more may still have sent why.
+            (_, Some(Failure::Write | Failure::Reported)) if is_reading => Outbound::Read,
+            (Side::Caller, Some(_)) if self.must_abort() => Outbound::Send(Signal::End),
+            (_, Some(_)) => close(Ending::Reset),
+            _ if self.is_detaching() && !self.outbound.is_marked => Outbound::Send(Signal::Marker),
+            _ if is_reading => Outbound::Read,
+            (Side::Caller, None) if self.is_detaching() => close(Ending::Detached),
+            (Side::Caller, None) if self.is_shut_down || self.mode == Mode::Plain => close(Ending::Clean),
+            (Side::Provider, None) if self.inbound.is_closed && self.is_detaching() => {
+                close(Ending::Detached)
+            }
+            (Side::Provider, None) if self.inbound.is_closed && self.is_shut_down => close(Ending::Clean),
+            (Side::Caller | Side::Provider, None) => Outbound::Wait,
+        }
+    }
+
+    /// Whether the provider would take the close of the request for a half-close, and let its server go on.
+    fn must_abort(&self) -> bool {
+        self.mode >= Mode::Abort && !self.has_aborted && !self.outbound.is_marked && !self.is_shut_down
+    }
+
+    /// Records that it has read and sent so many bytes.
+    pub fn sent_data(&mut self, length: usize) {
+        self.progress.sent.bytes += length as u64;
+    }
+
+    /// Records that it has sent `signal`.
+    pub fn sent(&mut self, signal: Signal) {
+        match signal {
+            Signal::End => self.has_aborted = std::mem::replace(&mut self.progress.sent.has_ended, true),
+            Signal::Marker => self.outbound.is_marked = true,
+            Signal::Close(ending) => {
+                self.outbound.is_closed = true;
+                if self.side == Side::Provider {
+                    self.ending = Some(ending);
+                }
+            }
+        }
+    }
+
+    /// Whether it takes the next message. Otherwise that waits, which slows the other end down.
+    pub fn is_receiving(&self) -> bool {
+        !self.inbound.is_closed && self.can_write() && (self.is_detaching() || self.write() == Write::Wait)
+    }
+
+    /// Takes data of the other end.
+    pub fn receive_data(&mut self, data: Bytes) {
+        if self.progress.received.has_ended || self.inbound.is_marked {
+            return self.break_off();
+        }
+        self.progress.received.bytes += data.len() as u64;
+        if self.front.is_empty() {
+            self.front = data;
+        } else {
+            self.behind.extend_from_slice(&data);
+        }
+    }
+
+    /// Takes a signal of the other end.
+    pub fn receive(&mut self, signal: Signal) {
+        let has_ended = self.progress.received.has_ended;
+        match (signal, self.side) {
+            (Signal::End, _) if !has_ended && !self.inbound.is_marked => {
+                self.progress.received.has_ended = true
+            }
+            (Signal::Marker, _) if self.mode == Mode::Resume && !self.inbound.is_marked => {
+                self.inbound.is_marked = true;
+                self.detach();
+            }
+            (Signal::Close(Ending::Clean), Side::Provider) if has_ended || self.inbound.is_marked => {
+                self.inbound.is_closed = true;
+            }
+            (Signal::Close(Ending::Clean), Side::Caller) if self.is_shut_down => {
+                self.ending = Some(Ending::Clean)
+            }
+            (Signal::Close(Ending::Detached), Side::Caller)
+                if self.inbound.is_marked && self.outbound.is_closed && self.is_detaching() =>
+            {
+                self.ending = Some(Ending::Detached);
+            }
+            (Signal::End | Signal::Marker | Signal::Close(_), _) => self.break_off(),
+        }
+    }
+
+    /// Whether a provider has finished, and waits only for a close that an older caller may never send.
+    pub fn awaits_only_close(&self) -> bool {
+        self.side == Side::Provider
+            && self.mode != Mode::Resume
+            && self.progress.sent.has_ended
+            && self.is_shut_down
+            && self.is_receiving()
+    }
+
+    fn can_write(&self) -> bool {
+        let has_failed = match (self.failure, self.side) {
+            (None, _) => false,
+            (Some(_), Side::Provider) => true,
+            // It goes on until the response ends, so that the rest of the request reaches the server.
+            (Some(failure), Side::Caller) => failure == Failure::Write,
+        };
+        self.ending.is_none() && !self.is_broken && !has_failed
+    }
+
+    /// What it writes next.
+    pub fn write(&self) -> Write<'_> {
+        match &self.front[..] {
+            _ if !self.can_write() => Write::Wait,
+            [] if self.progress.received.has_ended && !self.is_shut_down => Write::End,
+            [] => Write::Wait,
+            data => Write::Data(data),
+        }
+    }
+
+    /// Records that it has written so many bytes.
+    pub fn wrote(&mut self, length: usize) {
+        self.front.advance(length);
+        if self.front.is_empty() {
+            self.front = std::mem::take(&mut self.behind).freeze();
+        }
+    }
+
+    /// Records that it has shut the output down.
+    pub fn wrote_end(&mut self) {
+        self.is_shut_down = true;
+    }
+
+    /// Records a failure of its socket.
+    pub fn fail(&mut self, failure: Failure) {
+        if self.failure != Some(Failure::Read) {
+            self.failure = Some(failure);
+        }
+        if self.side == Side::Caller && failure == Failure::Write {
+            self.break_off();
+        }
+    }
+
+    /// Gives the connection up, unless it has ended already.
+    pub fn break_off(&mut self) {
+        self.is_broken = true;
+        if self.side == Side::Caller {
+            self.ending.get_or_insert(Ending::Reset);
+        }
+    }
+
+    /// How the call has ended, if it has.
+    pub fn ending(&self) -> Option<Ending> {
+        self.ending
+    }
+
+    /// How far the connection has come.
+    pub fn progress(&self) -> Progress {
+        self.progress
+    }
+
+    /// The number of bytes that it has received, but not written.
+    pub fn tail_length(&self) -> usize {
+        self.front.len() + self.behind.len()
+    }
+
+    /// Takes those bytes, as a copy that keeps no buffer of the call alive.
+    pub fn take_tail(&mut self) -> Bytes {
+        [std::mem::take(&mut self.front), std::mem::take(&mut self.behind).freeze()].concat().into()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,211 @@
+//! The caller's end.
+
+use super::{
+    ACCEPTS_ABORT, Broken, IsConnection, Socket, early_end,
+    parked::{Detachable, ParkId, Parked},
+    pump::{Driver, Link},
+    watched,
+};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, Version, header};
+use http_body::{Body as HttpBody, Frame};
+use http_body_util::StreamBody;
+use p2p_core::{
+    MethodPath,
+    pump::{Mode, Pump, Side},
+};
+use std::task::{Context, Poll};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
+
+/// The caller's end of a call. Nothing is read before a provider has accepted the call, so that it can go to another.
+#[derive(Debug)]
+pub struct CallerEnd<R = Socket>(Driver<R>);
+
+impl<R: AsyncRead + Send + Unpin + 'static> CallerEnd<R> {
+    /// Also returns the body of the request, which ends if this is dropped.
+    pub(crate) fn new() -> (Self, Body) {
+        let link = Link::new(Pump::new(Side::Caller, Mode::Plain), None);
+        let end = Self(Driver(link.clone()));
+        let messages = stream::poll_fn(move |context| link.poll_message(context).map(Result::ok));
+        (end, Body::new(StreamBody::new(messages.fuse().map(|it| Ok::<_, Status>(Frame::data(it))))))
+    }
+
+    /// Also returns the request for `path`.
+    pub fn open(path: &MethodPath) -> (Self, Request<Body>) {
+        let (end, body) = Self::new();
+        let mut request = Request::new(body);
+        *request.uri_mut() = path.as_wire().parse().expect("a method is a path");
+        *request.method_mut() = Method::POST;
+        *request.version_mut() = Version::HTTP_2;
+        request.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
+        request.extensions_mut().insert(IsConnection);
+        (end, request)
+    }
+
+    fn begin(&self, mode: Mode, reader: R) {
+        self.0.0.change(|state| {
+            state.pump = Pump::new(Side::Caller, mode);
+            state.reader = Some(reader);
+        });
+    }
+
+    /// Carries the bytes of `reader` and `writer` until both directions have ended.
+    pub(crate) async fn carry_halves<B: HttpBody<Data = Bytes, Error = Status> + Unpin>(
+        self,
+        (reader, writer): (R, impl AsyncWrite + Unpin),
+        response: &mut B,
+        overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
+    ) -> Result<(), Broken> {
+        self.begin(Mode::Plain, reader);
+        self.0.run(Side::Caller, response, writer, overdue).await.map(drop)
+    }
+}
+
+impl CallerEnd {
+    /// Begins to send what `socket` reads, to a provider that has accepted the call with `headers`.
+    pub fn attach(&self, socket: &Socket, headers: &HeaderMap) {
+        self.begin(
+            if headers.contains_key(ACCEPTS_ABORT) { Mode::Abort } else { Mode::Plain },
+            socket.clone(),
+        );
+    }
+
+    /// [`Self::attach`] for a socket whose claim the provider has granted.
+    ///
+    /// # Errors
+    ///
+    /// The socket is broken.
+    pub fn resume(&self, parked: Parked) -> std::io::Result<Socket> {
+        parked.resume(Side::Caller, &self.0.0)
+    }
+
+    /// What controls this end.
+    pub fn detachable(&self) -> Detachable {
+        Detachable::of(&self.0.0)
+    }
+
+    /// Carries the attached `socket` until both directions have ended, or until the provider has parked its socket under the
+    /// returned id. While a write waits, `overdue` may end the call with trailers.
+    ///
+    /// # Errors
+    ///
+    /// For any other end, also if the client vanishes, or is gone after its end of input.
+    pub async fn carry<B: HttpBody<Data = Bytes, Error = Status> + Unpin>(
+        &self,
+        socket: &Socket,
+        response: &mut B,
+        overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
+    ) -> Result<Option<(ParkId, Parked)>, Broken> {
+        let id = tokio::select! {
+            biased;
+            ended = self.0.run(Side::Caller, response, socket.clone(), overdue) => ended?,
+            never = watched(socket, &self.0.0) => match never {},
+        };
+        let Some(id) = id else {
+            socket.end_cleanly();
+            return Ok(None);
+        };
+        Ok(Some((id, Parked::of(socket, &self.0.0)?)))
+    }
+}
+
+/// Checks that the `headers` of a response accept the call.
+///
+/// # Errors
+///
+/// The status with which it was refused.
+pub fn check_accepted(headers: &HeaderMap) -> Result<(), Broken> {
+    if headers.contains_key(Status::GRPC_STATUS) { Err(early_end(Some(headers))) } else { Ok(()) }
+}
+
+/// The caller's end: `send`s the request for `path`, and carries the bytes of `reader` and `writer` until both directions have
+/// ended. Nothing is read before a provider has accepted the call, so that it can go to another.
+///
+/// # Errors
+///
+/// For any other end.
+pub async fn call<B, F>(
+    path: &MethodPath,
+    ends: (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Unpin),
+    send: impl FnOnce(Request<Body>) -> F,
+    overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
+) -> Result<(), Broken>
+where
+    B: HttpBody<Data = Bytes, Error = Status> + Unpin,
+    F: Future<Output = Result<Response<B>, Status>>,
+{
+    let (end, request) = CallerEnd::open(path);
+    let mut response = send(request).await?;
+    check_accepted(response.headers())?;
+    end.carry_halves(ends, response.body_mut(), overdue).await
+}
+
+/// [`call`] for a socket. It also ends if the client vanishes, or is gone after its end of input.
+///
+/// # Errors
+///
+/// For any end but a clean one of both directions.
+pub async fn forward<B, F>(
+    path: &MethodPath,
+    socket: &Socket,
+    send: impl FnOnce(Request<Body>) -> F,
+    overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
+) -> Result<(), Broken>
+where
+    B: HttpBody<Data = Bytes, Error = Status> + Unpin,
+    F: Future<Output = Result<Response<B>, Status>>,
+{
+    let (end, request) = CallerEnd::open(path);
+    // Boxed, so that an open connection does not keep the memory that only its start needs.
+    let mut response = Box::pin(send(request)).await?;
+    check_accepted(response.headers())?;
+    end.attach(socket, response.headers());
+    end.carry(socket, response.body_mut(), overdue).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tcp::{METHOD, listen, messages};
+    use http_body_util::BodyExt as _;
+    use tokio::net::TcpStream;
+    use tokio::{io::AsyncWriteExt as _, sync::oneshot};
+
+    /// The request of a client that half-closes and is then reset, to a provider with these response headers.
+    async fn request_of_a_reset_client(headers: http::HeaderMap) -> Bytes {
+        let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let socket = Socket::new(listener.accept().await.unwrap().0).unwrap();
+        let (sent, request) = oneshot::channel();
+        let send = |request: Request<Body>| async {
+            sent.send(request.into_body()).unwrap();
+            let mut response =
+                Response::new(StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>()));
+            *response.headers_mut() = headers;
+            Ok(response)
+        };
+        let provider = async {
+            let mut request = request.await.unwrap();
+            client.shutdown().await.unwrap();
+            let end = request.frame().await.unwrap().unwrap().into_data().unwrap();
+            client.set_zero_linger().unwrap();
+            drop(client);
+            [end, request.collect().await.unwrap().to_bytes()].concat().into()
+        };
+        let path = MethodPath::new(&"db.main".parse().unwrap(), METHOD).unwrap();
+        tokio::select! {
+            ended = forward(&path, &socket, send, |_, _| Poll::Pending) => panic!("{ended:?}"),
+            request = provider => request,
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_provider_that_announces_it_gets_an_abort() {
+        assert_eq!(request_of_a_reset_client(http::HeaderMap::new()).await, messages::EMPTY);
+        let announced = [(ACCEPTS_ABORT, HeaderValue::from_static("1"))].into_iter().collect();
+        assert_eq!(request_of_a_reset_client(announced).await, messages::EMPTY.repeat(2));
+    }
+}

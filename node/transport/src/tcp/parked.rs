@@ -1,0 +1,219 @@
+//! A socket between two calls, and the headers with which nodes agree on that.
+
+use super::{
+    Socket,
+    pump::{Link, State},
+};
+use crate::flow::{Budget, Charge};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use p2p_core::pump::{Mode, Position, Progress, Pump, Side};
+use std::{
+    fmt, io,
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    sync::{Arc, Mutex, Weak},
+};
+
+/// In a request, [`Resume`]. In a response, the provider's consent to it.
+const RESUME: HeaderName = HeaderName::from_static("p2p-tcp-resume");
+const OFFER: &str = "1";
+const RESUMED: &str = "resumed";
+/// Trailer: the provider has parked its socket under this id.
+const PARKED: HeaderName = HeaderName::from_static("p2p-tcp-parked");
+
+/// Names a parked socket. It is a secret, and works once.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct ParkId(pub [u8; 16]);
+
+impl fmt::Debug for ParkId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ParkId")
+    }
+}
+
+impl ParkId {
+    fn parse(text: &str) -> Option<Self> {
+        u128::from_str_radix(text, 16).ok().map(|id| Self(id.to_be_bytes()))
+    }
+
+    fn to_text(self) -> String {
+        format!("{:032x}", u128::from_be_bytes(self.0))
+    }
+
+    /// The id in the trailers of a call that was detached.
+    pub fn of_trailers(trailers: &HeaderMap) -> Option<Self> {
+        Self::parse(trailers.get(PARKED)?.to_str().ok()?)
+    }
+
+    pub(super) fn add_to(self, trailers: &mut HeaderMap) {
+        trailers.insert(PARKED, secret(&self.to_text()));
+    }
+}
+
+fn secret(text: &str) -> HeaderValue {
+    let mut value = HeaderValue::from_str(text).expect("digits and spaces are a value");
+    value.set_sensitive(true);
+    value
+}
+
+/// What an entry node asks of a provider.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resume {
+    /// A new connection, which either end may detach.
+    Offer,
+    /// The socket with this id, for a caller's end that has come so far.
+    Claim(ParkId, Progress),
+}
+
+impl Resume {
+    /// Removes it from the `headers` of a request.
+    pub fn take(headers: &mut HeaderMap) -> Option<Self> {
+        Self::parse(headers.remove(RESUME)?.to_str().ok()?)
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let position = |bytes: &str, has_ended: &str| {
+            Some(Position { bytes: bytes.parse().ok()?, has_ended: has_ended.parse().ok()? })
+        };
+        match text.splitn(6, ' ').collect::<Vec<&str>>()[..] {
+            [OFFER] => Some(Self::Offer),
+            [id, sent, has_sent_end, received, has_received_end] => Some(Self::Claim(
+                ParkId::parse(id)?,
+                Progress {
+                    sent: position(sent, has_sent_end)?,
+                    received: position(received, has_received_end)?,
+                },
+            )),
+            _ => None,
+        }
+    }
+
+    /// Adds it to the `headers` of a request.
+    pub fn ask(self, headers: &mut HeaderMap) {
+        let position = |it: Position| format!("{} {}", it.bytes, it.has_ended);
+        let value = match self {
+            Self::Offer => HeaderValue::from_static(OFFER),
+            Self::Claim(id, it) => {
+                secret(&[id.to_text(), position(it.sent), position(it.received)].join(" "))
+            }
+        };
+        headers.insert(RESUME, value);
+    }
+
+    fn consent(self) -> &'static str {
+        match self {
+            Self::Offer => OFFER,
+            Self::Claim(..) => RESUMED,
+        }
+    }
+
+    /// Adds the provider's consent to the `headers` of its response.
+    pub fn grant(self, headers: &mut HeaderMap) {
+        headers.insert(RESUME, HeaderValue::from_static(self.consent()));
+    }
+
+    /// Whether they have it. A provider that does not know claims would take one for a new connection.
+    pub fn is_granted(self, headers: &HeaderMap) -> bool {
+        headers.get(RESUME).is_some_and(|value| value == self.consent())
+    }
+}
+
+/// Checks that a header which parses is written as one that means the same.
+pub(super) fn fuzz_header(bytes: &[u8]) {
+    if let Some(resume) = str::from_utf8(bytes).ok().and_then(Resume::parse) {
+        let mut headers = HeaderMap::new();
+        resume.ask(&mut headers);
+        assert_eq!(Resume::take(&mut headers), Some(resume));
+    }
+}
+
+/// A socket that nobody reads or writes, and that belongs to no thread. Dropping it resets the connection.
+pub struct Parked {
+    socket: OwnedFd,
+    progress: Progress,
+    tail: Bytes,
+    charge: Charge,
+}
+
+impl fmt::Debug for Parked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Parked").field("progress", &self.progress).finish_non_exhaustive()
+    }
+}
+
+impl Parked {
+    /// A socket that an earlier process has parked.
+    pub fn new(socket: OwnedFd, progress: Progress, tail: Bytes) -> Self {
+        Self { socket, progress, charge: Budget::global().charge(tail.len()), tail }
+    }
+
+    /// The socket of an end that has detached.
+    pub(super) fn of(socket: &Socket, link: &Link<Socket>) -> io::Result<Self> {
+        let socket = socket.duplicate()?;
+        Ok(link.change(|state| {
+            state.charge.set(0);
+            Self::new(socket, state.pump.progress(), state.pump.take_tail())
+        }))
+    }
+
+    /// Makes it the socket of `link`, in this thread's runtime.
+    pub(super) fn resume(self, side: Side, link: &Link<Socket>) -> io::Result<Socket> {
+        let socket = Socket::resumed(self.socket)?;
+        link.change(|state| {
+            state.pump = Pump::resume(side, Mode::Resume, self.progress, self.tail);
+            state.reader = Some(socket.clone());
+            state.charge = self.charge;
+        });
+        Ok(socket)
+    }
+
+    /// How far its connection has come.
+    pub fn progress(&self) -> Progress {
+        self.progress
+    }
+
+    /// What it has received, and has yet to write.
+    pub fn tail(&self) -> &[u8] {
+        &self.tail
+    }
+}
+
+impl AsFd for Parked {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+/// Controls one end of a call, without keeping it open. A provider's is an extension of its response.
+#[derive(Clone, Debug)]
+pub struct Detachable(Weak<Mutex<State<Socket>>>);
+
+impl Detachable {
+    pub(super) fn of(link: &Link<Socket>) -> Self {
+        Self(Arc::downgrade(&link.0))
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State<Socket>)) {
+        if let Some(state) = self.0.upgrade() {
+            Link(state).change(change);
+        }
+    }
+
+    /// Lets it detach: when the other end does, or when its writes stall while `is_way_leaving` holds.
+    pub fn allow(&self, is_way_leaving: impl Fn() -> bool + Send + 'static) {
+        self.change(|state| {
+            state.pump.allow_detaching();
+            state.is_way_leaving = Some(Box::new(is_way_leaving));
+        });
+    }
+
+    /// Sets what keeps and names the socket of a provider that has detached. Without an id, the call ends with a reset.
+    pub fn park_with(&self, park: impl FnOnce(Parked) -> Option<ParkId> + Send + 'static) {
+        self.change(|state| state.park = Some(Box::new(park)));
+    }
+
+    /// Makes it detach now.
+    pub fn detach(&self) {
+        self.change(|state| state.pump.detach());
+    }
+}

@@ -1,0 +1,133 @@
+//! The provider's end.
+
+use super::{
+    ACCEPTS_ABORT, Socket,
+    parked::{Detachable, ParkId, Parked},
+    pump::{Driver, Link},
+    reset, watched,
+};
+use futures_util::stream;
+use http::{HeaderMap, HeaderValue, Response, header};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use p2p_core::pump::{Ending, Mode, Pump, Side};
+use std::{
+    convert::Infallible,
+    io,
+    task::{Poll, ready},
+};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
+
+/// The provider's end: the response to `request`, once it has dialled `socket`. `held` is dropped with the response.
+pub fn serve(socket: Socket, request: Body, held: impl Send + 'static) -> Response<Body> {
+    serve_linked(
+        Link::new(Pump::new(Side::Provider, Mode::Abort), Some(socket.clone())),
+        socket,
+        request,
+        held,
+    )
+}
+
+/// [`serve`] for a socket that `request` has claimed. Also returns that socket.
+///
+/// # Errors
+///
+/// The socket is broken.
+pub fn resume(
+    parked: Parked,
+    request: Body,
+    held: impl Send + 'static,
+) -> io::Result<(Response<Body>, Socket)> {
+    let link = Link::new(Pump::new(Side::Provider, Mode::Resume), None);
+    let socket = parked.resume(Side::Provider, &link)?;
+    Ok((serve_linked(link, socket.clone(), request, held), socket))
+}
+
+fn serve_linked(
+    link: Link<Socket>,
+    socket: Socket,
+    request: Body,
+    held: impl Send + 'static,
+) -> Response<Body> {
+    let driver = Driver(link.clone());
+    let writer = socket.clone();
+    let driving = async move {
+        tokio::select! {
+            biased;
+            () = drive(&driver, request, writer.clone()) => {}
+            never = watched(&writer, &driver.0) => match never {},
+        }
+    };
+    let detachable = Detachable::of(&link);
+    let body = respond(link, driving, move |link, ending| {
+        let _held = &held;
+        match ending {
+            Ending::Clean => {
+                socket.end_cleanly();
+                trailers(Status::ok(""))
+            }
+            Ending::Detached if let Some(id) = park(&socket, link) => {
+                let mut trailers = trailers(Status::ok(""));
+                id.add_to(&mut trailers);
+                trailers
+            }
+            Ending::Detached | Ending::Reset => trailers(reset()),
+        }
+    });
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response.headers_mut().insert(ACCEPTS_ABORT, HeaderValue::from_static("1"));
+    response.extensions_mut().insert(detachable);
+    response
+}
+
+fn park(socket: &Socket, link: &Link<Socket>) -> Option<ParkId> {
+    let park = link.change(|state| state.park.take())?;
+    park(Parked::of(socket, link).ok()?)
+}
+
+/// The body of the response that joins `request` to a `connection` which is no socket.
+pub(crate) fn serve_stream(
+    connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    request: Body,
+) -> Body {
+    let (reader, writer) = tokio::io::split(connection);
+    let link = Link::new(Pump::new(Side::Provider, Mode::Abort), Some(reader));
+    let driver = Driver(link.clone());
+    respond(link, async move { drive(&driver, request, writer).await }, |_, ending| {
+        trailers(if ending == Ending::Clean { Status::ok("") } else { reset() })
+    })
+}
+
+async fn drive<R>(driver: &Driver<R>, mut request: Body, writer: impl AsyncWrite + Unpin) {
+    // The response tells how it has ended.
+    driver.run(Side::Provider, &mut request, writer, |_, _| Poll::Pending).await.ok();
+}
+
+/// The messages of `link`, and then the trailers that `close` makes.
+fn respond<R: AsyncRead + Send + Unpin + 'static>(
+    link: Link<R>,
+    driving: impl Future<Output = ()> + Send + 'static,
+    close: impl Fn(&Link<R>, Ending) -> HeaderMap + Send + 'static,
+) -> Body {
+    // In a task of its own: a response that waits for window is not polled.
+    let mut driving = Some(AbortOnDropHandle::new(tokio::spawn(driving)));
+    Body::new(StreamBody::new(stream::poll_fn(move |context| {
+        if driving.is_none() {
+            return Poll::Ready(None);
+        }
+        let frame = ready!(link.poll_message(context)).map(Frame::data).unwrap_or_else(|ending| {
+            driving = None;
+            Frame::trailers(close(&link, ending))
+        });
+        Poll::Ready(Some(Ok::<_, Infallible>(frame)))
+    })))
+}
+
+fn trailers(status: Status) -> HeaderMap {
+    let mut trailers = HeaderMap::new();
+    status.add_header(&mut trailers).ok();
+    trailers
+}
