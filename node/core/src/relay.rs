@@ -72,6 +72,11 @@ fn listed<'a>(
     listed.filter(|(_, relay)| relay.may_serve() && has(relay, RELAY)).take(TRIED_MAX)
 }
 
+/// Whether any relay may be in the middle of a restart.
+pub fn may_one_be_restarting(view: &View, unix_ms: u64) -> bool {
+    view.members.values().any(|member| has(member, RELAY) && member.may_be_restarting(unix_ms))
+}
+
 /// Whether `target` lists a live relay in its zone or that of `own`.
 pub fn lists_near(view: &View, own: &NodeId, target: &NodeId) -> bool {
     let mut relays = view.members.get(target).into_iter().flat_map(|member| listed(view, member));

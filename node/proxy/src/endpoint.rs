@@ -123,7 +123,8 @@ impl Endpoint {
         self.state.report(moment(Instant::now())).condition
     }
 
-    pub(crate) fn set_condition(&self, condition: Condition) {
+    /// It `awaits_relay` if it may be out of reach only because a relay restarts, which is no cause for a warning.
+    pub(crate) fn set_condition(&self, condition: Condition, awaits_relay: bool) {
         let before = self.state.set_condition(condition);
         let Some(service) = self.service.as_ref().filter(|_| before != condition) else { return };
         if condition == Condition::Responsive {
@@ -131,6 +132,8 @@ impl Endpoint {
             if before == Condition::Unreachable {
                 self.reached();
             }
+        } else if awaits_relay && condition != Condition::Unresponsive {
+            p2p_runtime::info!(peer.id = %self.node, %service, "provider waits for a relay's restart; calls prefer others");
         } else {
             p2p_runtime::warn!(peer.id = %self.node, %service, condition = condition.word(), "provider does not respond; calls prefer others");
         }

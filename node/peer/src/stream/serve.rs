@@ -168,8 +168,12 @@ impl Drop for Answer {
     fn drop(&mut self) {
         let in_flight = lock(&self.shared.served).end(self.number);
         if in_flight && !self.ended {
-            // The service has panicked.
-            let fault = Fault::internal("a call on a peer stream ended without an answer");
+            let fault = if std::thread::panicking() {
+                Fault::internal("a call on a peer stream ended without an answer")
+            } else {
+                // Its runtime ends.
+                Fault::new(Reason::ProviderLost, "the provider has stopped during the call")
+            };
             let last = match self.begun {
                 false => refusal(fault),
                 true => {

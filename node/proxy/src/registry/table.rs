@@ -17,6 +17,7 @@ use p2p_core::{
     gossip::MemberView,
     method::{Idempotency, MethodInfo, StreamingKind, is_reserved},
     namespace::Namespace,
+    relay,
     snapshots::Keyed,
 };
 use p2p_proto::v1::{MethodInfo as MethodRow, ServiceRecord, ServiceState};
@@ -515,7 +516,11 @@ impl Table {
     }
 
     /// Tells the endpoint of each of the `serving` records its condition, and its number of healthy instances.
-    fn describe_endpoints(&self, serving: &[&Remote<'_>], Inputs { unreachable, detoured, .. }: &Inputs) {
+    fn describe_endpoints(
+        &self,
+        serving: &[&Remote<'_>],
+        Inputs { unreachable, detoured, view, .. }: &Inputs,
+    ) {
         let instances = |remote: &Remote<'_>| {
             let all = remote.record.instances.iter();
             let healthy = all.filter(|it| it.state() == ServiceState::Serving && it.ejection.is_empty());
@@ -530,7 +535,7 @@ impl Table {
                 endpoint.relayed.store(relayed, std::sync::atomic::Ordering::Relaxed);
                 endpoint.state.set_stopping(member.records.node.stopping);
                 endpoint.set_instances(instances(remote), most);
-                endpoint.set_condition(if unreachable.contains(node) {
+                let condition = if unreachable.contains(node) {
                     Condition::Unreachable
                 } else if record.unresponsive {
                     Condition::Unresponsive
@@ -538,7 +543,12 @@ impl Table {
                     Condition::Responsive
                 } else {
                     Condition::Suspect
-                });
+                };
+                let is_in_doubt = relayed && condition != Condition::Responsive;
+                endpoint.set_condition(
+                    condition,
+                    is_in_doubt && relay::may_one_be_restarting(view, p2p_runtime::unix_ms()),
+                );
             }
         }
     }

@@ -467,11 +467,8 @@ impl Upstreams {
             handler: upstream.handler(),
         };
         if process.takes_calls() {
-            process.endpoint.set_condition(if unresponsive {
-                Condition::Unresponsive
-            } else {
-                Condition::Responsive
-            });
+            let condition = if unresponsive { Condition::Unresponsive } else { Condition::Responsive };
+            process.endpoint.set_condition(condition, false);
         }
         services.entry(id.clone()).and_modify(|hosted| hosted.shown = Some(Arc::new(process)));
         true
