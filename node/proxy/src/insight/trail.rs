@@ -29,6 +29,8 @@ pub const INSTANCE: HeaderName = HeaderName::from_static("p2p-instance");
 
 /// The caller of a call whose credentials were refused.
 const UNKNOWN_CALLER: &str = "(unauthenticated)";
+/// The reason of a call whose TCP connection goes on in another call.
+const DETACHED: &str = "DETACHED";
 /// A client's own timer may cancel a call this much before the node's, plus a fiftieth for rounding.
 const EARLY: Duration = Duration::from_millis(10);
 /// The maximum length of a recorded HTTP path, in bytes.
@@ -48,6 +50,8 @@ struct Known {
     caller: Option<String>,
     deadline: Option<Instant>,
     tcp: bool,
+    /// Whether it resumes a connection that was counted before.
+    is_resumed: bool,
     attempts: u32,
     node: Option<NodeId>,
     /// `NODE/INSTANCE`, if that has a name.
@@ -157,7 +161,9 @@ impl Trail {
             known.outcome.unwrap_or(CallOutcome::of_status(code))
         };
         let timeout = known.deadline.map(|deadline| deadline - self.began);
-        let error = (code != Code::Ok).then(|| code_word(code));
+        // Clients open a stream again, so its end by a restart or a drain is no error of the service.
+        let is_planned = is_stream && outcome == CallOutcome::Planned;
+        let error = (code != Code::Ok && !is_planned).then(|| code_word(code));
         End { code, outcome: outcome.with_timeout(timeout, is_stream), error, is_stream }
     }
 
@@ -218,6 +224,11 @@ impl Tracked {
         lock(&self.trail.known).caller = Some(caller.name());
     }
 
+    /// Notes that the call resumes a TCP connection. It then counts only if it fails.
+    pub fn note_resumed(&self) {
+        lock(&self.trail.known).is_resumed = true;
+    }
+
     /// Notes that the call with `headers` is a request to an HTTP service.
     pub fn note_http_request(&self, headers: &HeaderMap) {
         let path = http_call::path(headers).unwrap_or_default();
@@ -252,6 +263,8 @@ impl Tracked {
         if known.tcp && hang_up::has_failed(headers) {
             known.code = Some(Code::Unavailable);
             known.outcome = Some(CallOutcome::Reset);
+        } else if known.tcp && tcp::ParkId::of_trailers(headers).is_some() {
+            known.reason = Some(DETACHED);
         } else if code != Code::Ok {
             known.outcome = call_outcome(headers);
             known.reason = reason_in(headers).map(|reason| reason.row().word);
@@ -277,10 +290,11 @@ impl Drop for Tracked {
         let failed = outcome.class().failed;
         let duration = now - trail.began;
         let bucket = (!is_stream).then(|| durations::bucket(duration) as u32);
+        let is_new = error.is_some() || !lock(&trail.known).is_resumed;
         let mut shard = lock(&insight.shards[*shard]);
         shard.in_flight.remove(*place);
         trail.count(shard.ended.at(insight.moment(now)), |row| {
-            row.calls += 1;
+            row.calls += u64::from(is_new);
             row.failed += u64::from(failed);
             if let Some(error) = error {
                 *row.errors.entry(error.to_owned()).or_default() += 1;

@@ -246,6 +246,13 @@ impl Calls {
         Ok(Slot { calls: self.clone(), kind: Kind::Tcp { client }, key })
     }
 
+    /// Counts a connection that was admitted before, whatever the limit.
+    pub(super) fn keep_tcp(self: &Arc<Self>, node: impl Hash, client: impl Hash) -> Slot {
+        let client = self.tcp_clients.add((&node, client));
+        self.tcp_open.inc();
+        Slot { calls: self.clone(), kind: Kind::Tcp { client }, key: self.tcp.add(node) }
+    }
+
     fn watch(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
         let refused = |reason, message| Err(self.refuse("watches", reason, message));
         match self.watches.enter(client, WATCHES_MAX, WATCHES_PER_CLIENT) {

@@ -52,6 +52,11 @@ impl Count {
         })
     }
 
+    /// Like [`Self::enter`], without limits.
+    pub(super) fn add(&self, client: impl Hash) -> Key {
+        self.enter(client, usize::MAX, usize::MAX).expect("no count is that large")
+    }
+
     fn enter_if(
         &self,
         client: impl Hash,

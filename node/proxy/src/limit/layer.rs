@@ -17,6 +17,10 @@ pub trait Metered {
     fn caller(&self) -> &Caller;
     /// Its class, and its method, which is empty if unknown.
     fn charged_as(&self) -> (RateClass, &str);
+    /// Whether it continues what an earlier request has paid for.
+    fn is_paid(&self) -> bool {
+        false
+    }
 }
 
 /// Refuses requests beyond their client's rate, with the exact time after which a retry passes. The key is `tower_governor`'s
@@ -50,7 +54,9 @@ impl<R: Metered, S: Service<R, Error = Fault>> Service<R> for RateLimit<'_, S> {
 
     fn call(&mut self, request: R) -> Self::Future {
         let (class, method) = request.charged_as();
-        match self.limits.charge(class, method, request.request()) {
+        let charged =
+            if request.is_paid() { Ok(()) } else { self.limits.charge(class, method, request.request()) };
+        match charged {
             Ok(()) => Either::Left(self.inner.call(request)),
             Err(fault) => Either::Right(ready(Err(self.limits.refuse(request.caller(), fault)))),
         }

@@ -272,6 +272,16 @@ impl<C: Clock + Clone> Limits<C> {
         self.calls.enter_tcp(caller.connection.peer(), Client::of(caller))
     }
 
+    /// Counts a connection that `caller` resumes. It was admitted before, so no limit applies.
+    pub fn resume_connection(&self, caller: &Caller) -> Slot {
+        self.calls.keep_tcp(caller.connection.peer(), Client::of(caller))
+    }
+
+    /// Likewise counts a parked connection, which has entered the cluster here or at another `node`.
+    pub fn keep_connection(&self, node: Option<&p2p_core::NodeId>) -> Slot {
+        self.calls.keep_tcp(node, ())
+    }
+
     /// Counts a connection of an unknown caller.
     #[deprecated(note = "use `enter_connection`")]
     #[doc(hidden)]

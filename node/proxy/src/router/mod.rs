@@ -10,6 +10,7 @@
 //! | `steer` `explain` | those among them that a route of the policy selects; why |
 //! | `retry` | the retry loop, which asks the balancer for each attempt's endpoint |
 //! | `resend` | the request, kept for further attempts |
+//! | `resume` | calls that resume a TCP connection at the one endpoint that has it |
 //! | `transport` `outcome` | one attempt at one endpoint; how it ended |
 //! | `attempt` `forwarded` `buffer` | its record for load balancing; the response's way back; buffering of responses |
 //! | `client_connection` | closes the connections to HTTP servers when their client closes its own |
@@ -53,6 +54,7 @@ mod metrics;
 mod outcome;
 mod overhead;
 mod resend;
+mod resume;
 mod retry;
 mod steer;
 mod timeout;
@@ -75,6 +77,7 @@ pub(crate) use steer::Layouts;
 
 pub use client_connection::ClientConnection;
 pub use deadline::{GRPC_TIMEOUT, grpc_timeout, timeout_header};
+pub use resume::ViaRelay;
 #[doc(hidden)]
 pub use timeout::DeadlineSource;
 pub use unary::{Answer, AnswerLimit, Inherited, JsonMethod, Target, UnaryCall};

@@ -1,7 +1,7 @@
 //! One attempt at one endpoint, over whichever transport reaches it.
 
 use super::{
-    GRPC_TIMEOUT,
+    GRPC_TIMEOUT, ViaRelay,
     attempt::Attempt,
     buffer::hold,
     endpoints::Rank,
@@ -213,7 +213,14 @@ impl Call<'_> {
                 closed(format!("the connection to node {node} closed before the call was sent"))
             }
             Ok(response) => match response.await {
-                Ok(response) => Ok(name_server(response, node)),
+                Ok(mut response) => {
+                    if let Some(relay) =
+                        connection.via().filter(|_| self.method.protocol().carries_connections())
+                    {
+                        response.extensions_mut().insert(ViaRelay(relay.clone()));
+                    }
+                    Ok(name_server(response, node))
+                }
                 Err(error) if is_refusal(&error) => {
                     closed(format!("node {node} is stopping and has not processed the call"))
                 }

@@ -76,5 +76,6 @@ pub use problem::Problem;
 #[doc(hidden)]
 pub use relay::StreamEnd;
 pub(crate) use relay::Upstream;
+pub use relay::{Seat, TcpInstance};
 pub use spec::{Registration, Spec};
 pub use state::ServiceFile;

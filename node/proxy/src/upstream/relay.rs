@@ -1,15 +1,17 @@
 //! Relays calls to an upstream, and its answers back. Bodies are passed on as bytes, never decoded; the only check is that the
 //! answer is gRPC at all.
 
+mod connection;
 mod exchange;
 mod expect;
 mod http1;
 mod upload;
 
+pub use connection::{Seat, TcpInstance};
+
 use super::{
     Settings, UpstreamId,
     channel::Channel,
-    hang_up,
     metrics::{ServiceMetrics, UpstreamMetrics},
     status,
     traffic::Traffic,
@@ -38,7 +40,6 @@ use p2p_transport::{
     liveness::Liveness,
     pool::StreamPermit,
     replay::is_refusal,
-    tcp,
 };
 use std::{
     convert::Infallible,
@@ -144,34 +145,6 @@ impl Upstream {
 
     pub(crate) fn protocol(&self) -> Protocol {
         self.settings.protocol()
-    }
-
-    /// Dials a TCP service for a call of `method`. The result turns the request into the response.
-    pub(crate) async fn connect_tcp(
-        self: &Arc<Self>,
-        method: &str,
-    ) -> Result<impl FnOnce(Body) -> Response<Body> + use<>, Box<AttemptError>> {
-        if method != tcp::METHOD {
-            let fault =
-                self.fault(Reason::Unknown, "is a TCP service; reach it through a listener with `service`");
-            return Err(AttemptError::new(RetryReason::Refused, fault));
-        }
-        let failed = |label, why: String| self.refuse(label, RetryReason::NotSent, self.unreachable(&why));
-        let (slot, end) = (self.take_slot()?, self.stream_end());
-        let stream = self
-            .channel
-            .connector()
-            .dial_tcp()
-            .await
-            .map_err(|error| failed(error.word(), error.to_string()))?;
-        let socket = tcp::Socket::new(stream).map_err(|error| failed("network", error.to_string()))?;
-        let traffic = self.traffic.clone();
-        Ok(move |request| {
-            let mut response =
-                tcp::serve(socket.clone(), request, slot).map(|body| hang_up::mark(body, socket, traffic));
-            response.extensions_mut().insert(end);
-            response
-        })
     }
 
     /// A single attempt as a function, for [`LocalHandler`](crate::registry::LocalHandler). The router does not use it.
@@ -401,6 +374,12 @@ fn not_grpc(status: StatusCode, headers: &HeaderMap) -> Option<String> {
 struct Slot(Arc<Upstream>);
 
 impl Slot {
+    /// For a call that was just added to `in_flight`.
+    fn counted(upstream: &Arc<Upstream>) -> Self {
+        upstream.metrics.in_flight.inc();
+        Self(upstream.clone())
+    }
+
     fn take(upstream: &Arc<Upstream>) -> Result<Self, Fault> {
         let most = upstream.settings.max_concurrent.map_or(u32::MAX, std::num::NonZeroU32::get);
         let taken = upstream
@@ -408,10 +387,7 @@ impl Slot {
             .in_flight
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |calls| (calls < most).then_some(calls + 1));
         match taken {
-            Ok(_) => {
-                upstream.metrics.in_flight.inc();
-                Ok(Self(upstream.clone()))
-            }
+            Ok(_) => Ok(Self::counted(upstream)),
             Err(_) => {
                 let what = format!("takes no more than {most} calls at a time (max_concurrent)");
                 Err(upstream.fault(Reason::ProviderBusy, &what))

@@ -1,0 +1,98 @@
+//! The connections of a TCP service: new ones, and those that go on after a restart.
+
+use super::{Slot, StreamEnd, Upstream};
+use crate::{router::AttemptError, upstream::hang_up};
+use http::Response;
+use p2p_core::balancer::RetryReason;
+use p2p_runtime::error::{Fault, Reason};
+use p2p_transport::tcp::{self, Parked, Socket};
+use std::sync::{Arc, atomic::Ordering};
+use tonic::body::Body;
+
+/// Names the server of a TCP connection, also for another process of this node. It is an extension of the response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TcpInstance {
+    /// Its service.
+    pub service: String,
+    /// Empty for the default instance.
+    pub name: String,
+    /// Its `upstream`.
+    pub address: String,
+}
+
+/// Counts a connection at its instance.
+#[derive(Debug)]
+pub struct Seat {
+    slot: Slot,
+    end: StreamEnd,
+}
+
+impl Upstream {
+    pub(crate) fn as_tcp_instance(&self) -> TcpInstance {
+        TcpInstance {
+            service: self.id.name.to_string(),
+            name: self.id.instance.as_str().to_owned(),
+            address: self.settings.address.to_string(),
+        }
+    }
+
+    /// Dials a TCP service for a call of `method`. The result turns the request into the response.
+    pub(crate) async fn connect_tcp(
+        self: &Arc<Self>,
+        method: &str,
+    ) -> Result<impl FnOnce(Body) -> Response<Body> + use<>, Box<AttemptError>> {
+        if method != tcp::METHOD {
+            let fault =
+                self.fault(Reason::Unknown, "is a TCP service; reach it through a listener with `service`");
+            return Err(AttemptError::new(RetryReason::Refused, fault));
+        }
+        let failed = |label, why: String| self.refuse(label, RetryReason::NotSent, self.unreachable(&why));
+        let slot = self.take_slot()?;
+        let end = self.stream_end();
+        let stream = self
+            .channel
+            .connector()
+            .dial_tcp()
+            .await
+            .map_err(|error| failed(error.word(), error.to_string()))?;
+        let socket = Socket::new(stream).map_err(|error| failed("network", error.to_string()))?;
+        let upstream = self.clone();
+        Ok(move |request| upstream.follow(tcp::serve(socket.clone(), request, slot), socket, end))
+    }
+
+    /// For a connection that was admitted before, so `max_concurrent` does not apply.
+    pub(crate) fn seat(self: &Arc<Self>) -> Seat {
+        self.traffic.in_flight.fetch_add(1, Ordering::Relaxed);
+        Seat { slot: Slot::counted(self), end: self.stream_end() }
+    }
+
+    fn follow(&self, response: Response<Body>, socket: Socket, end: StreamEnd) -> Response<Body> {
+        let mut response = response.map(|body| hang_up::mark(body, socket, self.traffic.clone()));
+        response.extensions_mut().insert(end);
+        response.extensions_mut().insert(self.as_tcp_instance());
+        response
+    }
+}
+
+impl Seat {
+    /// Resolves when the instance is fenced, or a drain ends its streams.
+    pub fn ended(&self) -> impl Future<Output = Fault> + use<> {
+        self.end.0.clone()
+    }
+
+    /// Whether the instance has yet to pass the check of its `health_url`.
+    pub fn is_barred(&self) -> bool {
+        self.slot.0.traffic.barred.load(Ordering::SeqCst)
+    }
+
+    /// The response to the `request` that has claimed `parked`.
+    pub(crate) fn resume(self, parked: Parked, request: Body) -> Result<Response<Body>, Fault> {
+        if let Some(fault) = futures_util::FutureExt::now_or_never(self.ended()) {
+            return Err(Fault::new(Reason::NotFound, fault.message));
+        }
+        let upstream = self.slot.0.clone();
+        let (response, socket) = tcp::resume(parked, request, self.slot)
+            .map_err(|_| upstream.fault(Reason::NotFound, "has reset the connection"))?;
+        Ok(upstream.follow(response, socket, self.end))
+    }
+}
