@@ -10,6 +10,7 @@ use crate::{
     enrol::JoinSource,
     registry::{LocalService, ServiceError},
     schema::Schema,
+    server::resume::handover::Sockets,
 };
 use bytes::Bytes;
 use http::{Request, Response};
@@ -32,12 +33,20 @@ pub struct NodeBuilder {
     join: Option<JoinSource>,
     accept_state_loss: bool,
     reload_source: Option<ReloadSource>,
+    parked: Sockets,
 }
 
 impl NodeBuilder {
     /// A node with the built-in services.
     pub fn new(config: Config) -> Self {
-        Self { config, services: Vec::new(), join: None, accept_state_loss: false, reload_source: None }
+        Self {
+            config,
+            services: Vec::new(),
+            join: None,
+            accept_state_loss: false,
+            reload_source: None,
+            parked: Sockets::default(),
+        }
     }
 
     /// The configuration of the node.
@@ -61,6 +70,11 @@ impl NodeBuilder {
     pub(super) fn reload_from(mut self, source: ReloadSource) -> Self {
         self.reload_source = Some(source);
         self
+    }
+
+    /// Resumes the TCP connections that the previous process has `parked`.
+    pub(super) fn resume(self, parked: Sockets) -> Self {
+        Self { parked, ..self }
     }
 
     /// Adds a tonic service, described by an encoded `FileDescriptorSet` with all its imports. Every node of the cluster
@@ -107,7 +121,7 @@ impl NodeBuilder {
 
     /// Sets `is_visible` before other nodes can hear of this one. From then on, each wait is bounded.
     pub(super) async fn start_announcing(self, is_visible: &AtomicBool) -> Result<Node, StartError> {
-        let Self { config, services, join, accept_state_loss, reload_source } = self;
+        let Self { config, services, join, accept_state_loss, reload_source, parked } = self;
         // Compiled-in services may block, or rely on work stealing; an embedding program has chosen its runtime.
         let is_daemon = reload_source.is_some() && services.is_empty();
 
@@ -131,7 +145,7 @@ impl NodeBuilder {
         node.follow_signers(routing.verifier, state.signers.0);
         node.remember_services(state.known_services);
         node.rotate_signers().await?;
-        host.serve_clients(&mut node, opening).await;
+        host.serve_clients(&mut node, opening, parked).await;
         Ok(node)
     }
 }

@@ -224,6 +224,11 @@ impl Node {
         }
     }
 
+    /// Makes [`Self::shutdown`] leave the node's TCP connections to the next process.
+    pub(super) fn plan_restart(&self) {
+        self.parts.server.parking().plan_restart();
+    }
+
     /// Stops the node gracefully: in about a second if it is idle, and within 2.5 × `shutdown_grace` + 3 s.
     pub async fn shutdown(self) {
         let stop = Stop::new(&self.parts);

@@ -51,7 +51,11 @@ struct Expiry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Departure {
     Stopping,
-    Leaving { exits_within: Duration },
+    /// If it is `detaching`, it is about to hand its TCP connections over to the next process.
+    Leaving {
+        exits_within: Duration,
+        detaching: bool,
+    },
 }
 
 /// Publishes the node's records whenever they change.
@@ -159,7 +163,7 @@ impl Publisher {
         let relays = (self.relay_enabled && !outbound_only).then_some(relay::RELAY);
         let departure = *self.departure.borrow();
         let exits_within = match departure {
-            Some(Departure::Leaving { exits_within }) => Some(exits_within),
+            Some(Departure::Leaving { exits_within, .. }) => Some(exits_within),
             Some(Departure::Stopping) | None => None,
         };
         let node = NodeRecord {
@@ -171,6 +175,7 @@ impl Publisher {
             stopping: departure.is_some(),
             leaving: exits_within.is_some(),
             exits_within_ms: exits_within.map_or(0, |it| it.as_millis().try_into().unwrap_or(u32::MAX)),
+            detaching: matches!(departure, Some(Departure::Leaving { detaching: true, .. })),
             token_signers: signers.collect(),
             orphaned_signers: self.orphaned_signers.borrow().clone(),
             bundle_serial: self.anchors.serial(),
@@ -182,6 +187,7 @@ impl Publisher {
                 policy::AWAIT_FEATURE,
                 relay::TUNNEL,
                 reauth::FEATURE,
+                crate::server::resume::FEATURE,
                 p2p_core::revocation::Notice::FEATURE,
             ]
             .into_iter()

@@ -4,7 +4,7 @@ use super::{Node, NodeBuilder, ReloadError, error::StartError, reload::tell, sys
 use crate::{
     config::{ConfigFile, LogFormat, ReloadRequest, ReloadSource, Report},
     registry::ServiceError,
-    server::fdstore,
+    server::{fdstore, resume::handover},
     telemetry::{self, LogFilter},
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -45,6 +45,8 @@ type AddServices<'a> = Box<dyn FnOnce(NodeBuilder) -> Result<NodeBuilder, Servic
 #[inline(never)]
 fn run(file: ConfigFile, add: AddServices<'_>) -> ExitCode {
     fdstore::inherit();
+    raise_open_files_limit();
+    let parked = handover::inherit();
     let config = match file.load() {
         Ok(config) => config,
         Err(errors) => {
@@ -61,9 +63,11 @@ fn run(file: ConfigFile, add: AddServices<'_>) -> ExitCode {
         }
     };
     telemetry::count_panics();
-    raise_open_files_limit();
+    let parked = parked
+        .inspect_err(|error| tracing::warn!(%error, "the TCP connections of the previous process are reset"))
+        .unwrap_or_default();
     fdstore::retain(&config);
-    let builder = add(NodeBuilder::new(config));
+    let builder = add(NodeBuilder::new(config)).map(|builder| builder.resume(parked));
     let runtime = match runtime(builder.as_ref().is_ok_and(NodeBuilder::keeps_calls_off_main_runtime)) {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -160,10 +164,14 @@ async fn shut_down(
     node: impl Future<Output = Result<Node, StartError>>,
     mut stop: StopSignals,
 ) -> Result<(), StartError> {
+    let is_restart = stop.is_interrupted && fdstore::is_available();
     systemd::stopping();
     tracing::info!("shutting down; a second signal ends the node at once");
     let shutdown = async {
         let node = node.await?;
+        if is_restart {
+            node.plan_restart();
+        }
         systemd::extend_timeout(super::stop::longest(node.config().shutdown_grace));
         node.shutdown().await;
         Ok(())
@@ -216,17 +224,23 @@ fn log_outcome(node: &Node, log: &LogFilter, outcome: &Result<Report, ReloadErro
 struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
+    /// Whether SIGINT has come, which the unit sends for a restart.
+    is_interrupted: bool,
 }
 
 impl StopSignals {
     fn new() -> std::io::Result<Self> {
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            is_interrupted: false,
+        })
     }
 
     async fn received(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
+            _ = self.interrupt.recv() => self.is_interrupted = true,
         }
     }
 }

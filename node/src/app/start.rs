@@ -28,7 +28,9 @@ use crate::{
     revocation::{Keeper, KeeperEnd, Kept, Revocations},
     router::Router,
     rpc::{self, NodeFacts, Parts},
-    server::{CallThreads, LocalSocket, Server, ServerLimits, Stack, listener::Bound},
+    server::{
+        CallThreads, LocalSocket, Server, ServerLimits, Stack, listener::Bound, resume::handover::Sockets,
+    },
     shutdown::{Shutdown, ShutdownWatch},
     telemetry::{
         Metrics,
@@ -510,13 +512,12 @@ impl Host {
     }
 
     /// Waits for the policy and the routes, and then opens the listeners.
-    pub(super) async fn serve_clients(self, node: &mut Node, opening: Opening) {
+    pub(super) async fn serve_clients(self, node: &mut Node, opening: Opening, parked: Sockets) {
         if !self.is_alone {
             node.stay_reachable(self.config);
         }
         node.follow_policy(opening.policy, opening.wait).await;
-        opening.server.set_ready();
-        opening.server.open_listeners(opening.listeners);
+        opening.server.open(opening.listeners, parked);
         tokio::spawn(opening.export_findings);
         tokio::spawn(opening.live.retry_unavailable(self.shutdown));
         tracing::info!(

@@ -5,10 +5,11 @@ use crate::{
     server::{
         drain::{STREAM_GRACE, TUNNEL_FLUSH},
         in_flight::POLL_INTERVAL,
+        resume::DETACH_TIMEOUT,
     },
     shutdown::Phase,
 };
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use p2p_core::{
     NodeId,
     stop::{Direction, LEAVE_MIN, Step},
@@ -28,9 +29,15 @@ const LAST_REQUESTS: Duration = Duration::from_millis(500);
 /// Timeout for leaving the cluster.
 const FAREWELL: Duration = Duration::from_secs(1);
 
+/// What the TCP connections of a restart may add.
+const DETACHING: Duration = DETACH_TIMEOUT.saturating_add(TUNNEL_FLUSH);
+
 /// The longest time from the announcement that a node is leaving to its exit.
 fn longest_exit(grace: Duration) -> Duration {
-    Step::Leave(Direction::Inbound).timeout(grace).saturating_add(grace).saturating_add(LEAVE_MIN + FAREWELL)
+    Step::Leave(Direction::Inbound)
+        .timeout(grace)
+        .saturating_add(grace)
+        .saturating_add(LEAVE_MIN + FAREWELL + DETACHING)
 }
 
 /// The longest time that a stop takes.
@@ -71,7 +78,9 @@ impl<'a> Stop<'a> {
         if router.is_needed_only_for_tcp() && server.has_request_listeners() {
             self.finish_own_requests(began).await;
         }
-        publisher.announce(Departure::Leaving { exits_within: longest_exit(self.grace) }).await;
+        publisher
+            .announce(Departure::Leaving { exits_within: longest_exit(self.grace), detaching: false })
+            .await;
         // A refusal was logged just now.
         gossip.announce_leaving().await.ok();
         self.await_users_of_listeners(began).await;
@@ -83,7 +92,11 @@ impl<'a> Stop<'a> {
 
         // Other nodes hold calls until then, even if this one never returns.
         let rest = if self.may_carry_calls() { self.grace } else { Duration::ZERO };
-        publisher.announce(Departure::Leaving { exits_within: began.elapsed().saturating_add(rest) }).await;
+        let detaching = server.parking().will_detach();
+        let rest = rest.saturating_add(if detaching { DETACHING } else { Duration::ZERO });
+        publisher
+            .announce(Departure::Leaving { exits_within: began.elapsed().saturating_add(rest), detaching })
+            .await;
     }
 
     /// A request from this host may need its database, which other nodes stop reaching once it leaves. Such requests can
@@ -136,8 +149,12 @@ impl<'a> Stop<'a> {
         tokio::select! {
             biased;
             () = beside(release, closed) => {}
-            _ = timeout(self.grace, self.only_expired_calls_remain()) => {
-                tracing::warn!(grace_seconds = self.grace.as_secs(), "calls in flight did not finish; ending them");
+            (expired, ()) = join(timeout(self.grace, self.only_expired_calls_remain()), self.detach(began)) => {
+                if expired.is_err() || self.node.server.in_flight().has_call_of(self.grace) {
+                    tracing::warn!(grace_seconds = self.grace.as_secs(), "calls in flight did not finish; ending them");
+                } else {
+                    tracing::info!("ending the calls that are not waited for, such as long polls");
+                }
             }
         }
         if timeout(self.grace.saturating_sub(began.elapsed()), tracer.close()).await.is_err() {
@@ -145,8 +162,23 @@ impl<'a> Stop<'a> {
         }
     }
 
+    /// In a restart, detaches the TCP connections. That comes after the last request, which may use one of a pool.
+    async fn detach(&self, began: Instant) {
+        let server = &self.node.server;
+        let has_connections = server.parking().will_detach();
+        if has_connections {
+            sleep(LAST_REQUESTS).await;
+            server.in_flight().wait(Step::CutOver, began, self.grace).await;
+        }
+        server.parking().detach_all().await;
+        if has_connections {
+            sleep(TUNNEL_FLUSH).await;
+        }
+    }
+
     /// Ends everything.
     pub(super) async fn exit(&self, background: impl IntoIterator<Item = JoinHandle<()>>) {
+        self.node.server.parking().hand_over();
         self.node.shutdown.advance(Phase::Stopped);
         background.into_iter().for_each(|task| task.abort());
         self.node.upstreams.close();

@@ -56,6 +56,11 @@ pub(super) async fn stream(mut shutdown: ShutdownWatch, activity: Activity, may_
     };
     // Boxed, so that an open stream does not keep the memory that only its end needs.
     Box::pin(quiet).await;
+    stream_end()
+}
+
+/// The fault with which such a stream ends.
+pub(super) fn stream_end() -> Fault {
     // Not `ShuttingDown`, which would tell the entry node that the call was not processed.
     Fault::new(Reason::NoProvider, "a node that carries this stream is shutting down").planned("shutdown")
 }

@@ -22,6 +22,9 @@ use tokio::net::{TcpListener, UnixListener};
 /// Tells our sockets from those of a program that embeds the node.
 const PREFIX: &str = "p2p-node-";
 
+/// The socket that holds the parked connections.
+const PARKED: &str = "p2p-node-parked";
+
 /// The stored sockets by name. Unset unless the node is a daemon under a service manager.
 static STORED: OnceLock<Mutex<BTreeMap<String, OwnedFd>>> = OnceLock::new();
 
@@ -43,6 +46,31 @@ pub(crate) fn inherit() {
     }
 }
 
+/// Whether a service manager keeps sockets for the next process.
+pub(crate) fn is_available() -> bool {
+    STORED.get().is_some()
+}
+
+/// Stores the `pair` that holds the parked connections.
+pub(super) fn store_parked(pair: impl AsFd) -> io::Result<()> {
+    // Its other end is closed, for which systemd would drop it if it polled it.
+    let states = [NotifyState::FdStore, NotifyState::FdName(PARKED), NotifyState::Custom("FDPOLL=0")];
+    sd_notify::notify_with_fds(&states, &[pair.as_fd()])
+}
+
+/// Takes it out of the store.
+pub(super) fn take_parked() -> Option<OwnedFd> {
+    let pair = lock(STORED.get()?).remove(PARKED)?;
+    remove(PARKED);
+    Some(pair)
+}
+
+fn remove(name: &str) {
+    if let Err(error) = sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]) {
+        tracing::warn!(%error, name, "could not remove a socket from the service manager's store");
+    }
+}
+
 /// Closes the stored sockets that `config` does not name.
 pub(crate) fn retain(config: &Config) {
     let Some(stored) = STORED.get() else { return };
@@ -51,9 +79,7 @@ pub(crate) fn retain(config: &Config) {
     for (name, socket) in lock(stored).extract_if(.., |name, _| !wanted.contains(name)) {
         // Frees the port now; systemd closes its copy a moment later.
         shutdown(&socket, Shutdown::Both).ok();
-        if let Err(error) = sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(&name)]) {
-            tracing::warn!(%error, name, "could not remove a socket from the service manager's store");
-        }
+        remove(&name);
     }
 }
 

@@ -73,3 +73,8 @@ pub fn head(bytes: &[u8]) {
         assert!(!is_cross_site || request.method().is_safe(), "{request:?} is a foreign page's");
     }
 }
+
+/// The records of the sockets that a process leaves to the next.
+pub fn handover(bytes: &[u8]) {
+    super::resume::handover::fuzz(bytes);
+}

@@ -71,6 +71,11 @@ impl InFlight {
         !self.any(Instant::now(), |_| true)
     }
 
+    /// Whether a call has lasted for `age`.
+    pub(crate) fn has_call_of(&self, age: Duration) -> bool {
+        self.any(Instant::now(), |call| call.age >= age)
+    }
+
     /// Waits for the calls of a `step` that `began` then. Returns whether a call from before that is still open.
     pub(crate) async fn wait(&self, step: Step, began: Instant, grace: Duration) -> bool {
         loop {

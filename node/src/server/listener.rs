@@ -2,13 +2,21 @@
 //!
 //! The kernel names the caller's user. Port forwarders run as root, so no user is an operator here, as root is on the socket.
 
-use super::{ACCEPT_PAUSE, AnswerBody, Server, accept, http_service::ListenerConfig, interface, users};
+use super::{
+    ACCEPT_PAUSE, Server, accept,
+    http_service::ListenerConfig,
+    interface,
+    resume::{
+        Client,
+        handover::{self, Waiting},
+    },
+    users,
+};
 use crate::{
     auth::{Connection, LocalUser},
     config::Listener,
     shutdown::{Phase, Shutdown, ShutdownWatch},
 };
-use futures_util::FutureExt as _;
 use p2p_core::{MethodPath, Principal, ServiceName};
 use p2p_proxy::insight::ListenerActivity;
 use p2p_runtime::{error::IDLE, log::Throttle};
@@ -19,7 +27,7 @@ use p2p_transport::{
 use std::{
     collections::BTreeMap,
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -180,7 +188,7 @@ impl Server {
         port: &Arc<Port>,
         stream: std::net::TcpStream,
         peer: SocketAddr,
-        mut shutdown: ShutdownWatch,
+        shutdown: ShutdownWatch,
     ) {
         if !port.admits(peer) {
             // A reset, like every other refusal.
@@ -195,13 +203,13 @@ impl Server {
         let uid = owner.and_then(|owner| {
             owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?
         });
-        let counted = port.activity.count_connection();
         let (server, port) = (self.clone(), port.clone());
         if !port.config.protocol.carries_connections() {
+            let counted = port.activity.count_connection();
             return self.spawn(peer.ip(), true, peer, move |thread, ticket| async move {
                 let _thread = thread;
                 let _counted = counted;
-                let connection = server.connection_at(&port, peer, uid).await;
+                let connection = server.connection_at(&port, peer.ip(), uid).await;
                 let serving = accept::serve_plain(
                     &server,
                     TcpStream::from_std(stream)?,
@@ -213,13 +221,41 @@ impl Server {
                 port.closed.run_until_cancelled(serving).await.unwrap_or(Ok(()))
             });
         }
+        self.spawn_tcp(port.clone(), closed_early, move || async move {
+            let socket = Socket::new(TcpStream::from_std(stream)?)?;
+            server.client_at(&port, peer.ip(), uid).await?.serve(socket).await
+        });
+    }
+
+    /// Goes on with a connection of the previous process, unless its listener has changed.
+    pub(super) fn resume_client(self: &Arc<Self>, parked: Waiting<handover::Client>) {
+        let port = lock(&self.listeners.0).get(&parked.end.listen).map(|(_, port, _)| port.clone());
+        let Some(port) = port.filter(|it| handover::Client::settings_of(&it.config) == parked.end.settings)
+        else {
+            return;
+        };
+        let server = self.clone();
+        self.spawn_tcp(port.clone(), false, move || async move {
+            server.client_at(&port, parked.end.address, parked.end.uid).await?.serve_parked(parked).await
+        });
+    }
+
+    /// Lets a call thread `serve` a connection for a TCP service. It takes a function, because the task would hold a future twice.
+    fn spawn_tcp<F: Future<Output = Result<(), Broken>> + Send>(
+        &self,
+        port: Arc<Port>,
+        closed_early: bool,
+        serve: impl FnOnce() -> F + Send + 'static,
+    ) {
+        let counted = port.activity.count_connection();
+        let mut shutdown = self.stack.shutdown();
         let thread = self.threads.assign();
         let runtime = Handle::clone(&thread);
         let task = async move {
             let _thread = thread;
             let _counted = counted;
             tokio::select! {
-                served = server.serve_tcp(&port, stream, peer, uid) => match served {
+                served = serve() => match served {
                     Err(broken) if broken.is_by_a_program() => {}
                     Err(Broken::Call(status)) if status.metadata().contains_key(IDLE.as_str()) => {}
                     Err(Broken::Call(status))
@@ -242,10 +278,10 @@ impl Server {
         self.connections.spawn_on(task, &runtime);
     }
 
-    async fn connection_at(&self, port: &Port, peer: SocketAddr, uid: Option<u32>) -> Connection {
+    async fn connection_at(&self, port: &Port, peer: IpAddr, uid: Option<u32>) -> Connection {
         let node = self.stack.gateway().pool().identity().current().spiffe().clone();
-        let connection = Connection::new(peer.ip().to_canonical(), Principal::Anonymous)
-            .through(port.config.clone(), &node);
+        let connection =
+            Connection::new(peer.to_canonical(), Principal::Anonymous).through(port.config.clone(), &node);
         match uid {
             Some(uid) => connection
                 .of_user(LocalUser { uid, operator: false })
@@ -254,19 +290,10 @@ impl Server {
         }
     }
 
-    async fn serve_tcp(
-        &self,
-        port: &Port,
-        stream: std::net::TcpStream,
-        peer: SocketAddr,
-        uid: Option<u32>,
-    ) -> Result<(), Broken> {
-        let socket = Socket::new(TcpStream::from_std(stream)?)?;
+    async fn client_at(&self, port: &Port, peer: IpAddr, uid: Option<u32>) -> io::Result<Client<'_>> {
         let service = port.config.service.as_ref().map_or("", ServiceName::as_str);
         let path: MethodPath = format!("{service}/{}", tcp::METHOD).parse().map_err(io::Error::other)?;
-        let connection = Arc::new(self.connection_at(port, peer, uid).await);
-        let send = |request| self.stack.answer_native(connection, Box::new(request)).map(Ok);
-        tcp::forward(&path, &socket, send, AnswerBody::poll_overdue).await
+        Ok(Client::new(&self.stack, Arc::new(self.connection_at(port, peer, uid).await), path))
     }
 }
 

@@ -8,6 +8,7 @@
 //! | `http2` | the streams of an HTTP/2 connection |
 //! | `ends` | what closes an open connection |
 //! | `in_flight` `drain` `fdstore` | restarts: the calls that a stopping node waits for; how streams end; the sockets that outlive it |
+//! | `resume` | the TCP connections that outlive it |
 //! | `expiry` | closing connections whose certificate has expired |
 //! | [`local`] `authority` | the Unix socket for users of this host; how gRPC's C core names it |
 //! | `listener` `interface` `namespace` | ports without TLS for programs on this host; where their clients may be; the namespace of a request |
@@ -52,6 +53,7 @@ mod messages;
 mod metrics;
 pub(crate) mod namespace;
 mod preface;
+pub(crate) mod resume;
 pub mod stack;
 mod threads;
 mod traced;
@@ -165,7 +167,7 @@ impl Server {
         server
     }
 
-    /// [`Self::new`], with connections served by `threads`. Clients wait for [`Self::set_ready`].
+    /// [`Self::new`], with connections served by `threads`. Clients wait for [`Self::open`].
     pub(crate) fn on_threads(
         threads: CallThreads,
         stack: Arc<Stack>,
@@ -190,13 +192,26 @@ impl Server {
         })
     }
 
-    /// Begins to serve clients.
-    pub(crate) fn set_ready(&self) {
+    /// Begins to serve clients, also those whose sockets the previous process has `parked`.
+    pub(crate) fn open(self: &Arc<Self>, listeners: listener::Bound, parked: resume::handover::Sockets) {
+        for server in parked.servers {
+            self.stack.parking.hold(server);
+        }
+        self.set_ready();
+        self.open_listeners(listeners);
+        parked.clients.into_iter().for_each(|client| self.resume_client(client));
+    }
+
+    fn set_ready(&self) {
         self.stack.ready.set(()).ok();
     }
 
     pub(crate) fn in_flight(&self) -> &in_flight::InFlight {
         &self.stack.in_flight
+    }
+
+    pub(crate) fn parking(&self) -> &resume::Parking {
+        &self.stack.parking
     }
 
     /// Whether an HTTP/1.1 client that was not told to close has had a response within `pause`.

@@ -10,6 +10,7 @@ use super::{
     faults::Faults,
     in_flight::InFlight,
     messages::WholeMessages,
+    resume::Parking,
     unseen::Unseen,
     web::{self, Dialect, Origins},
 };
@@ -58,6 +59,8 @@ fn run_layers(
         .map_request(steps::observe)
         // The caller, by token, certificate or Unix user.
         .layer(step(steps::authenticate))
+        // Whether a node resumes a TCP connection with it, which no limit refuses.
+        .map_request(steps::find_resumable)
         // The client's own budget, then shared ones.
         .layer(RateLimitLayer(&exchange.stack.limits))
         // The size of the headers, and the number of calls in flight.
@@ -80,10 +83,12 @@ fn is_forwarded_user_call(exchange: &Exchange<'_>) -> bool {
 
 async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     let Authorized { exchange, caller, mut route, deadline } = request;
+    let is_claim = exchange.is_claim();
     let (stack, request) = (exchange.stack, &mut exchange.request);
     match &mut route {
         Route::Method(method) => {
             if caller.forwarded_by.is_none()
+                && !is_claim
                 && !stack.router.can_route(method)
                 && let Some(provided) = Box::pin(stack.router.await_restart(method)).await
             {
@@ -94,6 +99,16 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
                 if method.protocol().carries_connections() {
                     *request.body_mut() = tracked.count_bytes(std::mem::take(request.body_mut()), true);
                 }
+            }
+            if let Some(call) = &exchange.resumable {
+                return Box::pin(stack.parking.route(
+                    call,
+                    method,
+                    &caller,
+                    deadline,
+                    std::mem::take(request),
+                ))
+                .await;
             }
             if let Some(dialect) = request.extensions().get::<Arc<Dialect>>().cloned() {
                 if method.protocol() == p2p_core::Protocol::Http {
@@ -145,6 +160,7 @@ pub struct Stack {
     faults: Faults,
     pub(super) origins: Origins,
     pub(crate) in_flight: InFlight,
+    pub(super) parking: Arc<Parking>,
     /// Until it is set, clients wait, and so do the calls that other nodes forward.
     pub(super) ready: SetOnce<()>,
 }
@@ -178,6 +194,7 @@ impl Stack {
         });
         let faults = metrics.register(Faults::register);
         Self {
+            parking: Parking::new(router.clone(), limits.clone(), shutdown.clone()),
             router,
             gateway,
             limits,

@@ -22,7 +22,7 @@ pub(crate) struct Target {
 }
 
 /// All targets.
-pub(crate) const TARGETS: [Target; 15] = [
+pub(crate) const TARGETS: [Target; 16] = [
     Target { name: "frame", run: frame },
     Target { name: "message", run: message },
     Target { name: "packet", run: |bytes| feed(Kind::Membership(bytes.to_vec().into())) },
@@ -38,6 +38,7 @@ pub(crate) const TARGETS: [Target; 15] = [
     Target { name: "connection", run: server::fuzz::connection },
     Target { name: "head", run: server::fuzz::head },
     Target { name: "body", run: server::fuzz::body },
+    Target { name: "handover", run: server::fuzz::handover },
 ];
 
 /// Decodes a frame and its envelope. The content must be bounded, and unchanged after another round trip.

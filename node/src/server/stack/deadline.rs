@@ -18,6 +18,7 @@ use crate::{
         idle::{Activity, first},
         in_flight::{Entry, Registration},
         kind::{asks_on, is_stream},
+        resume::Resumable,
     },
     shutdown::ShutdownWatch,
     upstream::StreamEnd,
@@ -65,7 +66,10 @@ where
                 }
                 // A tunnel has a signal of its own.
                 let shutdown = request.extensions().get().unwrap_or(&stack.shutdown);
-                ends = Ends { source, ..Ends::of_call(stack, method, caller, *deadline, shutdown) };
+                ends = Ends {
+                    source,
+                    ..Ends::of_call(stack, method, caller, *deadline, shutdown, exchange.resumable.as_ref())
+                };
                 ends.registration = register(stack, method, caller, ends.activity.as_ref());
                 if asks_on(method.info.streaming) && !request.body().is_end_stream() {
                     ends.cover(request.body_mut());
@@ -162,6 +166,7 @@ impl Ends {
         caller: &Arc<Caller>,
         deadline: Option<Instant>,
         shutdown: &ShutdownWatch,
+        resumable: Option<&Arc<Resumable>>,
     ) -> Self {
         let (path, stream) = (&method.info.path, is_stream(method.info.streaming));
         // The node's own streams may be quiet for long until something changes.
@@ -185,11 +190,13 @@ impl Ends {
             Box::pin(drain::watch(shutdown.clone(), caller.connection.listener().is_some()))
         });
         let draining = draining.or_else(|| {
-            Some(Box::pin(drain::stream(
-                shutdown.clone(),
-                activity.clone()?,
-                !method.is_described() && !is_http(),
-            )))
+            let activity = activity.clone()?;
+            Some(match resumable {
+                Some(call) => Box::pin(stack.parking.clone().drain(call.clone(), shutdown.clone(), activity)),
+                None => {
+                    Box::pin(drain::stream(shutdown.clone(), activity, !method.is_described() && !is_http()))
+                }
+            })
         });
         let denied = (stream && !path.is_reserved())
             .then(|| stack.router.auth().denied_later(caller, path, method.protocol().needs_rule()));

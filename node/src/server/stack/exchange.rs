@@ -10,6 +10,7 @@ use crate::{
     server::{
         answer::{AnswerBody, Call, without_body},
         kind::Asked,
+        resume::Resumable,
         web::Dialect,
         whole::drain,
     },
@@ -67,6 +68,8 @@ pub(super) struct Exchange<'a> {
     pub(super) tracked: Option<Arc<Tracked>>,
     /// Counts the request as in flight, once it is admitted.
     pub(super) slot: Option<Slot>,
+    /// Set for a TCP connection that may outlast this call.
+    pub(super) resumable: Option<Arc<Resumable>>,
 }
 
 /// An exchange whose caller is known.
@@ -82,6 +85,10 @@ impl Metered for Authenticated<'_, '_> {
 
     fn caller(&self) -> &Caller {
         &self.caller
+    }
+
+    fn is_paid(&self) -> bool {
+        self.exchange.is_claim()
     }
 
     fn charged_as(&self) -> (RateClass, &str) {
@@ -117,7 +124,13 @@ impl<'a> Exchange<'a> {
             call: None,
             tracked: None,
             slot: None,
+            resumable: None,
         })
+    }
+
+    /// Whether it resumes a TCP connection.
+    pub(super) fn is_claim(&self) -> bool {
+        self.resumable.as_ref().is_some_and(|call| call.is_claim())
     }
 
     /// Turns the result of the layers into a response in the request's protocol.
@@ -141,6 +154,7 @@ impl<'a> Exchange<'a> {
     async fn refuse(&mut self, mut fault: Fault) -> Response<AnswerBody> {
         if let Some(listener) = self.connection.listener()
             && self.target.user_method().is_some()
+            && !self.is_claim()
             && !matches!(fault.reason, Reason::DeadlineExceeded | Reason::ProviderLost)
             && let Some(activity) = self.stack.insight().listener(listener.listen)
         {

@@ -12,7 +12,7 @@ use crate::{
         answer::Call,
         host,
         kind::{grpc_media_type, is_grpc},
-        namespace,
+        namespace, resume,
     },
     shutdown::Phase,
 };
@@ -141,6 +141,22 @@ pub(super) fn authenticate<'a, 's>(exchange: &'a mut Exchange<'s>) -> Result<Aut
     Ok(Authenticated { exchange, caller })
 }
 
+pub(super) fn find_resumable<'a, 's>(request: Authenticated<'a, 's>) -> Authenticated<'a, 's> {
+    let Authenticated { exchange, caller } = request;
+    let may_be_tcp = match &exchange.target {
+        Target::Grpc(method) => method.as_ref().is_none_or(|method| method.protocol().carries_connections()),
+        Target::Unlisted(_) => true,
+        Target::Http(_) => false,
+    };
+    if may_be_tcp {
+        exchange.resumable = exchange.stack.parking.resumable(&caller, &mut exchange.request);
+    }
+    if let Some(tracked) = exchange.tracked.as_ref().filter(|_| exchange.is_claim()) {
+        tracked.note_resumed();
+    }
+    Authenticated { exchange, caller }
+}
+
 pub(super) fn admit<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authenticated<'a, 's>, Fault> {
     let Authenticated { exchange, caller } = request;
     // Stricter than h2, whose own refusals carry no gRPC status. Nodes add headers to what they forward.
@@ -157,6 +173,7 @@ pub(super) fn admit<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authentica
         return Ok(Authenticated { exchange, caller });
     }
     let slot = match &exchange.target {
+        _ if exchange.is_claim() => Ok(limits.resume_connection(&caller)),
         Target::Grpc(Some(method)) if method.protocol().carries_connections() => {
             limits.enter_connection(&caller)
         }
@@ -207,6 +224,9 @@ pub(super) fn authorize<'a, 's>(request: Authenticated<'a, 's>) -> Result<Author
         return Err(*mistake);
     }
     let route = match &exchange.target {
+        Target::Grpc(None) | Target::Unlisted(_) if exchange.is_claim() && caller.forwarded_by.is_some() => {
+            return Err(resume::unknown_claim());
+        }
         Target::Grpc(None) | Target::Unlisted(_) => return Err(unknown(exchange, &caller)),
         Target::Grpc(Some(method)) => {
             let path = method.info.path.as_str();

@@ -1,0 +1,400 @@
+//! Parked sockets on their way to the next process.
+//!
+//! systemd stores few descriptors, so they wait inside one: a Unix socket, whose first message carries a memfd with a record
+//! for each socket. The sockets follow in batches, in the order of their records.
+
+use super::PARK_TIMEOUT;
+use crate::{auth::Connection, config::Listener, server::fdstore};
+use p2p_core::{
+    NodeId,
+    pump::{Position, Progress},
+};
+use p2p_proxy::upstream::TcpInstance;
+use p2p_runtime::unix_ms;
+use p2p_transport::tcp::{ParkId, Parked};
+use prost::Message as _;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags,
+};
+use std::{
+    fs::File,
+    io::{self, BufWriter, IoSlice, IoSliceMut, Read as _, Seek as _, Write as _},
+    mem::MaybeUninit,
+    net::{IpAddr, SocketAddr},
+    os::{
+        fd::{AsFd as _, BorrowedFd, OwnedFd},
+        unix::net::UnixStream,
+    },
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// The start of the records, with the version of their format. A release that adds fields keeps it.
+const HEADER: &[u8] = b"p2p-parked 1\n";
+/// Linux's `SCM_MAX_FD`.
+const BATCH: usize = 253;
+
+/// A parked socket, and what a call must match to resume this `end`.
+#[derive(Debug)]
+pub(crate) struct Waiting<E> {
+    pub(super) id: ParkId,
+    pub(super) socket: Parked,
+    pub(super) expires: Instant,
+    pub(in crate::server) end: E,
+}
+
+/// A client's end.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Client {
+    pub(in crate::server) listen: SocketAddr,
+    /// The settings of its listener from which its rights came.
+    pub(in crate::server) settings: String,
+    pub(in crate::server) address: IpAddr,
+    /// Its Unix user at the accept. Since then, the socket may have passed to another.
+    pub(in crate::server) uid: Option<u32>,
+    pub(super) provider: NodeId,
+}
+
+/// A server's end.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Server {
+    pub(super) entry: NodeId,
+    pub(super) caller: String,
+    pub(super) instance: TcpInstance,
+}
+
+impl Client {
+    pub(super) fn of(connection: &Connection, provider: NodeId) -> Self {
+        let listener = connection.listener().expect("only listeners have clients");
+        Self {
+            listen: listener.listen,
+            settings: Self::settings_of(listener),
+            address: connection.address,
+            uid: connection.user.map(|user| user.uid),
+            provider,
+        }
+    }
+
+    pub(in crate::server) fn settings_of(listener: &Listener) -> String {
+        [
+            listener.protocol.word(),
+            listener.namespace.as_ref().map_or("", |it| it.as_str()),
+            listener.service.as_ref().map_or("", |it| it.as_str()),
+            listener.workload.as_ref().map_or("", |it| it.as_str()),
+        ]
+        .join(" ")
+    }
+}
+
+/// All parked sockets of a node.
+#[derive(Debug, Default)]
+pub(crate) struct Sockets {
+    pub(in crate::server) clients: Vec<Waiting<Client>>,
+    pub(in crate::server) servers: Vec<Waiting<Server>>,
+}
+
+/// What is stored of a socket. Fields may be added, but none may change.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Record {
+    #[prost(bytes = "vec", tag = "1")]
+    id: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    sent: u64,
+    #[prost(bool, tag = "3")]
+    has_sent_end: bool,
+    #[prost(uint64, tag = "4")]
+    received: u64,
+    #[prost(bool, tag = "5")]
+    has_received_end: bool,
+    #[prost(bytes = "vec", tag = "6")]
+    tail: Vec<u8>,
+    #[prost(uint64, tag = "7")]
+    expires_unix_ms: u64,
+    /// The node at the other end.
+    #[prost(string, tag = "8")]
+    node: String,
+    /// A client's listener; empty for a server.
+    #[prost(string, tag = "9")]
+    listen: String,
+    #[prost(string, tag = "10")]
+    settings: String,
+    #[prost(uint32, optional, tag = "11")]
+    uid: Option<u32>,
+    /// That of the client or of the server.
+    #[prost(string, tag = "12")]
+    address: String,
+    #[prost(string, tag = "13")]
+    caller: String,
+    #[prost(string, tag = "14")]
+    service: String,
+    #[prost(string, tag = "15")]
+    instance: String,
+}
+
+#[derive(Debug, PartialEq)]
+enum End {
+    Client(Client),
+    Server(Server),
+}
+
+impl Record {
+    fn of<E>(Waiting { id, socket, expires, .. }: &Waiting<E>, end: End) -> Self {
+        let Progress { sent, received } = socket.progress();
+        let left = expires.saturating_duration_since(Instant::now());
+        Self {
+            id: id.0.to_vec(),
+            sent: sent.bytes,
+            has_sent_end: sent.has_ended,
+            received: received.bytes,
+            has_received_end: received.has_ended,
+            tail: socket.tail().to_vec(),
+            expires_unix_ms: unix_ms() + u64::try_from(left.as_millis()).unwrap_or_default(),
+            ..Self::of_end(end)
+        }
+    }
+
+    fn of_end(end: End) -> Self {
+        match end {
+            End::Client(Client { listen, settings, address, uid, provider }) => Self {
+                node: provider.to_string(),
+                listen: listen.to_string(),
+                settings,
+                uid,
+                address: address.to_string(),
+                ..Self::default()
+            },
+            End::Server(Server { entry, caller, instance: TcpInstance { service, name, address } }) => {
+                Self { node: entry.to_string(), address, caller, service, instance: name, ..Self::default() }
+            }
+        }
+    }
+
+    fn end(&self) -> Option<End> {
+        let node = self.node.parse().ok()?;
+        if self.listen.is_empty() {
+            let instance = TcpInstance {
+                service: self.service.clone(),
+                name: self.instance.clone(),
+                address: self.address.clone(),
+            };
+            return Some(End::Server(Server { entry: node, caller: self.caller.clone(), instance }));
+        }
+        Some(End::Client(Client {
+            listen: self.listen.parse().ok()?,
+            settings: self.settings.clone(),
+            address: self.address.parse().ok()?,
+            uid: self.uid,
+            provider: node,
+        }))
+    }
+
+    /// `None` if it has expired.
+    fn into_waiting<E>(self, socket: OwnedFd, end: E) -> Option<Waiting<E>> {
+        // The clock may have been set back.
+        let left = Duration::from_millis(self.expires_unix_ms.checked_sub(unix_ms())?).min(PARK_TIMEOUT);
+        let progress = Progress {
+            sent: Position { bytes: self.sent, has_ended: self.has_sent_end },
+            received: Position { bytes: self.received, has_ended: self.has_received_end },
+        };
+        Some(Waiting {
+            id: ParkId(self.id.try_into().ok()?),
+            socket: Parked::new(socket, progress, self.tail.into()),
+            expires: Instant::now() + left,
+            end,
+        })
+    }
+}
+
+fn parse(bytes: &[u8]) -> io::Result<Vec<(Record, End)>> {
+    let mut rest = bytes.strip_prefix(HEADER).ok_or_else(|| io::Error::other("their format is unknown"))?;
+    let mut records = Vec::new();
+    while !rest.is_empty() {
+        let record = Record::decode_length_delimited(&mut rest)?;
+        let end = record.end().ok_or_else(|| io::Error::other("a record is invalid"))?;
+        records.push((record, end));
+    }
+    Ok(records)
+}
+
+/// Checks that what is read from the records is written in the same way again.
+#[cfg(feature = "testing")]
+pub(in crate::server) fn fuzz(bytes: &[u8]) {
+    for (record, end) in parse(bytes).unwrap_or_default() {
+        assert_eq!(Record::of_end(end).end(), record.end());
+    }
+}
+
+/// Leaves `sockets` in the service manager's store. Those that do not fit are reset.
+pub(super) fn store(sockets: Sockets) {
+    let count = sockets.clients.len() + sockets.servers.len();
+    if count == 0 {
+        return;
+    }
+    match pack(&sockets).and_then(|(pair, packed)| fdstore::store_parked(&pair).map(|()| packed)) {
+        Ok(packed) if packed == count => tracing::info!(count, "TCP connections wait for the next process"),
+        Ok(packed) => {
+            tracing::warn!(count, packed, "not all TCP connections fit into the store; resetting the others")
+        }
+        Err(error) => tracing::warn!(%error, count, "TCP connections cannot be stored; resetting them"),
+    }
+}
+
+/// The end of a pair from which `sockets` can be received, and how many of them it has taken.
+fn pack(Sockets { clients, servers }: &Sockets) -> io::Result<(UnixStream, usize)> {
+    let of_clients = clients.iter().map(|it| Record::of(it, End::Client(it.end.clone())));
+    let of_servers = servers.iter().map(|it| Record::of(it, End::Server(it.end.clone())));
+    let mut file = BufWriter::new(memory_file()?);
+    file.write_all(HEADER)?;
+    for record in of_clients.chain(of_servers) {
+        file.write_all(&record.encode_length_delimited_to_vec())?;
+    }
+    let (sender, receiver) = UnixStream::pair()?;
+    send(&sender, &[file.into_inner()?.as_fd()])?;
+    let sockets: Vec<BorrowedFd<'_>> = clients
+        .iter()
+        .map(|it| it.socket.as_fd())
+        .chain(servers.iter().map(|it| it.socket.as_fd()))
+        .collect();
+    let sent = sockets.chunks(BATCH).take_while(|batch| send(&sender, batch).is_ok());
+    Ok((receiver, sent.map(<[_]>::len).sum()))
+}
+
+#[cfg(target_os = "linux")]
+fn memory_file() -> io::Result<File> {
+    Ok(rustix::fs::memfd_create("p2p-parked", rustix::fs::MemfdFlags::CLOEXEC)?.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn memory_file() -> io::Result<File> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Sends a single byte with `batch`: a pair takes few messages, and fewer still if they are long.
+fn send(pair: &UnixStream, batch: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !control.push(SendAncillaryMessage::ScmRights(batch)) {
+        return Err(io::Error::other("a batch is too large"));
+    }
+    rustix::net::sendmsg(pair, &[IoSlice::new(&[0])], &mut control, SendFlags::DONTWAIT)?;
+    Ok(())
+}
+
+/// The next batch; an empty one after the last.
+fn receive(pair: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let message =
+        rustix::net::recvmsg(pair, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::DONTWAIT)?;
+    let mut batch = Vec::new();
+    for part in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(sockets) = part {
+            batch.extend(sockets);
+        }
+    }
+    if message.flags.contains(ReturnFlags::CTRUNC) {
+        return Err(io::Error::other("a batch is truncated; is the limit of open files too low?"));
+    }
+    batch.iter().try_for_each(|socket| rustix::io::fcntl_setfd(socket, rustix::io::FdFlags::CLOEXEC))?;
+    Ok(batch)
+}
+
+/// Takes the sockets that the previous process has left. It comes first in a start, because sockets that nobody takes hang.
+///
+/// # Errors
+///
+/// They cannot be matched to their records, and all of them are reset.
+pub(crate) fn inherit() -> io::Result<Sockets> {
+    fdstore::take_parked().map_or_else(|| Ok(Sockets::default()), |pair| unpack(pair.as_fd()))
+}
+
+fn unpack(pair: BorrowedFd<'_>) -> io::Result<Sockets> {
+    let mut descriptors = Vec::new();
+    while let batch = receive(pair)?
+        && !batch.is_empty()
+    {
+        descriptors.extend(batch);
+    }
+    let mut descriptors = descriptors.into_iter();
+    let mut sockets = Sockets::default();
+    // An earlier start may have emptied the pair.
+    let Some(mut file) = descriptors.next().map(File::from) else { return Ok(sockets) };
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    file.read_to_end(&mut bytes)?;
+    for ((record, end), socket) in parse(&bytes)?.into_iter().zip(descriptors) {
+        match end {
+            End::Client(end) => sockets.clients.extend(record.into_waiting(socket, end)),
+            End::Server(end) => sockets.servers.extend(record.into_waiting(socket, end)),
+        }
+    }
+    Ok(sockets)
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use super::*;
+
+    fn server(number: usize) -> Server {
+        let instance =
+            TcpInstance { service: "db".into(), name: "a".into(), address: "127.0.0.1:5432".into() };
+        Server { entry: "w1".parse().unwrap(), caller: format!("uid:{number}"), instance }
+    }
+
+    fn client() -> Client {
+        Client {
+            listen: "127.0.0.1:5432".parse().unwrap(),
+            settings: "tcp  db app".into(),
+            address: "127.0.0.1".parse().unwrap(),
+            uid: Some(0),
+            provider: "w2".parse().unwrap(),
+        }
+    }
+
+    /// Its socket has its number to read.
+    fn waiting<E>(number: usize, end: E) -> Waiting<E> {
+        let (mut near, far) = UnixStream::pair().unwrap();
+        write!(near, "{number}").unwrap();
+        let sent = Position { bytes: number as u64, has_ended: true };
+        let socket =
+            Parked::new(far.into(), Progress { sent, ..Progress::default() }, number.to_string().into());
+        Waiting { id: ParkId([number as u8; 16]), socket, expires: Instant::now() + PARK_TIMEOUT, end }
+    }
+
+    fn check<E: PartialEq + std::fmt::Debug>(got: &Waiting<E>, number: usize, end: &E) {
+        let mut text = String::new();
+        File::from(got.socket.as_fd().try_clone_to_owned().unwrap()).read_to_string(&mut text).unwrap();
+        assert_eq!(text, number.to_string());
+        assert_eq!(got.socket.tail(), text.as_bytes());
+        assert_eq!(got.socket.progress().sent, Position { bytes: number as u64, has_ended: true });
+        assert_eq!(got.id, ParkId([number as u8; 16]));
+        assert_eq!(got.end, *end);
+    }
+
+    #[test]
+    fn each_socket_keeps_its_record_across_batches_and_an_expired_one_is_dropped() {
+        let mut servers: Vec<_> = (0..BATCH + 9).map(|number| waiting(number, server(number))).collect();
+        servers[0].expires = Instant::now();
+        let (pair, packed) = pack(&Sockets { clients: vec![waiting(7, client())], servers }).unwrap();
+        assert_eq!(packed, BATCH + 10);
+        std::thread::sleep(Duration::from_millis(2));
+        let sockets = unpack(pair.as_fd()).unwrap();
+        check(&sockets.clients[0], 7, &client());
+        assert_eq!(sockets.servers.len(), BATCH + 8);
+        for (number, got) in (1..).zip(&sockets.servers) {
+            check(got, number, &server(number));
+        }
+        assert!(unpack(pair.as_fd()).unwrap().servers.is_empty());
+    }
+
+    #[test]
+    fn version_1_is_read_and_another_version_or_a_cut_record_is_not() {
+        let stored = include_bytes!("../../../core/fuzz/corpus/handover/version-1");
+        let ends: Vec<_> = parse(stored).unwrap().into_iter().map(|(_, end)| end).collect();
+        assert_eq!(ends, [End::Client(client()), End::Server(server(1))]);
+        assert!(parse(&stored[..stored.len() - 1]).is_err());
+        assert!(parse(&[b"p2p-parked 2\n", &stored[HEADER.len()..]].concat()).is_err());
+    }
+}

@@ -1,0 +1,231 @@
+//! TCP connections that outlast a restart: their calls detach, their sockets are parked, and new calls resume them.
+//! docs/design/restarts.md has the rules.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `mod` | a call that can detach, and when it does |
+//! | `entry` | the client's socket, from one call to the next |
+//! | `provider` | the servers' sockets that wait for a call |
+//! | `handover` | both kinds on their way to the next process |
+
+mod entry;
+pub(crate) mod handover;
+mod provider;
+
+pub(super) use entry::Client;
+pub(super) use provider::unknown_claim;
+
+use super::{drain, idle::Activity};
+use crate::{
+    auth::Caller,
+    error::Fault,
+    limit::Limits,
+    registry::Method,
+    router::Router,
+    shutdown::{Phase, ShutdownWatch},
+};
+use handover::Waiting;
+use http::{Request, Response};
+use p2p_core::{NodeId, gossip::MemberView};
+use p2p_transport::{
+    lock,
+    tcp::{Detachable, Resume},
+};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::sync::{SetOnce, watch};
+use tokio_util::task::TaskTracker;
+use tonic::body::Body;
+
+/// The feature of a node that can resume connections.
+pub(crate) const FEATURE: &str = "tcp-resume";
+/// How long a socket stays parked.
+const PARK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a restart waits for its calls to detach.
+pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How far this node's restart has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Restart {
+    /// It runs, or stops for good.
+    None,
+    Planned,
+    Detaching,
+    /// Detaching has taken too long.
+    Over,
+}
+
+/// A call that asks for resumption. Only nodes can make one.
+#[derive(Debug)]
+pub(super) struct Resumable {
+    ask: Resume,
+    /// Where an entry node sends its claim.
+    provider: Option<NodeId>,
+    /// This node's end, once the provider has agreed. If it has both, the client's.
+    end: SetOnce<Detachable>,
+}
+
+impl Resumable {
+    fn new(ask: Resume, provider: Option<NodeId>) -> Arc<Self> {
+        Arc::new(Self { ask, provider, end: SetOnce::new() })
+    }
+
+    pub(super) fn is_claim(&self) -> bool {
+        self.ask != Resume::Offer
+    }
+}
+
+/// The connections of a node that can be resumed.
+#[derive(Debug)]
+pub(crate) struct Parking {
+    router: Arc<Router>,
+    limits: Arc<Limits>,
+    shutdown: ShutdownWatch,
+    restart: watch::Sender<Restart>,
+    /// Counts the connections that a restart has yet to park.
+    open: TaskTracker,
+    servers: provider::Servers,
+    /// The clients' sockets that wait for the next process.
+    clients: Mutex<Vec<Waiting<handover::Client>>>,
+}
+
+impl Parking {
+    pub(super) fn new(router: Arc<Router>, limits: Arc<Limits>, shutdown: ShutdownWatch) -> Arc<Self> {
+        let open = TaskTracker::new();
+        open.close();
+        Arc::new(Self {
+            router,
+            limits,
+            shutdown,
+            restart: watch::Sender::new(Restart::None),
+            open,
+            servers: provider::Servers::default(),
+            clients: Mutex::default(),
+        })
+    }
+
+    /// Makes the coming stop a restart, which ends no resumable call before [`Self::detach_all`].
+    pub(crate) fn plan_restart(&self) {
+        self.restart.send_replace(Restart::Planned);
+    }
+
+    /// Whether a restart is planned, and has calls to detach.
+    pub(crate) fn will_detach(&self) -> bool {
+        self.is_restarting() && !self.open.is_empty()
+    }
+
+    /// Detaches the calls of a planned restart, and ends those that take too long.
+    pub(crate) async fn detach_all(&self) {
+        if !self.is_restarting() {
+            return;
+        }
+        self.restart.send_replace(Restart::Detaching);
+        if tokio::time::timeout(DETACH_TIMEOUT, self.open.wait()).await.is_err() {
+            tracing::warn!(count = self.open.len(), "TCP connections did not detach in time; resetting them");
+            self.restart.send_replace(Restart::Over);
+        }
+    }
+
+    /// Leaves the parked sockets to the next process after a restart, and resets them after a stop.
+    pub(crate) fn hand_over(&self) {
+        let clients = std::mem::take(&mut *lock(&self.clients));
+        let sockets = handover::Sockets { clients, servers: self.servers.take_all() };
+        if self.is_restarting() {
+            handover::store(sockets);
+        }
+    }
+
+    fn is_restarting(&self) -> bool {
+        *self.restart.borrow() != Restart::None
+    }
+
+    async fn reached(&self, stage: Restart) {
+        // Never an error: `self` holds the sender.
+        self.restart.subscribe().wait_for(|now| *now >= stage).await.ok();
+    }
+
+    fn member(&self, node: &NodeId) -> Option<Arc<MemberView>> {
+        self.router.registry().cluster().members.get(node).cloned()
+    }
+
+    /// Whether this node or the one at the `other` end of a call is about to detach it.
+    fn is_detaching_with(&self, other: &NodeId) -> bool {
+        (self.is_restarting() && self.shutdown.phase() >= Phase::Draining)
+            || self.member(other).is_some_and(|member| member.records.node.detaching)
+    }
+
+    /// What `request` asks for. A client's header is removed, also if an older entry node has passed it on.
+    pub(super) fn resumable(&self, caller: &Caller, request: &mut Request<Body>) -> Option<Arc<Resumable>> {
+        if let Some(own) = request.extensions_mut().remove::<Arc<Resumable>>() {
+            own.ask.ask(request.headers_mut());
+            return Some(own);
+        }
+        let ask = Resume::take(request.headers_mut())?;
+        let entry = self.member(caller.forwarded_by.as_ref()?);
+        (!entry.is_some_and(|entry| lacks_feature(&entry))).then(|| Resumable::new(ask, None))
+    }
+
+    /// Routes `call`, and lets it detach if this node is its provider.
+    pub(super) async fn route(
+        self: &Arc<Self>,
+        call: &Resumable,
+        method: &Method,
+        caller: &Arc<Caller>,
+        deadline: Option<tokio::time::Instant>,
+        request: Box<Request<Body>>,
+    ) -> Result<Response<Body>, Fault> {
+        let elsewhere = call.provider.as_ref().filter(|provider| *provider != self.router.registry().node());
+        let mut response = match (call.ask, elsewhere) {
+            (Resume::Offer, _) => self.router.dispatch(method, caller, deadline, request)?.await?.0,
+            (Resume::Claim(..), Some(provider)) => {
+                self.router.resume_at(provider, method, caller, request).await.map_err(planned)?
+            }
+            (Resume::Claim(id, progress), None) => self.claim(id, progress, method, caller, request)?,
+        };
+        self.grant(call, caller, &mut response);
+        Ok(response)
+    }
+
+    /// [`drain::stream`] for `call`, which detaches instead if it can. Its `carrier` is the node, or a tunnel.
+    pub(super) async fn drain(
+        self: Arc<Self>,
+        call: Arc<Resumable>,
+        mut carrier: ShutdownWatch,
+        activity: Activity,
+    ) -> Fault {
+        carrier.reached(Phase::Draining).await;
+        // Boxed, so that an open connection does not keep the memory that only its end needs.
+        Box::pin(async {
+            let end = tokio::select! {
+                biased;
+                end = call.end.wait() => end,
+                fault = drain::stream(carrier.clone(), activity.clone(), false) => return fault,
+            };
+            if self.shutdown.phase() < Phase::Draining {
+                // Only the tunnel's relay is leaving.
+                end.detach();
+                self.shutdown.clone().reached(Phase::Draining).await;
+            }
+            if !self.is_restarting() {
+                return drain::stream(carrier, activity, false).await;
+            }
+            self.reached(Restart::Detaching).await;
+            end.detach();
+            self.reached(Restart::Over).await;
+            drain::stream_end()
+        })
+        .await
+    }
+}
+
+/// Whether it is known to run a release that resumes nothing.
+fn lacks_feature(member: &MemberView) -> bool {
+    member.may_serve() && !member.records.node.features.iter().any(|it| it == FEATURE)
+}
+
+/// A claim that finds its provider away is repeated, and is no failure.
+fn planned(fault: Fault) -> Fault {
+    if fault.reason.row().code == tonic::Code::Unavailable { fault.planned("restart") } else { fault }
+}

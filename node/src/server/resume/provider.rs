@@ -1,0 +1,146 @@
+//! The servers' sockets that wait for their entry node's claim.
+
+use super::{
+    PARK_TIMEOUT, Parking, Resumable,
+    handover::{Server, Waiting},
+};
+use crate::{
+    auth::Caller,
+    error::{Fault, Reason},
+    limit::Slot,
+    registry::Method,
+    shutdown::Phase,
+};
+use http::{Request, Response};
+use p2p_core::{NodeId, pump::Progress};
+use p2p_proxy::upstream::{Seat, TcpInstance};
+use p2p_runtime::log::Throttle;
+use p2p_transport::{
+    lock,
+    tcp::{Detachable, ParkId, Parked},
+};
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    sync::{Arc, Mutex},
+};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::body::Body;
+
+/// A parked socket with its places in the limits.
+#[derive(Debug)]
+struct Held {
+    waiting: Waiting<Server>,
+    seat: Seat,
+    _slot: Option<Slot>,
+    _expiry: AbortOnDropHandle<()>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Servers(Mutex<HashMap<ParkId, Held>>);
+
+impl Servers {
+    pub(super) fn take_all(&self) -> Vec<Waiting<Server>> {
+        lock(&self.0).drain().map(|(_, held)| held.waiting).collect()
+    }
+}
+
+/// The refusal of a claim, which tells a wrong caller no more than one who is late.
+pub(in crate::server) fn unknown_claim() -> Fault {
+    let why =
+        "the provider no longer has the connection: it was parked for too long, or its instance has gone";
+    Fault::new(Reason::NotFound, why)
+}
+
+impl Parking {
+    fn entry_of<'a>(&'a self, caller: &'a Caller) -> &'a NodeId {
+        caller.forwarded_by.as_ref().unwrap_or(self.router.registry().node())
+    }
+
+    /// Agrees to what `call` asks, if a server of this node has accepted it with `response`.
+    pub(super) fn grant(self: &Arc<Self>, call: &Resumable, caller: &Caller, response: &mut Response<Body>) {
+        let Some(end) = response.extensions_mut().remove::<Detachable>() else { return };
+        let Some(instance) = response.extensions_mut().remove::<TcpInstance>() else { return };
+        let entry = self.entry_of(caller).clone();
+        let server = Server { entry: entry.clone(), caller: caller.name(), instance };
+        let parking = self.clone();
+        end.allow(move || parking.is_detaching_with(&entry));
+        let parking = self.clone();
+        let open = self.open.token();
+        end.park_with(move |socket| {
+            let _open = open;
+            parking.park(server, socket)
+        });
+        call.ask.grant(response.headers_mut());
+        if caller.forwarded_by.is_some() {
+            call.end.set(end).ok();
+        }
+    }
+
+    fn park(self: &Arc<Self>, end: Server, socket: Parked) -> Option<ParkId> {
+        let id = ParkId(rand::random());
+        self.hold(Waiting { id, socket, expires: Instant::now() + PARK_TIMEOUT, end }).then_some(id)
+    }
+
+    /// Keeps a server's socket until it is claimed or expires. Returns false if its instance was removed.
+    pub(in crate::server) fn hold(self: &Arc<Self>, waiting: Waiting<Server>) -> bool {
+        let Waiting { id, expires, end: Server { entry, instance, .. }, .. } = &waiting;
+        let Some(seat) = self.router.seat(instance) else { return false };
+        // A connection within this host counts once, with its client's socket.
+        let is_remote = entry != self.router.registry().node();
+        let slot = is_remote.then(|| self.limits.keep_connection(Some(entry)));
+        let id = *id;
+        // Locked first, because the task may end at once.
+        let mut servers = lock(&self.servers.0);
+        let expiry = tokio::spawn(self.clone().expire(id, *expires, seat.ended()));
+        servers.insert(id, Held { waiting, seat, _slot: slot, _expiry: AbortOnDropHandle::new(expiry) });
+        true
+    }
+
+    async fn expire(self: Arc<Self>, id: ParkId, expires: Instant, ended: impl Future) {
+        static WARNINGS: Throttle = Throttle::new();
+        let has_expired = timeout_at(expires, ended).await.is_err();
+        let Some(held) = lock(&self.servers.0).remove(&id) else { return };
+        let Server { entry, instance, .. } = &held.waiting.end;
+        if has_expired && let Some(count) = WARNINGS.admit(entry) {
+            tracing::warn!(peer.id = %entry, service = instance.service, count, "a TCP connection was not resumed in time; resetting it");
+        }
+    }
+
+    /// Joins `request` to the socket that is parked under `id`, if the caller's end has made the same `progress`.
+    pub(super) fn claim(
+        &self,
+        id: ParkId,
+        progress: Progress,
+        method: &Method,
+        caller: &Caller,
+        request: Box<Request<Body>>,
+    ) -> Result<Response<Body>, Fault> {
+        let later = |why: &str| Fault::new(Reason::ShuttingDown, why).planned("restart");
+        let is_theirs = |Server { entry, caller: name, instance }: &Server| {
+            entry == self.entry_of(caller)
+                && *name == caller.name()
+                && instance.service == method.info.path.service()
+        };
+        // First, because a node that has handed its sockets over no longer knows them.
+        if self.shutdown.phase() >= Phase::Leaving {
+            return Err(later("the provider is restarting"));
+        }
+        let Held { waiting, seat, .. } = match lock(&self.servers.0).entry(id) {
+            Entry::Occupied(held) if is_theirs(&held.get().waiting.end) => {
+                if held.get().seat.is_barred() {
+                    return Err(later("the instance of this connection has not passed its health check"));
+                }
+                held.remove()
+            }
+            Entry::Occupied(_) | Entry::Vacant(_) => return Err(unknown_claim()),
+        };
+        if !waiting.socket.progress().matches(progress) {
+            return Err(Fault::new(
+                Reason::Precondition,
+                "the two nodes have counted different bytes of the connection",
+            ));
+        }
+        self.router.resume_here(method, &waiting.end.instance, (waiting.socket, seat), request)
+    }
+}
