@@ -18,12 +18,13 @@ from nodes import ROOT, Trouble, main_with
 from released import pack, run
 
 WORK = released.TARGET / "systemd"
-PACKAGES = "systemd-sysv,dbus,udev,kmod,linux-image-amd64,redis-server,python3-grpcio"
+PACKAGES = "systemd-sysv,dbus,udev,kmod,linux-image-amd64,redis-server,postgresql,python3-grpcio"
 TIMEOUT = 1800
 
 
 def build_image() -> None:
-    if (WORK / "disk.img").exists():
+    contents = WORK / "packages"
+    if contents.exists() and contents.read_text() == PACKAGES:
         return
     root = WORK / "root"
     shutil.rmtree(root, ignore_errors=True)
@@ -36,6 +37,7 @@ def build_image() -> None:
         shutil.copy(root / name, WORK)
     shutil.rmtree(root)
     (WORK / "new.img").rename(WORK / "disk.img")
+    contents.write_text(PACKAGES)
 
 
 def boot(share: Path) -> None:

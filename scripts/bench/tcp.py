@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Measures a TCP service through a listener and two nodes, beside two haproxies and, with --envoy, two Envoys.
 
-Prints a table: the throughput of one connection in each direction, the round trip of a Redis PING, and what idle
-connections cost. The systems take turns; each figure is the median of the rounds. Loopback only. Needs haproxy, and
-Redis or micromamba.
+Prints a table: the throughput of one connection in each direction, the round trip of a Redis PING, what idle
+connections cost, and how long they pause while a node restarts. The systems take turns; each speed is the median of the
+rounds. Loopback only. Needs haproxy, and Redis or micromamba.
 """
 
 import argparse
@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -25,7 +25,8 @@ import envoy
 import proxy_pairs
 import released
 import servers
-from nodes import Cluster, Process, binaries, free_ports, main_with, wait_for
+from nodes import Cluster, Process, Trouble, binaries, free_ports, main_with, wait_for
+from service_manager import ServiceManager
 
 HAPROXY = """global
   maxconn {connections}
@@ -43,7 +44,9 @@ MEBIBYTES = 1024
 Ports = dict[str, int]
 
 
-def start_nodes(cluster: Cluster, targets: Ports) -> tuple[Ports, list[Process]]:
+def start_nodes(
+    cluster: Cluster, targets: Ports, managers: dict[str, ServiceManager] | None = None
+) -> tuple[Ports, list[Process]]:
     ports = dict(zip(targets, free_ports(len(targets)), strict=True))
     listeners = [{"listen": f"127.0.0.1:{port}", "service": f"bench.{name}"} for name, port in ports.items()]
     services = [
@@ -52,7 +55,7 @@ def start_nodes(cluster: Cluster, targets: Ports) -> tuple[Ports, list[Process]]
     ]
     started = []
     for name, settings in ("entry", {"listeners": listeners}), ("provider", {"services": services}):
-        started.append(cluster.start(name, settings=settings))
+        started.append(cluster.start(name, settings=settings, before=managers[name].environment if managers else []))
         wait_for(started[-1].ready, f"{name} is ready")
     policy = Path(cluster.directory, "policy.yaml")
     policy.write_text(POLICY)
@@ -121,6 +124,29 @@ def idle_kilobytes(server: socket.socket, ports: Ports, processes: list[Process]
         return float(sum(process.rss_bytes() for process in processes) - before) / count / 1e3
 
 
+def pause_ms(server: socket.socket, ports: Ports, manager: ServiceManager, node: Process, count: int) -> float:
+    """From the last byte that passes one connection before a restart of `node`, until each has passed one after it."""
+    with ExitStack() as held:
+        connections = [tuple(map(held.enter_context, connect(ports["bytes"], server))) for _ in range(count)]
+        stopping = threading.Thread(target=manager.stop_for_restart, args=[node])
+        stopping.start()
+        client, accepted = connections[0]
+        accepted.settimeout(0.01)
+        passed = time.monotonic()
+        while stopping.is_alive():
+            client.sendall(b"?")
+            with suppress(TimeoutError):
+                accepted.recv(100)
+                passed = time.monotonic()
+            time.sleep(0.01)
+        manager.start_again(node)
+        for _, accepted in connections:
+            accepted.sendall(b"!")
+        if any(client.recv(1) != b"!" for client, _ in connections):
+            raise Trouble("a connection has ended")
+        return 1e3 * (time.monotonic() - passed)
+
+
 def print_heading(title: str, envoy_binary: str | None) -> None:
     rivals = [proxy_pairs.version("haproxy"), *([envoy.version(envoy_binary)] if envoy_binary else [])]
     print(f"| {title} | two nodes |", *(f"two of {rival} | ratio |" for rival in rivals))
@@ -136,6 +162,7 @@ def main() -> None:
     parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--idle", type=int, default=10_000, metavar="CONNECTIONS")
+    parser.add_argument("--resumed", type=int, default=5_000, metavar="CONNECTIONS")
     parser.add_argument("--envoy", metavar="FILE", help="compare with this Envoy, too")
     arguments = parser.parse_args()
     servers.install_redis()
@@ -149,7 +176,8 @@ def main() -> None:
         options = ["--port", str(targets["redis"]), "--bind", "127.0.0.1", "--save", "", "--dir", cluster.directory]
         redis = cluster.run("redis", ["redis-server", *options])
         wait_for(partial(proxy_pairs.listens, redis, targets["redis"]), "Redis listens")
-        systems = [start_nodes(cluster, targets), start_haproxies(cluster, targets, arguments.idle)]
+        managers = {name: ServiceManager(Path(cluster.directory, f"{name}.notify")) for name in ("entry", "provider")}
+        systems = [start_nodes(cluster, targets, managers), start_haproxies(cluster, targets, arguments.idle)]
         if arguments.envoy:
             pairs = {name: envoy.pair(arguments.envoy, cluster, port, "tcp") for name, port in targets.items()}
             systems.append(({name: pair.listener for name, pair in pairs.items()}, pairs["bytes"].processes))
@@ -165,6 +193,11 @@ def main() -> None:
             rounds = [[measure(ports) for ports, _ in systems] for _ in range(arguments.rounds)]
             print_row(what, *map(statistics.median, zip(*rounds, strict=True)))
         print_row(f"memory of both for each of {arguments.idle:,} idle connections, KB", *costs)
+        ports, nodes = systems[0]
+        for node in nodes if arguments.resumed else []:
+            pause = pause_ms(server, ports, managers[node.name], node, arguments.resumed)
+            what = f"pause of {arguments.resumed:,} connections while the {node.name} node restarts, ms"
+            print(f"| {what} | {pause:.0f} |" + " | |" * (len(systems) - 1))
 
 
 if __name__ == "__main__":

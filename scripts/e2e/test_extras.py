@@ -4,6 +4,7 @@ import json
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -21,8 +22,8 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from expectations import has_printed
 from nodes import free_ports, wait_for
 from servers import TOOLS, install_from_npm
+from service_manager import ServiceManager
 
-from .service_manager import ServiceManager
 from .test_grpc_servers import NPM
 from .test_health import serve
 from .test_restart import load
@@ -94,7 +95,7 @@ class Shop:
         self.port = free_ports(1)[0]
         names = [f"w{number}" for number in range(len(providers))]
         cluster = new_cluster("entry", *names)
-        self.manager = ServiceManager(stack)
+        self.manager = stack.enter_context(closing(ServiceManager()))
         listeners = [{"listen": self.port, "workload": "app"}]
         self.entry = cluster.start("entry", settings={"listeners": listeners}, before=self.manager.environment)
         wait_for(self.entry.ready, "the entry node is ready")

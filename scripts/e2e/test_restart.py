@@ -17,8 +17,7 @@ import pytest
 
 from expectations import has_printed
 from nodes import free_ports, wait_for
-
-from .service_manager import ServiceManager
+from service_manager import ServiceManager
 
 # Less than shutdown_grace, so a request that waits for a long poll fails.
 TIMEOUT = 9
@@ -40,7 +39,7 @@ class Shop:
 
     def __init__(self, new_cluster, stack, restarted, is_relayed=False):
         self.cluster = new_cluster("hub", "app", "web")
-        self.manager = ServiceManager(stack)
+        self.manager = stack.enter_context(closing(ServiceManager()))
         self.polled = threading.Event()
         self.api = dict(zip(["hub", "app", "web"], free_ports(3), strict=True))
         self.db = dict(zip(self.api, free_ports(3), strict=True))

@@ -1,6 +1,7 @@
 """What check_systemd.py runs in its machine. The unit's node joins a coordinator that has a gRPC service and Redis.
 
-The unit's own service connects to Redis for each call, as a web application does to its database.
+The unit's own service connects to Redis for each call, as a web application does to its database. Each node
+provides PostgreSQL to the other.
 """
 
 import socket
@@ -9,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import grpc
@@ -28,17 +29,19 @@ advertise_addresses: [127.0.0.1]
 listen_socket: /run/c-1.sock
 ssl_cert_file: c-1_cert.pem
 ssl_key_file: c-1_key.pem
-listeners: [{listen: "127.0.0.1:8010"}]
+listeners: [{listen: "127.0.0.1:8010"}, {listen: "127.0.0.1:15433", service: db.carts}]
 services:
   - {name: shop.Echo, upstream: "http://127.0.0.1:50051", reflection: false, health: tcp}
   - {name: db.cache, upstream: "tcp://127.0.0.1:6379"}
+  - {name: db.orders, upstream: "tcp://127.0.0.1:5432"}
 """
 POLICY = """workloads: {shop: {nodes: [w-1, c-1], user: root}}
 access: [{methods: ["*"], allow: ["workload:shop"]}]
 """
 CART = '{name: shop.Cart, upstream: "http://127.0.0.1:50051", reflection: false, health: tcp}'
+CARTS = '{name: db.carts, upstream: "tcp://127.0.0.1:5432"}'
 GRPC_LISTENER = '{listen: "127.0.0.1:8000"}'
-LISTENERS = f'{GRPC_LISTENER}, {{listen: "127.0.0.1:16379", service: db.cache}}'
+LISTENERS = f"{GRPC_LISTENER}, {{listen: 16379, service: db.cache}}, {{listen: 15432, service: db.orders}}"
 
 
 def sh(line: str, succeeds: bool = True) -> str:
@@ -90,6 +93,18 @@ def check_out() -> None:
 
 
 @contextmanager
+def transaction(port: int) -> Iterator[None]:
+    """Begins a transaction before the block, and commits it afterwards."""
+    command = ["psql", "-qAt", "-v", "ON_ERROR_STOP=1", f"postgresql://postgres:secret@127.0.0.1:{port}"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1) as psql:
+        assert psql.stdin and psql.stdout
+        psql.stdin.write("begin; create temporary table orders as select 42; select 'open';\n")
+        expect(psql.stdout.readline(), "open\n", "the start of the transaction")
+        yield
+        expect(psql.communicate("commit; select * from orders;\n", TIMEOUT)[0], "42\n", "the committed row")
+
+
+@contextmanager
 def load() -> Iterator[None]:
     """Runs clients without retries beside an idle connection, and raises the first error of any."""
     done = threading.Event()
@@ -128,6 +143,8 @@ def call_both_services() -> None:
 
 
 def join_with_the_released_package() -> None:
+    wait_for(lambda: subprocess.call(["pg_isready", "-q"]) == 0, "PostgreSQL", TIMEOUT, pause=1)
+    sh("""echo "alter user postgres password 'secret'" | su - postgres -c psql""")
     sh("dpkg --install /mnt/old.deb")
     Path("/root/c-1.yaml").write_text(COORDINATOR)
     Path("/root/policy.yaml").write_text(POLICY)
@@ -143,7 +160,7 @@ def upgrade() -> None:
     install("new")
     # Its process still is the released one.
     sh("systemctl restart c-1")
-    sh(f"{CTL} config set services '[{CART}]' --reload")
+    sh(f"{CTL} config set services '[{CART}, {CARTS}]' --reload")
     wait_for(lambda: "shop.Cart" in sh(f"{ADMIN} services list"), "the service", TIMEOUT, pause=1)
     call_once()
 
@@ -156,14 +173,14 @@ def obey_the_policy_for_services() -> None:
 
 
 def restart_under_load() -> None:
-    with load():
+    with load(), transaction(15432), transaction(15433):
         for _ in range(6):
             sh("systemctl restart p2p-node")
             call_once()
 
 
 def reinstall_under_load() -> None:
-    with load():
+    with load(), transaction(15432), transaction(15433):
         install("new")
 
 
@@ -203,7 +220,10 @@ def return_after_a_crash() -> None:
 
 
 def downgrade() -> None:
-    install("old")
+    with ping() as connection:
+        install("old")
+        with suppress(ConnectionResetError):
+            raise Trouble(f"no reset, but {connection.recv(1)!r}")
     call_both_services()
 
 

@@ -17,6 +17,7 @@ from typing import Any
 import namespaces
 from nodes import Process, Trouble, wait_for
 from released import run
+from service_manager import ServiceManager
 
 HERE = Path(__file__).resolve().parent
 USERS = ["p2p", "shop", "report", "intern", "dba"]
@@ -56,6 +57,7 @@ class Host:
             namespaces.add_host_behind(f"nat-{name}", name)
         run("mkdir", "-p", *(self.folder / own for own in FOLDERS))
         shutil.chown(self.folder / "run", "p2p", "p2p")
+        self.manager = ServiceManager(self.folder / "notify")
         mounts = "".join(f"mount --bind {name}/{own} {path} && " for own, path in FOLDERS.items())
         script = f"{mounts} hostname {name} && echo ready && exec sleep infinity"
         boot = ["ip", "netns", "exec", name, "unshare", "--uts", "sh", "-c", script]
@@ -102,6 +104,8 @@ class Host:
 
     def stop(self, name: str, how: signal.Signals = signal.SIGTERM) -> None:
         self.processes.pop(name).stop(how)
+        if name == "node":
+            self.manager.close()
 
     def power_off(self) -> None:
         for name in reversed(list(self.processes)):
@@ -119,7 +123,12 @@ class Host:
 
     def start_node(self) -> None:
         line = "p2p-node --config /etc/p2p/node.yaml --set state_directory=/var/lib/p2p-node"
-        self.start("node", line, "p2p", ready=" listening ")
+        self.start("node", f"{shlex.join(self.manager.environment)} {line}", "p2p", ready=" listening ")
+
+    def restart_node(self) -> None:
+        self.manager.stop_for_restart(self.processes["node"])
+        self.manager.start_again(self.processes["node"])
+        self.await_output("node", " listening ")
 
     def take_snapshot(self) -> None:
         node = self.processes["node"].child

@@ -28,7 +28,7 @@ from nodes import wait_for
 SPREAD = 2
 ENDS_WITH_NODE = "a stream or long poll ends with a node on its way (operating.md)"
 ENDED_BY_DRAIN = "drain --end-streams ends streams (services.md)"
-PORTS_CLOSE = "without systemd, a restart closes the host's ports (operating.md)"
+PORTS_PAUSE = "a restart closes the TLS port, and pauses the listeners (operating.md)"
 LASTING = (*STREAMS, "poll")
 # listeners.md promises that TCP connections survive it.
 OUTAGE = 15
@@ -184,12 +184,17 @@ def bad_release(company: Company, random: Random) -> None:
 def restart(company: Company, host: Host) -> None:
     ledger = company.ledger
     ledger.note(f"  {host.name} restarts")
-    node = host.processes["node"]
-    with ledger.tolerating(PORTS_CLOSE, lambda it: company.entry_of(it) == host.name):
-        with ledger.tolerating(ENDS_WITH_NODE, lambda it: it.kind in LASTING and company.may_pass(it, host)):
-            host.stop("node")
-        expect(node.child.returncode, 0, f"the exit code of the {node.name}")
-        host.start_node()
+
+    def is_resumed(request: Request) -> bool:
+        return request.kind in ("sql", "cache") and request.is_on_stream and request.host in company.nodes
+
+    with (
+        ledger.tolerating(PORTS_PAUSE, lambda it: company.entry_of(it) == host.name and not is_resumed(it)),
+        ledger.tolerating(
+            ENDS_WITH_NODE, lambda it: it.kind in LASTING and company.may_pass(it, host) and not is_resumed(it)
+        ),
+    ):
+        host.restart_node()
     company.settle()
 
 

@@ -1,0 +1,358 @@
+"""TCP connections outlast the restart of a node. Whatever they cannot outlast resets them."""
+
+import hashlib
+import json
+import os
+import random
+import re
+import socket
+import struct
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from queue import SimpleQueue
+
+import grpc
+import pytest
+
+from expectations import has_printed
+from nodes import free_ports, wait_for
+from service_manager import ServiceManager
+
+from .test_health import serve
+
+# Longer than a socket stays parked.
+TIMEOUT = 60
+WORKLOADS = f'default: deny\nworkloads: {{app: {{nodes: ["*"], user: {os.geteuid()}}}}}\n'
+ACCESS = 'access: [{methods: ["db/*"], allow: ["workload:app", token]}]\n'
+
+
+class Site:
+    """`entry` has a listener for db, which `provider` provides. `hub` is the coordinator, and a relay."""
+
+    def __init__(self, new_cluster, stack, is_relayed=False, provider="provider", old=None, service=None, **settings):
+        self.stack = stack
+        self.cluster = new_cluster("hub", "entry", "provider", **settings)
+        self.server = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024))
+        self.server.settimeout(TIMEOUT)
+        self.port = free_ports(1)[0]
+        self.service = {"name": "db", "upstream": f"tcp://127.0.0.1:{self.server.getsockname()[1]}"}
+        own = {"hub": {}, "entry": {"listeners": [{"listen": self.port, "service": "db"}]}, "provider": {}}
+        own[provider]["services"] = [self.service | (service or {"health": "none"})]
+        if is_relayed:
+            own["entry"]["relay_enabled"] = False
+            own["provider"] |= {"outbound_only": True, "advertise_addresses": []}
+        self.nodes = {}
+        self.managers = {}
+        for name, settings in own.items():
+            manager = self.managers[name] = stack.enter_context(closing(ServiceManager(f"{name}.notify")))
+            binary = (old or {}).get(name)
+            self.nodes[name] = self.cluster.start(name, binary, settings=settings, before=manager.environment)
+            wait_for(self.nodes[name].ready, f"{name} is ready")
+        self.apply(ACCESS)
+        wait_for(lambda: "serving" in self.p2pctl("entry", "services", "list"), "the service")
+
+    def p2pctl(self, node, *arguments):
+        return self.cluster.p2pctl(*arguments, at=self.nodes[node].address)
+
+    def apply(self, access):
+        Path("policy.yaml").write_text(WORKLOADS + access)
+        self.cluster.p2pctl("policy", "apply", "policy.yaml")
+
+    def connect(self):
+        """The client's socket and the server's."""
+        client = self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port), TIMEOUT))
+        server = self.stack.enter_context(self.server.accept()[0])
+        server.settimeout(TIMEOUT)
+        assert_carries(client, server)
+        return client, server
+
+    def restart(self, *names):
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda name: self.managers[name].restart(self.nodes[name]), names))
+
+    @contextmanager
+    def away(self, name, binary=None):
+        """The time between two processes of a node."""
+        node = self.nodes[name]
+        node.forget_connection()
+        self.managers[name].stop_for_restart(node)
+        yield
+        self.managers[name].start_again(node, binary)
+
+    def configure(self, name, **settings):
+        path = Path(f"{name}.yaml")
+        path.write_text(json.dumps(json.loads(path.read_text()) | settings))
+
+    def complaints(self):
+        logs = (Path(node.log).read_text() for node in self.nodes.values())
+        return [line for log in logs for line in re.findall(r".* (?:WARN|ERROR) .*", log)]
+
+    def stats(self):
+        return json.loads(self.p2pctl("entry", "services", "stats", "-o", "json"))["items"][0]
+
+
+def assert_carries(client, server):
+    for sender, receiver in (client, server), (server, client):
+        sender.sendall(b"ping")
+        assert read(receiver, 4) == b"ping"
+
+
+def read(connection, length):
+    with connection.makefile("rb") as file:
+        return file.read(length)
+
+
+def assert_reset(*connections):
+    for connection in connections:
+        with pytest.raises(ConnectionResetError):
+            connection.recv(1)
+
+
+def reset(connection):
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    connection.close()
+
+
+class Transfer:
+    """Sends bytes that do not repeat until `finish`. A stalled receiver reads nothing before that."""
+
+    def __init__(self, sender, receiver, is_stalled=False):
+        self.is_ending = threading.Event()
+        self.progress = 0
+        pool = ThreadPoolExecutor(2)
+        self.sent = pool.submit(self.send, sender)
+        self.received = pool.submit(self.receive, receiver, is_stalled)
+
+    def send(self, sender):
+        digest = hashlib.sha1()
+        block = random.randbytes(100_003)
+        while not self.is_ending.is_set():
+            self.progress += 1
+            data = self.progress.to_bytes(8) + block
+            sender.sendall(data)
+            digest.update(data)
+        sender.shutdown(socket.SHUT_WR)
+        return digest.digest()
+
+    def receive(self, receiver, is_stalled):
+        if is_stalled:
+            self.is_ending.wait()
+        digest = hashlib.sha1()
+        while data := receiver.recv(1 << 20):
+            digest.update(data)
+        return digest.digest()
+
+    def await_stall(self):
+        before = -1
+        while before != (before := self.progress):
+            time.sleep(0.3)
+
+    def finish(self):
+        self.is_ending.set()
+        assert self.received.result() == self.sent.result()
+
+
+def stalled(site, is_upload):
+    client, server = site.connect()
+    transfer = Transfer(*((client, server) if is_upload else (server, client)), is_stalled=True)
+    site.stack.callback(transfer.is_ending.set)
+    transfer.await_stall()
+    return transfer
+
+
+@pytest.mark.parametrize(
+    ("restarted", "layout"),
+    [
+        (["entry"], {}),
+        (["provider"], {}),
+        (["entry", "provider"], {}),
+        (["entry"], {"provider": "entry"}),
+        (["hub"], {"is_relayed": True}),
+        (["provider"], {"is_relayed": True}),
+    ],
+    ids=["entry", "provider", "both", "one_host", "relay", "relayed_provider"],
+)
+def test_every_byte_arrives_once_and_in_order(new_cluster, stack, restarted, layout):
+    site = Site(new_cluster, stack, **layout)
+    idle = site.connect()
+    half_closed = [site.connect(), site.connect()[::-1]]
+    for ended, _ in half_closed:
+        ended.shutdown(socket.SHUT_WR)
+    transfers = [stalled(site, is_upload=True), stalled(site, is_upload=False)]
+    busy = site.connect()
+    transfers += [Transfer(*busy), Transfer(*reversed(busy))]
+    for transfer in transfers:
+        stack.callback(transfer.is_ending.set)
+    for _ in range(2):
+        site.restart(*restarted)
+        assert_carries(*idle)
+    for transfer in transfers:
+        transfer.finish()
+    for ended, other in half_closed:
+        assert other.recv(1) == b""
+        other.sendall(b"the rest")
+        other.close()
+        assert read(ended, 100) == b"the rest"
+
+
+@pytest.mark.parametrize(("restarted", "is_relayed"), [("provider", False), ("hub", True)])
+def test_a_restart_is_quiet_and_adds_no_connection(new_cluster, stack, restarted, is_relayed):
+    site = Site(new_cluster, stack, is_relayed, access_log="access.log")
+    client, server = site.connect()
+    site.restart(restarted)
+    assert_carries(client, server)
+    assert site.nodes["entry"].metric("p2p_tcp_connections") == 1
+    client.close()
+    server.close()
+    wait_for(lambda: site.stats()["in_flight"] == 0, "the end of the connection")
+    assert site.stats()["calls"] == 1
+    assert site.stats()["errors"] == {}
+    wait_for(lambda: "DETACHED" in Path("access.log").read_text(), "the record of the first call")
+    assert site.complaints() == []
+
+
+def test_no_limit_refuses_a_connection_that_was_admitted(new_cluster, stack):
+    limit = [{"methods": ["db/*"], "requests": 1, "burst": 20}]
+    site = Site(new_cluster, stack, service={"health": "none", "max_concurrent": 20}, rate_limit_overrides=limit)
+    connections = [site.connect() for _ in range(20)]
+    site.restart("provider")
+    for connection in connections:
+        assert_carries(*connection)
+    assert_reset(stack.enter_context(socket.create_connection(("127.0.0.1", site.port), TIMEOUT)))
+
+
+def test_more_connections_than_one_batch_are_resumed(new_cluster, stack):
+    site = Site(new_cluster, stack, provider="entry")
+    connections = [site.connect() for _ in range(150)]
+    site.restart("entry")
+    for number, (client, _) in enumerate(connections):
+        client.sendall(number.to_bytes(4))
+    assert [int.from_bytes(read(server, 4)) for _, server in connections] == list(range(150))
+
+
+@pytest.mark.parametrize("restarted", ["entry", "provider"])
+def test_a_program_that_resets_meanwhile_ends_nothing_cleanly(new_cluster, stack, restarted):
+    site = Site(new_cluster, stack)
+    quiet = [site.connect(), site.connect()[::-1]]
+    written_to = [site.connect(), site.connect()[::-1]]
+    with site.away(restarted):
+        for gone, _ in quiet + written_to:
+            reset(gone)
+        for _, other in written_to:
+            other.sendall(b"a write consumes the error")
+    assert_reset(*(other for _, other in quiet + written_to))
+
+
+@pytest.mark.parametrize("change", ["policy", "eviction", "listener", "upstream", "removal"])
+def test_what_is_taken_away_meanwhile_carries_nothing_more(new_cluster, stack, change):
+    site = Site(new_cluster, stack)
+    client, server = site.connect()
+    restarted = "entry" if change in ("listener", "policy") else "provider"
+    with site.away(restarted):
+        client.sendall(b"late")
+        if change == "policy":
+            site.apply("")
+        elif change == "eviction":
+            site.cluster.p2pctl("cluster", "evict", "provider", "--yes")
+        elif change == "listener":
+            site.configure("entry", listeners=[{"listen": site.port, "service": "db", "workload": "app"}])
+        else:
+            moved = site.service | {"upstream": f"tcp://127.0.0.1:{free_ports(1)[0]}", "health": "none"}
+            site.configure("provider", services=[moved] * (change == "upstream"))
+    assert_reset(client)
+    # A provider that nobody tells keeps its socket until that expires.
+    server.setblocking(False)
+    with pytest.raises((ConnectionResetError, BlockingIOError)):
+        server.recv(1)
+
+
+def test_a_drained_instance_resumes_until_its_streams_are_ended(new_cluster, stack):
+    site = Site(new_cluster, stack)
+    client, server = site.connect()
+    site.p2pctl("provider", "services", "drain", "db", "--wait=0s")
+    site.restart("provider", "entry")
+    assert_carries(client, server)
+    with site.away("entry"):
+        site.p2pctl("provider", "services", "drain", "db", "--wait=1s", "--end-streams")
+        assert_reset(server)
+    assert_reset(client)
+
+
+def test_a_primary_that_is_demoted_meanwhile_gets_nothing_more(new_cluster, stack):
+    statuses = [200]
+
+    class Role(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response_only(statuses[-1])
+            self.end_headers()
+
+    url = f"http://127.0.0.1:{serve(stack, ThreadingHTTPServer, Role)}/primary"
+    site = Site(new_cluster, stack, service={"health_url": url})
+    client, server = site.connect()
+    site.restart("provider")
+    assert_carries(client, server)
+    with site.away("provider"):
+        client.sendall(b"late")
+        statuses.append(503)
+    assert_reset(server)
+
+
+@pytest.mark.parametrize("stopped", ["entry", "provider"])
+def test_a_stop_parks_nothing(new_cluster, stack, stopped):
+    site = Site(new_cluster, stack)
+    client, server = site.connect()
+    site.nodes[stopped].stop()
+    for connection in client, server:
+        connection.settimeout(5)
+    assert_reset(client, server)
+
+
+def test_nobody_waits_for_a_node_that_does_not_return(new_cluster, stack):
+    sites = {name: Site(new_cluster, stack) for name in ("entry", "provider")}
+    connections = [end for site in sites.values() for end in site.connect()]
+    for name, site in sites.items():
+        site.managers[name].stop_for_restart(site.nodes[name])
+        site.managers[name].close()
+    assert_reset(*connections)
+    wait_for(partial(has_printed, sites["entry"].nodes["provider"], "not resumed in time"), "the provider's warning")
+    wait_for(partial(has_printed, sites["provider"].nodes["entry"], "provider has not come back"), "the entry's")
+
+
+@pytest.mark.parametrize("old", ["entry", "provider"])
+def test_a_peer_of_the_latest_release_gets_a_reset(new_cluster, stack, released_binaries, old):
+    site = Site(new_cluster, stack, old={old: str(released_binaries / "p2p-node")})
+    client, server = site.connect()
+    site.restart("provider" if old == "entry" else "entry")
+    for connection in client, server:
+        connection.settimeout(5)
+    assert_reset(client, server)
+
+
+def test_a_rollback_resets_both_programs_and_dials_no_server(new_cluster, stack, released_binaries):
+    site = Site(new_cluster, stack)
+    client, server = site.connect()
+    with site.away("provider", released_binaries / "p2p-node"):
+        client.sendall(b"late")
+    assert_reset(client, server)
+    site.connect()
+
+
+@pytest.mark.parametrize("is_entry_old", [False, True])
+def test_a_client_cannot_ask_for_resumption(new_cluster, stack, released_binaries, is_entry_old):
+    site = Site(new_cluster, stack, old={"entry": str(released_binaries / "p2p-node")} if is_entry_old else None)
+    token = site.cluster.p2pctl("token", "issue", "--subject=ann", "--scope=db/*")
+    metadata = [("authorization", f"Bearer {token}"), ("p2p-tcp-resume", "1")]
+    tls = grpc.ssl_channel_credentials(Path(site.cluster.certificate("ca")).read_bytes())
+    channel = grpc.secure_channel(site.nodes["entry"].address, tls, [("grpc.enable_http_proxy", 0)])
+    stack.enter_context(channel)
+    messages = SimpleQueue()
+    stack.callback(messages.put, None)
+    call = channel.stream_stream("/db/Connect")(iter(messages.get, None), TIMEOUT, metadata)
+    headers = dict(call.initial_metadata())
+    assert headers.get("p2p-served-by") == "provider", call.details()
+    assert "p2p-tcp-resume" not in headers
