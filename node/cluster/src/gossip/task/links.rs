@@ -221,6 +221,12 @@ impl Task {
                 }
                 // It answered but will not gossip with this node. That does not resolve itself, so warn, but only once.
                 match &failure {
+                    // It is stopping, which does.
+                    DialFailure::Link(LinkError::Stream { status, .. })
+                        if status.code() == tonic::Code::Unavailable =>
+                    {
+                        p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not available");
+                    }
                     DialFailure::Link(error) if self.estranged.insert(node.clone()) => {
                         p2p_runtime::warn!(peer.id = %node, %error, "the peer answers but does not gossip with this node");
                     }
