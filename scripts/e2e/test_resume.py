@@ -10,7 +10,7 @@ import struct
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -66,10 +66,14 @@ class Site:
     def connect(self):
         """The client's socket and the server's."""
         client = self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port), TIMEOUT))
-        server = self.stack.enter_context(self.server.accept()[0])
-        server.settimeout(TIMEOUT)
-        assert_carries(client, server)
-        return client, server
+        client.sendall(b"?")
+        while True:
+            server = self.stack.enter_context(self.server.accept()[0])
+            server.settimeout(TIMEOUT)
+            # Health checks connect, too.
+            with suppress(ConnectionResetError):
+                if server.recv(1):
+                    return client, server
 
     def restart(self, *names):
         with ThreadPoolExecutor() as pool:
@@ -283,6 +287,14 @@ def test_a_drained_instance_resumes_until_its_streams_are_ended(new_cluster, sta
     assert_reset(client)
 
 
+def test_a_server_that_has_closed_its_port_keeps_its_sessions(new_cluster, stack):
+    site = Site(new_cluster, stack, service={"health": "tcp"})
+    client, server = site.connect()
+    site.server.close()
+    site.restart("provider")
+    assert_carries(client, server)
+
+
 def test_a_primary_that_is_demoted_meanwhile_gets_nothing_more(new_cluster, stack):
     statuses = [200]
 
@@ -299,7 +311,7 @@ def test_a_primary_that_is_demoted_meanwhile_gets_nothing_more(new_cluster, stac
     with site.away("provider"):
         client.sendall(b"late")
         statuses.append(503)
-    assert_reset(server)
+    assert_reset(client, server)
 
 
 @pytest.mark.parametrize("stopped", ["entry", "provider"])

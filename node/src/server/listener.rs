@@ -230,10 +230,10 @@ impl Server {
     /// Goes on with a connection of the previous process, unless its listener has changed.
     pub(super) fn resume_client(self: &Arc<Self>, parked: Waiting<handover::Client>) {
         let port = lock(&self.listeners.0).get(&parked.end.listen).map(|(_, port, _)| port.clone());
-        let Some(port) = port.filter(|it| handover::Client::settings_of(&it.config) == parked.end.settings)
-        else {
-            return;
-        };
+        let Some(port) = port else { return };
+        if handover::Client::settings_of(&port.config) != parked.end.settings {
+            return port.report("it cannot be resumed: its listener has changed");
+        }
         let server = self.clone();
         self.spawn_tcp(port.clone(), false, move || async move {
             server.client_at(&port, parked.end.address, parked.end.uid).await?.serve_parked(parked).await

@@ -162,7 +162,7 @@ impl Trail {
         };
         let timeout = known.deadline.map(|deadline| deadline - self.began);
         // Clients open a stream again, so its end by a restart or a drain is no error of the service.
-        let is_planned = is_stream && outcome == CallOutcome::Planned;
+        let is_planned = (is_stream || known.is_resumed) && outcome == CallOutcome::Planned;
         let error = (code != Code::Ok && !is_planned).then(|| code_word(code));
         End { code, outcome: outcome.with_timeout(timeout, is_stream), error, is_stream }
     }

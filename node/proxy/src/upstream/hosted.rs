@@ -91,7 +91,10 @@ pub(super) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
             ..settings.timeouts
         },
         namespaced: settings.namespace.is_some(),
-        described: learned.map(|learned| learned.services.clone()).unwrap_or_default(),
+        described: match learned {
+            Some(learned) => learned.services.clone(),
+            None => super::learn::unchecked(&id.name, settings).into_iter().collect(),
+        },
     }
 }
 

@@ -56,19 +56,7 @@ pub(super) async fn learn(
     let mut failure = None;
     let name = &settings.own_name(name);
     let services: Vec<Described> = match (settings.protocol().fixed_methods(), &settings.descriptors) {
-        (Some(methods), _) => {
-            let info = |method: &&str| {
-                let path =
-                    MethodPath::new(name, method).map_err(|error| Problem::Bounds(error.to_string()))?;
-                Ok(MethodInfo {
-                    path,
-                    streaming: settings.protocol.streaming(),
-                    idempotency: settings.protocol.idempotency(method),
-                })
-            };
-            let methods = methods.iter().map(info).collect::<Result<_, Problem>>()?;
-            vec![Described { name: name.clone(), schema: Arc::new(Schema::built_in(&[])), methods }]
-        }
+        (Some(methods), _) => vec![fixed(name, settings, methods)?],
         (None, Some(encoded)) => {
             let schema = build(Files::of_set(encoded)?, Files::schema).await?;
             let names = included(name, services_in(&schema))?;
@@ -90,6 +78,26 @@ pub(super) async fn learn(
     let now = Instant::now();
     let busy = failure.as_ref().filter(|problem| !problem.is_certain()).map(|_| now..now);
     Ok(Learned { services, asked: channel.oldest(), failure, busy })
+}
+
+/// What a TCP service offers before its first check. The connections that it already has need that method to resume.
+pub(super) fn unchecked(name: &ServiceName, settings: &Settings) -> Option<Described> {
+    let methods =
+        settings.protocol().fixed_methods().filter(|_| settings.protocol().carries_connections())?;
+    in_namespace(fixed(&settings.own_name(name), settings, methods).ok()?, settings).ok()
+}
+
+fn fixed(name: &ServiceName, settings: &Settings, methods: &[&str]) -> Result<Described, Problem> {
+    let info = |method: &&str| {
+        let path = MethodPath::new(name, method).map_err(|error| Problem::Bounds(error.to_string()))?;
+        Ok(MethodInfo {
+            path,
+            streaming: settings.protocol.streaming(),
+            idempotency: settings.protocol.idempotency(method),
+        })
+    };
+    let methods = methods.iter().map(info).collect::<Result<_, Problem>>()?;
+    Ok(Described { name: name.clone(), schema: Arc::new(Schema::built_in(&[])), methods })
 }
 
 fn in_namespace(mut service: Described, settings: &Settings) -> Result<Described, Problem> {

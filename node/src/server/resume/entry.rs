@@ -123,7 +123,7 @@ impl<'a> Client<'a> {
     async fn await_claim(&self, parked: &ParkedClient) -> Result<Option<Box<Accepted>>, Broken> {
         let parking = &self.stack.parking;
         let provider = &parked.end.provider;
-        let mut why = format!("{provider} has not come back");
+        let mut why = format!("{provider} has not come back, or is out of reach");
         let claim = async {
             let mut pause = Duration::ZERO;
             loop {

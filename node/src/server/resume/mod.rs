@@ -180,7 +180,7 @@ impl Parking {
         let mut response = match (call.ask, elsewhere) {
             (Resume::Offer, _) => self.router.dispatch(method, caller, deadline, request)?.await?.0,
             (Resume::Claim(..), Some(provider)) => {
-                self.router.resume_at(provider, method, caller, request).await.map_err(planned)?
+                self.router.resume_at(provider, method, caller, request).await?
             }
             (Resume::Claim(id, progress), None) => self.claim(id, progress, method, caller, request)?,
         };
@@ -226,6 +226,6 @@ fn lacks_feature(member: &MemberView) -> bool {
 }
 
 /// A claim that finds its provider away is repeated, and is no failure.
-fn planned(fault: Fault) -> Fault {
+pub(super) fn planned(fault: Fault) -> Fault {
     if fault.reason.row().code == tonic::Code::Unavailable { fault.planned("restart") } else { fault }
 }

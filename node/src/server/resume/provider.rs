@@ -52,6 +52,13 @@ pub(in crate::server) fn unknown_claim() -> Fault {
     Fault::new(Reason::NotFound, why)
 }
 
+fn warn_of_reset(Server { entry, instance, .. }: &Server, why: &str) {
+    static WARNINGS: Throttle = Throttle::new();
+    if let Some(count) = WARNINGS.admit((entry, why)) {
+        tracing::warn!(peer.id = %entry, service = instance.service, count, why, "a parked TCP connection is reset");
+    }
+}
+
 impl Parking {
     fn entry_of<'a>(&'a self, caller: &'a Caller) -> &'a NodeId {
         caller.forwarded_by.as_ref().unwrap_or(self.router.registry().node())
@@ -85,7 +92,10 @@ impl Parking {
     /// Keeps a server's socket until it is claimed or expires. Returns false if its instance was removed.
     pub(in crate::server) fn hold(self: &Arc<Self>, waiting: Waiting<Server>) -> bool {
         let Waiting { id, expires, end: Server { entry, instance, .. }, .. } = &waiting;
-        let Some(seat) = self.router.seat(instance) else { return false };
+        let Some(seat) = self.router.seat(instance) else {
+            warn_of_reset(&waiting.end, "its instance was removed, or has another address");
+            return false;
+        };
         // A connection within this host counts once, with its client's socket.
         let is_remote = entry != self.router.registry().node();
         let slot = is_remote.then(|| self.limits.keep_connection(Some(entry)));
@@ -98,12 +108,10 @@ impl Parking {
     }
 
     async fn expire(self: Arc<Self>, id: ParkId, expires: Instant, ended: impl Future) {
-        static WARNINGS: Throttle = Throttle::new();
         let has_expired = timeout_at(expires, ended).await.is_err();
-        let Some(held) = lock(&self.servers.0).remove(&id) else { return };
-        let Server { entry, instance, .. } = &held.waiting.end;
-        if has_expired && let Some(count) = WARNINGS.admit(entry) {
-            tracing::warn!(peer.id = %entry, service = instance.service, count, "a TCP connection was not resumed in time; resetting it");
+        let held = lock(&self.servers.0).remove(&id);
+        if let Some(held) = held.filter(|_| has_expired) {
+            warn_of_reset(&held.waiting.end, "it was not resumed in time");
         }
     }
 
@@ -116,7 +124,7 @@ impl Parking {
         caller: &Caller,
         request: Box<Request<Body>>,
     ) -> Result<Response<Body>, Fault> {
-        let later = |why: &str| Fault::new(Reason::ShuttingDown, why).planned("restart");
+        let later = |why: &str| Fault::new(Reason::ShuttingDown, why);
         let is_theirs = |Server { entry, caller: name, instance }: &Server| {
             entry == self.entry_of(caller)
                 && *name == caller.name()

@@ -10,7 +10,7 @@ use crate::{
     server::{
         answer::{AnswerBody, Call, without_body},
         kind::Asked,
-        resume::Resumable,
+        resume::{self, Resumable},
         web::Dialect,
         whole::drain,
     },
@@ -152,9 +152,10 @@ impl<'a> Exchange<'a> {
 
     /// The response for `fault`, which is delayed for a client that is refused again and again.
     async fn refuse(&mut self, mut fault: Fault) -> Response<AnswerBody> {
-        if let Some(listener) = self.connection.listener()
+        if self.is_claim() {
+            fault = resume::planned(fault);
+        } else if let Some(listener) = self.connection.listener()
             && self.target.user_method().is_some()
-            && !self.is_claim()
             && !matches!(fault.reason, Reason::DeadlineExceeded | Reason::ProviderLost)
             && let Some(activity) = self.stack.insight().listener(listener.listen)
         {
