@@ -180,7 +180,7 @@ async fn a_drain_ends_streams_that_are_quiet_or_backed_up() {
     assert!(status.code() == Code::Unavailable && status.message().contains("drained"), "{status}");
     far.hello("x").await.expect("later calls are served");
     let row = &super::insight::rows(&far, "method").await["Chat"];
-    assert_eq!((row.errors["UNAVAILABLE"], row.failed), (1, 0));
+    assert_eq!((row.errors.len(), row.failed), (0, 0));
     let failed = format!("p2p_requests_failed_total{{method=\"{GREETER}/Chat\"}}");
     assert_eq!(sample(&far.metrics().await, &failed), Some(0.0));
 }
