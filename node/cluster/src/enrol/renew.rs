@@ -9,11 +9,12 @@
 
 use super::recover;
 use crate::seed::resolve;
+use p2p_auth::auth::has_joined;
 use p2p_config::SeedAddress;
 use p2p_core::{NodeId, Role, gossip::View};
 use p2p_identity::{
     Bundle, Ca, CaError, Enrolled, EnrolledError, Identity, IdentityFiles, IdentityStore, InvalidCsr,
-    LeafRequest, RenewalKey, San, UnixTime, Validity, coordinator_of, proven_key,
+    LeafRequest, PeerCertificate, RenewalKey, San, UnixTime, Validity, coordinator_of, proven_key,
 };
 use p2p_peer::{PeerConnection, PeerPool};
 use p2p_proto::v1::{
@@ -210,16 +211,15 @@ impl Renewer {
 
     /// Whether the present certificate was issued by this coordinator: with its own CA, or with the root whose key it has.
     fn issued_by(&self, coordinator: &NodeId) -> bool {
-        let chain = self.identity.current();
-        match chain.chain_der().get(1) {
-            Some(ca) => coordinator_of(ca).as_ref() == Some(coordinator),
-            None => {
-                let view = self.view.borrow();
-                view.members
-                    .get(coordinator)
-                    .is_some_and(|member| member.records.node.certificate_chain.len() == 1)
-            }
+        if let Some(issuer) = self.identity.current().chain_der().get(1).and_then(|ca| coordinator_of(ca)) {
+            return issuer == *coordinator;
         }
+        // The root also signs the first certificate of a coordinator that joins, so the chain's length tells nothing.
+        let member = self.view.borrow().members.get(coordinator).cloned();
+        member.is_some_and(|member| {
+            PeerCertificate::parse_chain(&member.records.node.certificate_chain)
+                .is_ok_and(|it| !has_joined(&it))
+        })
     }
 
     /// The addresses to try: live coordinators in random order, then the seeds.
