@@ -56,7 +56,7 @@ pub(super) async fn evict(
 }
 
 /// The members that are banned with a coordinator, and whether it may hold the key of a root.
-fn dependants(parts: &Parts, node: &NodeId) -> (Vec<NodeId>, bool) {
+pub(super) fn dependants(parts: &Parts, node: &NodeId) -> (Vec<NodeId>, bool) {
     let view = parts.gossip.view().borrow().clone();
     let rests_on_it = |member: &MemberView| {
         let certificate = PeerCertificate::parse_chain(&member.records.node.certificate_chain);

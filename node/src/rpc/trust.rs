@@ -3,7 +3,7 @@
 use super::note;
 use super::{
     Parts, caller, coordinator_only,
-    evict::{meant, names, node_id},
+    evict::{dependants, meant, names, node_id},
 };
 use crate::{
     auth::check_acts_for_admins,
@@ -127,7 +127,8 @@ async fn keep_bans(parts: &Parts, coordinator: &str, dry_run: bool) -> Result<Ke
     let named = |readmitted: bool| {
         statements.iter().filter(|it| it.readmitted == readmitted).map(|it| it.node_id.clone()).collect()
     };
-    Ok(KeepBansResponse { evicted: named(false), reassigned: named(true) })
+    let banned_with = names(&dependants(parts, &coordinator).0);
+    Ok(KeepBansResponse { evicted: named(false), reassigned: named(true), banned_with })
 }
 
 async fn revoke_admin(parts: &Parts, name: &str, by: &Principal) -> Result<RevokeAdminResponse, Fault> {

@@ -66,10 +66,9 @@ struct Evicted<'a> {
 pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let node = args.node.as_str();
     let is_asked = !args.yes && std::io::stdin().is_terminal();
-    let lifted =
-        if is_asked && !args.keep_bans { lifted(node, session, output).await } else { String::new() };
+    let effects = if is_asked { effects(args, session, output).await } else { String::new() };
     confirm(
-        &format!("{lifted}Evict {node}, with all that it has signed, until it is readmitted?"),
+        &format!("{effects}Evict {node}, with all that it has signed, until it is readmitted?"),
         args.yes,
     )?;
     let started = Instant::now();
@@ -108,11 +107,16 @@ pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output
     Ok(if receipt.missing.is_empty() { Exit::Success } else { Exit::Degraded })
 }
 
-/// Who may return after the eviction. A coordinator before 0.4.0 cannot tell.
-async fn lifted(node: &str, session: &Session<'_>, output: &Output) -> String {
-    let list = async |connection: &Connection| connection.keep_bans(node, true).await;
+/// Who is banned with the node, and who may return. A coordinator before 0.5.0 tells only the latter, if anything.
+async fn effects(args: &EvictArgs, session: &Session<'_>, output: &Output) -> String {
+    let list = async |connection: &Connection| connection.keep_bans(args.node.as_str(), true).await;
     let bans = session.at_coordinator(output, list).await.unwrap_or_default();
-    line("Without --keep-bans, this readmits", &bans.evicted, ".")
+    let banned = line("This also bans the members that it has vouched for:", &bans.banned_with, ".");
+    if args.keep_bans {
+        return banned;
+    }
+    banned
+        + &line("Without --keep-bans, this readmits", &bans.evicted, ".")
         + &line("Without --keep-bans, this readmits the former holders of", &bans.reassigned, ".")
 }
 
