@@ -22,6 +22,7 @@ const FILES: [&str; 13] = [
 /// Requests that may gain fields, because callers cannot build them in full.
 const EXTENSIBLE: &[&str] = &[
     "AwaitPolicyRequest",
+    "CheckJoinTokenRequest",
     "CheckPolicyRequest",
     "AwaitCallsRequest",
     "CloseConnectionsRequest",

@@ -7,6 +7,7 @@
 //! | `p2p.v1.RelayService` | nodes | `relay` |
 //! | `p2p.v1.SessionService` | nodes | `session` |
 //! | `p2p.v1.TrustService` | admins; nodes: GetNewestCertificate | `trust` |
+//! | `p2p.v1.JoinTokenService` | the bearer of a join token | `join_token` |
 //! | `p2p.v1.TunnelEndService` | nodes | `tunnel_end` |
 //! | `p2p.v1.UpstreamService` | nodes | `upstream` |
 //! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
@@ -40,6 +41,7 @@ mod evict;
 mod gossip;
 mod health;
 pub(crate) mod insight;
+mod join_token;
 mod members;
 mod peer;
 pub(crate) mod policy;
@@ -175,6 +177,10 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         parts.gossip.clone(),
     ))
     .max_decoding_message_size(MAX_ENROLMENT_BYTES);
+    let join_tokens = p2p_proto::v1::join_token_service_server::JoinTokenServiceServer::new(
+        join_token::JoinTokens(parts.enrolment.clone()),
+    )
+    .max_decoding_message_size(MAX_ENROLMENT_BYTES);
     let auth =
         AuthServiceServer::new(auth::AccessTokens(parts.clone())).max_decoding_message_size(MAX_AUTH_BYTES);
     let insight =
@@ -196,6 +202,7 @@ pub fn built_in(parts: &Parts) -> Result<Vec<LocalService>, ServiceError> {
         LocalService::new(decompressing!(insight), ours.clone())?,
         LocalService::new(decompressing!(auth), ours.clone())?,
         LocalService::new(decompressing!(enrollment), ours.clone())?,
+        LocalService::new(decompressing!(join_tokens), ours.clone())?,
         LocalService::new(decompressing!(system), ours.clone())?,
         LocalService::new(decompressing!(health.max_decoding_message_size(MAX_HEALTH_BYTES)), ours)?,
         LocalService::new(decompressing!(reflection_v1), reflect_v1)?,

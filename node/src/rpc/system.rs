@@ -120,6 +120,7 @@ impl SystemService for System {
         };
         let mut response = examine(examined).await;
         response.findings.extend(crate::examine::policy::findings(parts));
+        response.findings.extend(crate::examine::root::findings(parts));
         response
             .findings
             .extend(parts.enrolment.refused_renewals().into_iter().map(crate::examine::refused_renewal));

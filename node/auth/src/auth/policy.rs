@@ -118,6 +118,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.InsightService/Tap", Access::Admin),
     // The handler takes coordinators only.
     ("p2p.v1.InsightService/TapNode", Access::Node),
+    ("p2p.v1.JoinTokenService/CheckJoinToken", Access::Public),
     ("p2p.v1.PeerService/Calls", Access::Node),
     ("p2p.v1.PeerService/ClientCalls", Access::Proven),
     ("p2p.v1.PolicyService/ApplyPolicy", Access::Admin),

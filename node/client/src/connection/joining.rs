@@ -3,8 +3,9 @@
 use super::{Connection, MAX_ANSWER_BYTES};
 use crate::CallError;
 use p2p_proto::v1::{
-    CreateJoinTokenRequest, CreateJoinTokenResponse, EnrollRequest, EnrollResponse, JoinTokenInfo,
-    ListJoinTokensRequest, RevokeJoinTokenRequest, enrollment_service_client::EnrollmentServiceClient,
+    CheckJoinTokenRequest, CheckJoinTokenResponse, CreateJoinTokenRequest, CreateJoinTokenResponse,
+    EnrollRequest, EnrollResponse, JoinTokenInfo, ListJoinTokensRequest, RevokeJoinTokenRequest,
+    enrollment_service_client::EnrollmentServiceClient, join_token_service_client::JoinTokenServiceClient,
 };
 use std::time::Duration;
 
@@ -20,6 +21,16 @@ impl Connection {
         let mut client = EnrollmentServiceClient::new(self.channel());
         let answer = client.create_join_token(self.request(token)).await;
         self.answer(answer).await
+    }
+
+    /// Asks the connected coordinator what a join token can still do. As for [`Self::enroll`], verify first that it is the token's.
+    pub async fn check_join_token(
+        &self,
+        request: CheckJoinTokenRequest,
+    ) -> Result<CheckJoinTokenResponse, CallError> {
+        let mut client = JoinTokenServiceClient::new(self.channel());
+        let response = client.check_join_token(self.request(request)).await;
+        self.answer(response).await
     }
 
     /// The join tokens of the connected coordinator, oldest first.

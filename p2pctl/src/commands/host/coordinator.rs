@@ -6,10 +6,12 @@
 
 use crate::{error::Failure, output::progress::waiting};
 use p2p_client::{CallError, ConnectError, ConnectOptions, Connection, ErrorKind};
+use p2p_core::NodeId;
 use p2p_node::{
     config::{SeedAddress, SeedHost},
     identity::{Enrolled, EnrolledError, JoinToken, Joining, PinnedCoordinator, UnixTime},
 };
+use p2p_proto::v1::CheckJoinTokenRequest;
 use std::{io, net::SocketAddr, time::Duration};
 use tokio::{net::lookup_host, time::timeout};
 
@@ -51,6 +53,15 @@ impl Coordinator {
             }
         };
         joining.install(token, key, &answer, UnixTime::now()).map_err(files)
+    }
+
+    /// Whether the token would replace the key of `node`; false if this coordinator cannot tell.
+    pub(super) async fn would_replace(&self, token: &JoinToken, node: &NodeId) -> bool {
+        let mut request = CheckJoinTokenRequest::default();
+        request.token_id = token.id.as_bytes().to_vec().into();
+        request.secret = token.secret.expose().to_vec().into();
+        request.node_id = node.to_string();
+        self.connection.check_join_token(request).await.is_ok_and(|response| response.would_replace)
     }
 
     fn refused(&self, error: &CallError) -> Failure {

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     error::{Failure, Outcome},
     output::{
-        Output,
+        Output, quoted,
         time::{short, unix_now},
     },
     session::TokenSource,
@@ -21,7 +21,7 @@ use clap::Args;
 use p2p_core::ClusterId;
 use p2p_node::{
     config::advertise,
-    identity::{Identity, JoinToken, Joining, San, UnixTime, files::node_sans},
+    identity::{Identity, IdentityFiles, JoinToken, Joining, San, UnixTime, files::node_sans},
 };
 use std::time::Duration;
 
@@ -81,7 +81,16 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
 
     // 2. Its certificate.
     let (cluster, owners) = match (&identity, token) {
-        (Some(identity), token) => keep(identity, token.ok().as_ref(), &settings, setup)?,
+        (Some(identity), token) => {
+            if let Ok(token) = &token {
+                check_unneeded(token, identity, &files, &setup.place, patience).await?;
+                setup
+                    .steps
+                    .output()
+                    .note("The join token was not used: this host already has its certificate.");
+            }
+            keep(identity, &settings, setup)?
+        }
         (None, token) => enrol(token?, patience, &settings, setup).await?,
     };
 
@@ -103,26 +112,71 @@ fn read(source: &TokenSource) -> Result<JoinToken, Failure> {
     source.read()?.parse().map_err(|reason| Failure::usage(format!("not a join token: {reason}")))
 }
 
-/// Keeps the existing certificate.
-fn keep(
+/// Fails if `token` asks for more than the certificate that this host has: another cluster, name or role, or a new key.
+async fn check_unneeded(
+    token: &JoinToken,
     identity: &Identity,
-    token: Option<&JoinToken>,
-    settings: &Settings,
-    setup: &mut Setup<'_>,
-) -> Result<(ClusterId, Owners), Failure> {
-    let known = identity.cluster_id();
-    if let Some(other) = token.map(|token| &token.cluster).filter(|cluster| *cluster != known) {
-        let message =
-            format!("this host already belongs to cluster {known}, but the join token is for {other}");
+    files: &IdentityFiles,
+    place: &Place,
+    patience: Duration,
+) -> Result<(), Failure> {
+    let own = identity.spiffe();
+    if token.cluster != own.cluster {
+        let message = format!(
+            "this host already belongs to cluster {}, but the join token is for {}",
+            own.cluster, token.cluster
+        );
         return Err(Failure::other(message)
             .hint("Nothing was changed. To join the other cluster, run `p2pctl leave --purge` first"));
     }
+    if token.role != own.role || token.node.as_ref().is_some_and(|node| *node != own.name) {
+        let message = format!(
+            "this host already is {} {}, but the join token is for {}",
+            own.role,
+            own.name,
+            bearer(token)
+        );
+        return Err(Failure::other(message)
+            .hint("Nothing was changed. To join as that node, run `p2pctl leave --purge` first"));
+    }
+    // A script that runs at each boot must not depend on the coordinator.
+    let Ok(coordinator) = Coordinator::find(token, patience).await else { return Ok(()) };
+    if !coordinator.would_replace(token, &own.name).await {
+        return Ok(());
+    }
+    let failure =
+        Failure::other("the join token is meant to replace this node's key, but `join` replaces no file");
+    Err(failure.hint(&format!(
+        "Nothing was changed, so the old key was not voided. {}",
+        how_to_replace(files, place)
+    )))
+}
+
+fn how_to_replace(files: &IdentityFiles, place: &Place) -> String {
+    // The host may have missed a rotation of the root.
+    let mut old = vec![files.cert.clone(), files.key.clone(), files.ca_cert.clone()];
+    if files.issuer_cert().exists() {
+        old.extend([files.ca_key.clone(), files.issuer_cert()]);
+    } else if files.ca_key.exists() {
+        return "This host has the root's key; if that has leaked, follow \"A stolen node\" in docs/security.md".to_owned();
+    }
+    let old: Vec<String> = old.iter().map(|file| quoted(&file.to_string_lossy())).collect();
+    let stop = if place.is_this_host() { "systemctl stop p2p-node; " } else { "" };
+    format!("Run `{stop}rm {}`, and repeat this command", old.join(" "))
+}
+
+/// Keeps the existing certificate.
+fn keep(
+    identity: &Identity,
+    settings: &Settings,
+    setup: &mut Setup<'_>,
+) -> Result<(ClusterId, Owners), Failure> {
     if setup.place.is_this_host() {
         drop(setup.port(settings)?);
     }
     let owners = setup.directories()?;
     setup.keep(identity, settings, owners)?;
-    Ok((known.clone(), owners))
+    Ok((identity.cluster_id().clone(), owners))
 }
 
 /// Gets a new certificate, after all checks that change nothing.
@@ -197,11 +251,12 @@ fn knows_the_cluster(settings: &Settings, token: &JoinToken, place: &Place) -> R
     )))
 }
 
+fn bearer(token: &JoinToken) -> String {
+    token.node.as_ref().map_or_else(|| format!("a {}", token.role), |node| format!("{} {node}", token.role))
+}
+
 fn described(token: &JoinToken) -> String {
-    let who = token
-        .node
-        .as_ref()
-        .map_or_else(|| format!("a {}", token.role), |node| format!("{} {node}", token.role));
+    let who = bearer(token);
     let left = token.expires.as_secs().saturating_sub(u64::try_from(unix_now()).unwrap_or(0));
     format!("for {who} of cluster {}, valid for {}", token.cluster, short(left))
 }

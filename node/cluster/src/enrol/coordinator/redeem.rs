@@ -9,7 +9,10 @@ use crate::enrol::{
 use p2p_config::AdvertiseAddress;
 use p2p_core::{NodeId, Role, SpiffeId, grant::Grant, policy::NameGlob, relay::OUTBOUND_ONLY};
 use p2p_identity::{Enrolled, LeafRequest, TokenId, TokenSecret, UnixTime, Validity, proven_key};
-use p2p_proto::{Timestamp, v1::JoinTokenState};
+use p2p_proto::{
+    Timestamp,
+    v1::{CheckJoinTokenRequest, CheckJoinTokenResponse, JoinTokenState},
+};
 use std::{
     net::{IpAddr, SocketAddr},
     sync::{Arc, PoisonError},
@@ -88,6 +91,37 @@ impl Enrolment {
         result.map(|(enrolled, _)| enrolled)
     }
 
+    /// Tells the bearer of a token whether it would replace the key of a node.
+    ///
+    /// # Errors
+    ///
+    /// The token is unknown or its secret is wrong, which counts against `from` like a failed enrolment.
+    pub async fn check_token(
+        self: &Arc<Self>,
+        from: IpAddr,
+        request: CheckJoinTokenRequest,
+    ) -> Result<CheckJoinTokenResponse, Refusal> {
+        self.charge(from)?;
+        let this = self.clone();
+        let check = move || -> Result<bool, Refusal> {
+            let store = this.store();
+            let token = this.authenticate(&store, &request.token_id, &request.secret)?.info(UnixTime::now());
+            Ok(token.replace
+                && token.state() == JoinTokenState::Valid
+                && !token.joined.contains(&request.node_id))
+        };
+        let would_replace = blocking(check).await.map_err(|_| Refusal::Interrupted)??;
+        self.attempts().give_back(from, Instant::now());
+        Ok(CheckJoinTokenResponse { would_replace })
+    }
+
+    /// The token with this `id` and `secret`. It takes the same time whatever they are.
+    fn authenticate(&self, store: &TokenStore, id: &[u8], secret: &[u8]) -> Result<StoredToken, Refusal> {
+        let found = id.try_into().ok().and_then(|id| store.find(&TokenId::new(id)));
+        check_secret(found, &TokenSecret::new(secret.try_into().unwrap_or([0; 32])))?;
+        Ok(self.merged(found.ok_or(Refusal::Unknown)?))
+    }
+
     async fn enrol_charged(self: &Arc<Self>, request: Request) -> Result<(Enrolled, &'static str), Refusal> {
         let from = request.from;
         self.charge(from)?;
@@ -141,11 +175,8 @@ impl Enrolment {
     /// Checks everything that does not require dialling. Up to the secret, every request costs the same work.
     pub(super) fn prove(&self, request: &Request, now: UnixTime) -> Result<Step, Refusal> {
         let csr = proven_key(&request.csr);
-        let secret = request.secret.as_slice().try_into().map(TokenSecret::new);
         let store = self.store();
-        let found = token_id(request).as_ref().and_then(|id| store.find(id));
-        check_secret(found, &secret.unwrap_or(TokenSecret::new([0; 32])))?;
-        let token = &self.merged(found.ok_or(Refusal::Unknown)?);
+        let token = &self.authenticate(&store, &request.token_id, &request.secret)?;
         // The state comes first: the holder of an expired or revoked token learns no more than a stranger.
         match token.state(now) {
             JoinTokenState::Revoked => return Err(Refusal::Revoked),

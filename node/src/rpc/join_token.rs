@@ -1,0 +1,24 @@
+//! `p2p.v1.JoinTokenService`: tells the bearer of a join token whether it is still of use.
+
+use super::caller;
+use crate::enrol::Enrolment;
+use p2p_proto::v1::{
+    CheckJoinTokenRequest, CheckJoinTokenResponse, join_token_service_server::JoinTokenService,
+};
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+#[derive(Debug)]
+pub(super) struct JoinTokens(pub(super) Arc<Enrolment>);
+
+#[tonic::async_trait]
+impl JoinTokenService for JoinTokens {
+    async fn check_join_token(
+        &self,
+        request: Request<CheckJoinTokenRequest>,
+    ) -> Result<Response<CheckJoinTokenResponse>, Status> {
+        let from = caller(request.extensions())?.connection.address;
+        let checked = self.0.check_token(from, request.into_inner()).await;
+        checked.map(Response::new).map_err(|refusal| refusal.to_fault().to_status())
+    }
+}
