@@ -101,6 +101,12 @@ impl Draft {
 
     /// Warnings of the wide rules that `policy allow` of 0.3.0 wrote for any of `methods`.
     pub fn wide_rules(&self, methods: &MethodGlob) -> Vec<String> {
+        let rules = self.find_wide_rules(methods).into_iter();
+        rules.map(|(what, command)| format!("{what}; to narrow it: {command}")).collect()
+    }
+
+    /// The same as pairs: what the rule does, and the command that narrows it.
+    pub fn find_wide_rules(&self, methods: &MethodGlob) -> Vec<(String, String)> {
         let mut warnings = Vec::new();
         for (rule, globs) in self.policy.access.entries().iter().zip(&self.methods) {
             let kinds: Vec<_> = [Allow::Admin, Allow::Node, Allow::Token]
@@ -112,11 +118,12 @@ impl Draft {
             }
             let flags: String = kinds.iter().map(|kind| format!(" --caller {kind}")).collect();
             warnings.extend(globs.iter().filter(|glob| methods.covers(glob) || glob.covers(methods)).map(|glob| {
-                format!(
+                let what = format!(
                     "line {}: {glob} admits every {} through any node, whatever the default, as `policy allow` of 0.3.0 \
-                     wrote it; to narrow it: p2pctl policy disallow {}{flags}",
-                    rule.line, listed(&kinds), argument(glob)
-                )
+                     wrote it",
+                    rule.line, listed(&kinds)
+                );
+                (what, format!("p2pctl policy disallow {}{flags}", argument(glob)))
             }));
         }
         warnings

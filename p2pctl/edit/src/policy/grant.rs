@@ -1,11 +1,12 @@
-//! The rules that let one workload call some methods.
+//! The rules that let one caller use some methods.
 
 use super::{Draft, Methods, argument, rules::new_rule, workload_entry};
 use anyhow::{Result, ensure};
 use p2p_core::{
     NodeId, Protocol,
-    policy::{Allow, Policy},
+    policy::{Allow, Policy, as_caller},
     scope::MethodGlob,
+    stats::findings::quoted,
 };
 
 /// How a new rule keeps the callers whom the default has admitted so far.
@@ -42,53 +43,75 @@ fn is_open(narrower: &[Allow], service: &[Allow]) -> bool {
 impl Draft {
     /// Adds `grant`. Methods that a narrower rule reserves stay closed, and are named in warnings.
     pub fn allow(&mut self, grant: &Grant) -> Result<()> {
+        self.allow_caller(&grant.methods, &workload_entry(&grant.workload), grant.others)
+    }
+
+    /// [`Self::allow`] for any entry of a rule.
+    pub fn allow_caller(&mut self, methods: &Methods, caller: &Allow, others: Others) -> Result<()> {
         let before = self.policy.clone();
-        let named = &grant.methods.glob;
-        let caller = workload_entry(&grant.workload);
+        let named = &methods.glob;
+        let flag = match caller.workload() {
+            Some(workload) => format!("--workload {workload}"),
+            None => format!("--caller {}", quoted(&caller.to_string())),
+        };
         let service = before.access.covering(named).map_or(&[][..], |rule| &rule.allow);
-        let is_named = |glob: &&MethodGlob| *glob == named || glob.to_string() == grant.methods.path();
+        let is_named = |glob: &&MethodGlob| *glob == named || glob.to_string() == methods.path();
         self.update_rules(named, |allow, decided| {
-            if !allow.contains(&caller) && (decided.iter().any(is_named) || is_open(allow, service)) {
+            if !allow.contains(caller) && (decided.iter().any(is_named) || is_open(allow, service)) {
                 allow.push(caller.clone());
             }
         })?;
         if self.rule_of(named).is_none() {
-            self.add_rule(grant)?;
+            self.add_rule(methods, caller, others)?;
         }
-        for part in self.parts_of(&grant.methods) {
-            if self.policy.access.covering(&part.glob).is_some_and(|rule| !rule.allow.contains(&caller)) {
+        for part in self.parts_of(methods) {
+            if self.policy.access.covering(&part.glob).is_some_and(|rule| !rule.allow.contains(caller)) {
                 self.warnings.push(format!(
-                    "{} keeps its stricter rule; to open it, too: p2pctl policy allow {} --workload {}",
+                    "{} keeps its stricter rule; to open it, too: p2pctl policy allow {} {flag}",
                     part.glob,
-                    argument(&part.glob),
-                    grant.workload
+                    argument(&part.glob)
                 ));
             } else if !is_named(&&part.glob)
-                && before.access.covering(&part.glob).is_some_and(|rule| !rule.allow.contains(&caller))
+                && before.access.covering(&part.glob).is_some_and(|rule| !rule.allow.contains(caller))
             {
                 self.warnings.push(format!(
-                    "this also opens {}, which has a rule of its own; to close it: p2pctl policy disallow {} --workload {}",
-                    part.glob, argument(&part.glob), grant.workload
+                    "this also opens {}, which has a rule of its own; to close it: p2pctl policy disallow {} {flag}",
+                    part.glob, argument(&part.glob)
                 ));
             }
         }
-        self.verify(&before, grant)
+        let has_certificate =
+            matches!(caller, Allow::Admin | Allow::Node | Allow::Authenticated | Allow::Certificate(_));
+        if has_certificate
+            && caller.workload().is_none()
+            && self.policy.access.covering(named).is_some_and(|rule| rule.via.is_none())
+        {
+            self.warnings.push(format!(
+                "a client whose certificate matches {caller} is refused for {named} through any worker but the provider, \
+                 whatever the default; to trust other nodes to forward it, list them in the rule's `via`"
+            ));
+        }
+        self.verify(&before, methods, caller)
     }
 
-    fn add_rule(&mut self, grant: &Grant) -> Result<()> {
-        let named = &grant.methods.glob;
-        let mut allow = vec![workload_entry(&grant.workload), Allow::others_by_default()];
+    fn add_rule(&mut self, methods: &Methods, caller: &Allow, others: Others) -> Result<()> {
+        let named = &methods.glob;
+        let mut allow = vec![caller.clone(), Allow::others_by_default()];
+        allow.dedup();
         let mut via = None;
-        let is_for_outdated = grant.others == Others::ForOutdatedNodes && !self.policy.default_deny;
-        if is_for_outdated && grant.methods.protocol == Some(Protocol::Grpc) {
+        let is_for_outdated = others == Others::ForOutdatedNodes && !self.policy.default_deny;
+        if is_for_outdated && methods.protocol == Some(Protocol::Grpc) {
             self.warnings.push(format!(
                 "{named} gets no rule, since members of 0.2.0 would then refuse all other callers; repeat this after \
                  their upgrade, or after `p2pctl policy default deny`"
             ));
             return Ok(());
         }
-        if is_for_outdated && grant.methods.protocol != Some(Protocol::Http) {
-            allow.splice(1..1, [Allow::Admin, Allow::Node, Allow::Token]);
+        if is_for_outdated && methods.protocol != Some(Protocol::Http) {
+            allow.splice(
+                1..1,
+                [Allow::Admin, Allow::Node, Allow::Token].into_iter().filter(|it| it != caller),
+            );
             via = Some(vec!["*".parse()?]);
             self.warnings.push(
                 "members of 0.2.0 ignore `others:default`, so the rule lists admin, node and token, who stay admitted \
@@ -101,18 +124,20 @@ impl Draft {
     }
 
     /// A rule also binds other spellings of its methods, so the edit may miss its aim or affect other callers.
-    fn verify(&self, before: &Policy, grant: &Grant) -> Result<()> {
-        let caller = workload_entry(&grant.workload);
-        let named = grant.methods.glob.to_string().to_ascii_lowercase();
+    fn verify(&self, before: &Policy, methods: &Methods, caller: &Allow) -> Result<()> {
+        let cluster = "cluster".parse().expect("a valid id");
+        let named = methods.glob.to_string().to_ascii_lowercase();
         let service = named.split(['/', '*']).next().unwrap_or_default();
         let similar = self.methods.iter().flatten().map(ToString::to_string);
         let similar = similar.filter(|path| path.to_ascii_lowercase().starts_with(service));
-        for path in similar.chain([grant.methods.path()]) {
+        for path in similar.chain([methods.path()]) {
             for who in self.candidates(&path) {
                 let [was_admitted, is_admitted] =
                     [before, &self.policy].map(|it| super::admitted::decide(it, &who, &path).allowed);
-                let is_right = match who == caller {
-                    true => is_admitted || !(was_admitted || path == grant.methods.path()),
+                let is_right = match who == *caller {
+                    true => is_admitted || !(was_admitted || path == methods.path()),
+                    // An entry such as `token` stands for many callers.
+                    false if as_caller(&who, &cluster, |it| it.is(caller)) => is_admitted || !was_admitted,
                     false => is_admitted == was_admitted,
                 };
                 ensure!(

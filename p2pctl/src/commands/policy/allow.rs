@@ -11,14 +11,18 @@ use crate::{
     session::Session,
 };
 use clap::Args;
-use p2p_core::{NodeId, Protocol, policy::NameGlob, scope::MethodGlob};
-use p2pctl_edit::policy::{Declaration, Draft, Grant, Methods, Others, argument, listed};
+use p2p_core::{
+    NodeId, Protocol,
+    policy::{Allow, NameGlob},
+    scope::MethodGlob,
+};
+use p2pctl_edit::policy::{Declaration, Draft, Methods, Others, argument, listed, workload_entry};
 use std::collections::BTreeSet;
 
 /// The maximum number of other callers that the summary names.
 const NAMED_MAX: usize = 8;
 
-/// Lets a workload call a service
+/// Lets a workload or another caller call a service
 ///
 /// Use it after `listeners add`. It declares the workload, adds it to the service's rule, and prints the diff. Comments and
 /// other rules stay, and repeating it changes nothing. It says who else is admitted.
@@ -26,22 +30,26 @@ const NAMED_MAX: usize = 8;
 #[command(after_help = "\
 Examples:
   p2pctl policy allow db.orders --workload shop --user shop --nodes 'web-*'
-  p2pctl policy allow shop-api/GET --workload cron --nodes web-1 --dry-run")]
+  p2pctl policy allow shop-api/GET --workload cron --nodes web-1 --dry-run
+  p2pctl policy allow db.orders --caller admin --dry-run")]
 pub(crate) struct AllowArgs {
     /// The service, SERVICE/METHOD for one gRPC method or HTTP verb, or a pattern such as 'shop.*'
     #[arg(value_parser = methods::parse)]
     service: MethodGlob,
     /// The callers' name in the policy
-    #[arg(long, value_name = "NAME")]
-    workload: NodeId,
+    #[arg(long, value_name = "NAME", required_unless_present = "callers")]
+    workload: Option<NodeId>,
+    /// Another entry of `allow` to add, such as node, admin, token or a subject; may be repeated
+    #[arg(long = "caller", value_name = "CALLER")]
+    callers: Vec<Allow>,
     /// Their Unix user or uid; omit it for a listener with `workload`
-    #[arg(long)]
+    #[arg(long, requires = "workload")]
     user: Option<String>,
     /// Their nodes, where * is any text; required for a new workload
-    #[arg(long, value_delimiter = ',', num_args = 1..)]
+    #[arg(long, value_delimiter = ',', num_args = 1.., requires = "workload")]
     nodes: Vec<NameGlob>,
     /// Correct the workload: --user and --nodes replace its earlier ones, for all its services
-    #[arg(long)]
+    #[arg(long, requires = "workload")]
     replace: bool,
     /// grpc, http or tcp; by default as registered
     #[arg(long)]
@@ -52,39 +60,59 @@ pub(crate) struct AllowArgs {
 
 /// Runs the verb.
 pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let declaration = Declaration {
-        name: args.workload.clone(),
+    let declaration = args.workload.clone().map(|name| Declaration {
+        name,
         user: args.user.clone(),
         nodes: args.nodes.clone(),
         replace: args.replace,
-    };
+    });
+    let callers: Vec<Allow> =
+        args.workload.iter().map(workload_entry).chain(args.callers.iter().cloned()).collect();
     let named = Methods { glob: args.service.clone(), protocol: args.protocol };
     let edit = async |draft: &mut Draft, outdated: &[String]| {
-        draft.declare(&declaration, &args.service).map_err(refused)?;
+        if let Some(declaration) = &declaration {
+            draft.declare(declaration, &args.service).map_err(refused)?;
+        }
         let is_redeclared = draft.is_changed();
+        args.callers.iter().try_for_each(|caller| check_caller(draft, caller))?;
         let others = if outdated.is_empty() { Others::ByDefault } else { Others::ForOutdatedNodes };
-        let mut grant = Grant { methods: named.clone(), workload: args.workload.clone(), others };
+        let mut granted = named.clone();
         let has_tcp_rule =
             draft.parts_of(&named).iter().any(|it| it.glob.to_string().ends_with(Protocol::TCP_METHOD));
         if args.protocol.is_none() && (has_tcp_rule || others == Others::ForOutdatedNodes) {
-            grant.methods.protocol = methods::registered_protocol(&args.service, session).await;
+            granted.protocol = methods::registered_protocol(&args.service, session).await;
         }
-        draft.allow(&grant).map_err(refused)?;
+        callers
+            .iter()
+            .try_for_each(|caller| draft.allow_caller(&granted, caller, others))
+            .map_err(refused)?;
         draft.warnings.extend(lower_case_verb(&named));
-        if is_redeclared {
-            check_user(draft, &args.workload, session, output).await?;
+        if let Some(workload) = args.workload.as_ref().filter(|_| is_redeclared) {
+            check_user(draft, workload, session, output).await?;
         }
         Ok(())
     };
     let (draft, exit) = args.edit.run(session, output, edit).await?;
-    output.note(&other_callers(&draft, &named, &args.workload));
-    if !args.edit.note_next_step(output) {
+    output.note(&other_callers(&draft, &named, &callers));
+    if !args.edit.note_next_step(output) && args.workload.is_some() {
         let service = methods::service(&args.service).unwrap_or_else(|| "SERVICE".to_owned());
         output.note(&format!(
             "Next: connect to the listener on the workload's nodes. To add one: p2pctl listeners add {service} --listen PORT"
         ));
     }
     Ok(exit)
+}
+
+/// Refuses a workload that is not declared, and the subject of tokens where a workload is probably meant.
+fn check_caller(draft: &Draft, caller: &Allow) -> Result<(), Failure> {
+    let name = caller.to_string();
+    if matches!(caller, Allow::Subject(_)) && draft.policy().workloads.contains_key(name.as_str()) {
+        let failure = Failure::usage(format!(
+            "{name} is a workload, but --caller {name} means the tokens of that subject"
+        ));
+        return Err(failure.hint(&format!("For the workload, use --workload {name}")));
+    }
+    caller.workload().map_or(Ok(()), |workload| super::who::check_declared(draft.policy(), workload))
 }
 
 fn lower_case_verb(named: &Methods) -> Option<String> {
@@ -121,10 +149,10 @@ async fn check_user(
 }
 
 /// One line on who else is admitted, and how to close that.
-fn other_callers(draft: &Draft, named: &Methods, workload: &NodeId) -> String {
+fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
     let service = argument(&named.glob);
     let admitted = draft.parts_of(named).into_iter().flat_map(|part| draft.admissions(&part));
-    let others = admitted.filter(|it| it.caller.workload() != Some(workload.as_str()));
+    let others = admitted.filter(|it| !callers.contains(&it.caller));
     let (by_rule, unlisted): (Vec<_>, Vec<_>) = others.partition(|it| it.rule.is_some());
     let names: BTreeSet<_> = by_rule.iter().map(|it| it.caller.to_string()).collect();
     let mut groups = Vec::new();

@@ -70,7 +70,8 @@ fn locked_out(policy: &Policy, stats: &Stats) -> Vec<String> {
     let rows =
         |by: &'static str| stats.rows.iter().filter(move |row| row.by == by && has_admitted_calls(row));
     let mut warnings = Vec::new();
-    for caller in rows("caller") {
+    // The policy does not apply to the nodes' own services.
+    for caller in rows("caller").filter(|row| !p2p_core::method::is_reserved(&row.service)) {
         let who: Allow = caller.name.parse().unwrap_or(Allow::Anonymous);
         let paths = rows("method")
             .filter(|row| row.service == caller.service)

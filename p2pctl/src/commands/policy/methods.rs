@@ -12,7 +12,7 @@ pub(super) fn parse(text: &str) -> Result<MethodGlob, &'static str> {
     glob.map_err(|_| "expected SERVICE, SERVICE/METHOD, or a pattern such as 'shop.*'")
 }
 
-pub(super) fn all() -> MethodGlob {
+pub(crate) fn all() -> MethodGlob {
     "*".parse().expect("a valid glob")
 }
 

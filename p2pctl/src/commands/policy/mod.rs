@@ -9,7 +9,7 @@ mod disallow;
 mod edit;
 mod get;
 mod history;
-mod methods;
+pub(super) mod methods;
 mod who;
 
 use crate::{error::Outcome, output::Output, session::Session};
