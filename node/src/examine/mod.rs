@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `files` | file permissions, the state directory, the backup and expiry of the CA |
 //! | `legs` | which members answer this node |
+//! | `package` | files that take precedence over the package |
+//! | `root` | a lost holder of the root's key, and a stalled rotation |
 //! | `policy` | a missing or discarded policy, and members that cannot enforce it |
 //!
 //! A check is a function from its inputs to findings. None changes anything; the probe of the state directory
@@ -11,7 +13,11 @@
 
 mod files;
 mod legs;
+mod package;
 pub(crate) mod policy;
+pub(crate) mod root;
+
+pub use package::hidden_package;
 
 use crate::{
     config::{Config, ReloadAnswer, Running},

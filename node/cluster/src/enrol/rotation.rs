@@ -40,6 +40,8 @@ use tokio::sync::watch;
 
 /// How long to wait for a member that was seen, in seconds: 30 days.
 const REMEMBER_SECONDS: u64 = 30 * 24 * 60 * 60;
+/// How long a step may take before that is a finding, in seconds.
+const STALLED_SECONDS: u64 = 24 * 60 * 60;
 /// The maximum number of members to wait for.
 const MAX_WAITED_FOR: usize = 16_384;
 /// The file's name in the state directory.
@@ -59,6 +61,9 @@ struct Running {
     new_root: String,
     /// The members that are not ready for the next step, and when each was last seen, in Unix seconds.
     waiting_for: BTreeMap<NodeId, u64>,
+    /// When this step began, in Unix seconds; 0 if a release before 0.5.0 began it.
+    #[serde(default)]
+    advanced_at: u64,
     #[serde(flatten)]
     unknown: Map<String, Value>,
 }
@@ -201,6 +206,12 @@ impl Rotation {
         })
     }
 
+    /// Whether a rotation has not advanced for a day. One that is taking a step just now has.
+    pub fn is_stalled(&self, now: UnixTime) -> bool {
+        let since = self.kept.try_lock().ok().and_then(|kept| Some(kept.1.running.as_ref()?.advanced_at));
+        since.is_some_and(|since| now.as_secs().saturating_sub(since) >= STALLED_SECONDS)
+    }
+
     fn run_now(
         &self,
         action: Action,
@@ -230,6 +241,7 @@ impl Rotation {
                 old_root: staged.old,
                 new_root: staged.new,
                 waiting_for: BTreeMap::new(),
+                advanced_at: now.as_secs(),
                 unknown: Map::new(),
             };
             save(&mut kept, Some(running))?;
@@ -248,6 +260,7 @@ impl Rotation {
                 return Ok(self.status(Some(&running), forced));
             }
             running.step = Step::Reissuing;
+            running.advanced_at = now.as_secs();
             running.waiting_for.clear();
             save(&mut kept, Some(running.clone()))?;
             p2p_runtime::info!("every member trusts the new root; it issues from now on");

@@ -116,7 +116,7 @@ fn of_file(path: &Path, info: &CertificateInfo, within: Option<Duration>, now: i
             "nodes reject an expired certificate",
             format!(
                 "on the host with the CA's key, run `p2pctl certs issue --admin {name} --force`, and copy {name}_cert.pem and \
-                 {name}_key.pem here"
+                 {name}_key.pem here; --days makes it last longer than 30 days"
             ),
         ),
         (false, None) => (

@@ -5,6 +5,7 @@
 //! | `expiry` | certificates that expire soon: those of the nodes, and the given local files |
 //! | `leases` | registrations that will end because their process does not respond |
 //! | `local` | files of the caller |
+//! | `rules` | rules of the policy that are wider than they look |
 //! | `versions` | nodes that run different releases |
 //! | `survey` | asks each node for its clock, its own findings, and the members that it reaches |
 //! | `clocks` `legs` | problems that only show by comparing the answers of all nodes |
@@ -17,6 +18,7 @@ mod expiry;
 mod leases;
 mod legs;
 mod local;
+mod rules;
 mod survey;
 mod versions;
 
@@ -40,7 +42,7 @@ use std::{borrow::Cow, time::Duration};
 /// Finds present and upcoming problems in the cluster, and says how to fix them
 ///
 /// Use it in cron jobs: exit code 0 means no findings, 6 that some are listed, each with the reason and the command that
-/// fixes it. It names instances that fail or are overloaded, leases that run out, and slow callers.
+/// fixes it. It names instances that fail or are overloaded, and leases that run out.
 /// It checks whether the certificates of --ca and
 /// --cert expire soon, whether nodes are late in renewing theirs, and
 /// whether nodes run different releases. It also asks each node, at its own address and as an admin, for its clock, the members
@@ -120,6 +122,11 @@ pub(crate) async fn run(args: &DoctorArgs, session: &Session<'_>, output: &Outpu
         }
         Err(failure) => return Err(failure),
     };
+    // An older node does not look for it.
+    if !found.iter().any(|it| it.check == "installation") {
+        let hidden = p2p_node::examine::hidden_package();
+        findings.extend(hidden.map(|it| Finding { subject: "this host".to_owned(), ..Finding::from(&it) }));
+    }
     findings.extend(found);
     print(&findings, &examined, output)
 }
@@ -143,6 +150,10 @@ async fn of_cluster(
     }
     findings.extend(expiry::of_nodes(&nodes, args.expires_within.unwrap_or(NODES_WITHIN), now));
     findings.extend(versions::mixed(&nodes));
+    match waiting("asking for the policy", rules::too_wide(&entry)).await {
+        Ok(wide) => findings.extend(wide),
+        Err(error) => output.note(&format!("The policy was not examined: {error}")),
+    }
     let survey = survey::survey(session, &entry, &nodes);
     let survey = waiting("asking every node", survey).await?;
     // What an evicted node believes of the others is wrong.
@@ -150,6 +161,12 @@ async fn of_cluster(
         survey.findings.iter().find(|it| it.check == "evicted" && it.subject == survey.entry)
     {
         return Ok((vec![evicted.clone()], vec![survey.entry]));
+    }
+    // So is what a node believes that is cut off.
+    let own = survey.answers.iter().find(|answer| answer.node == survey.entry);
+    if let Some(cut_off) = own.and_then(|answer| legs::cut_off(&answer.examined)) {
+        let own = survey.findings.into_iter().filter(|it| it.subject == survey.entry);
+        return Ok((std::iter::once(cut_off).chain(own).collect(), vec![survey.entry.clone()]));
     }
     if !survey.closed.is_empty() {
         output.note(&format!(

@@ -242,3 +242,19 @@ async fn a_coordinator_checks_its_own_ca_every_hour() {
     tokio::time::sleep(Duration::from_mins(2)).await;
     assert!(is_noticed());
 }
+
+#[test]
+fn a_rotation_is_stalled_after_a_day_without_a_step() {
+    let rig = rig();
+    let now = UnixTime::now();
+    let after = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() + seconds));
+    assert!(!rig.rotation.is_stalled(after(STALLED_SECONDS)));
+    rig.shows(&[("w", 0, &rig.ca())]);
+    rig.rotation.run_now(Action::Begin, &BTreeSet::new(), now).unwrap();
+    rig.rotation.run_now(Action::GoOn, &BTreeSet::new(), after(60)).unwrap();
+    let rig = rig.restart();
+    assert!(!rig.rotation.is_stalled(after(STALLED_SECONDS - 1)));
+    assert!(rig.rotation.is_stalled(after(STALLED_SECONDS)));
+    rig.rotation.run_now(Action::GoOn, &["w".parse().unwrap()].into(), now).unwrap();
+    assert!(!rig.rotation.is_stalled(after(STALLED_SECONDS)));
+}
