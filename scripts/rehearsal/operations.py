@@ -218,7 +218,7 @@ def rotate_ca(company: Company, _random: Random) -> None:
     company.distribute_ca()
     retired = [name for name, member in company.root.members().items() if member["state"] == "left"]
     company.root.run("p2pctl ca rotate --yes" + "".join(f" --force {name}" for name in retired))
-    company.root.run("p2pctl certs issue --admin admin --out /etc/p2p/certs --force")
+    company.root.run("p2pctl certs issue --admin admin --days 3650 --out /etc/p2p/certs --force")
     company.distribute_ca()
     company.root.run("sh -c 'rm /etc/p2p/certs/ca_key.pem.retired-*'")
     for host in company.nodes.values():

@@ -21,7 +21,7 @@ use tokio::task::spawn_blocking;
 /// Saves the CA's key and certificates to a file encrypted with a passphrase
 ///
 /// Use it after setting up a cluster, and again after `p2pctl ca rotate`: if the key is lost, no node can be added any more, and
-/// nothing brings it back. Run it on the host with the key, and keep the file elsewhere, apart from the passphrase. It is an
+/// nothing brings it back. Run it on the host with the key: without a CA in certs, it looks in . and /etc/p2p/certs. Keep the file elsewhere, apart from the passphrase. It is an
 /// age file, which `age -d FILE` can open, too.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -50,7 +50,9 @@ struct Made<'a> {
 
 /// Runs the verb.
 pub(crate) async fn run(args: &BackupArgs, output: &Output) -> Outcome {
-    let (cert, key) = (args.files.cert(), args.files.key());
+    let files = args.files.found();
+    let cert = files.cert();
+    let key = files.key();
     let contents = Contents::of(&cert, &key, UnixTime::now()).map_err(failure)?;
     if args.out.symlink_metadata().is_ok() {
         return Err(Failure::other(format!("{} exists and is not overwritten", args.out.display())));
@@ -70,6 +72,12 @@ pub(crate) async fn run(args: &BackupArgs, output: &Output) -> Outcome {
          `p2pctl ca restore` restores it.",
         ca.subject()
     ));
+    if !ca.chain().is_empty() {
+        output.note(
+            "warning: this is the CA of a coordinator that has joined, and cannot restore the root. Back up the \
+             coordinator with the root's key.",
+        );
+    }
     let made = Made { file: &args.out, made_at: contents.made_at(), ca: ca.subject(), ca_pin: pin(&ca) };
     output.changed(true).object("CaBackup", &made, |_| format!("{}\n", args.out.display()))?;
     Ok(Exit::Success)

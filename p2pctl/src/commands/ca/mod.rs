@@ -23,7 +23,7 @@ pub(crate) enum CaCommand {
 }
 
 /// The location of the CA's files.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct CaFiles {
     /// Directory with ca_cert.pem and ca_key.pem
     #[arg(long, value_name = "DIR", default_value = "certs")]
@@ -37,6 +37,13 @@ pub(crate) struct CaFiles {
 }
 
 impl CaFiles {
+    /// The files of an existing CA, which is looked for elsewhere if no flag names it.
+    fn found(&self) -> Self {
+        let is_named = self.ca_cert_file.is_some() || self.ca_key_file.is_some();
+        let elsewhere = super::certs::generate::ca_elsewhere(&self.ca_dir).filter(|_| !is_named);
+        Self { ca_dir: elsewhere.map_or_else(|| self.ca_dir.clone(), PathBuf::from), ..self.clone() }
+    }
+
     fn cert(&self) -> PathBuf {
         self.ca_cert_file.clone().unwrap_or_else(|| self.ca_dir.join("ca_cert.pem"))
     }

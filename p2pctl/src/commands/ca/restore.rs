@@ -6,6 +6,7 @@ use super::{
     sealed,
 };
 use crate::{
+    context::CERTIFICATES,
     error::{Exit, Failure, Outcome},
     output::{Output, progress::waiting},
 };
@@ -67,6 +68,11 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     let made_at = contents.made_at().to_owned();
     let files = contents.restore(&cert, &key).map_err(failure)?;
     output.note(&format!("Restored {} as it was on {made_at}. If the root was rotated after that, the cluster no longer trusts this CA.", ca.subject()));
+    if key == Path::new("certs/ca_key.pem") && Path::new(CERTIFICATES).is_dir() {
+        output.note(&format!(
+            "warning: `p2pctl init` would not use this CA. For this host's node, restore it with --ca-dir {CERTIFICATES}"
+        ));
+    }
     let restored = Restored { files: &files, made_at: &made_at, ca: ca.subject() };
     output.changed(true).object("CaRestored", &restored, |_| {
         files.iter().map(|file| format!("{}\n", file.display())).collect()

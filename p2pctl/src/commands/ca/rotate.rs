@@ -142,6 +142,7 @@ fn show(status: &RotateCaStatus, output: &Output) -> Outcome {
         output.note(
             "The old root is dropped. Back up the new CA (p2pctl ca backup --ca-dir DIR --out FILE), give clients the new \
              ca_cert.pem, and admins new certificates (p2pctl certs issue --admin NAME --force, on the host with the CA's key). \
+             After `p2pctl init`, root needs one, too: `p2pctl certs issue --admin admin --days 3650 --force`. \
              Coordinators have kept the keys that sign access tokens: if a coordinator's disk has leaked, see docs/security.md.",
         );
     } else if matches!(status.step(), RotationStep::Spreading | RotationStep::Reissuing) {

@@ -124,7 +124,7 @@ pub(crate) fn run(args: GenerateArgs, endpoint: Option<&Endpoint>, output: &Outp
 }
 
 /// The directory of this host's CA, if `out` is the default and has none.
-pub(super) fn ca_elsewhere(out: &Path) -> Option<&'static str> {
+pub(crate) fn ca_elsewhere(out: &Path) -> Option<&'static str> {
     let has_ca = |directory: &Path| directory.join("ca_key.pem").exists();
     let found = [".", CERTIFICATES].into_iter().find(|directory| has_ca(Path::new(directory)));
     found.filter(|_| out == Path::new("certs") && !has_ca(out))
