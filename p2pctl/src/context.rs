@@ -69,7 +69,7 @@ impl Context {
     }
 
     fn is_admin_of(&self, cluster: &str) -> bool {
-        let read = |file: &Option<PathBuf>| file.as_ref().and_then(|file| fs::read(file).ok());
+        let read = |file: &Option<PathBuf>| file.as_ref().and_then(|file| crate::files::read_pem(file).ok());
         let certificates = read(&self.cert).and_then(|pem| identity::inspect(&pem, UnixTime::now()).ok());
         let id = certificates.and_then(|certificates| certificates.into_iter().next()?.spiffe_id);
         let is_admin = id.is_some_and(|id| id.starts_with(&format!("spiffe://{cluster}/admin/")));
@@ -108,7 +108,7 @@ impl Context {
     }
 
     fn ca_keys(&self) -> Vec<Vec<u8>> {
-        let pem = self.ca.as_ref().and_then(|ca| fs::read(ca).ok()).unwrap_or_default();
+        let pem = self.ca.as_ref().and_then(|ca| crate::files::read_pem(ca).ok()).unwrap_or_default();
         let certificates = identity::pem::certificates(&pem).unwrap_or_default();
         certificates.iter().filter_map(|der| identity::ca_key_of(der)).collect()
     }

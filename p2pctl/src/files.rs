@@ -1,9 +1,10 @@
-//! Atomic file writes: a temporary file in the same directory is synced, and then gets the target's name.
+//! Bounded reads, and atomic writes: a temporary file in the same directory is synced, and then gets the target's name.
 
+use p2p_node::{config::text, identity::pem::MAX_FILE_LEN};
 use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions, TryLockError},
-    io::{self, Write as _},
+    io::{self, Read as _, Write as _},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown},
     path::Path,
     thread,
@@ -16,6 +17,17 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 const ACL: &str = "system.posix_acl_access";
 /// Linux's limit for an extended attribute.
 const ACL_MAX: usize = 64 * 1024;
+
+/// Reads a certificate or key as UTF-8, up to the size that nodes accept.
+pub(crate) fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_FILE_LEN + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_FILE_LEN {
+        let why = format!("it is larger than {} MiB", MAX_FILE_LEN >> 20);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
+    }
+    Ok(text::decode(&bytes))
+}
 
 /// Keeps other p2pctl processes from changing files beside the target until it is dropped. It locks the directory, because
 /// replacing a file changes its inode.

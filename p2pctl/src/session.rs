@@ -12,7 +12,7 @@ use p2p_client::{
 use p2p_core::Role;
 use std::{
     cell::OnceCell,
-    fs, io,
+    io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -195,7 +195,7 @@ impl<'a> Session<'a> {
 
     /// Reads a file that the flags or the context name.
     pub(crate) fn read(&self, path: &Path) -> Result<Vec<u8>, Failure> {
-        fs::read(path).map(|bytes| p2p_node::config::text::decode(&bytes)).map_err(|error| {
+        crate::files::read_pem(path).map_err(|error| {
             let failure = Failure::usage(format!("cannot read {}: {error}", path.display()));
             let missing = error.kind() == io::ErrorKind::NotFound;
             let context = self.global.chosen.as_ref().filter(|_| missing);

@@ -207,7 +207,12 @@ impl Setting for Labels {
         }
         let mut labels = BTreeMap::new();
         for (name, value) in value.as_mapping().ok_or_else(|| Wrong::kind(value))? {
-            labels.insert(text(name)?.to_owned(), text(value)?.to_owned());
+            let name = text(name)?;
+            let value = text(value).map_err(|wrong| {
+                let found = if value.is_null() { "no value" } else { &wrong.found };
+                Wrong { found: format!("{found} for the label {}", in_short(&name.into())), ..wrong }
+            });
+            labels.insert(name.to_owned(), value?.to_owned());
         }
         Labels::try_from(labels).map_err(|why| Wrong::because(value, why))
     }

@@ -275,7 +275,7 @@ coordinator_addresses: a:1 => found "a:1", expected a list such as ["10.0.0.5:80
 coordinator_addresses: ['a:1', b] => found item 2: "b" (the port is missing), expected a list such as ["10.0.0.5:8001", "coordinator.example:8001"]
 advertise_addresses: [0.0.0.0] => found item 1: "0.0.0.0" (others cannot reach an unspecified address; set the one they should dial, such as 10.0.0.5, or leave advertise_addresses empty to have it found), expected a list such as ["10.0.0.5"] or ["10.0.0.5:8001"]
 labels: [a] => found a list, expected a mapping such as {disk: ssd}
-labels: {a: 1} => found 1 (put it in quotes to make it text), expected a mapping such as {disk: ssd}
+labels: {a: 1} => found 1 for the label "a" (put it in quotes to make it text), expected a mapping such as {disk: ssd}
 labels: {'a=b': c} => found a mapping (label name "a=b" is not 1 to 63 of letters, digits, '.', '_', '-' and '/'), expected a mapping such as {disk: ssd}
 gossip_state_file: ../g => found "../g" (it may not lead out of state_directory; set that key to move the files), expected a file name without a directory
 gossip_state_file: lock => found "lock" (the node keeps another file of that name), expected a file name without a directory

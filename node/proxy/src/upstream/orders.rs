@@ -128,6 +128,15 @@ impl Upstreams {
                 let before = this.insert(hosted, Some((learned, health)));
                 registered.changed |=
                     before.as_ref().is_none_or(|it| it.upstream.settings != settings || it.lease() != lease);
+                let dropped = before.iter().flat_map(|it| it.upstream.settings.labels.as_map());
+                for (name, value) in dropped.filter(|(name, _)| !settings.labels.as_map().contains_key(*name))
+                {
+                    let warning =
+                        format!("this drops the label {name}={value}; to keep it, repeat its --label");
+                    if !registered.warnings.contains(&warning) {
+                        registered.warnings.push(warning);
+                    }
+                }
                 registered.replaced.extend(before.map(|before| before.info()));
             }
             Ok(registered)

@@ -23,8 +23,24 @@ pub(super) fn tcp_info(local: SocketAddr, remote: SocketAddr) -> Option<Vec<u8>>
 }
 
 /// The whole `inet_diag_msg` and the attributes of the socket at `local` that is connected to `remote`, if there is one.
-#[cfg(target_os = "linux")]
 pub(super) fn lookup(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
+    const PORTS: std::ops::Range<usize> = 4..8;
+    let ports = [local.port().to_be_bytes(), remote.port().to_be_bytes()].concat();
+    // Without a match, the kernel falls back to a socket that listens on the local port.
+    Ok(query(local, remote)?.filter(|message| message[PORTS] == ports))
+}
+
+/// Fails if the kernel knows no TCP sockets at all, for which it gives the same error as for one that has gone.
+pub(super) fn check_support() -> io::Result<()> {
+    let listener = std::net::TcpListener::bind((std::net::Ipv4Addr::LOCALHOST, 0))?;
+    let address = listener.local_addr()?;
+    let missing =
+        "the kernel lacks its module tcp_diag; run `modprobe tcp_diag`, or give the listener a `workload`";
+    query(address, address)?.map(drop).ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, missing))
+}
+
+#[cfg(target_os = "linux")]
+fn query(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
     use rustix::net::{
         AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
     };
@@ -36,7 +52,6 @@ pub(super) fn lookup(local: SocketAddr, remote: SocketAddr) -> io::Result<Option
     const TCP: u8 = 6;
     /// The length of `nlmsghdr`.
     const HEAD: usize = 16;
-    const PORTS: usize = HEAD + 4;
 
     let address = |of: SocketAddr| match of.ip().to_canonical() {
         IpAddr::V4(ip) => [&ip.octets()[..], &[0; 12]].concat(),
@@ -73,12 +88,11 @@ pub(super) fn lookup(local: SocketAddr, remote: SocketAddr) -> io::Result<Option
         let error = io::Error::from_raw_os_error(i32::from_ne_bytes(word(HEAD)).saturating_neg());
         return if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) };
     }
-    // Without a match, the kernel falls back to a socket that listens on the local port.
-    Ok((word(PORTS)[..] == ports).then(|| response[HEAD..].to_vec()))
+    Ok(Some(response[HEAD..].to_vec()))
 }
 
 /// Only Linux can tell.
 #[cfg(not(target_os = "linux"))]
-pub(super) fn lookup(_local: SocketAddr, _remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
+fn query(_local: SocketAddr, _remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
     Err(io::ErrorKind::Unsupported.into())
 }

@@ -13,7 +13,9 @@ pub fn owner(peer: SocketAddr, local: SocketAddr) -> io::Result<Option<u32>> {
     const UID: usize = 64;
     const INODE: usize = 68;
 
-    let Some(message) = super::diag::lookup(peer, local)? else { return Ok(None) };
+    let Some(message) = super::diag::lookup(peer, local)? else {
+        return super::diag::check_support().map(|()| None);
+    };
     let word = |at: usize| Some(u32::from_ne_bytes(*message.get(at..)?.first_chunk()?));
     Ok(word(INODE).filter(|inode| *inode != 0).and(word(UID)))
 }

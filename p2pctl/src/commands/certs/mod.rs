@@ -8,7 +8,7 @@ pub(crate) mod verify;
 
 use crate::error::Failure;
 use clap::Subcommand;
-use std::{fs, path::Path};
+use std::path::Path;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertsCommand {
@@ -21,7 +21,7 @@ pub(crate) enum CertsCommand {
 
 /// Reads a file named on the command line.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Failure> {
-    fs::read(path).map(|bytes| p2p_node::config::text::decode(&bytes)).map_err(|error| {
+    crate::files::read_pem(path).map_err(|error| {
         let message = format!("cannot read {}: {error}", path.display());
         let missing = error.kind() == std::io::ErrorKind::NotFound;
         if missing { Failure::not_found(message) } else { Failure::other(message) }

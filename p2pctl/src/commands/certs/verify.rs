@@ -11,10 +11,7 @@ use crate::{
 use clap::Args;
 use p2p_node::identity::{self, UnixTime};
 use serde::Serialize;
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 /// Verifies certificates against a CA, as a node would
 ///
@@ -62,7 +59,7 @@ pub(crate) fn run(args: &VerifyArgs, output: &Output) -> Outcome {
 }
 
 fn verdict(file: &Path, ca_pem: &[u8], pem: &[u8]) -> Verdict {
-    let key = key_beside(file).and_then(|path| fs::read(path).ok());
+    let key = key_beside(file).and_then(|path| crate::files::read_pem(&path).ok());
     let result = identity::verify(ca_pem, pem, key.as_deref(), UnixTime::now());
     Verdict {
         file: file.to_owned(),

@@ -159,5 +159,13 @@ fn purge(place: &Place, steps: &mut Steps<'_>) -> Result<(), Failure> {
     let names: Vec<String> = there.iter().map(|path| path.display().to_string()).collect();
     let what =
         if names.is_empty() { "none left".to_owned() } else { format!("{} removed", names.join(", ")) };
-    steps.settled("files", !names.is_empty(), what)
+    steps.settled("files", !names.is_empty(), what)?;
+    let drop_ins = place.at(CONFIG).with_extension("d");
+    if fs::read_dir(&drop_ins).is_ok_and(|mut files| files.next().is_some()) {
+        steps.unchanged(
+            "drop-ins",
+            format!("{} is kept, and applies to the next node here", drop_ins.display()),
+        )?;
+    }
+    Ok(())
 }
