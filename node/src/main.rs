@@ -12,6 +12,9 @@ use std::{io::Write as _, process::ExitCode};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    // Debian gives every process huge pages, which triple a node's memory. A kernel without them has nothing to turn off.
+    #[cfg(target_os = "linux")]
+    nix::sys::prctl::set_thp_disable(true).ok();
     let arguments = Arguments::try_parse().unwrap_or_else(|error| app::redact_usage_error(error).exit());
     let file = ConfigFile::new(arguments.config, arguments.sets);
     if arguments.check {
