@@ -24,11 +24,13 @@ def stat(title, expression, unit="short", red=None, what="", below=False):
     return 4, 4, panel
 
 
-def graph(title, *queries, unit="short", what="", stack=False):
+def graph(title, *queries, unit="short", what="", stack=False, signed=False):
     """Lines over time. Each query comes with its legend."""
     panel = base("timeseries", title, what, queries)
     style = {"fillOpacity": 30, "stacking": {"mode": "normal"}} if stack else {"fillOpacity": 5}
     panel["fieldConfig"]["defaults"] = {"unit": unit, "min": 0, "custom": {"lineWidth": 1, "showPoints": "never", **style}}
+    if signed:
+        del panel["fieldConfig"]["defaults"]["min"]
     panel["options"] = {
         "legend": {"displayMode": "list", "placement": "bottom"},
         "tooltip": {"mode": "multi", "sort": "desc"},
@@ -121,7 +123,7 @@ DASHBOARDS = {
         graph("Records out of sync for", (f"p2p_gossip_difference_seconds{{{N}}}", "{{node_id}}"), unit="s", what="Brief spikes after each change are normal. If this lasts for minutes, news does not reach the node."),
         graph("Late wake-ups", (rate("p2p_gossip_late_wakeups_total", "node_id"), "{{node_id}}"), unit="cps", what="A node that wakes up late suspects nobody. If this happens often, its host is too busy."),
         graph("Local health", (f"p2p_gossip_local_health{{{N}}}", "{{node_id}}"), what="0 is healthy, 8 the worst. If it stays high at one node, that node's host or network is the problem, not the members that it suspects."),
-        graph("Clock skew", (f"p2p_clock_skew_seconds{{{N}}}", "{{node_id}}"), unit="s", what="How far the clocks of other nodes are ahead, in the median; negative if they are behind. Beyond 60 s, tokens fail."),
+        graph("Clock skew", (f"p2p_clock_skew_seconds{{{N}}}", "{{node_id}}"), unit="s", what="How far the clocks of other nodes are ahead, in the median; negative if they are behind. Beyond 60 s, tokens fail.", signed=True),
         graph("Members alive by zone", (f"max by (member_zone) (p2p_zone_members{{{N}}})", "{{member_zone}}"), what="The highest number that any node sees."),
         graph("Round trip between zones", (f"avg by (zone, member_zone) (p2p_zone_round_trip_seconds{{{N}}} > 0)", "{{zone}} to {{member_zone}}"), unit="s", what="Measured by the probes of failure detection."),
         graph("Declared down while alive", (f"increase(p2p_gossip_identity_renewals_total{{{N}}}[$__rate_interval])", "{{node_id}}"), (f"increase(p2p_gossip_identity_conflicts_total{{{N}}}[$__rate_interval])", "identity conflict, {{node_id}}")),
