@@ -95,6 +95,8 @@ if command -v dpkg-deb >/dev/null; then
     install -m 0644 deploy/systemd/p2p-node.service "$tree/lib/systemd/system/"
     install -m 0644 deploy/systemd/p2p-node.sysusers.conf "$tree/usr/lib/sysusers.d/p2p-node.conf"
     install -m 0644 deploy/systemd/p2p-node.tmpfiles.conf "$tree/usr/lib/tmpfiles.d/p2p-node.conf"
+    install -D -m 0644 deploy/debian/logrotate "$tree/etc/logrotate.d/p2p-node"
+    echo /etc/logrotate.d/p2p-node >"$tree/DEBIAN/conffiles"
     install -m 0644 config/coordinator.yaml config/worker.yaml "$doc/examples/"
     cp -r deploy/prometheus deploy/grafana "$doc/examples/"
     install -m 0644 README.md ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md "$doc/"
@@ -115,6 +117,7 @@ Maintainer: The P2P Core authors <p2p-core@localhost>
 Installed-Size: $(du -sk "$tree/usr" "$tree/lib" | awk '{ sum += $1 } END { print sum }')
 Depends: libc6 (>= $glibc), libgcc-s1, systemd (>= 247)
 Recommends: ca-certificates
+Suggests: logrotate
 Section: net
 Priority: optional
 Description: services find and call each other over gossip and mutual TLS
