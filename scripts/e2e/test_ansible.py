@@ -65,14 +65,24 @@ def boot(host, debian, stack):
 
 
 def play(*arguments, succeeds=True):
-    """Returns the number of changes on each host that it has reached."""
+    """Returns the number of changes on each host that it has reached, and leaves its output in play.log."""
     options = ["-vvv", "--diff", "--inventory=inventory.yml", f"--ssh-common-args={SSH}", "-ep2p_node_package=p2p.deb"]
     environment = os.environ | {"ANSIBLE_PIPELINING": "1", "ANSIBLE_SSH_CONTROL_PATH_DIR": "/run"}
     command = ["ansible-playbook", *options, *arguments, "site.yml"]
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    Path("play.log").write_text(done.stdout)
     assert "p2pjoin1." not in done.stdout
     assert (done.returncode == 0) == succeeds, done.stdout[-5000:]
     return [int(count) for count in re.findall(r": ok=\d+ +changed=(\d+)", done.stdout)]
+
+
+def advice(start):
+    return re.search(f"`({start}[^`]*)`", Path("play.log").read_text())[1]
+
+
+def wipe(host):
+    assert on(host, "systemctl stop p2p-node").returncode == 0
+    assert on(host, "find /etc/p2p /var/lib/p2p-node -mindepth 1 -delete").returncode == 0
 
 
 def query(user):
@@ -81,6 +91,13 @@ def query(user):
 
 def test_the_role_passes_ansible_lint(project):
     assert subprocess.call(["ansible-lint", "--offline", "--strict", "--profile=production", "site.yml"]) == 0
+
+
+@pytest.mark.namespaces
+def test_the_playbook_stops_at_an_unreachable_host(project, binaries):
+    run("sed", "-i", "s/10.0.0./127.0.0./", "inventory.yml")
+    play(succeeds=False)
+    assert re.findall(r"\[(\S+)\]: UNREACHABLE", Path("play.log").read_text()) == ["c-1"]
 
 
 @pytest.mark.release
@@ -112,8 +129,42 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     assert all(on(host, "pidof p2p-node").stdout not in (before, "") for host, before in processes.items())
     assert query("www-data") == "42\n"
 
+    # A service moves to a later host, and is listed all the time.
+    Path("host_vars").mkdir()
+    Path("host_vars/c-1.yml").write_text('p2p_node_services: [{name: db.moved, upstream: "tcp://127.0.0.1:22"}]')
+    play()
+    Path("host_vars/c-1.yml").rename("host_vars/web-1.yml")
+    play()
+    written = re.findall(r"(?m)^([-+])[- ]+name: db.moved$", Path("play.log").read_text())
+    assert written == ["+", "-"]
+
+    # A withdrawn grant ends, whichever hosts are played.
+    granted = Path("policy.yaml").read_text()
+    Path("policy.yaml").write_text("default: deny\n")
+    play("--limit=db-1")
+    assert query("www-data") == ""
+    Path("policy.yaml").write_text(granted)
+
+    wipe("web-1")
+    play("--limit=web-1", succeeds=False)
+    play(*advice("--limit=web-1").split())
+    assert query("www-data") == "42\n"
+
     # A first coordinator with an empty disk must not begin another cluster.
-    assert on("c-1", "systemctl stop p2p-node").returncode == 0
-    assert on("c-1", "find /etc/p2p /var/lib/p2p-node -mindepth 1 -delete").returncode == 0
+    secret = "--passphrase-file passphrase"
+    assert on("c-1", f"echo correct horse battery >passphrase; p2pctl ca backup --out BACKUP {secret}").returncode == 0
+    wipe("c-1")
     play("--limit=c-1", succeeds=False)
     assert on("c-1", "find /etc/p2p /var/lib/p2p-node -type f").stdout == ""
+    assert on("c-1", f"{advice('p2pctl ca restore')} {secret}").returncode == 0
+    play()
+    wait_for(lambda: on("c-1", "p2pctl cluster nodes").stdout.count(" alive ") == 3, "one cluster", 60, pause=1)
+
+    # The package names an installation by hand, and stays enabled when it is removed and installed again.
+    install = "dpkg --install /var/cache/p2p-node.deb"
+    by_hand = "cp /usr/bin/p2p-node /usr/local/bin && cp /lib/systemd/system/p2p-node.service /etc/systemd/system"
+    remedy = re.search("run: (rm .*)", on("db-1", f"{by_hand} && {install}").stderr)[1]
+    assert remedy in on("db-1", "p2pctl doctor -ojson").stdout
+    assert on("db-1", remedy).returncode == 0
+    assert "precedence" not in on("db-1", f"dpkg --remove p2p-node && {install}").stderr
+    assert on("db-1", "systemctl is-enabled p2p-node").returncode == 0

@@ -6,10 +6,14 @@
     group: p2p
     mode: "0750"
 
+- name: Keep the services that other hosts may have yet to take over
+  ansible.builtin.import_tasks: keep.yml
+  when: p2p_node_removes_nothing
+
 # Before the node starts, which a damaged drop-in would prevent.
 - name: Write the services and listeners
   ansible.builtin.copy:
-    content: "{{ {'services': p2p_node_services, 'listeners': p2p_node_listeners} | to_nice_yaml }}"
+    content: "{{ {'services': p2p_node_services + p2p_node_also, 'listeners': p2p_node_listeners} | to_nice_yaml }}"
     dest: "{{ p2p_node_drop_in }}"
     group: p2p
     mode: "0640"

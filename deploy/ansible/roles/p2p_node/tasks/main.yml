@@ -6,13 +6,7 @@
 - name: Configure and start the node
   ansible.builtin.import_tasks: configure.yml
 
+# A new cluster gets its policy before any other host.
 - name: Apply the policy
-  ansible.builtin.command:
-    cmd: "{{ p2p_node_ctl }} policy apply -"
-    stdin: "{{ lookup('ansible.builtin.file', p2p_node_policy_file, rstrip=false) }}"
-    stdin_add_newline: false
-  register: p2p_node_policy
-  # 6: some nodes get it later.
-  failed_when: p2p_node_policy.rc not in [0, 6]
-  changed_when: p2p_node_policy.rc in [0, 6] and (p2p_node_policy.stdout | from_json).changed
-  when: p2p_node_policy_file | length > 0 and inventory_hostname == p2p_node_first
+  ansible.builtin.import_tasks: policy.yml
+  when: p2p_node_created is changed or (p2p_node_is_first_of_play and not p2p_node_removes_nothing)

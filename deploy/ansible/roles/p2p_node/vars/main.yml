@@ -2,3 +2,5 @@
 p2p_node_first: "{{ p2p_node_coordinators | first }}"
 p2p_node_ctl: p2pctl --output json --endpoint unix:/run/p2p/node.sock
 p2p_node_drop_in: /etc/p2p/node.d/ansible.yaml
+p2p_node_is_first_of_play: "{{ inventory_hostname == ansible_play_hosts_all | first }}"
+p2p_node_also: "{{ p2p_node_kept | default([]) if p2p_node_removes_nothing else [] }}"
