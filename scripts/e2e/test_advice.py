@@ -171,3 +171,39 @@ def test_a_repeated_command_reports_no_change(pair):
     ):
         changed = [json.loads(pair.cluster.p2pctl(*line.split(), "-ojson"))["changed"] for _ in range(2)]
         assert changed == [True, False], line
+
+
+@pytest.mark.namespaces
+def test_doctor_narrows_a_wide_rule_and_allow_widens_it_again(clone):
+    sh("p2pctl certs generate")
+    clone("p2p-node --config config/coordinator.yaml")
+    wide = '{methods: ["db.orders/*"], allow: [admin, node, token, "workload:shop", "others:default"], via: ["*"]}'
+    Path("policy.yaml").write_text(f"default: deny\nworkloads: {{shop: {{nodes: [coordinator]}}}}\naccess:\n- {wide}\n")
+    sh("p2pctl policy apply policy.yaml")
+
+    def fixes():
+        findings = json.loads(sh("p2pctl doctor -ojson 2>/dev/null", 6))["items"]
+        return [finding["fix"] for finding in findings if "0.3.0" in finding["what"]]
+
+    (fix,) = fixes()
+    sh(advice(fix, "p2pctl"))
+    assert not fixes()
+    assert "admin" not in sh("p2pctl policy who db.orders 2>/dev/null")
+    sh("p2pctl policy allow db.orders --caller admin")
+    assert "through any worker" in sh("p2pctl policy allow db.carts --caller admin")
+    assert "admin" in sh("p2pctl policy who db.orders 2>/dev/null")
+
+
+@pytest.mark.namespaces
+def test_messages_name_the_cause(clone):
+    sh("p2pctl certs generate")
+    node = clone("p2p-node --config config/coordinator.yaml")
+    assert "THP_enabled:\t0" in Path(f"/proc/{node.pid}/status").read_text()
+    assert "larger than 1 MiB" in sh("p2pctl certs inspect /dev/zero", 1)
+    register = "p2pctl services register db.orders --upstream tcp://127.0.0.1:5432 --health none --label a=1"
+    assert "drops" not in sh(f"{register} --label b=2")
+    assert "drops the label b=2" in sh(register)
+    sh("p2pctl rpc call p2p.v1.SystemService/Echo {}")
+    assert "locked out" not in sh("p2pctl policy default deny")
+    Path("node.yaml").write_text("node_id: a\nlabels:\n  team: search\n  release:\n")
+    assert "no value for the label" in sh("p2p-node --config node.yaml --check", 78)
