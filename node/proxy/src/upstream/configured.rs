@@ -8,6 +8,7 @@ use super::{
     learn::learn,
     problem::Problem,
     state::{Stored, state_of},
+    watch::log_problem,
 };
 use futures_util::future::join_all;
 use p2p_config::service::MAX_SERVICES;
@@ -113,7 +114,12 @@ impl Upstreams {
                 }
             }
         }
-        self.insert(Hosted::new(self.upstream(id, settings, channel), registered, asked), seen);
+        let has_failed = matches!(seen, Some((_, Err(_))));
+        self.insert(Hosted::new(self.upstream(id.clone(), settings, channel), registered, asked), seen);
+        // Its later checks log only changes.
+        if has_failed && let Some(hosted) = self.services().get(&id) {
+            log_problem(hosted, asked != ServiceState::Serving);
+        }
     }
 
     /// Discovers the methods of an upstream, and the reason if it is not healthy.

@@ -186,25 +186,30 @@ impl Upstreams {
         let result = seen.map(|learned| hosted.learned = learned.or(hosted.learned.take()));
         hosted.record(result);
         let healthy = hosted.problem.is_none();
-        let is_standby = hosted.is_standby();
-        let has_changed = was_healthy || first || is_standby != was_standby;
+        let has_changed = was_healthy || first || hosted.is_standby() != was_standby;
         match (&hosted.problem, was_healthy) {
             (None, false) => {
                 p2p_runtime::info!(service = %upstream.name(), upstream = %upstream.settings.target(), "upstream is serving")
             }
-            (Some(problem), _) if has_changed && (is_planned || is_standby) => {
-                p2p_runtime::info!(service = %upstream.name(), %problem, "upstream is not serving")
-            }
             // A mistake in the configuration shows at the first check.
-            (Some(problem), _) if has_changed => {
-                p2p_runtime::warn!(service = %upstream.name(), %problem, "upstream is not serving")
-            }
+            (Some(_), _) if has_changed => log_problem(hosted, is_planned),
             (None, true) | (Some(_), _) => {}
         }
         self.show(&mut services, &upstream.id);
         self.check_ended.notify_waiters();
         let interval = upstream.settings.health_interval;
         Some(if healthy { interval } else { interval.min(RETRY) })
+    }
+}
+
+/// Logs why an upstream is not serving, if it is not.
+pub(super) fn log_problem(hosted: &Hosted, is_planned: bool) {
+    let Some(problem) = &hosted.problem else { return };
+    let service = hosted.upstream.name();
+    if is_planned || hosted.is_standby() {
+        p2p_runtime::info!(%service, %problem, "upstream is not serving");
+    } else {
+        p2p_runtime::warn!(%service, %problem, "upstream is not serving");
     }
 }
 

@@ -407,6 +407,7 @@ async fn requests_and_health_checks_reach_servers_over_tls_and_unix_sockets() {
         tls.service(&format!("health_url: /healthz, tls_ca: '{}'", ca.display())),
         Server::new("untrusted", tls.url.clone()).service(&format!("tls_ca: '{}'", other_ca.display())),
     ];
+    let late = Server::new("late", tls.url.clone()).service(&format!("tls_ca: '{}'", other_ca.display()));
     tokio::spawn(async move {
         while let Ok((stream, _)) = socket.accept().await {
             tokio::spawn(unix.clone().serve(stream));
@@ -422,6 +423,11 @@ async fn requests_and_health_checks_reach_servers_over_tls_and_unix_sockets() {
     let mut cluster = Cluster::start(&services).await;
     assert!(cluster.provider.logs("no TLS connection").await.contains("untrusted"));
     cluster.is_served_by(&["tls", "unix"]).await;
+
+    // One that joins others of its name is checked before it starts.
+    let more = format!("[{}, {late}]", services.join(", "));
+    let logged = cluster.provider.reloads(|config| config.set("services", &more), "no TLS connection").await;
+    assert!(logged.contains("shop-api@late"), "{logged}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
