@@ -1,44 +1,43 @@
 //! Reports of refused connections, exchanged between members.
 
-use super::{Engine, FrameError, patience::Accusing};
+use super::{FrameError, context::Context, patience::Accusing};
 use crate::{
     Epoch, Moment, NodeId,
     membership::{Accusation, Identity},
 };
 use p2p_proto::v1::{self, gossip_message::Kind};
 
-impl Engine {
-    pub(super) fn send_accusations(&mut self) {
-        while let Some((to, accusation)) = self.membership.next_accusation() {
-            self.send(to.node.clone(), to.address, Kind::Accusation(message(&accusation)));
-        }
+/// Sends the accusations that failure detection has made.
+pub(super) fn send(cx: &mut Context) {
+    while let Some((to, accusation)) = cx.membership.next_accusation() {
+        cx.send(&to, Kind::Accusation(message(&accusation)));
     }
+}
 
-    pub(super) fn receive_accusation(
-        &mut self,
-        now: Moment,
-        peer: &NodeId,
-        message: &v1::Accusation,
-    ) -> Result<(), FrameError> {
-        let node: NodeId = message.node_id.parse()?;
-        // Only a known life at its known address can be accused.
-        let known = self.membership.get(&node).map(|(life, _)| life.clone());
-        let (epoch, generation) = (Epoch(message.epoch), message.generation);
-        let named = |life: &Identity| {
-            (life.epoch, life.generation, life.instance) == (epoch, generation, message.instance)
-        };
-        let (Some(life), Ok(incarnation)) = (known.filter(named), u16::try_from(message.incarnation)) else {
-            return Ok(());
-        };
-        match self.patience.accuses(now, peer, &node, self.membership.active_count()) {
-            Accusing::Heard => self.membership.accused(now, peer, &Accusation { life, incarnation }),
-            Accusing::Again => {}
-            Accusing::TooMany => {
-                return Err(FrameError::Flood { peer: peer.clone(), what: "accusations" });
-            }
+pub(super) fn receive(
+    cx: &mut Context,
+    now: Moment,
+    peer: &NodeId,
+    message: &v1::Accusation,
+) -> Result<(), FrameError> {
+    let node: NodeId = message.node_id.parse()?;
+    // Only a known life at its known address can be accused.
+    let known = cx.membership.get(&node).map(|(life, _)| life.clone());
+    let (epoch, generation) = (Epoch(message.epoch), message.generation);
+    let named = |life: &Identity| {
+        (life.epoch, life.generation, life.instance) == (epoch, generation, message.instance)
+    };
+    let (Some(life), Ok(incarnation)) = (known.filter(named), u16::try_from(message.incarnation)) else {
+        return Ok(());
+    };
+    match cx.patience.accuses(now, peer, &node, cx.membership.active_count()) {
+        Accusing::Heard => cx.membership.accused(now, peer, &Accusation { life, incarnation }),
+        Accusing::Again => {}
+        Accusing::TooMany => {
+            return Err(FrameError::Flood { peer: peer.clone(), what: "accusations" });
         }
-        Ok(())
     }
+    Ok(())
 }
 
 fn message(accusation: &Accusation) -> v1::Accusation {

@@ -1,7 +1,6 @@
 //! How long this node's records have differed from those of others.
 
-use super::Engine;
-use crate::{Moment, NodeId, record::Comparison};
+use crate::Moment;
 use std::time::Duration;
 
 /// The outcome of comparisons with other nodes.
@@ -23,17 +22,6 @@ impl Agreement {
     /// How long every comparison has found a difference; zero if the last one found none.
     pub(super) fn differs_for(&self, now: Moment) -> Duration {
         self.since.map(|since| now.since(since)).unwrap_or_default()
-    }
-}
-
-impl Engine {
-    /// Whether both nodes have the same records of all live members. Those of a departed one may differ until it is forgotten:
-    /// a node that starts after its certificate has ended cannot verify them.
-    pub(super) fn agrees(&self, found: &Comparison) -> bool {
-        let is_live = |owner: &NodeId| {
-            *owner == self.own().node || self.membership.is_active(owner) || self.membership.awaits(owner)
-        };
-        found.ranges.is_empty() && !found.newer_here.iter().chain(&found.newer_there).any(is_live)
     }
 }
 

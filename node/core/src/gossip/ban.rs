@@ -1,69 +1,61 @@
-//! Evictions: received with other revocations, decided together, and carried out.
+//! What coordinators have said about members: that they are evicted, or are not expected back.
 
-use super::{Effect, Engine, Event};
 use crate::{
-    NodeId,
-    revocation::{Bans, Notice},
+    Epoch, NodeId,
+    revocation::{Bans, Notice, has_expired},
 };
 use p2p_proto::v1::{Revocation, revocation::What};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-impl Engine {
-    /// Whether a coordinator has evicted the node.
-    pub fn is_banned(&self, node: &NodeId) -> bool {
-        self.bans.banned().contains(node)
-    }
+#[derive(Debug, Default)]
+pub(super) struct Evictions {
+    bans: Bans,
+    /// The starts of members that are not expected back, with the expiry of their notices.
+    forgotten: BTreeMap<(NodeId, Epoch), u64>,
+    changed: BTreeSet<NodeId>,
+}
 
-    /// All evicted nodes.
-    pub fn banned(&self) -> &BTreeSet<NodeId> {
-        self.bans.banned()
-    }
-
-    /// All statements by coordinators about evictions and reassigned ids.
-    pub fn bans(&self) -> &Bans {
+impl Evictions {
+    pub(super) fn bans(&self) -> &Bans {
         &self.bans
     }
 
-    /// Verifies again what another node publishes, and forgets it if the keyring no longer trusts it because the node's id
-    /// was reassigned.
-    pub fn verify_again(&mut self, node: &NodeId) {
-        if *node != self.own().node && !self.store.verifies(node, self.keyring.as_ref()) {
-            self.forget(node.clone());
-        }
-    }
-
-    /// The counter for an eviction or readmission that overrules all earlier ones.
-    pub fn next_ban_counter(&self, node: &NodeId) -> u64 {
-        self.bans.next_counter(node)
-    }
-
-    /// Records a coordinator's statements about nodes. They take effect with the next [`Self::decide_bans`].
-    pub(super) fn hear_bans(&mut self, signer: &NodeId, entries: &[Revocation]) {
+    /// Records a coordinator's statements about nodes. Evictions take effect with the next [`Self::decide`].
+    pub(super) fn hear(&mut self, signer: &NodeId, entries: &[Revocation]) {
         for entry in entries {
             if let Some(What::Node(eviction)) = &entry.what {
                 self.bans.hear(signer, eviction);
             } else if let Some(Notice::Forget(node, epoch)) = Notice::of(entry) {
                 let expires_at = self.forgotten.entry((node.clone(), epoch)).or_default();
                 *expires_at = entry.expires_at.max(*expires_at);
-                self.dirty.insert(node);
+                self.changed.insert(node);
             }
         }
     }
 
-    /// Puts all recorded statements into effect. Returns whether a node was readmitted.
-    pub(super) fn decide_bans(&mut self) -> bool {
-        let Some(before) = self.bans.decide() else { return false };
-        let banned = self.bans.banned().clone();
-        self.dirty.extend(before.symmetric_difference(&banned).cloned());
-        let readmits = before.difference(&banned).next().is_some();
-        self.store.set_banned(banned.clone(), self.keyring.as_ref());
-        let own = &self.own().node;
-        match (before.contains(own), banned.contains(own)) {
-            (false, true) => self.note(Event::Evicted),
-            (true, false) => self.note(Event::Readmitted),
-            (false, false) | (true, true) => {}
-        }
-        self.act(Effect::Banned(banned));
-        readmits
+    /// As [`Bans::decide`].
+    pub(super) fn decide(&mut self) -> Option<BTreeSet<NodeId>> {
+        let before = self.bans.decide()?;
+        self.changed.extend(before.symmetric_difference(self.bans.banned()).cloned());
+        Some(before)
+    }
+
+    /// Takes the nodes about which there is news.
+    pub(super) fn take_changed(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.changed)
+    }
+
+    pub(super) fn is_forgotten(&self, node: &NodeId, epoch: Epoch) -> bool {
+        self.forgotten.contains_key(&(node.clone(), epoch))
+    }
+
+    /// Drops the notice about a member that is back, so that its next failure is news.
+    pub(super) fn returned(&mut self, node: &NodeId, epoch: Epoch) {
+        self.forgotten.remove(&(node.clone(), epoch));
+    }
+
+    /// Drops the notices that have expired.
+    pub(super) fn expire(&mut self, unix_s: u64) {
+        self.forgotten.retain(|_, expires_at| !has_expired(*expires_at, unix_s));
     }
 }

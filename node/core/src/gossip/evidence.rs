@@ -1,6 +1,6 @@
 //! A bounded log of the evidence for and against members.
 
-use super::{Engine, Event};
+use super::{Event, View, context::Context};
 use crate::{
     Moment, NodeId,
     membership::{Liveness, Reason},
@@ -65,50 +65,46 @@ impl EvidenceLog {
         }
     }
 
-    fn about(&self, node: &NodeId) -> Vec<Arc<Evidence>> {
+    pub(super) fn about(&self, node: &NodeId) -> Vec<Arc<Evidence>> {
         self.entries.iter().filter(|entry| entry.node == *node).cloned().collect()
     }
-}
 
-impl Engine {
-    /// The evidence about `node`, oldest first: at most [`EVIDENCE_PER_MEMBER`] pieces.
-    pub fn evidence(&self, node: &NodeId) -> Vec<Arc<Evidence>> {
-        self.evidence.about(node)
-    }
-
-    /// The evidence about all members, oldest first: at most [`EVIDENCE_LIMIT`] pieces.
-    pub fn timeline(&self) -> Vec<Arc<Evidence>> {
-        self.evidence.entries.iter().cloned().collect()
+    pub(super) fn all(&self) -> Vec<Arc<Evidence>> {
+        self.entries.iter().cloned().collect()
     }
 
     /// Adds what failure detection has found since the last call.
-    pub(super) fn keep_findings(&mut self, now: Moment, unix_ms: u64) {
-        while let Some(finding) = self.membership.next_finding() {
+    pub(super) fn add_findings(&mut self, cx: &mut Context, now: Moment, unix_ms: u64, view: &View) {
+        while let Some(finding) = cx.membership.next_finding() {
             // An evicted member is shown as down until it is readmitted, so further findings are irrelevant.
-            if finding.node == self.own().node || self.is_banned(&finding.node) {
+            if finding.node == *cx.node() || cx.is_banned(&finding.node) {
                 continue;
             }
             let age = u64::try_from(now.since(finding.at).as_millis()).unwrap_or(u64::MAX);
-            let has_left = self.members().get(&finding.node).is_some_and(|m| m.state == MemberState::Left);
+            let has_left = view.members.get(&finding.node).is_some_and(|m| m.state == MemberState::Left);
             let state = |liveness| match liveness {
                 Liveness::Alive => MemberState::Alive,
                 Liveness::Suspect => MemberState::Suspect,
                 Liveness::Down if has_left => MemberState::Left,
                 Liveness::Down => MemberState::Down,
             };
-            self.keep(Evidence {
-                unix_ms: unix_ms.saturating_sub(age),
-                from: finding.from.map(state),
-                to: state(finding.to),
-                node: finding.node,
-                reason: finding.reason,
-            });
+            self.report(
+                cx,
+                Evidence {
+                    unix_ms: unix_ms.saturating_sub(age),
+                    from: finding.from.map(state),
+                    to: state(finding.to),
+                    node: finding.node,
+                    reason: finding.reason,
+                },
+            );
         }
     }
 
     /// Adds a change of state that was caused by records or revocations, of which failure detection does not know.
-    pub(super) fn keep_change(
+    pub(super) fn add_change(
         &mut self,
+        cx: &mut Context,
         unix_ms: u64,
         node: &NodeId,
         from: Option<MemberState>,
@@ -116,18 +112,18 @@ impl Engine {
     ) {
         let reason = match to {
             MemberState::Left => Reason::Leaving,
-            MemberState::Down if self.is_banned(node) => Reason::Evicted,
+            MemberState::Down if cx.is_banned(node) => Reason::Evicted,
             MemberState::Down | MemberState::Alive | MemberState::Suspect | MemberState::Unspecified => {
                 return;
             }
         };
-        self.keep(Evidence { unix_ms, node: node.clone(), from, to, reason });
+        self.report(cx, Evidence { unix_ms, node: node.clone(), from, to, reason });
     }
 
-    fn keep(&mut self, evidence: Evidence) {
+    fn report(&mut self, cx: &mut Context, evidence: Evidence) {
         let evidence = Arc::new(evidence);
-        self.evidence.add(evidence.clone());
-        self.note(Event::Evidence(evidence));
+        self.add(evidence.clone());
+        cx.output.note(Event::Evidence(evidence));
     }
 }
 

@@ -10,16 +10,36 @@
 //! The owner of a change signs a new state and pushes it at once to its neighbours, a few random members. Each of them
 //! offers the version of what was new to it, after [`PUSH_DELAY`], and a node requests it from the first that does. What
 //! pushes miss is repaired by exchanging digests with a neighbour at the gossip interval, and with the first peer when joining.
+//!
+//! The engine itself only routes: each input goes to the part that owns the state for it, and what a part finds goes on to
+//! the parts that it concerns. A part has private fields, and borrows the rest from the `context`.
+//!
+//! | part | what it decides |
+//! |---|---|
+//! | `own` `defence` | when this node signs a new state, and when it takes a higher epoch |
+//! | `discovery` `neighbours` | when to dial the seeds, and who receives news and probes |
+//! | `dissemination` | which states are accepted, pushed, offered and requested |
+//! | `anti_entropy` `members` `missing` | how records and member lists are compared, and gaps are filled |
+//! | `roster` `gone` `evidence` | what the [`View`] shows of a member, why, and for how long |
+//! | `revoke` `ban` | how revocations are signed, spread and dropped, and who is evicted |
+//! | `policy` | which version of the policy this node holds |
+//! | `interval` `pace` `patience` `throttle` | how often to compare, and the limits on each peer |
 
 mod accusation;
 mod agreement;
+mod anti_entropy;
 mod ban;
+mod context;
+mod defence;
+mod discovery;
+mod dissemination;
 mod effect;
 mod evidence;
 mod gone;
 mod hello;
 mod interval;
 mod members;
+mod missing;
 mod neighbours;
 mod output;
 mod own;
@@ -27,6 +47,7 @@ mod pace;
 mod patience;
 mod policy;
 mod revoke;
+mod roster;
 mod shape;
 mod states;
 #[cfg(test)]
@@ -46,38 +67,47 @@ pub use shape::{MessageError, decode};
 pub use throttle::Throttle;
 pub use view::{MemberView, View};
 
+use anti_entropy::AntiEntropy;
+use context::Context;
+use defence::Defence;
+use discovery::Discovery;
+use dissemination::Dissemination;
+use evidence::EvidenceLog;
+use gone::Gone;
 use interval::AdaptiveInterval;
+use missing::Missing;
 use neighbours::Neighbours;
+use own::OwnState;
+use revoke::Revocations;
+use roster::Roster;
 
 use crate::{
     ClusterId, Epoch, Moment, NodeId,
-    membership::{Identity, Membership},
-    record::{Hash, Keyring, OwnRecords, Store, Version},
-    revocation::{Bans, Segments},
-    snapshots::Snapshots,
+    membership::{Identity, Life, Membership},
+    policy::Revision,
+    record::{Keyring, OwnRecords, Refusal, Store},
+    revocation::{Bans, SegmentRefusal},
 };
-use p2p_proto::v1::gossip_message::Kind;
-use rand::{SeedableRng, rngs::StdRng, seq::IteratorRandom as _};
+use bytes::Bytes;
+use p2p_proto::v1::{
+    MemberState, OwnerStates, Revocation, RevocationPositions, RevocationSegment, RevocationSegments,
+    gossip_message::Kind,
+};
+use rand::{SeedableRng, rngs::StdRng};
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
 
 /// How long changes are gathered before they are pushed.
 pub const PUSH_DELAY: Duration = Duration::from_millis(20);
-/// The interval between pushes while changes keep coming. Neighbours push at different times, so news still travels much faster.
-const PUSH_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval between attempts to reach anybody while this node is alone.
-const LONELY_PAUSE: Duration = Duration::from_secs(1);
-/// The interval between dials of seeds that are not members. They never stop, so that any partition heals.
-const SEED_PAUSE: Duration = Duration::from_secs(30);
-/// The interval between requests for records that have not arrived by themselves.
-const MISSING_PAUSE: Duration = Duration::from_millis(500);
-/// It doubles up to this while none arrives: the response may be large, and on its way.
-const MISSING_PAUSE_MAX: Duration = Duration::from_secs(2);
-/// The maximum number of bytes of owner states in a message.
-const CHUNK_BYTES: usize = 256 * 1024;
+/// The interval between checks for members and debts that must be forgotten.
+const PURGE_PAUSE: Duration = Duration::from_secs(60);
+/// Longer than any process lives after it has left its cluster.
+const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
 /// The configuration of an [`Engine`].
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
@@ -100,78 +130,26 @@ impl EngineConfig {
 
 /// The gossip of one node. See the module documentation.
 pub struct Engine {
-    config: EngineConfig,
-    keyring: Arc<dyn Keyring + Send + Sync>,
-    rng: StdRng,
-    membership: Membership,
-    store: Store,
-    own: OwnRecords,
-    sequence: u64,
-    /// The last state that this life has published.
-    own_state: Option<Version>,
-    /// The newest state in this node's name that others have sent.
-    own_heard: Option<Version>,
-    /// Owners whose newest state is still to be pushed, with the peer that sent it.
-    unpushed: BTreeMap<NodeId, Option<NodeId>>,
-    push_at: Option<Moment>,
-    pushes: Throttle,
-    wanted: wanted::Wanted<NodeId, Version>,
-    interval: AdaptiveInterval,
-    exchange_at: Moment,
-    exchanges: usize,
-    seeds_at: Moment,
-    missing_at: Moment,
-    missing_asked: u32,
-    /// The present pause between such requests.
-    missing_pause: Duration,
-    /// The states of which each peer was just sent many, and when that began.
-    snapshots: BTreeMap<NodeId, (Moment, BTreeSet<Hash>)>,
+    cx: Context,
+    own: OwnState,
+    defence: Defence,
+    discovery: Discovery,
     neighbours: Neighbours,
-    roll: Option<members::Roll>,
-    /// When each peer was last sent a member list.
-    listed: BTreeMap<NodeId, Moment>,
-    agreement: agreement::Agreement,
-    /// Owners whose start failure detection does not know yet, and since when their records are here.
-    unmet: BTreeMap<NodeId, Moment>,
-    /// Members that are down or have left.
-    gone: gone::Gone,
-    view: Snapshots<View>,
-    /// Whether `view` has changed since it was last taken.
-    outdated: bool,
-    /// Nodes whose entry in `view` may have changed.
-    dirty: BTreeSet<NodeId>,
-    /// Owners that are not shown yet, with the time when they will be.
-    hidden: BTreeMap<NodeId, Moment>,
-    /// The earliest of these times.
-    hidden_until: Option<Moment>,
-    /// Active members whose present records are missing.
-    lacking: BTreeSet<NodeId>,
-    /// This node's own life as shown in `view`.
-    shown: Option<Identity>,
-    purge_at: Moment,
-    evidence: evidence::EvidenceLog,
-    conflicts: VecDeque<Moment>,
-    slowed_until: Moment,
-    /// The time from which a stopped rival ends the silence again.
-    resumes_at: Moment,
-    /// The highest epoch of this node that a peer's hello has mentioned, or that a refused state makes necessary.
-    told_epoch: Option<Epoch>,
-    /// The time from which an unproven later life of this node is believed again.
-    believes_at: Moment,
-    patience: patience::Patience,
-    pace: pace::Pace,
-    answers: pace::Pace,
-    renewals: u64,
+    dissemination: Dissemination,
+    anti_entropy: AntiEntropy,
+    interval: AdaptiveInterval,
+    missing: Missing,
+    roster: Roster,
+    gone: Gone,
+    evidence: EvidenceLog,
+    revocations: Revocations,
     policy: policy::Replica,
-    revocations: Segments,
-    bans: Bans,
-    /// The starts of members that are not expected back, with the expiry of their notices.
-    forgotten: BTreeMap<(NodeId, crate::Epoch), u64>,
-    spread: revoke::Spread,
-    effects: VecDeque<Effect>,
-    events: VecDeque<Event>,
+    /// The renewals of this node's identity that were reported.
+    renewals: u64,
+    purge_at: Moment,
 }
 
+/// The main loop: inputs, timers and outputs.
 impl Engine {
     /// An engine for the life `own`, without other members or records.
     pub fn new(
@@ -181,88 +159,388 @@ impl Engine {
         keyring: Arc<dyn Keyring + Send + Sync>,
         mut rng: StdRng,
     ) -> Self {
-        let membership_rng = StdRng::from_rng(&mut rng);
-        let evidence = evidence::EvidenceLog::new(config.evidence);
-        Self {
-            membership: Membership::new(own, unix_ms, membership_rng),
-            store: Store::new(config.cluster.clone()),
-            revocations: Segments::new(config.cluster.clone()),
-            policy: policy::Replica::default(),
-            bans: Bans::default(),
-            forgotten: BTreeMap::new(),
-            spread: revoke::Spread::default(),
-            interval: AdaptiveInterval::new(config.interval),
-            config,
+        let membership = Membership::new(own, unix_ms, StdRng::from_rng(&mut rng));
+        let cx = Context {
+            cluster: config.cluster.clone(),
             keyring,
             rng,
-            own: OwnRecords::default(),
-            sequence: 0,
-            own_state: None,
-            own_heard: None,
-            unpushed: BTreeMap::new(),
-            push_at: None,
-            pushes: Throttle::new(PUSH_INTERVAL),
-            wanted: wanted::Wanted::default(),
-            exchange_at: Moment::default(),
-            exchanges: 0,
-            seeds_at: Moment::default(),
-            missing_at: Moment::default(),
-            missing_asked: 0,
-            missing_pause: MISSING_PAUSE,
-            snapshots: BTreeMap::new(),
-            neighbours: Neighbours::default(),
-            roll: None,
-            listed: BTreeMap::new(),
-            agreement: agreement::Agreement::default(),
-            unmet: BTreeMap::new(),
-            gone: gone::Gone::default(),
-            view: Snapshots::default(),
-            outdated: false,
-            dirty: BTreeSet::new(),
-            hidden: BTreeMap::new(),
-            hidden_until: None,
-            lacking: BTreeSet::new(),
-            shown: None,
-            purge_at: Moment::default(),
-            evidence,
-            conflicts: VecDeque::new(),
-            slowed_until: Moment::default(),
-            resumes_at: Moment::default(),
-            told_epoch: None,
-            believes_at: Moment::default(),
+            membership,
+            store: Store::new(config.cluster.clone()),
+            evictions: ban::Evictions::default(),
             patience: patience::Patience::default(),
-            pace: pace::Pace::of_owners(),
-            answers: pace::Pace::of_answers(),
+            responses: pace::Pace::of_answers(),
+            output: output::Output::default(),
+        };
+        Self {
+            cx,
+            own: OwnState::default(),
+            defence: Defence::default(),
+            discovery: Discovery::default(),
+            neighbours: Neighbours::default(),
+            dissemination: Dissemination::new(),
+            anti_entropy: AntiEntropy::default(),
+            interval: AdaptiveInterval::new(config.interval),
+            missing: Missing::new(),
+            roster: Roster::new(config.keep),
+            gone: Gone::default(),
+            evidence: EvidenceLog::new(config.evidence),
+            revocations: Revocations::new(config.cluster),
+            policy: policy::Replica::default(),
             renewals: 0,
-            effects: VecDeque::new(),
-            events: VecDeque::new(),
+            purge_at: Moment::default(),
         }
     }
 
-    /// The present life of this node.
-    pub fn own(&self) -> &Identity {
-        self.membership.own()
+    /// Handles a new gossip stream with `peer`: announces this node and compares records.
+    pub fn connected(&mut self, now: Moment, peer: &Peer) {
+        let cx = &mut self.cx;
+        let node = &peer.identity.node;
+        if cx.membership.has_left() || cx.is_banned(node) {
+            return;
+        }
+        self.policy.introduce(cx, peer, self.roster.view());
+        self.anti_entropy.connected(node);
+        self.defence.told(peer.known_epoch);
+        let known = cx.membership.get(node).is_some_and(|(life, _)| *life == peer.identity);
+        if !known || !cx.membership.is_active(node) {
+            cx.membership.announce(now, peer.identity.clone());
+            AntiEntropy::open(cx, &peer.identity);
+            self.revocations.compare(cx, node);
+            self.neighbours.welcome(now, node);
+            self.roster.mark(node.clone());
+        }
     }
 
+    /// Handles a refused connection: no process listens at the node's address.
+    pub fn refused(&mut self, now: Moment, node: &NodeId) {
+        self.cx.membership.refused(now, node);
+    }
+
+    /// Processes a message from `peer`, the node named in the connection's certificate.
+    pub fn receive(
+        &mut self,
+        now: Moment,
+        unix_ms: u64,
+        peer: &NodeId,
+        message: Kind,
+    ) -> Result<(), FrameError> {
+        let cx = &mut self.cx;
+        self.interval.count(Some(&message));
+        if cx.membership.has_left() {
+            return Ok(());
+        }
+        if cx.is_banned(peer) {
+            return Err(FrameError::Evicted(peer.clone()));
+        }
+        let proven = |node: &NodeId| cx.store.get(node).is_some();
+        match message {
+            Kind::Membership(packet) => cx.membership.receive(now, unix_ms, peer, &packet, proven)?,
+            Kind::MemberList(part) => cx.membership.take_list(now, unix_ms, peer, &part, proven)?,
+            Kind::Accusation(accusation) => accusation::receive(cx, now, peer, &accusation)?,
+            Kind::States(states) => self.receive_states(now, unix_ms, peer, states)?,
+            Kind::Digest(digest) => self.anti_entropy.receive(cx, now, peer, &digest, &mut self.gone),
+            Kind::StatesRequest(request) => {
+                let owners = request.owners.iter().filter_map(|owner| owner.parse().ok()).collect();
+                self.anti_entropy.respond(cx, now, peer, owners, &mut self.gone);
+            }
+            Kind::Revocations(segments) => {
+                // A peer that is told what we hold sends what we lack. After a refusal, this would repeat without end.
+                if self.receive_revocations(now, unix_ms, peer, segments)? {
+                    self.revocations.send_positions(&mut self.cx, peer, false);
+                }
+            }
+            Kind::RevocationPositions(theirs) => {
+                self.revocations.receive_positions(cx, now, unix_ms, peer, &theirs)
+            }
+            Kind::Policy(offer) => self.policy.receive(cx, now, unix_ms, peer, offer, &self.neighbours),
+            Kind::Hello(_) => return Err(FrameError::Unexpected("hello")),
+            // The caller handles these, since it has the roots.
+            Kind::TrustBundle(_) => return Err(FrameError::Unexpected("trust bundle")),
+        }
+        Ok(())
+    }
+
+    fn receive_states(
+        &mut self,
+        now: Moment,
+        unix_ms: u64,
+        peer: &NodeId,
+        states: OwnerStates,
+    ) -> Result<(), FrameError> {
+        let received = self.dissemination.receive(&mut self.cx, now, unix_ms, peer, states);
+        for owner in received.owners {
+            if owner == *self.cx.node() {
+                self.defence.heard(&self.cx);
+            }
+            self.missing.arrived(now, &owner);
+            self.roster.arrived(&self.cx, now, owner);
+        }
+        self.defence.told(received.own_epoch);
+        received.error.map_or(Ok(()), Err)
+    }
+
+    fn receive_revocations(
+        &mut self,
+        now: Moment,
+        unix_ms: u64,
+        peer: &NodeId,
+        segments: RevocationSegments,
+    ) -> Result<bool, FrameError> {
+        let accepted = self.revocations.receive(&mut self.cx, now, unix_ms, peer, segments);
+        if self.cx.decide_bans() {
+            // What others have sent about the readmitted nodes in the meantime was refused here, and is not sent again.
+            self.anti_entropy.compare_soon(&self.cx, now);
+        }
+        accepted
+    }
+
+    /// Counts a received frame that never reaches [`Self::receive`] towards the load, such as a hello, a trust bundle or a
+    /// kind that only newer releases know.
+    pub fn received_elsewhere(&mut self) {
+        self.interval.count(None);
+    }
+
+    /// The time when [`Self::tick`] must be called next.
+    pub fn next_deadline(&self) -> Moment {
+        let deadlines = [
+            self.cx.membership.next_deadline(),
+            (!self.cx.membership.has_left()).then(|| self.interval.next_deadline()),
+            self.revocations.next_deadline(),
+            self.dissemination.next_deadline(),
+            self.policy.next_deadline(),
+            Some(self.anti_entropy.next_deadline()),
+            Some(self.discovery.next_deadline()),
+            self.missing.next_deadline(),
+            self.roster.next_deadline(),
+        ];
+        deadlines.into_iter().flatten().min().unwrap_or_default()
+    }
+
+    /// Processes everything that is due at `now`.
+    pub fn tick(&mut self, now: Moment) {
+        let cx = &mut self.cx;
+        cx.membership.tick(now);
+        self.interval.tick(now);
+        self.revocations.tick(cx, now, &self.neighbours);
+        self.dissemination.tick(cx, now, &self.neighbours);
+        self.policy.tick(cx, now);
+        if self.anti_entropy.next_deadline() <= now {
+            self.anti_entropy.reschedule(now + self.interval.current());
+            let waited = self.roster.awaits_life_for(now);
+            if let Some(peer) = self.anti_entropy.exchange(cx, now, &self.neighbours, waited) {
+                // Also without any: whoever has missed the first revocation would never ask.
+                self.revocations.send_positions(cx, &peer, true);
+                self.policy.offer(cx, &peer);
+            }
+        }
+        self.discovery.tick(cx, now);
+        self.missing.tick(cx, now, &self.neighbours);
+        self.roster.tick(now);
+    }
+
+    /// Updates the view from membership and records. Call it after every input.
+    pub fn settle(&mut self, now: Moment, unix_ms: u64) {
+        if self.defence.raise_epoch(&mut self.cx, now, unix_ms, &self.own) {
+            self.begin_epoch(now, unix_ms);
+        }
+        let cx = &mut self.cx;
+        self.revocations.clock().advance(now, unix_ms / 1000);
+        while let Some((to, packet)) = cx.membership.next_packet() {
+            cx.send(&to, Kind::Membership(packet));
+        }
+        accusation::send(cx);
+        if cx.membership.renewals() > self.renewals {
+            self.renewals = cx.membership.renewals();
+            cx.output.note(Event::Renewed);
+        }
+        self.evidence.add_findings(cx, now, unix_ms, self.roster.view());
+        self.update_members(now, unix_ms);
+        self.purge(now);
+    }
+
+    /// Tells each part of the members that have changed.
+    fn update_members(&mut self, now: Moment, unix_ms: u64) {
+        let cx = &mut self.cx;
+        let changed = self.roster.take_dirty(cx, now);
+        if changed.is_empty() && !self.neighbours.rotates(now) {
+            return;
+        }
+        let members_before = self.neighbours.count();
+        let missing_before = self.missing.count();
+        for node in changed {
+            if cx.is_banned(&node) {
+                cx.membership.expel(now, &node);
+            }
+            self.neighbours.update(cx, &node);
+            self.missing.update(cx, &node);
+            let Some((from, to)) = self.roster.update(cx, now, unix_ms, &node) else { continue };
+            match to {
+                MemberState::Down | MemberState::Left => self.gone.add(now, node.clone(), from.is_some()),
+                MemberState::Alive | MemberState::Suspect | MemberState::Unspecified => {
+                    self.gone.remove(&node)
+                }
+            }
+            self.evidence.add_change(cx, unix_ms, &node, from, to);
+            cx.output.note(Event::Member { node, from, to });
+        }
+        self.neighbours.refill(cx, now, self.missing.count());
+        if self.neighbours.count() > members_before {
+            self.anti_entropy.compare_soon(cx, now);
+        }
+        if missing_before == 0 && self.missing.count() > 0 {
+            // They are most likely on their way.
+            self.missing.wait(now);
+        }
+    }
+
+    fn purge(&mut self, now: Moment) {
+        if now < self.purge_at {
+            return;
+        }
+        self.purge_at = now + PURGE_PAUSE;
+        self.cx.patience.tidy(now);
+        self.cx.responses.tidy(now);
+        self.cx.membership.forget_strangers(now);
+        self.dissemination.tidy(now);
+        self.anti_entropy.tidy(now);
+        for node in self.gone.take_due(now) {
+            self.forget(node);
+        }
+    }
+
+    /// Forgets everything that `node` has published.
+    fn forget(&mut self, node: NodeId) {
+        self.cx.store.purge(&node, self.cx.keyring.as_ref());
+        self.cx.membership.forget_rtt(&node);
+        self.roster.remove(node);
+    }
+
+    /// Takes the next effect to carry out.
+    pub fn next_effect(&mut self) -> Option<Effect> {
+        self.cx.output.next_effect()
+    }
+
+    /// Takes the next event to log.
+    pub fn next_event(&mut self) -> Option<Event> {
+        self.cx.output.next_event()
+    }
+}
+
+/// This node: its life and its records.
+impl Engine {
+    /// The present life of this node.
+    pub fn own(&self) -> &Identity {
+        self.cx.membership.own()
+    }
+
+    /// Publishes this node's records as a new state that replaces the previous one. Once a node is leaving, it stays so
+    /// whatever changes in the meantime. The same records make no new state, which every member would have to verify.
+    pub fn publish(&mut self, now: Moment, unix_ms: u64, records: OwnRecords) -> Result<(), Refusal> {
+        if self.own.publish(&mut self.cx, now, unix_ms, records)? {
+            self.roster.mark(self.cx.node().clone());
+            self.dissemination.published(&self.cx, now);
+        }
+        Ok(())
+    }
+
+    /// Makes a higher epoch known.
+    fn begin_epoch(&mut self, now: Moment, unix_ms: u64) {
+        self.own.restart_sequence();
+        if let Err(refusal) = self.publish(now, unix_ms, self.own.records().clone()) {
+            self.cx.output.note(Event::Refused { from: self.cx.node().clone(), refusal, again: false });
+        }
+        if self.cx.membership.active_count() == 0 {
+            // The earlier announcement was for a previous life, which nobody accepts.
+            self.discovery.reschedule(now);
+        }
+    }
+
+    /// Continues at another address, as a new life. Connections made from the old one are the caller's to replace.
+    #[doc(hidden)]
+    pub fn move_to(&mut self, now: Moment, address: SocketAddr) {
+        let own = Life { address, generation: self.own().generation + 1, ..Life::clone(self.own()) };
+        self.cx.membership.supersede(now, own.into());
+        self.discovery.reschedule(now);
+        for neighbour in self.neighbours.chosen(&self.cx) {
+            self.cx.membership.announce(now, neighbour);
+        }
+    }
+
+    /// The address of the process with this node's id for whose sake this one keeps quiet. The caller watches it, and calls
+    /// [`Self::rival_stopped`].
+    #[doc(hidden)]
+    pub fn rival(&self, now: Moment) -> Option<SocketAddr> {
+        self.defence.rival(&self.cx, now, &self.own)
+    }
+
+    /// Takes this node's id back at once, because [`Self::rival`] accepts no connections. That happens at most once a
+    /// minute, since two live processes may just be unable to reach each other.
+    #[doc(hidden)]
+    pub fn rival_stopped(&mut self, now: Moment) {
+        if self.rival(now).is_some() {
+            self.defence.resume(&mut self.cx, now);
+        }
+    }
+
+    /// Announces that this node is shutting down: it is shown as left and receives no new calls.
+    pub fn announce_leaving(&mut self, now: Moment, unix_ms: u64) -> Result<(), Refusal> {
+        let mut records = self.own.records().clone();
+        records.node.leaving = true;
+        self.publish(now, unix_ms, records)
+    }
+
+    /// Ends this node's membership. Call it last, because nothing is answered afterwards.
+    pub fn leave(&mut self, now: Moment) {
+        self.dissemination.flush(&mut self.cx, now, &self.neighbours);
+        self.cx.membership.leave(now);
+        self.anti_entropy.reschedule(now + NEVER);
+        self.discovery.reschedule(now + NEVER);
+        self.missing.clear();
+    }
+}
+
+/// The members, and how well this node keeps up with them.
+impl Engine {
     /// All members, including this node, as of the last [`Self::settle`].
     pub fn members(&self) -> &BTreeMap<NodeId, Arc<MemberView>> {
-        &self.view.current().members
+        &self.roster.view().members
     }
 
     /// Whether the view has changed since the last call of [`Self::view`].
     pub fn view_changed(&self) -> bool {
-        self.outdated
+        self.roster.has_changed()
     }
 
     /// The present view as a shared snapshot, which is replaced at each change.
     pub fn view(&mut self) -> &Arc<View> {
-        self.outdated = false;
-        self.view.current()
+        self.roster.take_view()
+    }
+
+    /// Whether the view has another live member, and all members that this node has heard of.
+    pub fn knows_members(&self) -> bool {
+        self.missing.count() == 0 && self.roster.is_complete(&self.cx)
+    }
+
+    /// The highest known epoch of `node`, to be mentioned in the hello to it.
+    pub fn known_epoch(&self, node: &NodeId) -> Option<Epoch> {
+        let record = self.cx.store.version(node).map(|(epoch, _)| epoch);
+        let life = self.cx.membership.get(node).map(|(life, _)| life.epoch);
+        record.max(life)
+    }
+
+    /// The evidence about `node`, oldest first: at most [`EVIDENCE_PER_MEMBER`] pieces.
+    pub fn evidence(&self, node: &NodeId) -> Vec<Arc<Evidence>> {
+        self.evidence.about(node)
+    }
+
+    /// The evidence about all members, oldest first: at most [`EVIDENCE_LIMIT`] pieces.
+    pub fn timeline(&self) -> Vec<Arc<Evidence>> {
+        self.evidence.all()
     }
 
     /// A hash of all records, equal at nodes that hold the same ones.
     pub fn records_hash(&mut self) -> [u8; 16] {
-        self.store.hash(self.keyring.as_ref())
+        self.cx.store.hash(self.cx.keyring.as_ref())
     }
 
     /// The present interval between digest exchanges.
@@ -277,183 +555,174 @@ impl Engine {
 
     /// How long this node's records have differed from those of every node that compared.
     pub fn differs_for(&self, now: Moment) -> Duration {
-        self.agreement.differs_for(now)
+        self.anti_entropy.differs_for(now)
     }
 
     /// How often this node woke too late to judge others, because it or its machine is busy.
     pub fn times_late(&self) -> u64 {
-        self.membership.times_late()
+        self.cx.membership.times_late()
     }
 
     /// How well this node itself keeps up, from 0 (healthy) to 8: [`Membership::local_health`].
     pub fn local_health(&self) -> u8 {
-        self.membership.local_health()
+        self.cx.membership.local_health()
+    }
+}
+
+/// The policy.
+impl Engine {
+    /// What this node holds of the policy.
+    #[doc(hidden)]
+    pub fn policy(&self) -> &HeldPolicy {
+        self.policy.held()
     }
 
-    /// Counts a received frame that never reaches [`Self::receive`] towards the load, such as a hello, a trust bundle or a
-    /// kind that only newer releases know.
-    pub fn received_elsewhere(&mut self) {
-        self.interval.count(None);
+    /// Takes a version that needs no verification, because this node has signed or stored it, and spreads it if it is newer.
+    #[doc(hidden)]
+    pub fn adopt_policy(&mut self, new: Arc<Revision>) {
+        self.policy.adopt(&mut self.cx, new, &self.neighbours);
+    }
+}
+
+/// Evictions.
+impl Engine {
+    /// Whether a coordinator has evicted the node.
+    pub fn is_banned(&self, node: &NodeId) -> bool {
+        self.cx.is_banned(node)
     }
 
-    /// The highest known epoch of `node`, to be mentioned in the hello to it.
-    pub fn known_epoch(&self, node: &NodeId) -> Option<Epoch> {
-        let record = self.store.version(node).map(|(epoch, _)| epoch);
-        let life = self.membership.get(node).map(|(life, _)| life.epoch);
-        record.max(life)
+    /// All evicted nodes.
+    pub fn banned(&self) -> &BTreeSet<NodeId> {
+        self.bans().banned()
     }
 
-    /// The time when [`Self::tick`] must be called next.
-    pub fn next_deadline(&self) -> Moment {
-        let (missing, spread) = (self.missing_deadline(), self.spread.next_deadline());
-        [self.membership.next_deadline(), self.push_at, missing, spread, self.hidden_until]
-            .into_iter()
-            .chain([self.wanted.next_deadline(), self.policy.wanted.next_deadline()])
-            .flatten()
-            .chain([self.exchange_at, self.seeds_at])
-            .chain((!self.membership.has_left()).then(|| self.interval.next_deadline()))
-            .min()
-            .unwrap_or_default()
+    /// All statements by coordinators about evictions and reassigned ids.
+    pub fn bans(&self) -> &Bans {
+        self.cx.evictions.bans()
     }
 
-    /// Handles a new gossip stream with `peer`: announces this node and compares records.
-    pub fn connected(&mut self, now: Moment, peer: &Peer) {
-        if self.membership.has_left() || self.is_banned(&peer.identity.node) {
-            return;
+    /// The counter for an eviction or readmission that overrules all earlier ones.
+    pub fn next_ban_counter(&self, node: &NodeId) -> u64 {
+        self.bans().next_counter(node)
+    }
+
+    /// Verifies again what another node publishes, and forgets it if the keyring no longer trusts it because the node's id
+    /// was reassigned.
+    pub fn verify_again(&mut self, node: &NodeId) {
+        if node != self.cx.node() && !self.cx.store.verifies(node, self.cx.keyring.as_ref()) {
+            self.forget(node.clone());
         }
-        self.introduce_policy(peer);
-        // What was sent over an earlier stream may be lost.
-        self.snapshots.remove(&peer.identity.node);
-        self.told_epoch = self.told_epoch.max(peer.known_epoch);
-        let node = &peer.identity.node;
-        let known = self.membership.get(node).is_some_and(|(life, _)| *life == peer.identity);
-        if !known || !self.membership.is_active(node) {
-            self.membership.announce(now, peer.identity.clone());
-            let digest = Kind::Digest(self.store.opening(self.keyring.as_ref()));
-            self.send(peer.identity.node.clone(), peer.identity.address, digest);
-            self.send_list(&peer.identity);
-            self.compare_revocations(&peer.identity.node);
-            self.welcome(now, node);
-        }
+    }
+}
+
+/// Revocations.
+impl Engine {
+    /// Signs `entries` in this coordinator's name and stores them. They spread once [`Self::push_revocations`] reports that
+    /// they are on disk. `chain` is the certificate chain of the keyring's key.
+    pub fn revoke(
+        &mut self,
+        unix_ms: u64,
+        entries: Vec<Revocation>,
+        chain: &[Bytes],
+    ) -> Result<Vec<Arc<RevocationSegment>>, SegmentRefusal> {
+        self.revocations.sign(&mut self.cx, unix_ms, entries, chain)
     }
 
-    /// Handles a refused connection: no process listens at the node's address.
-    pub fn refused(&mut self, now: Moment, node: &NodeId) {
-        self.membership.refused(now, node);
+    /// Sends segments made by [`Self::revoke`] to others, except those that were signed again under other numbers in the
+    /// meantime.
+    pub fn push_revocations(&mut self, now: Moment, segments: Vec<Arc<RevocationSegment>>) {
+        self.revocations.release(&self.cx, now, segments);
     }
 
-    /// Processes a message from `peer`, the node named in the connection's certificate.
-    pub fn receive(
+    /// Merges segments that must be in force when this returns; used for evictions, which wait for it. Returns whether all
+    /// of them are.
+    ///
+    /// # Errors
+    ///
+    /// If this peer's segments were refused so often that they are ignored for now.
+    pub fn enforce(
         &mut self,
         now: Moment,
         unix_ms: u64,
         peer: &NodeId,
-        message: Kind,
-    ) -> Result<(), FrameError> {
-        self.interval.count(Some(&message));
-        if self.membership.has_left() {
-            return Ok(());
+        segments: RevocationSegments,
+    ) -> Result<bool, FrameError> {
+        // Without a frame, the caller names this node itself.
+        if peer != self.cx.node() {
+            self.received_elsewhere();
         }
-        if self.is_banned(peer) {
-            return Err(FrameError::Evicted(peer.clone()));
-        }
-        let proven = |node: &NodeId| self.store.get(node).is_some();
-        match message {
-            Kind::Membership(packet) => self.membership.receive(now, unix_ms, peer, &packet, proven)?,
-            Kind::MemberList(part) => self.membership.take_list(now, unix_ms, peer, &part, proven)?,
-            Kind::Accusation(accusation) => self.receive_accusation(now, peer, &accusation)?,
-            Kind::States(states) => self.receive_states(now, unix_ms, peer, states)?,
-            Kind::Digest(digest) => {
-                let mut found = self.store.compare(&digest, self.keyring.as_ref());
-                for owner in std::mem::take(&mut found.purged_there) {
-                    self.gone.forgotten_by(peer, &owner);
-                }
-                // A digest without ranges only concerns members.
-                if !digest.ranges.is_empty() {
-                    self.agreement.compared(now, self.agrees(&found));
-                }
-                self.compare_members(now, peer, &digest);
-                self.answer(now, peer, found.newer_here);
-                self.request(peer, &Vec::from_iter(found.newer_there));
-                self.send_ranges(peer, found.ranges);
-            }
-            Kind::StatesRequest(request) => {
-                let owners: BTreeSet<NodeId> =
-                    request.owners.iter().filter_map(|owner| owner.parse().ok()).collect();
-                self.answer(now, peer, owners);
-            }
-            Kind::Revocations(segments) => self.receive_revocations(now, unix_ms, peer, segments)?,
-            Kind::RevocationPositions(positions) => self.receive_positions(now, unix_ms, peer, &positions),
-            Kind::Policy(offer) => self.receive_policy(now, unix_ms, peer, offer),
-            Kind::Hello(_) => return Err(FrameError::Unexpected("hello")),
-            // The caller handles these, since it has the roots.
-            Kind::TrustBundle(_) => return Err(FrameError::Unexpected("trust bundle")),
-        }
-        Ok(())
+        self.receive_revocations(now, unix_ms, peer, segments)
     }
 
-    /// Processes everything that is due at `now`.
-    pub fn tick(&mut self, now: Moment) {
-        self.membership.tick(now);
-        self.interval.tick(now);
-        self.spread_revocations(now);
-        if self.push_at.is_some_and(|at| at <= now) {
-            self.push(now);
-        }
-        for (peer, owners) in self.wanted.take_due(now) {
-            self.request(&peer, &owners);
-        }
-        for peer in self.policy.wanted.take_due(now).keys() {
-            self.send_stamp(peer);
-        }
-        if self.exchange_at <= now {
-            self.exchange_at = now + self.interval.current();
-            self.exchange(now);
-        }
-        if self.seeds_at <= now {
-            self.look_for_others(now);
-        }
-        if self.missing_deadline().is_some_and(|at| at <= now) {
-            self.missing_pause = (2 * self.missing_pause).min(MISSING_PAUSE_MAX);
-            self.missing_at = now + self.missing_pause;
-            self.membership.warm_up(now);
-            self.ask_for_missing();
-        }
-        if self.hidden_until.is_some_and(|until| until <= now) {
-            let shown = self.hidden.extract_if(.., |_, until| *until <= now);
-            self.dirty.extend(shown.map(|(node, _)| node));
-            self.hidden_until = self.hidden.values().min().copied();
-        }
+    /// What this coordinator must also revoke before a root is dropped: the revocations of coordinators that are gone or
+    /// `left_behind`, which nodes that join later could not verify.
+    pub fn orphaned_revocations(&mut self, left_behind: &BTreeSet<NodeId>) -> Vec<Revocation> {
+        self.revocations.orphaned(&mut self.cx, left_behind)
     }
 
-    fn look_for_others(&mut self, now: Moment) {
-        let lonely = self.membership.active_count() == 0;
-        self.seeds_at = now + if lonely { LONELY_PAUSE } else { SEED_PAUSE };
-        self.act(Effect::DialSeeds);
-        if lonely {
-            // foca is silent while it knows no living member. Lost members may be back.
-            let lost: Vec<Identity> =
-                self.membership.lives().map(|(life, _)| life.clone()).sample(&mut self.rng, 3);
-            for life in lost {
-                self.membership.announce(now, life);
-            }
-        }
+    /// Drops expired revocations. At a coordinator, also folds its small segments, and signs again what others would refuse
+    /// because it was signed with another certificate or while the clock was ahead. Call it about every half minute, and
+    /// save all segments to disk if it returns true.
+    pub fn tidy_revocations(&mut self, now: Moment, unix_ms: u64, chain: Option<&[Bytes]>) -> bool {
+        self.revocations.tidy(&mut self.cx, now, unix_ms, chain)
     }
 
-    /// Updates the view from membership and records. Call it after every input.
-    pub fn settle(&mut self, now: Moment, unix_ms: u64) {
-        self.defend_own_id(now, unix_ms);
-        self.date_revocations(now, unix_ms);
-        while let Some((to, packet)) = self.membership.next_packet() {
-            self.send(to.node.clone(), to.address, Kind::Membership(packet));
-        }
-        self.send_accusations();
-        if self.membership.renewals() > self.renewals {
-            self.renewals = self.membership.renewals();
-            self.note(Event::Renewed);
-        }
-        self.keep_findings(now, unix_ms);
-        self.update_members(now, unix_ms);
-        self.purge(now);
+    /// All segments, to be saved on disk.
+    pub fn revocation_segments(&self) -> Vec<Arc<RevocationSegment>> {
+        self.revocations.segments().iter().cloned().collect()
+    }
+
+    /// The number of stored revocations.
+    pub fn revocation_count(&self) -> usize {
+        self.revocations.segments().entries()
+    }
+
+    /// What this node has seen of every log, to be saved on disk.
+    pub fn revocation_positions(&self) -> RevocationPositions {
+        self.revocations.positions(false)
+    }
+
+    /// Whether a peer that lacks nothing has sent everything that it holds since this node started, and all of it was
+    /// accepted.
+    pub fn has_compared_revocations(&self) -> bool {
+        self.revocations.has_compared()
+    }
+
+    /// Restores what [`Self::revocation_positions`] returned. Call it before loading the segments.
+    pub fn load_revocation_positions(&mut self, positions: &RevocationPositions) {
+        self.revocations.load_positions(positions);
+    }
+
+    /// Restores segments that this node had verified and saved. Returns what they revoke, and why some were skipped.
+    pub fn load_revocations(
+        &mut self,
+        segments: Vec<RevocationSegment>,
+    ) -> (Vec<Revocation>, Vec<SegmentRefusal>) {
+        self.revocations.load(&mut self.cx, segments)
+    }
+
+    /// Notes that revocations were lost from the disk. Until a peer that lacks nothing has sent everything, this node keeps
+    /// asking, and proves nothing to others that have also lost some.
+    pub fn miss_revocations(&mut self) {
+        self.revocations.mark_lost();
+    }
+
+    /// The time that has verifiably passed: the wall clock's `unix_s`, unless it has jumped ahead since the first call.
+    /// Revocations that expired by a clock that is corrected later would be lost for good: here, and everywhere once a
+    /// coordinator has folded and signed its log. If the jump itself was a correction, revocations are merely kept longer,
+    /// until the next start.
+    pub fn lived_until(&mut self, now: Moment, unix_s: u64) -> u64 {
+        self.revocations.clock().lived_until(now, unix_s)
+    }
+
+    /// Counts time from the newest signature that is held, until [`Self::confirm_clock`]: the wall clock may have been ahead from
+    /// the start. Call it once the stored revocations are restored; only the first call counts.
+    pub fn doubt_clock(&mut self, now: Moment, unix_s: u64) {
+        self.revocations.doubt_clock(now, unix_s);
+    }
+
+    /// Another host's clock agrees with `unix_s`.
+    pub fn confirm_clock(&mut self, now: Moment, unix_s: u64) {
+        self.revocations.clock().confirm(now, unix_s);
     }
 }

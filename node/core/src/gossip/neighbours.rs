@@ -10,7 +10,7 @@
 //! While many nodes join, most of the sample is soon replaced, and each neighbour costs a handshake. So a node then takes only a
 //! few, and makes up for the pushes that it misses by comparing often.
 
-use super::Engine;
+use super::context::Context;
 use crate::{Moment, NodeId, membership::Identity};
 use rand::{RngExt as _, seq::IteratorRandom as _};
 use std::{
@@ -87,91 +87,83 @@ impl Neighbours {
             }
         }
     }
-}
 
-impl Engine {
-    /// The present lives of the members that receive news.
-    pub(super) fn neighbours(&self) -> Vec<Identity> {
-        if self.membership.has_left() {
+    /// The present lives of the neighbours.
+    pub(super) fn chosen(&self, cx: &Context) -> Vec<Identity> {
+        if cx.membership.has_left() {
             return Vec::new();
         }
-        let chosen = self.neighbours.chosen.iter();
-        chosen.filter_map(|node| self.membership.get(node).map(|(life, _)| life.clone())).collect()
+        lives(cx, self.chosen.iter())
     }
 
-    /// The guests, which receive news in addition to the neighbours.
-    pub(super) fn guests(&self) -> Vec<Identity> {
-        let Neighbours { chosen, guests, .. } = &self.neighbours;
-        let guests = guests.iter().filter(|(node, _)| !chosen.contains(node));
-        guests.filter_map(|(node, _)| self.membership.get(node).map(|(life, _)| life.clone())).collect()
+    /// The present lives of the guests that are no neighbours.
+    pub(super) fn guests(&self, cx: &Context) -> Vec<Identity> {
+        lives(cx, self.guests.iter().map(|(node, _)| node).filter(|node| !self.chosen.contains(node)))
+    }
+
+    /// Those who receive news: the neighbours and the guests.
+    pub(super) fn audience(&self, cx: &Context) -> Vec<Identity> {
+        [self.chosen(cx), self.guests(cx)].concat()
     }
 
     /// Makes `node`, which has just connected, a guest.
     pub(super) fn welcome(&mut self, now: Moment, node: &NodeId) {
-        let guests = &mut self.neighbours.guests;
-        guests.retain(|(guest, _)| guest != node);
-        guests.push_back((node.clone(), now + GUEST_TIME));
-        if guests.len() > GUESTS {
-            guests.pop_front();
+        self.guests.retain(|(guest, _)| guest != node);
+        self.guests.push_back((node.clone(), now + GUEST_TIME));
+        if self.guests.len() > GUESTS {
+            self.guests.pop_front();
         }
-        self.dirty.insert(node.clone());
     }
 
     /// Updates the sample after a member has appeared, disappeared or changed.
-    pub(super) fn look_at_neighbour(&mut self, node: &NodeId) {
-        let takes_part = self.membership.is_active(node) && !self.is_banned(node);
-        match (takes_part, self.neighbours.met.contains(node)) {
+    pub(super) fn update(&mut self, cx: &mut Context, node: &NodeId) {
+        match (cx.takes_part(node), self.met.contains(node)) {
             (true, false) => {
-                self.neighbours.met.insert(node.clone());
-                self.consider(node);
+                self.met.insert(node.clone());
+                if self.drawn.len() < fan_out(self.met.len()) {
+                    self.drawn.push(node.clone());
+                } else if let Some(place) = self.drawn.get_mut(cx.rng.random_range(0..self.met.len())) {
+                    *place = node.clone();
+                }
             }
             (false, true) => {
-                self.neighbours.met.remove(node);
-                self.neighbours.chosen.retain(|chosen| chosen != node);
-                self.neighbours.drawn.retain(|drawn| drawn != node);
+                self.met.remove(node);
+                self.chosen.retain(|chosen| chosen != node);
+                self.drawn.retain(|drawn| drawn != node);
             }
             (true, true) | (false, false) => {}
         }
     }
 
-    fn consider(&mut self, node: &NodeId) {
-        let (met, wanted) = (self.neighbours.met.len(), fan_out(self.neighbours.met.len()));
-        let drawn = &mut self.neighbours.drawn;
-        if drawn.len() < wanted {
-            drawn.push(node.clone());
-        } else if let Some(place) = drawn.get_mut(self.rng.random_range(0..met)) {
-            *place = node.clone();
-        }
-    }
-
     /// Whether the active view changes now although no member has.
     pub(super) fn rotates(&self, now: Moment) -> bool {
-        let Neighbours { chosen, drawn, redraw_at, rotate_at, guests, .. } = &self.neighbours;
-        let guest_leaves = guests.front().is_some_and(|(_, until)| now >= *until);
-        guest_leaves || now >= *rotate_at || (now >= *redraw_at && chosen != drawn)
+        let guest_leaves = self.guests.front().is_some_and(|(_, until)| now >= *until);
+        guest_leaves || now >= self.rotate_at || (now >= self.redraw_at && self.chosen != self.drawn)
     }
 
-    /// Fills missing places, and regularly replaces a neighbour.
-    pub(super) fn keep_neighbours(&mut self, now: Moment) {
-        let wanted = fan_out(self.neighbours.met.len());
-        if now >= self.neighbours.rotate_at {
-            self.neighbours.rotate_at = now + ROTATE_PAUSE;
-            if self.neighbours.drawn.len() >= wanted {
-                let gone = self.rng.random_range(0..self.neighbours.drawn.len());
-                self.neighbours.drawn.swap_remove(gone);
+    /// Fills missing places, regularly replaces a neighbour, and tells failure detection whom to probe. `expected` is as for
+    /// [`Self::choose`].
+    pub(super) fn refill(&mut self, cx: &mut Context, now: Moment, expected: usize) {
+        let wanted = fan_out(self.met.len());
+        if now >= self.rotate_at {
+            self.rotate_at = now + ROTATE_PAUSE;
+            if self.drawn.len() >= wanted {
+                self.drawn.swap_remove(cx.rng.random_range(0..self.drawn.len()));
             }
         }
-        if self.neighbours.drawn.len() < wanted.min(self.neighbours.met.len()) {
-            let Neighbours { drawn, met, .. } = &mut self.neighbours;
-            let others = met.iter().filter(|node| !drawn.contains(node));
-            let more = others.cloned().sample(&mut self.rng, wanted - drawn.len());
-            drawn.extend(more);
+        if self.drawn.len() < wanted.min(self.met.len()) {
+            let others = self.met.iter().filter(|node| !self.drawn.contains(node));
+            let more = others.cloned().sample(&mut cx.rng, wanted - self.drawn.len());
+            self.drawn.extend(more);
         }
-        self.neighbours.guests.retain(|(_, until)| now < *until);
-        self.neighbours.choose(now, self.lacking.len());
-        let (neighbours, guests) = (self.neighbours(), self.guests());
-        self.membership.set_neighbours(neighbours, guests);
+        self.guests.retain(|(_, until)| now < *until);
+        self.choose(now, expected);
+        cx.membership.set_neighbours(self.chosen(cx), self.guests(cx));
     }
+}
+
+fn lives<'a>(cx: &Context, nodes: impl Iterator<Item = &'a NodeId>) -> Vec<Identity> {
+    nodes.filter_map(|node| cx.membership.get(node).map(|(life, _)| life.clone())).collect()
 }
 
 /// The number of random members to which a change is pushed, and to which each of them passes it on once. With ln(n) + c of

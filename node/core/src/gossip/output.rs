@@ -1,37 +1,25 @@
 //! The engine's output queues: effects to carry out and events to log.
 
-use super::{Effect, Engine, Event, Kind};
-use crate::{NodeId, queue::take_first};
-use std::net::SocketAddr;
+use super::{Effect, Event};
+use crate::queue::take_first;
+use std::collections::VecDeque;
 
 /// The maximum number of effects, and of events, that wait for the caller.
 pub(super) const QUEUE_LIMIT: usize = 65_536;
 
-impl Engine {
-    /// Takes the next effect to carry out.
-    pub fn next_effect(&mut self) -> Option<Effect> {
+#[derive(Debug, Default)]
+pub(super) struct Output {
+    effects: VecDeque<Effect>,
+    events: VecDeque<Event>,
+}
+
+impl Output {
+    pub(super) fn next_effect(&mut self) -> Option<Effect> {
         take_first(&mut self.effects)
     }
 
-    /// Takes the next event to log.
-    pub fn next_event(&mut self) -> Option<Event> {
+    pub(super) fn next_event(&mut self) -> Option<Event> {
         take_first(&mut self.events)
-    }
-
-    pub(super) fn address_of(&self, node: &NodeId) -> Option<SocketAddr> {
-        self.membership.get(node).map(|(life, _)| life.address)
-    }
-
-    /// Sends to a node that is connected or whose address failure detection knows. For a connected node, the
-    /// address only matters if the connection is lost.
-    pub(super) fn send_known(&mut self, to: &NodeId, message: Kind) {
-        let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
-        let address = self.address_of(to).unwrap_or(unspecified);
-        self.send(to.clone(), address, message);
-    }
-
-    pub(super) fn send(&mut self, to: NodeId, address: SocketAddr, message: Kind) {
-        self.act(Effect::Send { to, address, message });
     }
 
     pub(super) fn act(&mut self, effect: Effect) {

@@ -1,11 +1,11 @@
 //! Spreading the cluster's policy. Only stamps are pushed and compared; the document goes to whoever lacks it.
 
-use super::{Engine, Kind, Peer, wanted::Wanted};
+use super::{Peer, View, context::Context, neighbours::Neighbours, wanted::Wanted};
 use crate::{
     Moment, NodeId,
     policy::{PolicyRefusal, Revision},
 };
-use p2p_proto::v1::{PolicyOffer, PolicyStamp};
+use p2p_proto::v1::{PolicyOffer, PolicyStamp, gossip_message::Kind};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// How long a peer is not sent the same document again, and is ignored after it has sent a bad one.
@@ -41,25 +41,33 @@ pub(super) struct Replica {
     conflict_noticed_ms: Option<u64>,
     sent: BTreeMap<NodeId, Moment>,
     refused: BTreeMap<NodeId, Moment>,
-    pub(super) wanted: Wanted<(), PolicyStamp>,
+    wanted: Wanted<(), PolicyStamp>,
 }
 
-impl Engine {
-    /// What this node holds of the policy.
-    #[doc(hidden)]
-    pub fn policy(&self) -> &HeldPolicy {
-        &self.policy.held
+impl Replica {
+    pub(super) fn held(&self) -> &HeldPolicy {
+        &self.held
     }
 
-    /// Takes a version that needs no verification, because this node has signed or stored it, and spreads it if it is newer.
-    #[doc(hidden)]
-    pub fn adopt_policy(&mut self, new: Arc<Revision>) {
-        if Revision::order(&new.stamp) <= Revision::order(&self.policy_stamp()) {
+    pub(super) fn next_deadline(&self) -> Option<Moment> {
+        self.wanted.next_deadline()
+    }
+
+    /// Repeats the requests that have had no response.
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Moment) {
+        for peer in self.wanted.take_due(now).keys() {
+            self.send_stamp(cx, peer);
+        }
+    }
+
+    /// Takes a verified version, and spreads it if it is newer.
+    pub(super) fn adopt(&mut self, cx: &mut Context, new: Arc<Revision>, neighbours: &Neighbours) {
+        if Revision::order(&new.stamp) <= Revision::order(&self.stamp()) {
             return;
         }
-        let held = &mut self.policy.held;
+        let held = &mut self.held;
         if let Some(old) = held.current.take().filter(|old| old.stamp.digest != new.stamp.digest) {
-            let noticed = &mut self.policy.conflict_noticed_ms;
+            let noticed = &mut self.conflict_noticed_ms;
             // A version from before the conflict was known has merely arrived late, and cannot have resolved it.
             if noticed.is_none_or(|noticed| new.content.applied_at_ms >= noticed) || new.conflicts_with(&old)
             {
@@ -68,92 +76,97 @@ impl Engine {
             }
         }
         (held.current, held.refusal) = (Some(new), None);
-        self.policy.sent.clear();
-        for peer in self.neighbours().into_iter().chain(self.guests()) {
-            self.offer_policy(&peer.node);
+        self.sent.clear();
+        for peer in neighbours.audience(cx) {
+            self.offer(cx, &peer.node);
         }
     }
 
-    fn policy_stamp(&self) -> PolicyStamp {
-        self.policy.held.current.as_ref().map(|held| held.stamp.clone()).unwrap_or_default()
+    fn stamp(&self) -> PolicyStamp {
+        self.held.current.as_ref().map(|held| held.stamp.clone()).unwrap_or_default()
     }
 
     /// Tells `peer` which version this node holds, if any.
-    pub(super) fn offer_policy(&mut self, peer: &NodeId) {
-        if self.policy.held.current.is_some() {
-            self.send_stamp(peer);
+    pub(super) fn offer(&self, cx: &mut Context, peer: &NodeId) {
+        if self.held.current.is_some() {
+            self.send_stamp(cx, peer);
         }
     }
 
     /// A peer with a newer version responds with that.
-    pub(super) fn send_stamp(&mut self, peer: &NodeId) {
-        self.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(self.policy_stamp()), policy: None }));
+    fn send_stamp(&self, cx: &mut Context, peer: &NodeId) {
+        cx.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(self.stamp()), policy: None }));
     }
 
     /// Sends the document to a peer that has just connected and may lack it. That precedes all records, so a node that knows
     /// any member also knows the policy.
-    pub(super) fn introduce_policy(&mut self, peer: &Peer) {
-        let Some(held) = self.policy.held.current.clone() else { return };
-        let member = self
-            .members()
-            .get(&peer.identity.node)
-            .filter(|it| it.current && it.epoch == peer.identity.epoch);
+    pub(super) fn introduce(&self, cx: &mut Context, peer: &Peer, view: &View) {
+        let Some(held) = &self.held.current else { return };
+        let member =
+            view.members.get(&peer.identity.node).filter(|it| it.current && it.epoch == peer.identity.epoch);
         let theirs = member.and_then(|member| member.records.node.policy.as_ref());
         let policy = theirs.is_none().then(|| held.signed.clone());
         let offer = PolicyOffer { stamp: Some(held.stamp.clone()), policy };
-        self.send(peer.identity.node.clone(), peer.identity.address, Kind::Policy(offer));
+        cx.send(&peer.identity, Kind::Policy(offer));
     }
 
-    pub(super) fn receive_policy(&mut self, now: Moment, unix_ms: u64, peer: &NodeId, offer: PolicyOffer) {
-        let Replica { sent, refused, .. } = &mut self.policy;
-        for peers in [sent, &mut *refused] {
+    pub(super) fn receive(
+        &mut self,
+        cx: &mut Context,
+        now: Moment,
+        unix_ms: u64,
+        peer: &NodeId,
+        offer: PolicyOffer,
+        neighbours: &Neighbours,
+    ) {
+        for peers in [&mut self.sent, &mut self.refused] {
             peers.retain(|_, at| now.since(*at) < PAUSE);
         }
-        if refused.contains_key(peer) {
+        if self.refused.contains_key(peer) {
             return;
         }
-        let (ours, theirs) = (self.policy_stamp(), offer.stamp.unwrap_or_default());
+        let (ours, theirs) = (self.stamp(), offer.stamp.unwrap_or_default());
         if Revision::is_credible(theirs.version, unix_ms) {
-            self.policy.held.offered = self.policy.held.offered.max(theirs.version);
+            self.held.offered = self.held.offered.max(theirs.version);
         }
         match (Revision::order(&theirs).cmp(&Revision::order(&ours)), offer.policy) {
             (std::cmp::Ordering::Equal, _) => {}
             (std::cmp::Ordering::Less, _) => {
-                if !self.policy.sent.contains_key(peer) {
-                    self.policy.sent.insert(peer.clone(), now);
-                    let policy = self.policy.held.current.as_ref().map(|held| held.signed.clone());
-                    self.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(ours), policy }));
+                if !self.sent.contains_key(peer) {
+                    self.sent.insert(peer.clone(), now);
+                    let policy = self.held.current.as_ref().map(|held| held.signed.clone());
+                    cx.send_known(peer, Kind::Policy(PolicyOffer { stamp: Some(ours), policy }));
                 }
             }
             (std::cmp::Ordering::Greater, None) => {
-                if self.policy.wanted.offered(now, &(), peer, theirs) {
-                    self.send_stamp(peer);
+                if self.wanted.offered(now, &(), peer, theirs) {
+                    self.send_stamp(cx, peer);
                 }
             }
             (std::cmp::Ordering::Greater, Some(signed)) => {
-                let keyring = self.keyring.as_ref();
+                let keyring = cx.keyring.as_ref();
                 let verified = Revision::decode(signed, keyring).and_then(|revision| {
-                    revision.verify(&self.config.cluster, unix_ms, keyring, |node| self.is_banned(node))?;
+                    revision.verify(&cx.cluster, unix_ms, keyring, |node| cx.is_banned(node))?;
                     Ok(revision)
                 });
                 match verified {
                     Ok(revision) => {
-                        self.adopt_policy(Arc::new(revision));
-                        let held = self.policy_stamp();
+                        self.adopt(cx, Arc::new(revision), neighbours);
+                        let held = self.stamp();
                         let is_news =
                             |offered: &PolicyStamp| Revision::order(offered) > Revision::order(&held);
-                        self.policy.wanted.arrived(now, &(), is_news);
+                        self.wanted.arrived(now, &(), is_news);
                     }
                     Err(refusal) => {
-                        self.policy.refused.insert(peer.clone(), now);
-                        self.policy.held.orphaned |= matches!(refusal, PolicyRefusal::Evicted(_));
-                        self.policy.held.refusal = Some(refusal);
+                        self.refused.insert(peer.clone(), now);
+                        self.held.orphaned |= matches!(refusal, PolicyRefusal::Evicted(_));
+                        self.held.refusal = Some(refusal);
                     }
                 }
             }
         }
-        if self.policy.held.discarded.is_some() {
-            self.policy.conflict_noticed_ms.get_or_insert(unix_ms);
+        if self.held.discarded.is_some() {
+            self.conflict_noticed_ms.get_or_insert(unix_ms);
         }
     }
 }

@@ -73,7 +73,7 @@ fn a_change_reaches_all_within_a_second() {
 fn a_leaving_node_is_seen_as_left_and_stays_so() {
     let mut net = Net::joined(16, 1);
     net.with(3, |engine, now, unix_ms| {
-        let mut changed = engine.own.clone();
+        let mut changed = engine.own.records().clone();
         engine.announce_leaving(now, unix_ms).expect("good");
         // A service stops with its node, and that is published, too.
         changed.services.clear();

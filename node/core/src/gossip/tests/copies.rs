@@ -81,7 +81,7 @@ fn a_member_of_an_earlier_release_gets_whole_states() {
     let mut sent = net.with(0, |engine, now, unix_ms| {
         let states = OwnerStates { states: vec![state("n1"), state("news")], ..OwnerStates::default() };
         engine.receive(now, unix_ms, &node("source"), Kind::States(states)).unwrap();
-        engine.push(now);
+        engine.dissemination.flush(&mut engine.cx, now, &engine.neighbours);
         let sent = std::iter::from_fn(|| engine.next_effect()).filter_map(|effect| {
             let Effect::Send { to, message: Kind::States(sent), .. } = effect else { return None };
             Some((to, sent.states.len(), sent.versions.len()))

@@ -38,7 +38,7 @@ impl Keyring for Distrustful {
 fn distrust(net: &mut Net, at: usize, owners: Range<usize>) {
     let expired = net.processes[owners].iter().map(|it| it.node.clone()).collect();
     let process = &mut net.processes[at];
-    process.engine.keyring = Arc::new(Distrustful { own: TestKeyring::of(&process.node), expired });
+    process.engine.cx.keyring = Arc::new(Distrustful { own: TestKeyring::of(&process.node), expired });
 }
 
 #[test]

@@ -41,11 +41,15 @@ fn a_node_that_invents_members_troubles_nobody() {
     let newcomer = net.start(life("n9", 0, 1009));
     net.until(secs(5), "a newcomer joins as ever", Net::all_alive);
     for (index, process) in net.running() {
-        assert_eq!(process.engine.membership.active_count(), 4, "at {index}, and {newcomer} is one of them");
+        assert_eq!(
+            process.engine.cx.membership.active_count(),
+            4,
+            "at {index}, and {newcomer} is one of them"
+        );
     }
     net.run(secs(130));
     let engine = &net.processes[0].engine;
-    assert_eq!(engine.lacking.len(), 0, "no records are missing any more");
+    assert_eq!(engine.missing.count(), 0, "no records are missing any more");
     assert!(engine.members().values().all(|member| member.state == MemberState::Alive));
     assert!(!engine.members().contains_key(&node("x0-0")));
 }

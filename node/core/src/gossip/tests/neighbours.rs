@@ -18,7 +18,10 @@ fn nodes_that_start_together_dial_few_that_they_do_not_keep() {
         net.until(secs(4), "all join", Net::all_alive);
         net.run(secs(10));
         let places = fan_out(NODES.into());
-        assert!(net.running().all(|(_, it)| it.engine.neighbours().len() == places), "seed {seed}");
+        assert!(
+            net.running().all(|(_, it)| it.engine.neighbours.chosen(&it.engine.cx).len() == places),
+            "seed {seed}"
+        );
         let dialled = net.connections() / usize::from(NODES);
         assert!(dialled <= places + 1, "seed {seed}: {dialled}");
     }

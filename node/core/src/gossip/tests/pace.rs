@@ -53,7 +53,7 @@ fn a_node_that_signs_large_states_without_end_has_others_pass_on_one_a_second() 
     net.until(Duration::from_millis(200), "the changes of others spread as fast as ever", arrived);
 
     let held = |net: &Net| {
-        let newest = net.running().map(|(_, p)| p.engine.store.version(&thief));
+        let newest = net.running().map(|(_, p)| p.engine.cx.store.version(&thief));
         newest.collect::<BTreeSet<_>>() == BTreeSet::from([Some((Epoch(START_MS), sequence))])
     };
     net.until(secs(3), "the newest state reaches all", held);

@@ -5,7 +5,7 @@ mod reissue;
 use super::{Event, measured, net::Net, secs};
 use crate::{
     ClusterId, Moment, NodeId, Role, SpiffeId,
-    gossip::{Effect, Engine, FrameError, members::COMPARE_SOON},
+    gossip::{Effect, Engine, FrameError, anti_entropy::COMPARE_SOON},
     membership::Reason,
     revocation::{EXPIRY_GRACE, MAX_ENTRIES},
     testing::{START_MS, certificate, cluster, life, node, records},
@@ -167,7 +167,7 @@ fn who_hears_of_a_readmission_compares_soon() {
     for index in 1..4 {
         net.until(secs(1), "readmission", |net| net.processes[index].banned.is_empty());
         let now = net.now;
-        let due = net.with(index, |engine, _, _| engine.exchange_at);
+        let due = net.with(index, |engine, _, _| engine.anti_entropy.next_deadline());
         assert!(due <= now + COMPARE_SOON, "n{index} compares at {due:?}, now is {now:?}");
     }
 }

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     Epoch,
-    gossip::{Effect, Event, output::QUEUE_LIMIT, states::REFUSED_OF_ONE},
+    gossip::{Effect, Event, dissemination::REFUSED_OF_ONE, output::QUEUE_LIMIT},
     testing::{START_MS, at_ms, life, node, records},
 };
 use p2p_proto::v1::{

@@ -1,0 +1,160 @@
+//! The repair of what pushes have missed: nodes compare digests of their records, and send each other the difference.
+
+use super::{
+    agreement::Agreement,
+    context::Context,
+    gone::Gone,
+    members::{MemberLists, send_list},
+    neighbours::Neighbours,
+    states::{self, REPAIRED_PASSED_ON},
+};
+use crate::{
+    Moment, NodeId,
+    membership::Identity,
+    record::{Comparison, Hash, MAX_RANGES},
+};
+use p2p_proto::v1::{Digest, gossip_message::Kind};
+use prost::Message as _;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+/// The delay of an additional comparison after a change of members.
+pub(super) const COMPARE_SOON: Duration = Duration::from_secs(1);
+/// How long a peer is not sent the states of a snapshot again. Both ends of a new stream begin a comparison, and a peer asks
+/// again while they are on their way.
+const SNAPSHOT_PAUSE: Duration = Duration::from_secs(3);
+/// After comparing with neighbours for this long without hearing of a member, a node compares with one that it has just been
+/// connected to. Its records of the neighbours may lack the relays through which they can be reached.
+const NEIGHBOURS_SILENT: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+pub(super) struct AntiEntropy {
+    due: Moment,
+    exchanges: usize,
+    /// The states of which each peer was just sent many, and when that began.
+    snapshots: BTreeMap<NodeId, (Moment, BTreeSet<Hash>)>,
+    lists: MemberLists,
+    agreement: Agreement,
+}
+
+impl AntiEntropy {
+    /// When [`Self::exchange`] is due.
+    pub(super) fn next_deadline(&self) -> Moment {
+        self.due
+    }
+
+    pub(super) fn reschedule(&mut self, at: Moment) {
+        self.due = at;
+    }
+
+    /// Schedules a comparison soon after members have changed, since others may know more.
+    pub(super) fn compare_soon(&mut self, cx: &Context, now: Moment) {
+        self.due = self.due.min(now + cx.membership.stretch(COMPARE_SOON));
+    }
+
+    pub(super) fn differs_for(&self, now: Moment) -> Duration {
+        self.agreement.differs_for(now)
+    }
+
+    /// Notes a new stream with `peer`. What was sent over an earlier one may be lost.
+    pub(super) fn connected(&mut self, peer: &NodeId) {
+        self.snapshots.remove(peer);
+    }
+
+    /// Begins a comparison with a peer that was just met.
+    pub(super) fn open(cx: &mut Context, peer: &Identity) {
+        let digest = cx.store.opening(cx.keyring.as_ref());
+        cx.send(peer, Kind::Digest(digest));
+        send_list(cx, peer);
+    }
+
+    /// Begins a comparison with the next neighbour, and returns it. `waited` is how long this node has had records of an owner
+    /// that failure detection does not know.
+    pub(super) fn exchange(
+        &mut self,
+        cx: &mut Context,
+        now: Moment,
+        neighbours: &Neighbours,
+        waited: Option<Duration>,
+    ) -> Option<NodeId> {
+        if waited.is_some() || neighbours.grew_recently(now) {
+            self.compare_soon(cx, now);
+        }
+        let guests = Some(neighbours.guests(cx))
+            .filter(|guests| !guests.is_empty() && waited > Some(NEIGHBOURS_SILENT));
+        let peers = guests.unwrap_or_else(|| neighbours.chosen(cx));
+        // In turn: chance may pass over the only one that can be reached for many seconds.
+        self.exchanges = self.exchanges.wrapping_add(1);
+        let peer = &peers[self.exchanges.checked_rem(peers.len())?];
+        let digest = Digest { members: self.lists.hash(cx), ..cx.store.digest(cx.keyring.as_ref()) };
+        cx.send(peer, Kind::Digest(digest));
+        Some(peer.node.clone())
+    }
+
+    /// Sends what `peer` lacks, requests what this node lacks, and describes the ranges that are still undecided.
+    pub(super) fn receive(
+        &mut self,
+        cx: &mut Context,
+        now: Moment,
+        peer: &NodeId,
+        digest: &Digest,
+        gone: &mut Gone,
+    ) {
+        let found = cx.store.compare(digest, cx.keyring.as_ref());
+        for owner in &found.purged_there {
+            gone.forgotten_by(peer, owner);
+        }
+        // A digest without ranges only concerns members.
+        if !digest.ranges.is_empty() {
+            self.agreement.compared(now, agrees(cx, &found));
+        }
+        self.lists.compare(cx, now, peer, digest);
+        self.respond(cx, now, peer, found.newer_here, gone);
+        states::request(cx, peer, &Vec::from_iter(found.newer_there));
+        let mut ranges = found.ranges.into_iter().peekable();
+        while ranges.peek().is_some() {
+            let ranges = ranges.by_ref().take(MAX_RANGES).collect();
+            cx.send_known(peer, Kind::Digest(Digest { ranges, ..Digest::default() }));
+        }
+    }
+
+    /// Sends `to` the states of `owners`, or as many as it may receive for now.
+    pub(super) fn respond(
+        &mut self,
+        cx: &mut Context,
+        now: Moment,
+        to: &NodeId,
+        mut owners: BTreeSet<NodeId>,
+        gone: &mut Gone,
+    ) {
+        // The peer would refuse these, and stop listening to this node if there are many.
+        owners
+            .retain(|owner| !gone.is_untrusted(now, owner, || cx.store.verifies(owner, cx.keyring.as_ref())));
+        self.tidy(now);
+        let sent = self.snapshots.get(to).map(|(_, sent)| sent);
+        let held = owners.into_iter().filter_map(|owner| Some((cx.store.get(&owner)?, owner)));
+        let mut held: Vec<_> =
+            held.filter(|(state, _)| sent.is_none_or(|sent| !sent.contains(&state.hash))).collect();
+        held.truncate(cx.responses.grant(now, to, held.iter().map(|(state, _)| state.state.encoded_len())));
+        if held.len() > REPAIRED_PASSED_ON {
+            let (_, sent) = self.snapshots.entry(to.clone()).or_insert_with(|| (now, BTreeSet::new()));
+            sent.extend(held.iter().map(|(state, _)| state.hash));
+        }
+        let owners: Vec<NodeId> = held.into_iter().map(|(_, owner)| owner).collect();
+        states::send(cx, to, &owners, true);
+    }
+
+    pub(super) fn tidy(&mut self, now: Moment) {
+        self.snapshots.retain(|_, (at, _)| now.since(*at) < SNAPSHOT_PAUSE);
+    }
+}
+
+/// Whether both nodes have the same records of all live members. Those of a departed one may differ until it is forgotten:
+/// a node that starts after its certificate has ended cannot verify them.
+fn agrees(cx: &Context, found: &Comparison) -> bool {
+    let is_live =
+        |owner: &NodeId| owner == cx.node() || cx.membership.is_active(owner) || cx.membership.awaits(owner);
+    found.ranges.is_empty() && !found.newer_here.iter().chain(&found.newer_there).any(is_live)
+}

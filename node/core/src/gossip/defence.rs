@@ -1,0 +1,119 @@
+//! The defence of this node's id against later lives that others know.
+//!
+//! The node takes a higher epoch if others know a later life of it. If this keeps happening, and each time the later life is
+//! proved by this node's own key, another process holds the same id. Both processes then raise the alarm and stop competing
+//! for a while, and the one that is behind keeps quiet, so that the cluster stays calm. A mere claim is believed once per
+//! [`CLAIM_PAUSE`] and is no reason to keep quiet; otherwise a liar could silence anybody. In a real conflict, the other
+//! process's records arrive within that time.
+
+use super::{Effect, Event, context::Context, own::OwnState};
+use crate::{
+    Epoch, Moment,
+    membership::{Life, epoch_above},
+    record::Version,
+};
+use std::{collections::VecDeque, net::SocketAddr, time::Duration};
+
+/// The number of conflicts over this node's id within [`CONFLICT_WINDOW`] after which it stops competing.
+const CONFLICT_LIMIT: usize = 3;
+const CONFLICT_WINDOW: Duration = Duration::from_secs(60);
+/// The minimum time between two unproven later lives that make this node take a higher epoch.
+const CLAIM_PAUSE: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct Defence {
+    /// The newest state in this node's name that others have sent.
+    heard: Option<Version>,
+    /// The highest epoch of this node that a peer's hello has mentioned, or that a refused state makes necessary.
+    told: Option<Epoch>,
+    /// The time from which an unproven later life of this node is believed again.
+    believes_at: Moment,
+    conflicts: VecDeque<Moment>,
+    quiet_until: Moment,
+    /// The time from which a stopped rival ends the silence again.
+    resumes_at: Moment,
+}
+
+impl Defence {
+    /// Records that a peer has sent a new state in this node's name.
+    pub(super) fn heard(&mut self, cx: &Context) {
+        self.heard = cx.store.full_version(cx.node());
+    }
+
+    /// Records an unproven claim that this node has had `epoch`.
+    pub(super) fn told(&mut self, epoch: Option<Epoch>) {
+        self.told = self.told.max(epoch);
+    }
+
+    /// The epoch of a later life of this node that records prove, because they are signed with its key.
+    fn proved_life(&self, cx: &Context, own: &OwnState) -> Option<Epoch> {
+        // Or another state with the same number as ours, which somebody has also signed with our key.
+        let records = self.heard.filter(|known| Some(*known) > own.version());
+        records.map(|(epoch, ..)| epoch).filter(|epoch| *epoch >= cx.membership.own().epoch)
+    }
+
+    /// The epoch of a later life that failure detection or a hello merely claims, which anybody can do.
+    fn claimed_life(&self, cx: &Context) -> Option<Epoch> {
+        let told = self.told.filter(|told| *told > cx.membership.own().epoch);
+        told.max(cx.membership.usurper().map(|life| life.epoch))
+    }
+
+    /// Takes a higher epoch if that is due. Returns whether it has: the records must then be published again.
+    pub(super) fn raise_epoch(
+        &mut self,
+        cx: &mut Context,
+        now: Moment,
+        unix_ms: u64,
+        own: &OwnState,
+    ) -> bool {
+        if cx.membership.has_left() {
+            return false;
+        }
+        let plausible = |epoch: &Epoch| !epoch.is_too_far_ahead(unix_ms);
+        // Otherwise a single absurd hello would mask all later claims for good.
+        self.told = self.told.filter(plausible);
+        let proved = self.proved_life(cx, own).filter(plausible);
+        let claimed = self.claimed_life(cx).filter(plausible).filter(|_| now >= self.believes_at);
+        let Some(known) = proved.max(claimed) else { return false };
+        if now < self.quiet_until {
+            cx.membership.hold(self.quiet_until);
+            return false;
+        }
+        let epoch = epoch_above(known);
+        let life = Life { epoch, generation: 0, ..Life::clone(cx.membership.own()) };
+        cx.membership.supersede(now, life.into());
+        cx.output.act(Effect::PersistEpoch(epoch));
+        cx.output.note(Event::EpochRaised { to: epoch });
+        if proved.is_some() {
+            self.count_conflict(cx, now);
+        } else {
+            self.believes_at = now + CLAIM_PAUSE;
+        }
+        true
+    }
+
+    /// The address of the process for whose sake this one keeps quiet.
+    pub(super) fn rival(&self, cx: &Context, now: Moment, own: &OwnState) -> Option<SocketAddr> {
+        self.proved_life(cx, own).filter(|_| now < self.quiet_until && now >= self.resumes_at)?;
+        cx.store.get(cx.node())?.view.node.addresses.first()?.parse().ok()
+    }
+
+    /// Ends the silence at once.
+    pub(super) fn resume(&mut self, cx: &mut Context, now: Moment) {
+        self.quiet_until = now;
+        self.resumes_at = now + CONFLICT_WINDOW;
+        cx.membership.hold(now);
+    }
+
+    fn count_conflict(&mut self, cx: &mut Context, now: Moment) {
+        while self.conflicts.front().is_some_and(|at| now.since(*at) > CONFLICT_WINDOW) {
+            self.conflicts.pop_front();
+        }
+        self.conflicts.push_back(now);
+        if self.conflicts.len() >= CONFLICT_LIMIT {
+            self.conflicts.clear();
+            self.quiet_until = now + CONFLICT_WINDOW;
+            cx.output.note(Event::DuplicateNode);
+        }
+    }
+}

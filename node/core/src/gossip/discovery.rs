@@ -1,0 +1,43 @@
+//! When to look for members beyond those that are known to live.
+
+use super::{Effect, context::Context};
+use crate::{Moment, membership::Identity};
+use rand::seq::IteratorRandom as _;
+use std::time::Duration;
+
+/// The interval between attempts to reach anybody while this node is alone.
+const LONELY_PAUSE: Duration = Duration::from_secs(1);
+/// The interval between dials of seeds that are not members. They never stop, so that any partition heals.
+const SEED_PAUSE: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct Discovery {
+    due: Moment,
+}
+
+impl Discovery {
+    pub(super) fn next_deadline(&self) -> Moment {
+        self.due
+    }
+
+    pub(super) fn reschedule(&mut self, at: Moment) {
+        self.due = at;
+    }
+
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Moment) {
+        if now < self.due {
+            return;
+        }
+        let lonely = cx.membership.active_count() == 0;
+        self.due = now + if lonely { LONELY_PAUSE } else { SEED_PAUSE };
+        cx.output.act(Effect::DialSeeds);
+        if lonely {
+            // foca is silent while it knows no living member. Lost members may be back.
+            let lost: Vec<Identity> =
+                cx.membership.lives().map(|(life, _)| life.clone()).sample(&mut cx.rng, 3);
+            for life in lost {
+                cx.membership.announce(now, life);
+            }
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! How new states spread: the owner pushes its state, the others offer its version, and whoever lacks it requests it.
+
+use super::{
+    Event, FrameError, PUSH_DELAY, Throttle,
+    context::Context,
+    neighbours::Neighbours,
+    pace::Pace,
+    states::{self, REPAIRED_PASSED_ON},
+    wanted::Wanted,
+};
+use crate::{
+    Epoch, Moment, NodeId,
+    membership::epoch_above,
+    record::{Hash, Heading, Merge, Refusal, Version, entry, hash_of, read_entry},
+};
+use p2p_proto::v1::{DigestEntry, OwnerState, OwnerStates, gossip_message::Kind};
+use prost::Message as _;
+use std::{collections::BTreeMap, time::Duration};
+
+/// The feature in a node's record that says that it takes versions in place of states.
+pub(super) const VERSIONS_FEATURE: &str = "versions";
+/// The maximum number of versions in a message.
+const VERSIONS_PER_MESSAGE: usize = 2048;
+/// The number of refused states after which the rest of a message is ignored.
+pub(super) const REFUSED_OF_ONE: usize = 64;
+/// The interval between pushes while changes keep coming. Neighbours push at different times, so news still travels much faster.
+const PUSH_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) struct Dissemination {
+    /// Owners whose newest state is still to be pushed, with the peer that sent it.
+    unpushed: BTreeMap<NodeId, Option<NodeId>>,
+    push_at: Option<Moment>,
+    pushes: Throttle,
+    pace: Pace,
+    wanted: Wanted<NodeId, Version>,
+}
+
+/// What a message of states has brought.
+#[derive(Debug, Default)]
+pub(super) struct Received {
+    /// The owners of the states that were new.
+    pub(super) owners: Vec<NodeId>,
+    /// The epoch that this node must reach, because others hold a state in its name with another role.
+    pub(super) own_epoch: Option<Epoch>,
+    /// Set if the rest of the message was ignored, because the peer's states were refused so often.
+    pub(super) error: Option<FrameError>,
+}
+
+impl Dissemination {
+    pub(super) fn new() -> Self {
+        Self {
+            unpushed: BTreeMap::new(),
+            push_at: None,
+            pushes: Throttle::new(PUSH_INTERVAL),
+            pace: Pace::of_owners(),
+            wanted: Wanted::default(),
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Moment> {
+        self.push_at.into_iter().chain(self.wanted.next_deadline()).min()
+    }
+
+    /// Schedules the push of a state that this node has published.
+    pub(super) fn published(&mut self, cx: &Context, now: Moment) {
+        self.unpushed.insert(cx.node().clone(), None);
+        self.push_by(now);
+    }
+
+    /// Stores the states that are new and valid, and requests the versions that are offered and new.
+    pub(super) fn receive(
+        &mut self,
+        cx: &mut Context,
+        now: Moment,
+        unix_ms: u64,
+        peer: &NodeId,
+        message: OwnerStates,
+    ) -> Received {
+        // A few missing states are news that a push has lost; many are a snapshot, which the others have.
+        let pass_on = !message.answer || message.states.len() <= REPAIRED_PASSED_ON;
+        let mut received = Received::default();
+        let mut refused = 0;
+        for state in message.states {
+            if cx.patience.is_spent(now, peer) {
+                received.error = Some(FrameError::Flood { peer: peer.clone(), what: "bad records" });
+                return received;
+            }
+            if !cx.patience.is_fresh() && cx.patience.knows(now, &whole_hash(cx, &state)) {
+                continue;
+            }
+            match merge(cx, state.clone(), unix_ms) {
+                Ok(Merge::Known(_)) => {}
+                Ok(Merge::New(owner)) => {
+                    let held = cx.store.full_version(&owner);
+                    if self.wanted.arrived(now, &owner, |offered| Some(*offered) > held) || pass_on {
+                        self.unpushed.insert(owner.clone(), Some(peer.clone()));
+                        self.push_by((now + PUSH_DELAY).max(self.pushes.due()));
+                    }
+                    report_hidden_services(cx, &owner);
+                    received.owners.push(owner);
+                }
+                Err(refusal) => {
+                    if let Refusal::Role { owner, epoch } = &refusal
+                        && owner == cx.node()
+                    {
+                        // Nodes that heard of it before they heard of us ignore what we publish, until that is newer.
+                        received.own_epoch = received.own_epoch.max(Some(epoch_above(*epoch)));
+                    }
+                    let again = cx.patience.refused(now, peer, whole_hash(cx, &state));
+                    cx.output.note(Event::Refused { from: peer.clone(), refusal, again });
+                    refused += 1;
+                    if refused >= REFUSED_OF_ONE {
+                        break;
+                    }
+                }
+            }
+        }
+        self.receive_versions(cx, now, peer, &message.versions);
+        received
+    }
+
+    fn receive_versions(&mut self, cx: &mut Context, now: Moment, peer: &NodeId, versions: &[DigestEntry]) {
+        let mut owners = Vec::new();
+        for (owner, version) in versions.iter().take(VERSIONS_PER_MESSAGE).filter_map(read_entry) {
+            let is_news = Some(version) > cx.store.full_version(&owner) && !cx.is_banned(&owner);
+            if is_news && self.wanted.offered(now, &owner, peer, version) {
+                owners.push(owner);
+            }
+        }
+        states::request(cx, peer, &owners);
+    }
+
+    /// Pushes what is due, and repeats the requests that have had no response.
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
+        if self.push_at.is_some_and(|at| at <= now) {
+            self.push(cx, now, neighbours);
+        }
+        for (peer, owners) in self.wanted.take_due(now) {
+            states::request(cx, &peer, &owners);
+        }
+    }
+
+    /// Pushes what waits, for the last time.
+    pub(super) fn flush(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
+        if self.push_at.is_some() {
+            self.push(cx, now, neighbours);
+        }
+        self.push_at = None;
+    }
+
+    pub(super) fn tidy(&mut self, now: Moment) {
+        self.pace.tidy(now);
+    }
+
+    /// Schedules a push at `at`, unless one is due earlier.
+    fn push_by(&mut self, at: Moment) {
+        self.push_at = Some(self.push_at.map_or(at, |due| due.min(at)));
+    }
+
+    /// Pushes new states to neighbours and guests, except to the sender: this node's own whole, since nobody has it yet, and of
+    /// the others their versions. If another owner publishes without end, its newest state waits until it is due.
+    fn push(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
+        let is_due =
+            |owner: &NodeId, from: &mut Option<NodeId>| from.is_none() || self.pace.due(owner) <= now;
+        let unpushed: BTreeMap<_, _> = self.unpushed.extract_if(.., is_due).collect();
+        if !unpushed.is_empty() {
+            self.pushes.count_as(now, cx.membership.stretch(PUSH_INTERVAL));
+        }
+        self.push_at = self.unpushed.keys().map(|owner| self.pace.due(owner).max(self.pushes.due())).min();
+        for owner in unpushed.keys() {
+            let bytes = cx.store.get(owner).map_or(0, |owner| owner.state.encoded_len());
+            self.pace.count(now, owner, bytes);
+        }
+        for target in neighbours.audience(cx) {
+            let features = cx.store.get(&target.node).map(|owner| &owner.view.node.features);
+            let takes_versions = features.into_iter().flatten().any(|feature| feature == VERSIONS_FEATURE);
+            let (mut whole, mut versions) = (Vec::new(), Vec::new());
+            for (owner, from) in unpushed.iter().filter(|(owner, _)| **owner != target.node) {
+                match from {
+                    Some(from) if *from == target.node => {}
+                    Some(_) if takes_versions => {
+                        versions.extend(cx.store.get(owner).map(|held| entry(owner, held.version())));
+                    }
+                    Some(_) | None => whole.push(owner.clone()),
+                }
+            }
+            states::send(cx, &target.node, &whole, false);
+            for versions in versions.chunks(VERSIONS_PER_MESSAGE).map(<[_]>::to_vec) {
+                cx.send_known(&target.node, Kind::States(OwnerStates { versions, ..OwnerStates::default() }));
+            }
+        }
+    }
+}
+
+fn merge(cx: &mut Context, state: OwnerState, unix_ms: u64) -> Result<Merge, Refusal> {
+    let heading = Heading::peek(&state, &cx.cluster)?;
+    if cx.is_banned(&heading.owner) {
+        return Err(Refusal::Evicted { owner: heading.owner });
+    }
+    cx.store.take(heading, state, unix_ms, cx.keyring.as_ref())
+}
+
+fn report_hidden_services(cx: &mut Context, owner: &NodeId) {
+    if let Some(stored) = cx.store.get(owner)
+        && !stored.view.not_granted.is_empty()
+    {
+        cx.output.note(Event::NotGranted { owner: owner.clone(), services: stored.view.not_granted.clone() });
+    }
+}
+
+/// The hash of the whole state. The hash used in comparisons does not cover its signature and records, which may be
+/// someone else's.
+fn whole_hash(cx: &Context, state: &OwnerState) -> Hash {
+    hash_of(&state.encode_to_vec(), cx.keyring.as_ref())
+}

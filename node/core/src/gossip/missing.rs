@@ -1,0 +1,95 @@
+//! Active members whose present records have not arrived by themselves, and the requests for them.
+
+use super::{context::Context, neighbours::Neighbours, states};
+use crate::{Moment, NodeId};
+use rand::seq::{IndexedRandom as _, IteratorRandom as _};
+use std::{collections::BTreeSet, time::Duration};
+
+/// The interval between requests.
+const PAUSE: Duration = Duration::from_millis(500);
+/// It doubles up to this while no record arrives: the response may be large, and on its way.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The maximum number of owners that are asked directly for their own missing records at once.
+const AT_ONCE: usize = 8;
+/// The maximum number of owners whose records a neighbour is asked for at once.
+const ASKED: usize = 256;
+/// Every so many requests, the owners themselves are asked.
+const FROM_OWNERS: u32 = 10;
+
+#[derive(Debug)]
+pub(super) struct Missing {
+    owners: BTreeSet<NodeId>,
+    due: Moment,
+    pause: Duration,
+    requests: u32,
+}
+
+impl Missing {
+    pub(super) fn new() -> Self {
+        Self { owners: BTreeSet::new(), due: Moment::default(), pause: PAUSE, requests: 0 }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.owners.len()
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Moment> {
+        (!self.owners.is_empty()).then_some(self.due)
+    }
+
+    /// Decides anew whether the records of `node` are missing.
+    pub(super) fn update(&mut self, cx: &Context, node: &NodeId) {
+        let is_expected = node != cx.node()
+            && !cx.is_banned(node)
+            && (cx.membership.is_active(node) || cx.membership.awaits(node));
+        let started = cx.membership.get(node).map(|(life, _)| life.epoch);
+        if is_expected && cx.store.get(node).is_none_or(|owner| Some(owner.epoch) < started) {
+            self.owners.insert(node.clone());
+        } else {
+            self.owners.remove(node);
+        }
+    }
+
+    /// Notes a new state of `owner`. If it was missing, the others are probably on their way too.
+    pub(super) fn arrived(&mut self, now: Moment, owner: &NodeId) {
+        if self.owners.contains(owner) {
+            self.wait(now);
+        }
+    }
+
+    /// Gives the records time to arrive by themselves.
+    pub(super) fn wait(&mut self, now: Moment) {
+        self.pause = PAUSE;
+        self.due = now + PAUSE;
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.owners.clear();
+    }
+
+    /// Requests the records if that is due: usually all from one neighbour, and regularly some from their owners. They are
+    /// chosen at random, so that a few that never respond do not hold up the others.
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
+        if self.next_deadline().is_none_or(|due| now < due) {
+            return;
+        }
+        self.pause = (2 * self.pause).min(PAUSE_MAX);
+        self.due = now + self.pause;
+        cx.membership.warm_up(now);
+        let missing = self.owners.iter().cloned().sample(&mut cx.rng, ASKED);
+        for node in &missing {
+            cx.store.readmit(node);
+        }
+        self.requests += 1;
+        match neighbours.chosen(cx).choose(&mut cx.rng) {
+            Some(neighbour) if !self.requests.is_multiple_of(FROM_OWNERS) => {
+                states::request(cx, &neighbour.node, &missing)
+            }
+            Some(_) | None => {
+                for node in missing.iter().take(AT_ONCE) {
+                    states::request(cx, node, std::slice::from_ref(node));
+                }
+            }
+        }
+    }
+}
