@@ -1,7 +1,5 @@
 //! Tells an eviction from a broken network. Nobody gossips with an evicted node, so only a TLS alert can say so.
 
-use super::Gossip;
-use crate::enrol::resolve_all;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use rustls::{AlertDescription, ClientConfig, client::Resumption};
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
@@ -12,25 +10,22 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of addresses that are tried.
 const ADDRESSES_MAX: usize = 8;
 
-impl Gossip {
-    /// Whether a node refuses this one's certificate as revoked.
-    pub async fn is_refused_as_evicted(&self) -> bool {
-        let mut config = ClientConfig::clone(&self.pool.identity().current().peer_client_config());
-        // A resumed session is closed without an alert.
-        config.resumption = Resumption::disabled();
-        let config = Arc::new(config);
-        let view = self.view.borrow().clone();
-        let is_refused = async {
-            let seeds = resolve_all(&self.seeds()).await;
-            let members = view.members.values().filter_map(|member| member.address);
-            let saved = self.saved_members.iter().map(|member| member.address);
-            let addresses = seeds.into_iter().chain(members).chain(saved).take(ADDRESSES_MAX);
-            let reads: FuturesUnordered<_> =
-                addresses.map(|address| first_byte(address, config.clone())).collect();
-            reads.any(|read| std::future::ready(read.is_err_and(|error| is_revoked(&error)))).await
-        };
-        tokio::time::timeout(TIMEOUT, is_refused).await.unwrap_or(false)
-    }
+/// Whether a node at one of the `addresses` refuses the certificate of `config` as revoked. Looking them up counts toward the
+/// timeout.
+pub(super) async fn is_refused(
+    mut config: ClientConfig,
+    addresses: impl Future<Output = Vec<SocketAddr>>,
+) -> bool {
+    // A resumed session is closed without an alert.
+    config.resumption = Resumption::disabled();
+    let config = Arc::new(config);
+    let is_refused = async {
+        let addresses = addresses.await.into_iter().take(ADDRESSES_MAX);
+        let reads: FuturesUnordered<_> =
+            addresses.map(|address| first_byte(address, config.clone())).collect();
+        reads.any(|read| std::future::ready(read.is_err_and(|error| is_revoked(&error)))).await
+    };
+    tokio::time::timeout(TIMEOUT, is_refused).await.unwrap_or(false)
 }
 
 /// In TLS 1.3, the verdict on a client's certificate arrives after the handshake.

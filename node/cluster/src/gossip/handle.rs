@@ -1,141 +1,40 @@
-//! The handle to a node's gossip, and the commands it sends to the task.
+//! The handle to a node's gossip.
 
 use super::{
-    inbox::{self, Inbox},
-    link::{self, Accepted, Introduction, Link, LinkError},
-    revoke::{Answer, Enforced, Revoke},
+    command::{Command, Commands, Watched},
+    evicted,
+    inbox::Inbox,
+    link::LinkError,
+    metrics::GossipCost,
+    stream::{Accepted, Streams},
 };
+use crate::enrol::resolve_all;
 use p2p_config::SeedAddress;
 use p2p_core::{
-    ClusterId, Epoch, NodeId,
-    gossip::{Evidence, HeldPolicy, View, hello},
+    ClusterId, NodeId,
+    gossip::{Evidence, HeldPolicy, View},
     membership::Identity,
     policy::Revision,
     record::{OwnRecords, Refusal},
 };
-use p2p_peer::{DialError, PeerConnection, PeerPool};
-use p2p_proto::v1::{GossipFrame, Revocation, RevocationSegment, RevocationSegments, gossip_message::Kind};
-use p2p_runtime::error::Fault;
-use std::{
-    collections::BTreeSet,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use p2p_peer::PeerPool;
+use p2p_proto::v1::GossipFrame;
+use rustls::ClientConfig;
+use std::{sync::Arc, time::SystemTime};
+use tokio::sync::{oneshot, watch};
 use tokio_stream::StreamExt as _;
 use tonic::Streaming;
-
-/// A command to the task.
-#[derive(Debug)]
-pub(super) enum Command {
-    Linked(Link),
-    Dialled {
-        node: NodeId,
-        result: Result<Link, DialFailure>,
-    },
-    SeedAnswered(PeerConnection),
-    SeedsDone,
-    Moved(std::net::SocketAddr),
-    SetSeeds(Vec<SeedAddress>),
-    AdoptPolicy {
-        revision: Arc<Revision>,
-        done: oneshot::Sender<()>,
-    },
-    RivalProbed {
-        listens: bool,
-    },
-    Received {
-        peer: NodeId,
-        message: Kind,
-        /// The message's share of the inbox, held until it is handled.
-        room: inbox::Room,
-    },
-    /// A message of a kind that only newer releases know.
-    ReceivedUnknown,
-    Unlinked {
-        peer: NodeId,
-        id: u64,
-        /// Whether the stream ended for any reason but the peer closing it.
-        broke: bool,
-    },
-    Publish {
-        records: Box<OwnRecords>,
-        done: oneshot::Sender<Result<(), Refusal>>,
-    },
-    AnnounceLeaving {
-        done: oneshot::Sender<Result<(), Refusal>>,
-    },
-    Revoke {
-        what: Revoke,
-        done: Answer,
-    },
-    /// Asks for the revocations of other coordinators that this one must re-sign.
-    Orphaned {
-        left_behind: BTreeSet<NodeId>,
-        done: oneshot::Sender<Vec<Revocation>>,
-    },
-    Bans {
-        done: oneshot::Sender<p2p_core::revocation::Bans>,
-    },
-    Kept {
-        made: Vec<Arc<RevocationSegment>>,
-        waiters: Vec<Answer>,
-        result: Result<(), Fault>,
-    },
-    Enforce {
-        peer: NodeId,
-        segments: RevocationSegments,
-        done: oneshot::Sender<Enforced>,
-        /// The share of the inbox, as for [`Self::Received`]; `None` if no frame was received.
-        _room: Option<inbox::Room>,
-    },
-    Why {
-        node: NodeId,
-        done: oneshot::Sender<Vec<Arc<Evidence>>>,
-    },
-    Watch {
-        done: oneshot::Sender<Watched>,
-    },
-    Leave {
-        done: oneshot::Sender<()>,
-    },
-    BundleTaken(BundleTaken),
-}
-
-/// The retained evidence about members, and a subscription to everything that follows.
-pub type Watched = (Vec<Arc<Evidence>>, broadcast::Receiver<Arc<Evidence>>);
-
-/// The outcome of a trust bundle that `peer` sent.
-#[derive(Debug)]
-pub(super) struct BundleTaken {
-    pub(super) peer: NodeId,
-    pub(super) error: Option<String>,
-}
-
-#[derive(Debug)]
-pub(super) enum DialFailure {
-    Dial(Arc<DialError>),
-    Link(LinkError),
-}
-
-impl std::fmt::Display for DialFailure {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Dial(error) => error.fmt(f),
-            Self::Link(error) => error.fmt(f),
-        }
-    }
-}
 
 /// The handle to a node's gossip.
 #[derive(Clone, Debug)]
 pub struct Gossip {
-    pub(super) commands: mpsc::Sender<Command>,
+    pub(super) commands: Commands,
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) coordinators: watch::Receiver<Arc<View>>,
     pub(super) own: watch::Receiver<Identity>,
     pub(super) cluster: ClusterId,
     pub(super) inbox: Inbox,
+    pub(super) streams: Streams,
     pub(super) pool: Arc<PeerPool>,
     pub(super) twin_noticed: watch::Receiver<Option<SystemTime>>,
     pub(super) seeds: watch::Receiver<Vec<SeedAddress>>,
@@ -144,17 +43,6 @@ pub struct Gossip {
     pub(super) revocations_compared: watch::Receiver<bool>,
     pub(super) knows_members: watch::Receiver<bool>,
     pub(super) policy: watch::Receiver<(HeldPolicy, bool)>,
-}
-
-/// The network cost of gossip on this node.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct GossipCost {
-    /// Pause between comparisons of records with a peer.
-    pub interval: Duration,
-    /// Bytes of encoded frames sent since the start.
-    pub sent: u64,
-    /// Bytes of encoded frames received since the start.
-    pub received: u64,
 }
 
 impl Gossip {
@@ -194,6 +82,19 @@ impl Gossip {
         *self.twin_noticed.borrow()
     }
 
+    /// Whether a node refuses this one's certificate as revoked.
+    pub async fn is_refused_as_evicted(&self) -> bool {
+        let config = ClientConfig::clone(&self.pool.identity().current().peer_client_config());
+        let view = self.view.borrow().clone();
+        let addresses = async {
+            let seeds = resolve_all(&self.seeds()).await;
+            let members = view.members.values().filter_map(|member| member.address);
+            let saved = self.saved_members.iter().map(|member| member.address);
+            seeds.into_iter().chain(members).chain(saved).collect()
+        };
+        evicted::is_refused(config, addresses).await
+    }
+
     /// What this node holds of the policy, and whether all seeds have been dialled in vain.
     #[doc(hidden)]
     pub fn policy(&self) -> watch::Receiver<(HeldPolicy, bool)> {
@@ -203,14 +104,14 @@ impl Gossip {
     /// Spreads a version of the policy that needs no verification. [`Self::policy`] has it when this returns.
     pub(crate) async fn adopt_policy(&self, revision: Arc<Revision>) {
         let (done, answer) = oneshot::channel();
-        self.tell(Command::AdoptPolicy { revision, done }).await;
+        self.commands.send(Command::AdoptPolicy { revision, done }).await;
         answer.await.ok();
     }
 
     /// The evidence behind the state of `node`, oldest first; empty once gossip has ended.
     pub async fn why(&self, node: NodeId) -> Vec<Arc<Evidence>> {
         let (done, answer) = oneshot::channel();
-        self.tell(Command::Why { node, done }).await;
+        self.commands.send(Command::Why { node, done }).await;
         answer.await.unwrap_or_default()
     }
 
@@ -218,7 +119,7 @@ impl Gossip {
     /// ended.
     pub async fn watch(&self) -> Option<Watched> {
         let (done, answer) = oneshot::channel();
-        self.tell(Command::Watch { done }).await;
+        self.commands.send(Command::Watch { done }).await;
         answer.await.ok()
     }
 
@@ -228,16 +129,16 @@ impl Gossip {
     ///
     /// When the two cannot gossip; the error names both sides.
     pub async fn accept(&self, peer: NodeId, frames: Streaming<GossipFrame>) -> Result<Accepted, LinkError> {
-        let introduction = {
-            let known = self.view.borrow().members.get(&peer).map(|member| member.epoch);
-            introduction(&self.cluster, &self.own.borrow(), known)
-        };
-        let accepted = link::accept(peer, frames, introduction, self.inbox.clone()).await;
+        let known = self.view.borrow().members.get(&peer).map(|member| member.epoch);
+        let own = self.own.borrow().clone();
+        let accepted = self.streams.accept(peer, frames, &own, known).await;
         let (link, answer) = accepted.inspect_err(|error| {
             p2p_runtime::warn!(%error, "gossip stream refused");
             self.inbox.metrics.refused("hello");
         })?;
-        self.commands.send(Command::Linked(link)).await.map_err(|_| LinkError::Stopped)?;
+        if !self.commands.send(Command::Linked(link)).await {
+            return Err(LinkError::Stopped);
+        }
         Ok(answer.map(Ok))
     }
 
@@ -248,7 +149,7 @@ impl Gossip {
     /// When every receiver would refuse the records.
     pub async fn publish(&self, records: OwnRecords) -> Result<(), Refusal> {
         let (done, answer) = oneshot::channel();
-        self.tell(Command::Publish { records: Box::new(records), done }).await;
+        self.commands.send(Command::Publish { records: Box::new(records), done }).await;
         answer.await.unwrap_or(Ok(()))
     }
 
@@ -259,13 +160,13 @@ impl Gossip {
 
     /// Replaces them, and dials the new ones. A stand-alone node ignores this.
     pub async fn set_seeds(&self, seeds: Vec<SeedAddress>) {
-        self.tell(Command::SetSeeds(seeds)).await;
+        self.commands.send(Command::SetSeeds(seeds)).await;
     }
 
     /// Continues at a new address.
     #[doc(hidden)]
     pub async fn move_to(&self, address: std::net::SocketAddr) {
-        self.tell(Command::Moved(address)).await;
+        self.commands.send(Command::Moved(address)).await;
     }
 
     /// Tells the cluster that this node is shutting down.
@@ -275,26 +176,16 @@ impl Gossip {
     /// As [`Self::publish`].
     pub async fn announce_leaving(&self) -> Result<(), Refusal> {
         let (done, answer) = oneshot::channel();
-        self.tell(Command::AnnounceLeaving { done }).await;
+        self.commands.send(Command::AnnounceLeaving { done }).await;
         answer.await.unwrap_or(Ok(()))
     }
 
     /// Leaves the cluster and ends the task.
     pub async fn leave(&self) {
         let (done, answer) = oneshot::channel();
-        self.tell(Command::Leave { done }).await;
+        self.commands.send(Command::Leave { done }).await;
         if answer.await.is_err() {
             p2p_runtime::debug!("gossip had stopped already");
         }
     }
-
-    pub(super) async fn tell(&self, command: Command) {
-        if self.commands.send(command).await.is_err() {
-            p2p_runtime::debug!("gossip has stopped");
-        }
-    }
-}
-
-pub(super) fn introduction(cluster: &ClusterId, own: &Identity, known: Option<Epoch>) -> Introduction {
-    Introduction { cluster: cluster.clone(), own: own.node.clone(), hello: hello(cluster, own, known) }
 }

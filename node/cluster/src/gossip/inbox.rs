@@ -1,6 +1,6 @@
 //! Limits on received gossip. What exceeds them waits at the peer, not here.
 
-use super::{handle::Command, metrics::GossipMetrics};
+use super::metrics::GossipMetrics;
 use p2p_core::{NodeId, wire::MAX_FRAME};
 use p2p_proto::v1::GossipFrame;
 use std::{
@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Bytes of messages, decompressed, that may be decoding or waiting for the task, over all peers.
 const ROOM: usize = 64 * 1024 * 1024;
@@ -19,10 +19,9 @@ const BYTES_PER_SECOND: u32 = 4 * 1024 * 1024;
 /// How far a peer may overdraw its time budget: 2,000 frames or 32 MiB at once, more than the records of 10,000 nodes.
 const BURST: Duration = Duration::from_secs(8);
 
-/// The destination of the frames of all streams. Clones share their state.
+/// Admits the frames of all streams. Clones share their state.
 #[derive(Clone, Debug)]
 pub(super) struct Inbox {
-    pub(super) commands: mpsc::Sender<Command>,
     pub(super) metrics: GossipMetrics,
     room: Arc<Semaphore>,
     allowances: Arc<Mutex<HashMap<NodeId, Arc<Allowance>>>>,
@@ -32,9 +31,9 @@ pub(super) struct Inbox {
 pub(super) type Room = OwnedSemaphorePermit;
 
 impl Inbox {
-    pub(super) fn new(commands: mpsc::Sender<Command>, metrics: GossipMetrics) -> Self {
+    pub(super) fn new(metrics: GossipMetrics) -> Self {
         let room = Arc::new(Semaphore::new(ROOM));
-        Self { commands, metrics, room, allowances: Arc::default() }
+        Self { metrics, room, allowances: Arc::default() }
     }
 
     /// The budget of `peer`, shared by all its streams and calls.
@@ -109,7 +108,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_streams_of_a_peer_share_what_it_may_send() {
-        let inbox = Inbox::new(mpsc::channel(1).0, GossipMetrics::default());
+        let inbox = Inbox::new(GossipMetrics::default());
         let (w1, w2) = ("w1".parse().expect("an id"), "w2".parse().expect("an id"));
         let one = inbox.allowance(&w1);
         assert!(Arc::ptr_eq(&one, &inbox.allowance(&w1)));

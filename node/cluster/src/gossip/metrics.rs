@@ -1,6 +1,5 @@
 //! Metrics of gossip.
 
-use super::handle::GossipCost;
 use p2p_core::{
     gossip::{Event, MemberView},
     membership::{MAX_LIVES, Reason},
@@ -35,6 +34,17 @@ pub(super) struct StateLabels {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(super) struct ReasonLabels {
     pub reason: &'static str,
+}
+
+/// The network cost of gossip on this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct GossipCost {
+    /// Pause between comparisons of records with a peer.
+    pub interval: Duration,
+    /// Bytes of encoded frames sent since the start.
+    pub sent: u64,
+    /// Bytes of encoded frames received since the start.
+    pub received: u64,
 }
 
 #[derive(Clone, Debug)]

@@ -2,13 +2,15 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `handle` | the API for the rest of the node: view, publish, leave, accepted streams |
-//! | `task` `task/links` | the event loop: commands and time in, effects out; opening, using and closing streams |
-//! | `link` | one gossip stream: hello, then frames both ways |
+//! | `handle` `revoke` `receipt` | the API for the rest of the node: view, publish, leave; revoke; confirm an eviction |
+//! | `setup` `command` | what the task is given at its start, and what it is told later |
+//! | `task` | the event loop: commands and time in, effects out |
+//! | `task/links` `task/seeds` `task/rival` | which streams are open, and whom to dial |
+//! | `task/revocations` `task/trust` | signing, persisting and enforcing revocations; the trust bundle |
+//! | `task/backlog` `task/publisher` | states that wait to be verified; what the handle shows |
+//! | `stream` `link` | one gossip stream: hello, then frames both ways; its sending half |
 //! | `inbox` `outbox` | receive limits, per peer and in total; the bounded send queue of each peer |
 //! | `frame` | encoding and decoding of messages, with compression for peers that support it |
-//! | `revoke` `task/revocations` | revocations as callers ask for them; signing, persisting and enforcing them |
-//! | `receipt` | confirmation of evictions by every member |
 //! | `keyring` | signing and verifying for the engine, with this node's identity |
 //! | `events` `metrics` `zones` | logging, metrics, and metrics by zone |
 //!
@@ -19,6 +21,7 @@
 //!                                   p2p_core::gossip::Engine
 //! ```
 
+mod command;
 mod events;
 mod evicted;
 mod frame;
@@ -31,16 +34,19 @@ mod metrics;
 mod outbox;
 mod receipt;
 mod revoke;
+mod setup;
 mod skew;
+mod stream;
 mod task;
 mod zones;
 
-pub use handle::{Gossip, GossipCost, Watched};
+pub use command::{Enforced, Revoke, Watched};
+pub use handle::Gossip;
 pub use keyring::NodeKeyring;
-pub use link::{Accepted, LinkError};
+pub use link::LinkError;
 pub use memory::Memory;
+pub use metrics::GossipCost;
 pub use receipt::Receipt;
-pub use revoke::{Enforced, Revoke, Revoking};
-pub use task::{GossipSetup, spawn};
-
-pub(crate) use task::unix_ms;
+pub use setup::{GossipSetup, Revoking};
+pub use stream::Accepted;
+pub use task::spawn;

@@ -1,8 +1,9 @@
 //! Eviction receipts: every live member is told of an eviction directly and confirms that it is in force.
 
 use super::{
-    Gossip, Revoke,
+    command::Revoke,
     frame::Outgoing,
+    handle::Gossip,
     metrics::{FrameSize, GossipMetrics},
 };
 use futures_util::{StreamExt as _, stream};

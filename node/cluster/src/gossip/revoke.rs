@@ -1,65 +1,20 @@
 //! Revocations as callers ask for them: signed in this coordinator's name, inherited from others, or enforced at once.
 
 use super::{
+    command::{Command, Enforced, Revoke},
     frame,
-    handle::{Command, Gossip},
+    handle::Gossip,
     inbox::Room,
     metrics::kind_word,
 };
-use p2p_auth::revocation::{Keeper, Kept, Revocations};
 use p2p_core::{
     NodeId,
     revocation::{Bans, MAX_ENTRIES},
 };
-use p2p_proto::v1::{GossipFrame, Revocation, RevocationSegment, RevocationSegments, gossip_message::Kind};
+use p2p_proto::v1::{GossipFrame, RevocationSegment, RevocationSegments, gossip_message::Kind};
 use p2p_runtime::error::{Fault, Reason};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc};
 use tokio::sync::oneshot;
-
-/// What gossip needs to enforce and persist revocations.
-#[derive(Debug)]
-pub struct Revoking {
-    /// The revocations in force.
-    pub table: Arc<Revocations>,
-    /// Writes revocations to disk.
-    pub keeper: Keeper,
-    /// What was on disk at the start.
-    pub kept: Kept,
-    /// Pause between saves.
-    pub autosave: Duration,
-}
-
-/// Something to revoke.
-#[derive(Clone, Debug)]
-pub enum Revoke {
-    /// A token or subject.
-    Entry(Revocation),
-    /// Bans a node or lifts its ban, overriding all earlier statements.
-    Node {
-        /// The node.
-        node: NodeId,
-        /// Whether to lift the ban.
-        readmit: bool,
-    },
-    /// Hands the id of a worker, banned or not, over to a new holder. Certificates of earlier holders become void.
-    HandOver {
-        /// The id.
-        node: NodeId,
-        /// When the new holder received it, in Unix seconds.
-        held_since: u64,
-    },
-}
-
-/// The outcome of enforcing segments.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Enforced {
-    /// Whether all of them are in force.
-    pub all: bool,
-    /// How many connections were closed by that.
-    pub connections_closed: u32,
-}
-
-pub(super) type Answer = oneshot::Sender<Result<Vec<Arc<RevocationSegment>>, Fault>>;
 
 impl Gossip {
     /// Revokes in this coordinator's name. When it returns, the revocation is on disk, enforced here and being sent to others.
@@ -69,7 +24,7 @@ impl Gossip {
     /// [`Reason::Precondition`] if this node is not a coordinator, [`Reason::Internal`] if the disk write fails.
     pub async fn revoke(&self, what: Revoke) -> Result<Vec<Arc<RevocationSegment>>, Fault> {
         let (done, answer) = oneshot::channel();
-        self.tell(Command::Revoke { what, done }).await;
+        self.commands.send(Command::Revoke { what, done }).await;
         answer.await.unwrap_or_else(|_stopped| Err(stopped()))
     }
 
@@ -87,7 +42,7 @@ impl Gossip {
     /// As [`Self::revoke`]. It can be repeated: revocations that are already re-signed are skipped.
     pub async fn inherit(&self, left_behind: &BTreeSet<NodeId>) -> Result<(), Fault> {
         let (done, answer) = oneshot::channel();
-        self.tell(Command::Orphaned { left_behind: left_behind.clone(), done }).await;
+        self.commands.send(Command::Orphaned { left_behind: left_behind.clone(), done }).await;
         let orphaned = answer.await.map_err(|_stopped| stopped())?;
         for batch in orphaned.chunks(MAX_ENTRIES) {
             let signed = batch.iter().map(|entry| self.revoke(Revoke::Entry(entry.clone())));
@@ -109,7 +64,7 @@ impl Gossip {
     /// [`Reason::ShuttingDown`].
     pub async fn bans(&self) -> Result<Bans, Fault> {
         let (done, answer) = oneshot::channel();
-        self.tell(Command::Bans { done }).await;
+        self.commands.send(Command::Bans { done }).await;
         answer.await.map_err(|_stopped| stopped())
     }
 
@@ -152,7 +107,7 @@ impl Gossip {
         room: Option<Room>,
     ) -> Result<Enforced, Fault> {
         let (done, answer) = oneshot::channel();
-        self.tell(Command::Enforce { peer, segments, done, _room: room }).await;
+        self.commands.send(Command::Enforce { peer, segments, done, _room: room }).await;
         answer.await.map_err(|_stopped| stopped())
     }
 }

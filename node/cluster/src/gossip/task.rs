@@ -1,244 +1,147 @@
-//! The event loop that drives the engine.
+//! The event loop that drives the engine. It routes commands and effects to the parts in `task/`, which own their state.
 
 mod admins;
 mod backlog;
+mod clock;
 mod links;
+mod publisher;
 mod revocations;
 mod rival;
 mod seeds;
 mod trust;
 
 use super::{
+    command::{Command, Commands, answer},
     events::log,
-    frame::Outgoing,
-    handle::{BundleTaken, Command, Gossip},
+    handle::Gossip,
     inbox::Inbox,
     keyring::NodeKeyring,
     metrics::GossipMetrics,
-    revoke::Revoking,
+    setup::GossipSetup,
+    stream::Streams,
     zones::Zones,
 };
 use backlog::Backlog;
-use links::PeerLinks;
-use p2p_config::SeedAddress;
+use clock::Clock;
+use links::Links;
 use p2p_core::{
-    ClusterId, Epoch, Moment, NodeId, Role,
-    gossip::{
-        Effect, Engine, EngineConfig, Event, Evidence, FrameError, HeldPolicy, IntervalSettings, Throttle,
-        View,
-    },
-    membership::Identity,
+    Epoch, NodeId,
+    gossip::{Effect, Engine, EngineConfig, FrameError},
 };
-use p2p_identity::{Anchors, IdentityStore};
-use p2p_peer::PeerPool;
+use p2p_identity::Anchors;
+use p2p_peer::{PeerConnection, PeerPool};
 use p2p_persist::GossipFile;
-use p2p_proto::v1::{MemberState, gossip_message::Kind};
-use p2p_runtime::telemetry::Metrics;
-pub(crate) use p2p_runtime::unix_ms;
+use p2p_proto::v1::gossip_message::Kind;
+use p2p_runtime::{telemetry::Metrics, unix_ms};
+use publisher::Publisher;
 use rand::SeedableRng as _;
-use revocations::Batches;
-use std::{
-    collections::{HashMap, HashSet, VecDeque},
-    sync::Arc,
-    time::{Duration, Instant, SystemTime},
-};
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use revocations::Enforcer;
+use rival::RivalProbe;
+use seeds::Seeds;
+use std::{sync::Arc, time::Instant};
+use tokio::sync::{mpsc, oneshot};
+use trust::Bundles;
 
 /// Commands that may wait for the task. When the queue is full, stream readers wait, which slows down their peers.
 const COMMANDS: usize = 1024;
-/// Minimum pause between published views, so that watchers run less often while many members change at once.
-const VIEW_PAUSE: Duration = Duration::from_millis(20);
-/// The interval between views while members keep changing.
-const VIEW_INTERVAL: Duration = Duration::from_millis(100);
-/// How much longer a view is held back while states wait, so that a snapshot appears at once.
-const BACKLOG_HOLD: Duration = Duration::from_millis(200);
 /// Commands handled before timers run: all that are waiting, so that no probe fails whose answer is already queued.
 const BATCH: usize = COMMANDS;
-/// Evidence that may wait for a subscriber; a slower one is told how much it missed.
-const EVIDENCE_QUEUE: usize = 1024;
-
-/// What gossip needs to start.
-#[derive(Debug)]
-pub struct GossipSetup {
-    /// The cluster's id.
-    pub cluster: ClusterId,
-    /// The identity of this start of the node.
-    pub own: Identity,
-    /// Certificates.
-    pub identity: Arc<IdentityStore>,
-    /// The trust bundle in force.
-    pub anchors: Arc<Anchors>,
-    /// Connections to other nodes.
-    pub pool: Arc<PeerPool>,
-    /// Addresses at which to look for other nodes.
-    pub seeds: Vec<SeedAddress>,
-    /// Pause between digest exchanges.
-    pub interval: IntervalSettings,
-    /// Messages larger than this many bytes are compressed for peers that support it; `None` disables compression.
-    pub compression: Option<usize>,
-    /// The maximum number of peers with an open stream.
-    pub links_max: usize,
-    /// Whether there may be other members. If so, the last addresses of lost ones are dialled like seeds, one at a time while
-    /// live members are known.
-    pub may_have_peers: bool,
-    /// The file that stores the epoch, and the members' addresses.
-    pub file: Arc<GossipFile>,
-    /// The revocations and their storage.
-    pub revoking: Revoking,
-}
 
 /// Starts the task.
 pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::JoinHandle<()>) {
-    let (commands, receiver) = mpsc::channel(COMMANDS);
-    let (view_sender, view) = watch::channel(Arc::default());
-    let (coordinators_sender, coordinators) = watch::channel(Arc::default());
-    let (own_sender, own) = watch::channel(setup.own.clone());
-    let (twin_sender, twin_noticed) = watch::channel(None);
-    let (compared_sender, revocations_compared) = watch::channel(false);
-    let (knows_sender, knows_members) = watch::channel(false);
-    let (policy_sender, policy) = watch::channel(Default::default());
     let start = Instant::now();
+    let clock = Clock::since(start);
+    let publisher = Publisher::new(setup.own.clone(), clock);
+    let published = publisher.subscribe();
     let metrics = metrics.register(|registry| {
-        registry.register_collector(Box::new(Zones { view: view.clone(), start }));
+        registry.register_collector(Box::new(Zones { view: published.view.clone(), start }));
         GossipMetrics::register(registry, setup.links_max)
     });
-    let seeds = watch::Sender::new(setup.seeds.clone());
-    let gossip = Gossip {
-        commands: commands.clone(),
-        view,
-        coordinators,
-        own,
-        cluster: setup.cluster.clone(),
-        inbox: Inbox::new(commands.clone(), metrics.clone()),
-        pool: setup.pool.clone(),
-        twin_noticed,
-        seeds: seeds.subscribe(),
-        saved_members: setup.file.members().into(),
-        revocations_compared,
-        knows_members,
-        policy,
-    };
+    let (commands, receiver) = Commands::channel(COMMANDS);
+    let inbox = Inbox::new(metrics.clone());
+    let streams = Streams::new(setup.cluster.clone(), inbox.clone(), commands.clone());
     let config = EngineConfig::new(setup.cluster.clone(), setup.interval);
     let keyring = Arc::new(NodeKeyring(setup.identity.clone()));
     let rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
-    let engine = Engine::new(config, setup.own.clone(), unix_ms(), keyring, rng);
+    let cluster = setup.cluster.clone();
+    let pool = setup.pool.clone();
+    let anchors = setup.anchors.clone();
     let mut task = Task {
-        engine,
-        start,
-        commands,
-        inbox: gossip.inbox.clone(),
-        view: view_sender,
-        coordinators: coordinators_sender,
-        own: own_sender,
-        twin: twin_sender,
-        admins: admins::RevokedAdmins::default(),
-        revocations_compared: compared_sender,
-        knows_members: knows_sender,
-        policy: policy_sender,
-        seeds_dialled: false,
-        redial_at: start,
+        engine: Engine::new(config, setup.own.clone(), unix_ms(), keyring, rng),
+        clock,
         backlog: Backlog::default(),
-        backlog_since: Instant::now(),
-        links: HashMap::new(),
-        dialling: HashMap::new(),
-        seeds_running: false,
-        seeds,
-        probing_rival: false,
-        complaints: HashSet::new(),
-        estranged: HashSet::new(),
-        idle_at: Instant::now(),
-        show_at: Instant::now(),
-        views: Throttle::new(VIEW_INTERVAL),
-        leaving: false,
-        batches: Batches::default(),
-        taking_bundle: false,
-        bundle_refused: None,
-        repair_at: Instant::now(),
+        links: Links::new(&setup, streams.clone(), commands.clone(), metrics.clone()),
+        seeds: Seeds::new(&setup, published.coordinators.clone(), commands.clone()),
+        rival: RivalProbe::default(),
+        bundles: Bundles::new(anchors.clone(), commands.clone(), metrics.clone()),
+        publisher,
+        file: setup.file.clone(),
+        enforcer: Enforcer::new(setup, clock, commands.clone(), metrics.clone()),
+        commands: commands.clone(),
         warnings: p2p_runtime::log::Throttle::new(),
-        evidence: broadcast::Sender::new(EVIDENCE_QUEUE),
         metrics,
-        setup,
+    };
+    let gossip = Gossip {
+        commands,
+        view: published.view,
+        coordinators: published.coordinators,
+        own: published.own,
+        cluster,
+        inbox,
+        streams,
+        pool: pool.clone(),
+        twin_noticed: published.twin_noticed,
+        seeds: task.seeds.subscribe(),
+        saved_members: task.file.members().into(),
+        revocations_compared: task.enforcer.compared(),
+        knows_members: published.knows_members,
+        policy: published.policy,
     };
     // Before the first call is served.
-    task.load_revocations();
-    (gossip, tokio::spawn(task.run(receiver)))
+    task.enforcer.load(&mut task.engine);
+    (gossip, tokio::spawn(task.run(receiver, anchors, pool)))
 }
 
 struct Task {
     engine: Engine,
-    start: Instant,
-    setup: GossipSetup,
-    commands: mpsc::Sender<Command>,
-    inbox: Inbox,
-    view: watch::Sender<Arc<View>>,
-    coordinators: watch::Sender<Arc<View>>,
-    own: watch::Sender<Identity>,
-    /// When another live process was last found using this node's id.
-    twin: watch::Sender<Option<SystemTime>>,
-    admins: admins::RevokedAdmins,
-    policy: watch::Sender<(HeldPolicy, bool)>,
-    revocations_compared: watch::Sender<bool>,
-    knows_members: watch::Sender<bool>,
-    seeds_dialled: bool,
-    /// When to look for absent coordinators next.
-    redial_at: Instant,
+    clock: Clock,
     backlog: Backlog,
-    /// Since when `backlog` has not been empty.
-    backlog_since: Instant,
-    links: HashMap<NodeId, PeerLinks>,
-    /// Messages waiting for a dial in progress.
-    dialling: HashMap<NodeId, VecDeque<Outgoing>>,
-    seeds_running: bool,
-    seeds: watch::Sender<Vec<SeedAddress>>,
-    probing_rival: bool,
-    /// Seeds that were already warned about. Cleared when one answers.
-    complaints: HashSet<String>,
-    /// Peers already reported as not gossiping with this node, until they do. No more than there are members.
-    estranged: HashSet<NodeId>,
-    idle_at: Instant,
-    /// When the view may next be published.
-    show_at: Instant,
-    views: Throttle,
-    leaving: bool,
-    batches: Batches,
-    /// Whether a received trust bundle is being processed.
-    taking_bundle: bool,
-    /// Why the last one was refused, if it was.
-    bundle_refused: Option<String>,
-    repair_at: Instant,
+    links: Links,
+    seeds: Seeds,
+    rival: RivalProbe,
+    bundles: Bundles,
+    enforcer: Enforcer,
+    publisher: Publisher,
+    file: Arc<GossipFile>,
+    commands: Commands,
     warnings: p2p_runtime::log::Throttle,
-    /// For subscribers to the evidence about members.
-    evidence: broadcast::Sender<Arc<Evidence>>,
     metrics: GossipMetrics,
 }
 
 impl Task {
-    async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
-        let mut trust = self.setup.anchors.subscribe();
-        let mut relinks = self.setup.pool.relays().relinks();
+    async fn run(
+        mut self,
+        mut commands: mpsc::Receiver<Command>,
+        anchors: Arc<Anchors>,
+        pool: Arc<PeerPool>,
+    ) {
+        let mut trust = anchors.subscribe();
+        let mut relinks = pool.relays().relinks();
         loop {
-            let deadline = self.engine.next_deadline();
-            let deadline = self.tidy_deadline().map_or(deadline, |tidy| deadline.min(tidy));
-            let mut wake = (self.start + deadline.elapsed()).min(self.repair_at);
-            if self.engine.view_changed() {
-                wake = wake.min(self.show_at);
-            }
-            if self.is_coordinator_absent() {
-                wake = wake.min(self.redial_at);
-            }
+            let wake = self.next_deadline();
             let command = tokio::select! {
                 command = commands.recv() => command,
                 changed = trust.changed() => {
-                    // Never an error: the setup holds the sender.
+                    // Never an error: `anchors` holds the sender.
                     if changed.is_ok() {
-                        self.push_bundle();
-                        self.tidy_soon();
+                        self.bundles.push(&mut self.links);
+                        self.enforcer.tidy_soon();
                     }
                     None
                 }
                 Ok(node) = relinks.recv() => {
                     // The next message dials anew.
-                    self.hang_up(&node);
+                    self.links.hang_up(&node);
                     None
                 }
                 () = tokio::time::sleep_until(wake.into()) => None,
@@ -256,20 +159,109 @@ impl Task {
                 left = self.handle(command).or(left);
             }
             self.verify_slice();
-            self.advance().await;
+            self.advance();
             if let Some(done) = left {
-                self.links.clear();
-                self.save_revocations().await;
-                if done.send(()).is_err() {
-                    p2p_runtime::debug!("nobody is waiting for the leave to finish");
-                }
-                return;
+                self.links.close_all();
+                self.enforcer.save(&mut self.engine).await;
+                return answer(done, ());
             }
         }
     }
 
-    fn now(&self) -> Moment {
-        Moment::at(self.start.elapsed())
+    fn next_deadline(&self) -> Instant {
+        let deadlines = [
+            self.enforcer.next_deadline().map(|due| self.clock.instant(due)),
+            Some(self.bundles.next_deadline()),
+            self.publisher.next_deadline(&self.engine),
+            self.seeds.next_deadline(),
+        ];
+        deadlines.into_iter().flatten().fold(self.clock.instant(self.engine.next_deadline()), Instant::min)
+    }
+
+    /// Handles one command. Returns the waiter if the task is to end.
+    fn handle(&mut self, command: Command) -> Option<oneshot::Sender<()>> {
+        let now = self.clock.now();
+        let engine = &mut self.engine;
+        match command {
+            Command::Linked(link) => self.links.linked(engine, now, link),
+            Command::Dialled { node, result } => self.links.dialled(engine, now, &node, result),
+            Command::SeedAnswered(connection) => self.seed_answered(&connection),
+            Command::SeedsDone => self.seeds.round_ended(),
+            Command::SetSeeds(seeds) => self.seeds.replace(engine, seeds),
+            Command::Moved(address) => {
+                self.links.close_all();
+                engine.move_to(now, address);
+            }
+            Command::AdoptPolicy { revision, done } => {
+                engine.adopt_policy(revision);
+                self.show_policy();
+                answer(done, ());
+            }
+            Command::RivalProbed { listens } => {
+                self.rival.finished();
+                if !listens {
+                    engine.rival_stopped(now);
+                }
+            }
+            Command::BundleTaken(taken) => self.bundles.taken(&taken),
+            Command::ReceivedUnknown => engine.received_elsewhere(),
+            Command::Received { peer, message: Kind::TrustBundle(bundle), .. } => {
+                engine.received_elsewhere();
+                self.bundles.received(peer, bundle);
+            }
+            Command::Received { peer, message, room } if self.backlog.takes(&message) => {
+                while self.backlog.is_full() {
+                    self.verify_slice();
+                }
+                self.backlog.push(peer, message, room);
+            }
+            Command::Received { peer, message, .. } => self.receive(&peer, message),
+            Command::Unlinked { peer, id, broke } => self.links.unlinked(engine, &peer, id, broke),
+            Command::Publish { records, done } => {
+                answer(done, engine.publish(now, unix_ms(), *records));
+            }
+            Command::AnnounceLeaving { done } => {
+                self.stop_dialling();
+                answer(done, self.engine.announce_leaving(now, unix_ms()));
+            }
+            Command::Revoke { what, done } => self.enforcer.revoke(engine, what, done),
+            Command::Orphaned { left_behind, done } => {
+                answer(done, engine.orphaned_revocations(&left_behind));
+            }
+            Command::Bans { done } => answer(done, engine.bans().clone()),
+            Command::Kept { made, waiters, result } => self.enforcer.kept(engine, made, waiters, result),
+            Command::Enforce { peer, segments, done, .. } => {
+                let all = engine.enforce(now, unix_ms(), &peer, segments).unwrap_or_else(|error| {
+                    self.refused(&peer, &error);
+                    false
+                });
+                self.enforcer.owe_receipt(done, all);
+            }
+            Command::Why { node, done } => answer(done, engine.evidence(&node)),
+            Command::Watch { done } => answer(done, (engine.timeline(), self.publisher.follow_evidence())),
+            Command::Leave { done } => {
+                self.stop_dialling();
+                self.engine.leave(now);
+                return Some(done);
+            }
+        }
+        None
+    }
+
+    fn seed_answered(&mut self, connection: &PeerConnection) {
+        if connection.node == self.engine.own().node {
+            return;
+        }
+        self.seeds.answered();
+        match self.links.peer(&connection.node) {
+            Some(peer) => self.engine.connected(self.clock.now(), peer),
+            None => self.links.dial(&self.engine, connection.node.clone(), connection.address),
+        }
+    }
+
+    fn stop_dialling(&mut self) {
+        self.links.stop_dialling();
+        self.seeds.stop_dialling();
     }
 
     fn verify_slice(&mut self) {
@@ -279,164 +271,65 @@ impl Task {
     }
 
     fn receive(&mut self, peer: &NodeId, message: Kind) {
-        self.heard(peer);
-        if let Err(error) = self.engine.receive(self.now(), unix_ms(), peer, message) {
+        self.links.heard(peer);
+        if let Err(error) = self.engine.receive(self.clock.now(), unix_ms(), peer, message) {
             self.refused(peer, &error);
         }
     }
 
-    /// Runs due timers and carries out the engine's effects.
-    async fn advance(&mut self) {
-        let now = self.now();
-        self.repair_bundle();
+    /// Runs due timers, carries out the engine's effects, and shows the result.
+    fn advance(&mut self) {
+        let now = self.clock.now();
+        self.bundles.repair(&mut self.engine, &mut self.links);
         self.engine.tick(now);
-        self.tidy_revocations();
+        self.enforcer.tidy(&mut self.engine);
         self.engine.settle(now, unix_ms());
         while let Some(effect) = self.engine.next_effect() {
-            match effect {
-                Effect::Send { to, address, message } => self.send(to, address, message),
-                Effect::DialSeeds => self.dial_seeds(),
-                Effect::PersistEpoch(epoch) => self.persist(epoch).await,
-                Effect::Revoked { segment, entries, signed_at } => self.revoked(segment, &entries, signed_at),
-                Effect::Banned(banned) => self.banned(banned),
-            }
+            self.carry_out(effect);
         }
-        self.give_receipts();
-        self.make_good();
-        self.close_idle();
-        self.watch_rival();
-        self.redial_coordinators();
+        self.enforcer.give_receipts();
+        self.enforcer.make_good(&self.engine);
+        self.links.close_idle();
+        if let Some(address) = self.engine.rival(self.clock.now()) {
+            self.rival.start(address, &self.commands);
+        }
+        self.seeds.redial_coordinators(&self.engine);
         while let Some(event) = self.engine.next_event() {
             self.metrics.event(&event);
             log(&event, self.engine.members(), &self.warnings);
-            if event == Event::DuplicateNode {
-                self.twin.send_replace(Some(SystemTime::now()));
-            }
-            if let Event::Evidence(evidence) = event
-                && self.evidence.send(evidence).is_err()
-            {
-                p2p_runtime::trace!("nobody follows the members");
-            }
+            self.publisher.show_event(event);
         }
         self.show_policy();
-        self.show();
-        if !*self.knows_members.borrow() && self.backlog.is_empty() && !self.engine.view_changed() {
-            self.knows_members.send_replace(self.engine.knows_members());
+        if !self.backlog.holds_view() {
+            self.publisher.show_view(&mut self.engine, &mut self.links, &self.metrics);
         }
-        let own = self.engine.own();
-        self.own.send_if_modified(|known| {
-            let changed = known != own;
-            known.clone_from(own);
-            changed
-        });
-        self.metrics.interval(self.engine.interval(), self.engine.load());
         let engine = &self.engine;
+        if self.backlog.is_empty() {
+            self.publisher.show_progress(engine);
+        }
+        self.publisher.show_own(engine);
+        self.metrics.interval(engine.interval(), engine.load());
         self.metrics.health(engine.differs_for(now), engine.times_late(), engine.local_health());
-        self.metrics.links.set(i64::try_from(self.links.len()).unwrap_or(i64::MAX));
+        self.metrics.links.set(i64::try_from(self.links.peers().len()).unwrap_or(i64::MAX));
+    }
+
+    fn carry_out(&mut self, effect: Effect) {
+        match effect {
+            Effect::Send { to, address, message } => self.links.send(&self.engine, to, address, message),
+            Effect::DialSeeds => self.seeds.dial(&self.engine),
+            Effect::PersistEpoch(epoch) => self.persist(epoch),
+            Effect::Revoked { segment, entries, signed_at } => {
+                self.enforcer.revoked(segment, &entries, signed_at)
+            }
+            Effect::Banned(banned) => {
+                banned.iter().for_each(|node| self.links.hang_up(node));
+                self.enforcer.banned(&mut self.engine, banned);
+            }
+        }
     }
 
     fn show_policy(&self) {
-        let seeds_failed = self.seeds_dialled && self.links.is_empty() && self.dialling.is_empty();
-        self.policy.send_if_modified(|shown| {
-            let changed = shown.0 != *self.engine.policy() || shown.1 != seeds_failed;
-            if changed {
-                *shown = (self.engine.policy().clone(), seeds_failed);
-            }
-            changed
-        });
-    }
-
-    /// Publishes the view if it has changed and the pause is over.
-    fn show(&mut self) {
-        let now = Instant::now();
-        let is_held = !self.backlog.is_empty() && now < self.backlog_since + BACKLOG_HOLD;
-        if now < self.show_at || is_held || !self.engine.view_changed() {
-            return;
-        }
-        self.views.count(self.now());
-        self.show_at = (now + VIEW_PAUSE).max(self.start + self.views.due().elapsed());
-        let (view, before) = (self.engine.view().clone(), self.view.borrow().clone());
-        for change in view.changes(&before) {
-            self.metrics.member(change.before.map(Arc::as_ref), change.now.map(Arc::as_ref));
-            let has_left = change.now.is_some_and(|member| member.state == MemberState::Left);
-            if has_left && *change.node != self.engine.own().node {
-                self.leave_relay(change.node);
-            }
-            if change.now.is_none() {
-                self.estranged.remove(change.node);
-            }
-            if change.before.into_iter().chain(change.now).any(|member| member.role() == Role::Coordinator) {
-                self.coordinators.send_modify(|coordinators| {
-                    let members = &mut Arc::make_mut(coordinators).members;
-                    match change.now.filter(|member| member.role() == Role::Coordinator) {
-                        Some(member) => members.insert(change.node.clone(), member.clone()),
-                        None => members.remove(change.node),
-                    };
-                });
-            }
-        }
-        self.view.send_replace(view);
-    }
-
-    /// Handles one command. Returns the waiter if the task is to end.
-    fn handle(&mut self, command: Command) -> Option<oneshot::Sender<()>> {
-        let now = self.now();
-        match command {
-            Command::Linked(link) => self.linked(link),
-            Command::Dialled { node, result } => self.dialled(&node, result),
-            Command::SeedAnswered(connection) => self.seed_answered(connection),
-            Command::SeedsDone => (self.seeds_running, self.seeds_dialled) = (false, true),
-            Command::SetSeeds(seeds) => self.set_seeds(seeds),
-            Command::Moved(address) => {
-                self.links.clear();
-                self.engine.move_to(now, address);
-            }
-            Command::AdoptPolicy { revision, done } => {
-                self.engine.adopt_policy(revision);
-                self.show_policy();
-                answer(done, ());
-            }
-            Command::RivalProbed { listens } => self.rival_probed(listens),
-            Command::BundleTaken(taken) => self.bundle_taken(&taken),
-            Command::ReceivedUnknown => self.engine.received_elsewhere(),
-            Command::Received { peer, message: Kind::TrustBundle(bundle), .. } => {
-                self.engine.received_elsewhere();
-                self.bundle_received(peer, bundle);
-            }
-            Command::Received { peer, message, room } if self.backlog.takes(&message) => {
-                if self.backlog.is_empty() {
-                    self.backlog_since = Instant::now();
-                }
-                while self.backlog.is_full() {
-                    self.verify_slice();
-                }
-                self.backlog.push(peer, message, room);
-            }
-            Command::Received { peer, message, .. } => self.receive(&peer, message),
-            Command::Unlinked { peer, id, broke } => self.unlinked(&peer, id, broke),
-            Command::Publish { records, done } => {
-                answer(done, self.engine.publish(now, unix_ms(), *records));
-            }
-            Command::AnnounceLeaving { done } => {
-                self.leaving = true;
-                answer(done, self.engine.announce_leaving(now, unix_ms()));
-            }
-            Command::Revoke { what, done } => self.revoke(what, done),
-            Command::Orphaned { left_behind, done } => {
-                answer(done, self.engine.orphaned_revocations(&left_behind));
-            }
-            Command::Bans { done } => answer(done, self.engine.bans().clone()),
-            Command::Kept { made, waiters, result } => self.kept(made, waiters, result),
-            Command::Enforce { peer, segments, done, .. } => self.enforce(&peer, segments, done),
-            Command::Why { node, done } => answer(done, self.engine.evidence(&node)),
-            Command::Watch { done } => answer(done, (self.engine.timeline(), self.evidence.subscribe())),
-            Command::Leave { done } => {
-                self.leaving = true;
-                self.engine.leave(now);
-                return Some(done);
-            }
-        }
-        None
+        self.publisher.show_policy(&self.engine, self.seeds.has_dialled() && self.links.is_empty());
     }
 
     /// Reports a refused frame of `peer`. Every one is counted, but warnings are rate-limited so that no peer can fill the log.
@@ -452,15 +345,9 @@ impl Task {
         }
     }
 
-    async fn persist(&mut self, epoch: Epoch) {
-        if let Err(error) = self.setup.file.raise(epoch) {
+    fn persist(&self, epoch: Epoch) {
+        if let Err(error) = self.file.raise(epoch) {
             p2p_runtime::error!(%error, %epoch, "the new epoch could not be stored; a restart may have to raise it again");
         }
-    }
-}
-
-fn answer<T>(to: oneshot::Sender<T>, value: T) {
-    if to.send(value).is_err() {
-        p2p_runtime::debug!("nobody is waiting for gossip's answer");
     }
 }

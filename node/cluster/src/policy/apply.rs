@@ -1,7 +1,6 @@
 //! What coordinators do: sign new versions, and sign the present one again when its signature stops counting.
 
 use super::PolicyKeeper;
-use crate::gossip::unix_ms;
 use bytes::Bytes;
 use p2p_config::policy::{NO_RULES, review};
 use p2p_core::{
@@ -12,6 +11,7 @@ use p2p_core::{
 use p2p_identity::Identity;
 use p2p_proto::v1::{MemberState, PolicyContent, PolicyStamp};
 use p2p_runtime::error::{Fault, Reason};
+use p2p_runtime::unix_ms;
 use prost::Message as _;
 use std::sync::Arc;
 

@@ -1,15 +1,12 @@
 //! Revocations of admins. They count only if the root has certified their signer: otherwise a stolen coordinator that has
 //! joined could lock out everybody who can evict it.
 
-use super::Task;
-use crate::gossip::Revoke;
 use p2p_auth::auth::has_joined;
 use p2p_core::{NodeId, Role, revocation::Notice};
 use p2p_identity::PeerCertificate;
 use p2p_proto::v1::{RevocationBody, RevocationSegment};
 use prost::Message as _;
 use std::collections::BTreeMap;
-use tokio::sync::oneshot;
 
 /// For each admin, the Unix time before which its certificates are void.
 #[derive(Debug, Default)]
@@ -20,7 +17,7 @@ pub(super) struct RevokedAdmins {
 
 impl RevokedAdmins {
     /// Returns whether the verified `segment` revokes an admin.
-    fn add(&mut self, segment: &RevocationSegment, own: &NodeId) -> bool {
+    pub(super) fn add(&mut self, segment: &RevocationSegment, own: &NodeId) -> bool {
         let body = RevocationBody::decode(&*segment.body).unwrap_or_default();
         let mut has_revoked = false;
         for notice in body.entries.iter().filter_map(Notice::of) {
@@ -39,38 +36,24 @@ impl RevokedAdmins {
         }
         has_revoked
     }
+
+    pub(super) fn all(&self) -> &BTreeMap<NodeId, u64> {
+        &self.all
+    }
+
+    /// What only others have signed, and is in force at `unix_s`.
+    pub(super) fn unsigned(&self, unix_s: u64) -> Vec<Notice> {
+        let unsigned = self
+            .all
+            .iter()
+            .filter(|(name, before)| self.signed_here.get(*name) < Some(before) && **before <= unix_s);
+        unsigned.map(|(name, before)| Notice::RevokeAdmin(name.clone(), *before)).collect()
+    }
 }
 
-fn may_revoke_admins(chain: &[impl AsRef<[u8]>]) -> bool {
+pub(super) fn may_revoke_admins(chain: &[impl AsRef<[u8]>]) -> bool {
     PeerCertificate::parse_chain(chain)
         .is_ok_and(|it| it.spiffe.role == Role::Coordinator && !has_joined(&it))
-}
-
-impl Task {
-    /// Returns the number of connections closed.
-    pub(super) fn revoke_admins(&mut self, segment: &RevocationSegment) -> usize {
-        if !self.admins.add(segment, &self.setup.own.node) {
-            return 0;
-        }
-        // First for handshakes, so that closed connections cannot come back.
-        self.setup.identity.bans().set_revoked_admins(self.admins.all.clone());
-        self.setup.revoking.table.close_admins(&self.admins.all)
-    }
-
-    /// Signs what others have revoked. Their signatures stop counting when their root is dropped, or their name goes to a
-    /// coordinator that joins.
-    pub(super) fn countersign_admins(&mut self, unix_s: u64) {
-        let RevokedAdmins { all, signed_here } = &self.admins;
-        let unsigned =
-            all.iter().filter(|(name, before)| signed_here.get(*name) < Some(before) && **before <= unix_s);
-        let unsigned: Vec<Notice> =
-            unsigned.map(|(name, before)| Notice::RevokeAdmin(name.clone(), *before)).collect();
-        if !unsigned.is_empty() && may_revoke_admins(self.setup.identity.current().chain_der()) {
-            for notice in unsigned {
-                self.revoke(Revoke::Entry(notice.entry(unix_s)), oneshot::channel().0);
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -3,24 +3,38 @@
 use crate::gossip::inbox::Room;
 use p2p_core::NodeId;
 use p2p_proto::v1::{OwnerStates, gossip_message::Kind};
-use std::collections::VecDeque;
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 
 /// States that are verified between two looks at the other messages. The engine takes a response of a few for news rather than
 /// a snapshot, so no slice is cut shorter than half of this.
 const SLICE: usize = 16;
 /// The maximum number of messages. Their bytes are limited by the inbox.
 const MESSAGES_MAX: usize = 1024;
+/// How long the view is held back at most.
+const VIEW_HOLD: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
-pub(super) struct Backlog(VecDeque<(NodeId, Kind, Room)>);
+pub(super) struct Backlog {
+    messages: VecDeque<(NodeId, Kind, Room)>,
+    /// When a message last found the backlog empty.
+    since: Option<Instant>,
+}
 
 impl Backlog {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.messages.is_empty()
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.0.len() >= MESSAGES_MAX
+        self.messages.len() >= MESSAGES_MAX
+    }
+
+    /// Whether the view is held back for the states that wait, so that a snapshot appears at once.
+    pub(super) fn holds_view(&self) -> bool {
+        !self.is_empty() && self.since.is_some_and(|since| since.elapsed() < VIEW_HOLD)
     }
 
     /// Whether `message` has to wait here: it has states, or its effect depends on those that wait.
@@ -33,20 +47,27 @@ impl Backlog {
     }
 
     pub(super) fn push(&mut self, peer: NodeId, message: Kind, room: Room) {
-        self.0.push_back((peer, message, room));
+        if self.is_empty() {
+            self.since = Some(Instant::now());
+        }
+        self.messages.push_back((peer, message, room));
     }
 
     /// Takes the oldest messages or parts of them, with about [`SLICE`] states in all.
     pub(super) fn take_slice(&mut self) -> Vec<(NodeId, Kind)> {
         let (mut slice, mut taken) = (Vec::new(), 0);
         while taken < SLICE
-            && let Some((peer, mut message, room)) = self.0.pop_front()
+            && let Some((peer, mut message, room)) = self.messages.pop_front()
         {
             if let Kind::States(all) = &mut message {
                 if all.states.len() >= SLICE + SLICE / 2 {
                     let states = all.states.drain(..SLICE).collect();
                     let part = OwnerStates { states, answer: all.answer, versions: Vec::new() };
-                    self.0.push_front((peer.clone(), Kind::States(std::mem::replace(all, part)), room));
+                    self.messages.push_front((
+                        peer.clone(),
+                        Kind::States(std::mem::replace(all, part)),
+                        room,
+                    ));
                 }
                 taken += all.states.len();
             }

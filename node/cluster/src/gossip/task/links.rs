@@ -1,20 +1,26 @@
 //! Gossip streams with other nodes: opening, closing and sending.
 
-use super::{super::handle::introduction, Task};
 use crate::gossip::{
+    command::{Command, Commands},
     frame::Outgoing,
-    handle::{Command, DialFailure},
-    link::{self, Introduction, Link, LinkError},
-    metrics::FrameSize,
+    link::{DialFailure, Link, LinkError},
+    metrics::{FrameSize, GossipMetrics},
     outbox::Room,
+    setup::GossipSetup,
     skew,
+    stream::Streams,
 };
-use p2p_core::NodeId;
-use p2p_peer::DialError;
+use p2p_auth::revocation::Live;
+use p2p_core::{
+    Moment, NodeId,
+    gossip::{Engine, Peer},
+};
+use p2p_peer::{DialError, PeerPool};
 use p2p_proto::v1::gossip_message::Kind;
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, HashSet, VecDeque},
     net::SocketAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -28,8 +34,8 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 const IDLE_PAUSE: Duration = Duration::from_secs(15);
 
 /// The streams with one peer.
-pub(super) struct PeerLinks {
-    pub(super) links: VecDeque<Link>,
+struct PeerLinks {
+    links: VecDeque<Link>,
     /// When the last frame was sent or received.
     last_used: Instant,
 }
@@ -40,12 +46,80 @@ impl Default for PeerLinks {
     }
 }
 
-impl Task {
-    pub(super) fn linked(&mut self, link: Link) {
+pub(super) struct Links {
+    open: HashMap<NodeId, PeerLinks>,
+    /// Messages waiting for a dial in progress.
+    dialling: HashMap<NodeId, VecDeque<Outgoing>>,
+    /// Peers already reported as not gossiping with this node, until they do. No more than there are members.
+    estranged: HashSet<NodeId>,
+    idle_at: Instant,
+    is_leaving: bool,
+    peers_max: usize,
+    compression: Option<usize>,
+    pool: Arc<PeerPool>,
+    live: Live,
+    streams: Streams,
+    commands: Commands,
+    metrics: GossipMetrics,
+}
+
+impl Links {
+    pub(super) fn new(
+        setup: &GossipSetup,
+        streams: Streams,
+        commands: Commands,
+        metrics: GossipMetrics,
+    ) -> Self {
+        Self {
+            open: HashMap::new(),
+            dialling: HashMap::new(),
+            estranged: HashSet::new(),
+            idle_at: Instant::now(),
+            is_leaving: false,
+            peers_max: setup.links_max,
+            compression: setup.compression,
+            pool: setup.pool.clone(),
+            live: setup.revoking.table.live().clone(),
+            streams,
+            commands,
+            metrics,
+        }
+    }
+
+    /// The peers with an open stream.
+    pub(super) fn peers(&self) -> impl ExactSizeIterator<Item = &NodeId> {
+        self.open.keys()
+    }
+
+    /// What `node` said in the hello of its newest stream.
+    pub(super) fn peer(&self, node: &NodeId) -> Option<&Peer> {
+        self.open.get(node)?.links.back().map(|link| &link.peer)
+    }
+
+    /// Whether no stream is open, and none is being dialled.
+    pub(super) fn is_empty(&self) -> bool {
+        self.open.is_empty() && self.dialling.is_empty()
+    }
+
+    /// From now on, neither a message nor a broken stream causes a dial.
+    pub(super) fn stop_dialling(&mut self) {
+        self.is_leaving = true;
+    }
+
+    pub(super) fn close_all(&mut self) {
+        self.open.clear();
+    }
+
+    /// Drops what is remembered of a node that is no longer a member.
+    pub(super) fn forget(&mut self, node: &NodeId) {
+        self.estranged.remove(node);
+    }
+
+    pub(super) fn linked(&mut self, engine: &mut Engine, now: Moment, link: Link) {
         let node = link.peer.identity.node.clone();
         // Also for a banned node: an entry here prevents it from being dialled again.
         let waiting = self.dialling.remove(&node).unwrap_or_default();
-        if self.engine.is_banned(&node) {
+        if engine.is_banned(&node) {
             return;
         }
         p2p_runtime::debug!(peer.id = %node, peer.address = %link.peer.identity.address, "gossip stream open");
@@ -53,9 +127,9 @@ impl Task {
         self.make_room(&node);
         let peer = link.peer.clone();
         if link.ahead.is_some_and(|ahead| ahead.abs() <= p2p_core::revocation::MAX_SKEW.as_secs_f64()) {
-            self.engine.confirm_clock(self.now(), p2p_identity::UnixTime::now().as_secs());
+            engine.confirm_clock(now, p2p_identity::UnixTime::now().as_secs());
         }
-        let entry = self.links.entry(node.clone()).or_default();
+        let entry = self.open.entry(node.clone()).or_default();
         entry.last_used = Instant::now();
         // Streams to another process of that node are dead, or lead to a duplicate.
         let instance = link.peer.identity.instance;
@@ -64,11 +138,11 @@ impl Task {
         if entry.links.len() > LINKS_PER_PEER {
             entry.links.pop_front();
         }
-        let clocks = self.links.values().filter_map(|entry| entry.links.back()?.ahead);
+        let clocks = self.open.values().filter_map(|entry| entry.links.back()?.ahead);
         self.metrics.skew.set(skew::median(clocks.collect()));
         // The peer's hello.
-        self.engine.received_elsewhere();
-        self.engine.connected(self.now(), &peer);
+        engine.received_elsewhere();
+        engine.connected(now, &peer);
         for outgoing in waiting {
             self.send_linked(&node, outgoing);
         }
@@ -76,24 +150,24 @@ impl Task {
 
     /// Closes the streams of the least recently used peer if there are too many.
     fn make_room(&mut self, newcomer: &NodeId) {
-        if self.links.len() < self.setup.links_max || self.links.contains_key(newcomer) {
+        if self.open.len() < self.peers_max || self.open.contains_key(newcomer) {
             return;
         }
-        let idle = self.links.iter().min_by_key(|(_, entry)| entry.last_used).map(|(node, _)| node.clone());
+        let idle = self.open.iter().min_by_key(|(_, entry)| entry.last_used).map(|(node, _)| node.clone());
         if let Some(idle) = idle {
-            self.links.remove(&idle);
+            self.open.remove(&idle);
         }
     }
 
     /// Closes all streams with `node`.
     pub(super) fn hang_up(&mut self, node: &NodeId) {
-        self.links.remove(node);
+        self.open.remove(node);
     }
 
     /// Closes the streams through a relay that has left, whose stop would wait for them. The pool cannot name them all: it has
     /// forgotten a connection whose other end heard of the stop first, and sent a GOAWAY.
     pub(super) fn leave_relay(&mut self, relay: &NodeId) {
-        self.links.retain(|_, entry| {
+        self.open.retain(|_, entry| {
             entry.links.retain(|link| link.via.as_ref() != Some(relay));
             !entry.links.is_empty()
         });
@@ -101,7 +175,7 @@ impl Task {
 
     /// Records that a frame has arrived from `peer`.
     pub(super) fn heard(&mut self, peer: &NodeId) {
-        if let Some(entry) = self.links.get_mut(peer) {
+        if let Some(entry) = self.open.get_mut(peer) {
             entry.last_used = Instant::now();
         }
     }
@@ -114,32 +188,32 @@ impl Task {
             return;
         }
         self.idle_at = now + IDLE_PAUSE;
-        for entry in self.links.values_mut().filter(|entry| now.duration_since(entry.last_used) >= IDLE_MAX) {
+        for entry in self.open.values_mut().filter(|entry| now.duration_since(entry.last_used) >= IDLE_MAX) {
             entry.links.retain(|link| !link.dialled);
         }
-        self.links.retain(|_, entry| !entry.links.is_empty());
+        self.open.retain(|_, entry| !entry.links.is_empty());
     }
 
-    pub(super) fn unlinked(&mut self, peer: &NodeId, id: u64, broke: bool) {
-        let Some(entry) = self.links.get_mut(peer) else { return };
+    pub(super) fn unlinked(&mut self, engine: &Engine, peer: &NodeId, id: u64, broke: bool) {
+        let Some(entry) = self.open.get_mut(peer) else { return };
         entry.links.retain(|link| link.id != id);
         if !entry.links.is_empty() {
             return;
         }
-        self.links.remove(peer);
+        self.open.remove(peer);
         // If the last stream of a live member broke, dial at once: a refused connection is evidence. If the peer closed the
         // stream, it did so to make room for others; dialling again would evict another peer, which would do the same.
-        let alive = self.engine.members().get(peer).filter(|member| broke && member.serves());
+        let alive = engine.members().get(peer).filter(|member| broke && member.serves());
         if let Some(address) = alive.and_then(|member| member.address)
-            && !self.leaving
+            && !self.is_leaving
         {
-            self.start_dial(peer.clone(), address);
+            self.dial(engine, peer.clone(), address);
         }
     }
 
-    pub(super) fn send(&mut self, to: NodeId, address: SocketAddr, message: Kind) {
+    pub(super) fn send(&mut self, engine: &Engine, to: NodeId, address: SocketAddr, message: Kind) {
         let outgoing = Outgoing::of(message);
-        if self.links.contains_key(&to) {
+        if self.open.contains_key(&to) {
             self.send_linked(&to, outgoing);
         } else if let Some(waiting) = self.dialling.get_mut(&to) {
             if waiting.len() < PENDING {
@@ -147,10 +221,10 @@ impl Task {
             } else {
                 self.metrics.dropped.inc();
             }
-        } else if address.port() == 0 || self.leaving {
+        } else if address.port() == 0 || self.is_leaving {
             self.metrics.dropped.inc();
         } else {
-            self.start_dial(to.clone(), address);
+            self.dial(engine, to.clone(), address);
             self.dialling.entry(to).or_default().push_back(outgoing);
         }
     }
@@ -158,14 +232,14 @@ impl Task {
     /// Sends over an open stream, compressed if that is enabled and the peer supports it. Compression runs inline: the
     /// engine's largest message takes well below a millisecond.
     pub(super) fn send_linked(&mut self, to: &NodeId, outgoing: Outgoing) {
-        let Some(entry) = self.links.get_mut(to) else { return };
+        let Some(entry) = self.open.get_mut(to) else { return };
         entry.last_used = Instant::now();
         // A stream may break before its link is stored; the next frame then dials anew.
         while entry.links.pop_back_if(|link| link.frames.is_closed()).is_some() {}
         let sent = match entry.links.back_mut().map(|link| (link.frames.room(Instant::now()), link)) {
             Some((Room::Free, link)) => {
                 let word = outgoing.word;
-                let frame = outgoing.seal(self.setup.compression.filter(|_| link.peer.lz4));
+                let frame = outgoing.seal(self.compression.filter(|_| link.peer.lz4));
                 self.metrics.frame("sent", word, &FrameSize::of(&frame));
                 link.frames.send(frame)
             }
@@ -174,46 +248,47 @@ impl Task {
                 self.metrics.refused("stalled");
                 entry.links.clear();
                 // That frees their queues.
-                self.setup.revoking.table.live().close_of(to);
+                self.live.close_of(to);
                 false
             }
             Some((Room::Full, _)) | None => false,
         };
         if entry.links.is_empty() {
-            self.links.remove(to);
+            self.open.remove(to);
         }
         if !sent {
             self.metrics.dropped.inc();
         }
     }
 
-    fn introduction(&self, peer: &NodeId) -> Introduction {
-        introduction(&self.setup.cluster, self.engine.own(), self.engine.known_epoch(peer))
-    }
-
-    pub(super) fn start_dial(&mut self, node: NodeId, address: SocketAddr) {
+    pub(super) fn dial(&mut self, engine: &Engine, node: NodeId, address: SocketAddr) {
         if self.dialling.contains_key(&node) {
             return;
         }
         self.dialling.insert(node.clone(), VecDeque::new());
-        let introduction = self.introduction(&node);
-        let (pool, commands, inbox) = (self.setup.pool.clone(), self.commands.clone(), self.inbox.clone());
+        let own = engine.own().clone();
+        let known = engine.known_epoch(&node);
+        let pool = self.pool.clone();
+        let streams = self.streams.clone();
+        let commands = self.commands.clone();
         tokio::spawn(async move {
             let result = match pool.get(&node, address).await {
                 Err(error) => Err(DialFailure::Dial(error)),
-                Ok(connection) => {
-                    link::open(connection, introduction, inbox).await.map_err(DialFailure::Link)
-                }
+                Ok(connection) => streams.open(connection, &own, known).await.map_err(DialFailure::Link),
             };
-            if commands.send(Command::Dialled { node, result }).await.is_err() {
-                p2p_runtime::debug!("gossip has stopped during a dial");
-            }
+            commands.send(Command::Dialled { node, result }).await;
         });
     }
 
-    pub(super) fn dialled(&mut self, node: &NodeId, result: Result<Link, DialFailure>) {
+    pub(super) fn dialled(
+        &mut self,
+        engine: &mut Engine,
+        now: Moment,
+        node: &NodeId,
+        result: Result<Link, DialFailure>,
+    ) {
         match result {
-            Ok(link) => self.linked(link),
+            Ok(link) => self.linked(engine, now, link),
             Err(failure) => {
                 self.dialling.remove(node);
                 if matches!(failure, DialFailure::Link(LinkError::Mismatch(_) | LinkError::NoHello { .. })) {
@@ -237,7 +312,7 @@ impl Task {
                 if let DialFailure::Dial(error) = failure
                     && matches!(*error, DialError::Refused { .. })
                 {
-                    self.engine.refused(self.now(), node);
+                    engine.refused(now, node);
                 }
             }
         }

@@ -3,17 +3,31 @@
 //! Requests that arrive while a batch is being written are collected and become the next segment, so that a single fsync
 //! serves all callers waiting for it.
 
-use super::{Command, Task, unix_ms};
-use crate::gossip::revoke::{Answer, Enforced, Revoke};
+use super::{
+    admins::{RevokedAdmins, may_revoke_admins},
+    clock::Clock,
+};
+use crate::gossip::{
+    command::{Answer, Command, Commands, Enforced, Revoke, answer},
+    metrics::GossipMetrics,
+    setup::{GossipSetup, Revoking},
+};
 use bytes::Bytes;
 use p2p_auth::revocation::{Everything, Kept};
-use p2p_core::{Moment, NodeId, Role, revocation::MAX_ENTRIES};
-use p2p_identity::UnixTime;
+use p2p_core::{Moment, NodeId, Role, gossip::Engine, membership::Identity, revocation::MAX_ENTRIES};
+use p2p_identity::{IdentityStore, UnixTime};
+use p2p_peer::PeerPool;
 use p2p_persist::PersistError;
-use p2p_proto::v1::{NodeEviction, Revocation, RevocationSegment, RevocationSegments, revocation::What};
-use p2p_runtime::error::{Fault, Reason};
+use p2p_proto::v1::{NodeEviction, Revocation, RevocationSegment, revocation::What};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    unix_ms,
+};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::sync::{
+    oneshot::{self, error::TryRecvError},
+    watch,
+};
 
 /// Revocations that may wait while the previous batch is written to disk; more are refused.
 const WAITING_MAX: usize = 8 * MAX_ENTRIES;
@@ -23,7 +37,7 @@ const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The requests that wait, and the state of writing.
 #[derive(Debug, Default)]
-pub(super) struct Batches {
+struct Batches {
     waiting: Vec<(Revoke, Answer)>,
     writing: bool,
     /// Whether something was enforced or dropped since the last save.
@@ -52,40 +66,76 @@ impl Batches {
     }
 }
 
-impl Task {
-    /// Restores the revocations from disk without verifying them again: only this user can write there.
-    pub(super) fn load_revocations(&mut self) {
-        let Kept { segments: kept, positions, incomplete } = std::mem::take(&mut self.setup.revoking.kept);
-        self.engine.load_revocation_positions(&positions);
-        if incomplete {
-            self.engine.miss_revocations();
+pub(super) struct Enforcer {
+    batches: Batches,
+    admins: RevokedAdmins,
+    /// Whether a peer has sent all its revocations since the start.
+    compared: watch::Sender<bool>,
+    revoking: Revoking,
+    /// This node's life at the start.
+    own: Identity,
+    identity: Arc<IdentityStore>,
+    pool: Arc<PeerPool>,
+    clock: Clock,
+    commands: Commands,
+    metrics: GossipMetrics,
+}
+
+impl Enforcer {
+    pub(super) fn new(setup: GossipSetup, clock: Clock, commands: Commands, metrics: GossipMetrics) -> Self {
+        let GossipSetup { revoking, own, identity, pool, .. } = setup;
+        Self {
+            batches: Batches::default(),
+            admins: RevokedAdmins::default(),
+            compared: watch::Sender::new(false),
+            revoking,
+            own,
+            identity,
+            pool,
+            clock,
+            commands,
+            metrics,
         }
-        let (entries, refused) = self.engine.load_revocations(kept);
+    }
+
+    pub(super) fn compared(&self) -> watch::Receiver<bool> {
+        self.compared.subscribe()
+    }
+
+    /// Restores the revocations from disk without verifying them again: only this user can write there.
+    pub(super) fn load(&mut self, engine: &mut Engine) {
+        let Kept { segments: kept, positions, incomplete } = std::mem::take(&mut self.revoking.kept);
+        engine.load_revocation_positions(&positions);
+        if incomplete {
+            engine.miss_revocations();
+        }
+        let (entries, refused) = engine.load_revocations(kept);
         for refusal in refused {
             p2p_runtime::error!(error = %refusal, "skipped revocations on disk");
         }
         if !entries.is_empty() {
             p2p_runtime::info!(entries = entries.len(), "revocations loaded");
         }
-        self.setup.revoking.table.set_incomplete(incomplete);
-        self.setup.revoking.table.apply(&entries);
-        for segment in self.engine.revocation_segments() {
+        self.revoking.table.set_incomplete(incomplete);
+        self.revoking.table.apply(&entries);
+        for segment in engine.revocation_segments() {
             self.revoke_admins(&segment);
         }
-        self.banned(self.engine.banned().clone());
+        let banned = engine.banned().clone();
+        self.banned(engine, banned);
         self.batches.dirty = true;
     }
 
-    pub(super) fn revoke(&mut self, what: Revoke, done: Answer) {
-        let identity = self.setup.identity.current();
+    pub(super) fn revoke(&mut self, engine: &mut Engine, what: Revoke, done: Answer) {
+        let identity = self.identity.current();
         if identity.spiffe().role != Role::Coordinator {
             let fault =
                 Fault::new(Reason::Precondition, format!("{} is not a coordinator", identity.spiffe().name));
             return answer(done, Err(fault));
         }
         if let Revoke::HandOver { node, .. } = &what
-            && self.engine.is_banned(node)
-            && !self.engine.bans().was_worker(node)
+            && engine.is_banned(node)
+            && !engine.bans().was_worker(node)
         {
             let why = format!(
                 "{node} was evicted as a coordinator, or while unknown: certificates issued by its CA would be valid again. \
@@ -100,91 +150,63 @@ impl Task {
             );
         }
         self.batches.waiting.push((what, done));
-        self.write_batch();
+        self.write_batch(engine);
     }
 
     /// Signs and writes the waiting requests, unless a batch is being written.
-    fn write_batch(&mut self) {
+    fn write_batch(&mut self, engine: &mut Engine) {
         if self.batches.writing || self.batches.waiting.is_empty() {
             return;
         }
         let count = self.batches.waiting.len().min(MAX_ENTRIES);
         let (asked, waiters): (Vec<Revoke>, Vec<Answer>) = self.batches.waiting.drain(..count).unzip();
         let now = unix_ms();
-        let entries: Vec<Revocation> = asked.into_iter().map(|what| self.entry(what, now)).collect();
+        let entries: Vec<Revocation> = asked.into_iter().map(|what| entry(engine, what, now)).collect();
         let chain = self.chain();
-        let made = match self.engine.revoke(now, entries.clone(), &chain) {
+        let made = match engine.revoke(now, entries.clone(), &chain) {
             Ok(made) => made,
             Err(refusal) => {
                 let fault = Fault::new(Reason::InvalidArgument, refusal.to_string());
                 waiters.into_iter().for_each(|done| answer(done, Err(fault.clone())));
-                return self.write_batch();
+                return self.write_batch(engine);
             }
         };
-        self.batches.closed += self.setup.revoking.table.apply(&entries);
+        self.batches.closed += self.revoking.table.apply(&entries);
         for segment in &made {
             self.batches.closed += self.revoke_admins(segment);
         }
         self.batches.writing = true;
-        let kept = self.setup.revoking.keeper.keep(made.clone());
+        let kept = self.revoking.keeper.keep(made.clone());
         let commands = self.commands.clone();
         tokio::spawn(async move {
             let result = match kept.await {
                 Ok(result) => result.map_err(|error| not_kept(&error)),
                 Err(_dropped) => Err(Fault::new(Reason::Internal, "the disk cannot keep up; retry")),
             };
-            if commands.send(Command::Kept { made, waiters, result }).await.is_err() {
-                p2p_runtime::debug!("gossip has stopped while a revocation was written");
-            }
+            commands.send(Command::Kept { made, waiters, result }).await;
         });
-    }
-
-    fn entry(&self, what: Revoke, now: u64) -> Revocation {
-        let (node, readmitted, held_since) = match what {
-            Revoke::Entry(entry) => return entry,
-            Revoke::Node { node, readmit } => (node, readmit, 0),
-            Revoke::HandOver { node, held_since } => (node, true, held_since),
-        };
-        let member = self.engine.members().get(&node);
-        let eviction = NodeEviction {
-            node_id: node.to_string(),
-            counter: self.engine.next_ban_counter(&node),
-            readmitted,
-            at: now / 1000,
-            held_since,
-            worker: member.is_some_and(|member| member.role() == Role::Worker),
-        };
-        Revocation { expires_at: 0, what: Some(What::Node(eviction)) }
     }
 
     /// Handles the result of writing a batch. Even if that failed, the batch is in force here and sent to others; the
     /// callers get the error.
     pub(super) fn kept(
         &mut self,
+        engine: &mut Engine,
         made: Vec<Arc<RevocationSegment>>,
         waiters: Vec<Answer>,
         result: Result<(), Fault>,
     ) {
         self.batches.writing = false;
         self.batches.dirty = true;
-        let now = self.now();
-        self.engine.push_revocations(now, made.clone());
+        let now = self.clock.now();
+        engine.push_revocations(now, made.clone());
         let result = result.map(|()| made);
         waiters.into_iter().for_each(|done| answer(done, result.clone()));
-        self.write_batch();
+        self.write_batch(engine);
     }
 
-    pub(super) fn enforce(
-        &mut self,
-        peer: &NodeId,
-        segments: RevocationSegments,
-        done: oneshot::Sender<Enforced>,
-    ) {
-        let enforced = self.engine.enforce(self.now(), unix_ms(), peer, segments);
-        let all = enforced.unwrap_or_else(|error| {
-            self.refused(peer, &error);
-            false
-        });
+    /// Responds to `done` with the next [`Self::give_receipts`]. `all` says whether all of its segments were accepted.
+    pub(super) fn owe_receipt(&mut self, done: oneshot::Sender<Enforced>, all: bool) {
         self.batches.receipts.push((done, all));
     }
 
@@ -195,30 +217,29 @@ impl Task {
         entries: &[Revocation],
         signed_at: u64,
     ) {
-        self.batches.closed += self.setup.revoking.table.apply(entries) + self.revoke_admins(&segment);
+        self.batches.closed += self.revoking.table.apply(entries) + self.revoke_admins(&segment);
         // Revocations signed before this start could not arrive sooner. The epoch is the time of the start, or later.
-        if !entries.is_empty() && signed_at.saturating_mul(1000) >= self.setup.own.epoch.0 {
+        if !entries.is_empty() && signed_at.saturating_mul(1000) >= self.own.epoch.0 {
             self.metrics
                 .revocation_delay
                 .observe(Duration::from_secs((unix_ms() / 1000).saturating_sub(signed_at)));
         }
         self.batches.dirty = true;
-        self.setup.revoking.keeper.keep_later(vec![segment]);
+        self.revoking.keeper.keep_later(vec![segment]);
     }
 
-    pub(super) fn banned(&mut self, banned: BTreeSet<NodeId>) {
+    pub(super) fn banned(&mut self, engine: &mut Engine, banned: BTreeSet<NodeId>) {
         for node in &banned {
-            self.hang_up(node);
-            self.setup.pool.let_go(node);
+            self.pool.let_go(node);
         }
         // First for handshakes and certificate chains, so that connections closed below cannot come back.
-        self.setup.identity.bans().set(banned.clone());
-        let held_since = self.engine.bans().held_since().clone();
-        let before = self.setup.identity.bans().hand_over(held_since.clone());
-        self.batches.closed += self.setup.revoking.table.set_banned(banned);
-        self.batches.closed += self.setup.revoking.table.close_former(&held_since);
+        self.identity.bans().set(banned.clone());
+        let held_since = engine.bans().held_since().clone();
+        let before = self.identity.bans().hand_over(held_since.clone());
+        self.batches.closed += self.revoking.table.set_banned(banned);
+        self.batches.closed += self.revoking.table.close_former(&held_since);
         for (node, _) in held_since.iter().filter(|(node, since)| before.get(*node) != Some(*since)) {
-            self.engine.verify_again(node);
+            engine.verify_again(node);
         }
     }
 
@@ -229,15 +250,13 @@ impl Task {
         }
         let connections_closed = u32::try_from(std::mem::take(&mut self.batches.closed)).unwrap_or(u32::MAX);
         for (done, all) in self.batches.receipts.drain(..) {
-            if done.send(Enforced { all, connections_closed }).is_err() {
-                p2p_runtime::debug!("nobody is waiting for the receipt any more");
-            }
+            answer(done, Enforced { all, connections_closed });
         }
     }
 
     /// Periodically drops expired revocations, folds small segments and saves.
-    pub(super) fn tidy_revocations(&mut self) {
-        let now = self.now();
+    pub(super) fn tidy(&mut self, engine: &mut Engine) {
+        let now = self.clock.now();
         if self.batches.tidy_at.is_some_and(|at| now < at) {
             return;
         }
@@ -245,24 +264,24 @@ impl Task {
             self.batches.tidy_at = Some(now + BUSY_PAUSE);
             return;
         }
-        self.batches.tidy_at = Some(now + self.setup.revoking.autosave);
-        let (unix_ms, identity) = (unix_ms(), self.setup.identity.current());
-        self.engine.doubt_clock(now, unix_ms / 1000);
+        self.batches.tidy_at = Some(now + self.revoking.autosave);
+        let (unix_ms, identity) = (unix_ms(), self.identity.current());
+        engine.doubt_clock(now, unix_ms / 1000);
         // If the clock lies outside the validity of the node's own certificate, it is likely wrong and expires nothing.
         let in_time = identity.certificate().is_in_time(UnixTime::now());
         let chain = (identity.spiffe().role == Role::Coordinator).then(|| self.chain());
-        let changed = in_time && self.engine.tidy_revocations(now, unix_ms, chain.as_deref());
+        let changed = in_time && engine.tidy_revocations(now, unix_ms, chain.as_deref());
         // A failed save is retried even if nothing has changed since.
         let failed = self.batches.has_failed_to_save();
         if changed || self.batches.dirty || failed {
             if in_time {
-                self.setup.revoking.table.expire(self.engine.lived_until(now, unix_ms / 1000));
+                self.revoking.table.expire(engine.lived_until(now, unix_ms / 1000));
             }
             self.batches.dirty = false;
-            self.batches.saving = Some(self.setup.revoking.keeper.save(self.everything()));
+            self.batches.saving = Some(self.revoking.keeper.save(self.everything(engine)));
         }
         if in_time {
-            self.countersign_admins(unix_ms / 1000);
+            self.countersign_admins(engine, unix_ms / 1000);
         }
     }
 
@@ -272,31 +291,31 @@ impl Task {
         self.batches.tidy_at = None;
     }
 
-    /// When [`Self::tidy_revocations`] is due.
-    pub(super) fn tidy_deadline(&self) -> Option<Moment> {
+    /// When [`Self::tidy`] is due.
+    pub(super) fn next_deadline(&self) -> Option<Moment> {
         self.batches.tidy_at
     }
 
     /// Saves everything before shutdown.
-    pub(super) async fn save_revocations(&mut self) {
-        if self.setup.revoking.keeper.save(self.everything()).await.is_err() {
+    pub(super) async fn save(&mut self, engine: &mut Engine) {
+        if self.revoking.keeper.save(self.everything(engine)).await.is_err() {
             p2p_runtime::warn!("could not save revocations; the next start reads them from the journal");
         }
     }
 
-    fn everything(&self) -> Everything {
+    fn everything(&self, engine: &Engine) -> Everything {
         Everything {
-            segments: self.engine.revocation_segments(),
-            positions: self.engine.revocation_positions(),
-            incomplete: self.setup.revoking.table.is_incomplete(),
+            segments: engine.revocation_segments(),
+            positions: engine.revocation_positions(),
+            incomplete: self.revoking.table.is_incomplete(),
         }
     }
 
     /// Clears the incomplete state once a peer has sent all its revocations, which replaces those lost on disk.
-    pub(super) fn make_good(&mut self) {
-        let compared = self.engine.has_compared_revocations();
-        self.revocations_compared.send_if_modified(|shown| std::mem::replace(shown, compared) != compared);
-        let table = &self.setup.revoking.table;
+    pub(super) fn make_good(&mut self, engine: &Engine) {
+        let compared = engine.has_compared_revocations();
+        self.compared.send_if_modified(|shown| std::mem::replace(shown, compared) != compared);
+        let table = &self.revoking.table;
         if table.is_incomplete() && compared {
             table.set_incomplete(false);
             self.batches.dirty = true;
@@ -304,10 +323,49 @@ impl Task {
         }
     }
 
+    /// Returns the number of connections closed.
+    fn revoke_admins(&mut self, segment: &RevocationSegment) -> usize {
+        if !self.admins.add(segment, &self.own.node) {
+            return 0;
+        }
+        // First for handshakes, so that closed connections cannot come back.
+        self.identity.bans().set_revoked_admins(self.admins.all().clone());
+        self.revoking.table.close_admins(self.admins.all())
+    }
+
+    /// Signs what others have revoked. Their signatures stop counting when their root is dropped, or their name goes to a
+    /// coordinator that joins.
+    fn countersign_admins(&mut self, engine: &mut Engine, unix_s: u64) {
+        let unsigned = self.admins.unsigned(unix_s);
+        if !unsigned.is_empty() && may_revoke_admins(self.identity.current().chain_der()) {
+            for notice in unsigned {
+                self.revoke(engine, Revoke::Entry(notice.entry(unix_s)), oneshot::channel().0);
+            }
+        }
+    }
+
     fn chain(&self) -> Vec<Bytes> {
-        let identity = self.setup.identity.current();
+        let identity = self.identity.current();
         identity.chain_der().iter().map(|der| Bytes::copy_from_slice(der)).collect()
     }
+}
+
+fn entry(engine: &Engine, what: Revoke, now: u64) -> Revocation {
+    let (node, readmitted, held_since) = match what {
+        Revoke::Entry(entry) => return entry,
+        Revoke::Node { node, readmit } => (node, readmit, 0),
+        Revoke::HandOver { node, held_since } => (node, true, held_since),
+    };
+    let member = engine.members().get(&node);
+    let eviction = NodeEviction {
+        node_id: node.to_string(),
+        counter: engine.next_ban_counter(&node),
+        readmitted,
+        at: now / 1000,
+        held_since,
+        worker: member.is_some_and(|member| member.role() == Role::Worker),
+    };
+    Revocation { expires_at: 0, what: Some(What::Node(eviction)) }
 }
 
 fn not_kept(error: &PersistError) -> Fault {
@@ -317,12 +375,6 @@ fn not_kept(error: &PersistError) -> Fault {
             "in force on this node, but it would not survive a restart: {error}; retry once that is fixed"
         ),
     )
-}
-
-fn answer<T>(done: oneshot::Sender<T>, result: T) {
-    if done.send(result).is_err() {
-        p2p_runtime::debug!("nobody is waiting for the revocation any more");
-    }
 }
 
 #[cfg(test)]

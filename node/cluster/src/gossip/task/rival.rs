@@ -1,9 +1,8 @@
 //! Watches the process that holds this node's id, such as a cloned machine, while this one keeps quiet for its sake. Gossip
 //! cannot tell when it stops: peers do not talk to a node that is silent.
 
-use super::Task;
-use crate::gossip::handle::Command;
-use std::time::Duration;
+use crate::gossip::command::{Command, Commands};
+use std::{net::SocketAddr, time::Duration};
 use tokio::{net::TcpStream, time::timeout};
 
 /// Pause between connections to the rival.
@@ -11,22 +10,26 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// How long a connection may take: long enough for one lost SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Task {
-    pub(super) fn watch_rival(&mut self) {
-        let Some(address) = self.engine.rival(self.now()).filter(|_| !self.probing_rival) else { return };
-        self.probing_rival = true;
-        let commands = self.commands.clone();
+#[derive(Debug, Default)]
+pub(super) struct RivalProbe {
+    is_running: bool,
+}
+
+impl RivalProbe {
+    /// Connects to `address` after a pause, unless a probe is running.
+    pub(super) fn start(&mut self, address: SocketAddr, commands: &Commands) {
+        if std::mem::replace(&mut self.is_running, true) {
+            return;
+        }
+        let commands = commands.clone();
         tokio::spawn(async move {
             tokio::time::sleep(PAUSE).await;
             let listens = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
-            commands.send(Command::RivalProbed { listens }).await.ok();
+            commands.send(Command::RivalProbed { listens }).await;
         });
     }
 
-    pub(super) fn rival_probed(&mut self, listens: bool) {
-        self.probing_rival = false;
-        if !listens {
-            self.engine.rival_stopped(self.now());
-        }
+    pub(super) fn finished(&mut self) {
+        self.is_running = false;
     }
 }

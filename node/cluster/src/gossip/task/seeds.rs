@@ -1,17 +1,21 @@
 //! Discovery of the cluster through the configured seeds and the last addresses of members. The latter also reunite a cluster
 //! that was partitioned for so long that the halves have forgotten each other, even if no seed is left.
 
-use super::Task;
-use crate::gossip::handle::Command;
+use crate::gossip::{
+    command::{Command, Commands},
+    setup::GossipSetup,
+};
 use crate::seed::resolve;
 use futures_util::{StreamExt as _, stream};
 use p2p_config::SeedAddress;
 use p2p_core::{
     Role,
-    gossip::{MemberView, Peer},
+    gossip::{Engine, MemberView, View},
 };
-use p2p_peer::{PeerConnection, PeerPool};
+use p2p_peer::PeerPool;
+use p2p_persist::GossipFile;
 use p2p_proto::v1::MemberState;
+use p2p_runtime::unix_ms;
 use rand::seq::IndexedRandom as _;
 use std::{
     collections::HashSet,
@@ -19,7 +23,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
-use tokio::sync::mpsc;
+use tokio::sync::watch;
 
 /// Addresses dialled concurrently, so that a silent one does not hold up the others.
 const AT_ONCE: usize = 8;
@@ -43,34 +47,98 @@ enum Place {
 /// One round of dials.
 struct Round {
     pool: Arc<PeerPool>,
-    commands: mpsc::Sender<Command>,
+    commands: Commands,
     /// Addresses of live members.
     reached: HashSet<SocketAddr>,
 }
 
-impl Task {
-    pub(super) fn set_seeds(&mut self, seeds: Vec<SeedAddress>) {
-        if self.setup.may_have_peers {
-            self.seeds.send_replace(seeds);
-            self.dial_seeds();
+pub(super) struct Seeds {
+    addresses: watch::Sender<Vec<SeedAddress>>,
+    /// Seeds that were already warned about. Cleared when one answers.
+    complaints: HashSet<String>,
+    is_dialling: bool,
+    has_dialled: bool,
+    is_leaving: bool,
+    /// When to look for absent coordinators next.
+    redial_at: Instant,
+    may_have_peers: bool,
+    coordinators: watch::Receiver<Arc<View>>,
+    file: Arc<GossipFile>,
+    pool: Arc<PeerPool>,
+    commands: Commands,
+}
+
+impl Seeds {
+    pub(super) fn new(
+        setup: &GossipSetup,
+        coordinators: watch::Receiver<Arc<View>>,
+        commands: Commands,
+    ) -> Self {
+        Self {
+            addresses: watch::Sender::new(setup.seeds.clone()),
+            complaints: HashSet::new(),
+            is_dialling: false,
+            has_dialled: false,
+            is_leaving: false,
+            redial_at: Instant::now(),
+            may_have_peers: setup.may_have_peers,
+            coordinators,
+            file: setup.file.clone(),
+            pool: setup.pool.clone(),
+            commands,
         }
     }
 
+    pub(super) fn subscribe(&self) -> watch::Receiver<Vec<SeedAddress>> {
+        self.addresses.subscribe()
+    }
+
+    pub(super) fn replace(&mut self, engine: &Engine, seeds: Vec<SeedAddress>) {
+        if self.may_have_peers {
+            self.addresses.send_replace(seeds);
+            self.dial(engine);
+        }
+    }
+
+    pub(super) fn stop_dialling(&mut self) {
+        self.is_leaving = true;
+    }
+
+    /// Notes that another node has responded at one of the addresses.
+    pub(super) fn answered(&mut self) {
+        self.complaints.clear();
+    }
+
+    pub(super) fn round_ended(&mut self) {
+        self.is_dialling = false;
+        self.has_dialled = true;
+    }
+
+    /// Whether any round of dials has ended.
+    pub(super) fn has_dialled(&self) -> bool {
+        self.has_dialled
+    }
+
+    /// When [`Self::redial_coordinators`] is due.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.is_coordinator_absent().then_some(self.redial_at)
+    }
+
     /// Dials the seeds and some remembered addresses, except where a live member is.
-    pub(super) fn dial_seeds(&mut self) {
-        let own = self.engine.own();
+    pub(super) fn dial(&mut self, engine: &Engine) {
+        let own = engine.own();
         let live = |member: &&Arc<MemberView>| member.state == MemberState::Alive;
-        let reached: HashSet<SocketAddr> = (self.engine.members().values().filter(live))
+        let reached: HashSet<SocketAddr> = (engine.members().values().filter(live))
             // A worker's further addresses are only its claim, and must not keep seeds from being dialled.
             .flat_map(|it| {
                 if it.role() == Role::Coordinator { it.addresses() } else { Vec::from_iter(it.address) }
             })
             .chain([own.address])
             .collect();
-        let alone = !self.engine.members().iter().any(|(node, member)| *node != own.node && live(&member));
-        let mut members = if self.setup.may_have_peers { self.setup.file.members() } else { Vec::new() };
+        let alone = !engine.members().iter().any(|(node, member)| *node != own.node && live(&member));
+        let mut members = if self.may_have_peers { self.file.members() } else { Vec::new() };
         members.retain(|known| {
-            let member = self.engine.members().get(&known.node_id).filter(live);
+            let member = engine.members().get(&known.node_id).filter(live);
             member.is_none_or(|member| !member.addresses().contains(&known.address))
         });
         // Sampled apart, so that many members that are long gone do not crowd out the recent ones.
@@ -79,61 +147,48 @@ impl Task {
         let remembered = [recent, forgotten]
             .map(|members| lost(members.iter().map(|member| member.address), &reached, alone))
             .concat();
-        if self.seeds_running || self.leaving || (self.seeds.borrow().is_empty() && remembered.is_empty()) {
+        if self.is_dialling
+            || self.is_leaving
+            || (self.addresses.borrow().is_empty() && remembered.is_empty())
+        {
             return;
         }
-        self.seeds_running = true;
+        self.is_dialling = true;
         let mut places: Vec<Place> = Vec::new();
         let is_restarting =
-            |it: &Arc<MemberView>| it.state == MemberState::Left && it.may_be_restarting(super::unix_ms());
+            |it: &Arc<MemberView>| it.state == MemberState::Left && it.may_be_restarting(unix_ms());
         let is_planned = self.coordinators.borrow().members.values().any(is_restarting);
-        for seed in self.seeds.borrow().iter().cloned() {
+        for seed in self.addresses.borrow().iter().cloned() {
             let first = !is_planned && self.complaints.insert(seed.to_string());
             places.push(Place::Seed { seed, first });
         }
         places.extend(remembered.into_iter().map(Place::Remembered));
-        let round = Round { pool: self.setup.pool.clone(), commands: self.commands.clone(), reached };
+        let round = Round { pool: self.pool.clone(), commands: self.commands.clone(), reached };
         tokio::spawn(async move {
             let round = &round;
             stream::iter(places).for_each_concurrent(AT_ONCE, |place| round.look_at(place)).await;
-            if round.commands.send(Command::SeedsDone).await.is_err() {
-                p2p_runtime::debug!("gossip has stopped while seeds were dialled");
-            }
+            round.commands.send(Command::SeedsDone).await;
         });
     }
 
     /// Dials more often while a coordinator is absent. Restored from a snapshot, it may know no member's address, and it waits
     /// only briefly to hear which of its join tokens are void.
-    pub(super) fn redial_coordinators(&mut self) {
+    pub(super) fn redial_coordinators(&mut self, engine: &Engine) {
         let now = Instant::now();
         if now < self.redial_at {
             return;
         }
         self.redial_at = now + REDIAL_PAUSE;
-        let live = self.engine.members().iter().filter(|(_, member)| member.serves());
+        let live = engine.members().iter().filter(|(_, member)| member.serves());
         if self.is_coordinator_absent()
-            && live.take(REDIALLING_MEMBERS).any(|(node, _)| *node == self.engine.own().node)
+            && live.take(REDIALLING_MEMBERS).any(|(node, _)| *node == engine.own().node)
         {
-            self.dial_seeds();
+            self.dial(engine);
         }
     }
 
-    pub(super) fn is_coordinator_absent(&self) -> bool {
+    fn is_coordinator_absent(&self) -> bool {
         self.coordinators.borrow().members.values().any(|it| !it.may_serve() && !it.evicted)
-    }
-
-    pub(super) fn seed_answered(&mut self, connection: PeerConnection) {
-        let node = connection.node.clone();
-        if node == self.engine.own().node {
-            return;
-        }
-        self.complaints.clear();
-        let known: Option<Peer> =
-            self.links.get(&node).and_then(|entry| entry.links.back()).map(|link| link.peer.clone());
-        match known {
-            Some(peer) => self.engine.connected(self.now(), &peer),
-            None => self.start_dial(node, connection.address),
-        }
     }
 }
 
@@ -173,9 +228,7 @@ impl Round {
     async fn dial(&self, address: SocketAddr) -> Result<(), Arc<p2p_peer::DialError>> {
         if !self.reached.contains(&address) {
             let connection = self.pool.get_any(address).await?;
-            if self.commands.send(Command::SeedAnswered(connection)).await.is_err() {
-                p2p_runtime::debug!("gossip has stopped while seeds were dialled");
-            }
+            self.commands.send(Command::SeedAnswered(connection)).await;
         }
         Ok(())
     }

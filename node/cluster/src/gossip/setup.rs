@@ -1,0 +1,52 @@
+//! What gossip needs from the rest of the node.
+
+use p2p_auth::revocation::{Keeper, Kept, Revocations};
+use p2p_config::SeedAddress;
+use p2p_core::{ClusterId, gossip::IntervalSettings, membership::Identity};
+use p2p_identity::{Anchors, IdentityStore};
+use p2p_peer::PeerPool;
+use p2p_persist::GossipFile;
+use std::{sync::Arc, time::Duration};
+
+/// What gossip needs to start.
+#[derive(Debug)]
+pub struct GossipSetup {
+    /// The cluster's id.
+    pub cluster: ClusterId,
+    /// The identity of this start of the node.
+    pub own: Identity,
+    /// Certificates.
+    pub identity: Arc<IdentityStore>,
+    /// The trust bundle in force.
+    pub anchors: Arc<Anchors>,
+    /// Connections to other nodes.
+    pub pool: Arc<PeerPool>,
+    /// Addresses at which to look for other nodes.
+    pub seeds: Vec<SeedAddress>,
+    /// Pause between digest exchanges.
+    pub interval: IntervalSettings,
+    /// Messages larger than this many bytes are compressed for peers that support it; `None` disables compression.
+    pub compression: Option<usize>,
+    /// The maximum number of peers with an open stream.
+    pub links_max: usize,
+    /// Whether there may be other members. If so, the last addresses of lost ones are dialled like seeds, one at a time while
+    /// live members are known.
+    pub may_have_peers: bool,
+    /// The file that stores the epoch, and the members' addresses.
+    pub file: Arc<GossipFile>,
+    /// The revocations and their storage.
+    pub revoking: Revoking,
+}
+
+/// What gossip needs to enforce and persist revocations.
+#[derive(Debug)]
+pub struct Revoking {
+    /// The revocations in force.
+    pub table: Arc<Revocations>,
+    /// Writes revocations to disk.
+    pub keeper: Keeper,
+    /// What was on disk at the start.
+    pub kept: Kept,
+    /// Pause between saves.
+    pub autosave: Duration,
+}

@@ -1,0 +1,189 @@
+//! One gossip stream: a hello each way, then frames both ways until either side ends it.
+
+use super::{
+    command::{Command, Commands},
+    frame::{self, Outgoing},
+    inbox::Inbox,
+    link::{HELLO_TIMEOUT, Link, LinkError},
+    metrics::{FrameSize, kind_word},
+    outbox::{Outbox, Outflow, outbox},
+    skew,
+};
+use p2p_core::{ClusterId, Epoch, NodeId, gossip, membership::Identity, wire::MAX_FRAME};
+use p2p_peer::PeerConnection;
+use p2p_proto::v1::{GossipFrame, Hello, gossip_message::Kind, gossip_service_client::GossipServiceClient};
+use p2p_runtime::unix_ms;
+use std::{
+    pin::pin,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+use tokio::sync::oneshot;
+use tokio_stream::adapters::Map;
+use tonic::{Code, Status, Streaming};
+
+/// How long a stream is still read after this side has dropped its link. By then the peer has usually ended it, too.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// The outgoing frames of an accepted stream.
+pub type Accepted = Map<Outflow, fn(GossipFrame) -> Result<GossipFrame, Status>>;
+
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+
+/// Opens and accepts streams, and passes what arrives on them to the task.
+#[derive(Clone, Debug)]
+pub(super) struct Streams {
+    cluster: ClusterId,
+    inbox: Inbox,
+    commands: Commands,
+}
+
+impl Streams {
+    pub(super) fn new(cluster: ClusterId, inbox: Inbox, commands: Commands) -> Self {
+        Self { cluster, inbox, commands }
+    }
+
+    /// Opens a stream over a dialled connection. `known` is the highest known epoch of the peer.
+    pub(super) async fn open(
+        &self,
+        connection: PeerConnection,
+        own: &Identity,
+        known: Option<Epoch>,
+    ) -> Result<Link, LinkError> {
+        let peer = connection.node.clone();
+        // When the connection breaks, the status only says that the call was cancelled.
+        let stream_error = |status: Status| match connection.why_broken() {
+            Some(why) => LinkError::Broken { peer: peer.clone(), why: why.to_owned() },
+            None => LinkError::Stream { peer: peer.clone(), status },
+        };
+        let (outbox, flow) = self.greet(gossip::hello(&self.cluster, own, known))?;
+        let mut client = GossipServiceClient::new(connection.channel()).max_decoding_message_size(MAX_FRAME);
+        let answer = tokio::time::timeout(HELLO_TIMEOUT, client.exchange(flow))
+            .await
+            .map_err(|_elapsed| LinkError::NoHello { peer: peer.clone() })?;
+        let mut frames = answer.map_err(stream_error)?.into_inner();
+        let theirs = self.read_hello(&peer, &mut frames).await?;
+        let agreed = gossip::negotiate(&self.cluster, &own.node, &peer, &theirs)?;
+        Ok(self.link(agreed, &theirs, frames, outbox, Some(connection)))
+    }
+
+    /// Accepts a stream that `peer` opened: reads its hello and responds to it.
+    pub(super) async fn accept(
+        &self,
+        peer: NodeId,
+        mut frames: Streaming<GossipFrame>,
+        own: &Identity,
+        known: Option<Epoch>,
+    ) -> Result<(Link, Outflow), LinkError> {
+        let theirs = self.read_hello(&peer, &mut frames).await?;
+        let agreed = gossip::negotiate(&self.cluster, &own.node, &peer, &theirs)?;
+        let (outbox, flow) = self.greet(gossip::hello(&self.cluster, own, known))?;
+        Ok((self.link(agreed, &theirs, frames, outbox, None), flow))
+    }
+
+    /// Creates a send queue that begins with `hello`. That is never compressed: what the peer can read is not known yet.
+    fn greet(&self, hello: Hello) -> Result<(Outbox, Outflow), LinkError> {
+        let frame = Outgoing::of(Kind::Hello(Hello { unix_ms: unix_ms(), ..hello })).seal(None);
+        self.inbox.metrics.frame("sent", "hello", &FrameSize::of(&frame));
+        let (outbox, flow) = outbox();
+        outbox.send(frame).then_some((outbox, flow)).ok_or(LinkError::Stopped)
+    }
+
+    async fn read_hello(
+        &self,
+        peer: &NodeId,
+        frames: &mut Streaming<GossipFrame>,
+    ) -> Result<Hello, LinkError> {
+        let no_hello = || LinkError::NoHello { peer: peer.clone() };
+        let first =
+            tokio::time::timeout(HELLO_TIMEOUT, frames.message()).await.map_err(|_elapsed| no_hello())?;
+        let first = first.map_err(|status| LinkError::Stream { peer: peer.clone(), status })?;
+        let Some(Ok((Some(Kind::Hello(hello)), size))) = first.map(frame::read) else {
+            return Err(no_hello());
+        };
+        self.inbox.metrics.frame("received", "hello", &size);
+        Ok(hello)
+    }
+
+    fn link(
+        &self,
+        peer: gossip::Peer,
+        theirs: &Hello,
+        incoming: Streaming<GossipFrame>,
+        frames: Outbox,
+        dialled: Option<PeerConnection>,
+    ) -> Link {
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let (held, let_go) = oneshot::channel();
+        let is_dialled = dialled.is_some();
+        let via = dialled.as_ref().and_then(PeerConnection::via).cloned();
+        tokio::spawn(self.clone().read(id, peer.identity.node.clone(), incoming, dialled, let_go));
+        Link { id, peer, frames, ahead: skew::ahead(theirs), dialled: is_dialled, via, _held: held }
+    }
+
+    /// Reads frames until the stream ends. A frame that does not decode ends it: the peer is broken. On a dialled connection,
+    /// so does a failure to reauthenticate it, or its replacement; the stream is then reopened over a new connection.
+    /// `dialled` is held throughout, so that the pool keeps the connection.
+    async fn read(
+        self,
+        id: u64,
+        peer: NodeId,
+        mut frames: Streaming<GossipFrame>,
+        dialled: Option<PeerConnection>,
+        let_go: oneshot::Receiver<()>,
+    ) {
+        let metrics = &self.inbox.metrics;
+        let allowance = self.inbox.allowance(&peer);
+        let mut abandoned = pin!(async {
+            // Always an error: the sender is only ever dropped.
+            let_go.await.ok();
+            tokio::time::sleep(LINGER).await;
+        });
+        let mut expired = pin!(async {
+            match &dialled {
+                Some(connection) => {
+                    connection.liveness().replaced.run_until_cancelled(connection.superseded()).await;
+                }
+                None => std::future::pending().await,
+            }
+        });
+        let broke = loop {
+            let read = tokio::select! {
+                read = frames.message() => read,
+                () = &mut expired => break true,
+                () = &mut abandoned => break true,
+            };
+            let frame = match read {
+                Ok(Some(frame)) => frame,
+                Ok(None) => break false,
+                Err(status) if status.code() == Code::OutOfRange => {
+                    p2p_runtime::warn!(peer.id = %peer, error = %status, "gossip frame is too large; ending the stream");
+                    metrics.refused("too_large");
+                    break true;
+                }
+                Err(status) => {
+                    p2p_runtime::debug!(peer.id = %peer, error = %status, "gossip stream broke");
+                    break true;
+                }
+            };
+            let Some(room) = self.inbox.room(&peer, &allowance, &frame).await else { return };
+            let (message, size) = match frame::read(frame) {
+                Ok(read) => read,
+                Err(error) => {
+                    p2p_runtime::warn!(peer.id = %peer, %error, "gossip frame does not decode; ending the stream");
+                    metrics.refused(error.reason());
+                    break true;
+                }
+            };
+            metrics.frame("received", message.as_ref().map_or("unknown", kind_word), &size);
+            let command = match message {
+                Some(message) => Command::Received { peer: peer.clone(), message, room },
+                None => Command::ReceivedUnknown,
+            };
+            if !self.commands.send(command).await {
+                return;
+            }
+        };
+        self.commands.send(Command::Unlinked { peer, id, broke }).await;
+    }
+}

@@ -1,0 +1,21 @@
+//! The engine's time, which counts from the start of gossip.
+
+use p2p_core::Moment;
+use std::time::Instant;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Clock(Instant);
+
+impl Clock {
+    pub(super) fn since(start: Instant) -> Self {
+        Self(start)
+    }
+
+    pub(super) fn now(self) -> Moment {
+        Moment::at(self.0.elapsed())
+    }
+
+    pub(super) fn instant(self, moment: Moment) -> Instant {
+        self.0 + moment.elapsed()
+    }
+}

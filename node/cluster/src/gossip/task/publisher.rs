@@ -1,0 +1,154 @@
+//! What the task shows to the rest of the node: the view, the policy, this node's life, and evidence about members.
+
+use super::{clock::Clock, links::Links};
+use crate::gossip::metrics::GossipMetrics;
+use p2p_core::{
+    Role,
+    gossip::{Engine, Event, Evidence, HeldPolicy, Throttle, View},
+    membership::Identity,
+};
+use p2p_proto::v1::MemberState;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+use tokio::sync::{broadcast, watch};
+
+/// Minimum pause between published views, so that watchers run less often while many members change at once.
+const VIEW_PAUSE: Duration = Duration::from_millis(20);
+/// The interval between views while members keep changing.
+const VIEW_INTERVAL: Duration = Duration::from_millis(100);
+/// Evidence that may wait for a subscriber; a slower one is told how much it missed.
+const EVIDENCE_QUEUE: usize = 1024;
+
+/// The receiving ends, for the handle.
+pub(super) struct Published {
+    pub(super) view: watch::Receiver<Arc<View>>,
+    pub(super) coordinators: watch::Receiver<Arc<View>>,
+    pub(super) own: watch::Receiver<Identity>,
+    pub(super) twin_noticed: watch::Receiver<Option<SystemTime>>,
+    pub(super) knows_members: watch::Receiver<bool>,
+    pub(super) policy: watch::Receiver<(HeldPolicy, bool)>,
+}
+
+pub(super) struct Publisher {
+    view: watch::Sender<Arc<View>>,
+    coordinators: watch::Sender<Arc<View>>,
+    own: watch::Sender<Identity>,
+    /// When another live process was last found using this node's id.
+    twin_noticed: watch::Sender<Option<SystemTime>>,
+    knows_members: watch::Sender<bool>,
+    policy: watch::Sender<(HeldPolicy, bool)>,
+    evidence: broadcast::Sender<Arc<Evidence>>,
+    /// When the view may next be published.
+    show_at: Instant,
+    views: Throttle,
+    clock: Clock,
+}
+
+impl Publisher {
+    pub(super) fn new(own: Identity, clock: Clock) -> Self {
+        Self {
+            view: watch::Sender::default(),
+            coordinators: watch::Sender::default(),
+            own: watch::Sender::new(own),
+            twin_noticed: watch::Sender::default(),
+            knows_members: watch::Sender::default(),
+            policy: watch::Sender::default(),
+            evidence: broadcast::Sender::new(EVIDENCE_QUEUE),
+            show_at: Instant::now(),
+            views: Throttle::new(VIEW_INTERVAL),
+            clock,
+        }
+    }
+
+    pub(super) fn subscribe(&self) -> Published {
+        Published {
+            view: self.view.subscribe(),
+            coordinators: self.coordinators.subscribe(),
+            own: self.own.subscribe(),
+            twin_noticed: self.twin_noticed.subscribe(),
+            knows_members: self.knows_members.subscribe(),
+            policy: self.policy.subscribe(),
+        }
+    }
+
+    pub(super) fn follow_evidence(&self) -> broadcast::Receiver<Arc<Evidence>> {
+        self.evidence.subscribe()
+    }
+
+    /// When [`Self::show_view`] is due.
+    pub(super) fn next_deadline(&self, engine: &Engine) -> Option<Instant> {
+        engine.view_changed().then_some(self.show_at)
+    }
+
+    pub(super) fn show_event(&self, event: Event) {
+        if event == Event::DuplicateNode {
+            self.twin_noticed.send_replace(Some(SystemTime::now()));
+        }
+        if let Event::Evidence(evidence) = event
+            && self.evidence.send(evidence).is_err()
+        {
+            p2p_runtime::trace!("nobody follows the members");
+        }
+    }
+
+    /// `seeds_failed` says that all seeds have been dialled in vain.
+    pub(super) fn show_policy(&self, engine: &Engine, seeds_failed: bool) {
+        self.policy.send_if_modified(|shown| {
+            let changed = shown.0 != *engine.policy() || shown.1 != seeds_failed;
+            if changed {
+                *shown = (engine.policy().clone(), seeds_failed);
+            }
+            changed
+        });
+    }
+
+    pub(super) fn show_own(&self, engine: &Engine) {
+        let own = engine.own();
+        self.own.send_if_modified(|known| {
+            let changed = known != own;
+            known.clone_from(own);
+            changed
+        });
+    }
+
+    /// Shows whether the published view has caught up with the cluster. Call it only while no states wait.
+    pub(super) fn show_progress(&self, engine: &Engine) {
+        if !*self.knows_members.borrow() && !engine.view_changed() {
+            self.knows_members.send_replace(engine.knows_members());
+        }
+    }
+
+    /// Publishes the view if it has changed and the pause is over.
+    pub(super) fn show_view(&mut self, engine: &mut Engine, links: &mut Links, metrics: &GossipMetrics) {
+        let now = Instant::now();
+        if self.next_deadline(engine).is_none_or(|due| now < due) {
+            return;
+        }
+        self.views.count(self.clock.now());
+        self.show_at = (now + VIEW_PAUSE).max(self.clock.instant(self.views.due()));
+        let view = engine.view().clone();
+        let before = self.view.borrow().clone();
+        for change in view.changes(&before) {
+            metrics.member(change.before.map(Arc::as_ref), change.now.map(Arc::as_ref));
+            let has_left = change.now.is_some_and(|member| member.state == MemberState::Left);
+            if has_left && *change.node != engine.own().node {
+                links.leave_relay(change.node);
+            }
+            if change.now.is_none() {
+                links.forget(change.node);
+            }
+            if change.before.into_iter().chain(change.now).any(|member| member.role() == Role::Coordinator) {
+                self.coordinators.send_modify(|coordinators| {
+                    let members = &mut Arc::make_mut(coordinators).members;
+                    match change.now.filter(|member| member.role() == Role::Coordinator) {
+                        Some(member) => members.insert(change.node.clone(), member.clone()),
+                        None => members.remove(change.node),
+                    };
+                });
+            }
+        }
+        self.view.send_replace(view);
+    }
+}
