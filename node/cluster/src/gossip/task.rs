@@ -280,7 +280,7 @@ impl Task {
     /// Runs due timers, carries out the engine's effects, and shows the result.
     fn advance(&mut self) {
         let now = self.clock.now();
-        self.bundles.repair(&mut self.engine, &mut self.links);
+        self.bundles.repair(&self.engine, &mut self.links);
         self.engine.tick(now);
         self.enforcer.tidy(&mut self.engine);
         self.engine.settle(now, unix_ms());

@@ -51,15 +51,14 @@ impl Bundles {
     }
 
     /// Resends the bundle to connected peers that publish an older serial: a frame was lost, or they joined late.
-    pub(super) fn repair(&mut self, engine: &mut Engine, links: &mut Links) {
+    pub(super) fn repair(&mut self, engine: &Engine, links: &mut Links) {
         if self.repair_at > Instant::now() {
             return;
         }
         self.repair_at = Instant::now() + REPAIR_PAUSE;
         let serial = self.anchors.serial();
-        let view = engine.view().clone();
         let lags = |node: &&NodeId| {
-            view.members.get(*node).is_some_and(|member| member.records.node.bundle_serial < serial)
+            engine.members().get(*node).is_some_and(|member| member.records.node.bundle_serial < serial)
         };
         let lagging: Vec<NodeId> = links.peers().filter(lags).take(REPAIR_AT_ONCE).cloned().collect();
         self.send(links, &lagging);
