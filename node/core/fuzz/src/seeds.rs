@@ -38,7 +38,7 @@ pub(crate) fn by_target() -> io::Result<BTreeMap<String, Inputs>> {
 }
 
 /// The seeds of gossip are generated, so that they follow the protocol.
-fn generated() -> [(&'static str, Vec<Vec<u8>>); 5] {
+fn generated() -> [(&'static str, Vec<Vec<u8>>); 6] {
     let said = conversation();
     let messages = said.iter().map(|kind| GossipMessage { kind: Some(kind.clone()) }.encode_to_vec());
     // The first byte of a message names its kind.
@@ -68,8 +68,15 @@ fn generated() -> [(&'static str, Vec<Vec<u8>>); 5] {
         }
     }
     let frames = [frames(None), frames(Some(16))].concat();
+    let stream = |messages: &[Vec<u8>]| {
+        let mut history = wire::History::default();
+        let framed = messages.iter().map(|message| history.seal(message.clone().into(), Some(16)));
+        framed.flat_map(|frame| frame.encode_length_delimited_to_vec()).collect()
+    };
+    let streams = messages.chunks(MOST_OF_KIND).chain([&messages[..]]).map(stream).collect();
     [
         ("frame", frames),
+        ("frames", streams),
         ("message", messages),
         ("packet", some(packets, MOST)),
         ("state", some(states, MOST)),

@@ -22,8 +22,9 @@ pub(crate) struct Target {
 }
 
 /// All targets.
-pub(crate) const TARGETS: [Target; 16] = [
+pub(crate) const TARGETS: [Target; 17] = [
     Target { name: "frame", run: frame },
+    Target { name: "frames", run: frames },
     Target { name: "message", run: message },
     Target { name: "packet", run: |bytes| feed(Kind::Membership(bytes.to_vec().into())) },
     Target { name: "state", run: state },
@@ -49,6 +50,18 @@ fn frame(bytes: &[u8]) {
     assert!(message.len() <= most, "{} bytes from {}", message.len(), bytes.len());
     let again = wire::open(wire::seal(message.clone(), Some(0)));
     assert_eq!(again, Ok(message));
+}
+
+/// Decodes a stream of length-delimited frames, which may refer to earlier ones. Each content must be bounded, and unchanged
+/// after a round trip on another stream.
+fn frames(mut bytes: &[u8]) {
+    let [mut received, mut sent, mut received_again] = <[wire::History; 3]>::default();
+    while let Ok(frame) = GossipFrame::decode_length_delimited(&mut bytes) {
+        let most = frame.payload.len().max(frame.lz4.len() * wire::MAX_RATIO);
+        let Ok(message) = received.open(frame) else { return };
+        assert!(message.len() <= most, "{} bytes, and at most {most}", message.len());
+        assert_eq!(received_again.open(sent.seal(message.clone(), Some(0))), Ok(message));
+    }
 }
 
 /// Decodes a message of any kind.

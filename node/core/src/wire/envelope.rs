@@ -61,11 +61,16 @@ impl EnvelopeError {
 /// Wraps an encoded message in a frame. A message larger than `threshold` bytes is compressed if that makes
 /// the frame smaller; without a threshold, none is.
 pub fn seal(message: Bytes, threshold: Option<usize>) -> GossipFrame {
+    seal_after(&[], message, threshold)
+}
+
+/// [`seal`] for a receiver that has `dictionary`.
+pub(super) fn seal_after(dictionary: &[u8], message: Bytes, threshold: Option<usize>) -> GossipFrame {
     let compresses = threshold.is_some_and(|threshold| message.len() > threshold);
     let length = u32::try_from(message.len()).ok().filter(|_| message.len() <= MAX_FRAME);
     let plain = GossipFrame { payload: message, ..GossipFrame::default() };
     let Some(uncompressed_length) = length.filter(|_| compresses) else { return plain };
-    let lz4 = lz4::compress(&plain.payload).into();
+    let lz4 = lz4::compress(&plain.payload, dictionary).into();
     let compressed = GossipFrame { payload: Bytes::new(), lz4, uncompressed_length };
     if compressed.encoded_len() < plain.encoded_len() { compressed } else { plain }
 }
@@ -76,6 +81,11 @@ pub fn seal(message: Bytes, threshold: Option<usize>) -> GossipFrame {
 ///
 /// If no release's [`seal`] could have made the frame. Its sender is broken or hostile.
 pub fn open(frame: GossipFrame) -> Result<Bytes, EnvelopeError> {
+    open_after(&[], frame)
+}
+
+/// [`open`] for a frame that may refer to `dictionary`.
+pub(super) fn open_after(dictionary: &[u8], frame: GossipFrame) -> Result<Bytes, EnvelopeError> {
     let GossipFrame { payload, lz4, uncompressed_length: said } = frame;
     if lz4.is_empty() && said == 0 {
         return Ok(payload);
@@ -88,7 +98,7 @@ pub fn open(frame: GossipFrame) -> Result<Bytes, EnvelopeError> {
     if length > lz4.len().saturating_mul(MAX_RATIO) {
         return Err(EnvelopeError::Ratio { lz4: lz4.len(), said });
     }
-    Ok(lz4::decompress(&lz4, length)?.into())
+    Ok(lz4::decompress(&lz4, length, dictionary)?.into())
 }
 
 #[cfg(test)]

@@ -24,14 +24,15 @@ pub enum BlockError {
     },
 }
 
-pub(super) fn compress(text: &[u8]) -> Vec<u8> {
-    block::compress(text)
+/// Compresses `text` as if it followed `dictionary`.
+pub(super) fn compress(text: &[u8], dictionary: &[u8]) -> Vec<u8> {
+    block::compress_with_dict(text, dictionary)
 }
 
 /// Decompresses a block of `said` bytes. The caller must bound `said`, since that much memory is allocated.
-pub(super) fn decompress(block: &[u8], said: usize) -> Result<Vec<u8>, BlockError> {
+pub(super) fn decompress(block: &[u8], said: usize, dictionary: &[u8]) -> Result<Vec<u8>, BlockError> {
     let mut text = vec![0; said];
-    match block::decompress_into(block, &mut text) {
+    match block::decompress_into_with_dict(block, &mut text, dictionary) {
         Ok(holds) if holds == said => Ok(text),
         Ok(holds) => Err(BlockError::Shorter { said, holds }),
         Err(DecompressError::OutputTooSmall { .. }) => Err(BlockError::Longer { said }),

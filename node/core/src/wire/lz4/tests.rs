@@ -41,7 +41,7 @@ fn blocks_of_the_reference_library_are_read() {
         ),
     ];
     for (text, block) in cases {
-        assert_eq!(decompress(&unhex(block), text.len()).as_deref(), Ok(text.as_bytes()));
+        assert_eq!(decompress(&unhex(block), text.len(), &[]).as_deref(), Ok(text.as_bytes()));
     }
 }
 
@@ -59,35 +59,35 @@ fn what_is_no_block_is_told_by_what_is_wrong() {
         (b"\x50hello", 6, BlockError::Shorter { said: 6, holds: 5 }),
     ];
     for (block, said, error) in cases {
-        assert_eq!(decompress(block, said), Err(error), "{block:?} as {said}");
+        assert_eq!(decompress(block, said, &[]), Err(error), "{block:?} as {said}");
     }
 }
 
 #[test]
 fn a_long_run_costs_few_bytes() {
     let run = vec![7; 1_000_000];
-    let block = compress(&run);
+    let block = compress(&run, &[]);
     assert!(block.len() < 4_000, "{}", block.len());
-    assert_eq!(decompress(&block, run.len()), Ok(run));
+    assert_eq!(decompress(&block, run.len(), &[]), Ok(run));
 }
 
 proptest! {
     #[test]
     fn what_is_compressed_comes_back(text in any_text()) {
-        let block = compress(&text);
-        prop_assert_eq!(decompress(&block, text.len()), Ok(text));
+        let block = compress(&text, &[]);
+        prop_assert_eq!(decompress(&block, text.len(), &[]), Ok(text));
     }
 
     #[test]
     fn a_block_cut_off_anywhere_is_refused(text in any_text(), at in any::<prop::sample::Index>()) {
-        let block = compress(&text);
-        prop_assert!(decompress(&block[..at.index(block.len())], text.len()).is_err());
+        let block = compress(&text, &[]);
+        prop_assert!(decompress(&block[..at.index(block.len())], text.len(), &[]).is_err());
     }
 
     #[test]
     fn a_wrong_length_is_refused(text in any_text(), said in 0_usize..100_000) {
         prop_assume!(said != text.len());
-        prop_assert!(decompress(&compress(&text), said).is_err());
+        prop_assert!(decompress(&compress(&text, &[]), said, &[]).is_err());
     }
 
     #[test]
@@ -95,19 +95,19 @@ proptest! {
         text in any_text(),
         flips in prop::collection::vec((any::<prop::sample::Index>(), 0_u8..8), 1..4),
     ) {
-        let mut block = compress(&text);
+        let mut block = compress(&text, &[]);
         for (at, bit) in flips {
             let at = at.index(block.len());
             block[at] ^= 1 << bit;
         }
-        if let Ok(read) = decompress(&block, text.len()) {
+        if let Ok(read) = decompress(&block, text.len(), &[]) {
             prop_assert_eq!(read.len(), text.len());
         }
     }
 
     #[test]
     fn noise_does_no_harm(block in prop::collection::vec(any::<u8>(), 0..600), said in 0_usize..5_000) {
-        if let Ok(read) = decompress(&block, said) {
+        if let Ok(read) = decompress(&block, said, &[]) {
             prop_assert_eq!(read.len(), said);
         }
     }
