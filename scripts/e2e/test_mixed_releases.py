@@ -38,3 +38,25 @@ def test_the_latest_release_enforces_and_passes_on_the_entries_of_a_new_coordina
         old.stop()
         old = start("old", binary, joins=False)
     assert [exit_code(old, admin, "cluster nodes") == 0 for admin in ("admin", "ann")] == [True, False]
+
+
+def test_compressed_gossip_passes_between_the_latest_release_and_new_nodes(new_cluster, released_binaries):
+    def saving(node):
+        samples = node.metrics()
+        received = samples['p2p_gossip_bytes_total{direction="received"}']
+        return 1 - received / samples['p2p_gossip_uncompressed_bytes_total{direction="received"}']
+
+    def instances(node):
+        return cluster.p2pctl("services", "list", at=node.address)
+
+    cluster = new_cluster("c", "old", "new")
+    nodes = [cluster.start("c"), cluster.start("old", program(released_binaries, "p2p-node")), cluster.start("new")]
+    wait_for(lambda: all(it.ready() and list(it.states().values()) == ["alive"] * 3 for it in nodes), "one cluster")
+    for turn in range(8):
+        for owner in nodes[:2]:
+            name = f"{owner.name}-{turn}"
+            cluster.p2pctl("services", "register", name, "--upstream", f"tcp://{owner.address}", at=owner.address)
+            wait_for(lambda name=name: all(name in instances(it) for it in nodes), f"{name} is known everywhere")
+    for node in nodes:
+        assert not any(value for name, value in node.metrics().items() if name.startswith("p2p_gossip_refused_total"))
+    assert 0 < saving(nodes[1]) < saving(nodes[2])

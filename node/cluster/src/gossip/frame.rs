@@ -4,7 +4,7 @@ use super::metrics::{FrameSize, kind_word};
 use bytes::Bytes;
 use p2p_core::{
     gossip::{self, MessageError},
-    wire::{self, EnvelopeError},
+    wire::{self, EnvelopeError, History},
 };
 use p2p_proto::v1::{GossipFrame, GossipMessage, gossip_message::Kind};
 use prost::Message as _;
@@ -22,9 +22,13 @@ impl Outgoing {
         Self { word, message: GossipMessage { kind: Some(kind) }.encode_to_vec().into() }
     }
 
-    /// Frames the message, compressed if it is larger than `threshold`; `None` for peers without compression.
-    pub(super) fn seal(self, threshold: Option<usize>) -> GossipFrame {
-        wire::seal(self.message, threshold)
+    /// Frames the message, compressed if it is larger than `threshold`; `None` for peers without compression. With a
+    /// `history`, the frame must be the next one on that stream.
+    pub(super) fn seal(self, threshold: Option<usize>, history: Option<&mut History>) -> GossipFrame {
+        match history {
+            Some(history) => history.seal(self.message, threshold),
+            None => wire::seal(self.message, threshold),
+        }
     }
 }
 
@@ -48,8 +52,14 @@ impl Unreadable {
 }
 
 /// Decodes a frame into its message and its size. The message is `None` if only newer releases know its kind.
-pub(super) fn read(frame: GossipFrame) -> Result<(Option<Kind>, FrameSize), Unreadable> {
+pub(super) fn read(
+    frame: GossipFrame,
+    history: Option<&mut History>,
+) -> Result<(Option<Kind>, FrameSize), Unreadable> {
     let size = FrameSize::of(&frame);
-    let message = wire::open(frame)?;
+    let message = match history {
+        Some(history) => history.open(frame)?,
+        None => wire::open(frame)?,
+    };
     Ok((gossip::decode(&message)?, size))
 }

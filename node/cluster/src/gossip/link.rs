@@ -4,6 +4,7 @@ use super::outbox::Outbox;
 use p2p_core::{
     NodeId,
     gossip::{HelloMismatch, Peer},
+    wire::History,
 };
 use p2p_peer::DialError;
 use std::{sync::Arc, time::Duration};
@@ -65,6 +66,8 @@ pub(super) struct Link {
     pub(super) id: u64,
     pub(super) peer: Peer,
     pub(super) frames: Outbox,
+    /// What was compressed for the peer, if both ends keep that.
+    pub(super) history: Option<History>,
     /// How far the peer's clock was ahead of this node's, in seconds.
     pub(super) ahead: Option<f64>,
     /// Whether this side opened the stream, and therefore closes it when idle.

@@ -127,7 +127,7 @@ impl Gossip {
 
 fn frame_of(segments: &[Arc<RevocationSegment>]) -> GossipFrame {
     let segments = segments.iter().map(|segment| (**segment).clone()).collect();
-    Outgoing::of(Kind::Revocations(RevocationSegments { segments })).seal(None)
+    Outgoing::of(Kind::Revocations(RevocationSegments { segments })).seal(None, None)
 }
 
 async fn tell(

@@ -82,7 +82,7 @@ impl Gossip {
             Fault::new(Reason::InvalidArgument, why)
         };
         let (message, size) =
-            frame::read(frame).map_err(|error| refused(error.reason(), error.to_string()))?;
+            frame::read(frame, None).map_err(|error| refused(error.reason(), error.to_string()))?;
         self.inbox.metrics.frame("received", message.as_ref().map_or("unknown", kind_word), &size);
         let Some(Kind::Revocations(segments)) = message else {
             return Err(refused("frame", "the frame holds no revocations".to_owned()));

@@ -9,21 +9,31 @@ use super::{
     outbox::{Outbox, Outflow, outbox},
     skew,
 };
-use p2p_core::{ClusterId, Epoch, NodeId, gossip, membership::Identity, wire::MAX_FRAME};
+use p2p_core::{
+    ClusterId, Epoch, NodeId, gossip,
+    membership::Identity,
+    wire::{FEATURE_LZ4_HISTORY, History, MAX_FRAME},
+};
 use p2p_peer::PeerConnection;
 use p2p_proto::v1::{GossipFrame, Hello, gossip_message::Kind, gossip_service_client::GossipServiceClient};
 use p2p_runtime::unix_ms;
 use std::{
     pin::pin,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_stream::adapters::Map;
 use tonic::{Code, Status, Streaming};
 
 /// How long a stream is still read after this side has dropped its link. By then the peer has usually ended it, too.
 const LINGER: Duration = Duration::from_secs(5);
+/// The memory for the histories of all streams. It has room for the neighbours in the largest cluster, but not for the hundreds
+/// of joiners that a seed may meet at once. Their frames are compressed one by one.
+const HISTORY_BYTES_MAX: usize = 1536 * 1024;
 
 /// The outgoing frames of an accepted stream.
 pub type Accepted = Map<Outflow, fn(GossipFrame) -> Result<GossipFrame, Status>>;
@@ -36,11 +46,21 @@ pub(super) struct Streams {
     cluster: ClusterId,
     inbox: Inbox,
     commands: Commands,
+    /// One permit for each stream that may keep a history of both directions.
+    histories: Arc<Semaphore>,
+}
+
+/// The receiving half of a stream.
+struct Incoming {
+    frames: Streaming<GossipFrame>,
+    /// Set if both hellos name [`FEATURE_LZ4_HISTORY`].
+    history_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Streams {
     pub(super) fn new(cluster: ClusterId, inbox: Inbox, commands: Commands) -> Self {
-        Self { cluster, inbox, commands }
+        let histories = Arc::new(Semaphore::new(HISTORY_BYTES_MAX / (2 * History::BYTES)));
+        Self { cluster, inbox, commands, histories }
     }
 
     /// Opens a stream over a dialled connection. `known` is the highest known epoch of the peer.
@@ -56,7 +76,8 @@ impl Streams {
             Some(why) => LinkError::Broken { peer: peer.clone(), why: why.to_owned() },
             None => LinkError::Stream { peer: peer.clone(), status },
         };
-        let (outbox, flow) = self.greet(gossip::hello(&self.cluster, own, known))?;
+        let history_permit = self.reserve_history();
+        let (outbox, flow) = self.greet(own, known, history_permit.is_some())?;
         let mut client = GossipServiceClient::new(connection.channel()).max_decoding_message_size(MAX_FRAME);
         let answer = tokio::time::timeout(HELLO_TIMEOUT, client.exchange(flow))
             .await
@@ -64,7 +85,8 @@ impl Streams {
         let mut frames = answer.map_err(stream_error)?.into_inner();
         let theirs = self.read_hello(&peer, &mut frames).await?;
         let agreed = gossip::negotiate(&self.cluster, &own.node, &peer, &theirs)?;
-        Ok(self.link(agreed, &theirs, frames, outbox, Some(connection)))
+        let history_permit = history_permit.filter(|_| keeps_history(&theirs));
+        Ok(self.link(agreed, &theirs, Incoming { frames, history_permit }, outbox, Some(connection)))
     }
 
     /// Accepts a stream that `peer` opened: reads its hello and responds to it.
@@ -77,13 +99,26 @@ impl Streams {
     ) -> Result<(Link, Outflow), LinkError> {
         let theirs = self.read_hello(&peer, &mut frames).await?;
         let agreed = gossip::negotiate(&self.cluster, &own.node, &peer, &theirs)?;
-        let (outbox, flow) = self.greet(gossip::hello(&self.cluster, own, known))?;
-        Ok((self.link(agreed, &theirs, frames, outbox, None), flow))
+        let history_permit = self.reserve_history().filter(|_| keeps_history(&theirs));
+        let (outbox, flow) = self.greet(own, known, history_permit.is_some())?;
+        Ok((self.link(agreed, &theirs, Incoming { frames, history_permit }, outbox, None), flow))
     }
 
-    /// Creates a send queue that begins with `hello`. That is never compressed: what the peer can read is not known yet.
-    fn greet(&self, hello: Hello) -> Result<(Outbox, Outflow), LinkError> {
-        let frame = Outgoing::of(Kind::Hello(Hello { unix_ms: unix_ms(), ..hello })).seal(None);
+    /// Call it before the hello, which promises the peer to keep what it sends.
+    fn reserve_history(&self) -> Option<OwnedSemaphorePermit> {
+        self.histories.clone().try_acquire_owned().ok()
+    }
+
+    /// Creates a send queue that begins with the hello. That is never compressed: what the peer can read is not known yet.
+    fn greet(
+        &self,
+        own: &Identity,
+        known: Option<Epoch>,
+        offers_history: bool,
+    ) -> Result<(Outbox, Outflow), LinkError> {
+        let mut hello = Hello { unix_ms: unix_ms(), ..gossip::hello(&self.cluster, own, known) };
+        hello.features.extend(offers_history.then(|| FEATURE_LZ4_HISTORY.to_owned()));
+        let frame = Outgoing::of(Kind::Hello(hello)).seal(None, None);
         self.inbox.metrics.frame("sent", "hello", &FrameSize::of(&frame));
         let (outbox, flow) = outbox();
         outbox.send(frame).then_some((outbox, flow)).ok_or(LinkError::Stopped)
@@ -98,7 +133,7 @@ impl Streams {
         let first =
             tokio::time::timeout(HELLO_TIMEOUT, frames.message()).await.map_err(|_elapsed| no_hello())?;
         let first = first.map_err(|status| LinkError::Stream { peer: peer.clone(), status })?;
-        let Some(Ok((Some(Kind::Hello(hello)), size))) = first.map(frame::read) else {
+        let Some(Ok((Some(Kind::Hello(hello)), size))) = first.map(|frame| frame::read(frame, None)) else {
             return Err(no_hello());
         };
         self.inbox.metrics.frame("received", "hello", &size);
@@ -109,7 +144,7 @@ impl Streams {
         &self,
         peer: gossip::Peer,
         theirs: &Hello,
-        incoming: Streaming<GossipFrame>,
+        incoming: Incoming,
         frames: Outbox,
         dialled: Option<PeerConnection>,
     ) -> Link {
@@ -117,8 +152,9 @@ impl Streams {
         let (held, let_go) = oneshot::channel();
         let is_dialled = dialled.is_some();
         let via = dialled.as_ref().and_then(PeerConnection::via).cloned();
+        let history = incoming.history_permit.is_some().then(History::default);
         tokio::spawn(self.clone().read(id, peer.identity.node.clone(), incoming, dialled, let_go));
-        Link { id, peer, frames, ahead: skew::ahead(theirs), dialled: is_dialled, via, _held: held }
+        Link { id, peer, frames, history, ahead: skew::ahead(theirs), dialled: is_dialled, via, _held: held }
     }
 
     /// Reads frames until the stream ends. A frame that does not decode ends it: the peer is broken. On a dialled connection,
@@ -128,11 +164,12 @@ impl Streams {
         self,
         id: u64,
         peer: NodeId,
-        mut frames: Streaming<GossipFrame>,
+        mut incoming: Incoming,
         dialled: Option<PeerConnection>,
         let_go: oneshot::Receiver<()>,
     ) {
         let metrics = &self.inbox.metrics;
+        let mut history = incoming.history_permit.is_some().then(History::default);
         let allowance = self.inbox.allowance(&peer);
         let mut abandoned = pin!(async {
             // Always an error: the sender is only ever dropped.
@@ -149,7 +186,7 @@ impl Streams {
         });
         let broke = loop {
             let read = tokio::select! {
-                read = frames.message() => read,
+                read = incoming.frames.message() => read,
                 () = &mut expired => break true,
                 () = &mut abandoned => break true,
             };
@@ -167,7 +204,7 @@ impl Streams {
                 }
             };
             let Some(room) = self.inbox.room(&peer, &allowance, &frame).await else { return };
-            let (message, size) = match frame::read(frame) {
+            let (message, size) = match frame::read(frame, history.as_mut()) {
                 Ok(read) => read,
                 Err(error) => {
                     p2p_runtime::warn!(peer.id = %peer, %error, "gossip frame does not decode; ending the stream");
@@ -186,4 +223,8 @@ impl Streams {
         };
         self.commands.send(Command::Unlinked { peer, id, broke }).await;
     }
+}
+
+fn keeps_history(hello: &Hello) -> bool {
+    hello.features.iter().any(|feature| feature == FEATURE_LZ4_HISTORY)
 }

@@ -1,13 +1,15 @@
 //! Compressed frames, from a node with a valid certificate, that lie about their content.
 
 use super::gossip::{Liar, framed, refused, states};
-use crate::support::{Binary, Certificates, TestNode, sample};
+use crate::support::{Binary, Certificates, TestNode, eventually, sample};
 use bytes::Bytes;
-use p2p_core::wire::{MAX_FRAME, seal};
+use p2p_core::wire::{FEATURE_LZ4_HISTORY, History, MAX_FRAME, open, seal};
 use p2p_proto::v1::{
     GossipFrame, GossipMessage, MemberState, OwnerState, OwnerStates, StatesRequest, gossip_message::Kind,
 };
 use prost::Message as _;
+use tokio::sync::mpsc::Sender;
+use tonic::Streaming;
 
 /// A frame that contains `block` and declares `said` as its uncompressed length.
 fn compressed(block: Vec<u8>, said: usize) -> GossipFrame {
@@ -79,11 +81,11 @@ async fn a_bomb_or_a_lying_length_ends_the_stream_and_nothing_else() {
     let others = certificates.observer(&worker).await;
     for (at, observer) in [(&node, &observer), (&worker, &others)] {
         let (sender, mut answers) = liar.gossip(at, vec![liar.hello()]).await.expect("a stream");
-        crate::support::eventually("the records of w9", async || {
+        eventually("the records of w9", async || {
             let question = Kind::StatesRequest(StatesRequest { owners: vec!["w9".to_owned()] });
             sender.send(framed(question)).await.expect("sent");
             let frame = answers.message().await.expect("no error").expect("more");
-            let message = p2p_core::wire::open(frame).expect("honest");
+            let message = open(frame).expect("honest");
             match GossipMessage::decode(&*message).expect("a message").kind {
                 Some(Kind::States(told)) if told.states.contains(&truth) => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -93,4 +95,63 @@ async fn a_bomb_or_a_lying_length_ends_the_stream_and_nothing_else() {
         observer.awaits_state("w1", MemberState::Alive).await;
         observer.awaits_state("c1", MemberState::Alive).await;
     }
+}
+
+/// Opens a stream that offers a history. Returns it, and whether the node's hello agrees.
+async fn offer_history(peer: &Liar, node: &TestNode) -> (Sender<GossipFrame>, Streaming<GossipFrame>, bool) {
+    let Kind::Hello(mut hello) = peer.hello() else { panic!("no hello") };
+    hello.features.push(FEATURE_LZ4_HISTORY.to_owned());
+    let (sender, mut frames) = peer.gossip(node, vec![Kind::Hello(hello)]).await.unwrap();
+    let first = open(frames.message().await.unwrap().unwrap()).unwrap();
+    let Some(Kind::Hello(theirs)) = GossipMessage::decode(first).unwrap().kind else { panic!("no hello") };
+    (sender, frames, theirs.features.iter().any(|feature| feature == FEATURE_LZ4_HISTORY))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_lies_about_its_history_loses_only_that_stream() {
+    let certificates = Certificates::new(&["c1:coordinator", "w8:worker", "w9:worker"]);
+    let node = TestNode::start(Binary::Node, certificates.config("c1")).await;
+    let observer = certificates.observer(&node).await;
+    let honest = Liar::new(&certificates, "w8");
+    let message = framed(states(honest.state_of("w8"))).payload;
+    let mut history = History::default();
+    let [first, second] = [(); 2].map(|()| history.seal(message.clone(), Some(0)));
+    let received = r#"p2p_gossip_frames_total{direction="received",kind="states",encoding="lz4"}"#;
+    let (kept, _frames, agrees) = offer_history(&honest, &node).await;
+    assert!(agrees);
+    kept.send(first).await.unwrap();
+    observer.awaits_sample(received, 1.0).await;
+
+    // The frame refers to what only the other stream has carried.
+    let (lying, mut frames, agrees) = offer_history(&Liar::new(&certificates, "w9"), &node).await;
+    assert!(agrees);
+    lying.send(second.clone()).await.unwrap();
+    observer.awaits_sample(&refused("lz4"), 1.0).await;
+    while let Ok(Some(_)) = frames.message().await {}
+
+    kept.send(second).await.unwrap();
+    observer.awaits_sample(received, 2.0).await;
+    assert_eq!(sample(&observer.metrics().await, &refused("lz4")), Some(1.0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_beyond_the_memory_for_histories_get_none_until_others_end() {
+    let streams_max = 48;
+    let names: Vec<String> = (0..=streams_max).map(|index| format!("w{index}")).collect();
+    let workers: Vec<String> = names.iter().map(|name| format!("{name}:worker")).collect();
+    let nodes: Vec<&str> = workers.iter().map(String::as_str).chain(["c1:coordinator"]).collect();
+    let certificates = Certificates::new(&nodes);
+    let node = TestNode::start(Binary::Node, certificates.config("c1")).await;
+    let mut streams = Vec::new();
+    for (index, name) in names.iter().enumerate() {
+        let (sender, frames, agrees) = offer_history(&Liar::new(&certificates, name), &node).await;
+        assert_eq!(agrees, index < streams_max, "stream {index}");
+        streams.push((sender, frames));
+    }
+    streams.clear();
+    let peer = Liar::new(&certificates, "w0");
+    eventually("room for a history", async || {
+        offer_history(&peer, &node).await.2.then_some(()).ok_or("none".to_owned())
+    })
+    .await;
 }

@@ -239,7 +239,8 @@ impl Links {
         let sent = match entry.links.back_mut().map(|link| (link.frames.room(Instant::now()), link)) {
             Some((Room::Free, link)) => {
                 let word = outgoing.word;
-                let frame = outgoing.seal(self.compression.filter(|_| link.peer.lz4));
+                // From here on, a frame is lost only with its stream.
+                let frame = outgoing.seal(self.compression.filter(|_| link.peer.lz4), link.history.as_mut());
                 self.metrics.frame("sent", word, &FrameSize::of(&frame));
                 link.frames.send(frame)
             }
