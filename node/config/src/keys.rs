@@ -114,8 +114,8 @@ settings! {
     /// from others are always accepted. Turn it off only to inspect the traffic.
     gossip_compression_enabled: bool = "true", at start;
 
-    /// The size in bytes above which gossip messages are compressed. Below a few hundred bytes compression
-    /// saves little, because keys, signatures and hashes do not shrink.
+    /// The size in bytes above which gossip messages are compressed. With 0, the probes and hashes of an idle
+    /// cluster are compressed too, which saves traffic on a metered link for a little CPU time.
     gossip_compression_threshold: u32 = "1024", at start;
 
     /// The maximum number of connections to other nodes that stay open while neither gossip nor a call uses
