@@ -42,7 +42,6 @@ pub enum Change {
 pub(super) struct Breaker {
     pub(super) circuit: Circuit,
     pub(super) ejection: Option<Ejection>,
-    consecutive_errors: i32,
     /// When the last error or reset was counted. Calls that fail together count once.
     failed_at: Moment,
     /// Those of the last errors, which count once, too: one user's bad requests always reach the same endpoint.
@@ -60,7 +59,7 @@ impl Breaker {
         use CallOutcome::*;
         let (verdict, why) = match outcome {
             Success | ClientError | Unimplemented => {
-                if std::mem::take(&mut self.consecutive_errors) == 0 {
+                if self.circuit.failures_in_a_row() == 0 {
                     usual.count(false);
                 }
                 usual.responded_at = now;
@@ -99,19 +98,22 @@ impl Breaker {
             ticket.began >= self.failed_at && (ticket.key.is_none() || !self.keys.contains(&ticket.key));
         let counts = is_new && usual.responded_at > self.failed_at;
         if counts {
-            if self.consecutive_errors == 0 {
+            if self.circuit.failures_in_a_row() == 0 {
                 usual.count(true);
             }
-            self.consecutive_errors = self.consecutive_errors.saturating_add(1);
+            self.circuit.count_error();
             self.failed_at = now;
             self.keys.rotate_right(1);
             self.keys[0] = ticket.key;
         }
-        let is_ejected = matches!(self.ejection, Some(Ejection::Errors(_)));
-        if counts && (is_ejected || usual.error_rate(1.0).powi(self.consecutive_errors) < FALSE_EJECTION_RATE)
-        {
-            return (Outcome::Failed, Some(Ejection::Errors(status)));
+        let is_improbable =
+            || usual.error_rate(1.0).powf(self.circuit.failures_in_a_row().into()) < FALSE_EJECTION_RATE;
+        match self.ejection {
+            Some(Ejection::Errors(_)) if counts => (Outcome::Failed, Some(Ejection::Errors(status))),
+            _ if counts && is_improbable() => (Outcome::Failed, Some(Ejection::Errors(status))),
+            // Any response shows that its connections work again.
+            Some(Ejection::Unreachable | Ejection::Broken) => (Outcome::Answered, None),
+            Some(Ejection::Errors(_)) | None => (Outcome::Unknown, None),
         }
-        (if is_ejected { Outcome::Unknown } else { Outcome::Answered }, None)
     }
 }

@@ -19,7 +19,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// The number of calls in the window below which the failure rate is ignored.
 const ENOUGH: u32 = 20;
 /// The duration of the first ejection; each consecutive one lasts twice as long.
-pub(super) const SHORTEST: Duration = Duration::from_secs(5);
+const SHORTEST: Duration = Duration::from_secs(5);
 /// The upper bound of that duration.
 const LONGEST: Duration = Duration::from_secs(20);
 /// A trial that is still running after this time no longer blocks others: it may be waiting for its own caller.
@@ -59,6 +59,7 @@ pub struct Circuit {
     /// Consecutive ejections.
     ejections: u32,
     closed_at: Moment,
+    /// The only such count of an endpoint. It includes the server errors that [`Self::count_error`] adds.
     failures_in_a_row: u32,
     window: Window,
 }
@@ -154,7 +155,7 @@ impl Circuit {
                 false
             }
             Outcome::Failed => {
-                self.failures_in_a_row += 1;
+                self.count_error();
                 self.window.count(now, true);
                 if self.failures_in_a_row < IN_A_ROW && !self.window.is_bad() {
                     return false;
@@ -162,6 +163,15 @@ impl Circuit {
                 self.eject(now)
             }
         }
+    }
+
+    pub(super) fn failures_in_a_row(&self) -> u32 {
+        self.failures_in_a_row
+    }
+
+    /// Counts a failure, and leaves it to the caller whether that ejects.
+    pub(super) fn count_error(&mut self) {
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
     }
 
     pub(super) fn eject(&mut self, now: Moment) -> bool {

@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 
-/// What an endpoint costs more while it fails, refuses or holds calls.
-pub(super) const PENALTY: f64 = 3.0;
+/// What an endpoint costs more while it fails or refuses calls.
+const PENALTY: f64 = 3.0;
 /// How long that lasts after a call that it did not take.
 const BACKOFF: Duration = Duration::from_secs(1);
 /// What it costs more behind a relay.
@@ -185,7 +185,8 @@ impl EndpointState {
         let history = state.methods.get(&method.id).copied().unwrap_or_default();
         // A node with several instances avoids the failing one itself.
         let is_failing = now < state.backoff_until
-            || (history.is_failing(usual.error_rate(0.0)) && state.more_instances == 0);
+            || (history.is_failing(usual.error_rate(0.0), state.breaker.circuit.failures_in_a_row())
+                && state.more_instances == 0);
         let penalty = PENALTY * f64::from(is_failing) + RELAY_COST * f64::from(relayed);
         let candidate =
             Candidate { cost: state.load.cost(now, state.ahead().into()) + penalty, gate: state.gate(now) };
@@ -254,16 +255,13 @@ impl EndpointState {
         if let Some(history) =
             state.methods.get_mut(&method.id).filter(|_| ticket.is_pending && !is_abandoned_poll)
         {
-            history.end(now, ticket, outcome);
+            history.end(ticket, outcome);
         }
         match (outcome, took.filter(|_| !ticket.is_overtaken)) {
             (CallOutcome::Success, Some(took)) => {
                 state.load.observe(now, ticket.ahead.into(), took, &mut usual.latency);
                 state.latency =
                     Some((state.latency(now).map_or(took, |before| (7 * before + took) / 8), now));
-            }
-            (CallOutcome::Timeout | CallOutcome::Cancelled, Some(waited)) => {
-                state.load.observe_timeout(now, ticket.ahead.into(), waited, &usual.latency);
             }
             (CallOutcome::Refused, _) => state.backoff_until = now + BACKOFF,
             _ => {}

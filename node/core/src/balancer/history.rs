@@ -14,9 +14,7 @@ pub(super) struct History {
     samples: f64,
     error_rate: f64,
     client_error_rate: f64,
-    consecutive_errors: u8,
-    /// No probe follows an error sooner than that took, or one caller would do little but wait for probes.
-    pub(super) probe_at: Moment,
+    has_last_failed: bool,
     /// The most calls that were ahead of a successful one.
     proven_load: Option<u32>,
     /// Calls in flight, and those of them that began by `oldest_since`. That bounds the oldest one's age without a list.
@@ -62,7 +60,7 @@ impl History {
         }
     }
 
-    pub(super) fn end(&mut self, now: Moment, ticket: &Ticket, outcome: CallOutcome) {
+    pub(super) fn end(&mut self, ticket: &Ticket, outcome: CallOutcome) {
         self.proven_load = self.proven_load.max((outcome == CallOutcome::Success).then_some(ticket.ahead));
         let is_client_error = outcome == CallOutcome::ClientError;
         // A server may shed load with any status, but rare successes say little about its limit.
@@ -70,20 +68,17 @@ impl History {
             && self.client_error_rate < 0.6
             && self.proven_load.is_some_and(|load| ticket.ahead > load);
         let is_error = outcome.class().endpoint_error || is_shed;
-        if is_error {
-            self.probe_at = now + now.since(ticket.began).min(super::circuit::SHORTEST);
-        }
         if is_error || is_client_error || outcome == CallOutcome::Success {
             self.samples = WINDOW.min(self.samples + 1.0);
             self.error_rate += (f64::from(is_error) - self.error_rate) / self.samples;
             self.client_error_rate += (f64::from(is_client_error) - self.client_error_rate) / self.samples;
-            self.consecutive_errors = if is_error { self.consecutive_errors.saturating_add(1) } else { 0 };
+            self.has_last_failed = is_error;
         }
     }
 
     pub(super) fn forget_errors(&mut self) {
         self.error_rate = 0.0;
-        self.consecutive_errors = 0;
+        self.has_last_failed = false;
     }
 
     pub(super) fn has_errors(&self) -> bool {
@@ -94,9 +89,10 @@ impl History {
         self.client_error_rate > TOLERANCE
     }
 
-    /// Whether its last calls have failed. One is enough if clearly more of them do than the method's `usual` share.
-    pub(super) fn is_failing(&self, usual: f64) -> bool {
-        self.consecutive_errors >= if self.error_rate > TOLERANCE + 2.0 * usual { 1 } else { 3 }
+    /// Whether its last call has failed, and not by chance: clearly more of its calls do than the method's `usual` share, or the
+    /// endpoint has had several `failures_in_a_row`.
+    pub(super) fn is_failing(&self, usual: f64, failures_in_a_row: u32) -> bool {
+        self.has_last_failed && (self.error_rate > TOLERANCE + 2.0 * usual || failures_in_a_row >= 3)
     }
 
     /// How long its oldest call has been waiting, at least.
@@ -107,8 +103,6 @@ impl History {
     /// Whether it may take the turn of `owner`: its calls end no worse, and none has been waiting for `overdue`.
     pub(super) fn may_replace(&self, owner: &Self, now: Moment, overdue: Duration) -> bool {
         let is_no_worse = |own: f64, theirs: f64| {
-            // The owner's first few calls may all have been bad requests.
-            let theirs = theirs * owner.samples / (owner.samples + 0.25);
             let variance = (own * (1.0 - own)).min(theirs * (1.0 - theirs));
             own <= theirs + TOLERANCE + (variance / WINDOW).sqrt()
         };

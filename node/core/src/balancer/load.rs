@@ -119,14 +119,6 @@ impl LoadModel {
         usual.peak = took.max(usual.peak.mul_f64(1.0 - 1.0 / MEAN_WINDOW));
     }
 
-    /// Records a call that was abandoned. It would have taken longer still, which is news only if it was late already.
-    pub(super) fn observe_timeout(&mut self, now: Moment, ahead: f64, waited: Duration, usual: &Baseline) {
-        let (estimate, _) = self.slowness(now);
-        if usual.is_known() && usual.excess(waited) > estimate.max(0.0) + usual.variance.sqrt() {
-            self.update(now, ahead, usual.excess(2 * waited), usual.variance);
-        }
-    }
-
     /// Returns by how much the prediction was too low, unless the call may have queued.
     fn update(&mut self, now: Moment, ahead: f64, excess: f64, variance: f64) -> Option<f64> {
         self.variance = variance;

@@ -2,7 +2,7 @@
 
 use super::{
     CHOICES, Candidate, Choice, EndpointState, Gate, LOCALITY, MethodState, Tiers, WEIGHT_MIN, Workload,
-    endpoint::{Look, PENALTY, RELAY_COST},
+    endpoint::{Look, RELAY_COST},
     lock,
     method::Usual,
 };
@@ -120,16 +120,13 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
         self.call.rotation.turns(self.call.tiers.count(), |index| (self.get)(index).weight)
     }
 
-    /// Available endpoints take turns. A stream passes over one that is failing.
+    /// Available endpoints take turns.
     fn next_turn(&self) -> Option<Turn> {
         let mut of_ejected = None;
-        let mut may_skip = self.call.workload == Workload::Stream && !self.is_probe;
         self.turns().take(CHOICES).find_map(|index| {
             let owner = self.look(index);
             of_ejected = of_ejected.or(owner.is_outlier.then_some(index));
-            let is_skipped = owner.is_failing && std::mem::take(&mut may_skip);
-            let is_available =
-                owner.candidate.gate == Gate::Trial || (owner.candidate.gate == Gate::Free && !is_skipped);
+            let is_available = matches!(owner.candidate.gate, Gate::Free | Gate::Trial);
             is_available.then_some(Turn { index, owner, of_ejected })
         })
     }
@@ -140,7 +137,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
     }
 
     fn probes_failing_owner(&self, Turn { owner, .. }: &Turn) -> bool {
-        self.is_probe && owner.is_failing && self.now >= owner.history.probe_at
+        self.is_probe && owner.is_failing
     }
 
     /// Only another call shows whether its client errors are its own, or whether an old request holds it up.
@@ -151,7 +148,8 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
     /// The owner, unless a nearer or cheaper endpoint has earned its turn; and the lowest cost among those.
     fn earner(&self, turn: &Turn, rng: &mut impl Rng) -> Choice {
         let tiers = self.call.tiers;
-        let (owners_cost, overdue) = self.owners_cost(turn);
+        let owners_cost = turn.owner.candidate.cost;
+        let overdue = self.overdue(turn);
         let cost = |index| {
             if index == turn.index { Some(owners_cost) } else { self.rivals_cost(index, turn, overdue) }
         };
@@ -162,20 +160,17 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
         (if keeps_turn { turn.index } else { best }, cost)
     }
 
-    /// An owner with an overdue call costs more. Also returns how long a rival's call may have waited: a late one there is no
-    /// reason to send more to an owner that hangs.
-    fn owners_cost(&self, Turn { owner, .. }: &Turn) -> (f64, Duration) {
+    /// How long a rival's call may have waited. A late one there is no reason to send more to an owner that hangs.
+    fn overdue(&self, Turn { owner, .. }: &Turn) -> Duration {
         let is_timed = self.call.workload == Workload::Unary;
         let waited = if is_timed { owner.history.waited(self.now) } else { Duration::ZERO };
-        let overdue = self.usual.overdue(self.call.workload);
-        (owner.candidate.cost + PENALTY * f64::from(waited > overdue), overdue.max(waited))
+        self.usual.overdue(self.call.workload).max(waited)
     }
 
     /// The cost of another endpoint, if its calls end no worse than the owner's.
     fn rivals_cost(&self, index: usize, turn: &Turn, overdue: Duration) -> Option<f64> {
-        let Look { candidate: Candidate { cost, gate }, history, is_failing, .. } = self.look(index);
-        let has_earned =
-            gate == Gate::Free && !is_failing && history.may_replace(&turn.owner.history, self.now, overdue);
+        let Look { candidate: Candidate { cost, gate }, history, .. } = self.look(index);
+        let has_earned = gate == Gate::Free && history.may_replace(&turn.owner.history, self.now, overdue);
         // Its errors may come from the very calls that it would attract by being near.
         has_earned.then(|| if history.has_errors() { cost + self.nearness(index, turn) } else { cost })
     }
