@@ -5,7 +5,7 @@ use std::time::Duration;
 /// How long a leaving node accepts at least, for callers that do not know yet that it is leaving.
 pub const LEAVE_MIN: Duration = Duration::from_secs(1);
 /// How long requests may still arrive after the cut-over has begun.
-const LAST_REQUESTS: Duration = Duration::from_secs(1);
+const ARRIVALS_AFTER_CUT_OVER: Duration = Duration::from_secs(1);
 /// How long the host's other clients wait for a call that its client can repeat, such as a long poll.
 const REPEATABLE_GRACE: Duration = Duration::from_secs(2);
 
@@ -59,7 +59,7 @@ impl Step {
             Self::CutOver => {
                 let has_had_its_time =
                     call.age >= grace || (call.is_repeatable && elapsed >= REPEATABLE_GRACE);
-                call.age + LAST_REQUESTS >= elapsed && !has_had_its_time
+                call.age + ARRIVALS_AFTER_CUT_OVER >= elapsed && !has_had_its_time
             }
         };
         is_awaited && elapsed < self.timeout(grace)

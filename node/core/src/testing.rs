@@ -2,7 +2,7 @@
 
 use crate::{
     ClusterId, Epoch, Grant, Moment, NodeId, Role, SpiffeId,
-    membership::{Identity, Life},
+    membership::{Life, LifeId},
     record::{Keyring, OwnRecords, Signer},
 };
 use bytes::Bytes;
@@ -26,7 +26,7 @@ pub(crate) fn at_ms(ms: u64) -> Moment {
 }
 
 /// A life of `name` that listens on `port` and whose epoch lies `epoch` ms after [`START_MS`].
-pub(crate) fn life(name: &str, epoch: u64, port: u16) -> Identity {
+pub(crate) fn life(name: &str, epoch: u64, port: u16) -> LifeId {
     let (epoch, address) = (Epoch(START_MS + epoch), ([127, 0, 0, 1], port).into());
     Life { node: node(name), epoch, generation: 0, instance: port.into(), address }.into()
 }

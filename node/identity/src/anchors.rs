@@ -11,7 +11,7 @@
 use super::{
     bundle::{Bundle, BundleError, leads_to},
     certificate,
-    local::Identity,
+    local::NodeIdentity,
     pem,
     store::IdentityStore,
     write::{NewFile, write_all},
@@ -147,7 +147,7 @@ impl Anchors {
 
 /// The certificates that the node trusts once `bundle` is adopted, as PEM: the bundle's roots and the existing
 /// standalone certificates.
-fn trusted(bundle: &Bundle, identity: &Identity, now: UnixTime) -> Result<String, BundleError> {
+fn trusted(bundle: &Bundle, identity: &NodeIdentity, now: UnixTime) -> Result<String, BundleError> {
     let trust = identity.trust();
     if !bundle.is_signed_by(trust.roots()) {
         return Err(BundleError::Signature(bundle.serial()));

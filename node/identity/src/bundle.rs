@@ -9,7 +9,7 @@ use super::{
     ca::Ca,
     certificate,
     key::{self, InvalidKey, NodeKey},
-    local::Identity,
+    local::NodeIdentity,
     pem,
     trust::{Trust, TrustError, Usage},
 };
@@ -198,7 +198,7 @@ impl Bundle {
 
 /// Whether a node's certificate should be reissued although it is not near its expiry, because it does not lead to the
 /// root that now issues, and the previous roots will be dropped.
-pub fn needs_reissue(identity: &Identity, bundle: &Bundle, now: UnixTime) -> bool {
+pub fn needs_reissue(identity: &NodeIdentity, bundle: &Bundle, now: UnixTime) -> bool {
     !leads_to(identity.chain_der(), &bundle.cluster, &bundle.roots[0], now)
 }
 

@@ -6,7 +6,7 @@ use super::{
     enrolled,
     error::IdentityError,
     files::{load_ca, node_sans},
-    local::{Expected, Identity, IdentityFiles},
+    local::{Expected, IdentityFiles, NodeIdentity},
 };
 use p2p_config::Config;
 use rustls_pki_types::UnixTime;
@@ -87,7 +87,7 @@ pub fn check(config: &Config, files: &IdentityFiles, now: UnixTime) -> Result<Ve
 pub fn usable(config: &Config, files: &IdentityFiles, now: UnixTime) -> Result<Vec<String>, IdentityError> {
     let policy = BootstrapPolicy::of(config, config.join_token_file.is_some());
     let loaded = match need(files, &policy) {
-        Ok(Need::Nothing) => Identity::load(files, &Expected::of(config), now),
+        Ok(Need::Nothing) => NodeIdentity::load(files, &Expected::of(config), now),
         Ok(Need::Join | Need::StandAlone) => return Ok(Vec::new()),
         Ok(Need::Issue) => {
             let new_ca = load_ca(&files.ca_cert, &files.ca_key)?.is_none();

@@ -26,8 +26,8 @@
 //! Not here: admission of nodes (`enrol`), access tokens, revocations. They build on this module, which imports nothing
 //! of this crate but [`p2p_config`] and the state files of [`p2p_persist`].
 //!
-//! Data flows one way: files → [`Identity`] → [`rustls::ServerConfig`] / [`rustls::ClientConfig`] for connections and
-//! [`Trust`] for signed messages. [`IdentityStore`] swaps the whole [`Identity`] at once, so new handshakes use a
+//! Data flows one way: files → [`NodeIdentity`] → [`rustls::ServerConfig`] / [`rustls::ClientConfig`] for connections and
+//! [`Trust`] for signed messages. [`IdentityStore`] swaps the whole [`NodeIdentity`] at once, so new handshakes use a
 //! renewed certificate while open connections are left alone.
 //!
 //! All cryptography is aws-lc's, passed to rustls explicitly ([`tls::provider`]): no process-wide default is read or
@@ -89,7 +89,7 @@ pub use files::{AdminRequest, GenerateError, GenerateRequest, generate, issue_ad
 pub use inspect::{CertificateInfo, VerifyError, inspect, verify};
 pub use join_token::{InvalidJoinToken, InvalidTokenId, JoinToken, RootPin, TokenId, TokenSecret};
 pub use joining::{Joining, UnfitToken};
-pub use local::{Expected, Identity, IdentityFiles};
+pub use local::{Expected, Identity, IdentityFiles, NodeIdentity};
 pub use pem::FileError;
 pub use pinned::{NotTheCoordinator, PinnedCoordinator};
 pub use renewed::{RenewalKey, recovery_message};

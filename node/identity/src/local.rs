@@ -95,8 +95,10 @@ pub struct Expected {
     pub may_stand_alone: bool,
 }
 
+pub use NodeIdentity as Identity;
+
 /// Certificate, key and trust of this node, and the TLS configurations made from them. Immutable: a renewal creates a new one.
-pub struct Identity {
+pub struct NodeIdentity {
     certificate: PeerCertificate,
     chain: Vec<CertificateDer<'static>>,
     key: NodeKey,
@@ -108,7 +110,7 @@ pub struct Identity {
     ca_not_after: Option<UnixTime>,
 }
 
-impl Identity {
+impl NodeIdentity {
     /// Reads the files and checks everything: the PEM is valid; key and certificate belong together; node, cluster and
     /// role match the configuration; and the certificate was issued below `ca_cert` and is valid at `now`.
     pub fn load(files: &IdentityFiles, expected: &Expected, now: UnixTime) -> Result<Self, IdentityError> {
@@ -228,12 +230,12 @@ impl Identity {
     }
 
     /// Whether both have the same certificate (and so key) and trust.
-    pub(super) fn is_same_as(&self, other: &Identity) -> bool {
+    pub(super) fn is_same_as(&self, other: &NodeIdentity) -> bool {
         self.chain == other.chain && self.trust.roots() == other.trust.roots()
     }
 }
 
-impl fmt::Debug for Identity {
+impl fmt::Debug for NodeIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let not_after = instant::rfc3339(self.not_after());
         f.debug_struct("Identity")

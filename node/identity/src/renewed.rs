@@ -13,7 +13,7 @@ use super::{
     certificate::PeerCertificate,
     enrolled::{Enrolled, EnrolledError, kept_key},
     key::NodeKey,
-    local::{Identity, IdentityFiles, end_of},
+    local::{IdentityFiles, NodeIdentity, end_of},
     pem,
     schedule::renewal_time,
     trust::{TrustError, Usage},
@@ -80,7 +80,7 @@ impl RenewalKey {
     pub fn install(
         self,
         files: &IdentityFiles,
-        present: &Identity,
+        present: &NodeIdentity,
         answer: &Enrolled,
         root: Option<&Bundle>,
         now: UnixTime,

@@ -13,7 +13,7 @@ use super::{
     error::IdentityError,
     inspect::inspect,
     key::NodeKey,
-    local::{Identity, IdentityFiles},
+    local::{IdentityFiles, NodeIdentity},
     pem,
     write::{NewFile, WriteError, rename, write_all},
 };
@@ -129,7 +129,7 @@ pub fn switch(files: &IdentityFiles, serial: u64) -> Result<(), StepError> {
 /// If the CA cannot issue certificates, or writing fails.
 pub fn reissue_own(
     files: &IdentityFiles,
-    identity: &Identity,
+    identity: &NodeIdentity,
     bundle: &Bundle,
     now: UnixTime,
 ) -> Result<(), StepError> {

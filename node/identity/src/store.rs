@@ -3,7 +3,7 @@
 use super::{
     bans::Bans,
     error::IdentityError,
-    local::{Expected, Identity, IdentityFiles},
+    local::{Expected, IdentityFiles, NodeIdentity},
 };
 use arc_swap::ArcSwap;
 use rustls::sign::CertifiedKey;
@@ -20,12 +20,12 @@ pub enum Reloaded {
     Replaced,
 }
 
-/// This node's [`Identity`], which changes while it runs.
+/// This node's [`NodeIdentity`], which changes while it runs.
 ///
 /// Call [`current`](Self::current) for each handshake or signature; the returned identity never changes.
 #[derive(Debug)]
 pub struct IdentityStore {
-    current: ArcSwap<Identity>,
+    current: ArcSwap<NodeIdentity>,
     replaced: watch::Sender<()>,
     public: arc_swap::ArcSwapOption<CertifiedKey>,
     files: IdentityFiles,
@@ -36,10 +36,10 @@ pub struct IdentityStore {
 }
 
 impl IdentityStore {
-    /// Loads the identity; fails as [`Identity::load`] does.
+    /// Loads the identity; fails as [`NodeIdentity::load`] does.
     pub fn load(files: IdentityFiles, expected: Expected, now: UnixTime) -> Result<Self, IdentityError> {
         let bans = Bans::default();
-        let identity = Identity::load_with(&files, &expected, bans.clone(), now)?;
+        let identity = NodeIdentity::load_with(&files, &expected, bans.clone(), now)?;
         // A running node cannot move to another cluster.
         let expected = Expected { cluster_id: Some(identity.cluster_id().clone()), ..expected };
         let current = ArcSwap::from_pointee(identity);
@@ -55,7 +55,7 @@ impl IdentityStore {
     }
 
     /// The current identity.
-    pub fn current(&self) -> Arc<Identity> {
+    pub fn current(&self) -> Arc<NodeIdentity> {
         self.current.load_full()
     }
 
@@ -106,7 +106,7 @@ impl IdentityStore {
     pub fn rewrite<E>(
         &self,
         now: UnixTime,
-        write: impl FnOnce(&Identity) -> Result<(), E>,
+        write: impl FnOnce(&NodeIdentity) -> Result<(), E>,
     ) -> Result<Result<Reloaded, IdentityError>, E> {
         let _alone = self.alone();
         write(&self.current.load())?;
@@ -135,8 +135,8 @@ impl IdentityStore {
     }
 
     /// The identity in the files, if it differs from the current one.
-    fn fresh(&self, now: UnixTime) -> Result<Option<Identity>, IdentityError> {
-        let fresh = Identity::load_with(&self.files, &self.expected, self.bans.clone(), now)?;
+    fn fresh(&self, now: UnixTime) -> Result<Option<NodeIdentity>, IdentityError> {
+        let fresh = NodeIdentity::load_with(&self.files, &self.expected, self.bans.clone(), now)?;
         Ok((!fresh.is_same_as(&self.current.load())).then_some(fresh))
     }
 }

@@ -255,7 +255,7 @@ impl Trust {
         in_time(peer, now)
     }
 
-    /// Verifies that `message` was signed ([`Identity::sign`](super::Identity::sign)) by the node with this chain (leaf
+    /// Verifies that `message` was signed ([`NodeIdentity::sign`](super::NodeIdentity::sign)) by the node with this chain (leaf
     /// first, DER), and the chain at `now`. The signature is checked before the validity period, so a message is
     /// authentic even if the result is [`TrustError::Expired`].
     pub fn verify_signed<C: AsRef<[u8]>>(

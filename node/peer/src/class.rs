@@ -3,7 +3,7 @@
 //! Streams of one connection queue behind each other in its socket's buffer, so a download would delay the others by hundreds of
 //! milliseconds. TCP services, large HTTP transfers and the legs of their tunnels, therefore have connections of their own.
 
-use crate::{Key, PeerPool, Place, Slot};
+use crate::{Key, PeerPool, PeerSlot, Place};
 use p2p_core::gossip::View;
 use p2p_runtime::lane::Lane;
 use p2p_transport::lock;
@@ -91,7 +91,7 @@ enum Load {
 }
 
 impl Load {
-    fn of(slot: &Slot, view: &View) -> Self {
+    fn of(slot: &PeerSlot, view: &View) -> Self {
         if !slot.has(|open| open.is_held() && open.validity.holds()) {
             return if slot.is_dialling() { Self::Quiet } else { Self::Unused };
         }
@@ -128,7 +128,7 @@ fn choose<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) -> Option<&'a
 
 impl PeerPool {
     /// The slot for a new stream of `class`, created if none suits.
-    pub(crate) fn slot_for(self: &Arc<Self>, place: &Place, class: &Class) -> Arc<Slot> {
+    pub(crate) fn slot_for(self: &Arc<Self>, place: &Place, class: &Class) -> Arc<PeerSlot> {
         self.this.get_or_init(|| Arc::downgrade(self));
         if !class.carries_tcp() {
             return self.slot(place);

@@ -19,7 +19,7 @@ use std::{
 pub(crate) const TIMEOUT_SHARED: Duration = Duration::from_secs(1);
 
 /// One lane's connection to one peer.
-pub(crate) type Slot = Pool<PeerConnector>;
+pub(crate) type PeerSlot = Pool<PeerConnector>;
 
 /// The paths that a new connection may take.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl Connector for PeerConnector {
         if matches!(error, DialError::Timeout { .. }) { TIMEOUT_SHARED } else { Duration::ZERO }
     }
 
-    fn added(slot: &Arc<Slot>, connection: &PeerConnection) {
+    fn added(slot: &Arc<PeerSlot>, connection: &PeerConnection) {
         // A silent connection that has recovered meanwhile stays, with its streams.
         let Some(kept) = slot.peek(PeerConnection::channel) else { return };
         slot.retain(|open| open.as_ref().is(&kept));
@@ -102,7 +102,7 @@ impl Connector for PeerConnector {
         }
     }
 
-    fn failed(slot: &Arc<Slot>) {
+    fn failed(slot: &Arc<PeerSlot>) {
         if let Some(peers) = slot.connector().peers() {
             peers.forget(slot);
         }

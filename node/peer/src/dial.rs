@@ -3,7 +3,7 @@
 use super::{
     class::Traffic,
     reauth::{self, Validity},
-    stream::Slot,
+    stream::DialledStream,
 };
 use http::uri;
 use p2p_auth::{
@@ -137,7 +137,7 @@ pub struct PeerConnection {
     /// The peer as the caller of calls that arrive over this connection.
     pub(super) caller: Arc<auth::Connection>,
     /// The peer stream over this connection.
-    pub(super) stream: Arc<Slot>,
+    pub(super) stream: Arc<DialledStream>,
     via: Option<NodeId>,
     pub(super) carries_tcp: bool,
     pub(super) traffic: Arc<Traffic>,

@@ -30,7 +30,7 @@ pub use send::{SendError, send};
 pub use stream::{PeerStream, Streams, Unanswered as StreamUnanswered, Way};
 
 use class::Class;
-use connector::{Paths, PeerConnector, Slot};
+use connector::{Paths, PeerConnector, PeerSlot};
 use p2p_auth::revocation::Revocations;
 use p2p_core::{NodeId, gossip::View};
 use p2p_identity::IdentityStore;
@@ -69,13 +69,13 @@ struct DialLabels {
     result: &'static str,
 }
 
-fn is_in_use(slot: &Slot) -> bool {
+fn is_in_use(slot: &PeerSlot) -> bool {
     slot.is_dialling() || slot.has(PeerConnection::is_held)
 }
 
 /// A node and the address at which it is dialled.
 type Place = (NodeId, SocketAddr);
-type Slots = HashMap<Key, Arc<Slot>>;
+type Slots = HashMap<Key, Arc<PeerSlot>>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Key {
@@ -194,7 +194,7 @@ impl PeerPool {
         ours.or_else(|| self.streams.accepted(node, address))
     }
 
-    fn existing_slot(&self, place: &Place) -> Option<Arc<Slot>> {
+    fn existing_slot(&self, place: &Place) -> Option<Arc<PeerSlot>> {
         self.slots().get(&Key::of_calls(place)).cloned()
     }
 
@@ -217,7 +217,7 @@ impl PeerPool {
     }
 
     /// The connection of `slot`. A new one takes one of `paths`.
-    async fn get_from(slot: Arc<Slot>, paths: Paths) -> Result<PeerConnection, Arc<DialError>> {
+    async fn get_from(slot: Arc<PeerSlot>, paths: Paths) -> Result<PeerConnection, Arc<DialError>> {
         if let Some(open) = slot.peek(PeerConnection::clone) {
             return Ok(open);
         }
@@ -320,17 +320,17 @@ impl PeerPool {
     }
 
     /// The current lane's slot for calls to a node at an address, created if there is none.
-    fn slot(&self, place: &Place) -> Arc<Slot> {
+    fn slot(&self, place: &Place) -> Arc<PeerSlot> {
         self.slot_at(&mut self.slots(), Key::of_calls(place))
     }
 
-    fn slot_at(&self, slots: &mut Slots, key: Key) -> Arc<Slot> {
+    fn slot_at(&self, slots: &mut Slots, key: Key) -> Arc<PeerSlot> {
         if !slots.contains_key(&key) && slots.len() >= self.limit {
             self.make_room(slots);
         }
         let slot = slots
             .entry(key)
-            .or_insert_with_key(|key| Slot::new(PeerConnector::new(self, key.clone())))
+            .or_insert_with_key(|key| PeerSlot::new(PeerConnector::new(self, key.clone())))
             .clone();
         slot.connector().last_used.store(self.now(), Ordering::Relaxed);
         self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
@@ -352,7 +352,7 @@ impl PeerPool {
     }
 
     /// Drops the slot of a failed dial, unless somebody is waiting for another dial or has connected since.
-    fn forget(&self, slot: &Arc<Slot>) {
+    fn forget(&self, slot: &Arc<PeerSlot>) {
         let key = &slot.connector().key;
         let mut slots = self.slots();
         let ours = slots.get(key).is_some_and(|kept| Arc::ptr_eq(kept, slot));

@@ -9,7 +9,7 @@ use p2p_auth::{
     revocation::LiveConnection,
 };
 use p2p_core::{NodeId, gossip::View};
-use p2p_identity::{Identity, IdentityStore, PeerCertificate, UnixTime, schedule};
+use p2p_identity::{IdentityStore, NodeIdentity, PeerCertificate, UnixTime, schedule};
 use p2p_proto::v1::session_service_client::SessionServiceClient;
 use p2p_transport::{connection::WeakConnection, liveness::beside};
 use std::{
@@ -119,7 +119,7 @@ impl Reauthenticator {
     }
 
     /// Runs until the connection, which was dialled as `proved`, must be closed.
-    pub(crate) async fn run(self, proved: Arc<Identity>, view: watch::Receiver<Arc<View>>) {
+    pub(crate) async fn run(self, proved: Arc<NodeIdentity>, view: watch::Receiver<Arc<View>>) {
         let renewing = async {
             self.renew(proved).await;
             self.validity.superseded.cancel();
@@ -131,7 +131,7 @@ impl Reauthenticator {
 
     /// Exchanges proofs when this node's identity changes, and whenever half of the remaining time has passed, which finds the
     /// peer's renewal without gossip. Returns when the connection cannot be renewed any more.
-    async fn renew(&self, mut proved: Arc<Identity>) {
+    async fn renew(&self, mut proved: Arc<NodeIdentity>) {
         let mut identities = self.identity.subscribe();
         if !Arc::ptr_eq(&proved, &self.identity.current()) {
             identities.mark_changed();
@@ -168,7 +168,7 @@ impl Reauthenticator {
         }
     }
 
-    async fn exchange(&self, own: &Identity) -> Result<(), Status> {
+    async fn exchange(&self, own: &NodeIdentity) -> Result<(), Status> {
         let connection = self.connection.upgrade().ok_or_else(|| Status::unavailable("it is closing"))?;
         let mut client = SessionServiceClient::new(connection).max_decoding_message_size(PROOF_MAX);
         let response = timeout(EXCHANGE_TIMEOUT, client.reauthenticate(self.session.prove(own))).await;

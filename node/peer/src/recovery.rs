@@ -1,6 +1,6 @@
 //! Peers that stop responding: they are reported as unreachable and dialled again, and their dead connections are closed.
 
-use crate::{Class, DialError, Paths, PeerConnection, PeerPool, PeerStream, Place, Slot};
+use crate::{Class, DialError, Paths, PeerConnection, PeerPool, PeerSlot, PeerStream, Place};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use p2p_core::{
     NodeId,
@@ -184,7 +184,7 @@ impl PeerPool {
         slots.iter().for_each(|slot| self.check(slot));
     }
 
-    fn check(self: &Arc<Self>, slot: &Slot) {
+    fn check(self: &Arc<Self>, slot: &PeerSlot) {
         for connection in slot.all() {
             self.monitor(&connection);
             connection.liveness().expect();
@@ -220,7 +220,7 @@ impl PeerPool {
         tokio::spawn(async move {
             let slot = pool.slot_for(&place, &Class::Calls);
             tokio::select! {
-                _ = beside(pool.expire_unreachable(&place.0), Slot::restore(Arc::downgrade(&slot))) => {}
+                _ = beside(pool.expire_unreachable(&place.0), PeerSlot::restore(Arc::downgrade(&slot))) => {}
                 () = pool.gone(&place) => {}
             }
             pool.unreachable.send_if_modified(|nodes| nodes.remove(&place.0));

@@ -4,8 +4,8 @@ use crate::{registry::Handler, upstream::Upstream};
 use p2p_core::{
     Moment, NodeId, ServiceName,
     balancer::{
-        Candidate, Change, CircuitState, Condition, Ejection, EndpointState, Gate, MethodState, Outcome,
-        Ticket, Workload,
+        CallKind, Candidate, Change, CircuitState, Condition, Ejection, EndpointState, Gate, MethodState,
+        Outcome, Ticket,
     },
     outcome::CallOutcome,
 };
@@ -247,7 +247,7 @@ impl Endpoint {
     #[deprecated(note = "the router records its calls itself")]
     pub fn begin(&self, now: Instant) -> bool {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        self.state.begin(moment(now), &MethodState::default(), Workload::Unary, None).trial
+        self.state.begin(moment(now), &MethodState::default(), CallKind::Unary, None).trial
     }
 
     /// Records that a call is no longer in flight.

@@ -5,8 +5,8 @@ use crate::{
     config::{Config, advertise},
     enrol::{JoinError, JoinSource, Recovery, RenewalMetrics, TokenStore, join, recover},
     identity::{
-        BootstrapPolicy, Created, Expected, Identity, IdentityError, IdentityFiles, IdentityStore, Joining,
-        San, UnixTime, configured, enrolled, ensure,
+        BootstrapPolicy, Created, Expected, IdentityError, IdentityFiles, IdentityStore, Joining,
+        NodeIdentity, San, UnixTime, configured, enrolled, ensure,
     },
 };
 use p2p_core::Role;
@@ -55,7 +55,7 @@ async fn revive(
     let Some(last_second) = expired.valid_at() else { return Err(expired.into()) };
     let (expectation, load_files) = (Expected::of(config), files.clone());
     // Loaded as of its last valid second, so that it can still sign.
-    let identity = blocking(move || Identity::load(&load_files, &expectation, last_second)).await??;
+    let identity = blocking(move || NodeIdentity::load(&load_files, &expectation, last_second)).await??;
     if identity.stands_alone() {
         return Err(expired.into());
     }

@@ -3,7 +3,7 @@
 use crate::{
     config::Labels,
     gossip::Gossip,
-    identity::{Anchors, Identity, IdentityError, IdentityStore, Reloaded, UnixTime},
+    identity::{Anchors, IdentityError, IdentityStore, NodeIdentity, Reloaded, UnixTime},
     peer::reauth,
     registry::Registry,
     telemetry::Metrics,
@@ -150,7 +150,7 @@ impl Publisher {
         }
     }
 
-    async fn publish_as(&self, identity: &Identity) -> Result<(), Refusal> {
+    async fn publish_as(&self, identity: &NodeIdentity) -> Result<(), Refusal> {
         let seconds = |at: UnixTime| i64::try_from(at.as_secs()).unwrap_or(i64::MAX);
         self.expiry.certificate.set(seconds(identity.not_after()));
         self.expiry.renewal.set(seconds(identity.renewal_time()));

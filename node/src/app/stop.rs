@@ -25,7 +25,7 @@ use tokio::{
 /// Apache HttpClient reuses a connection without checking it for this long.
 const KEEP_ALIVE_PAUSE: Duration = Duration::from_secs(2);
 /// How long requests may still arrive after the GOAWAY.
-const LAST_REQUESTS: Duration = Duration::from_millis(500);
+const ARRIVALS_AFTER_GOAWAY: Duration = Duration::from_millis(500);
 /// Timeout for leaving the cluster.
 const FAREWELL: Duration = Duration::from_secs(1);
 
@@ -143,7 +143,7 @@ impl<'a> Stop<'a> {
             pool.streams().ended().await;
         };
         let release = async {
-            sleep(LAST_REQUESTS).await;
+            sleep(ARRIVALS_AFTER_GOAWAY).await;
             pool.release_own_tunnels();
         };
         tokio::select! {
@@ -167,7 +167,7 @@ impl<'a> Stop<'a> {
         let server = &self.node.server;
         let has_connections = server.parking().will_detach();
         if has_connections {
-            sleep(LAST_REQUESTS).await;
+            sleep(ARRIVALS_AFTER_GOAWAY).await;
             server.in_flight().wait(Step::CutOver, began, self.grace).await;
         }
         server.parking().detach_all().await;

@@ -4,7 +4,7 @@ use super::publish::Publisher;
 use crate::{
     enrol::{Enrolment, RenewError, RenewalMetrics, Renewer},
     identity::{
-        Bundle, EnrolledError, FileWatch, Identity, IdentityError, IdentityStore, Reloaded, UnixTime,
+        Bundle, EnrolledError, FileWatch, IdentityError, IdentityStore, NodeIdentity, Reloaded, UnixTime,
         needs_reissue, schedule,
     },
 };
@@ -164,7 +164,7 @@ fn next_pause(backoff: &mut Duration) -> Duration {
 }
 
 /// Waits for `pause`, or until `present` is replaced or no longer in time, or the trust bundle is replaced.
-async fn wait_for(publisher: &Publisher, present: &Arc<Identity>, pause: Duration) {
+async fn wait_for(publisher: &Publisher, present: &Arc<NodeIdentity>, pause: Duration) {
     let (mut trust, until) = (publisher.anchors.subscribe(), tokio::time::Instant::now() + pause);
     loop {
         tokio::select! {

@@ -13,7 +13,7 @@ mod table;
 
 pub(super) use table::Ended;
 
-use super::{ServerLimits, metrics::ConnectionMetrics, unread::Unread};
+use super::{ServerLimits, metrics::ConnectionMetrics, slow_reader::Unread};
 use crate::{limit::client_address, revocation::LiveConnection};
 use arc_swap::ArcSwap;
 use bytes::Bytes;

@@ -154,7 +154,7 @@ async fn node(
         coordinator: role == Role::Coordinator,
         may_stand_alone: false,
     };
-    let node = identity::Identity::load(&files, &expected, UnixTime::now()).expect("usable");
+    let node = identity::NodeIdentity::load(&files, &expected, UnixTime::now()).expect("usable");
     let acceptor = TlsAcceptor::from(node.server_config());
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let address = listener.local_addr().expect("bound");

@@ -9,7 +9,7 @@ use super::{
 use arc_swap::Guard;
 use p2p_core::{
     MethodPath, Principal, SpiffeId,
-    policy::{Allow, Decision, Gate, Identity, Policy, Requester, Route, Rule, Rules},
+    policy::{ActsAs, Allow, Decision, Gate, Policy, Requester, Route, Rule, Rules},
 };
 use p2p_runtime::error::{Fault, Reason};
 use std::sync::Arc;
@@ -125,9 +125,9 @@ impl Auth {
     pub fn on_behalf_of(&self, caller: &Arc<Caller>, access: Access, path: &str) -> Arc<Caller> {
         let state = self.cluster_policy.load();
         let policy = state.policy().filter(|_| access == Access::Authenticated);
-        match policy.map_or(Identity::Own, |policy| policy.identity(&caller.requester(path), path)) {
-            Identity::Own => caller.clone(),
-            other @ (Identity::WithoutWorkload | Identity::Anonymous) => {
+        match policy.map_or(ActsAs::Own, |policy| policy.identity(&caller.requester(path), path)) {
+            ActsAs::Own => caller.clone(),
+            other @ (ActsAs::WithoutWorkload | ActsAs::Anonymous) => {
                 let mut caller = Caller::clone(caller);
                 caller.present_as(other);
                 Arc::new(caller)

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
 use p2p_config::Listener;
 use p2p_core::{
     ClusterId, NodeId, Principal, SpiffeId,
-    policy::{Identity, Requester},
+    policy::{ActsAs, Requester},
 };
 use p2p_identity::PeerCertificate;
 use p2p_runtime::{
@@ -280,11 +280,11 @@ impl Caller {
     }
 
     /// Sets who services and other nodes are told that it is.
-    pub(super) fn present_as(&mut self, identity: Identity) {
+    pub(super) fn present_as(&mut self, identity: ActsAs) {
         match identity {
-            Identity::Own => {}
-            Identity::WithoutWorkload => self.header = self.connection.header.clone(),
-            Identity::Anonymous => (self.principal, self.header) = (Principal::Anonymous, None),
+            ActsAs::Own => {}
+            ActsAs::WithoutWorkload => self.header = self.connection.header.clone(),
+            ActsAs::Anonymous => (self.principal, self.header) = (Principal::Anonymous, None),
         }
     }
 

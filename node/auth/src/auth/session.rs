@@ -6,7 +6,7 @@
 use super::Connection;
 use crate::revocation::LiveConnection;
 use p2p_core::SpiffeId;
-use p2p_identity::{Identity, IdentityStore, PeerCertificate, TrustError, Usage, schedule};
+use p2p_identity::{IdentityStore, NodeIdentity, PeerCertificate, TrustError, Usage, schedule};
 use p2p_proto::v1::CertificateProof;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use std::{sync::Arc, time::Duration};
@@ -91,7 +91,7 @@ impl Session {
     }
 
     /// This node's proof for the peer.
-    pub fn prove(&self, own: &Identity) -> CertificateProof {
+    pub fn prove(&self, own: &NodeIdentity) -> CertificateProof {
         CertificateProof {
             certificate_chain: own.chain_der().iter().map(|der| der.to_vec().into()).collect(),
             signature: own.sign(&self.message(self.side)).into(),
@@ -103,7 +103,12 @@ impl Session {
     /// # Errors
     ///
     /// The proof is refused, and the earlier certificate still counts.
-    pub fn accept(&self, proof: &CertificateProof, own: &Identity, now: UnixTime) -> Result<(), ProofError> {
+    pub fn accept(
+        &self,
+        proof: &CertificateProof,
+        own: &NodeIdentity,
+        now: UnixTime,
+    ) -> Result<(), ProofError> {
         let message = self.message(match self.side {
             Side::Client => Side::Server,
             Side::Server => Side::Client,
@@ -159,7 +164,7 @@ impl Session {
         self.expired.cancel();
     }
 
-    fn is_trusted_by(&self, own: &Identity) -> bool {
+    fn is_trusted_by(&self, own: &NodeIdentity) -> bool {
         own.trust().verify(&self.peer.borrow().chain, Usage::Client, UnixTime::now()).is_ok()
     }
 }

@@ -11,7 +11,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use p2p_core::{Role, Scope, SpiffeId, Subject};
 use p2p_identity::{
-    Ca, CaError, Identity, IdentityStore, LeafRequest, PeerCertificate, UnixTime, Usage, Validity,
+    Ca, CaError, IdentityStore, LeafRequest, NodeIdentity, PeerCertificate, UnixTime, Usage, Validity,
     leads_to_for, pem,
 };
 use p2p_persist::PersistError;
@@ -65,7 +65,7 @@ pub struct StoredSigner {
 
 impl StoredSigner {
     /// The same key with a new certificate from `ca` for the same period; `None` if it already has one, or certification fails.
-    fn certified_anew(&self, ca: &Ca, identity: &Identity, now: UnixTime) -> Option<Self> {
+    fn certified_anew(&self, ca: &Ca, identity: &NodeIdentity, now: UnixTime) -> Option<Self> {
         let decode = |der: &String| STANDARD.decode(der).ok();
         let chain: Chain = self.chain.iter().map(decode).collect::<Option<_>>()?;
         let (leaf, above) = chain.split_first()?;
@@ -176,7 +176,7 @@ struct SigningKey {
 }
 
 impl SigningKey {
-    fn read(stored: StoredSigner, identity: &Identity, now: UnixTime) -> Option<Self> {
+    fn read(stored: StoredSigner, identity: &NodeIdentity, now: UnixTime) -> Option<Self> {
         let chain: Chain =
             stored.chain.iter().map(|der| STANDARD.decode(der)).collect::<Result<_, _>>().ok()?;
         let certificate = identity.trust().verify(&chain, Usage::TokenSigning, now).ok()?;
@@ -310,7 +310,7 @@ impl Issuer {
     fn certified_by_our_ca(
         &self,
         stored: Vec<StoredSigner>,
-        identity: &Identity,
+        identity: &NodeIdentity,
         now: UnixTime,
     ) -> (Vec<StoredSigner>, bool) {
         let files = self.identity.files();
@@ -328,7 +328,7 @@ impl Issuer {
     }
 
     /// Creates a new key with its certificate.
-    fn make(&self, identity: &Identity, now: UnixTime) -> Result<SigningKey, IssueError> {
+    fn make(&self, identity: &NodeIdentity, now: UnixTime) -> Result<SigningKey, IssueError> {
         let files = self.identity.files();
         let ca = Ca::load(&files.ca_cert, &files.ca_key).map_err(IssueError::NotHere)?;
         ca.check(identity.cluster_id(), now).map_err(IssueError::NotHere)?;

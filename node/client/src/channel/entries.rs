@@ -28,7 +28,7 @@ pub(super) const IDLE: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug)]
 pub(super) struct Open {
     pub(super) connection: Connection,
-    pub(super) stream: Arc<stream::Slot>,
+    pub(super) stream: Arc<stream::CachedStream>,
     entry: usize,
 }
 

@@ -104,7 +104,7 @@ impl Entry {
 
 /// The stream over a connection. It is closed with the connection's last user, once its calls have finished.
 #[derive(Debug, Default)]
-pub(super) struct Slot(Mutex<State>);
+pub(super) struct CachedStream(Mutex<State>);
 
 #[derive(Debug)]
 enum State {
@@ -121,7 +121,7 @@ impl Default for State {
     }
 }
 
-impl Drop for Slot {
+impl Drop for CachedStream {
     fn drop(&mut self) {
         if let State::Open(PeerStream(entry)) = &*lock(&self.0) {
             entry.close();
@@ -129,7 +129,7 @@ impl Drop for Slot {
     }
 }
 
-impl Slot {
+impl CachedStream {
     /// The stream for the next small call over `connection`. If there is none, one may be opened for later calls.
     pub(super) fn stream(
         self: &Arc<Self>,

@@ -23,7 +23,7 @@ use p2p_core::{
     NodeId, Role,
     gossip::{MemberView, View},
 };
-use p2p_identity::{Ca, CaError, Identity, IdentityStore, LeafRequest, PeerCertificate, San, UnixTime};
+use p2p_identity::{Ca, CaError, IdentityStore, LeafRequest, NodeIdentity, PeerCertificate, San, UnixTime};
 use p2p_persist::PersistError;
 use p2p_proto::v1::MemberState;
 use p2p_runtime::{
@@ -170,7 +170,7 @@ impl Enrolment {
     }
 
     /// The names that belong to other nodes when `node` requests a certificate at `now` from the address `from`.
-    fn names(&self, identity: &Identity, node: &NodeId, from: IpAddr, now: UnixTime) -> Names {
+    fn names(&self, identity: &NodeIdentity, node: &NodeId, from: IpAddr, now: UnixTime) -> Names {
         let own = identity.certificate().names.iter().cloned().collect();
         let mut names = Names { from, coordinators: own, workers: BTreeSet::new() };
         let view = self.view.borrow().clone();
@@ -191,7 +191,7 @@ impl Enrolment {
         names
     }
 
-    pub(super) fn identity(&self) -> Arc<Identity> {
+    pub(super) fn identity(&self) -> Arc<NodeIdentity> {
         self.identity.current()
     }
 
@@ -208,7 +208,7 @@ impl Enrolment {
     }
 
     /// This coordinator's CA, read from disk each time because it may have been replaced.
-    fn ca(&self, identity: &Identity, now: UnixTime) -> Result<Ca, CaError> {
+    fn ca(&self, identity: &NodeIdentity, now: UnixTime) -> Result<Ca, CaError> {
         let files = self.identity.files();
         if identity.spiffe().role != Role::Coordinator {
             return Err(CaError::NotCa(identity.spiffe().to_string()));

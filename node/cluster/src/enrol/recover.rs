@@ -9,7 +9,7 @@ use super::renew::{Failed, How, RenewError, Renewal, Tries, answer, names, own, 
 use p2p_auth::revocation::Live;
 use p2p_config::SeedAddress;
 use p2p_core::Role;
-use p2p_identity::{Enrolled, Identity, IdentityFiles, RenewalKey, San, UnixTime, recovery_message};
+use p2p_identity::{Enrolled, IdentityFiles, NodeIdentity, RenewalKey, San, UnixTime, recovery_message};
 use p2p_peer::{DIAL_TIMEOUT, DialError, dial};
 use p2p_proto::v1::{RecoverRequest, enrollment_service_client::EnrollmentServiceClient};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -21,7 +21,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Requests a new certificate to replace `expired`, from each address in turn.
 pub(super) async fn ask(
-    expired: &Identity,
+    expired: &NodeIdentity,
     csr: &[u8],
     addresses: &[SocketAddr],
 ) -> Result<Enrolled, RenewError> {
@@ -56,7 +56,7 @@ async fn ask_one(
 #[derive(Debug)]
 pub struct Recovery {
     /// Its identity, loaded as of the certificate's last second.
-    pub expired: Identity,
+    pub expired: NodeIdentity,
     /// The files of the identity.
     pub files: IdentityFiles,
     /// Addresses of possible coordinators.

@@ -13,8 +13,8 @@ use p2p_auth::auth::has_joined;
 use p2p_config::SeedAddress;
 use p2p_core::{NodeId, Role, gossip::View};
 use p2p_identity::{
-    Bundle, Ca, CaError, Enrolled, EnrolledError, Identity, IdentityFiles, IdentityStore, InvalidCsr,
-    LeafRequest, PeerCertificate, RenewalKey, San, UnixTime, Validity, coordinator_of, proven_key,
+    Bundle, Ca, CaError, Enrolled, EnrolledError, IdentityFiles, IdentityStore, InvalidCsr, LeafRequest,
+    NodeIdentity, PeerCertificate, RenewalKey, San, UnixTime, Validity, coordinator_of, proven_key,
 };
 use p2p_peer::{PeerConnection, PeerPool};
 use p2p_proto::v1::{
@@ -143,7 +143,7 @@ impl Renewal {
     pub fn install(
         self,
         files: &IdentityFiles,
-        present: &Identity,
+        present: &NodeIdentity,
         root: Option<&Bundle>,
         now: UnixTime,
     ) -> Result<How, EnrolledError> {
@@ -251,7 +251,7 @@ impl Renewer {
 
 /// Issues a coordinator's own new certificate, with the CA whose key it has.
 pub(super) fn own(
-    identity: &Identity,
+    identity: &NodeIdentity,
     files: &IdentityFiles,
     names: &[San],
     ttl: Duration,
@@ -274,7 +274,7 @@ pub(super) fn own(
 }
 
 /// The names in the present certificate and those from the configuration.
-pub(super) fn names(identity: &Identity, configured: &[San]) -> Vec<San> {
+pub(super) fn names(identity: &NodeIdentity, configured: &[San]) -> Vec<San> {
     let names: BTreeSet<&San> = identity.certificate().names.iter().chain(configured).collect();
     names.into_iter().cloned().collect()
 }

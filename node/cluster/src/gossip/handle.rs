@@ -13,7 +13,7 @@ use p2p_config::SeedAddress;
 use p2p_core::{
     ClusterId, NodeId,
     gossip::{Evidence, HeldPolicy, View},
-    membership::Identity,
+    membership::LifeId,
     policy::Revision,
     record::{OwnRecords, Refusal},
 };
@@ -31,7 +31,7 @@ pub struct Gossip {
     pub(super) commands: Commands,
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) coordinators: watch::Receiver<Arc<View>>,
-    pub(super) own: watch::Receiver<Identity>,
+    pub(super) own: watch::Receiver<LifeId>,
     pub(super) cluster: ClusterId,
     pub(super) inbox: Inbox,
     pub(super) streams: Streams,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use p2p_core::record::{Keyring, Signer};
-use p2p_identity::{Identity, IdentityStore, PeerCertificate, Trust, TrustError, bans::Bans};
+use p2p_identity::{IdentityStore, NodeIdentity, PeerCertificate, Trust, TrustError, bans::Bans};
 use p2p_schema::sha256;
 use rustls_pki_types::UnixTime;
 use std::{sync::Arc, time::Duration};
@@ -55,7 +55,7 @@ impl Keyring for NodeKeyring {
 }
 
 /// Whether a chain (leaf first, DER) is the one that this node presents.
-fn is_own(chain: &[Bytes], identity: &Identity) -> bool {
+fn is_own(chain: &[Bytes], identity: &NodeIdentity) -> bool {
     chain.iter().map(AsRef::as_ref).eq(identity.chain_der().iter().map(AsRef::<[u8]>::as_ref))
 }
 

@@ -2,7 +2,7 @@
 
 use p2p_auth::revocation::{Keeper, Kept, Revocations};
 use p2p_config::SeedAddress;
-use p2p_core::{ClusterId, gossip::IntervalSettings, membership::Identity};
+use p2p_core::{ClusterId, gossip::IntervalSettings, membership::LifeId};
 use p2p_identity::{Anchors, IdentityStore};
 use p2p_peer::PeerPool;
 use p2p_persist::GossipFile;
@@ -14,7 +14,7 @@ pub struct GossipSetup {
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The identity of this start of the node.
-    pub own: Identity,
+    pub own: LifeId,
     /// Certificates.
     pub identity: Arc<IdentityStore>,
     /// The trust bundle in force.

@@ -11,7 +11,7 @@ use super::{
 };
 use p2p_core::{
     ClusterId, Epoch, NodeId, gossip,
-    membership::Identity,
+    membership::LifeId,
     wire::{FEATURE_LZ4_HISTORY, History, MAX_FRAME},
 };
 use p2p_peer::PeerConnection;
@@ -67,7 +67,7 @@ impl Streams {
     pub(super) async fn open(
         &self,
         connection: PeerConnection,
-        own: &Identity,
+        own: &LifeId,
         known: Option<Epoch>,
     ) -> Result<Link, LinkError> {
         let peer = connection.node.clone();
@@ -94,7 +94,7 @@ impl Streams {
         &self,
         peer: NodeId,
         mut frames: Streaming<GossipFrame>,
-        own: &Identity,
+        own: &LifeId,
         known: Option<Epoch>,
     ) -> Result<(Link, Outflow), LinkError> {
         let theirs = self.read_hello(&peer, &mut frames).await?;
@@ -112,7 +112,7 @@ impl Streams {
     /// Creates a send queue that begins with the hello. That is never compressed: what the peer can read is not known yet.
     fn greet(
         &self,
-        own: &Identity,
+        own: &LifeId,
         known: Option<Epoch>,
         offers_history: bool,
     ) -> Result<(Outbox, Outflow), LinkError> {

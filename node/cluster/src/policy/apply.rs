@@ -8,7 +8,7 @@ use p2p_core::{
     gossip::{HeldPolicy, View},
     policy::{CONFLICT, PolicyRefusal, Revision},
 };
-use p2p_identity::Identity;
+use p2p_identity::NodeIdentity;
 use p2p_proto::v1::{MemberState, PolicyContent, PolicyStamp};
 use p2p_runtime::error::{Fault, Reason};
 use p2p_runtime::unix_ms;
@@ -28,7 +28,7 @@ pub enum Change {
 pub(super) struct Verified {
     stamp: PolicyStamp,
     /// Replaced when the trusted roots change.
-    identity: Arc<Identity>,
+    identity: Arc<NodeIdentity>,
     signer: NodeId,
 }
 

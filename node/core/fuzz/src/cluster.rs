@@ -4,7 +4,7 @@ use bytes::Bytes;
 use p2p_core::{
     ClusterId, Epoch, Moment, NodeId, SpiffeId,
     gossip::{Effect, Engine, EngineConfig, IntervalSettings, Peer, hello, negotiate},
-    membership::{Identity, Life},
+    membership::{Life, LifeId},
     record::{Keyring, OwnRecords, Signer},
 };
 use p2p_proto::v1::{NodeRecord, ServiceMethod, ServiceRecord, gossip_message::Kind};
@@ -59,7 +59,7 @@ pub(crate) fn at_ms(ms: u64) -> Moment {
     Moment::at(Duration::from_millis(ms))
 }
 
-pub(crate) fn life(name: &str, port: u16) -> Identity {
+pub(crate) fn life(name: &str, port: u16) -> LifeId {
     let address = ([127, 0, 0, 1], port).into();
     Life { node: node(name), epoch: Epoch(START_MS), generation: 0, instance: port.into(), address }.into()
 }

@@ -1,6 +1,6 @@
 //! Which outcomes open an endpoint's circuit.
 
-use super::{Circuit, CircuitState, Outcome, Ticket, method::Usual};
+use super::{Circuit, CircuitState, Outcome, Ticket, method::MethodStats};
 use crate::{Moment, outcome::CallOutcome};
 use std::{fmt, time::Duration};
 
@@ -54,19 +54,19 @@ impl Breaker {
         now: Moment,
         ticket: &Ticket,
         outcome: CallOutcome,
-        usual: &mut Usual,
+        stats: &mut MethodStats,
     ) -> Option<Change> {
         use CallOutcome::*;
         let (verdict, why) = match outcome {
             Success | ClientError | Unimplemented => {
                 if self.circuit.failures_in_a_row() == 0 {
-                    usual.count(false);
+                    stats.count(false);
                 }
-                usual.responded_at = now;
+                stats.responded_at = now;
                 (Outcome::Answered, None)
             }
-            ServerError(status) => self.server_error(now, ticket, status, usual),
-            Overloaded => self.server_error(now, ticket, "RESOURCE_EXHAUSTED", usual),
+            ServerError(status) => self.server_error(now, ticket, status, stats),
+            Overloaded => self.server_error(now, ticket, "RESOURCE_EXHAUSTED", stats),
             ConnectFailure => (Outcome::Failed, Some(Ejection::Unreachable)),
             Reset if ticket.began >= self.failed_at => {
                 self.failed_at = now;
@@ -92,14 +92,14 @@ impl Breaker {
         now: Moment,
         ticket: &Ticket,
         status: &'static str,
-        usual: &mut Usual,
+        stats: &mut MethodStats,
     ) -> (Outcome, Option<Ejection>) {
         let is_new =
             ticket.began >= self.failed_at && (ticket.key.is_none() || !self.keys.contains(&ticket.key));
-        let counts = is_new && usual.responded_at > self.failed_at;
+        let counts = is_new && stats.responded_at > self.failed_at;
         if counts {
             if self.circuit.failures_in_a_row() == 0 {
-                usual.count(true);
+                stats.count(true);
             }
             self.circuit.count_error();
             self.failed_at = now;
@@ -107,7 +107,7 @@ impl Breaker {
             self.keys[0] = ticket.key;
         }
         let is_improbable =
-            || usual.error_rate(1.0).powf(self.circuit.failures_in_a_row().into()) < FALSE_EJECTION_RATE;
+            || stats.error_rate(1.0).powf(self.circuit.failures_in_a_row().into()) < FALSE_EJECTION_RATE;
         match self.ejection {
             Some(Ejection::Errors(_)) if counts => (Outcome::Failed, Some(Ejection::Errors(status))),
             _ if counts && is_improbable() => (Outcome::Failed, Some(Ejection::Errors(status))),

@@ -1,8 +1,8 @@
 //! All that a node knows of one endpoint.
 
 use super::{
-    Candidate, Change, CircuitState, Condition, Ejection, Gate, MethodState, Workload, breaker::Breaker,
-    history::History, load::LoadModel, lock, method::Usual,
+    CallKind, Candidate, Change, CircuitState, Condition, Ejection, Gate, MethodState, breaker::Breaker,
+    history::History, load::LoadModel, lock, method::MethodStats,
 };
 use crate::{Moment, outcome::CallOutcome};
 use std::{
@@ -58,7 +58,7 @@ pub struct Report {
 }
 
 /// The state of an endpoint, for one choice.
-pub(super) struct Look {
+pub(super) struct Assessment {
     pub(super) candidate: Candidate,
     pub(super) history: History,
     pub(super) is_failing: bool,
@@ -176,16 +176,22 @@ impl EndpointState {
 
     /// Its availability, and the cost of a call of `method`.
     pub fn candidate(&self, now: Moment, method: &MethodState, relayed: bool) -> Candidate {
-        let usual = *lock(&method.usual);
-        self.look(now, method, &usual, relayed).candidate
+        let stats = *lock(&method.stats);
+        self.assess(now, method, &stats, relayed).candidate
     }
 
-    pub(super) fn look(&self, now: Moment, method: &MethodState, usual: &Usual, relayed: bool) -> Look {
+    pub(super) fn assess(
+        &self,
+        now: Moment,
+        method: &MethodState,
+        stats: &MethodStats,
+        relayed: bool,
+    ) -> Assessment {
         let state = self.read();
         let history = state.methods.get(&method.id).copied().unwrap_or_default();
         // A node with several instances avoids the failing one itself.
         let is_failing = now < state.backoff_until
-            || (history.is_failing(usual.error_rate(0.0), state.breaker.circuit.failures_in_a_row())
+            || (history.is_failing(stats.error_rate(0.0), state.breaker.circuit.failures_in_a_row())
                 && state.more_instances == 0);
         let penalty = PENALTY * f64::from(is_failing) + RELAY_COST * f64::from(relayed);
         let candidate =
@@ -194,14 +200,14 @@ impl EndpointState {
         let is_outlier =
             responds && matches!(state.breaker.ejection, Some(Ejection::Errors(_) | Ejection::Broken));
         let may_hold_poll =
-            usual.poll_age().is_some_and(|age| state.methods.values().any(|it| it.waited(now) > age));
-        Look { candidate, history, is_failing, is_outlier, may_hold_poll }
+            stats.poll_age().is_some_and(|age| state.methods.values().any(|it| it.waited(now) > age));
+        Assessment { candidate, history, is_failing, is_outlier, may_hold_poll }
     }
 
     /// Records the start of a call, which must be followed by [`Self::end`].
-    pub fn begin(&self, now: Moment, method: &MethodState, workload: Workload, key: Option<u64>) -> Ticket {
-        let is_busy = workload == Workload::Unary
-            || (workload == Workload::Unknown && lock(&method.usual).is_like_unary());
+    pub fn begin(&self, now: Moment, method: &MethodState, workload: CallKind, key: Option<u64>) -> Ticket {
+        let is_busy = workload == CallKind::Unary
+            || (workload == CallKind::Unknown && lock(&method.stats).is_like_unary());
         let mut state = self.state();
         let ahead = state.ahead();
         state.busy += u32::from(is_busy);
@@ -245,11 +251,11 @@ impl EndpointState {
         outcome: CallOutcome,
         took: Option<Duration>,
     ) -> Option<Change> {
-        let usual = &mut *lock(&method.usual);
+        let stats = &mut *lock(&method.stats);
         let state = &mut *self.state();
         state.stop_waiting(now, method, ticket);
         let is_abandoned_poll = ticket.is_overtaken && outcome == CallOutcome::Cancelled;
-        if let Some(age) = usual.poll_age().filter(|_| outcome == CallOutcome::Success) {
+        if let Some(age) = stats.poll_age().filter(|_| outcome == CallOutcome::Success) {
             state.overtake(now, ticket.began, age);
         }
         if let Some(history) =
@@ -259,14 +265,14 @@ impl EndpointState {
         }
         match (outcome, took.filter(|_| !ticket.is_overtaken)) {
             (CallOutcome::Success, Some(took)) => {
-                state.load.observe(now, ticket.ahead.into(), took, &mut usual.latency);
+                state.load.observe(now, ticket.ahead.into(), took, &mut stats.latency);
                 state.latency =
                     Some((state.latency(now).map_or(took, |before| (7 * before + took) / 8), now));
             }
             (CallOutcome::Refused, _) => state.backoff_until = now + BACKOFF,
             _ => {}
         }
-        let change = state.breaker.record(now, ticket, outcome, usual);
+        let change = state.breaker.record(now, ticket, outcome, stats);
         *ticket = Ticket { began: ticket.began, ..Ticket::default() };
         change
     }

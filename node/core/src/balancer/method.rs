@@ -22,7 +22,7 @@ const LARGE_FOR: Duration = Duration::from_secs(300);
 
 /// How a call loads its endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Workload {
+pub enum CallKind {
     /// It occupies the endpoint until its response, and is timed.
     Unary,
     /// It may be idle for ever.
@@ -35,7 +35,7 @@ pub enum Workload {
 #[derive(Debug, Default)]
 pub struct MethodState {
     pub(super) id: u64,
-    pub(super) usual: Mutex<Usual>,
+    pub(super) stats: Mutex<MethodStats>,
     large_response_at: Mutex<Option<Moment>>,
     sends_bytes: AtomicBool,
     /// For calls that enter here.
@@ -45,7 +45,7 @@ pub struct MethodState {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Usual {
+pub(super) struct MethodStats {
     pub(super) latency: Baseline,
     /// The recent calls, and their server errors, at endpoints whose previous call had none.
     calls: f64,
@@ -54,15 +54,15 @@ pub(super) struct Usual {
     pub(super) responded_at: Moment,
 }
 
-impl Usual {
+impl MethodStats {
     pub(super) fn count(&mut self, is_server_error: bool) {
         self.calls += 1.0 - self.calls / WINDOW;
         self.errors += f64::from(is_server_error) - self.errors / WINDOW;
     }
 
-    /// How often a working endpoint responds with a server error, as to bad requests, had there been `more`.
-    pub(super) fn error_rate(&self, more: f64) -> f64 {
-        (self.errors + more) / (self.calls + 1.0)
+    /// How often a working endpoint responds with a server error, as to bad requests. `assumed_errors` are added to those seen.
+    pub(super) fn error_rate(&self, assumed_errors: f64) -> f64 {
+        (self.errors + assumed_errors) / (self.calls + 1.0)
     }
 
     /// Whether its calls load their endpoints, although it has no schema.
@@ -72,12 +72,12 @@ impl Usual {
 
     /// After how long an HTTP request may be a long poll; `None` for other protocols.
     pub(super) fn poll_age(&self) -> Option<Duration> {
-        self.latency.is_http.then(|| self.overdue(Workload::Unary).min(POLL_AGE_MAX))
+        self.latency.is_http.then(|| self.overdue(CallKind::Unary).min(POLL_AGE_MAX))
     }
 
     /// After how long a call is so late that its endpoint gets no further turns of others.
-    pub(super) fn overdue(&self, workload: Workload) -> Duration {
-        let unmeasured = if workload == Workload::Unary { OVERDUE_UNMEASURED } else { Duration::ZERO };
+    pub(super) fn overdue(&self, workload: CallKind) -> Duration {
+        let unmeasured = if workload == CallKind::Unary { OVERDUE_UNMEASURED } else { Duration::ZERO };
         self.latency.above_mean(4.0).map_or(unmeasured, |rare| 4 * rare + OVERDUE_MIN)
     }
 }
@@ -91,7 +91,7 @@ impl MethodState {
     /// [`Self::new`], with the rules for the `protocol` of its service.
     pub fn of(id: u64, protocol: Protocol) -> Self {
         let method = Self::new(id);
-        lock(&method.usual).latency.is_http = protocol == Protocol::Http;
+        lock(&method.stats).latency.is_http = protocol == Protocol::Http;
         method
     }
 
@@ -117,13 +117,13 @@ impl MethodState {
 
     /// Whether calls of this method usually take longer than `waited`.
     pub fn is_early(&self, waited: Duration) -> bool {
-        lock(&self.usual).latency.above_mean(0.0).is_some_and(|mean| waited < mean)
+        lock(&self.stats).latency.above_mean(0.0).is_some_and(|mean| waited < mean)
     }
 
     /// Whether a call has waited far longer than recent ones. Until then, a process that does not respond to probes may just be
     /// busy with calls like it.
     pub fn is_worth_hedging(&self, waited: Duration) -> bool {
-        let latency = lock(&self.usual).latency;
+        let latency = lock(&self.stats).latency;
         waited > latency.above_mean(0.0).map_or(OVERDUE_UNMEASURED, |mean| 3 * latency.peak.min(4 * mean))
     }
 }

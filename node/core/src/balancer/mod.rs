@@ -31,7 +31,7 @@ pub use circuit::{Circuit, CircuitState, Outcome};
 pub use endpoint::{EndpointState, Report, Ticket};
 #[expect(deprecated, reason = "a released item")]
 pub use latency::Latency;
-pub use method::{MethodState, Workload};
+pub use method::{CallKind, CallKind as Workload, MethodState};
 pub use picker::{Picker, Rotation, Subchannel};
 pub use silence::{ConnectionState, SILENCE_TIMEOUT, SilenceDetector, TICK};
 

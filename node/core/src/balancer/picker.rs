@@ -1,10 +1,10 @@
 //! The endpoint for a call's first attempt: the one whose turn it is, unless a better one has earned that turn.
 
 use super::{
-    CHOICES, Candidate, Choice, EndpointState, Gate, LOCALITY, MethodState, Tiers, WEIGHT_MIN, Workload,
-    endpoint::{Look, RELAY_COST},
+    CHOICES, CallKind, Candidate, Choice, EndpointState, Gate, LOCALITY, MethodState, Tiers, WEIGHT_MIN,
+    endpoint::{Assessment, RELAY_COST},
     lock,
-    method::Usual,
+    method::MethodStats,
 };
 use crate::Moment;
 use rand::{Rng, RngExt as _};
@@ -49,7 +49,7 @@ pub struct Picker<'a> {
     /// Its method.
     pub method: &'a MethodState,
     /// Its kind.
-    pub workload: Workload,
+    pub workload: CallKind,
     /// The time until its deadline.
     pub timeout: Option<Duration>,
     /// The number of endpoints.
@@ -74,12 +74,12 @@ impl<'a> Picker<'a> {
         if self.rotation.0.load(Relaxed) == 0 {
             self.rotation.0.store(rng.random::<u32>().into(), Relaxed);
         }
-        let usual = *lock(&self.method.usual);
-        let pick = Pick { call: self, get, now, usual, is_probe: rng.random_bool(PROBE_SHARE) };
+        let stats = *lock(&self.method.stats);
+        let pick = Pick { call: self, get, now, stats, is_probe: rng.random_bool(PROBE_SHARE) };
         let Some(turn) = pick.next_turn() else {
-            return self.tiers.choose(&[], |index| pick.look(index).candidate, rng);
+            return self.tiers.choose(&[], |index| pick.assess(index).candidate, rng);
         };
-        if pick.is_owners_alone(&turn) {
+        if pick.must_go_to_owner(&turn) {
             return Some(turn.index);
         }
         if pick.probes_failing_owner(&turn) {
@@ -87,7 +87,7 @@ impl<'a> Picker<'a> {
             pick.turns().next();
             return Some(turn.index);
         }
-        let (chosen, lowest_cost) = pick.earner(&turn, rng);
+        let (chosen, lowest_cost) = pick.cheapest_eligible(&turn, rng);
         Some(turn.of_ejected.filter(|_| pick.is_overloaded(lowest_cost)).unwrap_or(chosen))
     }
 }
@@ -95,7 +95,7 @@ impl<'a> Picker<'a> {
 /// The endpoint whose turn it is.
 struct Turn {
     index: usize,
-    owner: Look,
+    owner: Assessment,
     /// An ejected endpoint that can be reached, and whose turn was passed over.
     of_ejected: Option<usize>,
 }
@@ -105,15 +105,15 @@ struct Pick<'p, 'a, G> {
     call: &'p Picker<'a>,
     get: G,
     now: Moment,
-    usual: Usual,
+    stats: MethodStats,
     /// Whether this call measures an owner again that would lose its turn.
     is_probe: bool,
 }
 
 impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
-    fn look(&self, index: usize) -> Look {
+    fn assess(&self, index: usize) -> Assessment {
         let Subchannel { state, relayed, .. } = (self.get)(index);
-        state.look(self.now, self.call.method, &self.usual, relayed)
+        state.assess(self.now, self.call.method, &self.stats, relayed)
     }
 
     fn turns(&self) -> impl Iterator<Item = usize> {
@@ -124,7 +124,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
     fn next_turn(&self) -> Option<Turn> {
         let mut of_ejected = None;
         self.turns().take(CHOICES).find_map(|index| {
-            let owner = self.look(index);
+            let owner = self.assess(index);
             of_ejected = of_ejected.or(owner.is_outlier.then_some(index));
             let is_available = matches!(owner.candidate.gate, Gate::Free | Gate::Trial);
             is_available.then_some(Turn { index, owner, of_ejected })
@@ -132,8 +132,8 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
     }
 
     /// Nobody can earn a trial, or a stream: one that ends early looks like one that is complete.
-    fn is_owners_alone(&self, turn: &Turn) -> bool {
-        self.call.workload == Workload::Stream || turn.owner.candidate.gate == Gate::Trial
+    fn must_go_to_owner(&self, turn: &Turn) -> bool {
+        self.call.workload == CallKind::Stream || turn.owner.candidate.gate == Gate::Trial
     }
 
     fn probes_failing_owner(&self, Turn { owner, .. }: &Turn) -> bool {
@@ -146,7 +146,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
     }
 
     /// The owner, unless a nearer or cheaper endpoint has earned its turn; and the lowest cost among those.
-    fn earner(&self, turn: &Turn, rng: &mut impl Rng) -> Choice {
+    fn cheapest_eligible(&self, turn: &Turn, rng: &mut impl Rng) -> Choice {
         let tiers = self.call.tiers;
         let owners_cost = turn.owner.candidate.cost;
         let overdue = self.overdue(turn);
@@ -162,14 +162,14 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
 
     /// How long a rival's call may have waited. A late one there is no reason to send more to an owner that hangs.
     fn overdue(&self, Turn { owner, .. }: &Turn) -> Duration {
-        let is_timed = self.call.workload == Workload::Unary;
+        let is_timed = self.call.workload == CallKind::Unary;
         let waited = if is_timed { owner.history.waited(self.now) } else { Duration::ZERO };
-        self.usual.overdue(self.call.workload).max(waited)
+        self.stats.overdue(self.call.workload).max(waited)
     }
 
     /// The cost of another endpoint, if its calls end no worse than the owner's.
     fn rivals_cost(&self, index: usize, turn: &Turn, overdue: Duration) -> Option<f64> {
-        let Look { candidate: Candidate { cost, gate }, history, .. } = self.look(index);
+        let Assessment { candidate: Candidate { cost, gate }, history, .. } = self.assess(index);
         let has_earned = gate == Gate::Free && history.may_replace(&turn.owner.history, self.now, overdue);
         // Its errors may come from the very calls that it would attract by being near.
         has_earned.then(|| if history.has_errors() { cost + self.nearness(index, turn) } else { cost })
@@ -183,7 +183,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
 
     /// Whether calls would time out at the healthy endpoints, so that more would fail than at an ejected one.
     fn is_overloaded(&self, lowest_cost: f64) -> bool {
-        let budget = self.call.timeout.zip(self.usual.latency.above_mean(0.0));
+        let budget = self.call.timeout.zip(self.stats.latency.above_mean(0.0));
         lowest_cost > 2.0
             && budget.is_some_and(|(timeout, mean)| 4.0 * lowest_cost > timeout.div_duration_f64(mean))
     }

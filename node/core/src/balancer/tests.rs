@@ -190,7 +190,7 @@ impl Service {
     }
 
     /// The choice, and how often it has looked at an endpoint.
-    fn pick(&mut self, workload: Workload) -> (usize, usize) {
+    fn pick(&mut self, workload: CallKind) -> (usize, usize) {
         let tiers = Tiers { local: 1, near: 0, far: self.endpoints.len() - 1 };
         let picker = Picker {
             method: &self.method,
@@ -211,7 +211,7 @@ impl Service {
     fn call(&mut self, at: usize, count: usize, key: Option<u64>, outcome: CallOutcome) -> Option<Ejection> {
         let endpoint = &self.endpoints[at];
         let tickets: Vec<_> =
-            (0..count).map(|_| endpoint.begin(self.now, &self.method, Workload::Unary, key)).collect();
+            (0..count).map(|_| endpoint.begin(self.now, &self.method, CallKind::Unary, key)).collect();
         self.now = self.now + milliseconds(10);
         for mut ticket in tickets {
             endpoint.end(self.now, &self.method, &mut ticket, outcome, Some(milliseconds(10)));
@@ -223,15 +223,15 @@ impl Service {
 #[test]
 fn a_pick_does_not_grow_with_the_endpoints_even_if_none_has_earned_a_turn() {
     let mut service = Service::of(10_000);
-    assert!(service.pick(Workload::Unary).1 < 5 * CHOICES);
+    assert!(service.pick(CallKind::Unary).1 < 5 * CHOICES);
     (0..10_000).for_each(|at| assert_eq!(service.call(at, 1, None, CallOutcome::Timeout), None));
-    assert!(service.pick(Workload::Unary).1 < 5 * CHOICES);
+    assert!(service.pick(CallKind::Unary).1 < 5 * CHOICES);
 }
 
 #[test]
 fn an_endpoint_behind_a_relay_gets_its_turns_only_once_the_near_one_has_errors() {
     let mut service = Service { relayed: true, ..Service::of(2) };
-    let relayed = |service: &mut Service| (0..100).map(|_| service.pick(Workload::Unary).0).sum::<usize>();
+    let relayed = |service: &mut Service| (0..100).map(|_| service.pick(CallKind::Unary).0).sum::<usize>();
     assert_eq!(relayed(&mut service), 0);
     for at in 0..2 {
         service.call(at, 1, None, CallOutcome::Overloaded);
@@ -245,10 +245,10 @@ fn an_endpoint_that_hangs_loses_its_turns_to_one_that_is_only_late() {
     let mut service = Service::of(2);
     service.call(0, 1, None, CallOutcome::Success);
     for at in [0, 0, 0, 0, 1] {
-        service.endpoints[at].begin(service.now, &service.method, Workload::Unary, None);
+        service.endpoints[at].begin(service.now, &service.method, CallKind::Unary, None);
         service.now = service.now + milliseconds(300);
     }
-    assert!((0..10).all(|_| service.pick(Workload::Unary).0 == 1));
+    assert!((0..10).all(|_| service.pick(CallKind::Unary).0 == 1));
 }
 
 #[test]
@@ -256,8 +256,8 @@ fn watches_without_a_schema_take_turns_and_are_no_load() {
     let mut service = Service::of(3);
     let mut counts = [0; 3];
     for _ in 0..150 {
-        let (at, _) = service.pick(Workload::Unknown);
-        service.endpoints[at].begin(service.now, &service.method, Workload::Unknown, None);
+        let (at, _) = service.pick(CallKind::Unknown);
+        service.endpoints[at].begin(service.now, &service.method, CallKind::Unknown, None);
         counts[at] += 1;
     }
     assert!(counts.iter().all(|count| (49..=51).contains(count)), "{counts:?}");
@@ -283,7 +283,7 @@ fn bad_requests_in_step_with_the_rotation_eject_nobody() {
         let mut service = Service::of(count);
         for call in 0..5_000 {
             let outcome = if call > 200 && call % count == 0 { INTERNAL } else { CallOutcome::Success };
-            let (at, _) = service.pick(Workload::Unary);
+            let (at, _) = service.pick(CallKind::Unary);
             assert_eq!(service.call(at, 1, None, outcome), None, "{count} endpoints, call {call}");
         }
     }
@@ -295,7 +295,7 @@ fn an_endpoint_that_restarts_is_back_once_it_is_reached_but_not_one_that_resets_
     assert_eq!(service.call(0, 50, None, CallOutcome::Reset), None, "one crash");
     assert_eq!(service.call(0, 5, None, CallOutcome::ConnectFailure), Some(Ejection::Unreachable));
     assert_eq!(service.endpoints[0].reached(), Some(Change::Restored));
-    assert!((0..10).all(|_| service.pick(Workload::Unary).0 == 0));
+    assert!((0..10).all(|_| service.pick(CallKind::Unary).0 == 0));
     let ejections = [(); 5].map(|()| service.call(0, 1, None, CallOutcome::Reset));
     assert_eq!(ejections[4], Some(Ejection::Broken));
     assert_eq!(service.endpoints[0].reached(), None);

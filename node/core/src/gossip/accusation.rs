@@ -3,7 +3,7 @@
 use super::{FrameError, context::Context, patience::Accusing};
 use crate::{
     Epoch, Moment, NodeId,
-    membership::{Accusation, Identity},
+    membership::{Accusation, LifeId},
 };
 use p2p_proto::v1::{self, gossip_message::Kind};
 
@@ -24,9 +24,8 @@ pub(super) fn receive(
     // Only a known life at its known address can be accused.
     let known = cx.membership.get(&node).map(|(life, _)| life.clone());
     let (epoch, generation) = (Epoch(message.epoch), message.generation);
-    let named = |life: &Identity| {
-        (life.epoch, life.generation, life.instance) == (epoch, generation, message.instance)
-    };
+    let named =
+        |life: &LifeId| (life.epoch, life.generation, life.instance) == (epoch, generation, message.instance);
     let (Some(life), Ok(incarnation)) = (known.filter(named), u16::try_from(message.incarnation)) else {
         return Ok(());
     };

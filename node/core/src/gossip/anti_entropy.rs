@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     Moment, NodeId,
-    membership::Identity,
+    membership::LifeId,
     record::{Comparison, Hash, MAX_RANGES},
 };
 use p2p_proto::v1::{Digest, gossip_message::Kind};
@@ -64,7 +64,7 @@ impl AntiEntropy {
     }
 
     /// Begins a comparison with a peer that was just met.
-    pub(super) fn open(cx: &mut Context, peer: &Identity) {
+    pub(super) fn open(cx: &mut Context, peer: &LifeId) {
         let digest = cx.store.opening(cx.keyring.as_ref());
         cx.send(peer, Kind::Digest(digest));
         send_list(cx, peer);

@@ -3,7 +3,7 @@
 use super::{Effect, Event, ban::Evictions, output::Output, pace::Pace, patience::Patience};
 use crate::{
     ClusterId, NodeId,
-    membership::{Identity, Membership},
+    membership::{LifeId, Membership},
     record::{Keyring, Store},
 };
 use p2p_proto::v1::gossip_message::Kind;
@@ -43,7 +43,7 @@ impl Context {
         self.membership.is_active(node) && !self.is_banned(node)
     }
 
-    pub(super) fn send(&mut self, to: &Identity, message: Kind) {
+    pub(super) fn send(&mut self, to: &LifeId, message: Kind) {
         self.output.act(Effect::Send { to: to.node.clone(), address: to.address, message });
     }
 

@@ -1,7 +1,7 @@
 //! When to look for members beyond those that are known to live.
 
 use super::{Effect, context::Context};
-use crate::{Moment, membership::Identity};
+use crate::{Moment, membership::LifeId};
 use rand::seq::IteratorRandom as _;
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ impl Discovery {
         cx.output.act(Effect::DialSeeds);
         if lonely {
             // foca is silent while it knows no living member. Lost members may be back.
-            let lost: Vec<Identity> =
+            let lost: Vec<LifeId> =
                 cx.membership.lives().map(|(life, _)| life.clone()).sample(&mut cx.rng, 3);
             for life in lost {
                 cx.membership.announce(now, life);

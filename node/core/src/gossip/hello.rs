@@ -2,7 +2,7 @@
 
 use crate::{
     ClusterId, Epoch, NodeId,
-    membership::{Identity, Life},
+    membership::{Life, LifeId},
     wire::FEATURE_LZ4,
 };
 use p2p_proto::v1::Hello;
@@ -66,7 +66,7 @@ pub enum HelloMismatch {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     /// The peer's present life.
-    pub identity: Identity,
+    pub identity: LifeId,
     /// The protocol version to use.
     pub protocol: u32,
     /// The highest epoch of this node that the peer has seen.
@@ -76,7 +76,7 @@ pub struct Peer {
 }
 
 /// The hello that the life `own` sends to a peer whose highest known epoch is `known_epoch`.
-pub fn hello(cluster: &ClusterId, own: &Identity, known_epoch: Option<Epoch>) -> Hello {
+pub fn hello(cluster: &ClusterId, own: &LifeId, known_epoch: Option<Epoch>) -> Hello {
     Hello {
         cluster_id: cluster.to_string(),
         node_id: own.node.to_string(),
@@ -143,7 +143,7 @@ pub fn negotiate(
 mod tests {
     use super::*;
 
-    fn life(node: &str) -> Identity {
+    fn life(node: &str) -> LifeId {
         let (epoch, generation, instance) = (Epoch(5), 1, 9);
         let address = "127.0.0.1:8001".parse().expect("address");
         Life { node: node.parse().expect("id"), epoch, generation, instance, address }.into()

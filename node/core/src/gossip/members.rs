@@ -1,7 +1,7 @@
 //! Comparison of member lists, for changes that gossip has missed or never told a newcomer.
 
 use super::context::Context;
-use crate::{Moment, NodeId, membership::Identity};
+use crate::{Moment, NodeId, membership::LifeId};
 use bytes::Bytes;
 use p2p_proto::v1::{Digest, gossip_message::Kind};
 use std::{collections::BTreeMap, time::Duration};
@@ -19,7 +19,7 @@ pub(super) struct MemberLists {
 /// The hash of one version of the member list.
 struct Roll {
     version: u64,
-    own: Identity,
+    own: LifeId,
     hash: Bytes,
 }
 
@@ -55,7 +55,7 @@ impl MemberLists {
     }
 }
 
-pub(super) fn send_list(cx: &mut Context, to: &Identity) {
+pub(super) fn send_list(cx: &mut Context, to: &LifeId) {
     for part in cx.membership.list_for(to) {
         cx.send(to, Kind::MemberList(part));
     }

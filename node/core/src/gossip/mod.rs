@@ -83,7 +83,7 @@ use roster::Roster;
 
 use crate::{
     ClusterId, Epoch, Moment, NodeId,
-    membership::{Identity, Life, Membership},
+    membership::{Life, LifeId, Membership},
     policy::Revision,
     record::{Keyring, OwnRecords, Refusal, Store},
     revocation::{Bans, SegmentRefusal},
@@ -154,7 +154,7 @@ impl Engine {
     /// An engine for the life `own`, without other members or records.
     pub fn new(
         config: EngineConfig,
-        own: Identity,
+        own: LifeId,
         unix_ms: u64,
         keyring: Arc<dyn Keyring + Send + Sync>,
         mut rng: StdRng,
@@ -429,7 +429,7 @@ impl Engine {
 /// This node: its life and its records.
 impl Engine {
     /// The present life of this node.
-    pub fn own(&self) -> &Identity {
+    pub fn own(&self) -> &LifeId {
         self.cx.membership.own()
     }
 

@@ -11,7 +11,7 @@
 //! few, and makes up for the pushes that it misses by comparing often.
 
 use super::context::Context;
-use crate::{Moment, NodeId, membership::Identity};
+use crate::{Moment, NodeId, membership::LifeId};
 use rand::{RngExt as _, seq::IteratorRandom as _};
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -89,7 +89,7 @@ impl Neighbours {
     }
 
     /// The present lives of the neighbours.
-    pub(super) fn chosen(&self, cx: &Context) -> Vec<Identity> {
+    pub(super) fn chosen(&self, cx: &Context) -> Vec<LifeId> {
         if cx.membership.has_left() {
             return Vec::new();
         }
@@ -97,12 +97,12 @@ impl Neighbours {
     }
 
     /// The present lives of the guests that are no neighbours.
-    pub(super) fn guests(&self, cx: &Context) -> Vec<Identity> {
+    pub(super) fn guests(&self, cx: &Context) -> Vec<LifeId> {
         lives(cx, self.guests.iter().map(|(node, _)| node).filter(|node| !self.chosen.contains(node)))
     }
 
     /// Those who receive news: the neighbours and the guests.
-    pub(super) fn audience(&self, cx: &Context) -> Vec<Identity> {
+    pub(super) fn audience(&self, cx: &Context) -> Vec<LifeId> {
         [self.chosen(cx), self.guests(cx)].concat()
     }
 
@@ -162,7 +162,7 @@ impl Neighbours {
     }
 }
 
-fn lives<'a>(cx: &Context, nodes: impl Iterator<Item = &'a NodeId>) -> Vec<Identity> {
+fn lives<'a>(cx: &Context, nodes: impl Iterator<Item = &'a NodeId>) -> Vec<LifeId> {
     nodes.filter_map(|node| cx.membership.get(node).map(|(life, _)| life.clone())).collect()
 }
 

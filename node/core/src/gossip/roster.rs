@@ -3,7 +3,7 @@
 use super::{MemberView, View, context::Context};
 use crate::{
     Moment, NodeId,
-    membership::{Identity, Liveness},
+    membership::{LifeId, Liveness},
     record::RecordView,
     snapshots::Snapshots,
 };
@@ -30,7 +30,7 @@ pub(super) struct Roster {
     /// The earliest of these times.
     hidden_until: Option<Moment>,
     /// This node's own life as shown in `view`.
-    shown: Option<Identity>,
+    shown: Option<LifeId>,
     keep: fn(MemberView) -> Arc<MemberView>,
 }
 

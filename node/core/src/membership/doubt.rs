@@ -1,7 +1,7 @@
 //! How members become suspect, and how they are declared down.
 
 use super::{
-    EVIDENCE_PAUSE, Identity, Membership,
+    EVIDENCE_PAUSE, LifeId, Membership,
     evidence::{Cause, Reason},
     suspicion::Suspicion,
 };
@@ -18,7 +18,7 @@ const SUSPECTS_TOLD: usize = 16;
 /// The last time that a member refused a connection from this node.
 pub(super) struct Refusal {
     at: Moment,
-    life: Identity,
+    life: LifeId,
     /// Whether the member has sent anything to this node since.
     spoke: bool,
 }
@@ -27,7 +27,7 @@ pub(super) struct Refusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accusation {
     /// The life that refused the connection.
-    pub life: Identity,
+    pub life: LifeId,
     /// The incarnation in which it is suspected; a higher one has refuted it.
     pub incarnation: u16,
 }
@@ -104,12 +104,12 @@ impl Membership {
         }
     }
 
-    pub(super) fn suspect(&mut self, now: Moment, suspect: Member<Identity>, reason: Reason) {
+    pub(super) fn suspect(&mut self, now: Moment, suspect: Member<LifeId>, reason: Reason) {
         self.decide(now, suspect, &Cause::Own(reason), true);
     }
 
     /// Applies this node's own verdict on a member, and gossips it if `is_told`.
-    fn decide(&mut self, now: Moment, member: Member<Identity>, cause: &Cause, is_told: bool) {
+    fn decide(&mut self, now: Moment, member: Member<LifeId>, cause: &Cause, is_told: bool) {
         let tag = member.id().addr();
         let result = self.foca.apply_many([member].into_iter(), is_told, &mut self.runtime);
         self.carry_on(now, result);
@@ -120,7 +120,7 @@ impl Membership {
     /// first one whose timeout ends tells all.
     fn accuse(&mut self, accusation: &Accusation) {
         let others = self.foca.iter_members().map(Member::id).filter(|id| id.node != accusation.life.node);
-        let told: Vec<Identity> = others.cloned().sample(&mut self.rng, ACCUSATION_FAN_OUT);
+        let told: Vec<LifeId> = others.cloned().sample(&mut self.rng, ACCUSATION_FAN_OUT);
         self.accusations.extend(told.into_iter().map(|to| (to, accusation.clone())));
     }
 
@@ -173,7 +173,7 @@ impl Membership {
     }
 
     /// Tells a suspect about the suspicion, with the same update that others receive.
-    pub(super) fn tell_suspect(&mut self, life: Identity) {
+    pub(super) fn tell_suspect(&mut self, life: LifeId) {
         let Some(suspicion) = self.suspicions.of(&life) else {
             return;
         };

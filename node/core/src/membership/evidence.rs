@@ -1,6 +1,6 @@
 //! The evidence behind failure detection: what each input has changed, and on whose word.
 
-use super::{Identity, Liveness};
+use super::{LifeId, Liveness};
 use crate::{Epoch, id::NodeId, queue::take_first, time::Moment};
 use foca::{Member, State};
 use std::{collections::VecDeque, fmt, net::SocketAddr, time::Duration};
@@ -213,8 +213,8 @@ impl Witness {
         &mut self,
         now: Moment,
         cause: &Cause,
-        before: Option<&Member<Identity>>,
-        after: &Member<Identity>,
+        before: Option<&Member<LifeId>>,
+        after: &Member<LifeId>,
     ) {
         let reason = match cause {
             Cause::Packet(by) => told(by, before, after),
@@ -226,7 +226,7 @@ impl Witness {
     }
 
     /// Records evidence that agrees with the member's present state.
-    pub(super) fn confirm(&mut self, now: Moment, member: &Member<Identity>, reason: Reason) {
+    pub(super) fn confirm(&mut self, now: Moment, member: &Member<LifeId>, reason: Reason) {
         let state = member.state().into();
         self.note(now, member.id().node.clone(), Some(state), state, reason);
     }
@@ -244,7 +244,7 @@ impl Witness {
 }
 
 /// The reason for a change that a packet from `by` caused.
-fn told(by: &NodeId, before: Option<&Member<Identity>>, after: &Member<Identity>) -> Reason {
+fn told(by: &NodeId, before: Option<&Member<LifeId>>, after: &Member<LifeId>) -> Reason {
     let id = after.id();
     let by = by.clone();
     let Some(before) = before else {

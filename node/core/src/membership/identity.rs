@@ -34,13 +34,13 @@ thread_local! {
 /// Equality ignores the address, so that a node may come back elsewhere and still be the same.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "Life", into = "Life")]
-pub struct Identity {
+pub struct LifeId {
     /// The tag of the node id, which foca compares in every scan of its members.
     tag: u64,
     life: Arc<Life>,
 }
 
-impl From<Life> for Identity {
+impl From<Life> for LifeId {
     fn from(life: Life) -> Self {
         let tag = life.node.tag();
         let shared =
@@ -49,26 +49,26 @@ impl From<Life> for Identity {
     }
 }
 
-impl From<Identity> for Life {
-    fn from(identity: Identity) -> Self {
+impl From<LifeId> for Life {
+    fn from(identity: LifeId) -> Self {
         Arc::unwrap_or_clone(identity.life)
     }
 }
 
-impl Deref for Identity {
+impl Deref for LifeId {
     type Target = Life;
     fn deref(&self) -> &Life {
         &self.life
     }
 }
 
-impl fmt::Debug for Identity {
+impl fmt::Debug for LifeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.life.fmt(f)
     }
 }
 
-impl Identity {
+impl LifeId {
     pub(super) fn order(&self) -> (Epoch, u64, u32) {
         (self.epoch, self.generation, self.instance)
     }
@@ -84,7 +84,7 @@ impl Identity {
     }
 }
 
-impl PartialEq for Identity {
+impl PartialEq for LifeId {
     fn eq(&self, other: &Self) -> bool {
         self.tag == other.tag
             && (Arc::ptr_eq(&self.life, &other.life)
@@ -92,9 +92,9 @@ impl PartialEq for Identity {
     }
 }
 
-impl Eq for Identity {}
+impl Eq for LifeId {}
 
-impl foca::Identity for Identity {
+impl foca::Identity for LifeId {
     type Addr = u64;
 
     fn renew(&self) -> Option<Self> {
@@ -124,27 +124,27 @@ pub enum CodecError {
 
 impl WireCodec {
     /// Decodes only the header of a packet.
-    pub(super) fn peek(&mut self, packet: &[u8]) -> Result<Header<Identity>, CodecError> {
+    pub(super) fn peek(&mut self, packet: &[u8]) -> Result<Header<LifeId>, CodecError> {
         self.decode_header(packet)
     }
 }
 
-impl Codec<Identity> for WireCodec {
+impl Codec<LifeId> for WireCodec {
     type Error = CodecError;
 
-    fn encode_header(&mut self, header: &Header<Identity>, buf: impl BufMut) -> Result<(), CodecError> {
+    fn encode_header(&mut self, header: &Header<LifeId>, buf: impl BufMut) -> Result<(), CodecError> {
         Ok(PostcardCodec.encode_header(header, buf)?)
     }
 
-    fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Identity>, CodecError> {
+    fn decode_header(&mut self, buf: impl Buf) -> Result<Header<LifeId>, CodecError> {
         Ok(PostcardCodec.decode_header(buf)?)
     }
 
-    fn encode_member(&mut self, member: &Member<Identity>, buf: impl BufMut) -> Result<(), CodecError> {
+    fn encode_member(&mut self, member: &Member<LifeId>, buf: impl BufMut) -> Result<(), CodecError> {
         Ok(PostcardCodec.encode_member(member, buf)?)
     }
 
-    fn decode_member(&mut self, buf: impl Buf) -> Result<Member<Identity>, CodecError> {
+    fn decode_member(&mut self, buf: impl Buf) -> Result<Member<LifeId>, CodecError> {
         Ok(PostcardCodec.decode_member(buf)?)
     }
 }

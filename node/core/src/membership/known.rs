@@ -1,6 +1,6 @@
 //! Queries about other nodes.
 
-use super::{Identity, Membership, Rtt};
+use super::{LifeId, Membership, Rtt};
 use crate::{id::NodeId, time::Moment};
 use foca::{Identity as _, Member, State};
 use std::{collections::BTreeSet, time::Duration};
@@ -28,18 +28,18 @@ impl From<State> for Liveness {
 
 impl Membership {
     /// The known life of each other node, including those that are down.
-    pub fn lives(&self) -> impl Iterator<Item = (&Identity, Liveness)> {
+    pub fn lives(&self) -> impl Iterator<Item = (&LifeId, Liveness)> {
         self.others().map(|member| (member.id(), member.state().into()))
     }
 
     /// foca's view of the other nodes, one life each. foca itself may also know earlier lives of this node.
-    pub(super) fn others(&self) -> impl Iterator<Item = &Member<Identity>> {
+    pub(super) fn others(&self) -> impl Iterator<Item = &Member<LifeId>> {
         let own = self.own().addr();
         self.foca.iter_membership_state().filter(move |member| member.id().addr() != own)
     }
 
     /// The known life of another node.
-    pub fn get(&self, node: &NodeId) -> Option<(&Identity, Liveness)> {
+    pub fn get(&self, node: &NodeId) -> Option<(&LifeId, Liveness)> {
         self.mirror.get(node).map(|member| (member.id(), member.state().into()))
     }
 
@@ -49,7 +49,7 @@ impl Membership {
     }
 
     /// Members other than this node that are alive or suspect; none once this node has left.
-    pub fn active(&self) -> impl Iterator<Item = &Identity> {
+    pub fn active(&self) -> impl Iterator<Item = &LifeId> {
         let active = self.others().filter(|member| !self.left && member.state() != State::Down);
         active.map(Member::id)
     }

@@ -1,7 +1,7 @@
 //! A copy of foca's view of other nodes, keyed by node id. foca scans its members for each query; this index answers at
 //! once, and shows what each input has changed.
 
-use super::Identity;
+use super::LifeId;
 use crate::{NodeId, tag::TagHasher};
 use foca::{Identity as _, Member, State};
 use std::{
@@ -11,7 +11,7 @@ use std::{
 };
 
 /// A life of another node, keyed by the node's id.
-struct Known(Member<Identity>);
+struct Known(Member<LifeId>);
 
 impl Borrow<NodeId> for Known {
     fn borrow(&self) -> &NodeId {
@@ -46,30 +46,30 @@ pub(super) struct Mirror {
 
 impl Mirror {
     /// The state of `node`.
-    pub(super) fn get(&self, node: &NodeId) -> Option<&Member<Identity>> {
+    pub(super) fn get(&self, node: &NodeId) -> Option<&Member<LifeId>> {
         self.lives.get(node).map(|known| &known.0)
     }
 
     /// The state of `node` if it is alive or suspect.
-    pub(super) fn active(&self, node: &NodeId) -> Option<&Member<Identity>> {
+    pub(super) fn active(&self, node: &NodeId) -> Option<&Member<LifeId>> {
         self.get(node).filter(|member| member.state() != State::Down)
     }
 
     /// Whether to accept `life` when the clock shows `unix_ms`. If starts in the far future were accepted, a single bad
     /// clock, or a stolen node, could shut another node out for good. Starts that are already known are accepted in any
     /// case, since our clock may have fallen back.
-    pub(super) fn believes(&self, life: &Identity, unix_ms: u64) -> bool {
+    pub(super) fn believes(&self, life: &LifeId, unix_ms: u64) -> bool {
         let is_known = || self.get(&life.node).is_some_and(|known| life.epoch <= known.id().epoch);
         !life.epoch.is_too_far_ahead(unix_ms) || is_known()
     }
 
     /// Whether `update` differs from what is known. Only then can it change anything.
-    pub(super) fn is_news(&self, update: &Member<Identity>) -> bool {
+    pub(super) fn is_news(&self, update: &Member<LifeId>) -> bool {
         self.get(&update.id().node) != Some(update)
     }
 
     /// Copies foca's present view of one node. Returns the previous one if it differs.
-    pub(super) fn take_over(&mut self, member: &Member<Identity>) -> Option<Change> {
+    pub(super) fn take_over(&mut self, member: &Member<LifeId>) -> Option<Change> {
         let before = self.get(&member.id().node);
         if before.is_some_and(|before| before == member && before.id().is(member.id())) {
             return None;
@@ -108,5 +108,5 @@ impl Mirror {
 /// A change of foca's view of a node.
 pub(super) struct Change {
     /// The previous view; `None` if the node was unknown.
-    pub(super) before: Option<Member<Identity>>,
+    pub(super) before: Option<Member<LifeId>>,
 }

@@ -51,7 +51,7 @@ mod timers;
 
 pub use doubt::Accusation;
 pub use evidence::{Finding, Reason};
-pub use identity::{CodecError, Identity, Life};
+pub use identity::{CodecError, Life, LifeId, LifeId as Identity};
 pub use known::Liveness;
 pub use receive::PacketError;
 pub use rtt::Rtt;
@@ -92,34 +92,34 @@ pub const MAX_LIVES: usize = 16_384;
 
 /// Failure detection for one node. The module documentation lists what it adds to foca.
 pub struct Membership {
-    foca: Foca<Identity, WireCodec, StdRng, NoCustomBroadcast>,
+    foca: Foca<LifeId, WireCodec, StdRng, NoCustomBroadcast>,
     codec: WireCodec,
     /// The wall-clock time of the last received packet.
     unix_ms: u64,
-    runtime: AccumulatingRuntime<Identity>,
+    runtime: AccumulatingRuntime<LifeId>,
     timers: Timers,
     suspicions: Suspicions,
     /// When this node last heard from anybody.
     heard_at: Moment,
     /// Members declared down since then, only because they were silent.
-    presumed: Vec<Identity>,
+    presumed: Vec<LifeId>,
     witness: Witness,
     prober: Prober,
     evidence: ByNode<Refusal>,
     rtts: ByNode<Rtt>,
     mirror: Mirror,
     strangers: Strangers,
-    outbox: VecDeque<(Identity, Bytes)>,
+    outbox: VecDeque<(LifeId, Bytes)>,
     /// The recipients of gossip that foca would send to random members.
-    neighbours: Vec<Identity>,
+    neighbours: Vec<LifeId>,
     /// Additional recipients of that gossip.
-    guests: Vec<Identity>,
+    guests: Vec<LifeId>,
     turn: usize,
-    accusations: VecDeque<(Identity, Accusation)>,
+    accusations: VecDeque<(LifeId, Accusation)>,
     rng: StdRng,
     renewals: u64,
     renewed_at: Option<Moment>,
-    usurper: Option<Identity>,
+    usurper: Option<LifeId>,
     held_until: Option<Moment>,
     /// Until when failed probes are put down to this node itself.
     pub(crate) cut_off_until: Moment,
@@ -133,7 +133,7 @@ pub struct Membership {
 impl Membership {
     /// Failure detection for the life `own`, which knows no other member yet. `unix_ms` is the present time, which limits
     /// how far ahead epochs may lie.
-    pub fn new(own: Identity, unix_ms: u64, mut rng: StdRng) -> Self {
+    pub fn new(own: LifeId, unix_ms: u64, mut rng: StdRng) -> Self {
         let own_rng = StdRng::from_rng(&mut rng);
         Self {
             foca: Foca::new(own, config(1), rng, WireCodec),
@@ -170,7 +170,7 @@ impl Membership {
     }
 
     /// This node's present life. Its generation grows with each renewal.
-    pub fn own(&self) -> &Identity {
+    pub fn own(&self) -> &LifeId {
         self.foca.identity()
     }
 
@@ -180,12 +180,12 @@ impl Membership {
     }
 
     /// Takes the next packet to send, with its recipient.
-    pub fn next_packet(&mut self) -> Option<(Identity, Bytes)> {
+    pub fn next_packet(&mut self) -> Option<(LifeId, Bytes)> {
         take_first(&mut self.outbox)
     }
 
     /// Takes the next accusation to send, with its recipient.
-    pub fn next_accusation(&mut self) -> Option<(Identity, Accusation)> {
+    pub fn next_accusation(&mut self) -> Option<(LifeId, Accusation)> {
         self.accusations.pop_front()
     }
 
@@ -196,7 +196,7 @@ impl Membership {
 
     /// A later life of this very node that others know: this node's disk or clock was set back, or another process holds the
     /// same certificate.
-    pub fn usurper(&self) -> Option<&Identity> {
+    pub fn usurper(&self) -> Option<&LifeId> {
         self.usurper.as_ref().filter(|life| life.supersedes(self.own()))
     }
 
@@ -226,7 +226,7 @@ impl Membership {
 
     /// Announces this node to `life`, which answers with a list of members. A lost announcement is not repeated; callers
     /// retry until [`Self::active_count`] grows.
-    pub fn announce(&mut self, now: Moment, life: Identity) {
+    pub fn announce(&mut self, now: Moment, life: LifeId) {
         if self.is_silent(now) {
             return;
         }
@@ -235,7 +235,7 @@ impl Membership {
     }
 
     /// Replaces this node's identity with `own`, a later life.
-    pub fn supersede(&mut self, now: Moment, own: Identity) {
+    pub fn supersede(&mut self, now: Moment, own: LifeId) {
         if self.left {
             return;
         }
@@ -305,7 +305,7 @@ impl Membership {
         self.expire_suspicions(now);
     }
 
-    fn handle_timer(&mut self, now: Moment, timer: Timer<Identity>) {
+    fn handle_timer(&mut self, now: Moment, timer: Timer<LifeId>) {
         let forgotten = if let Timer::RemoveDown(life) = &timer { Some(life.node.clone()) } else { None };
         let result = self.foca.handle_timer(timer, &mut self.runtime);
         self.carry_on(now, result);
@@ -332,8 +332,7 @@ impl Membership {
     /// Records what `cause` has changed, for the nodes whose tags satisfy `concerns`.
     fn compare(&mut self, now: Moment, cause: &Cause, concerns: impl Fn(u64) -> bool) {
         let (own, count) = (self.foca.identity().addr(), self.foca.num_members());
-        let concerned =
-            |member: &&Member<Identity>| member.id().addr() != own && concerns(member.id().addr());
+        let concerned = |member: &&Member<LifeId>| member.id().addr() != own && concerns(member.id().addr());
         for member in self.foca.iter_membership_state().filter(concerned) {
             if let Some(change) = self.mirror.take_over(member) {
                 self.suspicions.look_at(now, count, member);

@@ -1,13 +1,13 @@
 //! A failure detection packet, decoded completely before any of it takes effect.
 
-use super::{CodecError, Identity, MAX_PACKET, PacketError, identity::WireCodec};
+use super::{CodecError, LifeId, MAX_PACKET, PacketError, identity::WireCodec};
 use bytes::{Buf, BufMut, Bytes};
 use foca::{Codec, Header, Member};
 
 /// The header and the piggybacked members of a packet.
 pub(super) struct Packet {
-    pub(super) header: Header<Identity>,
-    pub(super) members: Vec<Member<Identity>>,
+    pub(super) header: Header<LifeId>,
+    pub(super) members: Vec<Member<LifeId>>,
 }
 
 impl Packet {
@@ -41,7 +41,7 @@ impl Packet {
         mut self,
         codec: &mut WireCodec,
         bytes: &[u8],
-        keep: impl FnMut(&Member<Identity>) -> bool,
+        keep: impl FnMut(&Member<LifeId>) -> bool,
     ) -> Result<Bytes, PacketError> {
         let before = self.members.len();
         self.members.retain(keep);

@@ -10,7 +10,7 @@
 //! The packets are foca's own; foca answers them and forwards indirect probes.
 
 use super::{
-    Identity, Membership, PROBE_PERIOD,
+    LifeId, Membership, PROBE_PERIOD,
     evidence::Reason,
     packet::Packet,
     settings::{HELPERS, PROBE_RTT},
@@ -35,13 +35,13 @@ pub(super) const PROBE_SLACK: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 struct Current {
-    target: Identity,
+    target: LifeId,
     /// The incarnation that was probed; a higher one has spoken in the meantime.
     incarnation: u16,
     number: u8,
     sent: Moment,
     /// The members that were asked to probe it, too, once the time for a direct answer had passed.
-    helpers: Option<Vec<Identity>>,
+    helpers: Option<Vec<LifeId>>,
     answered: bool,
 }
 
@@ -65,7 +65,7 @@ impl Prober {
     }
 
     /// Processes the header of a received packet. Returns the round-trip time if it is the direct answer.
-    pub(super) fn received(&mut self, now: Moment, header: &Header<Identity>) -> Option<Duration> {
+    pub(super) fn received(&mut self, now: Moment, header: &Header<LifeId>) -> Option<Duration> {
         let current = self.current.as_mut()?;
         match &header.message {
             Message::Ack(number) if *number == current.number && header.src == current.target => {
@@ -158,7 +158,7 @@ impl Membership {
         }
     }
 
-    fn next_target(&mut self) -> Option<Member<Identity>> {
+    fn next_target(&mut self) -> Option<Member<LifeId>> {
         if self.prober.round.is_empty() {
             self.prober.round = self.observed().iter().map(|life| life.node.clone()).collect();
             self.prober.round.shuffle(&mut self.rng);
@@ -175,7 +175,7 @@ impl Membership {
     }
 
     /// The members that this node probes: its active view, or all members as long as it has none.
-    fn observed(&self) -> Vec<Identity> {
+    fn observed(&self) -> Vec<LifeId> {
         match self.neighbours.is_empty() {
             true => self.active().cloned().collect(),
             false => self.neighbours.clone(),
@@ -186,7 +186,7 @@ impl Membership {
         let Some(Current { target, number, .. }) = self.prober.current.clone() else { return };
         let mut others = self.observed();
         others.retain(|life| life.node != target.node);
-        let helpers: Vec<Identity> = others.sample(&mut self.rng, HELPERS).cloned().collect();
+        let helpers: Vec<LifeId> = others.sample(&mut self.rng, HELPERS).cloned().collect();
         for helper in &helpers {
             let request = Message::PingReq { target: target.clone(), probe_number: number };
             self.write_to(helper, request, Vec::new());
@@ -196,8 +196,8 @@ impl Membership {
         }
     }
 
-    fn probe_failed(&mut self, now: Moment, target: &Identity, incarnation: u16, helpers: Vec<NodeId>) {
-        let same = |member: &&Member<Identity>| member.id() == target && member.incarnation() == incarnation;
+    fn probe_failed(&mut self, now: Moment, target: &LifeId, incarnation: u16, helpers: Vec<NodeId>) {
+        let same = |member: &&Member<LifeId>| member.id() == target && member.incarnation() == incarnation;
         let Some(state) = self.mirror.active(&target.node).filter(same).map(Member::state) else { return };
         self.health.worse();
         if now < self.cut_off_until {
@@ -213,12 +213,7 @@ impl Membership {
     }
 
     /// Sends a packet that was not created by foca.
-    pub(super) fn write_to(
-        &mut self,
-        to: &Identity,
-        message: Message<Identity>,
-        members: Vec<Member<Identity>>,
-    ) {
+    pub(super) fn write_to(&mut self, to: &LifeId, message: Message<LifeId>, members: Vec<Member<LifeId>>) {
         let header = Header {
             src: self.foca.identity().clone(),
             // The lowest incarnation, which overrides nothing that others know of this node.

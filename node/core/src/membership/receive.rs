@@ -1,7 +1,7 @@
 //! Receiving packets: what is refused before foca sees it, and what others say about this very node.
 
 use super::{
-    CodecError, Identity, Membership, RENEWAL_PAUSE, evidence::Cause, packet::Packet, spread::CONTRADICTIONS,
+    CodecError, LifeId, Membership, RENEWAL_PAUSE, evidence::Cause, packet::Packet, spread::CONTRADICTIONS,
 };
 use crate::{
     id::{Epoch, NodeId},
@@ -40,7 +40,7 @@ pub enum PacketError {
 
 /// Whether `update` forces the life that it concerns to renew, now or the next time: a suspicion in the last incarnation
 /// cannot be refuted, because there is no higher one.
-fn is_final(update: &Member<Identity>) -> bool {
+fn is_final(update: &Member<LifeId>) -> bool {
     match update.state() {
         State::Alive => false,
         State::Suspect => update.incarnation() >= u16::MAX - 1,
@@ -124,7 +124,7 @@ impl Membership {
     }
 
     /// Refuses a packet whose source is not the node that the connection has proved, or whose epoch lies in the far future.
-    pub(super) fn check_source(&self, peer: &NodeId, src: &Identity) -> Result<(), PacketError> {
+    pub(super) fn check_source(&self, peer: &NodeId, src: &LifeId) -> Result<(), PacketError> {
         if src.node != *peer {
             return Err(PacketError::ForeignSource { peer: peer.clone(), claimed: src.node.clone() });
         }
@@ -136,7 +136,7 @@ impl Membership {
 
     /// The newer state of a member if `update` is a suspicion that it has refuted. A sender that still holds this suspicion
     /// has missed the refutation, which is gossiped only once, and would declare a living member down for all.
-    fn refutation(&self, update: &Member<Identity>) -> Option<Member<Identity>> {
+    fn refutation(&self, update: &Member<LifeId>) -> Option<Member<LifeId>> {
         let known = self.mirror.get(&update.id().node)?;
         let refuted = update.state() == State::Suspect
             && known.state() == State::Alive
@@ -150,7 +150,7 @@ impl Membership {
         self.usurper().is_none() && self.renewed_at.is_none_or(|last| now.since(last) >= RENEWAL_PAUSE)
     }
 
-    pub(super) fn look_for_usurper(&mut self, members: &[Member<Identity>]) {
+    pub(super) fn look_for_usurper(&mut self, members: &[Member<LifeId>]) {
         let own = self.own();
         let lives = members.iter().map(Member::id);
         let lives = lives.filter(|life| life.node == own.node && !life.epoch.is_too_far_ahead(self.unix_ms));

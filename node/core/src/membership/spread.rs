@@ -1,6 +1,6 @@
 //! Who receives news about members, and what a newly met node is told.
 
-use super::{Identity, Liveness, MAX_PACKET, Membership, PacketError, evidence::Cause, packet::Packet};
+use super::{LifeId, Liveness, MAX_PACKET, Membership, PacketError, evidence::Cause, packet::Packet};
 use crate::{id::NodeId, time::Moment};
 use bytes::Bytes;
 use foca::{Header, Member, Message, State};
@@ -17,13 +17,13 @@ pub const MAX_LIST_PART: usize = 128 * 1024;
 impl Membership {
     /// Sets the recipients of news, which otherwise goes to random members. Each new connection costs both ends a handshake,
     /// and a few permanent ones spread news as far. Neighbours are also probed, guests are not.
-    pub fn set_neighbours(&mut self, neighbours: Vec<Identity>, guests: Vec<Identity>) {
+    pub fn set_neighbours(&mut self, neighbours: Vec<LifeId>, guests: Vec<LifeId>) {
         self.neighbours = neighbours;
         self.guests = guests;
     }
 
     /// Redirects gossip from foca's random recipients to neighbours and guests in turn.
-    pub(super) fn readdress(&mut self, to: Identity, packet: Bytes) -> (Identity, Bytes) {
+    pub(super) fn readdress(&mut self, to: LifeId, packet: Bytes) -> (LifeId, Bytes) {
         self.turn = self.turn.checked_add(1).unwrap_or_default();
         let audience = self.neighbours.len() + self.guests.len();
         let next = self
@@ -45,7 +45,7 @@ impl Membership {
     /// All active members as text, including this node. Two nodes that know the same members return the same text.
     pub fn roll(&self) -> String {
         use std::fmt::Write as _;
-        let mut lives: Vec<&Identity> = self.active().chain([self.own()]).collect();
+        let mut lives: Vec<&LifeId> = self.active().chain([self.own()]).collect();
         lives.sort_by(|one, other| one.node.cmp(&other.node));
         lives.iter().fold(String::new(), |mut text, life| {
             let written = writeln!(text, "{} {} {}", life.node, life.epoch, life.generation);
@@ -55,13 +55,13 @@ impl Membership {
     }
 
     /// A value that changes whenever the result of [`Self::roll`] may have changed.
-    pub fn roll_version(&self) -> (u64, &Identity) {
+    pub fn roll_version(&self) -> (u64, &LifeId) {
         (self.mirror.version(), self.own())
     }
 
     /// The list of all active members except `to`, in as many parts as necessary. foca answers a newcomer with one packet,
     /// some 40 members, and leaves the rest to chance.
-    pub fn list_for(&mut self, to: &Identity) -> Vec<Bytes> {
+    pub fn list_for(&mut self, to: &LifeId) -> Vec<Bytes> {
         let header = Header {
             src: self.foca.identity().clone(),
             // The lowest incarnation, which overrides nothing that others know of this node.
@@ -102,7 +102,7 @@ impl Membership {
         let ended: Vec<_> = read.members.iter().filter_map(|listed| self.end_of(listed)).collect();
         let room = self.max_lives.saturating_sub(self.foca.iter_membership_state().len());
         // Updates for known members arrive by gossip, with all their consequences.
-        let is_news = |life: &Identity| {
+        let is_news = |life: &LifeId| {
             self.mirror.believes(life, unix_ms)
                 && self
                     .get(&life.node)
@@ -129,7 +129,7 @@ impl Membership {
     }
 
     /// The end of a life that `listed` shows as active, if it is known here.
-    fn end_of(&self, listed: &Member<Identity>) -> Option<Member<Identity>> {
+    fn end_of(&self, listed: &Member<LifeId>) -> Option<Member<LifeId>> {
         let (life, liveness) = self.get(&listed.id().node)?;
         let ended =
             liveness == Liveness::Down && listed.state() != State::Down && !listed.id().supersedes(life);

@@ -5,7 +5,7 @@
 //! have arrived, or the node has made contact itself. Until then, usually for a moment, statements about it wait here and
 //! are not passed on.
 
-use super::{Identity, MAX_LIVES, Membership, evidence::Cause};
+use super::{LifeId, MAX_LIVES, Membership, evidence::Cause};
 use crate::{id::NodeId, queue::USUAL, tag::ByNode, time::Moment};
 use foca::{Member, State};
 use std::{collections::BTreeMap, time::Duration};
@@ -15,7 +15,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The latest statement about a node.
 struct Told {
-    member: Member<Identity>,
+    member: Member<LifeId>,
     by: NodeId,
     since: Moment,
     /// Whether it came as gossip, which is passed on, and not as part of a list.
@@ -43,7 +43,7 @@ impl Strangers {
         &mut self,
         now: Moment,
         by: &NodeId,
-        member: &Member<Identity>,
+        member: &Member<LifeId>,
         is_gossip: bool,
     ) -> bool {
         let node = &member.id().node;
@@ -69,7 +69,7 @@ impl Strangers {
 }
 
 /// Orders statements about one node as foca does: the higher one wins.
-fn rank(member: &Member<Identity>) -> (impl Ord + use<>, u16, u8) {
+fn rank(member: &Member<LifeId>) -> (impl Ord + use<>, u16, u8) {
     let state = match member.state() {
         State::Alive => 0,
         State::Suspect => 1,
@@ -89,7 +89,7 @@ impl Membership {
         if self.strangers.0.is_empty() {
             return;
         }
-        let mut told: BTreeMap<(NodeId, bool), Vec<Member<Identity>>> = BTreeMap::new();
+        let mut told: BTreeMap<(NodeId, bool), Vec<Member<LifeId>>> = BTreeMap::new();
         let room = self.max_lives.saturating_sub(self.foca.iter_membership_state().len());
         for Told { member, by, is_gossip, .. } in
             nodes.filter_map(|node| self.strangers.0.remove(node)).take(room)

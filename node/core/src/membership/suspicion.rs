@@ -1,7 +1,7 @@
 //! Running suspicions: their accusers, and the time until which they can be refuted.
 
 use super::{
-    Identity,
+    LifeId,
     settings::{PROBE_RTT, Patience, patience},
 };
 use crate::{id::NodeId, time::Moment};
@@ -22,7 +22,7 @@ const ASKING: Duration = Duration::from_secs(2);
 const BUSY_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct Suspicion {
-    pub(super) identity: Identity,
+    pub(super) identity: LifeId,
     pub(super) incarnation: u16,
     pub(super) since: Moment,
     /// The members whose connections it refused, including this node, each by its own report.
@@ -60,7 +60,7 @@ impl Suspicion {
         self.accusers.is_empty() && (self.witnessed.is_some() || is_overdue)
     }
 
-    fn is_of(&self, member: &Member<Identity>) -> bool {
+    fn is_of(&self, member: &Member<LifeId>) -> bool {
         self.identity == *member.id() && self.incarnation == member.incarnation()
     }
 }
@@ -80,7 +80,7 @@ impl Suspicions {
     }
 
     /// The suspicion of exactly this life.
-    pub(super) fn of(&self, life: &Identity) -> Option<&Suspicion> {
+    pub(super) fn of(&self, life: &LifeId) -> Option<&Suspicion> {
         self.0.get(&life.node).filter(|known| known.identity == *life)
     }
 
@@ -142,7 +142,7 @@ impl Suspicions {
     }
 
     /// Records that `life` has answered a probe, however late. It is busy rather than gone, so its time starts again.
-    pub(super) fn answered(&mut self, now: Moment, life: &Identity) {
+    pub(super) fn answered(&mut self, now: Moment, life: &LifeId) {
         if let Some(suspicion) = self.0.get_mut(&life.node).filter(|known| known.identity == *life) {
             (suspicion.since, suspicion.slept) = (now, Duration::ZERO);
         }
@@ -150,7 +150,7 @@ impl Suspicions {
 
     /// Records at `now` that `life` has refused `by`. Returns whether that is new. Accusers beyond the useful number are not
     /// recorded.
-    pub(super) fn accuse(&mut self, now: Moment, life: &Identity, incarnation: u16, by: &NodeId) -> bool {
+    pub(super) fn accuse(&mut self, now: Moment, life: &LifeId, incarnation: u16, by: &NodeId) -> bool {
         let suspicion = self.0.get_mut(&life.node);
         let suspicion = suspicion
             .filter(|known| known.identity == *life && known.incarnation == incarnation)
@@ -164,7 +164,7 @@ impl Suspicions {
     }
 
     /// Like [`Self::watch`], for a single member that has changed, active or not.
-    pub(super) fn look_at(&mut self, now: Moment, count: usize, member: &Member<Identity>) {
+    pub(super) fn look_at(&mut self, now: Moment, count: usize, member: &Member<LifeId>) {
         let (node, suspect) = (&member.id().node, member.state() == State::Suspect);
         if !suspect || self.0.get(node).is_some_and(|known| !known.is_of(member)) {
             self.0.remove(node);
@@ -174,7 +174,7 @@ impl Suspicions {
         }
     }
 
-    fn begin(&mut self, now: Moment, count: usize, member: &Member<Identity>) {
+    fn begin(&mut self, now: Moment, count: usize, member: &Member<LifeId>) {
         self.0.entry(member.id().node.clone()).or_insert_with(|| Suspicion {
             identity: member.id().clone(),
             incarnation: member.incarnation(),
@@ -195,9 +195,9 @@ impl Suspicions {
         &mut self,
         now: Moment,
         count: usize,
-        members: impl Iterator<Item = &'a Member<Identity>>,
+        members: impl Iterator<Item = &'a Member<LifeId>>,
     ) {
-        let suspects: BTreeMap<&NodeId, &Member<Identity>> = members
+        let suspects: BTreeMap<&NodeId, &Member<LifeId>> = members
             .filter(|member| member.state() == State::Suspect)
             .map(|member| (&member.id().node, member))
             .collect();

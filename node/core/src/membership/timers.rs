@@ -1,6 +1,6 @@
 //! foca's timers, ordered by due time.
 
-use super::{Identity, settings::GOSSIP_PERIOD};
+use super::{LifeId, settings::GOSSIP_PERIOD};
 use crate::{tag::ByNode, time::Moment};
 use foca::Timer;
 use std::collections::BTreeMap;
@@ -11,17 +11,17 @@ type Place = (Moment, u64);
 /// Timers that have not fired yet. Those due at the same time fire in the order in which they were set.
 #[derive(Default)]
 pub(super) struct Timers {
-    pub(super) waiting: BTreeMap<Place, Timer<Identity>>,
+    pub(super) waiting: BTreeMap<Place, Timer<LifeId>>,
     sequence: u64,
     /// The timers by which foca forgets nodes that are down, one per node: a later life replaces an earlier one. There may
     /// be any number of lives, and each timer runs for a day.
     removals: ByNode<Place>,
     /// The timer of periodic gossip while there is no news. It would wake the node five times a second.
-    resting: Option<(Moment, Timer<Identity>)>,
+    resting: Option<(Moment, Timer<LifeId>)>,
 }
 
 impl Timers {
-    pub(super) fn set(&mut self, at: Moment, timer: Timer<Identity>) {
+    pub(super) fn set(&mut self, at: Moment, timer: Timer<LifeId>) {
         if matches!(timer, Timer::PeriodicGossip(_)) {
             self.resting = Some((at, timer));
         } else {
@@ -29,7 +29,7 @@ impl Timers {
         }
     }
 
-    fn push(&mut self, at: Moment, timer: Timer<Identity>) {
+    fn push(&mut self, at: Moment, timer: Timer<LifeId>) {
         self.sequence += 1;
         let place = (at, self.sequence);
         if let Timer::RemoveDown(life) = &timer
@@ -54,7 +54,7 @@ impl Timers {
     }
 
     /// Takes the next timer that is due.
-    pub(super) fn pop_due(&mut self, now: Moment) -> Option<Timer<Identity>> {
+    pub(super) fn pop_due(&mut self, now: Moment) -> Option<Timer<LifeId>> {
         let timer = self.waiting.first_entry().filter(|first| first.key().0 <= now)?.remove();
         if let Timer::RemoveDown(life) = &timer {
             self.removals.remove(&life.node);

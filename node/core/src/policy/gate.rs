@@ -58,11 +58,11 @@ impl<'a> Requester<'a> {
     }
 
     /// The caller that services and other nodes are shown.
-    pub fn presented(self, identity: Identity) -> Self {
+    pub fn presented(self, identity: ActsAs) -> Self {
         match identity {
-            Identity::Own => self,
-            Identity::WithoutWorkload => Self { workload: None, ..self },
-            Identity::Anonymous => Self { principal: &Principal::Anonymous, ..self },
+            ActsAs::Own => self,
+            ActsAs::WithoutWorkload => Self { workload: None, ..self },
+            ActsAs::Anonymous => Self { principal: &Principal::Anonymous, ..self },
         }
     }
 
@@ -140,7 +140,7 @@ impl Verdict {
 
 /// The identity with which a call goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Identity {
+pub enum ActsAs {
     /// The caller's.
     Own,
     /// That which its user has without a policy: this one only audits, and would deny the workload.
@@ -186,16 +186,16 @@ impl Policy {
     }
 
     /// The identity with which a call of `path` goes on.
-    pub fn identity(&self, requester: &Requester<'_>, path: &str) -> Identity {
+    pub fn identity(&self, requester: &Requester<'_>, path: &str) -> ActsAs {
         let is_local_workload = requester.workload.is_some() && requester.forwarded_by.is_none();
         let is_claim =
             requester.forwarded_by.is_some() && matches!(requester.principal, Principal::Certificate(_));
         let is_open =
             |rule: &Rule| rule.allow.contains(&Allow::Anonymous) && !rule.trusts_forwarder(requester);
         match self.audit {
-            true if is_local_workload && self.verdict(requester, path).denies() => Identity::WithoutWorkload,
-            false if is_claim && self.access.find(path).is_some_and(is_open) => Identity::Anonymous,
-            true | false => Identity::Own,
+            true if is_local_workload && self.verdict(requester, path).denies() => ActsAs::WithoutWorkload,
+            false if is_claim && self.access.find(path).is_some_and(is_open) => ActsAs::Anonymous,
+            true | false => ActsAs::Own,
         }
     }
 
@@ -241,7 +241,7 @@ pub struct Decision {
     /// Whether the policy would deny the call, but only audits.
     pub audited: bool,
     /// The identity with which it goes on.
-    pub identity: Identity,
+    pub identity: ActsAs,
     verdict: Verdict,
     own: OwnRule,
     /// Whether only a raw listener refuses the call.
@@ -253,13 +253,13 @@ impl Gate<'_> {
     pub fn decide(&self, requester: &Requester<'_>, path: &str) -> Decision {
         let is_placed = |name| self.policy.is_some_and(|(policy, node)| policy.places(name, requester, node));
         let (verdict, identity) = match self.policy {
-            _ if !requester.workload.is_none_or(is_placed) => (Verdict::NotPlaced, Identity::Own),
-            None => (Verdict::Unruled, Identity::Own),
+            _ if !requester.workload.is_none_or(is_placed) => (Verdict::NotPlaced, ActsAs::Own),
+            None => (Verdict::Unruled, ActsAs::Own),
             Some((policy, _)) => match policy.identity(requester, path) {
-                Identity::Anonymous => {
-                    (policy.verdict(&requester.presented(Identity::Anonymous), path), Identity::Anonymous)
+                ActsAs::Anonymous => {
+                    (policy.verdict(&requester.presented(ActsAs::Anonymous), path), ActsAs::Anonymous)
                 }
-                identity @ (Identity::Own | Identity::WithoutWorkload) => {
+                identity @ (ActsAs::Own | ActsAs::WithoutWorkload) => {
                     (policy.verdict(requester, path), identity)
                 }
             },
@@ -268,7 +268,7 @@ impl Gate<'_> {
         let audited =
             verdict.denies() && verdict != Verdict::NotPlaced && self.policy.is_some_and(|(it, _)| it.audit);
         // An audited call is treated as without a policy, where there are no workloads.
-        let requester = requester.presented(if audited { Identity::WithoutWorkload } else { identity });
+        let requester = requester.presented(if audited { ActsAs::WithoutWorkload } else { identity });
         let own = self.own_rule(&requester, path);
         let allowed = match (own, verdict) {
             _ if verdict.denies() && !audited => false,

@@ -20,7 +20,7 @@ mod signed;
 mod tests;
 
 pub use allow::{Allow, InvalidAllow, SpiffeGlob};
-pub use gate::{Decision, Gate, Identity, Requester, Verdict, as_caller};
+pub use gate::{ActsAs, ActsAs as Identity, Decision, Gate, Requester, Verdict, as_caller};
 pub use glob::{InvalidNameGlob, NameGlob};
 pub use route::{Instance, Labels, Route, Selection, Subset, Subsets};
 pub use rules::{Matches, Rules};

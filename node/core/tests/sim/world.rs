@@ -11,7 +11,7 @@ use crate::{
 use p2p_core::{
     Epoch, Moment, NodeId,
     gossip::{Effect, Engine, EngineConfig, IntervalSettings, hello, negotiate},
-    membership::{Identity, Life},
+    membership::{Life, LifeId},
 };
 use p2p_proto::v1::{GossipMessage, MemberState, gossip_message::Kind};
 use prost::Message as _;
@@ -147,7 +147,7 @@ impl World {
     pub fn start_new(&mut self) -> usize {
         let number = self.processes.len();
         let address = SocketAddr::from(([10, 0, (number / 250) as u8, (number % 250) as u8 + 1], 7946));
-        let own: Identity = Life {
+        let own: LifeId = Life {
             node: format!("n{number}").parse().expect("a node id"),
             epoch: Epoch(self.unix_ms(0)),
             generation: 0,
@@ -183,7 +183,7 @@ impl World {
         }
     }
 
-    fn engine(&mut self, own: &Identity) -> Engine {
+    fn engine(&mut self, own: &LifeId) -> Engine {
         let interval = IntervalSettings::fixed(self.interval);
         let config =
             EngineConfig { keep: once, evidence: EVIDENCE, ..EngineConfig::new(cluster(), interval) };
@@ -196,7 +196,7 @@ impl World {
     pub fn restart(&mut self, index: usize) {
         let process = &self.processes[index];
         let epoch = process.engine.own().epoch.0 + 1;
-        let own: Identity = Life {
+        let own: LifeId = Life {
             node: process.node.clone(),
             epoch: Epoch(epoch.max(self.unix_ms(process.clock))),
             generation: 0,

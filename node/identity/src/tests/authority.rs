@@ -272,7 +272,7 @@ fn a_join_token_pins_the_root_above_a_coordinators_ca() {
     let directory = tempfile::tempdir().unwrap();
     let issued = own.issue(&request("spiffe://c/coordinator/c-2")).unwrap();
     let identity =
-        Identity::load(&place(directory.path(), &issued, ca.cert_pem()), &expect("c-2", true), now());
+        NodeIdentity::load(&place(directory.path(), &issued, ca.cert_pem()), &expect("c-2", true), now());
     let identity = identity.unwrap();
     assert_eq!(identity.chain_der().len(), 2);
     assert_eq!(identity.trust().root_of(identity.chain_der(), now()), Some(&root(&ca)));
@@ -316,7 +316,7 @@ fn a_joining_coordinator_gets_a_ca_whose_key_never_left_it() {
     assert_eq!(fs::metadata(&files.ca_key).unwrap().permissions().mode() & 0o777, 0o600);
     let own = Ca::load(&files.ca_cert, &files.ca_key).unwrap();
     assert_eq!(own.coordinator(), Some(&node("c-2")));
-    let identity = Identity::load(&files, &expect("c-2", true), now()).unwrap();
+    let identity = NodeIdentity::load(&files, &expect("c-2", true), now()).unwrap();
     let leaf = chain(&own, "spiffe://c/worker/w");
     assert!(identity.trust().verify(&leaf, Usage::Server, now()).is_ok());
     let left: Vec<_> =
@@ -369,6 +369,6 @@ fn a_coordinators_join_that_was_cut_off_is_completed() {
     assert!(files.ca_key.exists() && !files.key.exists());
     fs::write(&files.cert, pem::to_text(&answer.chain[0])).unwrap();
     assert!(complete(&files).unwrap(), "and the node's");
-    assert!(Identity::load(&files, &expect("c-2", true), now()).is_ok());
+    assert!(NodeIdentity::load(&files, &expect("c-2", true), now()).is_ok());
     assert!(!complete(&files).unwrap());
 }

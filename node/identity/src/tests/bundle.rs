@@ -181,9 +181,9 @@ fn the_roots_keys_are_staged_switched_and_found_at_each_step() {
 
     let new = Ca::load(&files.ca_cert, &files.ca_key).unwrap();
     let bundle = signed(2, &[&new, &ca], &[&new]);
-    let before = Identity::load(&files, &expect("k", true), now()).unwrap();
+    let before = NodeIdentity::load(&files, &expect("k", true), now()).unwrap();
     rotation::reissue_own(&files, &before, &bundle, now()).unwrap();
-    let after = Identity::load(&files, &expect("k", true), now()).unwrap();
+    let after = NodeIdentity::load(&files, &expect("k", true), now()).unwrap();
     assert_eq!(after.certificate().public_key, before.certificate().public_key);
     let info = inspect(&fs::read(&files.cert).unwrap(), now()).unwrap().remove(0);
     assert_eq!(
@@ -191,7 +191,7 @@ fn the_roots_keys_are_staged_switched_and_found_at_each_step() {
         (vec!["k.example".to_owned()], vec![[10, 0, 0, 1].into()])
     );
     rotation::reissue_own(&files, &after, &bundle, now()).unwrap();
-    let again = Identity::load(&files, &expect("k", true), now()).unwrap();
+    let again = NodeIdentity::load(&files, &expect("k", true), now()).unwrap();
     assert_eq!(again.chain_der(), after.chain_der(), "once");
 
     // The pair on disk was replaced, wholly or in part: a certificate for the current key would not match it.

@@ -52,7 +52,7 @@ fn a_checked_answer_becomes_three_files_that_hold_together() {
     key.install(&files, &token, &node("n"), &answer, now()).unwrap();
     assert!(!pending(&files).exists());
     assert_eq!(fs::metadata(&files.key).unwrap().permissions().mode() & 0o777, 0o600);
-    let identity = Identity::load(&files, &expect("n", false), now()).unwrap();
+    let identity = NodeIdentity::load(&files, &expect("n", false), now()).unwrap();
     assert_eq!(identity.trust().roots(), [root(&ca)], "only what the token pins is trusted");
 }
 
@@ -96,7 +96,7 @@ fn a_join_that_was_cut_off_before_its_last_step_is_completed() {
     let der = certified(&ca, key.csr(), "spiffe://shop/worker/n");
     fs::write(&files.cert, pem::to_text(&der)).unwrap();
     assert!(complete(&files).unwrap());
-    assert!(Identity::load(&files, &expect("n", false), now()).is_ok());
+    assert!(NodeIdentity::load(&files, &expect("n", false), now()).is_ok());
     // The key of another certificate is left where it is.
     fs::rename(&files.key, pending(&files)).unwrap();
     fs::write(&files.cert, &ca.issue(&request("spiffe://shop/worker/n")).unwrap().cert_pem).unwrap();

@@ -6,13 +6,13 @@ fn load(
     ca: &Ca,
     leaf: &LeafRequest,
     change: impl FnOnce(&IdentityFiles, &mut Expected),
-) -> Result<Identity, String> {
+) -> Result<NodeIdentity, String> {
     let directory = tempfile::tempdir().unwrap();
     let files = place(directory.path(), &ca.issue(leaf).unwrap(), ca.cert_pem());
     let mut expected = expect("w", false);
     change(&files, &mut expected);
     let in_directory = format!("{}/", directory.path().display());
-    Identity::load(&files, &expected, now()).map_err(|error| error.to_string().replace(&in_directory, ""))
+    NodeIdentity::load(&files, &expected, now()).map_err(|error| error.to_string().replace(&in_directory, ""))
 }
 
 fn refused(ca: &Ca, spiffe: &str, change: impl FnOnce(&IdentityFiles, &mut Expected)) -> String {
@@ -111,15 +111,15 @@ fn a_self_signed_certificate_needs_to_be_listed_or_allowed() {
     let directory = tempfile::tempdir().unwrap();
     let issued = self_signed(&request("spiffe://c/worker/w")).unwrap();
     let files = place(directory.path(), &issued, issuer("c").cert_pem());
-    let error = Identity::load(&files, &expect("w", false), now()).unwrap_err().to_string();
+    let error = NodeIdentity::load(&files, &expect("w", false), now()).unwrap_err().to_string();
     assert!(error.contains("is self-signed and not listed in ssl_ca_cert_file"), "{error}");
 
     fs::write(&files.ca_cert, &issued.cert_pem).unwrap();
-    assert!(!Identity::load(&files, &expect("w", false), now()).unwrap().stands_alone());
+    assert!(!NodeIdentity::load(&files, &expect("w", false), now()).unwrap().stands_alone());
 
     fs::remove_file(&files.ca_cert).unwrap();
     let allowed = Expected { may_stand_alone: true, ..expect("w", false) };
-    let identity = Identity::load(&files, &allowed, now()).unwrap();
+    let identity = NodeIdentity::load(&files, &allowed, now()).unwrap();
     assert!(identity.stands_alone());
     assert_eq!(identity.warnings(), [Warning::StandsAlone(node("w"))]);
 }

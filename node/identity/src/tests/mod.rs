@@ -73,12 +73,12 @@ pub(super) fn expect(node: &str, coordinator: bool) -> Expected {
 }
 
 /// The identity of a node, from a certificate of `ca`.
-pub(super) fn identity(ca: &Ca, spiffe: &str) -> Identity {
+pub(super) fn identity(ca: &Ca, spiffe: &str) -> NodeIdentity {
     let directory = tempfile::tempdir().unwrap();
     let issued = ca.issue(&request(spiffe)).unwrap();
     let files = place(directory.path(), &issued, ca.cert_pem());
     let id: SpiffeId = spiffe.parse().unwrap();
-    Identity::load(&files, &expect(id.name.as_str(), id.role == Role::Coordinator), now()).unwrap()
+    NodeIdentity::load(&files, &expect(id.name.as_str(), id.role == Role::Coordinator), now()).unwrap()
 }
 
 pub(super) fn node(name: &str) -> NodeId {

@@ -7,7 +7,7 @@ fn renewing(files: &IdentityFiles) -> PathBuf {
 }
 
 /// A node `w` whose certificate, issued by `ca`, is due for renewal, and its files.
-fn due(directory: &Path, ca: &Ca) -> (IdentityFiles, Identity) {
+fn due(directory: &Path, ca: &Ca) -> (IdentityFiles, NodeIdentity) {
     let validity = Validity { not_before: in_days(-25), not_after: in_days(5) };
     let issued = ca.issue(&LeafRequest { validity, ..request("spiffe://shop/worker/w") }).unwrap();
     let files = place(directory, &issued, ca.cert_pem());
@@ -15,8 +15,8 @@ fn due(directory: &Path, ca: &Ca) -> (IdentityFiles, Identity) {
     (files, identity)
 }
 
-fn load(files: &IdentityFiles) -> Identity {
-    Identity::load(files, &expect("w", false), now()).unwrap()
+fn load(files: &IdentityFiles) -> NodeIdentity {
+    NodeIdentity::load(files, &expect("w", false), now()).unwrap()
 }
 
 /// A coordinator's answer to a request.
@@ -143,7 +143,7 @@ fn a_renewal_that_was_cut_off_is_completed_at_the_next_start() {
     // Interrupted between certificate and key.
     let answer = answer(&ca, &key, &request("spiffe://shop/worker/w"));
     fs::write(&files.cert, pem::to_text(&answer.chain[0])).unwrap();
-    assert!(Identity::load(&files, &expect("w", false), now()).is_err());
+    assert!(NodeIdentity::load(&files, &expect("w", false), now()).is_err());
     assert!(complete(&files).unwrap());
     assert_eq!(load(&files).chain_der()[0].to_vec(), answer.chain[0]);
     assert!(!complete(&files).unwrap(), "nothing is left to do");

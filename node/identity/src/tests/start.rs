@@ -19,7 +19,7 @@ fn a_coordinator_makes_its_ca_and_certificate_once() {
     let files = files_in(&directory.path().join("not/yet/there"));
     let made = ensure(&files, &policy(true), now()).unwrap();
     assert_eq!(made, Created::Certificate { new_ca: true });
-    let identity = Identity::load(&files, &expect("n-1", true), now()).unwrap();
+    let identity = NodeIdentity::load(&files, &expect("n-1", true), now()).unwrap();
     assert_eq!(identity.spiffe().to_string(), "spiffe://p2p-core/coordinator/n-1");
     assert_eq!(identity.warnings(), []);
     assert_eq!(ensure(&files, &policy(true), now()).unwrap(), Created::Nothing);
@@ -43,7 +43,7 @@ fn a_coordinator_issues_below_the_ca_that_is_there() {
 
     assert_eq!(ensure(&files, &policy(true), now()).unwrap(), Created::Certificate { new_ca: false });
     assert_eq!(fs::read_to_string(&files.ca_cert).unwrap(), ca.cert_pem());
-    let identity = Identity::load(&files, &expect("n-1", true), now()).unwrap();
+    let identity = NodeIdentity::load(&files, &expect("n-1", true), now()).unwrap();
     assert_eq!(identity.cluster_id().as_str(), "shop");
 }
 
@@ -66,7 +66,7 @@ fn with_ssl_verify_off_a_worker_stands_alone() {
     let unverified = BootstrapPolicy { ssl_verify: false, ..policy(false) };
     assert_eq!(ensure(&files, &unverified, now()).unwrap(), Created::SelfSigned);
     let expected = Expected { may_stand_alone: true, ..expect("n-1", false) };
-    assert!(Identity::load(&files, &expected, now()).unwrap().stands_alone());
+    assert!(NodeIdentity::load(&files, &expected, now()).unwrap().stands_alone());
     assert_eq!(ensure(&files, &unverified, now()).unwrap(), Created::Nothing);
 }
 

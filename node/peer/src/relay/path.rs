@@ -4,7 +4,7 @@ use super::{
     Data, TUNNEL_TO, Tunnel, lock,
     tunnel::{self, holding, pipe},
 };
-use crate::{Class, DialError, Paths, PeerConnection, PeerPool, Place, Slot};
+use crate::{Class, DialError, Paths, PeerConnection, PeerPool, PeerSlot, Place};
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use p2p_core::{
     NodeId,
@@ -224,7 +224,7 @@ impl PeerPool {
 
     async fn return_to_direct(self: Arc<Self>, place: Place) {
         let is_relayed =
-            |other: &Place, slot: &Slot| *other == place && slot.has(|open| open.via().is_some());
+            |other: &Place, slot: &PeerSlot| *other == place && slot.has(|open| open.via().is_some());
         let probe = async {
             let mut path = DirectPath::default();
             // Without a connection, the next dial finds out.
@@ -247,7 +247,7 @@ impl PeerPool {
     }
 
     /// Lets go of connections, which close when their calls have ended.
-    fn retire(&self, which: impl Fn(&Place, &Slot) -> bool) {
+    fn retire(&self, which: impl Fn(&Place, &PeerSlot) -> bool) {
         let retired: Vec<_> = self.slots().extract_if(|key, slot| which(&key.place, slot)).collect();
         for (key, _) in retired.into_iter().filter(|(key, _)| !key.class.carries_tcp()) {
             self.relays.relink.send(key.place.0).ok();
@@ -282,7 +282,7 @@ impl PeerPool {
 
     /// Dials anew where a nearer relay has appeared. Only once, since that relay may be out of reach from here.
     fn leave_remote_relays(&self, view: &View, own: &NodeId) {
-        let is_remote = |node: &NodeId, slot: &Slot| {
+        let is_remote = |node: &NodeId, slot: &PeerSlot| {
             slot.has(|open| open.via().is_some_and(|via| relay::has_nearer(view, own, node, via)))
         };
         let mut moved = lock(&self.relays.moved);

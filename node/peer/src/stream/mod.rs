@@ -253,7 +253,7 @@ impl Streams {
 
 /// The peer stream over a dialled connection. Dropped with the last reference to the connection, it ends with its last call.
 #[derive(Debug, Default)]
-pub(super) struct Slot(Mutex<State>);
+pub(super) struct DialledStream(Mutex<State>);
 
 #[derive(Debug, Default)]
 enum State {
@@ -264,14 +264,14 @@ enum State {
     Failed(Instant),
 }
 
-impl Slot {
+impl DialledStream {
     /// Whether calls from this side are in flight on the stream.
     pub(super) fn has_calls(&self) -> bool {
         matches!(&*lock(&self.0), State::Open(stream) if !stream.0.asking.is_idle())
     }
 }
 
-impl Drop for Slot {
+impl Drop for DialledStream {
     fn drop(&mut self) {
         if let State::Open(stream) = &*lock(&self.0) {
             stream.0.close();

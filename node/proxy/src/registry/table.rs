@@ -13,7 +13,7 @@ use crate::{endpoint::Transport, limit::RateClass, router::Layouts};
 use p2p_auth::auth::{Access, access_of};
 use p2p_core::{
     MethodPath, NodeId, Protocol, ServiceName,
-    balancer::{Condition, MethodState, Workload},
+    balancer::{CallKind, Condition, MethodState},
     gossip::MemberView,
     method::{Idempotency, MethodInfo, StreamingKind, is_reserved},
     namespace::Namespace,
@@ -153,11 +153,11 @@ impl Method {
         self.balancer.get_or_init(|| self.metrics.balancer(&self.info.path, self.protocol))
     }
 
-    pub(crate) fn workload(&self) -> Workload {
+    pub(crate) fn workload(&self) -> CallKind {
         match self.info.streaming {
-            StreamingKind::Unary => Workload::Unary,
-            StreamingKind::Unspecified => Workload::Unknown,
-            StreamingKind::Server | StreamingKind::Client | StreamingKind::Bidi => Workload::Stream,
+            StreamingKind::Unary => CallKind::Unary,
+            StreamingKind::Unspecified => CallKind::Unknown,
+            StreamingKind::Server | StreamingKind::Client | StreamingKind::Bidi => CallKind::Stream,
         }
     }
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Response};
 use p2p_core::{
     Moment, Protocol,
-    balancer::{MethodState, RetryReason, Ticket, Workload},
+    balancer::{CallKind, MethodState, RetryReason, Ticket},
     outcome::CallOutcome,
 };
 use p2p_peer::PeerConnection;
@@ -42,7 +42,7 @@ const LARGE_BODY: u64 = 128 * 1024;
 pub(super) struct Attempt {
     provider: Arc<Endpoint>,
     method: Arc<MethodState>,
-    workload: Workload,
+    workload: CallKind,
     is_http: bool,
     is_tcp: bool,
     began: Moment,
@@ -90,7 +90,7 @@ impl Attempt {
 
     /// Keeps the connection of a stream in the pool, which closes it if its node goes down.
     pub(super) fn hold(&mut self, connection: PeerConnection) {
-        self.connection = (self.workload != Workload::Unary).then(|| Box::new(connection));
+        self.connection = (self.workload != CallKind::Unary).then(|| Box::new(connection));
     }
 
     /// Lets an HTTP request on `connection` outlast a short outage, as it would on a direct connection.
@@ -162,12 +162,12 @@ impl Attempt {
             }
         }
         match self.workload {
-            Workload::Stream => self.settle(CallOutcome::Success),
-            Workload::Unknown if self.is_http => {
+            CallKind::Stream => self.settle(CallOutcome::Success),
+            CallKind::Unknown if self.is_http => {
                 self.provider.state.respond(now(), &self.method, &mut self.ticket)
             }
-            Workload::Unknown => self.provider.state.release(&mut self.ticket),
-            Workload::Unary => {}
+            CallKind::Unknown => self.provider.state.release(&mut self.ticket),
+            CallKind::Unary => {}
         }
     }
 
@@ -207,8 +207,8 @@ impl Attempt {
         }
         let now = now();
         let answered = self.answered.unwrap_or(now);
-        let has_lasted = self.workload != Workload::Unary && now.since(answered) > LASTING;
-        let is_stream = has_lasted || self.workload == Workload::Stream;
+        let has_lasted = self.workload != CallKind::Unary && now.since(answered) > LASTING;
+        let is_stream = has_lasted || self.workload == CallKind::Stream;
         let is_unremarkable = has_lasted && !matches!(outcome, CallOutcome::Reset | CallOutcome::Success);
         let outcome = if is_unremarkable { CallOutcome::ClientError } else { outcome };
         // A caller that gives up before a response is due says nothing about the endpoint.

@@ -1,9 +1,9 @@
 //! All upstreams of a node, with their states and their entries in the registry.
 
 use super::{
-    Definition, Settings, UpstreamId, channel::Channel, health::Failure, learn::Learned,
-    metrics::UpstreamMetrics, own::OwnAddresses, problem::Problem, records, relay::Upstream,
-    state::ServiceFile, traffic::TrafficById,
+    Definition, Settings, UpstreamId, call::Upstream, channel::Channel, health::Failure, learn::Learned,
+    metrics::UpstreamMetrics, own::OwnAddresses, problem::Problem, records, state::ServiceFile,
+    traffic::TrafficById,
 };
 use crate::{
     endpoint::Transport,

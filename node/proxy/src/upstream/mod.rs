@@ -9,7 +9,7 @@
 //! | `dial` `trust` `pinned` `client_certificate` | connecting: TCP, TLS and HTTP/2; whom this node trusts, and what it presents if asked |
 //! | `own` | the node's own addresses, which it never dials |
 //! | `preface` | detection of the protocol by the first bytes received |
-//! | `relay` `status` | a call to the process; its status if the process sent none |
+//! | `call` `status` | a call to the process; its status if the process sent none |
 //! | `traffic` | the open calls of an instance, which outlive its definitions |
 //! | `learn` `reflection` | discovery of its methods, from descriptors or by reflection; the client of reflection |
 //! | `descriptors` `imports` | validation of descriptors; repair of their imports |
@@ -33,6 +33,7 @@
 //! The node passes bodies on as bytes. Descriptors from an upstream are accepted only within the limits in `descriptors`. If a
 //! process gives invalid answers, its callers get a precise status, and nobody else is affected.
 
+mod call;
 mod channel;
 mod client_certificate;
 mod configured;
@@ -55,7 +56,6 @@ mod preface;
 mod problem;
 mod records;
 mod reflection;
-mod relay;
 mod spec;
 mod state;
 mod status;
@@ -63,6 +63,10 @@ mod traffic;
 mod trust;
 mod watch;
 
+#[doc(hidden)]
+pub use call::StreamEnd;
+pub(crate) use call::Upstream;
+pub use call::{Seat, TcpInstance};
 #[doc(hidden)]
 pub use client_certificate::ClientCertificateFiles;
 pub use definition::LoadError;
@@ -73,9 +77,5 @@ pub(crate) use http_client::{CLIENT_CONNECTION, KEEPS_CONNECTION};
 #[doc(hidden)]
 pub use orders::{Registered, Selector};
 pub use problem::Problem;
-#[doc(hidden)]
-pub use relay::StreamEnd;
-pub(crate) use relay::Upstream;
-pub use relay::{Seat, TcpInstance};
 pub use spec::{Registration, Spec};
 pub use state::ServiceFile;

@@ -3,12 +3,12 @@
 
 use super::{
     Definition, Settings, UpstreamId,
+    call::Upstream,
     channel::{self, Channel},
     health::{self, Failure},
     hosted::{Hosted, Upstreams, offer},
     learn::{Learned, learn, list},
     problem::Problem,
-    relay::Upstream,
     state::{Stored, StoredRegistration, state_of},
 };
 use crate::registry::Cause;

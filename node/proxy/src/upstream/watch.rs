@@ -1,11 +1,11 @@
 //! The task of an upstream: discovers its methods, checks its health, and updates the registry.
 
 use super::{
+    call::Upstream,
     health::{self, Failure},
     hosted::{Hosted, Hosting, Upstreams, offer},
     learn::{Learned, learn},
     problem::Problem,
-    relay::Upstream,
 };
 use futures_util::FutureExt as _;
 use p2p_config::{SeedHost, UpstreamAddress};

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use p2p_core::{
     ClusterId, Epoch, Grant, NodeId,
     gossip::hello,
-    membership::{Identity, Life},
+    membership::{Life, LifeId},
     record::OwnRecords,
     revocation::Segments,
 };
@@ -56,7 +56,7 @@ impl Liar {
         Self { store: Arc::new(store), cluster, node }
     }
 
-    fn life(&self) -> Identity {
+    fn life(&self) -> LifeId {
         let (epoch, address) = (Epoch(1_000), "127.0.0.1:9".parse().expect("an address"));
         Life { node: self.node.clone(), epoch, generation: 0, instance: 7, address }.into()
     }

@@ -4,7 +4,7 @@ use super::renewal::{coordinator, short_lived};
 use crate::support::{Binary, Certificates, Chat, Client, TestNode, eventually, in_days, sample};
 use p2p_node::{
     auth::session::{ProofError, Session, Side},
-    identity::{Expected, Identity, IdentityFiles, IdentityStore, TrustError, UnixTime, Validity},
+    identity::{Expected, IdentityFiles, IdentityStore, NodeIdentity, TrustError, UnixTime, Validity},
     revocation::Live,
 };
 use p2p_proto::v1::{EvictRequest, cluster_service_client::ClusterServiceClient};
@@ -106,7 +106,7 @@ async fn a_copy_of_an_old_key_loses_its_streams_although_the_node_renews() {
     assert!(own.responds().await);
 }
 
-fn identity(certificates: &Certificates, name: &str) -> Arc<Identity> {
+fn identity(certificates: &Certificates, name: &str) -> Arc<NodeIdentity> {
     let files = IdentityFiles {
         cert: certificates.path(&format!("{name}_cert.pem")),
         key: certificates.path(&format!("{name}_key.pem")),

@@ -7,7 +7,7 @@ use futures_util::StreamExt as _;
 use p2p_core::{
     ClusterId, Moment, NodeId,
     gossip::{decode, hello, negotiate},
-    membership::{Identity, Membership},
+    membership::{LifeId, Membership},
     wire,
 };
 use p2p_proto::v1::{
@@ -41,7 +41,7 @@ pub(crate) fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() * 1000)
 }
 
-fn detector(life: &Identity) -> Membership {
+fn detector(life: &LifeId) -> Membership {
     Membership::new(life.clone(), unix_ms(), StdRng::seed_from_u64(0))
 }
 
@@ -110,7 +110,7 @@ impl Crowd {
         Ok(())
     }
 
-    fn introduce(&mut self, node: &Identity, link: &Link) -> anyhow::Result<()> {
+    fn introduce(&mut self, node: &LifeId, link: &Link) -> anyhow::Result<()> {
         let push_at = Instant::now() + PUSH_INTERVAL.mul_f64(rand::random());
         self.neighbours.push_front(Neighbour { link: link.clone(), unpushed: Vec::new(), push_at });
         self.neighbours.truncate(NEIGHBOURS);

@@ -5,7 +5,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use p2p_core::{
     ClusterId, Epoch, Role, SpiffeId,
-    membership::{Identity, Life},
+    membership::{Life, LifeId},
     record::{Keyring, OwnRecords, Signer},
 };
 use p2p_identity::{Ca, LeafRequest, UnixTime, Validity, key::NodeKey};
@@ -23,7 +23,7 @@ const CALLED: (usize, &str) = (5, "bench.Echo");
 const FEATURES: [&str; 6] = ["policy", "policy-providers", "policy-await", "tunnel", "relay", "versions"];
 
 pub(crate) struct Member {
-    pub(crate) life: Identity,
+    pub(crate) life: LifeId,
     pub(crate) state: OwnerState,
     cluster: ClusterId,
     key_pem: String,
@@ -59,7 +59,7 @@ impl Member {
         ca: &Ca,
         epoch: Epoch,
     ) -> anyhow::Result<Self> {
-        let life: Identity =
+        let life: LifeId =
             Life { node: format!("worker-{number:05}").parse()?, epoch, generation: 0, instance: 1, address }
                 .into();
         let issued = ca.issue(&LeafRequest {

@@ -10,19 +10,19 @@
 //! | `mod` | both ends of the call |
 //! | `headers` | headers to metadata, and back |
 //! | `body` | bodies to messages, and back |
-//! | `unread` | bodies that a server might take for a request |
+//! | `smuggling` | bodies that a server might take for a request |
 //! | `upgrade` | both ends after a 101 |
 
 mod body;
 mod headers;
+mod smuggling;
 #[cfg(test)]
 mod tests;
-mod unread;
 mod upgrade;
 
 pub use headers::metadata_name;
 #[allow(deprecated)]
-pub use unread::close_after_ambiguous_body;
+pub use smuggling::close_after_ambiguous_body;
 pub use upgrade::{ClientUpgrade, Upgrade};
 
 use body::{Decoded, Direction, Encoded};
@@ -173,7 +173,7 @@ pub fn from_call(call: Request<Body>) -> Result<(Request<Body>, Option<Upgrade>)
     } else if framing == Framing::Length(0) {
         (Body::empty(), None)
     } else {
-        (unread::guard(Decoded::new(messages, Direction::Request, framing, drop), framing), None)
+        (smuggling::guard(Decoded::new(messages, Direction::Request, framing, drop), framing), None)
     };
     let mut request = Request::new(body);
     *request.method_mut() = verb;
@@ -272,7 +272,7 @@ where
 /// Reads `bytes` as lines of metadata, an empty line, and messages. What a server gets must be unambiguous. For the fuzz targets.
 pub fn fuzz_call(bytes: &[u8]) {
     let end = bytes.windows(2).position(|pair| pair == b"\n\n").map_or(bytes.len(), |at| at + 2);
-    assert_eq!(unread::judge(bytes, 1), unread::judge(bytes, usize::MAX));
+    assert_eq!(smuggling::judge(bytes, 1), smuggling::judge(bytes, usize::MAX));
     let mut call = Request::new(Body::new(Full::new(Bytes::copy_from_slice(&bytes[end..]))));
     *call.uri_mut() = Uri::from_static("/shop/POST");
     for line in bytes[..end].split(|byte| *byte == b'\n').take(100) {

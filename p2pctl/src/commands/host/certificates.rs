@@ -4,8 +4,8 @@ use super::{rights::Owners, settings::Settings};
 use crate::error::Failure;
 use p2p_core::{ClusterId, NodeId, SpiffeId};
 use p2p_node::identity::{
-    AdminRequest, BootstrapPolicy, Expected, Identity, IdentityError, IdentityFiles, San, UnixTime, enrolled,
-    ensure, inspect, issue_admin,
+    AdminRequest, BootstrapPolicy, Expected, IdentityError, IdentityFiles, NodeIdentity, San, UnixTime,
+    enrolled, ensure, inspect, issue_admin,
 };
 use std::{
     fs::{self, File},
@@ -25,15 +25,15 @@ const UNFINISHED: &str = ".certs.new";
 /// Loads the node's identity; none if it has neither certificate nor key.
 ///
 /// An expired certificate is accepted, because the node renews it at start.
-pub(super) fn find(settings: &Settings, files: &IdentityFiles) -> Result<Option<Identity>, Failure> {
+pub(super) fn find(settings: &Settings, files: &IdentityFiles) -> Result<Option<NodeIdentity>, Failure> {
     let unusable = |error: IdentityError| Failure::other(error.to_string());
     if !files.are_there().map_err(unusable)? {
         return Ok(None);
     }
     let expected = Expected::of(&settings.config);
-    match Identity::load(files, &expected, UnixTime::now()) {
+    match NodeIdentity::load(files, &expected, UnixTime::now()) {
         Err(error) if let Some(then) = error.valid_at() => {
-            Identity::load(files, &expected, then).map(Some).map_err(unusable)
+            NodeIdentity::load(files, &expected, then).map(Some).map_err(unusable)
         }
         loaded => loaded.map(Some).map_err(unusable),
     }

@@ -16,7 +16,7 @@ use crate::{
 };
 use clap::Args;
 use p2p_core::{ClusterId, Role};
-use p2p_node::identity::{DEFAULT_CLUSTER_ID, Identity, IdentityFiles, San};
+use p2p_node::identity::{DEFAULT_CLUSTER_ID, IdentityFiles, NodeIdentity, San};
 
 /// Creates a cluster, with this host as its coordinator and CA
 ///
@@ -127,10 +127,11 @@ fn settings(args: &InitArgs, setup: &Setup<'_>) -> Result<Settings, Failure> {
 /// The cluster of this host, from its certificate or its CA. Fails if it is not the requested one.
 fn cluster(
     args: &InitArgs,
-    identity: Option<&Identity>,
+    identity: Option<&NodeIdentity>,
     files: &IdentityFiles,
 ) -> Result<ClusterId, Failure> {
-    let known = identity.map(Identity::cluster_id).cloned().or_else(|| certificates::cluster_of_ca(files));
+    let known =
+        identity.map(NodeIdentity::cluster_id).cloned().or_else(|| certificates::cluster_of_ca(files));
     match (known, &args.cluster_id) {
         (Some(known), Some(asked)) if known != *asked => {
             Err(Failure::other(format!("this host already belongs to cluster {known}, not to {asked}"))
@@ -143,7 +144,7 @@ fn cluster(
 }
 
 /// Fails if a requested name is missing in the existing certificate, which stays as it is.
-fn has_names(args: &InitArgs, identity: &Identity, place: &Place) -> Result<(), Failure> {
+fn has_names(args: &InitArgs, identity: &NodeIdentity, place: &Place) -> Result<(), Failure> {
     let missing = args.sans.iter().find(|san| !identity.certificate().names.contains(san));
     let Some(missing) = missing else { return Ok(()) };
     let (node, directory) = (&identity.spiffe().name, place.at(CERTIFICATES));

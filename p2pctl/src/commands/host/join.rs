@@ -21,7 +21,7 @@ use clap::Args;
 use p2p_core::ClusterId;
 use p2p_node::{
     config::advertise,
-    identity::{Identity, IdentityFiles, JoinToken, Joining, San, UnixTime, files::node_sans},
+    identity::{IdentityFiles, JoinToken, Joining, NodeIdentity, San, UnixTime, files::node_sans},
 };
 use std::time::Duration;
 
@@ -115,7 +115,7 @@ fn read(source: &TokenSource) -> Result<JoinToken, Failure> {
 /// Fails if `token` asks for more than the certificate that this host has: another cluster, name or role, or a new key.
 async fn check_unneeded(
     token: &JoinToken,
-    identity: &Identity,
+    identity: &NodeIdentity,
     files: &IdentityFiles,
     place: &Place,
     patience: Duration,
@@ -167,7 +167,7 @@ fn how_to_replace(files: &IdentityFiles, place: &Place) -> String {
 
 /// Keeps the existing certificate.
 fn keep(
-    identity: &Identity,
+    identity: &NodeIdentity,
     settings: &Settings,
     setup: &mut Setup<'_>,
 ) -> Result<(ClusterId, Owners), Failure> {

@@ -15,7 +15,7 @@ use crate::{
 };
 use p2p_client::{CallError, ConnectOptions};
 use p2p_core::ClusterId;
-use p2p_node::{config::advertise, identity::Identity};
+use p2p_node::{config::advertise, identity::NodeIdentity};
 use std::{
     fs, io,
     net::{SocketAddr, TcpListener},
@@ -127,7 +127,7 @@ impl<'a> Setup<'a> {
     /// Keeps the existing certificate, and corrects only its owner.
     pub(super) fn keep(
         &mut self,
-        identity: &Identity,
+        identity: &NodeIdentity,
         settings: &Settings,
         owners: Owners,
     ) -> Result<(), Failure> {

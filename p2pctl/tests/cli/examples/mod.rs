@@ -11,7 +11,7 @@ mod sessions;
 
 use crate::support::{Dev, p2pctl, text, upstream::descriptors};
 use p2p_core::Role;
-use p2p_node::identity::{Expected, GenerateRequest, Identity, IdentityFiles, UnixTime, generate};
+use p2p_node::identity::{Expected, GenerateRequest, IdentityFiles, NodeIdentity, UnixTime, generate};
 use sessions::{CLUSTER, FILES, HOSTS, Step, on_hosts, play};
 use std::{collections::BTreeSet, fs, net::TcpListener, os::unix::fs::symlink, path::Path, process::Command};
 
@@ -159,7 +159,7 @@ fn examples_for_a_cluster_run_at_a_terminal() {
 }
 
 /// The certificate of the process that provides shop.Search, and its CA in the file that the example names.
-fn search() -> Identity {
+fn search() -> NodeIdentity {
     let request = GenerateRequest {
         out: "search".into(),
         cluster_id: None,
@@ -179,7 +179,8 @@ fn search() -> Identity {
         coordinator: false,
         may_stand_alone: false,
     };
-    Identity::load(&IdentityFiles { cert, key, ca_cert, ca_key }, &expected, UnixTime::now()).expect("usable")
+    NodeIdentity::load(&IdentityFiles { cert, key, ca_cert, ca_key }, &expected, UnixTime::now())
+        .expect("usable")
 }
 
 #[test]

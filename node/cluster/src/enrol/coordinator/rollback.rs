@@ -6,7 +6,7 @@ use crate::enrol::sighting::{Sighting, Sightings};
 use futures_util::future::join_all;
 use p2p_auth::revocation::Live;
 use p2p_core::{Epoch, NodeId, Role, gossip::View, revocation::Notice};
-use p2p_identity::{Identity, PeerCertificate, UnixTime};
+use p2p_identity::{NodeIdentity, PeerCertificate, UnixTime};
 use p2p_peer::{PeerPool, dial};
 use p2p_proto::v1::{
     GetNewestCertificateRequest, GetNewestCertificateResponse, trust_service_client::TrustServiceClient,
@@ -149,7 +149,7 @@ async fn ask(
     Sighting::reported_by(coordinator, response.get_ref())
 }
 
-async fn certificate_at(address: SocketAddr, own: &Identity) -> Option<PeerCertificate> {
+async fn certificate_at(address: SocketAddr, own: &NodeIdentity) -> Option<PeerCertificate> {
     // A pooled connection or a resumed session could show a certificate from before a renewal.
     let config = own.anonymous_client_config().ok()?;
     let connection = timeout(STEP_TIMEOUT, dial(address, config, &Live::default())).await.ok()?.ok()?;

@@ -5,7 +5,7 @@ use crate::gossip::metrics::GossipMetrics;
 use p2p_core::{
     Role,
     gossip::{Engine, Event, Evidence, HeldPolicy, Throttle, View},
-    membership::Identity,
+    membership::LifeId,
 };
 use p2p_proto::v1::MemberState;
 use std::{
@@ -25,7 +25,7 @@ const EVIDENCE_QUEUE: usize = 1024;
 pub(super) struct Published {
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) coordinators: watch::Receiver<Arc<View>>,
-    pub(super) own: watch::Receiver<Identity>,
+    pub(super) own: watch::Receiver<LifeId>,
     pub(super) twin_noticed: watch::Receiver<Option<SystemTime>>,
     pub(super) knows_members: watch::Receiver<bool>,
     pub(super) policy: watch::Receiver<(HeldPolicy, bool)>,
@@ -34,7 +34,7 @@ pub(super) struct Published {
 pub(super) struct Publisher {
     view: watch::Sender<Arc<View>>,
     coordinators: watch::Sender<Arc<View>>,
-    own: watch::Sender<Identity>,
+    own: watch::Sender<LifeId>,
     /// When another live process was last found using this node's id.
     twin_noticed: watch::Sender<Option<SystemTime>>,
     knows_members: watch::Sender<bool>,
@@ -47,7 +47,7 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    pub(super) fn new(own: Identity, clock: Clock) -> Self {
+    pub(super) fn new(own: LifeId, clock: Clock) -> Self {
         Self {
             view: watch::Sender::default(),
             coordinators: watch::Sender::default(),

@@ -14,7 +14,7 @@ use crate::gossip::{
 };
 use bytes::Bytes;
 use p2p_auth::revocation::{Everything, Kept};
-use p2p_core::{Moment, NodeId, Role, gossip::Engine, membership::Identity, revocation::MAX_ENTRIES};
+use p2p_core::{Moment, NodeId, Role, gossip::Engine, membership::LifeId, revocation::MAX_ENTRIES};
 use p2p_identity::{IdentityStore, UnixTime};
 use p2p_peer::PeerPool;
 use p2p_persist::PersistError;
@@ -73,7 +73,7 @@ pub(super) struct Enforcer {
     compared: watch::Sender<bool>,
     revoking: Revoking,
     /// This node's life at the start.
-    own: Identity,
+    own: LifeId,
     identity: Arc<IdentityStore>,
     pool: Arc<PeerPool>,
     clock: Clock,

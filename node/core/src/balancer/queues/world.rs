@@ -82,8 +82,8 @@ impl Balancer {
     fn choose(&self, tiers: Tiers, call: &Call, scenario: &Scenario, rng: &mut StdRng) -> (usize, Ticket) {
         let method = self.method(call);
         let is_http = scenario.protocol == Protocol::Http;
-        let unary = if is_http { Workload::Unknown } else { Workload::Unary };
-        let workload = if call.is_stream { Workload::Stream } else { unary };
+        let unary = if is_http { CallKind::Unknown } else { CallKind::Unary };
+        let workload = if call.is_stream { CallKind::Stream } else { unary };
         let rotation =
             if tiers.count() == tiers.local { &method.local_endpoints } else { &method.all_endpoints };
         let tiers = if is_http { tiers.without_host(true) } else { tiers };

@@ -9,7 +9,7 @@ use super::super::{
 };
 use crate::{
     Epoch, Moment,
-    membership::Identity,
+    membership::LifeId,
     record::OwnRecords,
     testing::{START_MS, TestKeyring, at_ms, cluster, life, nearly, node, records},
 };
@@ -22,7 +22,7 @@ use proptest::prelude::*;
 use rand::{SeedableRng, rngs::StdRng};
 use std::{sync::Arc, time::Duration};
 
-fn engine(own: Identity) -> Engine {
+fn engine(own: LifeId) -> Engine {
     let config = EngineConfig::new(cluster(), IntervalSettings::fixed(Duration::from_secs(1)));
     let keyring = Arc::new(TestKeyring::of(&own.node));
     let name = own.node.clone();

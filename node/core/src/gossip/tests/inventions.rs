@@ -3,19 +3,19 @@
 use super::{Net, secs};
 use crate::{
     Moment, NodeId,
-    membership::{Identity, Membership},
+    membership::{LifeId, Membership},
     testing::{START_MS, life, node},
 };
 use bytes::Bytes;
 use p2p_proto::v1::{MemberState, gossip_message::Kind};
 use rand::{SeedableRng, rngs::StdRng};
 
-fn alone(own: Identity) -> Membership {
+fn alone(own: LifeId) -> Membership {
     Membership::new(own, START_MS, StdRng::seed_from_u64(1))
 }
 
 /// Member lists in which `liar` tells `to` about `count` nodes that do not exist.
-fn inventions(liar: Identity, to: &Identity, round: usize, count: usize) -> Vec<Bytes> {
+fn inventions(liar: LifeId, to: &LifeId, round: usize, count: usize) -> Vec<Bytes> {
     let mut liar = alone(liar);
     for invented in (0..count).map(|i| life(&format!("x{round}-{i}"), 0, 1)) {
         let mut invented = alone(invented);

@@ -4,7 +4,7 @@
 use super::super::{Effect, Engine, EngineConfig, Event, IntervalSettings, hello, negotiate};
 use crate::{
     Epoch, Moment, NodeId,
-    membership::Identity,
+    membership::LifeId,
     testing::{START_MS, TestKeyring, cluster, life, records},
 };
 use p2p_proto::v1::{MemberState, gossip_message::Kind, revocation::What};
@@ -120,7 +120,7 @@ impl Net {
         net
     }
 
-    pub(super) fn start(&mut self, own: Identity) -> usize {
+    pub(super) fn start(&mut self, own: LifeId) -> usize {
         let rng = StdRng::from_rng(&mut self.rng);
         let (node, address) = (own.node.clone(), own.address);
         let config = EngineConfig::new(cluster(), IntervalSettings::fixed(self.interval));

@@ -1,7 +1,7 @@
 //! Many failure detectors in virtual time, with loss, crashes and stalls: one seeded generator and one ordered queue.
 
 use super::{
-    super::{Accusation, Identity, Liveness, Membership, evidence::Cause},
+    super::{Accusation, LifeId, Liveness, Membership, evidence::Cause},
     anybody,
 };
 use crate::{
@@ -76,7 +76,7 @@ pub(super) struct Crowd {
 impl Crowd {
     /// `count` nodes that all know each other.
     pub(super) fn of(count: usize, seed: u64, weather: Weather) -> Self {
-        let lives: Vec<Identity> =
+        let lives: Vec<LifeId> =
             (0..count).map(|i| life(&format!("n{i}"), 0, u16::try_from(i).expect("few") + 1000)).collect();
         let mut crowd = Self {
             now: Moment::default(),
@@ -251,7 +251,7 @@ impl Crowd {
 
 impl Membership {
     /// Adds `others` as alive, as if they had always been known.
-    fn meet(&mut self, now: Moment, others: impl Iterator<Item = Identity>) {
+    fn meet(&mut self, now: Moment, others: impl Iterator<Item = LifeId>) {
         let result = self.foca.apply_many(others.map(Member::alive), false, &mut self.runtime);
         self.settle(now, result, &Cause::Upkeep);
     }

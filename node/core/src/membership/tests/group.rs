@@ -1,7 +1,7 @@
 //! A few failure detectors in virtual time, with a latency of one millisecond between them.
 
 use super::{
-    super::{Identity, Liveness, Membership},
+    super::{LifeId, Liveness, Membership},
     anybody,
 };
 use crate::{
@@ -22,11 +22,11 @@ pub(super) struct Group {
     pub(super) nodes: Vec<Membership>,
     /// Nodes that neither send nor receive.
     pub(super) muted: BTreeSet<usize>,
-    in_flight: VecDeque<(Moment, usize, Identity, Bytes)>,
+    in_flight: VecDeque<(Moment, usize, LifeId, Bytes)>,
 }
 
 /// The failure detector of a life that knows no others.
-pub(super) fn alone(own: Identity) -> Membership {
+pub(super) fn alone(own: LifeId) -> Membership {
     let rng = StdRng::seed_from_u64(u64::from(own.instance));
     Membership::new(own, START_MS, rng)
 }
@@ -49,7 +49,7 @@ impl Group {
         group
     }
 
-    pub(super) fn join(&mut self, own: Identity) {
+    pub(super) fn join(&mut self, own: LifeId) {
         let mut node = alone(own);
         if let Some(first) = self.nodes.first() {
             node.announce(self.now, first.own().clone());
@@ -104,9 +104,9 @@ impl Group {
         true
     }
 
-    fn deliver(&mut self, from: usize, to: &Identity, packet: &[u8]) {
+    fn deliver(&mut self, from: usize, to: &LifeId, packet: &[u8]) {
         let peer = self.nodes[from].own().node.clone();
-        let proves = |life: &Identity| life.address == to.address && life.node == to.node;
+        let proves = |life: &LifeId| life.address == to.address && life.node == to.node;
         let target = self.nodes.iter().position(|node| proves(node.own()));
         if let Some(target) = target.filter(|target| !self.muted.contains(target)) {
             self.nodes[target].receive(self.now, START_MS, &peer, packet, anybody).expect("a good packet");

@@ -1,6 +1,6 @@
 //! Packets that must change nothing, and the encoding shared by all releases with the same protocol version.
 
-use super::super::{Identity, Life, Liveness, MAX_PACKET, Membership, PacketError};
+use super::super::{Life, LifeId, Liveness, MAX_PACKET, Membership, PacketError};
 use super::{
     anybody,
     group::{Group, alone},
@@ -14,12 +14,7 @@ use foca::{Codec, Header, Member, Message, PostcardCodec, State};
 use proptest::prelude::*;
 use std::time::Duration;
 
-fn packet(
-    from: Identity,
-    to: &Membership,
-    message: Message<Identity>,
-    members: &[Member<Identity>],
-) -> Vec<u8> {
+fn packet(from: LifeId, to: &Membership, message: Message<LifeId>, members: &[Member<LifeId>]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let header = Header { src: from, src_incarnation: 0, dst: to.own().clone(), message };
     PostcardCodec.encode_header(&header, &mut bytes).expect("encodes");
@@ -34,16 +29,16 @@ fn packet(
 
 /// Delivers `packet` from n1 to a node that must refuse it, without any change or answer.
 fn refused(target: &mut Membership, packet: &[u8]) -> PacketError {
-    let before: Vec<(Identity, Liveness)> = target.lives().map(|(life, l)| (life.clone(), l)).collect();
+    let before: Vec<(LifeId, Liveness)> = target.lives().map(|(life, l)| (life.clone(), l)).collect();
     let error =
         target.receive(Moment::default(), START_MS, &node("n1"), packet, anybody).expect_err("refused");
-    let after: Vec<(Identity, Liveness)> = target.lives().map(|(life, l)| (life.clone(), l)).collect();
+    let after: Vec<(LifeId, Liveness)> = target.lives().map(|(life, l)| (life.clone(), l)).collect();
     assert_eq!(before, after);
     assert!(target.next_packet().is_none());
     error
 }
 
-fn ahead() -> Identity {
+fn ahead() -> LifeId {
     Life { epoch: Epoch(START_MS + Epoch::MAX_AHEAD_MS + 1), ..life("n1", 0, 1001).into() }.into()
 }
 
@@ -65,7 +60,7 @@ fn a_life_that_starts_more_than_a_day_ahead_is_refused_and_who_tells_of_it_is_he
     assert!(error.to_string().ends_with("of node n1 lies more than 24 h ahead of this node's clock"));
 
     let good = Member::alive(life("n3", 0, 1003));
-    let bad: [Member<Identity>; 2] =
+    let bad: [Member<LifeId>; 2] =
         ["n0", "n2"].map(|name| Member::alive(Life { node: node(name), ..ahead().into() }.into()));
     let piggyback = packet(life("n1", 0, 1001), &n0, Message::Gossip, &[&bad[..], &[good]].concat());
     let (now, peer) = (Moment::default(), node("n1"));
@@ -289,7 +284,7 @@ fn who_repeats_a_suspicion_that_was_refuted_is_told_so() {
     let (n0, n1, n2) = (life("n0", 0, 1000), life("n1", 0, 1001), life("n2", 0, 1002));
     let (mut n0, mut n1) = (alone(n0), alone(n1));
     let now = Moment::default();
-    let hear = |hearer: &mut Membership, speaker: &Identity, incarnation, state| {
+    let hear = |hearer: &mut Membership, speaker: &LifeId, incarnation, state| {
         let told = Member::new(n2.clone(), incarnation, state);
         let told = packet(speaker.clone(), hearer, Message::Gossip, &[told]);
         hearer.receive(now, START_MS, &speaker.node, &told, anybody).expect("taken");

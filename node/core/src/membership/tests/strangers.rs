@@ -1,7 +1,7 @@
 //! Statements about nodes without signed records.
 
 use super::{
-    super::{Identity, Liveness, MAX_LIVES, Membership},
+    super::{LifeId, Liveness, MAX_LIVES, Membership},
     anybody,
     group::alone,
 };
@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// A member that knows `told` as alive.
-fn knows(own: Identity, told: &[Identity]) -> Membership {
+fn knows(own: LifeId, told: &[LifeId]) -> Membership {
     let mut knows = alone(own);
     for other in told {
         let mut other = alone(other.clone());

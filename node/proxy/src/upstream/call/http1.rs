@@ -1,4 +1,4 @@
-//! Relays a call of an HTTP service to its server, as one HTTP/1.1 request.
+//! Passes a call of an HTTP service to its server, as one HTTP/1.1 request.
 
 use super::{
     Upstream,

@@ -2,7 +2,7 @@
 //! both bodies have ended.
 
 use super::{
-    Slot,
+    UpstreamCall,
     expect::Expectation,
     upload::{Upload, UploadEnd},
 };
@@ -31,7 +31,7 @@ pub(super) enum RestOfUpload {
 
 /// What lasts until both bodies have ended.
 pub(super) struct Exchange {
-    pub(super) slot: Slot,
+    pub(super) slot: UpstreamCall,
     pub(super) connection: ServerConnection,
     pub(super) upload: Upload,
     pub(super) rest: RestOfUpload,

@@ -1,13 +1,13 @@
-//! Relays calls to an upstream, and its answers back. Bodies are passed on as bytes, never decoded; the only check is that the
+//! Passes calls to an upstream, and its responses back. Bodies are passed on as bytes, never decoded; the only check is that the
 //! answer is gRPC at all.
 
-mod connection;
 mod exchange;
 mod expect;
 mod http1;
+mod tcp;
 mod upload;
 
-pub use connection::{Seat, TcpInstance};
+pub use tcp::{Seat, TcpInstance};
 
 use super::{
     Settings, UpstreamId,
@@ -135,12 +135,12 @@ impl Upstream {
         }
     }
 
-    fn take_slot(self: &Arc<Self>) -> Result<Slot, Box<AttemptError>> {
+    fn take_slot(self: &Arc<Self>) -> Result<UpstreamCall, Box<AttemptError>> {
         if self.traffic.barred.load(Ordering::SeqCst) {
             let fault = self.fault(Reason::NotProvided, "fails its health check");
             return Err(AttemptError::new(RetryReason::Refused, fault));
         }
-        Slot::take(self).map_err(|fault| self.refuse("busy", RetryReason::Refused, fault))
+        UpstreamCall::take(self).map_err(|fault| self.refuse("busy", RetryReason::Refused, fault))
     }
 
     pub(crate) fn protocol(&self) -> Protocol {
@@ -274,7 +274,7 @@ pub struct StreamEnd(pub Shared<BoxFuture<'static, Fault>>);
 /// Room for one call at an upstream.
 #[derive(Debug)]
 pub(crate) struct CallPermit {
-    slot: Slot,
+    slot: UpstreamCall,
     stream: StreamPermit,
 }
 
@@ -287,7 +287,7 @@ impl CallPermit {
     pub(crate) async fn send_stream(
         self,
         request: OutboundRequest,
-    ) -> Result<Response<Relayed>, Box<AttemptError>> {
+    ) -> Result<Response<UpstreamBody>, Box<AttemptError>> {
         let StreamEnd(mut ended) = self.slot.0.stream_end();
         tokio::select! {
             biased;
@@ -303,7 +303,7 @@ impl CallPermit {
     pub(crate) async fn send(
         self,
         mut request: OutboundRequest,
-    ) -> Result<Response<Relayed>, Box<AttemptError>> {
+    ) -> Result<Response<UpstreamBody>, Box<AttemptError>> {
         let (upstream, connection) = (&self.slot.0, self.stream.connection());
         if let Some(namespace) = &upstream.settings.namespace {
             let uri = request.uri_mut();
@@ -332,16 +332,16 @@ impl CallPermit {
                 head.status = StatusCode::OK;
                 head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
                 head.headers.remove(header::CONTENT_LENGTH);
-                Ok(Response::from_parts(head, Relayed(None)))
+                Ok(Response::from_parts(head, UpstreamBody(None)))
             }
             Some(what) => Ok(upstream.invalid(head.status, &what).into_http()),
             None if !body.is_end_stream() => {
                 let take = |name: HeaderName| head.headers.remove(&name).map(|value| (name, value));
                 let names = [GRPC_STATUS, Status::GRPC_MESSAGE, Status::GRPC_STATUS_DETAILS];
                 let early = has_status.then(|| Box::new(names.into_iter().filter_map(take).collect()));
-                Ok(Response::from_parts(head, Relayed(Some(Open { body, permit: self, early }))))
+                Ok(Response::from_parts(head, UpstreamBody(Some(Open { body, permit: self, early }))))
             }
-            None if has_status => Ok(Response::from_parts(head, Relayed(None))),
+            None if has_status => Ok(Response::from_parts(head, UpstreamBody(None))),
             None => Ok(upstream.no_status().to_status().into_http()),
         }
     }
@@ -371,9 +371,9 @@ fn not_grpc(status: StatusCode, headers: &HeaderMap) -> Option<String> {
 
 /// A call in flight at the upstream, counted until its answer has been read or dropped.
 #[derive(Debug)]
-struct Slot(Arc<Upstream>);
+struct UpstreamCall(Arc<Upstream>);
 
-impl Slot {
+impl UpstreamCall {
     /// For a call that was just added to `in_flight`.
     fn counted(upstream: &Arc<Upstream>) -> Self {
         upstream.metrics.in_flight.inc();
@@ -396,7 +396,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for UpstreamCall {
     fn drop(&mut self) {
         self.0.traffic.in_flight.fetch_sub(1, Ordering::Relaxed);
         self.0.metrics.in_flight.dec();
@@ -406,7 +406,7 @@ impl Drop for Slot {
 /// Passes on an upstream's body as it arrives. If it breaks or ends without a status, the caller gets trailers that say so: a
 /// reset stream would look like a defect of this node.
 #[derive(Debug, Default)]
-pub(crate) struct Relayed(Option<Open>);
+pub(crate) struct UpstreamBody(Option<Open>);
 
 #[derive(Debug)]
 struct Open {
@@ -416,7 +416,7 @@ struct Open {
     early: Option<Box<HeaderMap>>,
 }
 
-impl HttpBody for Relayed {
+impl HttpBody for UpstreamBody {
     type Data = Bytes;
     type Error = Infallible;
 

@@ -1,6 +1,6 @@
 //! The connections of a TCP service: new ones, and those that go on after a restart.
 
-use super::{Slot, StreamEnd, Upstream};
+use super::{StreamEnd, Upstream, UpstreamCall};
 use crate::{router::AttemptError, upstream::hang_up};
 use http::Response;
 use p2p_core::balancer::RetryReason;
@@ -23,7 +23,7 @@ pub struct TcpInstance {
 /// Counts a connection at its instance.
 #[derive(Debug)]
 pub struct Seat {
-    slot: Slot,
+    slot: UpstreamCall,
     end: StreamEnd,
 }
 
@@ -63,7 +63,7 @@ impl Upstream {
     /// For a connection that was admitted before, so `max_concurrent` does not apply.
     pub(crate) fn seat(self: &Arc<Self>) -> Seat {
         self.traffic.in_flight.fetch_add(1, Ordering::Relaxed);
-        Seat { slot: Slot::counted(self), end: self.stream_end() }
+        Seat { slot: UpstreamCall::counted(self), end: self.stream_end() }
     }
 
     fn follow(&self, response: Response<Body>, socket: Socket, end: StreamEnd) -> Response<Body> {
