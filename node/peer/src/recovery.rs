@@ -120,14 +120,14 @@ impl PeerPool {
                             < MemberView::RESTART_TIMEOUT_MAX => {}
                 result => return result.inspect(|connection| self.monitor(connection)),
             }
-            held.get_or_insert_with(|| self.relays().held_calls.clone());
+            held.get_or_insert_with(|| self.relays().held_calls.guard());
             sleep(RELAY_PAUSE).await;
         }
     }
 
     /// Whether a call waits for a restarting relay.
     pub fn holds_calls(&self) -> bool {
-        Arc::strong_count(&self.relays().held_calls) > 1
+        self.relays().held_calls.get() > 0
     }
 
     /// Drops a connection that takes no more calls.

@@ -29,6 +29,7 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use p2p_core::{NodeId, Principal, Role};
+use p2p_transport::count::CountGuard;
 use p2p_transport::head::HEAD_MAX;
 use rustls_pki_types::UnixTime;
 use std::{
@@ -46,7 +47,6 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpStream, UnixStream},
-    runtime::Handle,
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
@@ -119,7 +119,7 @@ impl<S> Proven<S> {
 /// Serves a connection from first byte to last, on its `thread`. An `exempt` peer address is shared by many clients.
 pub(super) async fn serve(
     server: &Arc<Server>,
-    thread: Arc<Handle>,
+    thread: Option<CountGuard>,
     tcp: std::net::TcpStream,
     peer: SocketAddr,
     exempt: bool,

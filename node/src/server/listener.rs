@@ -31,10 +31,7 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::{
-    net::{TcpListener, TcpStream},
-    runtime::Handle,
-};
+use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Code;
 
@@ -249,8 +246,7 @@ impl Server {
     ) {
         let counted = port.activity.count_connection();
         let mut shutdown = self.stack.shutdown();
-        let thread = self.threads.assign();
-        let runtime = Handle::clone(&thread);
+        let (runtime, thread) = self.threads.assign();
         let task = async move {
             let _thread = thread;
             let _counted = counted;

@@ -81,12 +81,13 @@ use crate::{
 use admission::{Admission, Ticket};
 use metrics::ConnectionMetrics;
 use p2p_core::{NodeId, Principal, gossip::View};
+use p2p_transport::count::CountGuard;
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
-use tokio::{net::TcpListener, runtime::Handle, sync::watch};
+use tokio::{net::TcpListener, sync::watch};
 use tokio_util::task::TaskTracker;
 
 /// Pause after a failed accept: the system has run out of a resource, such as file descriptors.
@@ -325,14 +326,14 @@ impl Server {
         address: IpAddr,
         exempt: bool,
         peer: impl std::fmt::Display + Send + 'static,
-        serve: impl FnOnce(Arc<Handle>, Arc<Ticket>) -> F + Send + 'static,
+        serve: impl FnOnce(Option<CountGuard>, Arc<Ticket>) -> F + Send + 'static,
     ) {
         let ticket = match self.admission.admit(address, exempt) {
             Ok(ticket) => Arc::new(ticket),
             Err(limit) => return self.metrics.refused(limit),
         };
-        let (server, thread) = (self.clone(), self.threads.assign());
-        let runtime = Handle::clone(&thread);
+        let server = self.clone();
+        let (runtime, thread) = self.threads.assign();
         let task = async move {
             let served = tokio::select! {
                 served = serve(thread, ticket.clone()) => served,

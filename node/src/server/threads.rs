@@ -1,7 +1,8 @@
 //! Call threads. Each has a runtime of its own, so a call stays on the thread of its connection and wakes no other.
 
 use crate::shutdown::{Phase, ShutdownWatch};
-use std::{io, sync::Arc, thread};
+use p2p_transport::count::{CountGuard, GuardCount};
+use std::{io, thread};
 use tokio::{
     runtime::{Builder, Handle, RuntimeMetrics},
     sync::oneshot,
@@ -13,8 +14,8 @@ const DEFAULT_MAX: usize = 8;
 /// The call threads of a node, of which there may be none.
 #[derive(Debug, Default)]
 pub(crate) struct CallThreads {
-    /// Each open connection holds a clone of its thread's handle.
-    threads: Vec<Arc<Handle>>,
+    /// Each with its open connections.
+    threads: Vec<(Handle, GuardCount)>,
     /// The runtime that started them.
     main: Option<Handle>,
 }
@@ -38,15 +39,18 @@ impl CallThreads {
                     runtime.block_on(shutdown.reached(Phase::Stopped));
                 }
             })?;
-            threads.push(Arc::new(handle.await.map_err(io::Error::other)??));
+            threads.push((handle.await.map_err(io::Error::other)??, GuardCount::default()));
         }
         Ok(Self { main: (count > 0).then(Handle::current), threads })
     }
 
-    /// The runtime for a new connection: the thread with the fewest. The connection counts until this is dropped.
-    pub(super) fn assign(&self) -> Arc<Handle> {
-        let least = self.threads.iter().min_by_key(|thread| Arc::strong_count(thread));
-        least.cloned().unwrap_or_else(|| Arc::new(Handle::current()))
+    /// The runtime for a new connection: the thread with the fewest. The connection counts until the guard is dropped.
+    pub(super) fn assign(&self) -> (Handle, Option<CountGuard>) {
+        let least = self.threads.iter().min_by_key(|(_, connections)| connections.get());
+        least.map_or_else(
+            || (Handle::current(), None),
+            |(thread, count)| (thread.clone(), Some(count.guard())),
+        )
     }
 
     /// The main runtime, if it is free of calls.
@@ -56,6 +60,6 @@ impl CallThreads {
 
     /// The metrics of the threads' runtimes and of the current one.
     pub(crate) fn runtimes(&self) -> Vec<RuntimeMetrics> {
-        self.threads.iter().map(|thread| thread.metrics()).chain([Handle::current().metrics()]).collect()
+        self.threads.iter().map(|(thread, _)| thread.metrics()).chain([Handle::current().metrics()]).collect()
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::{
     cork::Cork,
+    count::GuardCount,
     flow::{self, BodySender, FlowControl, RecvBody},
     head::{self, TooLarge},
     liveness::{Liveness, probe_request},
@@ -110,7 +111,7 @@ struct Inner {
     /// The number of streams reserved by calls.
     reserved: AtomicUsize,
     /// Cloned by each upload while the server does not read it.
-    stalled: Arc<()>,
+    stalled: GuardCount,
     /// Ends probes, which would keep a dead connection open.
     released: DropGuard,
 }
@@ -161,7 +162,7 @@ impl Connection {
         Self(Arc::new(Inner {
             wire,
             reserved: AtomicUsize::new(0),
-            stalled: Arc::default(),
+            stalled: GuardCount::default(),
             released: CancellationToken::new().drop_guard(),
         }))
     }
@@ -226,7 +227,7 @@ impl Connection {
     /// Whether new calls should avoid it: an upload that the server does not read may have used up the window of the whole
     /// connection, or streams that the server has reset its limit of streams.
     pub(crate) fn is_congested(&self) -> bool {
-        Arc::strong_count(&self.0.stalled) > 1 || self.has_many_resets()
+        self.0.stalled.get() > 0 || self.has_many_resets()
     }
 
     fn has_many_resets(&self) -> bool {
@@ -290,7 +291,7 @@ impl Connection {
                 let (response, stream) = open(head)?;
                 let sender =
                     BodySender::new(stream).with_trailers_limit(wire.flow.header_limit.load(Relaxed));
-                let task = tokio::spawn(upload(body, sender, Arc::downgrade(stalled)));
+                let task = tokio::spawn(upload(body, sender, stalled.clone()));
                 (response, Some(AbortOnDropHandle::new(task)))
             }
         };
@@ -397,7 +398,7 @@ fn remove_hop_headers(headers: &mut HeaderMap) {
 }
 
 /// Sends `body`, holding `stalled` while the server does not read. Failures show in the response.
-async fn upload(mut body: Body, mut sender: BodySender, stalled: Weak<()>) {
+async fn upload(mut body: Body, mut sender: BodySender, stalled: GuardCount) {
     let mut stall = pin!(None);
     poll_fn(|context| {
         let before = sender.sent();
@@ -409,7 +410,7 @@ async fn upload(mut body: Body, mut sender: BodySender, stalled: Weak<()>) {
         } else if stall.is_none() || sender.sent() != before {
             stall.set(Some(async {
                 sleep(STALLED_AFTER).await;
-                let _stalled = stalled.upgrade();
+                let _stalled = stalled.guard();
                 std::future::pending().await
             }));
         }

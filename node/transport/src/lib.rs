@@ -16,6 +16,7 @@
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
 //! | [`head`] [`status`] | limits of headers; statuses of servers that do not follow the specification |
 //! | [`cork`] [`tap`] [`lane`] | byte streams that batch writes or inspect reads; the runtime of a connection |
+//! | [`count`] | how many calls or connections are in some state |
 //! | [`text`] | the encodings of credentials and other files that users write |
 //!
 //! Whom to trust is not decided here: each [`pool::Connector`] brings its own TLS. The sizes of windows are decided in
@@ -24,6 +25,7 @@
 pub mod connect;
 pub mod connection;
 pub mod cork;
+pub mod count;
 pub mod flow;
 pub mod head;
 pub mod http_call;

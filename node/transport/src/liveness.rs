@@ -1,6 +1,7 @@
 //! Whether a connection, to a node or to a process, still responds. Drives [`SilenceDetector`].
 
-use crate::tap::Reading;
+pub use crate::count::CountGuard as OutageGuard;
+use crate::{count::GuardCount, tap::Reading};
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Uri, header};
 use p2p_core::balancer::{ConnectionState, SilenceDetector, TICK};
@@ -27,8 +28,7 @@ pub struct Liveness {
     /// A request was sent after the last thing that was received.
     expected: AtomicBool,
     waiting: AtomicUsize,
-    /// Cloned by each [`OutageGuard`].
-    guards: Arc<()>,
+    outage_guards: GuardCount,
     silent: AtomicBool,
     monitored: AtomicBool,
     wake: Notify,
@@ -55,21 +55,15 @@ impl Drop for Waiting {
     }
 }
 
-/// Keeps a connection open through a short outage, for a stream that could not be repeated elsewhere.
-#[derive(Debug)]
-pub struct OutageGuard {
-    _counted: Arc<()>,
-}
-
 impl Liveness {
-    /// Asks not to close the connection merely because its node is declared down.
+    /// Keeps the connection open although its node is declared down, for a stream that could not be repeated elsewhere.
     pub fn guard(&self) -> OutageGuard {
-        OutageGuard { _counted: self.guards.clone() }
+        self.outage_guards.guard()
     }
 
     /// Whether an [`OutageGuard`] exists.
     pub fn is_guarded(&self) -> bool {
-        Arc::strong_count(&self.guards) > 1
+        self.outage_guards.get() > 0
     }
 
     /// Records a sign of life.

@@ -26,7 +26,7 @@ pub use tunnel::{DATA_MAX, Data, Tunnel, received};
 
 use p2p_core::NodeId;
 use p2p_runtime::telemetry::Metrics;
-use p2p_transport::lock;
+use p2p_transport::{count::GuardCount, lock};
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,8 +55,8 @@ pub struct Relays {
     server: OnceLock<mpsc::Sender<(NodeId, Tunnel)>>,
     /// Names members whose streams should move to a new connection.
     pub(crate) relink: broadcast::Sender<NodeId>,
-    /// Each call that waits for a restarting relay holds a clone.
-    pub(crate) held_calls: std::sync::Arc<()>,
+    /// The calls that wait for a restarting relay.
+    pub(crate) held_calls: GuardCount,
     metrics: RelayMetrics,
 }
 
@@ -101,7 +101,7 @@ impl Relays {
             detours: watch::Sender::default(),
             causes: Mutex::default(),
             refusing: Mutex::default(),
-            held_calls: std::sync::Arc::default(),
+            held_calls: GuardCount::default(),
             moved: Mutex::default(),
             homes: watch::Sender::default(),
             undialable: AtomicBool::new(false),

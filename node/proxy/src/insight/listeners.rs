@@ -2,7 +2,7 @@
 
 use super::Insight;
 use p2p_proto::v1::{ListenerInfo, ListenerRefusal};
-use p2p_transport::lock;
+use p2p_transport::{count::GuardCount, lock};
 use std::{
     net::SocketAddr,
     sync::{Arc, Mutex},
@@ -15,15 +15,14 @@ const REASON_MAX: usize = 400;
 /// What has happened at a listener since it was opened.
 #[derive(Debug, Default)]
 pub struct ListenerActivity {
-    /// Each open connection holds a clone.
-    connections: Arc<()>,
+    connections: GuardCount,
     last_refusal: Mutex<Option<ListenerRefusal>>,
 }
 
 impl ListenerActivity {
     /// Counts a connection until the result is dropped.
     pub fn count_connection(&self) -> impl Send + use<> {
-        self.connections.clone()
+        self.connections.guard()
     }
 
     /// Records that a connection or request was refused.
@@ -36,7 +35,7 @@ impl ListenerActivity {
     pub fn info(&self) -> ListenerInfo {
         ListenerInfo {
             open: true,
-            connections: Arc::strong_count(&self.connections) as u64 - 1,
+            connections: self.connections.get() as u64,
             last_refusal: lock(&self.last_refusal).clone(),
             ..ListenerInfo::default()
         }

@@ -192,7 +192,7 @@ impl Registry {
         method: &Method,
         is_ready: impl Fn(&Method) -> bool,
     ) -> Option<Arc<Method>> {
-        let _held = self.held_calls.clone();
+        let _held = self.held_calls.guard();
         let mut updates = self.updates();
         let wait = async {
             loop {
@@ -214,7 +214,7 @@ impl Registry {
 
     /// Whether a call waits for a restarting provider.
     pub fn holds_calls(&self) -> bool {
-        Arc::strong_count(&self.held_calls) > 1
+        self.held_calls.get() > 0
     }
 
     /// Whether calls of `service` would wait for a provider's node that may be restarting.

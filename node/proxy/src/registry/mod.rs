@@ -51,6 +51,7 @@ use p2p_runtime::{
     telemetry::Metrics,
 };
 use p2p_schema::SchemaCache;
+use p2p_transport::count::GuardCount;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -78,8 +79,8 @@ pub struct Registry {
     /// The cluster's policy, for its `providers`.
     policy: ArcSwapOption<Policy>,
     remembered: ArcSwap<known::Remembered>,
-    /// Each call that waits for a restarting provider holds a clone.
-    held_calls: Arc<()>,
+    /// The calls that wait for a restarting provider.
+    held_calls: GuardCount,
     updated: watch::Sender<()>,
     local_changed: watch::Sender<()>,
     schemas: SchemaCache,
@@ -99,7 +100,7 @@ impl Registry {
             detoured: ArcSwap::default(),
             policy: ArcSwapOption::empty(),
             remembered: ArcSwap::default(),
-            held_calls: Arc::default(),
+            held_calls: GuardCount::default(),
             updated: watch::Sender::new(()),
             local_changed: watch::Sender::new(()),
             schemas: SchemaCache::default(),

@@ -23,13 +23,13 @@ const AT_ONCE: Duration = Duration::from_secs(1);
 pub(super) fn mark(response: Body, socket: Socket, traffic: Arc<Traffic>) -> Body {
     let opened = Instant::now();
     // Such a server lives. PostgreSQL hangs up on each request to cancel the query of another connection.
-    let serves_others = Arc::strong_count(&traffic.responding) > 1;
+    let serves_others = traffic.responding.get() > 0;
     let mut responding = None;
     Body::new(response.map_frame(move |mut frame| {
         if let Some(data) = frame.data_ref() {
             // The server's close ends the proof, however long a pool keeps its side open.
             responding = tcp::has_payload(data.len())
-                .then(|| responding.take().unwrap_or_else(|| traffic.responding.clone()));
+                .then(|| responding.take().unwrap_or_else(|| traffic.responding.guard()));
         } else if let Some(trailers) = frame.trailers_mut()
             && !serves_others
             && socket.hung_up_at().is_some_and(|at| at - opened < AT_ONCE)

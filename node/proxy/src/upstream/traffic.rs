@@ -1,6 +1,7 @@
 //! The open calls of an instance. All its definitions share them, so that none is orphaned when one replaces another.
 
 use super::UpstreamId;
+use p2p_transport::count::GuardCount;
 use std::{
     collections::BTreeMap,
     sync::{
@@ -19,8 +20,8 @@ pub(super) struct Traffic {
     pub(super) in_flight: AtomicU32,
     /// Whether it may get no call at all, whatever other nodes still believe.
     pub(super) barred: AtomicBool,
-    /// Each TCP connection on which it has sent bytes, and which it has not closed, holds a clone.
-    pub(super) responding: Arc<()>,
+    /// The TCP connections on which it has sent bytes, and which it has not closed.
+    pub(super) responding: GuardCount,
     fenced: AtomicBool,
     end_streams: watch::Sender<()>,
 }

@@ -101,9 +101,11 @@ async fn a_bomb_or_a_lying_length_ends_the_stream_and_nothing_else() {
 async fn offer_history(peer: &Liar, node: &TestNode) -> (Sender<GossipFrame>, Streaming<GossipFrame>, bool) {
     let Kind::Hello(mut hello) = peer.hello() else { panic!("no hello") };
     hello.features.push(FEATURE_LZ4_HISTORY.to_owned());
-    let (sender, mut frames) = peer.gossip(node, vec![Kind::Hello(hello)]).await.unwrap();
-    let first = open(frames.message().await.unwrap().unwrap()).unwrap();
-    let Some(Kind::Hello(theirs)) = GossipMessage::decode(first).unwrap().kind else { panic!("no hello") };
+    let (sender, mut frames) = peer.gossip(node, vec![Kind::Hello(hello)]).await.expect("a hello");
+    let first = open(frames.message().await.expect("a hello").expect("a hello")).expect("a hello");
+    let Some(Kind::Hello(theirs)) = GossipMessage::decode(first).expect("a hello").kind else {
+        panic!("no hello")
+    };
     (sender, frames, theirs.features.iter().any(|feature| feature == FEATURE_LZ4_HISTORY))
 }
 
