@@ -75,7 +75,7 @@ pub use grant::Grant;
 pub use id::{ClusterId, Epoch, NodeId};
 pub use method::{MethodPath, ServiceName};
 pub use principal::{Principal, Subject, TokenHolder};
-pub use protocol::{Protocol, UnknownProtocol};
+pub use protocol::{Protocol, ProtocolRules, UnknownProtocol};
 pub use scope::Scope;
 pub use spiffe::{Role, SpiffeId};
 pub use time::Moment;

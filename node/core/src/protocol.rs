@@ -1,4 +1,4 @@
-//! What a service speaks, and the rules that follow from it.
+//! What a service speaks, and the table of what follows from it: [`Protocol::rules`].
 
 use crate::method::{Idempotency, StreamingKind, is_method_name};
 use p2p_proto::v1::{ServiceProtocol, ServiceRecord};
@@ -16,6 +16,27 @@ pub enum Protocol {
     Http,
 }
 
+/// What holds for the services of one protocol. Code that all protocols pass asks for one of these, not for the protocol.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ProtocolRules {
+    /// A call stands for a whole connection: it may idle for hours, cannot be repeated, and is measured in bytes.
+    pub carries_connections: bool,
+    /// A call wraps an HTTP request: its headers and status travel as metadata, and it ends by itself unless it is upgraded.
+    pub carries_http: bool,
+    /// A listener admits only the callers that a rule names.
+    pub needs_rule: bool,
+    /// Instances on the caller's host rank before those of its zone. Statistics cannot show that one rare path of a web server
+    /// is broken, so that must cost no more than the server's share.
+    pub prefers_own_host: bool,
+    /// A repeatable call that is overdue at a silent server is hedged. A slow page can be what silences a web server, and would
+    /// silence the next one, too.
+    pub hedges_silent_server: bool,
+    /// A failed health check is obeyed at once, and ends open streams. A web server's check may just wait for a worker, or
+    /// fail so that the server can finish its requests before it stops.
+    pub is_fenced_by_check: bool,
+}
+
 /// A text that names no [`Protocol`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a protocol is grpc, http or tcp")]
@@ -31,6 +52,22 @@ const MAX_VERB_LEN: usize = 32;
 impl Protocol {
     /// The only method of a TCP service.
     pub const TCP_METHOD: &str = "Connect";
+
+    /// What differs between the protocols.
+    #[rustfmt::skip]
+    #[inline]
+    pub fn rules(self) -> ProtocolRules {
+        let of = |grpc, http, tcp| match self { Self::Grpc => grpc, Self::Http => http, Self::Tcp => tcp };
+        ProtocolRules {
+            //                       gRPC   HTTP   TCP
+            carries_connections:  of(false, false, true),
+            carries_http:         of(false, true,  false),
+            needs_rule:           of(false, true,  true),
+            prefers_own_host:     of(true,  false, true),
+            hedges_silent_server: of(true,  false, true),
+            is_fenced_by_check:   of(true,  false, true),
+        }
+    }
 
     /// The protocol that `record` declares; `None` if only a later release knows it.
     pub fn of(record: &ServiceRecord) -> Option<Self> {
@@ -77,6 +114,21 @@ impl Protocol {
         }
     }
 
+    /// What a host publishes while its instances speak both, as during a migration.
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Http, _) | (_, Self::Http) => Self::Http,
+            (Self::Tcp, Self::Tcp) => Self::Tcp,
+            (Self::Grpc, _) | (_, Self::Grpc) => Self::Grpc,
+        }
+    }
+
+    /// The protocol of a method that no record lists, of a service whose providers speak those for which `is_spoken` holds.
+    pub fn of_unlisted(is_spoken: impl Fn(Self) -> bool) -> Self {
+        if is_spoken(Self::Http) && !is_spoken(Self::Grpc) { Self::Http } else { Self::Grpc }
+    }
+
     /// The streaming kind of a method without a schema.
     pub fn streaming(self) -> StreamingKind {
         match self {
@@ -94,12 +146,9 @@ impl Protocol {
         }
     }
 
-    /// Whether a listener admits only the callers that a rule names.
+    /// [`ProtocolRules::needs_rule`].
     pub fn needs_rule(self) -> bool {
-        match self {
-            Self::Grpc => false,
-            Self::Tcp | Self::Http => true,
-        }
+        self.rules().needs_rule
     }
 
     /// The methods that every such service lists; `None` if each has its own.
@@ -116,12 +165,9 @@ impl Protocol {
         self == Self::Grpc
     }
 
-    /// Whether a call stands for a whole connection: it may idle for hours, cannot be repeated, and is measured in bytes.
+    /// [`ProtocolRules::carries_connections`].
     pub fn carries_connections(self) -> bool {
-        match self {
-            Self::Grpc | Self::Http => false,
-            Self::Tcp => true,
-        }
+        self.rules().carries_connections
     }
 }
 

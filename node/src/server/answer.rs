@@ -1,200 +1,119 @@
-//! Response bodies: enforce the deadline, and account for the call when they end.
+//! The body of every response. `cutoff` ends it early, and `accounting` counts its call until it ends.
+
+mod accounting;
+mod cutoff;
+
+pub(super) use accounting::Call;
+pub(super) use cutoff::Cutoff;
 
 use super::{
-    admission::Begun,
-    boundary::Boundary,
-    idle::Activity,
-    in_flight::Registration,
-    kind::{grpc_media_type, is_stream},
+    admission::Begun, boundary::Boundary, idle::Activity, in_flight::Registration, kind::grpc_media_type,
 };
 use crate::{
-    audit::Act,
-    auth::{CALL_ID, Withdrawn},
+    auth::CALL_ID,
     error::{Fault, Reason},
     limit::Slot,
-    registry::{Begun as Counted, Method, Part, code_word},
-    router::{DeadlineSource, oversized},
+    router::oversized,
     telemetry::trace::Span,
 };
+use accounting::Accounting;
 use bytes::Bytes;
+use cutoff::CutoffTimer;
 use futures_util::stream;
 use http::{HeaderMap, Response, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::{BodyExt as _, StreamBody};
-use p2p_core::{method::StreamingKind, outcome::CallOutcome};
-use p2p_proxy::insight::Tracked;
-use p2p_runtime::error::call_outcome;
 use p2p_transport::head::{self, TooLarge};
 use std::{
     fmt,
     future::poll_fn,
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll},
-    time::Duration,
 };
-use tokio::{
-    sync::mpsc,
-    time::{Instant, Sleep},
-};
-use tonic::{Code, Status, body::Body};
-
-/// How long a stream may take beyond its deadline to complete a message. Clients report a partial one in place of the status.
-const GRACE: Duration = Duration::from_millis(500);
-
-/// A call in progress. Records its metrics when the response ends or the caller cancels.
-#[derive(Debug)]
-pub(super) struct Call {
-    method: Arc<Method>,
-    counted: Counted,
-    started: Instant,
-    code: Option<Code>,
-    outcome: CallOutcome,
-    timeout: Option<Duration>,
-    act: Option<Box<Act>>,
-    /// The call's span, if it is traced.
-    span: Option<Box<Span>>,
-    tracked: Option<Arc<Tracked>>,
-}
-
-impl Call {
-    pub(super) fn start(method: Arc<Method>, part: Part) -> Self {
-        let started = Instant::now();
-        let counted = method.metrics.begin(part, started.into_std());
-        Self {
-            method,
-            counted,
-            started,
-            code: None,
-            outcome: CallOutcome::Cancelled,
-            timeout: None,
-            act: None,
-            span: None,
-            tracked: None,
-        }
-    }
-
-    pub(super) fn set_deadline(&mut self, deadline: Option<Instant>) {
-        self.timeout = deadline.map(|deadline| deadline - self.started);
-    }
-
-    /// Attaches an audited act, which is logged when the call ends, however it does.
-    pub(super) fn audit(&mut self, act: Act) {
-        self.act = Some(Box::new(act));
-    }
-
-    /// Keeps `tracked` until the call ends.
-    pub(super) fn keep(&mut self, tracked: Option<Arc<Tracked>>) {
-        self.tracked = tracked;
-    }
-
-    /// Records the gRPC status, if these headers or trailers contain one.
-    pub(super) fn note(&mut self, headers: &HeaderMap) {
-        if let Some(status) = p2p_transport::status::code(headers) {
-            self.code = Some(Code::from_bytes(status.as_bytes()));
-            self.outcome = call_outcome(headers).unwrap_or(self.outcome);
-            if let Some(tracked) = &self.tracked {
-                tracked.note(headers);
-            }
-        }
-    }
-}
-
-impl Drop for Call {
-    fn drop(&mut self) {
-        let code = self.code.unwrap_or(Code::Cancelled);
-        if let Some(act) = &mut self.act {
-            act.ended(code_word(code));
-        }
-        let is_stream =
-            !matches!(self.method.info.streaming, StreamingKind::Unary | StreamingKind::Unspecified);
-        let outcome = self
-            .tracked
-            .as_deref()
-            .map_or(self.outcome.with_timeout(self.timeout, is_stream), Tracked::outcome);
-        if let Some(span) = &mut self.span {
-            span.finish(code, outcome);
-        }
-        self.method.metrics.finish(&self.counted, code, outcome, self.started.elapsed());
-    }
-}
+use tokio::sync::mpsc;
+use tonic::{Status, body::Body};
 
 /// The body of a response.
 pub struct AnswerBody {
     inner: Body,
-    call: Option<Call>,
-    deadline: Option<Instant>,
-    source: DeadlineSource,
-    timer: Option<Pin<Box<Sleep>>>,
-    /// Set for streams.
-    boundary: Option<Boundary>,
-    /// Whether the deadline has passed, and was moved by [`GRACE`].
-    in_grace: bool,
-    withdrawn: Option<Withdrawn>,
-    /// Set if the deadline is that of a drain.
-    drained: Option<Box<Fault>>,
-    /// Set for streams of user services.
-    activity: Option<Activity>,
-    /// Counts the call as in flight.
-    slot: Option<Slot>,
-    _registration: Option<Registration>,
-    /// Counts the call on its connection.
-    begun: Option<Begun>,
+    timer: CutoffTimer,
     /// The size of trailers that the client accepts.
     header_limit: u32,
+    accounting: Accounting,
+}
+
+impl HttpBody for AnswerBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        let Poll::Ready(next) = Pin::new(&mut this.inner).poll_frame(context) else {
+            return this.timer.poll(context, false).map(|fault| Some(Ok(Frame::trailers(this.end(&fault)))));
+        };
+        this.accounting.responded();
+        // The deadline, a revoked token, a new policy, idleness, or a drain.
+        if let Some(fault) = next.as_ref().and_then(|frame| this.timer.check(context, frame)) {
+            return Poll::Ready(Some(Ok(Frame::trailers(this.end(&fault)))));
+        }
+        let pass = |frame: Frame<Bytes>| {
+            // After the deadline or a drain, only the rest of a message.
+            let frame = frame.map_data(|data| this.timer.pass(data, &mut this.inner));
+            // The limits on messages and trailers.
+            let frame = refuse_oversized(frame, this.header_limit);
+            // The time that the client has to read it.
+            this.accounting.hand_over(frame)
+        };
+        let next = next.map(|frame| frame.map(pass));
+        // Metrics, the audit log and the span; the end frees the call's places in the limits.
+        this.accounting.record(next.as_ref(), &this.inner);
+        Poll::Ready(next)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
 }
 
 impl fmt::Debug for AnswerBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AnswerBody")
-            .field("call", &self.call)
-            .field("deadline", &self.deadline)
-            .finish_non_exhaustive()
+        f.debug_struct("AnswerBody").field("call", &self.accounting.call).finish_non_exhaustive()
     }
 }
 
 impl AnswerBody {
-    /// The body of a response. That of a gRPC call ends with DEADLINE_EXCEEDED if it is not complete by `deadline`, and with the fault
-    /// of `withdrawn` when that fires.
-    pub(super) fn new(inner: Body, deadline: Option<Instant>, withdrawn: Option<Withdrawn>) -> Self {
-        Self {
-            inner,
-            call: None,
-            deadline,
-            source: DeadlineSource::Caller,
-            timer: None,
-            boundary: None,
-            in_grace: false,
-            withdrawn,
-            drained: None,
-            activity: None,
-            slot: None,
-            _registration: None,
-            begun: None,
-            header_limit: u32::MAX,
-        }
+    /// A body that nothing ends early.
+    pub(super) fn new(inner: Body) -> Self {
+        Self::of_call(inner, Cutoff::default(), None, None)
+    }
+
+    pub(super) fn of_call(
+        inner: Body,
+        cutoff: Cutoff,
+        activity: Option<Activity>,
+        registration: Option<Registration>,
+    ) -> Self {
+        let accounting = Accounting { activity, _registration: registration, ..Accounting::default() };
+        Self { inner, timer: CutoffTimer::new(cutoff), header_limit: u32::MAX, accounting }
     }
 
     /// Records `call` and frees `slot` when the body ends.
     pub(super) fn account(&mut self, call: Option<Call>, slot: Option<Slot>) {
-        let stream = call.as_ref().is_some_and(|call| is_stream(call.method.info.streaming));
-        self.boundary = stream.then(Boundary::default);
-        (self.call, self.slot) = (call, slot);
-    }
-
-    /// Adds who chose the deadline of a call, and the activity counter of a stream.
-    pub(super) fn of_call(self, source: DeadlineSource, activity: Option<Activity>) -> Self {
-        Self { source, activity, ..self }
-    }
-
-    /// Lets a stopping node wait for the call until this body is dropped.
-    pub(super) fn registered(self, registration: Option<Registration>) -> Self {
-        Self { _registration: registration, ..self }
+        self.accounting.call = call;
+        self.accounting.slot = slot;
+        self.timer.boundary = self.accounting.is_stream().then(Boundary::default);
     }
 
     /// Attaches `span`, which then ends with the call; returns it if there is no call.
     pub(super) fn end_with(&mut self, span: Span) -> Option<Span> {
-        let Some(call) = &mut self.call else { return Some(span) };
+        let Some(call) = &mut self.accounting.call else { return Some(span) };
         call.span = Some(Box::new(span));
         None
     }
@@ -205,48 +124,24 @@ impl AnswerBody {
     }
 
     /// Attaches the call to its connection.
-    pub(super) fn of_connection(self, mut begun: Begun) -> Self {
+    pub(super) fn of_connection(mut self, mut begun: Begun) -> Self {
         if self.is_end_stream() {
             begun.answered();
         }
-        Self { begun: Some(begun), ..self }
-    }
-
-    /// The reason why the response must end now, if there is one. It is `blocked` while its last data waits for window.
-    fn overdue(&mut self, context: &mut Context<'_>, blocked: bool) -> Option<Fault> {
-        if let Some(Poll::Ready(fault)) = self.withdrawn.as_mut().map(|it| it.as_mut().poll(context)) {
-            if fault.reason != Reason::NoProvider {
-                return Some(fault);
-            }
-            // Unlike a revocation, a drain has time for the rest of a message.
-            (self.withdrawn, self.drained, self.deadline) =
-                (None, Some(Box::new(fault)), Some(Instant::now()));
-        }
-        // Data that waits has passed the boundary, but the client may have only a part of it.
-        let is_within = self.boundary.as_ref().is_some_and(|it| blocked || it.is_within_message());
-        let passed = self.deadline? <= Instant::now() || (self.in_grace && !is_within);
-        if passed && !self.in_grace && is_within {
-            (self.in_grace, self.deadline, self.timer) = (true, Some(Instant::now() + GRACE), None);
-            let _due = self.poll_deadline(context);
-            return None;
-        }
-        passed.then(|| self.drained.take().map_or_else(|| self.source.exceeded(), |fault| *fault))
+        self.accounting.begun = Some(begun);
+        self
     }
 
     /// Ends the response when it is overdue, and returns its trailers. For a sender that waits for window, and so does not poll
     /// the body.
     pub(super) fn poll_overdue(&mut self, context: &mut Context<'_>) -> Poll<HeaderMap> {
-        let _due = self.poll_deadline(context);
-        match self.overdue(context, true) {
-            Some(fault) => Poll::Ready(self.end(&fault).into_trailers().unwrap_or_default()),
-            None => Poll::Pending,
-        }
+        self.timer.poll(context, true).map(|fault| self.end(&fault))
     }
 
     /// Moves a stream into a task of its own, where it ends in time even if nobody polls the returned body. For protocols that
     /// carry the status in the body: their client finds it when it reads on.
     pub(super) fn detach(mut self) -> Self {
-        if self.boundary.is_none() || self.is_end_stream() {
+        if self.timer.boundary.is_none() || self.is_end_stream() {
             return self;
         }
         let (sender, mut frames) = mpsc::channel(1);
@@ -271,58 +166,18 @@ impl AnswerBody {
             }
         });
         let frames = stream::poll_fn(move |context| frames.poll_recv(context));
-        Self::new(Body::new(StreamBody::new(frames)), None, None)
+        Self::new(Body::new(StreamBody::new(frames)))
     }
 
-    /// Follows the messages in `data`. After the deadline, only the rest of the current one passes.
-    fn pass(&mut self, mut data: Bytes) -> Bytes {
-        let Some(boundary) = &mut self.boundary else { return data };
-        let mut passed = boundary.advance(&data);
-        while !self.in_grace && passed < data.len() {
-            passed += boundary.advance(&data[passed..]);
-        }
-        if self.in_grace && !boundary.is_within_message() {
-            data.truncate(passed);
-            // Messages may have been dropped, so the provider's status no longer counts.
-            self.inner = Body::new(StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>()));
-        }
-        data
-    }
-
-    /// Polls the deadline timer.
-    fn poll_deadline(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let Some(deadline) = self.deadline else { return Poll::Pending };
-        self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline))).as_mut().poll(context)
-    }
-
-    /// Tracks data on its way to the client. Streams are exempt: their flow control lets clients wait as long as they like.
-    fn hands_over(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
-        let stream = self.call.as_ref().is_some_and(|call| is_stream(call.method.info.streaming));
-        match self.begun.as_ref().filter(|_| !stream) {
-            Some(begun) => frame.map_data(|part| begun.hands_over(part)),
-            None => frame,
-        }
-    }
-
-    /// Ends the response, and with it the call.
-    fn end(&mut self, fault: &Fault) -> Frame<Bytes> {
+    /// Ends the response, and with it the call. Returns its trailers.
+    fn end(&mut self, fault: &Fault) -> HeaderMap {
+        let trailers = fault.to_trailers();
         self.inner = Body::empty();
-        if let Some(begun) = &mut self.begun {
-            begun.answered();
-        }
-        (self.deadline, self.withdrawn, self.slot, self.begun) = (None, None, None, None);
-        let frame = Frame::trailers(fault.to_trailers());
-        if let (Some(mut call), Some(trailers)) = (self.call.take(), frame.trailers_ref()) {
-            call.note(trailers);
-        }
-        frame
+        self.timer.cutoff = Cutoff::default();
+        self.accounting.responded();
+        self.accounting.end(Some(&trailers));
+        trailers
     }
-}
-
-/// Whether the call succeeds with this frame.
-fn is_success<E>(frame: &Result<Frame<Bytes>, E>) -> bool {
-    let trailers = frame.as_ref().ok().and_then(Frame::trailers_ref);
-    trailers.and_then(p2p_transport::status::code).is_some_and(|code| code == "0")
 }
 
 /// In a stream that has begun, a message over the size limit shows in the trailers.
@@ -352,81 +207,7 @@ pub(super) fn limit_headers(mut response: Response<AnswerBody>, limit: usize) ->
     let is_grpc = grpc_media_type(response.headers()).is_some();
     let mut refusal = if is_grpc { fault.into_grpc() } else { fault.into_http() };
     refusal.headers_mut().extend(response.headers_mut().remove(CALL_ID).map(|id| (CALL_ID, id)));
-    refusal.map(|body| AnswerBody::new(body, None, None))
-}
-
-impl HttpBody for AnswerBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = self.get_mut();
-        let polled = Pin::new(&mut this.inner).poll_frame(context);
-        if let (Poll::Ready(_), Some(begun)) = (&polled, &mut this.begun) {
-            begun.answered();
-        }
-        if matches!(&polled, Poll::Ready(Some(frame)) if !frame.as_ref().is_ok_and(Frame::is_data)) {
-            this.boundary = None;
-        }
-        match polled {
-            // A response that never pauses does not reach `Pending`, so the deadline is checked here, too. And one that
-            // fails because its request was cut off ends with the reason for that.
-            Poll::Ready(Some(frame))
-                if !is_success(&frame)
-                    && let Some(fault) = this.overdue(context, false) =>
-            {
-                Poll::Ready(Some(Ok(this.end(&fault))))
-            }
-            Poll::Ready(frame) => {
-                if let Some(activity) = &this.activity {
-                    activity.note();
-                }
-                let frame = frame.map(|frame| frame.map(|it| it.map_data(|data| this.pass(data))));
-                let frame = frame.map(|frame| {
-                    frame.map(|it| refuse_oversized(it, this.header_limit)).map(|it| this.hands_over(it))
-                });
-                let ended = match &frame {
-                    Some(Ok(frame)) => match (frame.trailers_ref(), &mut this.call) {
-                        (Some(trailers), Some(call)) => {
-                            call.note(trailers);
-                            true
-                        }
-                        // The body may not be polled again before the client has taken this, so check for its end.
-                        (Some(_), None) | (None, _) => this.inner.is_end_stream(),
-                    },
-                    Some(Err(status)) => {
-                        if let Some(call) = &mut this.call {
-                            call.note(&crate::error::trailers_of(status.clone()));
-                        }
-                        true
-                    }
-                    None => true,
-                };
-                if ended {
-                    (this.call, this.slot, this.begun) = (None, None, None);
-                }
-                Poll::Ready(frame)
-            }
-            Poll::Pending => {
-                let _due = this.poll_deadline(context);
-                match this.overdue(context, false) {
-                    Some(fault) => Poll::Ready(Some(Ok(this.end(&fault)))),
-                    None => Poll::Pending,
-                }
-            }
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
-    }
+    refusal.map(AnswerBody::new)
 }
 
 /// The response to HEAD: with the body's length, but without the body, which hyper omits in HTTP/1 only.
@@ -440,13 +221,20 @@ pub(super) fn without_body(answer: Response<AnswerBody>) -> Response<AnswerBody>
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use std::future::ready;
+    use super::{cutoff::GRACE, *};
+    use crate::auth::Withdrawn;
+    use std::{future::ready, time::Duration};
+    use tokio::time::Instant;
+    use tonic::Code;
+
+    fn limited(inner: Body, deadline: Option<Instant>, withdrawn: Option<Withdrawn>) -> AnswerBody {
+        AnswerBody::of_call(inner, Cutoff { deadline, withdrawn, ..Cutoff::default() }, None, None)
+    }
 
     /// The final status of a response whose body ends with `last`.
     async fn code(last: HeaderMap, withdrawn: Option<Withdrawn>) -> Code {
         let inner = Body::new(StreamBody::new(tokio_stream::iter([Ok::<_, Status>(Frame::trailers(last))])));
-        let mut answer = AnswerBody::new(inner, None, withdrawn);
+        let mut answer = limited(inner, None, withdrawn);
         let frame = answer.frame().await.expect("more").expect("a frame");
         Code::from_bytes(frame.trailers_ref().expect("trailers")[Status::GRPC_STATUS].as_bytes())
     }
@@ -458,8 +246,8 @@ mod tests {
             let (sender, frames) = tokio::sync::mpsc::unbounded_channel::<Result<_, Status>>();
             let inner = StreamBody::new(tokio_stream::wrappers::UnboundedReceiverStream::new(frames));
             let deadline = Instant::now() + Duration::from_secs(1);
-            let mut answer = AnswerBody::new(Body::new(inner), Some(deadline), None);
-            answer.boundary = Some(Boundary::default());
+            let mut answer = limited(Body::new(inner), Some(deadline), None);
+            answer.timer.boundary = Some(Boundary::default());
             sender.send(Ok(Frame::data(sent.slice(..before)))).unwrap();
             answer.frame().await.unwrap().unwrap();
             tokio::time::sleep_until(deadline).await;
@@ -483,9 +271,8 @@ mod tests {
         for (before, window_opens) in [(3, true), (3, false), (7, true), (7, false)] {
             let parts = [sent.slice(..before), sent.slice(before..)].map(Frame::data).map(Ok::<_, Status>);
             let deadline = Instant::now() + Duration::from_secs(1);
-            let mut answer =
-                AnswerBody::new(Body::new(StreamBody::new(stream::iter(parts))), Some(deadline), None);
-            answer.boundary = Some(Boundary::default());
+            let mut answer = limited(Body::new(StreamBody::new(stream::iter(parts))), Some(deadline), None);
+            answer.timer.boundary = Some(Boundary::default());
             answer.frame().await.unwrap().unwrap();
             tokio::time::sleep_until(deadline).await;
             if before == 3 {
@@ -507,10 +294,10 @@ mod tests {
     async fn a_drain_ends_a_stream_between_messages() {
         let sent = Bytes::from([0, 0, 0, 0, 2, 7, 7].repeat(3));
         let parts = [sent.slice(..3), sent.slice(3..)].map(|part| Ok::<_, Status>(Frame::data(part)));
-        let mut answer = AnswerBody::new(Body::new(StreamBody::new(stream::iter(parts))), None, None);
-        answer.boundary = Some(Boundary::default());
+        let mut answer = limited(Body::new(StreamBody::new(stream::iter(parts))), None, None);
+        answer.timer.boundary = Some(Boundary::default());
         answer.frame().await.unwrap().unwrap();
-        answer.withdrawn = Some(Box::pin(ready(Fault::new(Reason::NoProvider, "drained"))));
+        answer.timer.cutoff.drain = Some(Box::pin(ready(Fault::new(Reason::NoProvider, "drained"))));
         let rest = answer.collect().await.unwrap();
         assert_eq!(rest.trailers().unwrap()[Status::GRPC_STATUS], "14");
         assert_eq!(rest.to_bytes(), sent.slice(3..7));

@@ -19,7 +19,7 @@
 //! | `web` | gRPC-Web, Connect and CORS, in front of the stack |
 //! | [`http_service`] | requests for HTTP services, likewise |
 //! | `kind` | classification of requests |
-//! | `answer` `boundary` `slow_reader` | response bodies: deadline and accounting; where messages end; clients that do not read them |
+//! | `answer` `boundary` `slow_reader` | response bodies, which enforce the deadline and count the call; where messages end; clients that do not read them |
 //! | `messages` | holds back partial response messages |
 //! | `whole` `ask` `idle` | request bodies: aborted and unread ones; those of streams; idle streams |
 //! | `unseen` | requests that the HTTP/2 library refuses itself |

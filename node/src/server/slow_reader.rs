@@ -84,7 +84,7 @@ mod tests {
         let server = tokio::spawn(async move {
             let mut connection = h2::server::handshake(near).await.expect("HTTP/2");
             while let Some(Ok((_, responder))) = connection.accept().await {
-                let answer = AnswerBody::new(Body::new(Full::new(Bytes::from(vec![0; length]))), None, None);
+                let answer = AnswerBody::new(Body::new(Full::new(Bytes::from(vec![0; length]))));
                 let response = Response::new(answer.of_connection(calls.begin()));
                 tokio::spawn(respond(responder, || std::future::ready(response)));
             }

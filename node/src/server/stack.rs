@@ -2,6 +2,7 @@
 
 mod deadline;
 mod exchange;
+mod http_only;
 mod layer;
 mod steps;
 
@@ -29,9 +30,8 @@ use crate::{
 use deadline::Deadline;
 use exchange::{Exchange, Target};
 use futures_util::{FutureExt as _, future::Either};
-use http::{Request, Response, header};
+use http::{Request, Response};
 use layer::step;
-use p2p_transport::http_call;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -110,28 +110,21 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
                 ))
                 .await;
             }
+            let is_http = method.protocol().rules().carries_http;
+            if is_http {
+                http_only::prepare_request(exchange)?;
+            }
+            let request = &mut exchange.request;
             if let Some(dialect) = request.extensions().get::<Arc<Dialect>>().cloned() {
-                if method.protocol() == p2p_core::Protocol::Http {
-                    return Err(Fault::new(
-                        Reason::Unknown,
-                        "an HTTP service takes no Connect or gRPC-Web calls",
-                    ));
-                }
                 return Box::pin(web::call(&stack.router, (method, &caller), deadline, dialect, request))
                     .await;
             }
-            let is_http = method.protocol() == p2p_core::Protocol::Http;
-            if is_http {
-                let authorization = http_call::metadata_name(&header::AUTHORIZATION);
-                stack.auth().remove_token(request.headers_mut(), &authorization);
-            }
             let routed = stack.router.dispatch(method, &caller, deadline, std::mem::take(request))?;
             let response = routed.await?.0;
-            if is_http && http_call::is_endless(response.headers()) {
-                steps::count_as_connection(exchange, &caller, response.headers())?;
+            if is_http {
+                http_only::admit_response(exchange, &caller, response.headers())?;
             }
-            let is_for_grpc_client =
-                exchange.connection.peer().is_none() && method.protocol() == p2p_core::Protocol::Grpc;
+            let is_for_grpc_client = exchange.connection.peer().is_none() && method.protocol().is_grpc();
             Ok(if is_for_grpc_client { response.map(WholeMessages::wrap) } else { response })
         }
         // Boxed, since it is larger than a call.

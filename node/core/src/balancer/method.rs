@@ -91,7 +91,7 @@ impl MethodState {
     /// [`Self::new`], with the rules for the `protocol` of its service.
     pub fn of(id: u64, protocol: Protocol) -> Self {
         let method = Self::new(id);
-        lock(&method.stats).latency.is_http = protocol == Protocol::Http;
+        lock(&method.stats).latency.is_http = protocol.rules().carries_http;
         method
     }
 

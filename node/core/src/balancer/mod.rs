@@ -137,8 +137,7 @@ impl Tiers {
         self.local + self.near + self.far
     }
 
-    /// Ranks this node's endpoints with those of its zone, or with all if it has none. Statistics cannot show that one rare path
-    /// of an HTTP server is broken, so that must cost no more than the server's share.
+    /// Ranks this node's endpoints with those of its zone, or with all if it has none.
     #[must_use]
     pub fn without_host(self, has_zone: bool) -> Self {
         let near = if has_zone { self.local + self.near } else { self.count() };

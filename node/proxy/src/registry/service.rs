@@ -157,22 +157,12 @@ impl LocalService {
         self.is_serving() || self.state == ServiceState::Draining
     }
 
-    /// What the processes speak whose methods it lists. While they differ, as during a migration, that is HTTP if any
-    /// speaks it, and otherwise gRPC.
+    /// What the processes speak whose methods it lists.
     pub(super) fn protocol(&self) -> Protocol {
         let active = self.processes.iter().filter(|process| process.is_serving() == self.is_serving());
         let described = active.map(|process| &process.offer).filter(|offer| !offer.described.is_empty());
         let protocols = described.map(|offer| offer.protocol);
-        let common = |one, other| {
-            if one == other {
-                one
-            } else if [one, other].contains(&Protocol::Http) {
-                Protocol::Http
-            } else {
-                Protocol::Grpc
-            }
-        };
-        protocols.reduce(common).unwrap_or_else(|| {
+        protocols.reduce(Protocol::merge).unwrap_or_else(|| {
             self.processes.first().map(|process| process.offer.protocol).unwrap_or_default()
         })
     }

@@ -92,8 +92,8 @@ impl Providers<'_> {
         let described = method.is_described().then(|| method.info.clone());
         method.timeouts = self.timeouts;
         // HTTP requests and other calls never share a provider, even under one name.
-        let is_http = method.protocol == Protocol::Http;
-        let fits = |protocol| is_http == (protocol == Protocol::Http);
+        let is_http = method.protocol.rules().carries_http;
+        let fits = |protocol: Protocol| is_http == protocol.rules().carries_http;
         method.serve_by(
             self.processes
                 .iter()
@@ -148,11 +148,8 @@ impl Table {
 
     fn providers<'a>(&self, published: &[Published<'_>], basis: &Basis<'a>) -> Providers<'a> {
         let (here, local) = (basis.here, &basis.inputs.local);
-        let mut providers = Providers::default();
-        let speaks = |protocol| published.iter().any(|(_, record)| Protocol::of(record) == Some(protocol));
-        if speaks(Protocol::Http) && !speaks(Protocol::Grpc) {
-            providers.protocol = Protocol::Http;
-        }
+        let is_spoken = |protocol| published.iter().any(|(_, record)| Protocol::of(record) == Some(protocol));
+        let mut providers = Providers { protocol: Protocol::of_unlisted(is_spoken), ..Providers::default() };
         for (node, record) in published {
             let Some(protocol) = Protocol::of(record) else { continue };
             let (name, coverage) = (record.name.as_str(), record.coverage());

@@ -13,7 +13,7 @@ use crate::{
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 use p2p_core::{
-    Moment, Protocol,
+    Moment, ProtocolRules,
     balancer::{CallKind, MethodState, RetryReason, Ticket},
     outcome::CallOutcome,
 };
@@ -43,8 +43,7 @@ pub(super) struct Attempt {
     provider: Arc<Endpoint>,
     method: Arc<MethodState>,
     workload: CallKind,
-    is_http: bool,
-    is_tcp: bool,
+    rules: ProtocolRules,
     began: Moment,
     ticket: Ticket,
     /// When the headers of the response arrived. The rest also depends on how fast the caller reads.
@@ -71,8 +70,7 @@ impl Attempt {
             provider: provider.clone(),
             method: method.balancer().clone(),
             workload: method.workload(),
-            is_http: method.protocol() == Protocol::Http,
-            is_tcp: method.protocol() == Protocol::Tcp,
+            rules: method.protocol().rules(),
             ticket: provider.state.begin(began, method.balancer(), method.workload(), key),
             began,
             answered: None,
@@ -95,12 +93,12 @@ impl Attempt {
 
     /// Lets an HTTP request on `connection` outlast a short outage, as it would on a direct connection.
     pub(super) fn guard(&mut self, connection: &Liveness) {
-        self.outage_guard = self.is_http.then(|| connection.guard());
+        self.outage_guard = self.rules.carries_http.then(|| connection.guard());
     }
 
     /// Whether it is an HTTP request whose body or response may be large.
     pub(super) fn is_transfer(&self, request: &HeaderMap) -> bool {
-        self.is_http
+        self.rules.carries_http
             && (http_call::upload_length(request).is_none_or(|length| length >= LARGE_BODY)
                 || self.method.has_large_responses(self.began))
     }
@@ -133,7 +131,7 @@ impl Attempt {
         } else if response.status() != http::StatusCode::OK {
             // Nodes answer gRPC calls with 200, unless the request's headers are too large for them.
             self.settle(CallOutcome::Denied);
-        } else if self.is_http
+        } else if self.rules.carries_http
             && let Some(status) = http_call::status(response.headers())
         {
             self.response_bytes = (!status.is_informational()).then_some(0);
@@ -148,7 +146,7 @@ impl Attempt {
 
     /// Records a part of the response. The first is the success of a stream, which may never end.
     pub(super) fn data(&mut self, length: usize) {
-        if self.is_tcp && !self.settled {
+        if self.rules.carries_connections && !self.settled {
             if !tcp::has_payload(length) {
                 return;
             }
@@ -163,7 +161,7 @@ impl Attempt {
         }
         match self.workload {
             CallKind::Stream => self.settle(CallOutcome::Success),
-            CallKind::Unknown if self.is_http => {
+            CallKind::Unknown if self.rules.carries_http => {
                 self.provider.state.respond(now(), &self.method, &mut self.ticket)
             }
             CallKind::Unknown => self.provider.state.release(&mut self.ticket),
@@ -173,7 +171,7 @@ impl Attempt {
 
     /// Records the end of the response.
     pub(super) fn trailers(&mut self, trailers: &mut HeaderMap) {
-        if self.is_tcp {
+        if self.rules.carries_connections {
             hang_up::judge(trailers, &self.method);
             if hang_up::has_failed(trailers) {
                 self.code = Code::Unavailable;

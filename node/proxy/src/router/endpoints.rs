@@ -4,10 +4,7 @@ use crate::{
     endpoint::{Endpoint, moment},
     registry::Method,
 };
-use p2p_core::{
-    Protocol,
-    balancer::{Candidate, Gate, Picker, Rotation, Subchannel, Tiers},
-};
+use p2p_core::balancer::{Candidate, Gate, Picker, Rotation, Subchannel, Tiers};
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -97,8 +94,8 @@ impl<'a> Endpoints<'a> {
             let zone = among.partition_point(|index| self.tier(*index) < 2);
             Tiers { local, near: zone - local, far: among.len() - zone }
         });
-        let is_beside_web_server = tiers.local > 0 && method.protocol() == Protocol::Http;
-        let tiers = if is_beside_web_server { tiers.without_host(has_zone()) } else { tiers };
+        let is_ranked = tiers.local == 0 || method.protocol().rules().prefers_own_host;
+        let tiers = if is_ranked { tiers } else { tiers.without_host(has_zone()) };
         let index = |nth: usize| self.preferred.map_or(nth, |among| among[nth]);
         let state = method.balancer();
         let rotation = if self.remote.is_empty() { &state.local_endpoints } else { &state.all_endpoints };

@@ -1,6 +1,5 @@
 //! Metrics of the router.
 
-use super::overhead::{BOUNDS, Overhead};
 use crate::registry::Registry;
 use p2p_core::balancer::{CircuitState, Condition, Ejection, RetryReason};
 use p2p_runtime::telemetry::Durations;
@@ -15,6 +14,21 @@ use prometheus_client::{
     registry::Unit,
 };
 use std::sync::{Arc, atomic::AtomicU64};
+use std::time::Duration;
+
+/// Upper bounds of the histogram's buckets.
+const OVERHEAD_BUCKETS: [Duration; 10] = [
+    Duration::from_micros(30),
+    Duration::from_micros(100),
+    Duration::from_micros(300),
+    Duration::from_millis(1),
+    Duration::from_millis(3),
+    Duration::from_millis(10),
+    Duration::from_millis(30),
+    Duration::from_millis(100),
+    Duration::from_millis(300),
+    Duration::from_secs(1),
+];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RouteLabels {
@@ -52,7 +66,7 @@ impl RouterMetrics {
     ) -> Self {
         let (routed, retries) =
             (Family::<RouteLabels, Counter>::default(), Family::<RetryLabels, Counter>::default());
-        let (denied, overhead) = (Counter::default(), Durations::new(&BOUNDS));
+        let (denied, overhead) = (Counter::default(), Durations::new(&OVERHEAD_BUCKETS));
         let time_limit = Gauge::default();
         metrics.register(|metrics| {
             metrics.register("routed_calls", "Calls by where they were served", routed.clone());
@@ -99,10 +113,10 @@ impl RouterMetrics {
     }
 
     /// Counts a call that another node has answered, and its overhead at this node, if that was measured.
-    pub(super) fn forwarded(&self, overhead: Option<&Overhead>) {
+    pub(super) fn forwarded(&self, overhead: Option<Duration>) {
         self.forwarded.inc();
         if let Some(overhead) = overhead {
-            self.overhead.observe(overhead.spent());
+            self.overhead.observe(overhead);
         }
     }
 

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `mod` `endpoints` | the endpoints that may serve a call; their order for the balancer |
 //! | `steer` `explain` | those among them that a route of the policy selects; why |
-//! | `retry` | the retry loop, which asks the balancer for each attempt's endpoint |
+//! | `retry` `hedge` | the retry loop, which asks the balancer for each attempt's endpoint; attempts beside one that has stalled |
 //! | `resend` | the request, kept for further attempts |
 //! | `resume` | calls that resume a TCP connection at the one endpoint that has it |
 //! | `transport` `outcome` | one attempt at one endpoint; how it ended |
@@ -17,7 +17,7 @@
 //! | `generic` `unary` `descriptors` | calls that this node makes for callers without stubs |
 //! | `messages` | envelopes and compression, for those calls and for web clients |
 //! | `deadline` `timeout` | `grpc-timeout`; the limits of calls without one |
-//! | `metrics` `overhead` | metrics; the time that a hop adds |
+//! | `observer` `metrics` | what is recorded of a call, such as the time that a hop adds; the metrics |
 
 use crate::{
     insight::{Insight, Trail},
@@ -26,7 +26,7 @@ use crate::{
 use futures_util::{FutureExt as _, future::Either};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use p2p_auth::auth::{Auth, Caller, SERVED_BY, TARGET_NODE};
-use p2p_core::{Moment, NodeId, Protocol, retry::RetryBudget, suggest};
+use p2p_core::{Moment, NodeId, retry::RetryBudget, suggest};
 use p2p_peer::PeerPool;
 use p2p_runtime::{
     error::{Fault, Reason},
@@ -48,11 +48,12 @@ mod endpoints;
 mod explain;
 mod forwarded;
 mod generic;
+mod hedge;
 #[doc(hidden)]
 pub mod messages;
 mod metrics;
+mod observer;
 mod outcome;
-mod overhead;
 mod resend;
 mod resume;
 mod retry;
@@ -65,10 +66,7 @@ use deadline::timed_out;
 use endpoints::Endpoints;
 use generic::Generic;
 use metrics::RouterMetrics;
-use p2p_transport::{
-    head::{self, HEAD_MAX},
-    http_call,
-};
+use p2p_transport::head::{self, HEAD_MAX};
 use retry::Call;
 
 pub(crate) use forwarded::request_cut_off;
@@ -278,12 +276,6 @@ impl Router {
     fn now(&self) -> Moment {
         Moment::at(self.started.elapsed())
     }
-}
-
-/// Whether a call with `headers` stands for a whole connection: of a TCP service, or a WebSocket.
-fn is_connection(method: &Method, headers: &HeaderMap) -> bool {
-    method.protocol().carries_connections()
-        || (method.protocol() == Protocol::Http && http_call::is_upgrade(headers))
 }
 
 /// Removes and returns the node by which the caller wants to be served.

@@ -9,7 +9,7 @@ use super::{
 use crate::registry::{Endpoint, LocalServices, Method};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use p2p_core::{
-    NodeId, Protocol,
+    NodeId,
     balancer::Rotation,
     gossip::View,
     policy::{Instance, Labels, Route, Subset, Subsets},
@@ -353,7 +353,7 @@ impl Router {
         let drawn = drawn.map(|drawn| drawn.index);
         let endpoints = Endpoints::of(method, layout.forwarded);
         let healthy = |at: usize| is_healthy(layout.places[at], endpoints, now);
-        let header = |name: &String| match method.protocol() == Protocol::Http {
+        let header = |name: &String| match method.protocol().rules().carries_http {
             true => headers.get(http_call::metadata_name(&name.parse().ok()?)),
             false => headers.get(name),
         };

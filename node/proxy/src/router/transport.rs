@@ -6,7 +6,6 @@ use super::{
     buffer::hold,
     endpoints::Rank,
     forwarded::request_cut_off,
-    is_connection,
     outcome::{AttemptError, Outcome, classify},
     retry::Call,
     steer::{ANY_SUBSET, SUBSET},
@@ -119,11 +118,15 @@ impl Call<'_> {
         classify(if buffered { Box::pin(hold(response)).await } else { response })
     }
 
+    fn is_upgrade(&self, headers: &HeaderMap) -> bool {
+        self.method.protocol().rules().carries_http && http_call::is_upgrade(headers)
+    }
+
     /// The last step before a request is sent over `connection`.
     fn commit(&self, headers: &mut HeaderMap, connection: &Arc<Liveness>, sent: &SentOver) {
         // A provider of 0.3.0 would apply the timeout of an upgrade to the WebSocket, too.
         if let Some(deadline) = self.deadline
-            && !(self.method.protocol() == Protocol::Http && http_call::is_upgrade(headers))
+            && !self.is_upgrade(headers)
         {
             headers.insert(GRPC_TIMEOUT, timeout_header(deadline));
         }
@@ -188,7 +191,9 @@ impl Call<'_> {
         let (pool, node) = (&self.router.pool, &endpoint.node);
         let unprocessed =
             |reason, text| AttemptError::new(reason, Fault::new(Reason::ProviderUnreachable, text));
-        let connection = match is_connection(self.method, request.headers_mut()) {
+        let is_connection =
+            self.method.protocol().carries_connections() || self.is_upgrade(request.headers_mut());
+        let connection = match is_connection {
             false if attempt.is_transfer(request.headers_mut()) => {
                 pool.connection_for_transfer(node, endpoint.address).await
             }

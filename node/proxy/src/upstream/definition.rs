@@ -194,9 +194,9 @@ impl Settings {
         self.protocol
     }
 
-    /// Whether it must get no call unless its check passes. A web server's check may just be waiting for a worker.
+    /// Whether it must get no call unless its check passes.
     pub(super) fn is_fenced_by_check(&self) -> bool {
-        self.health_url.is_some() && (self.standby || self.protocol != Protocol::Http)
+        self.health_url.is_some() && (self.standby || self.protocol.rules().is_fenced_by_check)
     }
 
     /// Whether its schema comes from reflection.

@@ -11,7 +11,7 @@ use crate::{
 use arc_swap::ArcSwap;
 use futures_util::FutureExt as _;
 use http::{Request, Response, header};
-use p2p_core::{MethodPath, Protocol, ServiceName};
+use p2p_core::{MethodPath, ServiceName};
 use p2p_runtime::log::Throttle;
 use std::sync::{
     Arc,
@@ -73,7 +73,7 @@ impl Ingress {
                 None => ["/", service.as_str(), "/GET"].concat(),
             };
             let known = match stack.registry().find(&path) {
-                Some(method) if method.protocol() == Protocol::Http => Known::Http,
+                Some(method) if method.protocol().rules().carries_http => Known::Http,
                 Some(_) => Known::OtherProtocol,
                 None if path.parse().is_ok_and(|path: MethodPath| stack.registry().knows_service(&path)) => {
                     Known::Absent
@@ -123,7 +123,7 @@ impl Ingress {
             Err(status) => Err(status),
         };
         let response = response.unwrap_or_else(|status| refusal::response(&status));
-        response.map(|body| AnswerBody::new(body, None, None))
+        response.map(AnswerBody::new)
     }
 
     async fn forward(

@@ -11,7 +11,7 @@ use crate::{
     registry::Method,
     router::DeadlineSource,
     server::{
-        answer::AnswerBody,
+        answer::{AnswerBody, Cutoff},
         ask::AskBody,
         drain,
         http_service::after_sending,
@@ -26,7 +26,7 @@ use crate::{
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::Body as _;
-use p2p_core::{Protocol, method::Idempotency, stop::Direction};
+use p2p_core::{method::Idempotency, stop::Direction};
 use p2p_transport::http_call;
 use std::{
     pin::Pin,
@@ -66,17 +66,15 @@ where
                 }
                 // A tunnel has a signal of its own.
                 let shutdown = request.extensions().get().unwrap_or(&stack.shutdown);
-                ends = Ends {
-                    source,
-                    ..Ends::of_call(stack, method, caller, *deadline, shutdown, exchange.resumable.as_ref())
-                };
+                ends = Ends::of_call(stack, method, caller, *deadline, shutdown, exchange.resumable.as_ref());
+                ends.cutoff.source = source;
                 ends.registration = register(stack, method, caller, ends.activity.as_ref());
                 if asks_on(method.info.streaming) && !request.body().is_end_stream() {
                     ends.cover(request.body_mut());
                 }
             }
             Route::Gateway(endpoint) if !endpoint.keeps_time() => {
-                (*deadline, ends.source) = (default_deadline(stack), DeadlineSource::Node)
+                (*deadline, ends.cutoff.source) = (default_deadline(stack), DeadlineSource::Node)
             }
             Route::Gateway(_) => ends.registration = Some(stack.in_flight.register(unary_call(caller))),
             Route::Options => {}
@@ -112,7 +110,7 @@ fn register(
         true => Direction::Local,
         false => Direction::Outbound,
     };
-    let is_http = method.protocol() == Protocol::Http;
+    let is_http = method.protocol().rules().carries_http;
     Some(stack.in_flight.register(Entry {
         direction,
         // A PUT may be a long upload.
@@ -151,9 +149,7 @@ fn deadline_of(
 /// What ends a gRPC call before its service does.
 #[derive(Default)]
 struct Ends {
-    deadline: Option<Instant>,
-    source: DeadlineSource,
-    cancellation: Option<Cancellation>,
+    cutoff: Cutoff,
     /// Set for streams of user services.
     activity: Option<Activity>,
     registration: Option<Registration>,
@@ -174,9 +170,9 @@ impl Ends {
             .then(|| method.idle_timeout(stack.stream_idle_timeout()))
             .flatten();
         let activity = (stream && !path.is_reserved()).then(Activity::default);
-        let is_http = || method.protocol() == Protocol::Http;
+        let is_http = method.protocol().rules().carries_http;
         if let Some(activity) = &activity {
-            activity.set_finite(is_http());
+            activity.set_finite(is_http);
         }
         let idle = activity
             .as_ref()
@@ -186,38 +182,40 @@ impl Ends {
         let watch = stream
             && path.is_reserved()
             && matches!(path.method(), "Watch" | "Events" | "Tap" | "TapNode" | "ServerReflectionInfo");
-        let draining = watch.then(|| -> Cancellation {
+        let watch_end = watch.then(|| -> Cancellation {
             Box::pin(drain::watch(shutdown.clone(), caller.connection.listener().is_some()))
         });
-        let draining = draining.or_else(|| {
-            let activity = activity.clone()?;
-            Some(match resumable {
+        let drain = activity.clone().map(|activity| -> Cancellation {
+            match resumable {
                 Some(call) => Box::pin(stack.parking.clone().drain(call.clone(), shutdown.clone(), activity)),
                 None => {
-                    Box::pin(drain::stream(shutdown.clone(), activity, !method.is_described() && !is_http()))
+                    Box::pin(drain::stream(shutdown.clone(), activity, !method.is_described() && !is_http))
                 }
-            })
+            }
         });
         let denied = (stream && !path.is_reserved())
             .then(|| stack.router.auth().denied_later(caller, path, method.protocol().needs_rule()));
         let timeout = deadline.filter(|_| !stream).map_or(Duration::MAX, |at| at.into_std() - caller.arrived);
+        let withdrawn =
+            first(first(stack.auth().withdrawn_within(caller, timeout), denied), idle.or(watch_end));
         Self {
-            deadline,
-            cancellation: first(
-                first(stack.auth().withdrawn_within(caller, timeout), denied),
-                first(idle, draining),
-            ),
+            cutoff: Cutoff { deadline, withdrawn, drain, ..Cutoff::default() },
             activity,
-            ..Self::default()
+            registration: None,
         }
     }
 
-    /// Lets the cancellation end the body of a streaming request, too.
+    /// Lets a withdrawal or a drain end the body of a streaming request, too.
     fn cover(&mut self, body: &mut Body) {
-        let Some(cancellation) = self.cancellation.take().map(|it| it.shared()) else { return };
-        self.cancellation = Some(Box::pin(cancellation.clone()));
-        let activity = self.activity.clone().unwrap_or_default();
-        *body = Body::new(AskBody::new(std::mem::take(body), Box::pin(cancellation), activity));
+        let share = |signal: &mut Option<Cancellation>| -> Option<Cancellation> {
+            let shared = signal.take()?.shared();
+            *signal = Some(Box::pin(shared.clone()));
+            Some(Box::pin(shared))
+        };
+        if let Some(either) = first(share(&mut self.cutoff.withdrawn), share(&mut self.cutoff.drain)) {
+            let activity = self.activity.clone().unwrap_or_default();
+            *body = Body::new(AskBody::new(std::mem::take(body), either, activity));
+        }
     }
 }
 
@@ -242,34 +240,29 @@ impl<F: Future<Output = Result<Response<Body>, Fault>>> Future for ResponseFutur
         };
         // A call that fails after it was cancelled fails because of that.
         if !matches!(&polled, Poll::Ready(Ok(response)) if is_ok(response))
-            && let Some(Poll::Ready(fault)) = this.ends.cancellation.as_mut().map(|it| it.poll_unpin(context))
+            && let Some(fault) = this.ends.cutoff.cancelled(context)
         {
             let is_http = this.ends.activity.as_ref().is_some_and(Activity::is_finite);
             return Poll::Ready(Err(if is_http { after_sending(fault) } else { fault }));
         }
         if polled.is_pending() && this.timer.as_pin_mut().is_some_and(|timer| timer.poll(context).is_ready())
         {
-            return Poll::Ready(Err(this.ends.source.exceeded()));
+            return Poll::Ready(Err(this.ends.cutoff.source.exceeded()));
         }
-        let source = this.ends.source;
+        let source = this.ends.cutoff.source;
         polled.map_err(|fault| source.explain(fault)).map_ok(|mut response| {
-            let Ends { mut deadline, source, cancellation, activity, registration } =
-                std::mem::take(this.ends);
+            let Ends { mut cutoff, activity, registration } = std::mem::take(this.ends);
             if let Some(activity) = activity.as_ref().filter(|activity| activity.is_finite()) {
                 activity.set_finite(!http_call::is_endless(response.headers()));
                 // A timeout covers the handshake, but not the upgraded connection.
-                deadline.take_if(|_| {
+                cutoff.deadline.take_if(|_| {
                     http_call::status(response.headers()) == Some(StatusCode::SWITCHING_PROTOCOLS)
                 });
             }
             let drained =
                 response.extensions_mut().remove().map(|StreamEnd(end)| -> Cancellation { Box::pin(end) });
-            let cancellation = first(cancellation, drained);
-            response.map(|body| {
-                AnswerBody::new(body, deadline, cancellation)
-                    .of_call(source, activity)
-                    .registered(registration)
-            })
+            cutoff.drain = first(cutoff.drain, drained);
+            response.map(|body| AnswerBody::of_call(body, cutoff, activity, registration))
         })
     }
 }
@@ -283,8 +276,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_fails_after_its_cancellation_reports_the_cancellation() {
-        let reason = async |result, cancellation| {
-            let ends = Ends { cancellation, ..Ends::default() };
+        let reason = async |result, withdrawn| {
+            let ends = Ends { cutoff: Cutoff { withdrawn, ..Cutoff::default() }, ..Ends::default() };
             ResponseFuture { inner: ready(result), timer: None, ends }.await.err().map(|fault| fault.reason)
         };
         let lost = || Err(Fault::new(Reason::ProviderLost, "broke off"));

@@ -179,7 +179,7 @@ impl<'a> Exchange<'a> {
             Target::Grpc(_) | Target::Unlisted(_) => fault.into_grpc(),
             Target::Http(_) => fault.into_http(),
         };
-        response.map(|body| AnswerBody::new(body, None, None))
+        response.map(AnswerBody::new)
     }
 
     /// What only the responses of the gateway need.

@@ -1,6 +1,9 @@
 //! The layers that decide at once, in their order.
 
-use super::exchange::{Authenticated, Exchange, Target};
+use super::{
+    exchange::{Authenticated, Exchange, Target},
+    http_only,
+};
 use crate::{
     audit::Act,
     auth::{Caller, HOP, access_of, audit_entry, is_audited},
@@ -16,7 +19,7 @@ use crate::{
     },
     shutdown::Phase,
 };
-use http::{HeaderMap, Request, Uri};
+use http::{Request, Uri};
 use p2p_core::{MethodPath, Principal, method::StreamingKind};
 use p2p_transport::head::{self, HEAD_MAX};
 use std::sync::Arc;
@@ -101,7 +104,7 @@ pub(super) fn observe<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchang
             call.keep(exchange.tracked.clone());
         }
         if let (Target::Grpc(Some(method)), Some(tracked)) = (&exchange.target, &exchange.tracked)
-            && method.protocol() == p2p_core::Protocol::Http
+            && method.protocol().rules().carries_http
         {
             tracked.note_http_request(exchange.request.headers());
         }
@@ -185,21 +188,6 @@ pub(super) fn admit<'a, 's>(request: Authenticated<'a, 's>) -> Result<Authentica
     Ok(Authenticated { exchange, caller })
 }
 
-/// Frees the call's slot of a WebSocket or an event stream with this `response`: a reverse proxy holds thousands.
-pub(super) fn count_as_connection(
-    exchange: &mut Exchange<'_>,
-    caller: &Caller,
-    response: &HeaderMap,
-) -> Result<(), Fault> {
-    match exchange.stack.limits.enter_connection(caller) {
-        Ok(slot) => exchange.slot = Some(slot),
-        Err(fault) if p2p_transport::http_call::is_upgrade(response) => return Err(fault),
-        // An event stream may be the response to a POST, which a refusal would have repeated elsewhere.
-        Err(_) => {}
-    }
-    Ok(())
-}
-
 pub(super) fn audit<'a, 's>(request: Authenticated<'a, 's>) -> Authenticated<'a, 's> {
     begin_audit(request.exchange, Some(&request.caller));
     request
@@ -231,21 +219,14 @@ pub(super) fn authorize<'a, 's>(request: Authenticated<'a, 's>) -> Result<Author
         Target::Grpc(Some(method)) => {
             let path = method.info.path.as_str();
             exchange.stack.auth().authorize(&caller, method.access, path, path)?;
-            if method.protocol() == p2p_core::Protocol::Http && is_anonymous_and_remote(&caller) {
-                let text = "without credentials, HTTP services are served only at listeners";
-                return Err(Fault::new(Reason::Unauthenticated, text));
+            if method.protocol().rules().carries_http {
+                http_only::authorize(&caller)?;
             }
             Route::Method(method.clone())
         }
         Target::Http(_) => authorize_http(exchange, &caller)?,
     };
     Ok(Authorized { exchange, caller, route, deadline: None })
-}
-
-fn is_anonymous_and_remote(caller: &Caller) -> bool {
-    let connection = &caller.connection;
-    let is_local = connection.listener().is_some() || connection.user.is_some();
-    !is_local && connection.principal == Principal::Anonymous && caller.token().is_none()
 }
 
 fn authorize_http(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Caller) -> Result<Route, Fault> {

@@ -160,7 +160,7 @@ mod tests {
             for (name, value) in [("x-wait", "5"), ("p2p-served-by", "w1")] {
                 response.headers_mut().insert(name, HeaderValue::from_static(value));
             }
-            response.map(|body| AnswerBody::new(body, None, None))
+            response.map(AnswerBody::new)
         };
         let names = |headers: &HeaderMap| {
             std::collections::BTreeSet::from_iter(headers.keys().map(ToString::to_string))

@@ -108,9 +108,7 @@ impl Stack {
         let mut response = match Dialect::of(&request).filter(|_| host::check_named(&request).is_ok()) {
             Some(dialect) => self.translate(Arc::new(dialect), connection, *request).await,
             // It cannot have the page's token, so it would use up the rate limit of anonymous callers. Refusing costs no less.
-            None if cors.is_allowed_preflight() => {
-                options_of_all().map(|body| AnswerBody::new(body, None, None))
-            }
+            None if cors.is_allowed_preflight() => options_of_all().map(AnswerBody::new),
             // Another preflight, or a mistake.
             None => self.answer_native(connection, request).await,
         };
@@ -161,7 +159,7 @@ impl Stack {
             }
         };
         dialect.describe(response.headers_mut());
-        response.map(|body| AnswerBody::new(body, None, None))
+        response.map(AnswerBody::new)
     }
 }
 

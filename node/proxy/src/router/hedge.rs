@@ -1,0 +1,54 @@
+//! Hedging: a further attempt beside those that have stalled. [`Attempts::hedge`] decides; this says which have.
+
+use super::{retry::Call, transport::SentOver};
+use p2p_core::balancer::{Attempts, Condition, Progress, RetryReason};
+use std::time::Duration;
+
+impl Call<'_> {
+    /// A healthy endpoint, if most `running` attempts have stalled. Those that were sent go on, so a false alarm fails no call.
+    pub(super) fn hedge<F>(
+        &self,
+        attempts: &mut Attempts,
+        running: &mut [Option<F>],
+        sent: &[SentOver],
+        waited: Duration,
+    ) -> Option<usize> {
+        let (mut pending, mut reason, mut may_be_busy) = (Vec::new(), RetryReason::NotSent, false);
+        let overdue = self.method.protocol().rules().hedges_silent_server
+            && self.method.balancer().is_worth_hedging(waited);
+        for (number, &endpoint) in
+            attempts.tried().iter().enumerate().filter(|(number, _)| running[*number].is_some())
+        {
+            let connection = sent[number].get().inspect(|_| reason = RetryReason::Stalled);
+            let silent = connection.as_ref().filter(|connection| connection.is_silent());
+            let condition = self.endpoints.get(endpoint).condition();
+            // A node responds to probes itself; a process whose workers are all taken does not.
+            let is_process = match silent {
+                Some(_) => endpoint < self.endpoints.local.len(),
+                None => connection.is_some() && condition == Condition::Unresponsive,
+            };
+            let progress = match silent {
+                Some(silent) if silent.replaced.is_cancelled() && (overdue || !is_process) => {
+                    Progress::Replaced
+                }
+                None if condition == Condition::Responsive => Progress::Live,
+                Some(_) | None if is_process && !overdue => Progress::Live,
+                Some(_) | None => Progress::Stalled,
+            };
+            may_be_busy |= is_process && progress == Progress::Stalled;
+            pending.push((endpoint, progress));
+        }
+        let look = self.endpoints.next_candidates(self.method, attempts.tried());
+        let mut hedged = attempts.clone();
+        let next = hedged.hedge(&pending, reason, look, &mut rand::rng())?;
+        if may_be_busy && !self.router.budget().take(self.router.now()) {
+            return None;
+        }
+        *attempts = hedged;
+        if reason == RetryReason::NotSent {
+            running.fill_with(|| None);
+        }
+        self.count_retry(next, reason);
+        Some(next)
+    }
+}

@@ -1,0 +1,59 @@
+//! What is recorded of a call beside its attempts: its trail, its client's connection, and the metrics of the hop.
+
+use super::{ClientConnection, retry::Call};
+use crate::{insight::Trail, registry::Endpoint, upstream::Upstream};
+use http::{HeaderMap, Request};
+use p2p_auth::auth::Caller;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tonic::body::Body;
+
+pub(super) struct Observer {
+    trail: Option<Arc<Trail>>,
+    client: Option<Arc<ClientConnection>>,
+    /// The time that the call has spent at this node, rather than with its caller or provider. `None` for a call that this node
+    /// makes on a caller's behalf: that also waits for descriptors and for its turn.
+    overhead: Option<Duration>,
+}
+
+impl Observer {
+    /// Takes the extensions out of `request`, since no endpoint may see them.
+    pub(super) fn take_from(call: &Call<'_>, request: &mut Request<Body>) -> Self {
+        let trail = request.extensions_mut().remove();
+        let has_client = call.method.protocol().rules().carries_http && call.is_entry();
+        let client = has_client.then(|| ClientConnection::take_from(request)).flatten();
+        let is_direct = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();
+        Self { trail, client, overhead: is_direct.then(|| call.caller.arrived.elapsed()) }
+    }
+
+    /// Adds to the overhead.
+    pub(super) fn worked_since(&mut self, start: Instant) {
+        self.overhead = self.overhead.map(|spent| spent + start.elapsed());
+    }
+
+    pub(super) fn attempt(&self, endpoint: &Endpoint) {
+        if let Some(trail) = &self.trail {
+            trail.attempt(&endpoint.node, endpoint.upstream().and_then(Upstream::instance));
+        }
+    }
+
+    pub(super) fn responded(&self, endpoint: &Arc<Endpoint>, headers: &HeaderMap) {
+        if let Some(trail) = &self.trail {
+            trail.served(&endpoint.node, headers);
+        }
+        if let Some(client) = &self.client {
+            client.note_response(endpoint, headers);
+        }
+    }
+
+    /// Counts a call that the endpoint at `index` has served in time.
+    pub(super) fn served(&self, call: &Call<'_>, index: usize) {
+        if index < call.endpoints.local.len() {
+            call.router.metrics.served_here.inc();
+        } else {
+            call.router.metrics.forwarded(self.overhead);
+        }
+    }
+}

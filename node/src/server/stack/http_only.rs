@@ -1,0 +1,46 @@
+//! What the stack does only for requests to HTTP services.
+
+use super::exchange::Exchange;
+use crate::{
+    auth::Caller,
+    error::{Fault, Reason},
+    server::web::Dialect,
+};
+use http::{HeaderMap, header};
+use p2p_core::Principal;
+use p2p_transport::http_call;
+use std::sync::Arc;
+
+pub(super) fn authorize(caller: &Caller) -> Result<(), Fault> {
+    let connection = &caller.connection;
+    let is_local = connection.listener().is_some() || connection.user.is_some();
+    if !is_local && connection.principal == Principal::Anonymous && caller.token().is_none() {
+        let text = "without credentials, HTTP services are served only at listeners";
+        return Err(Fault::new(Reason::Unauthenticated, text));
+    }
+    Ok(())
+}
+
+/// Refuses the dialects of gRPC, and keeps the caller's access token from the server.
+pub(super) fn prepare_request(Exchange { stack, request, .. }: &mut Exchange<'_>) -> Result<(), Fault> {
+    if request.extensions().get::<Arc<Dialect>>().is_some() {
+        return Err(Fault::new(Reason::Unknown, "an HTTP service takes no Connect or gRPC-Web calls"));
+    }
+    stack.auth().remove_token(request.headers_mut(), &http_call::metadata_name(&header::AUTHORIZATION));
+    Ok(())
+}
+
+/// Counts a WebSocket or an event stream as a connection instead of a call: a reverse proxy holds thousands.
+pub(super) fn admit_response(
+    exchange: &mut Exchange<'_>,
+    caller: &Caller,
+    response: &HeaderMap,
+) -> Result<(), Fault> {
+    match http_call::is_endless(response).then(|| exchange.stack.limits.enter_connection(caller)) {
+        Some(Ok(slot)) => exchange.slot = Some(slot),
+        Some(Err(fault)) if http_call::is_upgrade(response) => return Err(fault),
+        // An event stream may be the response to a POST, which a refusal would have repeated elsewhere.
+        Some(Err(_)) | None => {}
+    }
+    Ok(())
+}
