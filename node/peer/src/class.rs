@@ -3,13 +3,11 @@
 //! Streams of one connection queue behind each other in its socket's buffer, so a download would delay the others by hundreds of
 //! milliseconds. TCP services, large HTTP transfers and the legs of their tunnels, therefore have connections of their own.
 
-use crate::{Key, PeerPool, PeerSlot, Place};
+use crate::{Key, PeerSlot};
 use p2p_core::gossip::View;
 use p2p_runtime::lane::Lane;
 use p2p_transport::lock;
-use rand::seq::SliceRandom as _;
 use std::{
-    mem::discriminant,
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -82,7 +80,7 @@ impl Traffic {
 
 /// How well a slot suits a new stream, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Load {
+pub(crate) enum Load {
     Unused,
     Quiet,
     Bulk,
@@ -91,7 +89,7 @@ enum Load {
 }
 
 impl Load {
-    fn of(slot: &PeerSlot, view: &View) -> Self {
+    pub(crate) fn of(slot: &PeerSlot, view: &View) -> Self {
         if !slot.has(|open| open.is_held() && open.validity.holds()) {
             return if slot.is_dialling() { Self::Quiet } else { Self::Unused };
         }
@@ -108,7 +106,7 @@ impl Load {
 }
 
 /// The slot for a new stream among the `open` ones of its peer; `None` to add one.
-fn choose<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) -> Option<&'a Key> {
+pub(crate) fn choose<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) -> Option<&'a Key> {
     // A tunnel lasts, and any of its later streams may carry bulk.
     let acceptable = if *class == Class::TcpLeg { Load::Unused } else { Load::Quiet };
     let suitable = || open.iter().filter(|(key, load)| key.class == *class && *load <= acceptable);
@@ -124,30 +122,6 @@ fn choose<'a>(open: &[(&'a Key, Load)], class: &Class, lane: Lane) -> Option<&'a
     let best = suitable().min_by_key(|(key, load)| (key.lane != lane, *load, std::cmp::Reverse(key.number)));
     let at_limit = || open.iter().min_by_key(|(_, load)| *load).filter(|_| open.len() >= limit);
     best.or_else(at_limit).map(|(key, _)| *key)
-}
-
-impl PeerPool {
-    /// The slot for a new stream of `class`, created if none suits.
-    pub(crate) fn slot_for(self: &Arc<Self>, place: &Place, class: &Class) -> Arc<PeerSlot> {
-        self.this.get_or_init(|| Arc::downgrade(self));
-        if !class.carries_tcp() {
-            return self.slot(place);
-        }
-        let view = self.view.borrow().clone();
-        let lane = Lane::current();
-        let mut slots = self.slots();
-        let mut open: Vec<_> = slots
-            .iter()
-            .filter(|(key, _)| discriminant(&key.class) == discriminant(class) && key.place == *place)
-            .map(|(key, slot)| (key, Load::of(slot, &view)))
-            .collect();
-        open.shuffle(&mut rand::rng());
-        let key = choose(&open, class, lane).cloned().unwrap_or_else(|| {
-            let number = open.iter().map(|(key, _)| key.number + 1).max().unwrap_or_default();
-            Key { place: place.clone(), lane, class: class.clone(), number }
-        });
-        self.slot_at(&mut slots, key)
-    }
 }
 
 #[cfg(test)]

@@ -41,13 +41,8 @@ pub(crate) struct PeerConnector {
 }
 
 impl PeerConnector {
-    pub(crate) fn new(peers: &PeerPool, key: Key) -> Self {
-        Self {
-            peers: peers.this.clone(),
-            key,
-            last_used: AtomicU64::new(0),
-            has_calls: AtomicBool::new(false),
-        }
+    pub(crate) fn new(peers: Arc<OnceLock<Weak<PeerPool>>>, key: Key) -> Self {
+        Self { peers, key, last_used: AtomicU64::new(0), has_calls: AtomicBool::new(false) }
     }
 
     fn peers(&self) -> Option<Arc<PeerPool>> {
@@ -78,11 +73,11 @@ impl Connector for PeerConnector {
             while !self.has_calls.load(Ordering::Relaxed) {
                 tokio::time::sleep(TICK).await;
             }
-            if peers.existing_slot(place).is_none_or(|slot| slot.peek(|_| ()).is_none()) {
+            if peers.slots.existing(place).is_none_or(|slot| slot.peek(|_| ()).is_none()) {
                 peers.reconnect(place);
             }
         };
-        beside(overdue, peers.checked(address, peers.reach(place, class, paths))).await
+        beside(overdue, peers.checked(address, peers.relays.paths.reach(&peers, place, class, paths))).await
     }
 
     fn is_usable(&self, connection: &PeerConnection) -> bool {
@@ -98,13 +93,13 @@ impl Connector for PeerConnector {
         let Some(kept) = slot.peek(PeerConnection::channel) else { return };
         slot.retain(|open| open.as_ref().is(&kept));
         if let Some(peers) = slot.connector().peers().filter(|_| connection.as_ref().is(&kept)) {
-            peers.note_path(connection);
+            peers.relays.paths.note(&peers, connection);
         }
     }
 
     fn failed(slot: &Arc<PeerSlot>) {
         if let Some(peers) = slot.connector().peers() {
-            peers.forget(slot);
+            peers.slots.forget(slot);
         }
     }
 }

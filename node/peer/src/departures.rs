@@ -2,14 +2,15 @@
 //!
 //! Each gets a last ping first. Gossip lags, so a connection may already belong to the new process, or work again.
 
-use crate::PeerPool;
 use p2p_core::{Epoch, NodeId, gossip::View};
 use p2p_proto::v1::MemberState;
 use p2p_transport::{flow::Pinger, lock};
 use std::{
+    collections::HashMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 /// How long a member may be down without a break. The verdict takes about 9 s, so an outage of 15 s has time to heal, and the
@@ -20,7 +21,7 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(23);
 
 /// The connections with one member.
 #[derive(Debug, Default)]
-pub(crate) struct Tracked {
+struct Tracked {
     connections: Arc<Mutex<Vec<Pinger>>>,
     epoch: Option<Epoch>,
     /// Runs while the member is down.
@@ -51,24 +52,26 @@ impl Tracked {
     }
 }
 
-impl PeerPool {
-    /// Ends a connection with `node` when that has restarted or stays down, unless the connection still responds.
-    pub fn end_with_member(&self, node: &NodeId, connection: Pinger) {
-        let mut tracked = lock(&self.tracked);
+#[derive(Debug, Default)]
+pub(crate) struct Departures(Mutex<HashMap<NodeId, Tracked>>);
+
+impl Departures {
+    pub(crate) fn track(&self, node: &NodeId, connection: Pinger, view: &watch::Sender<Arc<View>>) {
+        let mut tracked = lock(&self.0);
         let tracked = tracked.entry(node.clone()).or_default();
         lock(&tracked.connections).push(connection);
-        tracked.update(node, &self.view.borrow());
+        tracked.update(node, &view.borrow());
     }
 
     /// Runs while `node` is unreachable, and ends its connections if that lasts.
     pub(crate) async fn expire_unreachable(&self, node: &NodeId) {
         tokio::time::sleep(UNREACHABLE_TIMEOUT).await;
-        if let Some(tracked) = lock(&self.tracked).get(node) {
+        if let Some(tracked) = lock(&self.0).get(node) {
             lock(&tracked.connections).iter().for_each(Pinger::ping_or_close);
         }
     }
 
-    pub(crate) fn follow_departures(&self, view: &View) {
-        lock(&self.tracked).retain(|node, tracked| tracked.update(node, view));
+    pub(crate) fn follow(&self, view: &View) {
+        lock(&self.0).retain(|node, tracked| tracked.update(node, view));
     }
 }

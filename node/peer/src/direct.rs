@@ -1,11 +1,16 @@
 //! A direct dial of a member, at all the addresses that it advertises.
 
 use crate::{Class, DialError, PeerConnection, PeerPool, Place, dial};
+use p2p_core::{NodeId, gossip::View};
 use p2p_proto::v1::{EchoRequest, system_service_client::SystemServiceClient};
 use p2p_transport::{connect::first_of, lock};
 use std::{
+    collections::HashMap,
     net::SocketAddr,
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    sync::{
+        Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
@@ -17,19 +22,30 @@ const AFTER_REFUSAL: Duration = Duration::from_millis(500);
 /// The size of the message that proves a path, in bytes: more than a jumbo frame.
 const PROOF_BYTES: usize = 10_000;
 
-impl PeerPool {
+#[derive(Debug, Default)]
+pub(crate) struct DirectDialler {
+    /// The address that worked last, for members that have several.
+    last_reached: Mutex<HashMap<NodeId, SocketAddr>>,
+}
+
+impl DirectDialler {
+    pub(crate) fn follow(&self, view: &View) {
+        lock(&self.last_reached).retain(|node, _| view.members.contains_key(node));
+    }
+
     /// Connects to the first address at which the member itself responds, and passes a large message if `needs_proof`. The
     /// connection is known by `place` in any case. `connected` counts the attempts that got past TCP.
     ///
     /// The error is that of the preferred address: from here, the others may well lead to unrelated hosts.
-    pub(crate) async fn dial_direct(
+    pub(crate) async fn dial(
         &self,
+        pool: &PeerPool,
         place: &Place,
         class: &Class,
         needs_proof: impl Fn() -> bool,
         connected: &AtomicUsize,
     ) -> Result<PeerConnection, DialError> {
-        let addresses = self.addresses_of(place);
+        let addresses = self.addresses_of(place, &pool.view.borrow());
         let refused = &CancellationToken::new();
         let needs_proof = &needs_proof;
         let attempt = |is_preferred: bool, address: SocketAddr| async move {
@@ -46,7 +62,7 @@ impl PeerPool {
             }
             let tcp = tcp.map_err(|error| is_preferred.then_some(error))?;
             connected.fetch_add(1, Relaxed);
-            match self.handshake(place.1, class, tcp).await.and_then(|it| it.expect(&place.0)) {
+            match pool.handshake(place.1, class, tcp).await.and_then(|it| it.expect(&place.0)) {
                 Ok(connection) if needs_proof() => Ok((address, prove_path(connection).await)),
                 Ok(connection) => Ok((address, connection)),
                 Err(error) if is_preferred => Err(Some(error)),
@@ -69,8 +85,8 @@ impl PeerPool {
     }
 
     /// At least one address. The preferred one comes first: that which worked last, or else the member's first.
-    fn addresses_of(&self, (node, address): &Place) -> Vec<SocketAddr> {
-        let member = self.view.borrow().members.get(node).filter(|it| it.address == Some(*address)).cloned();
+    fn addresses_of(&self, (node, address): &Place, view: &View) -> Vec<SocketAddr> {
+        let member = view.members.get(node).filter(|it| it.address == Some(*address));
         let mut addresses = member.map_or_else(|| vec![*address], |member| member.addresses());
         let last = lock(&self.last_reached).get(node).copied();
         addresses.sort_by_key(|address| Some(*address) != last);

@@ -7,7 +7,8 @@
 //! has ended. One that falls silent is replaced (`liveness`, `recovery`). A peer that cannot be dialled is reached through a
 //! `relay`.
 //!
-//! TCP services have further connections (`class`), which silence does not end, but membership does (`departures`).
+//! `slots` holds the connections, and `direct` dials them. TCP services have further connections (`class`), which silence does not end,
+//! but membership does (`departures`).
 
 mod class;
 mod connector;
@@ -19,6 +20,7 @@ mod recovery;
 #[doc(hidden)]
 pub mod relay;
 mod send;
+mod slots;
 pub mod stream;
 #[cfg(test)]
 mod tests;
@@ -30,7 +32,7 @@ pub use send::{SendError, send};
 pub use stream::{PeerStream, Streams, Unanswered as StreamUnanswered, Way};
 
 use class::Class;
-use connector::{Paths, PeerConnector, PeerSlot};
+use connector::{Paths, PeerSlot};
 use p2p_auth::revocation::Revocations;
 use p2p_core::{NodeId, gossip::View};
 use p2p_identity::IdentityStore;
@@ -39,14 +41,15 @@ use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
 };
+use slots::{Key, SlotTable};
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::BTreeSet,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -69,45 +72,17 @@ struct DialLabels {
     result: &'static str,
 }
 
-fn is_in_use(slot: &PeerSlot) -> bool {
-    slot.is_dialling() || slot.has(PeerConnection::is_held)
-}
-
 /// A node and the address at which it is dialled.
 type Place = (NodeId, SocketAddr);
-type Slots = HashMap<Key, Arc<PeerSlot>>;
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Key {
-    place: Place,
-    lane: Lane,
-    class: Class,
-    /// Tells apart the connections of one class.
-    number: u64,
-}
-
-impl Key {
-    /// The current lane's connection for calls.
-    fn of_calls(place: &Place) -> Self {
-        Self { place: place.clone(), lane: Lane::current(), class: Class::Calls, number: 0 }
-    }
-}
 
 /// Open connections to other nodes.
 #[derive(Debug)]
 pub struct PeerPool {
-    /// For the connectors. It is created unshared, and learns of its `Arc` before it first dials for a slot.
-    this: Arc<OnceLock<Weak<Self>>>,
     identity: Arc<IdentityStore>,
     revocations: Arc<Revocations>,
-    limit: usize,
-    start: Instant,
-    /// By node and address, so that callers of a node that has moved neither wait for a dial of its old address nor share its
-    /// error.
-    slots: Mutex<Slots>,
-    tracked: Mutex<HashMap<NodeId, departures::Tracked>>,
-    /// The address that worked last, for members that have several.
-    last_reached: Mutex<HashMap<NodeId, SocketAddr>>,
+    slots: SlotTable,
+    direct: direct::DirectDialler,
+    departures: departures::Departures,
     /// The lane that carries no calls, if there is one.
     gossip_lane: OnceLock<Lane>,
     /// When a lane that uses another one's stream may next dial, in milliseconds since the pool was created.
@@ -116,7 +91,6 @@ pub struct PeerPool {
     view: watch::Sender<Arc<View>>,
     unreachable: watch::Sender<BTreeSet<NodeId>>,
     relays: relay::Relays,
-    open: Gauge,
     dials: Family<DialLabels, Counter>,
 }
 
@@ -141,24 +115,18 @@ impl PeerPool {
             registry.register("peer_connections_limit", help, most);
             registry.register("peer_dials", "Dials of other nodes by result", dials.clone());
         });
-        let (streams, start, slots) = (Streams::new(metrics), Instant::now(), Mutex::default());
-        let (view, unreachable, gossip_lane, next_own_dial) = Default::default();
         Self {
-            this: Arc::default(),
             identity,
             revocations,
-            limit,
-            start,
-            slots,
-            tracked: Mutex::default(),
-            last_reached: Mutex::default(),
-            gossip_lane,
-            next_own_dial,
-            streams,
-            view,
-            unreachable,
+            slots: SlotTable::new(limit, open),
+            direct: direct::DirectDialler::default(),
+            departures: departures::Departures::default(),
+            gossip_lane: OnceLock::new(),
+            next_own_dial: AtomicU64::default(),
+            streams: Streams::new(metrics),
+            view: watch::Sender::default(),
+            unreachable: watch::Sender::default(),
             relays: relay::Relays::new(metrics),
-            open,
             dials,
         }
     }
@@ -187,19 +155,25 @@ impl PeerPool {
 
     /// An open peer stream to `node`, preferably over a connection that this side dialled. Never dials.
     pub fn stream(&self, node: &NodeId, address: SocketAddr) -> Option<PeerStream> {
-        let ours = self.existing_slot(&(node.clone(), address)).and_then(|slot| {
-            slot.connector().last_used.store(self.now(), Ordering::Relaxed);
+        let ours = self.slots.existing(&(node.clone(), address)).and_then(|slot| {
+            slot.connector().last_used.store(self.slots.now(), Ordering::Relaxed);
             slot.peek(|open| open.stream(&self.streams))?
         });
         ours.or_else(|| self.streams.accepted(node, address))
     }
 
-    fn existing_slot(&self, place: &Place) -> Option<Arc<PeerSlot>> {
-        self.slots().get(&Key::of_calls(place)).cloned()
+    /// The slot for a new stream of `class`, created if none suits.
+    fn slot_for(self: &Arc<Self>, place: &Place, class: &Class) -> Arc<PeerSlot> {
+        self.slots.attach(self);
+        if !class.carries_tcp() {
+            return self.slots.for_calls(place);
+        }
+        let view = self.view.borrow().clone();
+        self.slots.for_stream(place, class, &view)
     }
 
-    fn slots(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    fn own_node(&self) -> NodeId {
+        self.identity.current().spiffe().name.clone()
     }
 
     /// Returns the connection to `node`, dialling `address` if there is none. The dial continues even if its caller gives up,
@@ -237,10 +211,10 @@ impl PeerPool {
                 self.handshake(address, &Class::Calls, dial::connect(address).await?).await
             })
             .await?;
-        if dialled.node == self.identity.current().spiffe().name {
+        if dialled.node == self.own_node() {
             return Ok(dialled);
         }
-        let slot = self.slot(&(dialled.node.clone(), address));
+        let slot = self.slots.for_calls(&(dialled.node.clone(), address));
         slot.insert(dialled.clone());
         Ok(slot.peek(PeerConnection::clone).unwrap_or(dialled))
     }
@@ -249,30 +223,22 @@ impl PeerPool {
     pub fn close(&self) {
         // Ends the dials of unreachable peers.
         self.view.send_replace(Arc::default());
-        self.slots().clear();
-        self.open.set(0);
+        self.slots.remove(|_, _| true);
     }
 
     /// Drops connections that have been idle for [`IDLE_MAX`]. Call it periodically.
     pub fn close_idle(&self) {
-        let idle_since = self.now().saturating_sub(u64::try_from(IDLE_MAX.as_millis()).unwrap_or(u64::MAX));
-        let mut slots = self.slots();
-        slots.retain(|_, slot| {
-            let recent = slot.connector().last_used.load(Ordering::Relaxed) > idle_since;
-            recent || is_in_use(slot)
-        });
-        self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
-    }
-
-    fn now(&self) -> u64 {
-        u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
+        self.slots.remove_idle();
     }
 
     /// Drops the connections to a node; calls in flight may finish.
     pub fn let_go(&self, node: &NodeId) {
-        let mut slots = self.slots();
-        slots.retain(|key, _| key.place.0 != *node);
-        self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
+        self.slots.remove(|key, _| key.place.0 == *node);
+    }
+
+    /// Ends a connection with `node` when that has restarted or stays down, unless the connection still responds.
+    pub fn end_with_member(&self, node: &NodeId, connection: p2p_transport::flow::Pinger) {
+        self.departures.track(node, connection, &self.view);
     }
 
     async fn handshake(
@@ -317,49 +283,5 @@ impl PeerPool {
         let word = result.as_ref().map_or_else(DialError::word, |_| "ok");
         self.dials.get_or_create(&DialLabels { result: word }).inc();
         result
-    }
-
-    /// The current lane's slot for calls to a node at an address, created if there is none.
-    fn slot(&self, place: &Place) -> Arc<PeerSlot> {
-        self.slot_at(&mut self.slots(), Key::of_calls(place))
-    }
-
-    fn slot_at(&self, slots: &mut Slots, key: Key) -> Arc<PeerSlot> {
-        if !slots.contains_key(&key) && slots.len() >= self.limit {
-            self.make_room(slots);
-        }
-        let slot = slots
-            .entry(key)
-            .or_insert_with_key(|key| PeerSlot::new(PeerConnector::new(self, key.clone())))
-            .clone();
-        slot.connector().last_used.store(self.now(), Ordering::Relaxed);
-        self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
-        slot
-    }
-
-    /// Drops the least recently used idle connections until there is room for one more. Connections in use, including those
-    /// used by gossip, do not count: dropping one would not close it, and a second one would be dialled beside it.
-    fn make_room(&self, slots: &mut Slots) {
-        let idle = slots.iter().filter(|(_, slot)| !is_in_use(slot));
-        let mut idle: Vec<_> = idle
-            .map(|(place, slot)| (slot.connector().last_used.load(Ordering::Relaxed), place.clone()))
-            .collect();
-        idle.sort_unstable_by_key(|(last_used, _)| *last_used);
-        let excess = (idle.len() + 1).saturating_sub(self.limit);
-        for (_, place) in idle.iter().take(excess) {
-            slots.remove(place);
-        }
-    }
-
-    /// Drops the slot of a failed dial, unless somebody is waiting for another dial or has connected since.
-    fn forget(&self, slot: &Arc<PeerSlot>) {
-        let key = &slot.connector().key;
-        let mut slots = self.slots();
-        let ours = slots.get(key).is_some_and(|kept| Arc::ptr_eq(kept, slot));
-        // Two references: the map's and ours. A caller waiting for a dial holds a third.
-        if ours && Arc::strong_count(slot) <= 2 && !slot.has(|_| true) {
-            slots.remove(key);
-        }
-        self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
     }
 }

@@ -73,8 +73,9 @@ impl PeerPool {
     pub fn follow(self: &Arc<Self>, view: &Arc<View>) {
         let before = self.view.send_replace(view.clone());
         self.streams.close_earlier(&before, view);
-        self.follow_relays(view);
-        self.follow_departures(view);
+        self.direct.follow(view);
+        self.relays.paths.follow(self, view);
+        self.departures.follow(view);
         self.check_all(|(node, address)| {
             let (Some(known), Some(member)) = (before.members.get(node), view.members.get(node)) else {
                 return false;
@@ -88,8 +89,7 @@ impl PeerPool {
     /// Closes all connections, with their calls: the address that they were made from is gone.
     #[doc(hidden)]
     pub fn sever(&self) {
-        let slots = std::mem::take(&mut *self.slots());
-        for connection in slots.values().flat_map(|slot| slot.all()) {
+        for connection in self.slots.remove(|_, _| true).iter().flat_map(|slot| slot.all()) {
             connection.liveness().closed.cancel();
         }
     }
@@ -115,7 +115,7 @@ impl PeerPool {
             slot.connector().has_calls.store(true, Ordering::Relaxed);
             match Self::get_from(slot, Paths::Any).await {
                 Err(_)
-                    if self.awaits_relay(&place)
+                    if self.relays.paths.awaits_relay(self, &place)
                         && first_failure.get_or_insert_with(Instant::now).elapsed()
                             < MemberView::RESTART_TIMEOUT_MAX => {}
                 result => return result.inspect(|connection| self.monitor(connection)),
@@ -132,7 +132,7 @@ impl PeerPool {
 
     /// Drops a connection that takes no more calls.
     pub fn discard(&self, connection: &PeerConnection) {
-        for (_, slot) in self.slots().iter().filter(|(key, _)| key.place.0 == connection.node) {
+        for slot in self.slots.matching(|key, _| key.place.0 == connection.node) {
             slot.remove(connection.as_ref());
         }
     }
@@ -144,7 +144,7 @@ impl PeerPool {
         if stream.0.accepted || !liveness.is_monitored() {
             let place = (node.clone(), address);
             // Our own connection is the fallback of an accepted stream, so both must be found dead at the same time.
-            match self.existing_slot(&place) {
+            match self.slots.existing(&place) {
                 Some(own) => self.check(&own),
                 None if stream.0.lane != Lane::current() => self.dial_own(&place),
                 None => {}
@@ -157,7 +157,7 @@ impl PeerPool {
 
     /// Dials in the background, for a lane whose calls take the stream of another one.
     fn dial_own(self: &Arc<Self>, place: &Place) {
-        let now = self.now();
+        let now = self.slots.now();
         let due = |next| (now >= next).then_some(now + OWN_DIAL_PAUSE_MS);
         if self.next_own_dial.try_update(Ordering::Relaxed, Ordering::Relaxed, due).is_ok() {
             let (pool, (node, address)) = (self.clone(), place.clone());
@@ -167,20 +167,16 @@ impl PeerPool {
 
     /// Whether any lane has a usable connection for calls or gossip to `place`.
     pub(crate) fn is_connected(&self, place: &Place) -> bool {
-        self.slots().iter().any(|(key, slot)| {
-            key.place == *place && !key.class.carries_tcp() && slot.has(PeerConnection::is_usable)
-        })
+        let slots = self.slots.matching(|key, _| key.place == *place && !key.class.carries_tcp());
+        slots.iter().any(|slot| slot.has(PeerConnection::is_usable))
     }
 
     /// Probes the connections of all lanes to the places that are `in_doubt`, except those with TCP streams: after a lost probe,
     /// the kernel's backoff would stall an idle stream beyond the end of the outage.
     pub(crate) fn check_all(self: &Arc<Self>, in_doubt: impl Fn(&Place) -> bool) {
-        let slots: Vec<_> = self
-            .slots()
-            .iter()
-            .filter(|(key, slot)| in_doubt(&key.place) && !slot.has(PeerConnection::has_tcp_streams))
-            .map(|(_, slot)| slot.clone())
-            .collect();
+        let slots = self
+            .slots
+            .matching(|key, slot| in_doubt(&key.place) && !slot.has(PeerConnection::has_tcp_streams));
         slots.iter().for_each(|slot| self.check(slot));
     }
 
@@ -220,7 +216,7 @@ impl PeerPool {
         tokio::spawn(async move {
             let slot = pool.slot_for(&place, &Class::Calls);
             tokio::select! {
-                _ = beside(pool.expire_unreachable(&place.0), PeerSlot::restore(Arc::downgrade(&slot))) => {}
+                _ = beside(pool.departures.expire_unreachable(&place.0), PeerSlot::restore(Arc::downgrade(&slot))) => {}
                 () = pool.gone(&place) => {}
             }
             pool.unreachable.send_if_modified(|nodes| nodes.remove(&place.0));

@@ -46,7 +46,7 @@ fn pool(directory: &std::path::Path, limit: usize) -> Arc<PeerPool> {
     let identity = Arc::new(IdentityStore::load(files, expected, UnixTime::now()).unwrap());
     let metrics = Metrics::default();
     let pool = PeerPool::new(identity, Revocations::new(&metrics), limit, &metrics);
-    Arc::new(PeerPool { start: Instant::now() - 3 * IDLE_MAX, ..pool })
+    Arc::new(PeerPool { slots: pool.slots.started_at(std::time::Instant::now() - 3 * IDLE_MAX), ..pool })
 }
 
 /// An address at which that node accepts one connection, and the task that ends with it.
@@ -67,7 +67,7 @@ async fn accepting(pool: &PeerPool) -> (SocketAddr, JoinHandle<()>) {
 impl PeerPool {
     /// Marks the connection to `address` as last used when the pool was `age` old.
     fn unused_since(&self, address: SocketAddr, age: Duration) {
-        let slots = self.slots();
+        let slots = self.slots.all();
         let (_, slot) = slots.iter().find(|(key, _)| key.place.1 == address).unwrap();
         slot.connector().last_used.store(age.as_millis() as u64, Ordering::Relaxed);
     }
@@ -92,9 +92,9 @@ async fn a_connection_that_nothing_has_used_for_long_is_closed() {
     }
     pool.close_idle();
     ends(ended).await;
-    let left = pool.slots().keys().map(|key| key.place.1).collect::<std::collections::HashSet<_>>();
+    let left = pool.slots.all().keys().map(|key| key.place.1).collect::<std::collections::HashSet<_>>();
     assert_eq!(left, [busy, recent].into());
-    assert_eq!(pool.open.get(), 2);
+    assert_eq!(pool.slots.open(), 2);
 }
 
 #[tokio::test]
@@ -109,7 +109,7 @@ async fn beyond_the_limit_the_connection_unused_for_longest_is_let_go() {
     }
     drop(pool.get(&node, third).await.unwrap());
     ends(ended).await;
-    let left = pool.slots().keys().map(|key| key.place.1).collect::<std::collections::HashSet<_>>();
+    let left = pool.slots.all().keys().map(|key| key.place.1).collect::<std::collections::HashSet<_>>();
     assert_eq!(left, [first, third].into());
 }
 
@@ -126,7 +126,7 @@ async fn connections_in_use_take_no_room_from_others() {
         }
     }
     assert_eq!(pool.dials.get_or_create(&DialLabels { result: "ok" }).get(), 4);
-    assert_eq!(pool.open.get(), 4);
+    assert_eq!(pool.slots.open(), 4);
 }
 
 #[tokio::test]
@@ -136,12 +136,12 @@ async fn connections_that_are_in_use_no_more_count_again() {
     let ((first, ended), (second, ended_too), (third, _third)) =
         (accepting(&pool).await, accepting(&pool).await, accepting(&pool).await);
     let held = (pool.get(&node, first).await.unwrap(), pool.get(&node, second).await.unwrap());
-    assert_eq!(pool.open.get(), 2);
+    assert_eq!(pool.slots.open(), 2);
     drop(held);
     drop(pool.get(&node, third).await.unwrap());
     ends(ended).await;
     ends(ended_too).await;
-    assert_eq!(pool.open.get(), 1);
+    assert_eq!(pool.slots.open(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -161,7 +161,7 @@ async fn a_dial_goes_on_without_its_caller_and_its_timeout_is_shared_for_a_momen
     assert!(matches!(*error, DialError::Timeout { .. }), "{error}");
     assert_eq!(timeouts(), 1, "nobody dialled again");
     tokio::time::sleep(TIMEOUT_SHARED).await;
-    assert!(pool.slots().is_empty(), "the slot of a failed dial is not kept");
+    assert!(pool.slots.all().is_empty(), "the slot of a failed dial is not kept");
 }
 
 /// A seed may be dialled by its address while others dial the same node.
@@ -172,9 +172,9 @@ async fn a_dial_that_failed_leaves_a_connection_alone_that_another_has_opened() 
     let (address, _serving) = accepting(&pool).await;
     drop(pool.get(&node, address).await.unwrap());
     let place = (node, address);
-    let slot = pool.slot(&place);
-    pool.forget(&slot);
-    assert!(pool.slots().contains_key(&Key::of_calls(&place)));
+    let slot = pool.slots.for_calls(&place);
+    pool.slots.forget(&slot);
+    assert!(pool.slots.all().contains_key(&Key::of_calls(&place)));
 }
 
 /// Frame types (RFC 9113 § 6).

@@ -2,18 +2,23 @@
 
 use super::{
     Data, Tunnel, lock,
-    tunnel::{self, holding, pipe},
+    path::direct,
+    tunnel::{self, holding},
 };
 use crate::{Class, PeerPool};
 use futures_util::{StreamExt as _, stream::BoxStream};
 use http::HeaderName;
-use p2p_core::{NodeId, relay::OUTBOUND_ONLY};
+use p2p_core::{NodeId, gossip::View, relay::OUTBOUND_ONLY};
 use p2p_proto::v1::IncomingTunnel;
 use p2p_runtime::shutdown::{Phase, ShutdownWatch};
+use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge},
+    registry::Registry,
+};
 use std::{
     collections::{BTreeSet, HashMap},
     sync::{
-        Arc,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -48,9 +53,20 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The interval of messages by which TCP notices a listener that has vanished.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
+/// This node as a relay, and as the end of tunnels.
+#[derive(Debug, Default)]
+pub(crate) struct Forwarder {
+    tunnels: Mutex<Tunnels>,
+    /// Takes the tunnels that end at this node, each with its relay.
+    server: OnceLock<mpsc::Sender<(NodeId, Tunnel)>>,
+    open: Gauge,
+    bytes: Counter,
+    refused: Counter,
+}
+
 /// The tunnels and listeners at a relay.
 #[derive(Default)]
-pub(super) struct Forwarder {
+struct Tunnels {
     listeners: HashMap<NodeId, mpsc::Sender<IncomingTunnel>>,
     pending: HashMap<u64, Pending>,
     /// By the member that opened them, oldest first.
@@ -59,9 +75,9 @@ pub(super) struct Forwarder {
     last_id: u64,
 }
 
-impl std::fmt::Debug for Forwarder {
+impl std::fmt::Debug for Tunnels {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Forwarder").field("total", &self.total).finish_non_exhaustive()
+        f.debug_struct("Tunnels").field("total", &self.total).finish_non_exhaustive()
     }
 }
 
@@ -79,7 +95,7 @@ struct Open {
 
 /// A tunnel's place in the limits, shared by its two directions.
 struct Permit {
-    pool: Arc<PeerPool>,
+    forwarder: Arc<Forwarder>,
     from: NodeId,
     id: u64,
     closed: CancellationToken,
@@ -88,15 +104,15 @@ struct Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut forwarder = lock(&self.pool.relays.forwarder);
-        if let Some(open) = forwarder.open.get_mut(&self.from) {
+        let mut tunnels = lock(&self.forwarder.tunnels);
+        if let Some(open) = tunnels.open.get_mut(&self.from) {
             open.retain(|open| open.id != self.id);
             if open.is_empty() {
-                forwarder.open.remove(&self.from);
+                tunnels.open.remove(&self.from);
             }
         }
-        forwarder.total -= 1;
-        self.pool.relays.metrics.tunnels.dec();
+        tunnels.total -= 1;
+        self.forwarder.open.dec();
     }
 }
 
@@ -106,7 +122,7 @@ impl Permit {
         let permit = self.clone();
         let counted = data.inspect(move |message| {
             permit.active.store(true, Ordering::Relaxed);
-            permit.pool.relays.metrics.bytes.inc_by(message.data.len() as u64);
+            permit.forwarder.bytes.inc_by(message.data.len() as u64);
         });
         holding(
             counted.take_until(self.closed.clone().cancelled_owned()).boxed(),
@@ -116,71 +132,49 @@ impl Permit {
 }
 
 /// Withdraws a tunnel that was not accepted.
-struct Unaccepted<'a>(&'a PeerPool, u64);
+struct Unaccepted<'a>(&'a Forwarder, u64);
 
 impl Drop for Unaccepted<'_> {
     fn drop(&mut self) {
         // Dropped after the lock, which its permit needs.
-        let _pending = { lock(&self.0.relays.forwarder).pending.remove(&self.1) };
+        let _pending = { lock(&self.0.tunnels).pending.remove(&self.1) };
     }
 }
 
-impl PeerPool {
-    /// The members to which this node relays tunnels of others.
-    pub fn tunnel_ends(&self) -> BTreeSet<NodeId> {
-        lock(&self.relays.forwarder).open.values().flatten().map(|open| open.to.clone()).collect()
+impl Forwarder {
+    pub(super) fn register(registry: &mut Registry) -> Arc<Self> {
+        let this = Self::default();
+        registry.register("relay_tunnels", "Tunnels that this node relays for others", this.open.clone());
+        registry.register("relay_bytes", "Bytes that this node has relayed", this.bytes.clone());
+        registry.register("relay_refusals", "Tunnels refused because of a limit", this.refused.clone());
+        Arc::new(this)
     }
 
-    /// Relays a tunnel that carries TCP streams, over a leg of its own, and returns its other direction.
-    pub async fn forward_tcp(
-        self: &Arc<Self>,
-        from: &NodeId,
-        to: &NodeId,
-        towards: Data,
-    ) -> Result<Data, Status> {
-        self.forward_over(&Class::TcpLeg, from, to, towards).await
+    pub(super) fn ends(&self) -> BTreeSet<NodeId> {
+        lock(&self.tunnels).open.values().flatten().map(|open| open.to.clone()).collect()
     }
-}
 
-#[doc(hidden)]
-impl PeerPool {
-    /// Returns the tunnels that end at this node, each with its relay. Until this is called, none are accepted.
-    pub fn tunnels(&self) -> mpsc::Receiver<(NodeId, Tunnel)> {
+    pub(super) fn open_server(&self) -> mpsc::Receiver<(NodeId, Tunnel)> {
         let (sender, tunnels) = mpsc::channel(BACKLOG);
-        self.relays.server.get_or_init(|| sender);
+        self.server.get_or_init(|| sender);
         tunnels
     }
 
-    /// Hands a tunnel that ends here to the server, and returns its other direction.
-    pub fn deliver(&self, relay: NodeId, incoming: Data) -> Result<Data, Status> {
-        let (writer, outgoing) = pipe();
-        self.serve(relay, Tunnel::new(incoming, writer)).map(|()| outgoing)
-    }
-
     pub(super) fn serve(&self, relay: NodeId, tunnel: Tunnel) -> Result<(), Status> {
-        let taken = self.relays.server.get().is_some_and(|server| server.try_send((relay, tunnel)).is_ok());
+        let taken = self.server.get().is_some_and(|server| server.try_send((relay, tunnel)).is_ok());
         if taken { Ok(()) } else { Err(Status::unavailable("the node accepts no connections now")) }
     }
 
-    /// Relays a tunnel of the member `from` to the member `to`, and returns its other direction.
-    pub async fn forward(
+    pub(super) async fn forward(
         self: &Arc<Self>,
-        from: &NodeId,
-        to: &NodeId,
-        towards: Data,
-    ) -> Result<Data, Status> {
-        self.forward_over(&Class::Calls, from, to, towards).await
-    }
-
-    async fn forward_over(
-        self: &Arc<Self>,
+        pool: &Arc<PeerPool>,
         leg: &Class,
         from: &NodeId,
         to: &NodeId,
         towards: Data,
     ) -> Result<Data, Status> {
-        let permit = self.permit(from, to)?;
-        let back = timeout(ACCEPT_TIMEOUT, self.far_leg(to, leg, permit.watch(towards))).await;
+        let permit = self.permit(&pool.view.borrow(), from, to)?;
+        let back = timeout(ACCEPT_TIMEOUT, self.far_leg(pool, to, leg, permit.watch(towards))).await;
         let back =
             back.map_err(|_elapsed| Status::unavailable(format!("{to} does not respond to the relay")))??;
         let watched = Arc::downgrade(&permit);
@@ -197,30 +191,29 @@ impl PeerPool {
         Ok(permit.watch(back))
     }
 
-    fn permit(self: &Arc<Self>, from: &NodeId, to: &NodeId) -> Result<Arc<Permit>, Status> {
-        let view = self.view.borrow().clone();
+    fn permit(self: &Arc<Self>, view: &View, from: &NodeId, to: &NodeId) -> Result<Arc<Permit>, Status> {
         if let Some(stranger) =
             [from, to].into_iter().find(|node| view.members.get(*node).is_none_or(|it| it.evicted))
         {
             return Err(Status::not_found(format!("the relay knows no member {stranger}")));
         }
-        let mut forwarder = lock(&self.relays.forwarder);
-        if forwarder.total >= TOTAL || forwarder.open.get(from).is_some_and(|open| open.len() >= PER_MEMBER) {
-            self.relays.metrics.refused.inc();
+        let mut tunnels = lock(&self.tunnels);
+        if tunnels.total >= TOTAL || tunnels.open.get(from).is_some_and(|open| open.len() >= PER_MEMBER) {
+            self.refused.inc();
             return Err(Status::resource_exhausted("the relay has too many tunnels"));
         }
-        forwarder.last_id += 1;
-        forwarder.total += 1;
-        let (id, closed) = (forwarder.last_id, CancellationToken::new());
-        let open = forwarder.open.entry(from.clone()).or_default();
+        tunnels.last_id += 1;
+        tunnels.total += 1;
+        let (id, closed) = (tunnels.last_id, CancellationToken::new());
+        let open = tunnels.open.entry(from.clone()).or_default();
         // It keeps its place until it is gone, so that tunnels whose ends do not read cannot pile up.
         if let Some(stale) = open.iter().filter(|open| open.to == *to).nth_back(PER_PAIR - 1) {
             stale.closed.cancel();
         }
         open.push(Open { id, to: to.clone(), closed: closed.clone() });
-        self.relays.metrics.tunnels.inc();
+        self.open.inc();
         Ok(Arc::new(Permit {
-            pool: self.clone(),
+            forwarder: self.clone(),
             from: from.clone(),
             id,
             closed,
@@ -230,54 +223,57 @@ impl PeerPool {
 
     /// Whether this node is a relay of `node`.
     pub(super) fn has_listener(&self, node: &NodeId) -> bool {
-        lock(&self.relays.forwarder).listeners.get(node).is_some_and(|listener| !listener.is_closed())
+        lock(&self.tunnels).listeners.get(node).is_some_and(|listener| !listener.is_closed())
     }
 
     /// Opens the leg to `to`.
     pub(super) async fn far_leg(
-        self: &Arc<Self>,
+        &self,
+        pool: &Arc<PeerPool>,
         to: &NodeId,
         leg: &Class,
         towards: Data,
     ) -> Result<Data, Status> {
         // Why a dial failed stays here: a member chooses its own address, and could scan this node's network.
         let unreachable = || Status::unavailable(format!("the relay cannot reach {to}"));
-        let address = self.view.borrow().members.get(to).and_then(|member| member.address);
+        let address = pool.view.borrow().members.get(to).and_then(|member| member.address);
         if address != Some(OUTBOUND_ONLY) {
-            let connection = self.direct(to, leg).await.map_err(|_| unreachable())?;
+            let connection = direct(pool, to, leg).await.map_err(|_| unreachable())?;
             return tunnel::open(connection, TUNNEL_TO, to.as_str(), towards)
                 .await
                 .map_err(|_| unreachable());
         }
         let (back, accepted) = oneshot::channel();
         let (listener, pending) = {
-            let mut forwarder = lock(&self.relays.forwarder);
-            forwarder.last_id += 1;
-            let id = forwarder.last_id;
-            forwarder.pending.insert(id, Pending { to: to.clone(), towards, back });
-            (forwarder.listeners.get(to).cloned(), Unaccepted(self, id))
+            let mut tunnels = lock(&self.tunnels);
+            tunnels.last_id += 1;
+            let id = tunnels.last_id;
+            tunnels.pending.insert(id, Pending { to: to.clone(), towards, back });
+            (tunnels.listeners.get(to).cloned(), Unaccepted(self, id))
         };
         let incoming = IncomingTunnel { id: pending.1, tcp: leg.carries_tcp() };
         listener.and_then(|listener| listener.try_send(incoming).ok()).ok_or_else(unreachable)?;
         accepted.await.map_err(|_| unreachable())
     }
 
-    /// Joins the leg by which the outbound-only node `by` accepts the tunnel `id`.
-    pub fn accept_tunnel(&self, by: &NodeId, id: u64, back: Data) -> Result<Data, Status> {
+    pub(super) fn accept_tunnel(&self, by: &NodeId, id: u64, back: Data) -> Result<Data, Status> {
         let pending = {
-            let mut forwarder = lock(&self.relays.forwarder);
-            let is_for_it = forwarder.pending.get(&id).is_some_and(|pending| pending.to == *by);
-            is_for_it.then(|| forwarder.pending.remove(&id)).flatten()
+            let mut tunnels = lock(&self.tunnels);
+            let is_for_it = tunnels.pending.get(&id).is_some_and(|pending| pending.to == *by);
+            is_for_it.then(|| tunnels.pending.remove(&id)).flatten()
         };
         let joined = pending.and_then(|pending| pending.back.send(back).ok().map(|()| pending.towards));
         joined.ok_or_else(|| Status::not_found("no such tunnel is waiting"))
     }
 
-    /// Becomes a relay of the member `node`, until this node drains or `node` asks again.
-    pub fn listener(&self, node: &NodeId, mut shutdown: ShutdownWatch) -> BoxStream<'static, IncomingTunnel> {
+    pub(super) fn listener(
+        &self,
+        node: &NodeId,
+        mut shutdown: ShutdownWatch,
+    ) -> BoxStream<'static, IncomingTunnel> {
         let (sender, tunnels) = mpsc::channel(BACKLOG);
         sender.try_send(IncomingTunnel::default()).ok();
-        let listeners = &mut lock(&self.relays.forwarder).listeners;
+        let listeners = &mut lock(&self.tunnels).listeners;
         listeners.retain(|_, listener| !listener.is_closed());
         listeners.insert(node.clone(), sender);
         let next = |mut tunnels: mpsc::Receiver<IncomingTunnel>| async {

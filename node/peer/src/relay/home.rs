@@ -2,6 +2,7 @@
 
 use super::{
     TUNNEL_ID, Tunnel,
+    path::direct,
     tunnel::{self, pipe},
 };
 use crate::{Class, PeerConnection, PeerPool};
@@ -14,13 +15,13 @@ use p2p_core::{
     relay::{self, Homes},
 };
 use p2p_proto::v1::{DialBackRequest, IncomingTunnel, ListenRequest, MemberState};
+use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use rand::seq::IteratorRandom as _;
-use std::{
-    convert::Infallible,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{interval, sleep, timeout},
 };
-use tokio::time::{interval, sleep, timeout};
 use tonic::{Status, Streaming};
 
 /// The interval at which a missing relay is looked for.
@@ -36,16 +37,40 @@ const CHECK_LATER: Duration = Duration::from_secs(300);
 /// The number of members that are asked.
 const ASKED: usize = 3;
 
-#[doc(hidden)]
-impl PeerPool {
-    /// Keeps this outbound-only node connected to its relays.
-    pub async fn keep_relays(self: Arc<Self>) {
-        let (own, mut homes) = (self.identity.current().spiffe().name.clone(), Homes::default());
-        let (now, mut sessions) = (|| Moment::at(self.start.elapsed()), FuturesUnordered::new());
+/// Whether others can reach this node, and through which relays.
+#[derive(Debug, Default)]
+pub(crate) struct Reachability {
+    homes: watch::Sender<BTreeSet<NodeId>>,
+    home_count: Gauge,
+    /// 1 while the members that were asked cannot dial this node.
+    undialable: Gauge,
+}
+
+impl Reachability {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let this = Self::default();
+        registry.register(
+            "relays",
+            "Relays that this outbound-only node is connected to",
+            this.home_count.clone(),
+        );
+        let help = "1 while members cannot connect to this node's advertised address";
+        registry.register("undialable", help, this.undialable.clone());
+        this
+    }
+
+    pub(super) fn homes(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.homes.subscribe()
+    }
+
+    pub(super) async fn keep_relays(&self, pool: &Arc<PeerPool>) {
+        let (own, mut homes) = (pool.own_node(), Homes::default());
+        let (now, mut sessions) =
+            (|| Moment::at(Duration::from_millis(pool.slots.now())), FuturesUnordered::new());
         loop {
-            let view = self.view.borrow().clone();
+            let view = pool.view.borrow().clone();
             while let Some(relay) = { homes.next(now(), &view, &own, &mut rand::rng()) } {
-                sessions.push(async { (self.listen_at(&relay).await, relay) });
+                sessions.push(async { (self.listen_at(pool, &relay).await, relay) });
             }
             drop(view);
             // With two, one in its own zone may still be missing.
@@ -53,8 +78,8 @@ impl PeerPool {
             tokio::select! {
                 Some((Err(why), relay)) = sessions.next() => {
                     homes.ended(now(), &relay, &mut rand::rng());
-                    if self.relays.homes.send_if_modified(|homes| homes.remove(&relay)) {
-                        self.relays.metrics.homes.dec();
+                    if self.homes.send_if_modified(|homes| homes.remove(&relay)) {
+                        self.home_count.dec();
                         p2p_runtime::info!(%relay, reason = why.message(), "relay lost");
                     }
                 }
@@ -63,26 +88,13 @@ impl PeerPool {
         }
     }
 
-    async fn listen(
-        self: &Arc<Self>,
-        relay: &NodeId,
-    ) -> Result<(PeerConnection, Streaming<IncomingTunnel>), Status> {
-        let listen = async {
-            let connection = self.direct(relay, &Class::Calls).await?;
-            connection.liveness().expect();
-            let incoming = tunnel::client(&connection).listen(ListenRequest {}).await?.into_inner();
-            Ok::<_, Status>((connection, incoming))
-        };
-        timeout(REQUEST_TIMEOUT, listen).await.map_err(|_| Status::unavailable("no response"))?
-    }
-
-    async fn listen_at(self: &Arc<Self>, relay: &NodeId) -> Result<Infallible, Status> {
-        let (mut connection, incoming) = self.listen(relay).await?;
+    async fn listen_at(&self, pool: &Arc<PeerPool>, relay: &NodeId) -> Result<Infallible, Status> {
+        let (mut connection, incoming) = listen(pool, relay).await?;
         let mut incoming = select_all([incoming]);
-        self.relays.homes.send_if_modified(|homes| homes.insert(relay.clone()));
-        self.relays.metrics.homes.inc();
+        self.homes.send_if_modified(|homes| homes.insert(relay.clone()));
+        self.home_count.inc();
         p2p_runtime::info!(%relay, "reachable through a relay");
-        let (mut heartbeat, mut view) = (interval(HEARTBEAT), self.view.subscribe());
+        let (mut heartbeat, mut view) = (interval(HEARTBEAT), pool.view.subscribe());
         // One that is leaving still has calls of its own, and ends the stream itself.
         let leaves = async {
             view.wait_for(|view| {
@@ -97,7 +109,7 @@ impl PeerPool {
             tokio::select! {
                 // A relay cannot make this node hold more than so many.
                 message = incoming.next(), if accepting.len() < 256 => match message.transpose()? {
-                    Some(tunnel) => accepting.extend((tunnel.id != 0).then(|| self.accept(connection.clone(), tunnel))),
+                    Some(tunnel) => accepting.extend((tunnel.id != 0).then(|| accept(pool, connection.clone(), tunnel))),
                     None => return Err(Status::unavailable("it is stopping")),
                 },
                 Some(()) = accepting.next() => {}
@@ -108,7 +120,7 @@ impl PeerPool {
                             return Err(Status::unavailable("its connections do not last"));
                         }
                         let stream;
-                        (connection, stream) = self.listen(relay).await?;
+                        (connection, stream) = listen(pool, relay).await?;
                         incoming.push(stream);
                     }
                     connection.liveness().expect();
@@ -116,58 +128,11 @@ impl PeerPool {
                 _ = &mut leaves => return Err(Status::unavailable("it is down")),
                 () = connection.liveness().fell_silent() => {
                     // A NAT that has forgotten one connection has probably forgotten all.
-                    self.check_all(|_| true);
+                    pool.check_all(|_| true);
                     return Err(Status::unavailable("it has stopped responding"));
                 }
             }
         }
-    }
-
-    async fn accept(self: &Arc<Self>, relay: PeerConnection, offered: IncomingTunnel) {
-        let (writer, outgoing) = pipe();
-        let open = async {
-            let leg =
-                if offered.tcp { self.direct(&relay.node, &Class::TcpLeg).await? } else { relay.clone() };
-            tunnel::open(leg, TUNNEL_ID, &offered.id.to_string(), outgoing).await
-        };
-        if let Ok(Ok(incoming)) = timeout(REQUEST_TIMEOUT, open).await {
-            self.serve(relay.node, Tunnel::new(incoming, writer)).ok();
-        }
-    }
-
-    /// Whether this node reaches `node` directly.
-    pub async fn dial_back(self: &Arc<Self>, node: &NodeId) -> bool {
-        let probe = async { Some(self.direct(node, &Class::Calls).await.ok()?.as_ref().probe().await) };
-        timeout(REQUEST_TIMEOUT, probe).await == Ok(Some(true))
-    }
-
-    /// Asks members from time to time to dial this node. Gossip cannot tell: it works over the connections that this node opens.
-    pub async fn check_dialable(self: Arc<Self>) {
-        self.repeat_dial_checks(|| self.request_dial_back()).await;
-    }
-
-    /// Whether one of a few members reaches this node; `None` if none responds.
-    async fn request_dial_back(self: &Arc<Self>) -> Option<bool> {
-        let own = self.identity.current().spiffe().name.clone();
-        let view = self.view.borrow().clone();
-        let others = view
-            .members
-            .iter()
-            .filter(|(node, member)| **node != own && relay::offers(member, relay::TUNNEL));
-        let (asked, mut reached) =
-            (others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), ASKED), None);
-        drop(view);
-        for node in asked {
-            let ask = async {
-                tunnel::client(&self.direct(&node, &Class::Calls).await?).dial_back(DialBackRequest {}).await
-            };
-            let response = timeout(2 * REQUEST_TIMEOUT, ask).await.ok().and_then(Result::ok);
-            reached = reached.max(response.map(|response| response.into_inner().reached));
-            if reached == Some(true) {
-                break;
-            }
-        }
-        reached
     }
 
     pub(crate) async fn repeat_dial_checks<F: Future<Output = Option<bool>>>(&self, check: impl Fn() -> F) {
@@ -178,8 +143,7 @@ impl PeerPool {
             let reached = check().await;
             // Twice in a row, because a member may not know the address yet, or be too busy to dial.
             failures = if reached == Some(false) { failures + 1 } else { 0 };
-            self.relays.undialable.store(failures >= 2, Ordering::Relaxed);
-            self.relays.metrics.undialable.set((failures >= 2).into());
+            self.undialable.set((failures >= 2).into());
             pause = match (reached, failures) {
                 (Some(true), _) => CHECK_LATER,
                 (_, 1) => HEARTBEAT,
@@ -188,8 +152,57 @@ impl PeerPool {
         }
     }
 
-    /// Whether the members that were last asked could not dial this node.
-    pub fn is_undialable(&self) -> bool {
-        self.relays.undialable.load(Ordering::Relaxed)
+    pub(super) fn is_undialable(&self) -> bool {
+        self.undialable.get() > 0
     }
+}
+
+async fn listen(
+    pool: &Arc<PeerPool>,
+    relay: &NodeId,
+) -> Result<(PeerConnection, Streaming<IncomingTunnel>), Status> {
+    let listen = async {
+        let connection = direct(pool, relay, &Class::Calls).await?;
+        connection.liveness().expect();
+        let incoming = tunnel::client(&connection).listen(ListenRequest {}).await?.into_inner();
+        Ok::<_, Status>((connection, incoming))
+    };
+    timeout(REQUEST_TIMEOUT, listen).await.map_err(|_| Status::unavailable("no response"))?
+}
+
+async fn accept(pool: &Arc<PeerPool>, relay: PeerConnection, offered: IncomingTunnel) {
+    let (writer, outgoing) = pipe();
+    let open = async {
+        let leg = if offered.tcp { direct(pool, &relay.node, &Class::TcpLeg).await? } else { relay.clone() };
+        tunnel::open(leg, TUNNEL_ID, &offered.id.to_string(), outgoing).await
+    };
+    if let Ok(Ok(incoming)) = timeout(REQUEST_TIMEOUT, open).await {
+        pool.relays.forwarder.serve(relay.node, Tunnel::new(incoming, writer)).ok();
+    }
+}
+
+pub(super) async fn dial_back(pool: &Arc<PeerPool>, node: &NodeId) -> bool {
+    let probe = async { Some(direct(pool, node, &Class::Calls).await.ok()?.as_ref().probe().await) };
+    timeout(REQUEST_TIMEOUT, probe).await == Ok(Some(true))
+}
+
+/// Whether one of a few members reaches this node; `None` if none responds.
+pub(super) async fn request_dial_back(pool: &Arc<PeerPool>) -> Option<bool> {
+    let own = pool.own_node();
+    let view = pool.view.borrow().clone();
+    let others =
+        view.members.iter().filter(|(node, member)| **node != own && relay::offers(member, relay::TUNNEL));
+    let (asked, mut reached) = (others.map(|(node, _)| node.clone()).sample(&mut rand::rng(), ASKED), None);
+    drop(view);
+    for node in asked {
+        let ask = async {
+            tunnel::client(&direct(pool, &node, &Class::Calls).await?).dial_back(DialBackRequest {}).await
+        };
+        let response = timeout(2 * REQUEST_TIMEOUT, ask).await.ok().and_then(Result::ok);
+        reached = reached.max(response.map(|response| response.into_inner().reached));
+        if reached == Some(true) {
+            break;
+        }
+    }
+    reached
 }

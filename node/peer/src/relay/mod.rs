@@ -24,111 +24,136 @@ pub use forward::{TUNNEL_ID, TUNNEL_TCP, TUNNEL_TO};
 pub use path::DetourCause;
 pub use tunnel::{DATA_MAX, Data, Tunnel, received};
 
+use crate::{Class, PeerPool};
+use futures_util::stream::BoxStream;
 use p2p_core::NodeId;
-use p2p_runtime::telemetry::Metrics;
+use p2p_proto::v1::IncomingTunnel;
+use p2p_runtime::{shutdown::ShutdownWatch, telemetry::Metrics};
 use p2p_transport::{count::GuardCount, lock};
-use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, OnceLock, atomic::AtomicBool},
-    time::Instant,
+    sync::Arc,
 };
 use tokio::sync::{broadcast, mpsc, watch};
+use tonic::Status;
 
 /// What a pool knows about relays.
 #[derive(Debug)]
 pub struct Relays {
-    /// The members that could be dialled but do not respond to this node, with the relay that reaches them.
-    detours: watch::Sender<BTreeMap<NodeId, NodeId>>,
-    /// Why each detour began.
-    causes: Mutex<BTreeMap<NodeId, DetourCause>>,
-    /// Since when members have refused connections.
-    refusing: Mutex<BTreeMap<NodeId, Instant>>,
-    /// The members that were dialled anew for the sake of a nearer relay, while they list one.
-    moved: Mutex<BTreeSet<NodeId>>,
-    /// The relays of this node, if it is outbound-only.
-    homes: watch::Sender<BTreeSet<NodeId>>,
-    /// Whether the members that were asked cannot dial this node.
-    undialable: AtomicBool,
-    forwarder: Mutex<forward::Forwarder>,
-    /// Takes the tunnels that end at this node, each with its relay.
-    server: OnceLock<mpsc::Sender<(NodeId, Tunnel)>>,
+    pub(crate) paths: path::PathFinder,
+    pub(crate) reachability: home::Reachability,
+    forwarder: Arc<forward::Forwarder>,
     /// Names members whose streams should move to a new connection.
     pub(crate) relink: broadcast::Sender<NodeId>,
     /// The calls that wait for a restarting relay.
     pub(crate) held_calls: GuardCount,
-    metrics: RelayMetrics,
-}
-
-#[derive(Clone, Debug, Default)]
-struct RelayMetrics {
-    via: Family<[(&'static str, String); 1], Gauge>,
-    homes: Gauge,
-    undialable: Gauge,
-    tunnels: Gauge,
-    bytes: Counter,
-    refused: Counter,
 }
 
 impl Relays {
     pub(crate) fn new(metrics: &Metrics) -> Self {
-        let own = RelayMetrics::default();
-        metrics.register(|registry| {
-            registry.register(
-                "peer_connections_relayed",
-                "Connections from this node to peers through a relay",
-                own.via.clone(),
-            );
-            registry.register(
-                "relays",
-                "Relays that this outbound-only node is connected to",
-                own.homes.clone(),
-            );
-            registry.register(
-                "undialable",
-                "1 while members cannot connect to this node's advertised address",
-                own.undialable.clone(),
-            );
-            registry.register(
-                "relay_tunnels",
-                "Tunnels that this node relays for others",
-                own.tunnels.clone(),
-            );
-            registry.register("relay_bytes", "Bytes that this node has relayed", own.bytes.clone());
-            registry.register("relay_refusals", "Tunnels refused because of a limit", own.refused.clone());
-        });
-        Self {
-            detours: watch::Sender::default(),
-            causes: Mutex::default(),
-            refusing: Mutex::default(),
-            held_calls: GuardCount::default(),
-            moved: Mutex::default(),
-            homes: watch::Sender::default(),
-            undialable: AtomicBool::new(false),
-            forwarder: Mutex::default(),
-            server: OnceLock::new(),
+        metrics.register(|registry| Self {
+            paths: path::PathFinder::register(registry),
+            reachability: home::Reachability::register(registry),
+            forwarder: forward::Forwarder::register(registry),
             relink: broadcast::Sender::new(1024),
-            metrics: own,
-        }
+            held_calls: GuardCount::default(),
+        })
     }
 
     /// The members that are reached through a relay although they are not outbound-only, with that relay.
     pub fn detours(&self) -> watch::Receiver<BTreeMap<NodeId, NodeId>> {
-        self.detours.subscribe()
+        self.paths.detours()
     }
 
     /// Why the detour to `node` began.
     pub fn detour_cause(&self, node: &NodeId) -> DetourCause {
-        lock(&self.causes).get(node).copied().unwrap_or(DetourCause::NoConnection)
+        self.paths.cause(node)
     }
 
     /// The relays that this node is connected to, if it is outbound-only.
     pub fn homes(&self) -> watch::Receiver<BTreeSet<NodeId>> {
-        self.homes.subscribe()
+        self.reachability.homes()
     }
 
     /// Members whose long-lived streams should be opened again, because their connection is silent or no longer the best.
     pub fn relinks(&self) -> broadcast::Receiver<NodeId> {
         self.relink.subscribe()
+    }
+}
+
+impl PeerPool {
+    /// The members to which this node relays tunnels of others.
+    pub fn tunnel_ends(&self) -> BTreeSet<NodeId> {
+        self.relays.forwarder.ends()
+    }
+
+    /// Relays a tunnel that carries TCP streams, over a leg of its own, and returns its other direction.
+    pub async fn forward_tcp(
+        self: &Arc<Self>,
+        from: &NodeId,
+        to: &NodeId,
+        towards: Data,
+    ) -> Result<Data, Status> {
+        self.relays.forwarder.forward(self, &Class::TcpLeg, from, to, towards).await
+    }
+
+    /// Lets go of the connections for which this node is its own relay, since their legs keep its server from stopping.
+    pub fn release_own_tunnels(&self) {
+        let own = self.own_node();
+        path::retire(self, |_, slot| slot.has(|open| open.via() == Some(&own)));
+    }
+}
+
+#[doc(hidden)]
+impl PeerPool {
+    /// Returns the tunnels that end at this node, each with its relay. Until this is called, none are accepted.
+    pub fn tunnels(&self) -> mpsc::Receiver<(NodeId, Tunnel)> {
+        self.relays.forwarder.open_server()
+    }
+
+    /// Hands a tunnel that ends here to the server, and returns its other direction.
+    pub fn deliver(&self, relay: NodeId, incoming: Data) -> Result<Data, Status> {
+        let (writer, outgoing) = tunnel::pipe();
+        self.relays.forwarder.serve(relay, Tunnel::new(incoming, writer)).map(|()| outgoing)
+    }
+
+    /// Relays a tunnel of the member `from` to the member `to`, and returns its other direction.
+    pub async fn forward(
+        self: &Arc<Self>,
+        from: &NodeId,
+        to: &NodeId,
+        towards: Data,
+    ) -> Result<Data, Status> {
+        self.relays.forwarder.forward(self, &Class::Calls, from, to, towards).await
+    }
+
+    /// Joins the leg by which the outbound-only node `by` accepts the tunnel `id`.
+    pub fn accept_tunnel(&self, by: &NodeId, id: u64, back: Data) -> Result<Data, Status> {
+        self.relays.forwarder.accept_tunnel(by, id, back)
+    }
+
+    /// Becomes a relay of the member `node`, until this node drains or `node` asks again.
+    pub fn listener(&self, node: &NodeId, shutdown: ShutdownWatch) -> BoxStream<'static, IncomingTunnel> {
+        self.relays.forwarder.listener(node, shutdown)
+    }
+
+    /// Keeps this outbound-only node connected to its relays.
+    pub async fn keep_relays(self: Arc<Self>) {
+        self.relays.reachability.keep_relays(&self).await;
+    }
+
+    /// Whether this node reaches `node` directly.
+    pub async fn dial_back(self: &Arc<Self>, node: &NodeId) -> bool {
+        home::dial_back(self, node).await
+    }
+
+    /// Asks members from time to time to dial this node. Gossip cannot tell: it works over the connections that this node opens.
+    pub async fn check_dialable(self: Arc<Self>) {
+        self.relays.reachability.repeat_dial_checks(|| home::request_dial_back(&self)).await;
+    }
+
+    /// Whether the members that were last asked could not dial this node.
+    pub fn is_undialable(&self) -> bool {
+        self.relays.reachability.is_undialable()
     }
 }

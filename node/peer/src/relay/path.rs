@@ -11,19 +11,23 @@ use p2p_core::{
     gossip::View,
     relay::{self, DirectPath, OUTBOUND_ONLY},
 };
-use prometheus_client::metrics::{family::Family, gauge::Gauge};
+use prometheus_client::{
+    metrics::{family::Family, gauge::Gauge},
+    registry::Registry,
+};
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     pin::pin,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 use tokio::{
     io::DuplexStream,
+    sync::watch,
     time::{sleep, timeout},
 };
 use tonic::{Code, Status};
@@ -62,10 +66,49 @@ impl Drop for Counted {
     }
 }
 
-impl PeerPool {
+/// Which members are reached through a relay although they could be dialled.
+#[derive(Debug)]
+pub(crate) struct PathFinder {
+    /// Those members, each with the relay that reaches it.
+    detours: watch::Sender<BTreeMap<NodeId, NodeId>>,
+    /// Why each detour began.
+    causes: Mutex<BTreeMap<NodeId, DetourCause>>,
+    /// Since when members have refused connections.
+    refusing: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The members that were dialled anew for the sake of a nearer relay, while they list one.
+    moved: Mutex<BTreeSet<NodeId>>,
+    via: Family<[(&'static str, String); 1], Gauge>,
+}
+
+impl PathFinder {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let via = Family::default();
+        registry.register(
+            "peer_connections_relayed",
+            "Connections from this node to peers through a relay",
+            via.clone(),
+        );
+        Self {
+            detours: watch::Sender::default(),
+            causes: Mutex::default(),
+            refusing: Mutex::default(),
+            moved: Mutex::default(),
+            via,
+        }
+    }
+
+    pub(super) fn detours(&self) -> watch::Receiver<BTreeMap<NodeId, NodeId>> {
+        self.detours.subscribe()
+    }
+
+    pub(super) fn cause(&self, node: &NodeId) -> DetourCause {
+        lock(&self.causes).get(node).copied().unwrap_or(DetourCause::NoConnection)
+    }
+
     /// Connects to `place`. Boxed, because the dial of a relay comes here again.
     pub(crate) fn reach<'a>(
-        self: &'a Arc<Self>,
+        &'a self,
+        pool: &'a Arc<PeerPool>,
         place: &'a Place,
         class: &'a Class,
         paths: Paths,
@@ -73,10 +116,10 @@ impl PeerPool {
         async move {
             let (node, address) = (&place.0, place.1);
             if address == OUTBOUND_ONLY {
-                return self.relayed(place, class).await;
+                return self.relayed(pool, place, class).await;
             }
             let may_relay = paths == Paths::Any;
-            let is_detoured = may_relay && self.relays.detours.borrow().contains_key(node);
+            let is_detoured = may_relay && self.detours.borrow().contains_key(node);
             let connected = AtomicUsize::new(0);
             let is_connected = || connected.load(Relaxed) > 0;
             let relayed = async {
@@ -86,14 +129,14 @@ impl PeerPool {
                         sleep(HANDSHAKE_HEAD_START).await;
                     }
                 }
-                self.relayed(place, class).await
+                self.relayed(pool, place, class).await
             };
             let direct = async {
                 sleep(if is_detoured { HEAD_START } else { Duration::ZERO }).await;
-                let in_doubt = || is_detoured || self.unreachable.borrow().contains(node);
-                let dialled = self.dial_direct(place, class, in_doubt, &connected).await;
+                let in_doubt = || is_detoured || pool.unreachable.borrow().contains(node);
+                let dialled = pool.direct.dial(pool, place, class, in_doubt, &connected).await;
                 if is_connected() {
-                    lock(&self.relays.refusing).remove(node);
+                    lock(&self.refusing).remove(node);
                 }
                 dialled
             };
@@ -101,7 +144,7 @@ impl PeerPool {
                 biased;
                 direct = direct => match direct {
                     Err(error) if may_relay && !is_connected() && self.is_cut_off(node, &error) => {
-                        self.relayed(place, class).await.or(Err(error))?
+                        self.relayed(pool, place, class).await.or(Err(error))?
                     }
                     direct => return direct,
                 },
@@ -109,7 +152,7 @@ impl PeerPool {
             };
             if !is_detoured {
                 let cause = if is_connected() { DetourCause::Stalled } else { DetourCause::NoConnection };
-                lock(&self.relays.causes).insert(node.clone(), cause);
+                lock(&self.causes).insert(node.clone(), cause);
             }
             Ok(relayed)
         }
@@ -119,24 +162,29 @@ impl PeerPool {
     /// Whether `error` suggests a broken path rather than a stopped process.
     fn is_cut_off(&self, node: &NodeId, error: &DialError) -> bool {
         !matches!(error, DialError::Refused { .. })
-            || lock(&self.relays.refusing).entry(node.clone()).or_insert_with(Instant::now).elapsed()
-                >= REFUSING
+            || lock(&self.refusing).entry(node.clone()).or_insert_with(Instant::now).elapsed() >= REFUSING
     }
 
-    async fn relayed(self: &Arc<Self>, place: &Place, class: &Class) -> Result<PeerConnection, DialError> {
-        let (own, view) = (self.identity.current().spiffe().name.clone(), self.view.borrow().clone());
+    async fn relayed(
+        &self,
+        pool: &Arc<PeerPool>,
+        place: &Place,
+        class: &Class,
+    ) -> Result<PeerConnection, DialError> {
+        let own = pool.own_node();
+        let view = pool.view.borrow().clone();
         let usable = |node: &NodeId| {
-            !self.unreachable.borrow().contains(node) && !self.relays.detours.borrow().contains_key(node)
+            !pool.unreachable.borrow().contains(node) && !self.detours.borrow().contains_key(node)
         };
         let mut relays = relay::towards(&view, &own, &place.0, usable, &mut rand::rng());
         // The view does not list this node while it leaves, and only a moment after it has become a relay.
-        if relays.is_empty() && self.has_listener(&place.0) {
+        if relays.is_empty() && pool.relays.forwarder.has_listener(&place.0) {
             relays.push(own.clone());
         }
         let mut waiting = relays.into_iter();
         let (mut running, mut why) = (FuturesUnordered::new(), "no relay is connected to it".to_owned());
         loop {
-            running.extend(waiting.next().map(|relay| self.through(relay, &own, place, class)));
+            running.extend(waiting.next().map(|relay| self.through(pool, relay, &own, place, class)));
             tokio::select! {
                 ended = running.next() => match ended {
                     Some(Ok(connection)) => return Ok(connection),
@@ -149,80 +197,48 @@ impl PeerPool {
     }
 
     async fn through(
-        self: &Arc<Self>,
+        &self,
+        pool: &Arc<PeerPool>,
         relay: NodeId,
         own: &NodeId,
         (node, address): &Place,
         class: &Class,
     ) -> Result<PeerConnection, String> {
         let leg = class.of_legs();
-        let opened = match self.open_tunnel(&relay, own, node, &leg).await {
+        let opened = match open_tunnel(pool, &relay, own, node, &leg).await {
             // The pool dials anew now.
-            Err(silent) if silent.code() == Code::Aborted => self.open_tunnel(&relay, own, node, &leg).await,
+            Err(silent) if silent.code() == Code::Aborted => open_tunnel(pool, &relay, own, node, &leg).await,
             opened => opened,
         };
         let (incoming, writer) = opened.map_err(|status| format!("via {relay}: {}", status.message()))?;
-        let counted = Counted(self.relays.metrics.via.clone(), [("via", relay.to_string())]);
+        let counted = Counted(self.via.clone(), [("via", relay.to_string())]);
         counted.0.get_or_create(&counted.1).inc();
         let connection =
-            self.handshake(*address, class, Tunnel::new(holding(incoming, counted), writer).0).await;
+            pool.handshake(*address, class, Tunnel::new(holding(incoming, counted), writer).0).await;
         let connection = connection.and_then(|connection| connection.expect(node));
         connection
             .map(|connection| connection.through(relay.clone()))
             .map_err(|error| format!("via {relay}: {error}"))
     }
 
-    async fn open_tunnel(
-        self: &Arc<Self>,
-        relay: &NodeId,
-        own: &NodeId,
-        to: &NodeId,
-        leg: &Class,
-    ) -> Result<(Data, DuplexStream), Status> {
-        let (writer, outgoing) = pipe();
-        let incoming = if relay == own {
-            self.far_leg(to, leg, outgoing).await?
-        } else {
-            tunnel::open(self.direct(relay, leg).await?, TUNNEL_TO, to.as_str(), outgoing).await?
-        };
-        Ok((incoming, writer))
-    }
-
-    /// The monitored, direct connection to a member, for a leg of a tunnel.
-    pub(super) async fn direct(
-        self: &Arc<Self>,
-        node: &NodeId,
-        class: &Class,
-    ) -> Result<PeerConnection, Status> {
-        let address = self.view.borrow().members.get(node).and_then(|member| member.address);
-        let address = address.filter(|address| *address != OUTBOUND_ONLY);
-        let address = address.ok_or_else(|| Status::unavailable("it has no address"))?;
-        let connection = Self::get_from(self.slot_for(&(node.clone(), address), class), Paths::Direct)
-            .await
-            .map_err(|error| Status::unavailable(error.to_string()))?;
-        if connection.via().is_some() {
-            return Err(Status::unavailable("it is reached through a relay itself"));
-        }
-        self.monitor(&connection);
-        Ok(connection)
-    }
-
     /// Records that a member that could be dialled is reached through a relay, and starts to probe the direct path.
-    pub(crate) fn note_path(self: &Arc<Self>, connection: &PeerConnection) {
+    pub(crate) fn note(&self, pool: &Arc<PeerPool>, connection: &PeerConnection) {
         let Some(relay) = connection.via().filter(|_| connection.address != OUTBOUND_ONLY) else { return };
         let (node, mut before) = (&connection.node, None);
-        self.relays.detours.send_if_modified(|detours| {
+        self.detours.send_if_modified(|detours| {
             before = detours.insert(node.clone(), relay.clone());
             before.as_ref() != Some(relay)
         });
         if before.is_none() {
-            let cause = self.relays.detour_cause(node);
+            let cause = self.cause(node);
             p2p_runtime::warn!(peer.id = %node, via = %relay, %cause, "no direct connection to the peer; using a relay");
-            tokio::spawn(self.clone().return_to_direct((node.clone(), connection.address)));
+            let pool = pool.clone();
+            let place = (node.clone(), connection.address);
+            tokio::spawn(async move { pool.relays.paths.return_to_direct(&pool, place).await });
         }
     }
 
-    async fn return_to_direct(self: Arc<Self>, place: Place) {
+    async fn return_to_direct(&self, pool: &PeerPool, place: Place) {
         let is_relayed =
             |other: &Place, slot: &PeerSlot| *other == place && slot.has(|open| open.via().is_some());
         let probe = async {
@@ -230,48 +246,33 @@ impl PeerPool {
             // Without a connection, the next dial finds out.
             loop {
                 sleep(DirectPath::PROBE_PAUSE).await;
-                if !self.slots().iter().any(|(key, slot)| is_relayed(&key.place, slot)) {
+                if pool.slots.matching(|key, slot| is_relayed(&key.place, slot)).is_empty() {
                     return;
                 }
                 let connected = AtomicUsize::new(0);
-                let dial = self.dial_direct(&place, &Class::Calls, || true, &connected);
+                let dial = pool.direct.dial(pool, &place, &Class::Calls, || true, &connected);
                 if path.probed(matches!(timeout(DirectPath::PROBE_PAUSE, dial).await, Ok(Ok(_)))) {
                     p2p_runtime::info!(peer.id = %place.0, "the direct connection to the peer works again");
                     return;
                 }
             }
         };
-        futures_util::future::select(pin!(probe), pin!(self.gone(&place))).await;
-        self.relays.detours.send_modify(|detours| drop(detours.remove(&place.0)));
-        self.retire(is_relayed);
-    }
-
-    /// Lets go of connections, which close when their calls have ended.
-    fn retire(&self, which: impl Fn(&Place, &PeerSlot) -> bool) {
-        let retired: Vec<_> = self.slots().extract_if(|key, slot| which(&key.place, slot)).collect();
-        for (key, _) in retired.into_iter().filter(|(key, _)| !key.class.carries_tcp()) {
-            self.relays.relink.send(key.place.0).ok();
-        }
-    }
-
-    /// Lets go of the connections for which this node is its own relay, since their legs keep its server from stopping.
-    pub fn release_own_tunnels(&self) {
-        let identity = self.identity.current();
-        self.retire(|_, slot| slot.has(|open| open.via() == Some(&identity.spiffe().name)));
+        futures_util::future::select(pin!(probe), pin!(pool.gone(&place))).await;
+        self.detours.send_modify(|detours| drop(detours.remove(&place.0)));
+        retire(pool, is_relayed);
     }
 
     /// Whether the member at `place` needs a relay, and may lack one only because it or a relay is restarting.
-    pub(crate) fn awaits_relay(&self, (node, address): &Place) -> bool {
-        let view = self.view.borrow().clone();
-        let needs_relay = *address == OUTBOUND_ONLY || self.relays.detours.borrow().contains_key(node);
+    pub(crate) fn awaits_relay(&self, pool: &PeerPool, (node, address): &Place) -> bool {
+        let view = pool.view.borrow().clone();
+        let needs_relay = *address == OUTBOUND_ONLY || self.detours.borrow().contains_key(node);
         if !needs_relay || view.members.get(node).is_none_or(|member| !member.may_serve()) {
             return false;
         }
         let now = p2p_runtime::unix_ms();
         let is_restarting =
             |node| view.members.get::<NodeId>(node).is_some_and(|member| member.may_be_restarting(now));
-        let relays =
-            relay::towards(&view, &self.identity.current().spiffe().name, node, |_| true, &mut rand::rng());
+        let relays = relay::towards(&view, &pool.own_node(), node, |_| true, &mut rand::rng());
         if relays.is_empty() {
             // Its record may no longer name the relay that it has lost.
             view.members.keys().any(is_restarting)
@@ -281,37 +282,33 @@ impl PeerPool {
     }
 
     /// Dials anew where a nearer relay has appeared. Only once, since that relay may be out of reach from here.
-    fn leave_remote_relays(&self, view: &View, own: &NodeId) {
+    fn leave_remote_relays(&self, pool: &PeerPool, view: &View, own: &NodeId) {
         let is_remote = |node: &NodeId, slot: &PeerSlot| {
             slot.has(|open| open.via().is_some_and(|via| relay::has_nearer(view, own, node, via)))
         };
-        let mut moved = lock(&self.relays.moved);
+        let mut moved = lock(&self.moved);
         moved.retain(|node| relay::lists_near(view, own, node));
-        let due: BTreeSet<NodeId> = (self.slots().iter())
-            .filter(|(key, slot)| !moved.contains(&key.place.0) && is_remote(&key.place.0, slot))
-            .map(|(key, _)| key.place.0.clone())
-            .collect();
-        self.retire(|(node, _), slot| due.contains(node) && is_remote(node, slot));
+        let due =
+            pool.slots.matching(|key, slot| !moved.contains(&key.place.0) && is_remote(&key.place.0, slot));
+        let due: BTreeSet<NodeId> = due.iter().map(|slot| slot.connector().key.place.0.clone()).collect();
+        retire(pool, |(node, _), slot| due.contains(node) && is_remote(node, slot));
         moved.extend(due);
     }
 
     /// Moves away from relays that are leaving, and closes the connections through those that are gone.
-    pub(crate) fn follow_relays(&self, view: &View) {
-        lock(&self.relays.refusing)
+    pub(crate) fn follow(&self, pool: &PeerPool, view: &View) {
+        lock(&self.refusing)
             .retain(|node, _| view.members.get(node).is_some_and(|member| member.may_serve()));
-        lock(&self.last_reached).retain(|node, _| view.members.contains_key(node));
-        lock(&self.relays.causes).retain(|node, _| view.members.contains_key(node));
-        let identity = self.identity.current();
-        self.leave_remote_relays(view, &identity.spiffe().name);
-        self.retire(|_, slot| {
+        lock(&self.causes).retain(|node, _| view.members.contains_key(node));
+        let own = pool.own_node();
+        self.leave_remote_relays(pool, view, &own);
+        retire(pool, |_, slot| {
             let has_tcp_streams = slot.has(PeerConnection::has_tcp_streams);
             let Some(connection) = slot.all().into_iter().find(|open| open.via().is_some()) else {
                 return false;
             };
             let relay = connection.via().and_then(|relay| view.members.get(relay));
-            if relay.is_some_and(|relay| relay.may_serve())
-                || connection.via() == Some(&identity.spiffe().name)
-            {
+            if relay.is_some_and(|relay| relay.may_serve()) || connection.via() == Some(&own) {
                 return false;
             }
             let is_leaving = relay.is_some_and(|relay| relay.records.node.leaving && !relay.evicted);
@@ -326,5 +323,50 @@ impl PeerPool {
             }
             true
         });
+    }
+}
+
+async fn open_tunnel(
+    pool: &Arc<PeerPool>,
+    relay: &NodeId,
+    own: &NodeId,
+    to: &NodeId,
+    leg: &Class,
+) -> Result<(Data, DuplexStream), Status> {
+    let (writer, outgoing) = pipe();
+    let incoming = if relay == own {
+        pool.relays.forwarder.far_leg(pool, to, leg, outgoing).await?
+    } else {
+        tunnel::open(direct(pool, relay, leg).await?, TUNNEL_TO, to.as_str(), outgoing).await?
+    };
+    Ok((incoming, writer))
+}
+
+/// The monitored, direct connection to a member, for a leg of a tunnel.
+pub(super) async fn direct(
+    pool: &Arc<PeerPool>,
+    node: &NodeId,
+    class: &Class,
+) -> Result<PeerConnection, Status> {
+    let address = pool.view.borrow().members.get(node).and_then(|member| member.address);
+    let address = address.filter(|address| *address != OUTBOUND_ONLY);
+    let address = address.ok_or_else(|| Status::unavailable("it has no address"))?;
+    let connection = PeerPool::get_from(pool.slot_for(&(node.clone(), address), class), Paths::Direct)
+        .await
+        .map_err(|error| Status::unavailable(error.to_string()))?;
+    if connection.via().is_some() {
+        return Err(Status::unavailable("it is reached through a relay itself"));
+    }
+    pool.monitor(&connection);
+    Ok(connection)
+}
+
+/// Lets go of connections, which close when their calls have ended.
+pub(super) fn retire(pool: &PeerPool, which: impl Fn(&Place, &PeerSlot) -> bool) {
+    for slot in pool.slots.remove(|key, slot| which(&key.place, slot)) {
+        let key = &slot.connector().key;
+        if !key.class.carries_tcp() {
+            pool.relays.relink.send(key.place.0.clone()).ok();
+        }
     }
 }

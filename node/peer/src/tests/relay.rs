@@ -66,7 +66,9 @@ async fn a_dialable_node_notices_a_later_firewall() {
     let pool = pool(directory.path(), 8);
     let start = Instant::now();
     let blocked = Duration::from_secs(60)..Duration::from_secs(600);
-    let mut checks = pin!(pool.repeat_dial_checks(|| ready(Some(!blocked.contains(&start.elapsed())))));
+    let mut checks = pin!(
+        pool.relays.reachability.repeat_dial_checks(|| ready(Some(!blocked.contains(&start.elapsed()))))
+    );
     for (seconds, expected) in [(300, false), (310, true), (610, false)] {
         timeout_at(start + Duration::from_secs(seconds), &mut checks).await.unwrap_err();
         assert_eq!(pool.is_undialable(), expected, "after {seconds} s");

@@ -1,0 +1,175 @@
+//! The table of the pool's connections, and which of them are dropped.
+
+use crate::{
+    IDLE_MAX, PeerConnection, PeerPool, Place,
+    class::{self, Class, Load},
+    connector::{PeerConnector, PeerSlot},
+};
+use p2p_core::gossip::View;
+use p2p_runtime::lane::Lane;
+use p2p_transport::lock;
+use prometheus_client::metrics::gauge::Gauge;
+use rand::seq::SliceRandom as _;
+use std::{
+    collections::HashMap,
+    mem::discriminant,
+    sync::{Arc, Mutex, OnceLock, Weak, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+type Slots = HashMap<Key, Arc<PeerSlot>>;
+
+/// It has the address, so that callers of a node that has moved neither wait for a dial of its old address nor share its error.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Key {
+    pub(crate) place: Place,
+    pub(crate) lane: Lane,
+    pub(crate) class: Class,
+    /// Tells apart the connections of one class.
+    pub(crate) number: u64,
+}
+
+impl Key {
+    /// The current lane's connection for calls.
+    pub(crate) fn of_calls(place: &Place) -> Self {
+        Self { place: place.clone(), lane: Lane::current(), class: Class::Calls, number: 0 }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct SlotTable {
+    slots: Mutex<Slots>,
+    /// For the connectors. The pool is created unshared, and learns of its `Arc` before it first dials for a slot.
+    pool: Arc<OnceLock<Weak<PeerPool>>>,
+    idle_max: usize,
+    start: Instant,
+    open: Gauge,
+}
+
+impl SlotTable {
+    pub(crate) fn new(idle_max: usize, open: Gauge) -> Self {
+        Self { slots: Mutex::default(), pool: Arc::default(), idle_max, start: Instant::now(), open }
+    }
+
+    pub(crate) fn attach(&self, pool: &Arc<PeerPool>) {
+        self.pool.get_or_init(|| Arc::downgrade(pool));
+    }
+
+    /// Milliseconds since it was created.
+    pub(crate) fn now(&self) -> u64 {
+        millis(self.start.elapsed())
+    }
+
+    /// The current lane's slot for calls, if there is one.
+    pub(crate) fn existing(&self, place: &Place) -> Option<Arc<PeerSlot>> {
+        lock(&self.slots).get(&Key::of_calls(place)).cloned()
+    }
+
+    /// The same, created if there is none.
+    pub(crate) fn for_calls(&self, place: &Place) -> Arc<PeerSlot> {
+        self.get_or_create(&mut lock(&self.slots), Key::of_calls(place))
+    }
+
+    /// The slot for a new stream of a `class` that has several, created if none suits.
+    pub(crate) fn for_stream(&self, place: &Place, class: &Class, view: &View) -> Arc<PeerSlot> {
+        let lane = Lane::current();
+        let mut slots = lock(&self.slots);
+        let mut open: Vec<_> = slots
+            .iter()
+            .filter(|(key, _)| discriminant(&key.class) == discriminant(class) && key.place == *place)
+            .map(|(key, slot)| (key, Load::of(slot, view)))
+            .collect();
+        open.shuffle(&mut rand::rng());
+        let key = class::choose(&open, class, lane).cloned().unwrap_or_else(|| {
+            let number = open.iter().map(|(key, _)| key.number + 1).max().unwrap_or_default();
+            Key { place: place.clone(), lane, class: class.clone(), number }
+        });
+        self.get_or_create(&mut slots, key)
+    }
+
+    pub(crate) fn matching(&self, matches: impl Fn(&Key, &PeerSlot) -> bool) -> Vec<Arc<PeerSlot>> {
+        lock(&self.slots)
+            .iter()
+            .filter(|(key, slot)| matches(key, slot))
+            .map(|(_, slot)| slot.clone())
+            .collect()
+    }
+
+    /// Lets go of slots. Their connections close once their calls have ended.
+    pub(crate) fn remove(&self, matches: impl Fn(&Key, &Arc<PeerSlot>) -> bool) -> Vec<Arc<PeerSlot>> {
+        let mut slots = lock(&self.slots);
+        let removed = slots.extract_if(|key, slot| matches(key, slot)).map(|(_, slot)| slot).collect();
+        self.show(&slots);
+        removed
+    }
+
+    pub(crate) fn remove_idle(&self) {
+        let idle_since = self.now().saturating_sub(millis(IDLE_MAX));
+        self.remove(|_, slot| slot.connector().last_used.load(Relaxed) <= idle_since && !is_in_use(slot));
+    }
+
+    fn get_or_create(&self, slots: &mut Slots, key: Key) -> Arc<PeerSlot> {
+        if !slots.contains_key(&key) && slots.len() >= self.idle_max {
+            self.make_room(slots);
+        }
+        let slot = slots
+            .entry(key)
+            .or_insert_with_key(|key| PeerSlot::new(PeerConnector::new(self.pool.clone(), key.clone())))
+            .clone();
+        slot.connector().last_used.store(self.now(), Relaxed);
+        self.show(slots);
+        slot
+    }
+
+    /// Drops the least recently used idle connections until there is room for one more. Connections in use, including those
+    /// used by gossip, do not count: dropping one would not close it, and a second one would be dialled beside it.
+    fn make_room(&self, slots: &mut Slots) {
+        let idle = slots.iter().filter(|(_, slot)| !is_in_use(slot));
+        let mut idle: Vec<_> =
+            idle.map(|(place, slot)| (slot.connector().last_used.load(Relaxed), place.clone())).collect();
+        idle.sort_unstable_by_key(|(last_used, _)| *last_used);
+        let excess = (idle.len() + 1).saturating_sub(self.idle_max);
+        for (_, place) in idle.iter().take(excess) {
+            slots.remove(place);
+        }
+    }
+
+    /// Drops the slot of a failed dial, unless somebody is waiting for another dial or has connected since.
+    pub(crate) fn forget(&self, slot: &Arc<PeerSlot>) {
+        let key = &slot.connector().key;
+        let mut slots = lock(&self.slots);
+        let ours = slots.get(key).is_some_and(|kept| Arc::ptr_eq(kept, slot));
+        // Two references: the map's and ours. A caller waiting for a dial holds a third.
+        if ours && Arc::strong_count(slot) <= 2 && !slot.has(|_| true) {
+            slots.remove(key);
+        }
+        self.show(&slots);
+    }
+
+    fn show(&self, slots: &Slots) {
+        self.open.set(i64::try_from(slots.len()).unwrap_or(i64::MAX));
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn is_in_use(slot: &PeerSlot) -> bool {
+    slot.is_dialling() || slot.has(PeerConnection::is_held)
+}
+
+#[cfg(test)]
+impl SlotTable {
+    pub(crate) fn started_at(self, start: Instant) -> Self {
+        Self { start, ..self }
+    }
+
+    pub(crate) fn open(&self) -> i64 {
+        self.open.get()
+    }
+
+    pub(crate) fn all(&self) -> Slots {
+        lock(&self.slots).clone()
+    }
+}
