@@ -1,4 +1,5 @@
-//! The coordinator's side: creates join tokens, and issues certificates to nodes that redeem them.
+//! The coordinator's side. `admin` creates join tokens, `redeem` and `reuse` issue a node's first certificate, and `reissue` its
+//! later ones. The other files hold the state that those consult: the CA, the revocation log, and the workers' certificates.
 
 mod admin;
 mod authority;
@@ -13,34 +14,42 @@ pub use admin::NewToken;
 pub use redeem::Request;
 pub use reissue::{RecoverRequest, RenewRequest};
 
-use super::{attempts::Attempts, metrics::EnrolMetrics, names::Names, refusal::Refusal, store::TokenStore};
+use super::{
+    RenewError, attempts::Attempts, metrics::EnrolMetrics, names::Names, refusal::Refusal,
+    sighting::Sighting, store::TokenStore,
+};
 use crate::gossip::Gossip;
 use p2p_auth::{
     revocation::Revocations,
     token::{KeepSigners, StoredSigner},
 };
 use p2p_core::{
-    NodeId, Role,
+    Epoch, NodeId, Role, SpiffeId,
     gossip::{MemberView, View},
 };
-use p2p_identity::{Ca, CaError, IdentityStore, LeafRequest, NodeIdentity, PeerCertificate, San, UnixTime};
+use p2p_identity::{
+    Ca, CaError, IdentityStore, LeafRequest, NodeIdentity, PeerCertificate, San, TokenId, UnixTime,
+};
 use p2p_persist::PersistError;
-use p2p_proto::v1::MemberState;
+use p2p_proto::v1::{GetNewestCertificateResponse, MemberState};
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::Metrics,
 };
+use p2p_transport::lock;
 use std::{
     collections::BTreeSet,
     fmt,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::{Duration, Instant},
 };
 use tokio::sync::{Semaphore, watch};
 
 /// The maximum number of new nodes that are dialled at once.
 const DIAL_BACKS_MAX: usize = 64;
+/// The minimum pause between saves of the workers' newest certificates.
+const SAVE_PAUSE: Duration = Duration::from_millis(200);
 
 /// The policy for certificates issued to nodes.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +88,6 @@ pub struct Enrolment {
     view: watch::Receiver<Arc<View>>,
     advertised: Vec<SocketAddr>,
     policy: IssuePolicy,
-    pub(super) coordinator_ca_ttl: OnceLock<Duration>,
     revocations: Arc<Revocations>,
     hand_over: Box<HandOver>,
     /// Held while a token is redeemed, so that of two concurrent requests with one token, the second does not void the
@@ -87,8 +95,9 @@ pub struct Enrolment {
     alone: Mutex<()>,
     attempts: Mutex<Attempts>,
     dial_backs: Semaphore,
-    replication: OnceLock<replicate::Replication>,
-    observed: Mutex<rollback::Observed>,
+    authority: authority::Authority,
+    replication: replicate::Replication,
+    workers: rollback::Workers,
     refused: Mutex<refused::RefusedRenewals>,
     metrics: EnrolMetrics,
 }
@@ -104,15 +113,19 @@ impl Enrolment {
     pub fn new(issuing: Issuing, metrics: &Metrics) -> Arc<Self> {
         let metrics = metrics.register(EnrolMetrics::register);
         let enrolment = Self {
+            authority: authority::Authority::new(issuing.identity.clone()),
+            replication: replicate::Replication::new(issuing.revocations.clone()),
+            workers: rollback::Workers::new(
+                issuing.identity.clone(),
+                issuing.view.clone(),
+                issuing.store.sightings().clone(),
+            ),
             identity: issuing.identity,
-            observed: Mutex::new(rollback::Observed::new(issuing.store.sightings().clone())),
             store: Mutex::new(issuing.store),
-            replication: OnceLock::new(),
             refused: Mutex::default(),
             view: issuing.view,
             advertised: issuing.advertised,
             policy: issuing.policy,
-            coordinator_ca_ttl: OnceLock::new(),
             revocations: issuing.revocations,
             hand_over: issuing.hand_over,
             alone: Mutex::default(),
@@ -127,14 +140,72 @@ impl Enrolment {
     /// Lets a coordinator cope with hosts that are restored from snapshots, including its own, until gossip ends. Call it
     /// before serving requests. `knows_members`: whether it has the address of a seed or a member.
     pub fn follow(self: &Arc<Self>, gossip: Gossip, knows_members: bool) {
-        if self.identity.current().spiffe().role == Role::Coordinator {
-            self.start_replication(gossip, knows_members);
-            tokio::spawn(rollback::save_sightings(Arc::downgrade(self), self.view.clone()));
+        if self.identity.current().spiffe().role != Role::Coordinator {
+            return;
         }
+        let loaded = self.replication.start(gossip.clone(), &self.store(), knows_members);
+        // Adds the entries that a crash or an older release has left out.
+        let this = Arc::downgrade(self);
+        tokio::spawn(async move {
+            if gossip.revocations_compared().await {
+                for id in loaded {
+                    let Some(this) = this.upgrade() else { return };
+                    this.replicate(id).await;
+                }
+            }
+        });
+        tokio::spawn(save_sightings(Arc::downgrade(self), self.view.clone()));
+    }
+
+    /// Sets the lifetime of the CAs that this node issues to other coordinators. Only the first call counts.
+    pub fn set_coordinator_ca_ttl(&self, ttl: Duration) {
+        self.authority.set_coordinator_ca_ttl(ttl);
+    }
+
+    /// Reissues the CA of `coordinator`. `proof` is a chain whose leaf was issued to the coordinator by that CA.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::Denied`] for an invalid proof, [`Reason::Precondition`] on a node without a root's key.
+    pub async fn reissue_ca(
+        self: &Arc<Self>,
+        coordinator: SpiffeId,
+        proof: Vec<Vec<u8>>,
+    ) -> Result<Vec<Vec<u8>>, Fault> {
+        let this = self.clone();
+        blocking(move || this.authority.reissue(&coordinator, &proof, UnixTime::now())).await?
+    }
+
+    /// The newest certificate of the worker `node` that is known here, for another coordinator.
+    pub fn newest_certificate(&self, node: &NodeId) -> GetNewestCertificateResponse {
+        self.workers.sighting(node).map(Sighting::report).unwrap_or_default()
+    }
+
+    /// The last start of a worker that was seen here, which may be from before this coordinator's own.
+    pub fn last_epoch(&self, node: &NodeId) -> Option<Epoch> {
+        self.workers.sighting(node)?.epoch
+    }
+
+    /// Remembers why this node could not renew its current certificate.
+    pub fn note_own_failure(&self, error: &RenewError) {
+        lock(&self.refused).note_own(error, &self.identity.current());
+    }
+
+    /// The nodes that are known not to get a new certificate, with the reasons.
+    pub fn refused_renewals(&self) -> Vec<(NodeId, String)> {
+        let view = self.view.borrow().clone();
+        lock(&self.refused).list(&self.identity.current(), &view, &self.revocations)
+    }
+
+    /// Appends what the revocation log lacks of a token.
+    async fn replicate(self: &Arc<Self>, id: TokenId) {
+        let this = self.clone();
+        let missing = blocking(move || this.replication.missing_entries(&this.store(), id, UnixTime::now()));
+        self.replication.append(id, missing).await;
     }
 
     fn store(&self) -> MutexGuard<'_, TokenStore> {
-        self.store.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.store)
     }
 
     fn show_tokens(&self) {
@@ -142,7 +213,7 @@ impl Enrolment {
     }
 
     fn attempts(&self) -> MutexGuard<'_, Attempts> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.attempts)
     }
 
     /// Charges one attempt to `from`.
@@ -191,31 +262,24 @@ impl Enrolment {
         names
     }
 
-    pub(super) fn identity(&self) -> Arc<NodeIdentity> {
-        self.identity.current()
-    }
-
-    /// This coordinator's CA, for requests from the network.
-    pub(super) fn issuing_ca(&self, now: UnixTime) -> Result<Ca, Fault> {
-        let ca = self.ca(&self.identity.current(), now);
-        ca.map_err(|error| Fault::new(Reason::Precondition, format!("this node has no usable CA: {error}")))
-    }
-
     /// Whether this node's CA is a root, rather than a coordinator's own CA below one.
     pub fn holds_root(&self) -> bool {
         let files = self.identity.files();
         files.ca_key.exists() && !files.issuer_cert().exists()
     }
+}
 
-    /// This coordinator's CA, read from disk each time because it may have been replaced.
-    fn ca(&self, identity: &NodeIdentity, now: UnixTime) -> Result<Ca, CaError> {
-        let files = self.identity.files();
-        if identity.spiffe().role != Role::Coordinator {
-            return Err(CaError::NotCa(identity.spiffe().to_string()));
+/// Saves what workers publish, until gossip ends.
+async fn save_sightings(enrolment: Weak<Enrolment>, mut view: watch::Receiver<Arc<View>>) {
+    while view.changed().await.is_ok() {
+        let Some(this) = enrolment.upgrade() else { return };
+        let Some(sightings) = this.workers.take_unsaved(this.forget_before(UnixTime::now())) else {
+            continue;
+        };
+        if let Ok(Err(error)) = blocking(move || this.store().keep_sightings(sightings)).await {
+            p2p_runtime::warn!(%error, "the workers' newest certificates could not be saved");
         }
-        let ca = Ca::load(&files.ca_cert, &files.ca_key)?;
-        ca.check(identity.cluster_id(), now)?;
-        Ok(ca)
+        tokio::time::sleep(SAVE_PAUSE).await;
     }
 }
 

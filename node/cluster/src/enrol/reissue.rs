@@ -5,19 +5,17 @@
 //! key certified again under the same name, so there is nothing to gain by impersonating it: evicting the coordinator
 //! bans the new certificate just like the old one.
 
-use super::{CaMetrics, Enrolment, coordinator::blocking};
-use p2p_core::{NodeId, Role, SpiffeId, gossip::View};
+use super::{CaMetrics, coordinator::blocking};
+use p2p_core::{NodeId, Role, gossip::View};
 use p2p_identity::{
-    Anchors, Ca, CaError, IdentityStore, PeerCertificate, Reloaded, UnixTime,
+    Anchors, IdentityStore, Reloaded, UnixTime,
     authority::{self, OwnCa},
-    ca_key_of, coordinator_of,
     rotation::reissue_own,
     schedule,
-    trust::Usage,
 };
 use p2p_peer::PeerPool;
 use p2p_proto::v1::{MemberState, ReissueCaRequest, enrollment_service_client::EnrollmentServiceClient};
-use p2p_runtime::error::{Fault, Reason};
+use p2p_runtime::error::Fault;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
@@ -27,69 +25,6 @@ const LOOK: Duration = Duration::from_secs(60 * 60);
 const RETRY: Duration = Duration::from_secs(10);
 /// How long to wait for an answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-impl Enrolment {
-    /// Sets the lifetime of the CAs that this node issues to other coordinators. Only the first call counts.
-    pub fn set_coordinator_ca_ttl(&self, ttl: Duration) {
-        self.coordinator_ca_ttl.get_or_init(|| ttl);
-    }
-
-    pub(super) fn certify_coordinator(
-        &self,
-        root: &Ca,
-        node: &NodeId,
-        key: &[u8],
-        now: UnixTime,
-    ) -> Result<rustls::pki_types::CertificateDer<'static>, CaError> {
-        let ttl = self.coordinator_ca_ttl.get().copied();
-        root.certify_coordinator_for(ttl, self.identity().cluster_id(), node, key, now)
-    }
-
-    /// Reissues the CA of `coordinator`. `proof` is a chain whose leaf was issued to the coordinator by that CA.
-    ///
-    /// # Errors
-    ///
-    /// [`Reason::Denied`] for an invalid proof, [`Reason::Precondition`] on a node without a root's key.
-    pub async fn reissue_ca(
-        self: &Arc<Self>,
-        coordinator: SpiffeId,
-        proof: Vec<Vec<u8>>,
-    ) -> Result<Vec<Vec<u8>>, Fault> {
-        let this = self.clone();
-        blocking(move || this.reissue_now(&coordinator, &proof, UnixTime::now())).await?
-    }
-
-    fn reissue_now(
-        &self,
-        coordinator: &SpiffeId,
-        proof: &[Vec<u8>],
-        now: UnixTime,
-    ) -> Result<Vec<Vec<u8>>, Fault> {
-        let denied =
-            |why: String| Fault::new(Reason::Denied, format!("no proof of {coordinator}'s CA: {why}"));
-        let identity = self.identity();
-        let peer =
-            identity.trust().verify(proof, Usage::Server, now).map_err(|error| denied(error.to_string()))?;
-        // Exactly these two: a path through another CA would prove nothing about this one.
-        if proof.len() != 2 {
-            return Err(denied("a proof consists of a certificate and the CA that issued it".to_owned()));
-        }
-        let own = proof.get(1).filter(|der| coordinator_of(der).as_ref() == Some(&coordinator.name));
-        let key = own.and_then(|der| ca_key_of(der));
-        // Whether the verified path leads through this CA. A voucher that the leaf itself names does not show that.
-        let proven = peer.vouchers.contains(&coordinator.name)
-            && PeerCertificate::parse(proof[0].as_ref()).is_ok_and(|leaf| leaf.vouchers.is_empty());
-        let key =
-            key.filter(|_| proven && peer.spiffe == *coordinator && coordinator.role == Role::Coordinator);
-        let key =
-            key.ok_or_else(|| denied("the certificate or its CA belongs to somebody else".to_owned()))?;
-        let ca = self.issuing_ca(now)?;
-        let issued = self.certify_coordinator(&ca, &coordinator.name, &key, now);
-        let issued = issued.map_err(|error| Fault::new(Reason::Precondition, error.to_string()))?;
-        p2p_runtime::info!(member = %coordinator.name, "reissued the CA of a coordinator");
-        Ok(std::iter::once(&issued).chain(ca.chain()).map(|der| der.to_vec()).collect())
-    }
-}
 
 /// Keeps this coordinator's own CA valid and below the issuing root. Does nothing on other nodes.
 #[derive(Clone, Debug)]

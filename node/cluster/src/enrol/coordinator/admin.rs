@@ -78,7 +78,7 @@ impl Enrolment {
         now: UnixTime,
     ) -> Result<(JoinToken, JoinTokenInfo), Fault> {
         let identity = self.identity.current();
-        let ca = self.ca(&identity, now).map_err(|why| self.not_here(&why))?;
+        let ca = self.authority.ca(now).map_err(|why| self.not_here(&why))?;
         let invalid = |what: String| Fault::new(Reason::InvalidArgument, what);
         let ttl = if new.ttl.is_zero() { DEFAULT_TTL } else { new.ttl };
         let uses = new.uses.max(1);
@@ -160,8 +160,8 @@ impl Enrolment {
         let this = self.clone();
         blocking(move || {
             let now = UnixTime::now();
-            this.ca(&this.identity.current(), now).map_err(|why| this.not_here(&why))?;
-            Ok(this.store().tokens().iter().map(|token| this.merged(token).info(now)).collect())
+            this.authority.ca(now).map_err(|why| this.not_here(&why))?;
+            Ok(this.store().tokens().iter().map(|token| this.replication.merged(token).info(now)).collect())
         })
         .await?
     }
@@ -175,8 +175,8 @@ impl Enrolment {
         let this = self.clone();
         let info = blocking(move || -> Result<_, Fault> {
             let now = UnixTime::now();
-            this.ca(&this.identity.current(), now).map_err(|why| this.not_here(&why))?;
-            let info = this.merged(this.store().revoke(&id).map_err(store_fault)?).info(now);
+            this.authority.ca(now).map_err(|why| this.not_here(&why))?;
+            let info = this.replication.merged(this.store().revoke(&id).map_err(store_fault)?).info(now);
             p2p_runtime::info!(token.id = %id, by = %by, "join token revoked");
             Ok(info)
         })

@@ -1,8 +1,88 @@
-//! The second request of a joining coordinator: for its own CA.
+//! This coordinator's CA, and the CAs that it certifies for other coordinators.
 
 use super::super::{refusal::Refusal, token::Use};
-use p2p_core::Role;
-use p2p_identity::{InvalidCsr, ca_key_of, proven_key};
+use p2p_core::{NodeId, Role, SpiffeId};
+use p2p_identity::{
+    Ca, CaError, IdentityStore, InvalidCsr, PeerCertificate, UnixTime, ca_key_of, coordinator_of, proven_key,
+    trust::Usage,
+};
+use p2p_runtime::error::{Fault, Reason};
+use rustls::pki_types::CertificateDer;
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+pub(super) struct Authority {
+    identity: Arc<IdentityStore>,
+    coordinator_ca_ttl: OnceLock<Duration>,
+}
+
+impl Authority {
+    pub(super) fn new(identity: Arc<IdentityStore>) -> Self {
+        Self { identity, coordinator_ca_ttl: OnceLock::new() }
+    }
+
+    pub(super) fn set_coordinator_ca_ttl(&self, ttl: Duration) {
+        self.coordinator_ca_ttl.get_or_init(|| ttl);
+    }
+
+    /// This coordinator's CA, read from disk each time because it may have been replaced.
+    pub(super) fn ca(&self, now: UnixTime) -> Result<Ca, CaError> {
+        let identity = self.identity.current();
+        let files = self.identity.files();
+        if identity.spiffe().role != Role::Coordinator {
+            return Err(CaError::NotCa(identity.spiffe().to_string()));
+        }
+        let ca = Ca::load(&files.ca_cert, &files.ca_key)?;
+        ca.check(identity.cluster_id(), now)?;
+        Ok(ca)
+    }
+
+    pub(super) fn certify_coordinator(
+        &self,
+        root: &Ca,
+        node: &NodeId,
+        key: &[u8],
+        now: UnixTime,
+    ) -> Result<CertificateDer<'static>, CaError> {
+        let ttl = self.coordinator_ca_ttl.get().copied();
+        root.certify_coordinator_for(ttl, self.identity.current().cluster_id(), node, key, now)
+    }
+
+    pub(super) fn reissue(
+        &self,
+        coordinator: &SpiffeId,
+        proof: &[Vec<u8>],
+        now: UnixTime,
+    ) -> Result<Vec<Vec<u8>>, Fault> {
+        let denied =
+            |why: String| Fault::new(Reason::Denied, format!("no proof of {coordinator}'s CA: {why}"));
+        let identity = self.identity.current();
+        let peer =
+            identity.trust().verify(proof, Usage::Server, now).map_err(|error| denied(error.to_string()))?;
+        // Exactly these two: a path through another CA would prove nothing about this one.
+        if proof.len() != 2 {
+            return Err(denied("a proof consists of a certificate and the CA that issued it".to_owned()));
+        }
+        let own = proof.get(1).filter(|der| coordinator_of(der).as_ref() == Some(&coordinator.name));
+        let key = own.and_then(|der| ca_key_of(der));
+        // Whether the verified path leads through this CA. A voucher that the leaf itself names does not show that.
+        let proven = peer.vouchers.contains(&coordinator.name)
+            && PeerCertificate::parse(proof[0].as_ref()).is_ok_and(|leaf| leaf.vouchers.is_empty());
+        let key =
+            key.filter(|_| proven && peer.spiffe == *coordinator && coordinator.role == Role::Coordinator);
+        let key =
+            key.ok_or_else(|| denied("the certificate or its CA belongs to somebody else".to_owned()))?;
+        let ca = self.ca(now).map_err(|error| {
+            Fault::new(Reason::Precondition, format!("this node has no usable CA: {error}"))
+        })?;
+        let issued = self.certify_coordinator(&ca, &coordinator.name, &key, now);
+        let issued = issued.map_err(|error| Fault::new(Reason::Precondition, error.to_string()))?;
+        p2p_runtime::info!(member = %coordinator.name, "reissued the CA of a coordinator");
+        Ok(std::iter::once(&issued).chain(ca.chain()).map(|der| der.to_vec()).collect())
+    }
+}
 
 /// The verified key for a coordinator's own CA; `None` for workers, whatever they request.
 pub(super) fn ca_key(role: Role, ca_csr: &[u8], node_key: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {

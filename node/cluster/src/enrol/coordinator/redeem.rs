@@ -1,6 +1,6 @@
 //! Redeeming a join token: verifies the request, dials the node back, then issues and records the certificate.
 
-use super::{Enrolment, authority, blocking, certify, holds_id, shown};
+use super::{Enrolment, authority, blocking, certify, holds_id, reuse, shown};
 use crate::enrol::{
     refusal::Refusal,
     store::TokenStore,
@@ -119,7 +119,7 @@ impl Enrolment {
     fn authenticate(&self, store: &TokenStore, id: &[u8], secret: &[u8]) -> Result<StoredToken, Refusal> {
         let found = id.try_into().ok().and_then(|id| store.find(&TokenId::new(id)));
         check_secret(found, &TokenSecret::new(secret.try_into().unwrap_or([0; 32])))?;
-        Ok(self.merged(found.ok_or(Refusal::Unknown)?))
+        Ok(self.replication.merged(found.ok_or(Refusal::Unknown)?))
     }
 
     async fn enrol_charged(self: &Arc<Self>, request: Request) -> Result<(Enrolled, &'static str), Refusal> {
@@ -141,10 +141,10 @@ impl Enrolment {
             Step::DialBack(proven) => proven,
         };
         let token = proven.token;
-        self.catch_up(token).await?;
+        self.replication.catch_up(token).await?;
         // Members that are down enter the view some seconds after the live ones.
         if proven.has_pattern || self.view.borrow().members.len() > 1 {
-            self.await_members().await;
+            self.replication.await_members().await;
         }
         if proven.address != OUTBOUND_ONLY {
             self.dial_back(proven.address).await?;
@@ -209,7 +209,7 @@ impl Enrolment {
     }
 
     /// Fails if somebody else has the id, unless the token hands it over. A coordinator's id is never handed to a worker.
-    /// Returns whether [`Self::check_reusable`] has the last word.
+    /// Returns whether [`reuse::check_reusable`] has the last word.
     fn check_free(
         &self,
         store: &TokenStore,
@@ -231,7 +231,7 @@ impl Enrolment {
         if token.replace || token.node_pattern.is_some() {
             return Ok(token.node_pattern.is_some());
         }
-        if token.role == Role::Worker && self.is_forgotten(node, &view) {
+        if token.role == Role::Worker && reuse::is_forgotten(self, node, &view) {
             return Ok(true);
         }
         if let Some(member) = member.filter(|member| holds_id(member, now)) {
@@ -244,14 +244,14 @@ impl Enrolment {
         let key = hash(public_key);
         let used = store.issued_to(node).map(|used| (&used.key_sha256, used.not_after));
         let newest = store.newest(node).map(|newest| (&newest.key_sha256, newest.not_after));
-        let seen = self.sighting(node);
+        let seen = self.workers.sighting(node);
         let mut issued = used.chain(newest).chain(seen.iter().map(|seen| (&seen.key_sha256, seen.not_after)));
         match issued.find(|(holder, not_after)| *not_after >= now.as_secs() && **holder != key) {
             Some((_, not_after)) => taken(format!(
                 "a node that joined with another key has a certificate until {}",
                 until(i64::try_from(not_after).unwrap_or(i64::MAX))
             )),
-            None if self.is_cut_off_from(node, &view) => taken(super::reuse::CUT_OFF.to_owned()),
+            None if self.replication.is_cut_off_from(node, &view) => taken(reuse::CUT_OFF.to_owned()),
             None => Ok(false),
         }
     }
@@ -272,9 +272,9 @@ impl Enrolment {
         let _alone = self.alone.lock().unwrap_or_else(PoisonError::into_inner);
         let identity = self.identity.current();
         let names = self.names(&identity, &proven.node, asked.from, now);
-        let ca = self.ca(&identity, now)?;
+        let ca = self.authority.ca(now)?;
         let store = self.store();
-        let token = &self.merged(store.find(&proven.token).ok_or(Refusal::Unknown)?);
+        let token = &self.replication.merged(store.find(&proven.token).ok_or(Refusal::Unknown)?);
         self.may_join(token, &proven.node)?;
         if let Redeemable::Again(before) = token.redeem(&proven.public_key, now)? {
             authority::check_same(&before, proven.ca_key.as_deref())?;
@@ -282,7 +282,7 @@ impl Enrolment {
         }
         let may_reuse = self.check_free(&store, token, &proven.node, &proven.public_key, now)?;
         let hands_over =
-            hands_over(token) || (may_reuse && self.check_reusable(&store, &proven.node, now)?);
+            hands_over(token) || (may_reuse && reuse::check_reusable(self, &store, &proven.node, now)?);
         let grant = token.grant.as_ref().map(|globs| Grant::parse(globs)).transpose()?;
         let spiffe = SpiffeId::new(identity.cluster_id().clone(), token.role, proven.node.clone());
         let dialled = if proven.address == OUTBOUND_ONLY {
@@ -302,7 +302,7 @@ impl Enrolment {
         let request = LeafRequest { spiffe, sans, grant, vouchers, validity };
         let (certificate, said) = certify(&ca, &request, held_since, &proven.public_key)?;
         let own_ca = proven.ca_key.as_deref();
-        let own_ca = own_ca.map(|key| self.certify_coordinator(&ca, &proven.node, key, now));
+        let own_ca = own_ca.map(|key| self.authority.certify_coordinator(&ca, &proven.node, key, now));
         let own_ca = own_ca.transpose()?.map(|der| der.to_vec());
         let redemption = Use::new(proven.node.clone(), &proven.public_key, &certificate, said.not_after)
             .with_authority(ca.chain(), own_ca);

@@ -3,7 +3,7 @@
 //! Both copy id, role, grant and names from the node's existing certificate. From the request, they use only a verified
 //! key and the sender's address. So a node keeps what its token granted, and cannot extend it.
 
-use super::{Enrolment, blocking, certify};
+use super::{Enrolment, blocking, certify, lock};
 use crate::enrol::{
     refusal::Refusal,
     sighting::Sighting,
@@ -81,7 +81,7 @@ impl Enrolment {
         let mut word = "renewed";
         let mut result = self.issue_anew(request.from, presented, attempt(NewerKey::MayBeInUse)).await;
         if let (Err(Refusal::Superseded(_)), Some(presented)) = (&result, presented)
-            && let Some(until) = self.lost_by(presented).await
+            && let Some(until) = self.workers.lost_by(presented).await
         {
             word = "restored";
             result = self
@@ -116,7 +116,7 @@ impl Enrolment {
     ) -> Result<Vec<Vec<u8>>, Refusal> {
         self.charge(from)?;
         if let Some(certificate) = consult_about {
-            self.consult(&certificate.spiffe.name).await;
+            self.workers.consult(&self.replication, &certificate.spiffe.name).await;
         }
         let this = self.clone();
         blocking(move || work(&this)).await.map_err(|_| Refusal::Interrupted)?
@@ -141,7 +141,8 @@ impl Enrolment {
             Err(refusal) => {
                 self.metrics.count(refusal.word());
                 if let Some(presented) = presented {
-                    self.note_refusal(presented, &refusal);
+                    let seen = self.workers.sighting(&presented.spiffe.name).map_or(0, |it| it.not_before);
+                    lock(&self.refused).note(presented, &refusal, seen);
                 }
                 p2p_runtime::warn!(
                     peer.address = %from, member = node, reason = refusal.word(), error = %refusal,
@@ -224,7 +225,7 @@ impl Enrolment {
             return Err(Refusal::NoWorker(presented.spiffe.clone()));
         }
         self.may_issue(node)?;
-        let ca = self.ca(&identity, now)?;
+        let ca = self.authority.ca(now)?;
         let names = self.names(&identity, node, from, now);
         let mut store = self.store();
         self.check_newest(store.newest(node), presented, public_key, newer_key)?;
@@ -240,7 +241,7 @@ impl Enrolment {
         // coordinator that has not heard of the handover yet.
         let (certificate, said) = certify(&ca, &request, Some(presented.held_since), public_key)?;
         store.record_newest(node, Newest::of(&said), self.forget_before(now))?;
-        self.note_unpublished(node, Sighting::of(&said, &[]));
+        self.workers.note_unpublished(node, Sighting::of(&said, &[]));
         Ok(std::iter::once(certificate).chain(ca.chain().iter().map(|der| der.to_vec())).collect())
     }
 
@@ -268,7 +269,7 @@ impl Enrolment {
                 && !is_lost
         };
         // Between two hosts that each obtained the name, the operator decides by stopping one.
-        let seen = self.sighting(node).filter(|it| it.held_since == presented.held_since.as_secs());
+        let seen = self.workers.sighting(node).filter(|it| it.held_since == presented.held_since.as_secs());
         let is_superseded = seen.is_some_and(|it| supersedes(&it.key_sha256, it.not_before, it.held_since))
             || issued
                 .into_iter()

@@ -3,20 +3,25 @@
 //!
 //! An entry is `join ID revoked` or `join ID KEY NODE`, and expires with its token.
 
-use super::{Enrolment, blocking};
 use crate::{
     enrol::{
         refusal::Refusal,
+        store::TokenStore,
         token::{StoredToken, Use},
     },
     gossip::{Gossip, Revoke},
 };
 use futures_util::future::try_join_all;
-use p2p_auth::revocation::table::JOIN_TOKEN_PREFIX;
+use p2p_auth::revocation::{Revocations, table::JOIN_TOKEN_PREFIX};
 use p2p_core::{NodeId, gossip::View};
 use p2p_identity::{TokenId, UnixTime};
 use p2p_proto::v1::{Revocation, revocation::What};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use p2p_runtime::error::Fault;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::time::{Instant, timeout_at};
 
 /// How long after its start a coordinator waits for a member's revocations. All members may be gone for good, so the wait
@@ -33,6 +38,12 @@ const KEY_CHARS: usize = 22;
 const REVOKED: &str = "revoked";
 
 pub(super) struct Replication {
+    revocations: Arc<Revocations>,
+    /// Set on a coordinator.
+    start: OnceLock<Start>,
+}
+
+struct Start {
     gossip: Gossip,
     /// The tokens that were read from disk, whose state may be out of date.
     loaded: BTreeSet<TokenId>,
@@ -42,37 +53,28 @@ pub(super) struct Replication {
     catch_up_deadline: Instant,
 }
 
-impl Enrolment {
-    pub(super) fn start_replication(self: &Arc<Self>, gossip: Gossip, knows_members: bool) {
-        let loaded: BTreeSet<TokenId> = self.store().tokens().iter().map(|token| token.id).collect();
+impl Replication {
+    pub(super) fn new(revocations: Arc<Revocations>) -> Self {
+        Self { revocations, start: OnceLock::new() }
+    }
+
+    /// Returns the tokens that were read from disk.
+    pub(super) fn start(&self, gossip: Gossip, store: &TokenStore, knows_members: bool) -> BTreeSet<TokenId> {
+        let loaded = store.tokens().iter().map(|token| token.id).collect();
         let timeout = if knows_members { CATCH_UP_TIMEOUT } else { CATCH_UP_TIMEOUT_ALONE };
         let dialled = gossip.saved_members.iter().map(|member| &member.node_id);
-        let saved = self.store().sightings().names().chain(dialled).cloned().collect();
-        self.replication.get_or_init(|| Replication {
-            gossip: gossip.clone(),
-            loaded: loaded.clone(),
-            saved,
-            started: Instant::now(),
-            catch_up_deadline: Instant::now() + timeout,
-        });
-        // Adds the entries that a crash or an older release has left out.
-        let this = Arc::downgrade(self);
-        tokio::spawn(async move {
-            if gossip.revocations_compared().await {
-                for id in loaded {
-                    let Some(this) = this.upgrade() else { return };
-                    this.replicate(id).await;
-                }
-            }
-        });
+        let saved = store.sightings().names().chain(dialled).cloned().collect();
+        let started = Instant::now();
+        let start = Start { gossip, loaded, saved, started, catch_up_deadline: started + timeout };
+        self.start.get_or_init(|| start).loaded.clone()
     }
 
     /// Waits until the token's state is up to date. A start cannot tell whether the disk was restored.
     pub(super) async fn catch_up(&self, id: TokenId) -> Result<(), Refusal> {
-        let Some(replication) = self.replication.get().filter(|it| it.loaded.contains(&id)) else {
+        let Some(start) = self.start.get().filter(|it| it.loaded.contains(&id)) else {
             return Ok(());
         };
-        match timeout_at(replication.catch_up_deadline, replication.gossip.revocations_compared()).await {
+        match timeout_at(start.catch_up_deadline, start.gossip.revocations_compared()).await {
             Ok(true) => {}
             Ok(false) => return Err(Refusal::Interrupted),
             Err(_elapsed) => {
@@ -84,23 +86,21 @@ impl Enrolment {
 
     /// Waits, after a start, until the view says which names are in use.
     pub(super) async fn await_members(&self) {
-        let Some(replication) = self.replication.get() else { return };
-        while !self.has_complete_view() && Instant::now() < replication.catch_up_deadline {
+        let Some(start) = self.start.get() else { return };
+        while !self.has_complete_view() && Instant::now() < start.catch_up_deadline {
             tokio::time::sleep(CATCH_UP_POLL).await;
         }
     }
 
     /// Whether a node that the view lacks can be taken to be gone.
     pub(super) fn has_complete_view(&self) -> bool {
-        self.replication
-            .get()
-            .is_some_and(|it| it.gossip.knows_members() || is_long_ago(it.catch_up_deadline))
+        self.start.get().is_some_and(|it| it.gossip.knows_members() || is_long_ago(it.catch_up_deadline))
     }
 
     /// Whether `node` was a member before this start, and nobody who was has been met since. Hosts that have joined
     /// meanwhile know no more than this coordinator.
     pub(super) fn is_cut_off_from(&self, node: &NodeId, view: &View) -> bool {
-        self.replication.get().is_some_and(|it| {
+        self.start.get().is_some_and(|it| {
             it.saved.contains(node)
                 && !is_long_ago(it.catch_up_deadline)
                 && !it.saved.iter().any(|saved| view.members.contains_key(saved))
@@ -109,7 +109,7 @@ impl Enrolment {
 
     /// Whether `node` may have been a member within the last `period`, before this start.
     pub(super) fn was_member_within(&self, node: &NodeId, period: Duration) -> bool {
-        self.replication.get().is_some_and(|it| {
+        self.start.get().is_some_and(|it| {
             let was_purged =
                 it.gossip.saved_members.iter().any(|saved| saved.node_id == *node && saved.forgotten_at != 0);
             it.saved.contains(node) && !was_purged && it.started.elapsed() < period
@@ -117,7 +117,7 @@ impl Enrolment {
     }
 
     pub(super) fn gossip(&self) -> Option<&Gossip> {
-        self.replication.get().map(|it| &it.gossip)
+        self.start.get().map(|it| &it.gossip)
     }
 
     /// The token, with what only the revocation log knows of it.
@@ -132,22 +132,24 @@ impl Enrolment {
         StoredToken { revoked, lost_uses, ..token.clone() }
     }
 
-    /// Appends what the revocation log lacks of a token. A failure is only logged: the store has the change, and the next
-    /// start tries again.
-    pub(super) async fn replicate(self: &Arc<Self>, id: TokenId) {
-        let Some(Replication { gossip, .. }) = self.replication.get() else { return };
-        let this = self.clone();
+    /// Appends the `missing` entries of a token. A failure is only logged: the store has the change, and the next start tries
+    /// again.
+    pub(super) async fn append(
+        &self,
+        id: TokenId,
+        missing: impl Future<Output = Result<Vec<Revocation>, Fault>>,
+    ) {
+        let Some(gossip) = self.gossip() else { return };
         let append = async {
-            let missing = blocking(move || this.missing_entries(id, UnixTime::now())).await?;
-            try_join_all(missing.into_iter().map(|entry| gossip.revoke(Revoke::Entry(entry)))).await
+            try_join_all(missing.await?.into_iter().map(|entry| gossip.revoke(Revoke::Entry(entry)))).await
         };
         if let Err(error) = append.await {
             p2p_runtime::warn!(token.id = %id, %error, "join token's state not replicated; a restore could undo it");
         }
     }
 
-    fn missing_entries(&self, id: TokenId, now: UnixTime) -> Vec<Revocation> {
-        let store = self.store();
+    /// What the revocation log lacks of a token.
+    pub(super) fn missing_entries(&self, store: &TokenStore, id: TokenId, now: UnixTime) -> Vec<Revocation> {
         let Some(token) = store.find(&id).filter(|token| token.expires_at >= now.as_secs()) else {
             return Vec::new();
         };

@@ -18,55 +18,55 @@ const SAME_OUTAGE: Duration = Duration::from_secs(60);
 pub(super) const CUT_OFF: &str =
     "it has had a holder, and this coordinator is not in contact with the cluster";
 
-impl Enrolment {
-    /// Whether `node` is a worker that an admin has declared gone, so that any token may take its name.
-    pub(super) fn is_forgotten(&self, node: &NodeId, view: &View) -> bool {
-        let epoch = match view.members.get(node) {
-            Some(member) => {
-                (member.role() == Role::Worker && member.state == MemberState::Left).then_some(member.epoch)
-            }
-            None => self.last_epoch(node),
-        };
-        epoch.is_some_and(|epoch| self.revocations.is_forgotten(node, epoch))
-    }
+/// Whether `node` is a worker that an admin has declared gone, so that any token may take its name.
+pub(super) fn is_forgotten(enrolment: &Enrolment, node: &NodeId, view: &View) -> bool {
+    let epoch = match view.members.get(node) {
+        Some(member) => {
+            (member.role() == Role::Worker && member.state == MemberState::Left).then_some(member.epoch)
+        }
+        None => enrolment.last_epoch(node),
+    };
+    epoch.is_some_and(|epoch| enrolment.revocations.is_forgotten(node, epoch))
+}
 
-    /// Fails if `node` may still be in use. Returns whether it has had a holder, whose certificates must be voided. Every
-    /// node stores that for good, so a new name must not cause it.
-    pub(super) fn check_reusable(
-        &self,
-        store: &TokenStore,
-        node: &NodeId,
-        now: UnixTime,
-    ) -> Result<bool, Refusal> {
-        let taken = |holder: &str| Refusal::NodeIdTaken { node: node.clone(), holder: holder.to_owned() };
-        let newest = store.newest(node);
-        if newest.is_some_and(|newest| newest.coordinator) {
-            return Err(Refusal::CoordinatorsId(node.clone()));
-        }
-        let view = self.view.borrow().clone();
-        let member = view.members.get(node);
-        let assigned = self.identity.bans().held_since(node).max(newest.map_or(0, |it| it.held_since));
-        match member {
-            _ if self.is_forgotten(node, &view) => {}
-            Some(member) => check_departed(&view, node, member, now).map_err(|why| taken(&why))?,
-            None if self.is_cut_off_from(node, &view) => return Err(taken(CUT_OFF)),
-            // After a power failure, the holder may only be the last host to boot.
-            None if self.was_member_within(node, RESERVED_FOR) => {
-                return Err(taken("its holder was a member before this coordinator's recent start"));
-            }
-            None if assigned == 0 && newest.is_none() && self.sighting(node).is_none() => return Ok(false),
-            None if self.has_complete_view() => {}
-            None => return Err(taken(CUT_OFF)),
-        }
-        let published = member.and_then(|it| certificate_of(it)).map(|it| it.held_since.as_secs());
-        let published = published.or_else(|| Some(self.sighting(node)?.held_since)).unwrap_or(0);
-        // `held_since` is backdated like the start of a certificate.
-        let backdated = Validity::lasting(now, self.policy.ttl).not_before.as_secs();
-        if published < assigned && backdated.saturating_sub(assigned) < RESERVED_FOR.as_secs() {
-            return Err(taken("another host has just joined with it"));
-        }
-        Ok(true)
+/// Fails if `node` may still be in use. Returns whether it has had a holder, whose certificates must be voided. Every
+/// node stores that for good, so a new name must not cause it.
+pub(super) fn check_reusable(
+    enrolment: &Enrolment,
+    store: &TokenStore,
+    node: &NodeId,
+    now: UnixTime,
+) -> Result<bool, Refusal> {
+    let taken = |holder: &str| Refusal::NodeIdTaken { node: node.clone(), holder: holder.to_owned() };
+    let newest = store.newest(node);
+    if newest.is_some_and(|newest| newest.coordinator) {
+        return Err(Refusal::CoordinatorsId(node.clone()));
     }
+    let view = enrolment.view.borrow().clone();
+    let member = view.members.get(node);
+    let assigned = enrolment.identity.bans().held_since(node).max(newest.map_or(0, |it| it.held_since));
+    match member {
+        _ if is_forgotten(enrolment, node, &view) => {}
+        Some(member) => check_departed(&view, node, member, now).map_err(|why| taken(&why))?,
+        None if enrolment.replication.is_cut_off_from(node, &view) => return Err(taken(CUT_OFF)),
+        // After a power failure, the holder may only be the last host to boot.
+        None if enrolment.replication.was_member_within(node, RESERVED_FOR) => {
+            return Err(taken("its holder was a member before this coordinator's recent start"));
+        }
+        None if assigned == 0 && newest.is_none() && enrolment.workers.sighting(node).is_none() => {
+            return Ok(false);
+        }
+        None if enrolment.replication.has_complete_view() => {}
+        None => return Err(taken(CUT_OFF)),
+    }
+    let published = member.and_then(|it| certificate_of(it)).map(|it| it.held_since.as_secs());
+    let published = published.or_else(|| Some(enrolment.workers.sighting(node)?.held_since)).unwrap_or(0);
+    // `held_since` is backdated like the start of a certificate.
+    let backdated = Validity::lasting(now, enrolment.policy.ttl).not_before.as_secs();
+    if published < assigned && backdated.saturating_sub(assigned) < RESERVED_FOR.as_secs() {
+        return Err(taken("another host has just joined with it"));
+    }
+    Ok(true)
 }
 
 fn check_departed(view: &View, node: &NodeId, holder: &MemberView, now: UnixTime) -> Result<(), String> {

@@ -1,56 +1,51 @@
 //! Workers that present a superseded key: tells a host that was restored from a snapshot from a copy of its old files.
 //! Silence proves nothing, since the original may only be restarting.
 
-use super::{Enrolment, blocking, is_there};
+use super::{is_there, replicate::Replication};
 use crate::enrol::sighting::{Sighting, Sightings};
 use futures_util::future::join_all;
 use p2p_auth::revocation::Live;
-use p2p_core::{Epoch, NodeId, Role, gossip::View, revocation::Notice};
-use p2p_identity::{NodeIdentity, PeerCertificate, UnixTime};
+use p2p_core::{NodeId, Role, gossip::View, revocation::Notice};
+use p2p_identity::{IdentityStore, NodeIdentity, PeerCertificate};
 use p2p_peer::{PeerPool, dial};
-use p2p_proto::v1::{
-    GetNewestCertificateRequest, GetNewestCertificateResponse, trust_service_client::TrustServiceClient,
-};
+use p2p_proto::v1::{GetNewestCertificateRequest, trust_service_client::TrustServiceClient};
+use p2p_transport::lock;
 use std::{
     net::SocketAddr,
-    sync::{Arc, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::{sync::watch, time::timeout};
 
 /// The timeout of each step: meeting the members, asking coordinators, dialling the worker. A worker waits for all three.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The minimum pause between saves.
-const SAVE_PAUSE: Duration = Duration::from_millis(200);
+
+/// The newest certificate of each worker that this coordinator has seen.
+pub(super) struct Workers {
+    identity: Arc<IdentityStore>,
+    view: watch::Receiver<Arc<View>>,
+    observed: Mutex<Observed>,
+}
 
 #[derive(Default)]
-pub(super) struct Observed {
+struct Observed {
     view: Arc<View>,
     sightings: Sightings,
     is_unsaved: bool,
 }
 
-impl Observed {
-    pub(super) fn new(sightings: Sightings) -> Self {
-        Self { sightings, ..Self::default() }
+impl Workers {
+    pub(super) fn new(
+        identity: Arc<IdentityStore>,
+        view: watch::Receiver<Arc<View>>,
+        sightings: Sightings,
+    ) -> Self {
+        Self { identity, view, observed: Mutex::new(Observed { sightings, ..Observed::default() }) }
     }
-}
 
-/// Saves what workers publish, until gossip ends.
-pub(super) async fn save_sightings(enrolment: Weak<Enrolment>, mut view: watch::Receiver<Arc<View>>) {
-    while view.changed().await.is_ok() {
-        let Some(enrolment) = enrolment.upgrade() else { return };
-        if enrolment.observed().is_unsaved {
-            blocking(move || enrolment.save_sightings()).await.ok();
-            tokio::time::sleep(SAVE_PAUSE).await;
-        }
-    }
-}
-
-impl Enrolment {
     /// Updated on every access, so that it is never behind a view that the caller has seen.
     fn observed(&self) -> MutexGuard<'_, Observed> {
-        let mut observed = self.observed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut observed = lock(&self.observed);
         let view = self.view.borrow().clone();
         let before = std::mem::replace(&mut observed.view, view.clone());
         for change in view.changes(&before) {
@@ -67,15 +62,13 @@ impl Enrolment {
         observed
     }
 
-    fn save_sightings(&self) {
+    /// The sightings, if they have changed since the last call, without those that expired before `forget_before`.
+    pub(super) fn take_unsaved(&self, forget_before: u64) -> Option<Sightings> {
         let mut observed = self.observed();
-        observed.is_unsaved = false;
-        observed.sightings.trim(self.forget_before(UnixTime::now()));
-        let sightings = observed.sightings.clone();
-        drop(observed);
-        if let Err(error) = self.store().keep_sightings(sightings) {
-            p2p_runtime::warn!(%error, "the workers' newest certificates could not be saved");
-        }
+        std::mem::take(&mut observed.is_unsaved).then(|| {
+            observed.sightings.trim(forget_before);
+            observed.sightings.clone()
+        })
     }
 
     pub(super) fn sighting(&self, node: &NodeId) -> Option<Sighting> {
@@ -94,20 +87,10 @@ impl Enrolment {
         }
     }
 
-    /// The newest certificate of the worker `node` that is known here, for another coordinator.
-    pub fn newest_certificate(&self, node: &NodeId) -> GetNewestCertificateResponse {
-        self.sighting(node).map(Sighting::report).unwrap_or_default()
-    }
-
-    /// The last start of a worker that was seen here, which may be from before this coordinator's own.
-    pub fn last_epoch(&self, node: &NodeId) -> Option<Epoch> {
-        self.sighting(node)?.epoch
-    }
-
     /// Asks the other coordinators, since this one may have missed a renewal. There is no quorum, so none has to respond.
-    pub(super) async fn consult(&self, node: &NodeId) {
-        let Some(gossip) = self.gossip() else { return };
-        timeout(STEP_TIMEOUT, self.await_members()).await.ok();
+    pub(super) async fn consult(&self, replication: &Replication, node: &NodeId) {
+        let Some(gossip) = replication.gossip() else { return };
+        timeout(STEP_TIMEOUT, replication.await_members()).await.ok();
         let own = self.identity.current().spiffe().name.clone();
         let coordinators = gossip.coordinators().borrow().clone();
         let mut requests = Vec::new();

@@ -425,7 +425,7 @@ impl Rig {
         Arc::make_mut(&mut member.records).node.certificate_chain = vec![host.chain[0].clone().into()];
         let node = &host.certificate.spiffe.name;
         self.view.send_replace(Arc::new(View::from_iter([(node.clone(), member)])));
-        self.enrolment.sighting(node);
+        self.enrolment.workers.sighting(node);
     }
 
     async fn renewal_of(&self, host: &Joined) -> Result<Joined, &'static str> {
