@@ -132,20 +132,25 @@ impl NodeBuilder {
         let gossip_file = host.claim_state(state.directory).await?;
         is_visible.store(true, Ordering::Relaxed);
 
-        let routing = host.build_routing(&ports, &state.signers.1).await;
+        let router = host.build_router(&ports, &state.known_signers).await;
         let membership =
-            host.start_gossip(&routing, gossip_file, state.keeper, state.kept, state.policy).await;
-        state.known_services.restore(&routing.registry, membership.has_cluster() && !host.is_coordinator());
-        let authority = host.build_authority(&routing, &membership, state.tokens, state.rotation);
-        let parts = host.gather_parts(&routing, &membership, authority, state.services, reload_source);
+            host.start_gossip(&router, gossip_file, state.keeper, state.kept, state.policy).await;
+        state.known_services.restore(router.registry(), membership.has_cluster() && !host.is_coordinator());
+        let parts = host.build_parts(
+            router,
+            &membership,
+            state.tokens,
+            state.rotation,
+            state.services,
+            reload_source,
+        );
         let stack = host.build_stack(&parts, &membership, services)?;
-        let (mut node, opening) =
-            host.serve_peers(ports, &routing, parts, stack, membership, prepared).await?;
+        let (mut node, listeners) = host.serve_peers(ports, parts, stack, membership, prepared).await?;
 
-        node.follow_signers(routing.verifier, state.signers.0);
+        node.follow_signers(state.signers);
         node.remember_services(state.known_services);
         node.rotate_signers().await?;
-        host.serve_clients(&mut node, opening, parked).await;
+        host.serve_clients(&mut node, listeners, parked).await;
         Ok(node)
     }
 }

@@ -4,27 +4,24 @@ use super::{
     publish::{self, Publisher, keep_rotating},
     ready,
     reload::{Live, ReloadError},
+    start::Membership,
     stop::Stop,
     upkeep,
 };
 use crate::{
-    audit::Audit,
     config::{Config, ConfigErrors, Report},
-    enrol::{CaKeeper, Enrolment, RenewalMetrics, Renewer},
-    gossip::{Gossip, Memory},
+    enrol::CaKeeper,
+    gossip::Memory,
     limit::Limits,
     peer::PeerPool,
     registry::Registry,
-    revocation::KeeperEnd,
-    router::Router,
-    server::Server,
+    rpc::{Parts, insight::export_findings},
+    server::{Server, listener::Bound, resume::handover::Sockets},
     shutdown::Shutdown,
-    telemetry::{Metrics, trace::Tracer},
-    token::{self, SignerFile, Verifier},
-    upstream::Upstreams,
+    telemetry::Metrics,
+    token::{self, SignerFile},
 };
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use p2p_cluster::policy::{PolicyKeeper, Wait};
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use p2p_core::{Role, gossip::View, record::Refusal};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{sync::watch, task::JoinHandle};
@@ -37,25 +34,14 @@ const OWN_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 /// The parts of a running node.
 #[derive(Debug)]
 pub(super) struct NodeParts {
+    /// Those that the built-in services use, too.
+    pub(super) shared: Parts,
+    pub(super) membership: Membership,
     /// The configuration in force, and the parts that follow it.
     pub(super) live: Live,
     pub(super) publisher: Arc<Publisher>,
-    /// Renews the node's certificate; `None` for a stand-alone node.
-    pub(super) renewer: Option<(Renewer, RenewalMetrics, Arc<Enrolment>)>,
-    pub(super) ca_keeper: CaKeeper,
     /// The members' addresses, saved for the next start; `None` for a stand-alone node.
     pub(super) memory: Option<Memory>,
-    pub(super) gossip: Gossip,
-    pub(super) gossip_task: JoinHandle<()>,
-    pub(super) keeper_ended: KeeperEnd,
-    pub(super) registry: Arc<Registry>,
-    pub(super) router: Arc<Router>,
-    pub(super) upstreams: Arc<Upstreams>,
-    pub(super) pool: Arc<PeerPool>,
-    pub(super) limits: Arc<Limits>,
-    pub(super) audit: Arc<Audit>,
-    pub(super) insight: Arc<p2p_proxy::insight::Insight>,
-    pub(super) tracer: Tracer,
     pub(super) metrics: Arc<Metrics>,
     pub(super) shutdown: Shutdown,
     pub(super) server: Arc<Server>,
@@ -72,24 +58,28 @@ pub struct Node {
 
 impl Node {
     /// Publishes the node and starts its background tasks.
-    pub(super) async fn start(mut parts: NodeParts, server_task: JoinHandle<()>) -> Result<Self, Refusal> {
+    pub(super) async fn start(
+        parts: NodeParts,
+        server_task: JoinHandle<()>,
+        renewal: Option<BoxFuture<'static, ()>>,
+        ca_keeper: CaKeeper,
+    ) -> Result<Self, Refusal> {
         let publisher = parts.publisher.clone();
-        ready::upstreams(&parts.upstreams).await;
+        let Parts { gossip, router, upstreams, limits, .. } = &parts.shared;
+        ready::upstreams(upstreams).await;
         publisher.publish().await?;
         // First, because the publication waits for it if the certificate has expired since it was loaded.
-        let renewing = parts.renewer.take().map(|(renewer, metrics, enrolment)| {
-            tokio::spawn(upkeep::renew(publisher.clone(), renewer, metrics, enrolment))
-        });
+        let renewing = renewal.map(tokio::spawn);
         // The view follows a moment later, and a node that has started should list itself, and not as its previous life ended.
-        let (own, mut view) = (publisher.identity.current().spiffe().name.clone(), parts.gossip.view());
+        let (own, mut view) = (publisher.identity.current().spiffe().name.clone(), gossip.view());
         let listed = view.wait_for(|view| view.members.get(&own).is_some_and(|it| !it.records.node.stopping));
         tokio::time::timeout(OWN_VIEW_TIMEOUT, listed).await.ok();
         let mut background: FuturesUnordered<_> = [
             tokio::spawn(upkeep::follow_trust(publisher.clone())),
-            tokio::spawn(parts.ca_keeper.clone().run()),
-            tokio::spawn(follow_cluster(parts.registry.clone(), parts.pool.clone(), parts.gossip.view())),
+            tokio::spawn(ca_keeper.run()),
+            tokio::spawn(follow_cluster(router.registry().clone(), gossip.pool().clone(), gossip.view())),
             tokio::spawn(publish::follow_services(publisher.clone())),
-            tokio::spawn(forget_idle(parts.limits.clone(), parts.pool.clone())),
+            tokio::spawn(forget_idle(limits.clone(), gossip.pool().clone())),
             tokio::spawn(upkeep::watch_files(publisher.clone())),
         ]
         .into_iter()
@@ -121,7 +111,7 @@ impl Node {
 
     /// The cluster as the node sees it, and its changes.
     pub fn view(&self) -> watch::Receiver<Arc<View>> {
-        self.parts.gossip.view()
+        self.parts.shared.gossip.view()
     }
 
     /// The node's metrics.
@@ -130,34 +120,45 @@ impl Node {
     }
 
     /// Starts to follow the cluster's keys for verifying access tokens.
-    pub(super) fn follow_signers(&mut self, verifier: Arc<Verifier>, file: SignerFile) {
-        let (identity, view) = (self.parts.publisher.identity.clone(), self.parts.gossip.coordinators());
+    pub(super) fn follow_signers(&mut self, file: SignerFile) {
+        let verifier = self.parts.shared.router.auth().verifier().clone();
+        let (identity, view) =
+            (self.parts.publisher.identity.clone(), self.parts.shared.gossip.coordinators());
         let orphaned = publish::follow_orphaned_signers(self.parts.publisher.clone(), verifier.clone());
         self.background.push(tokio::spawn(orphaned));
         self.background.push(tokio::spawn(token::follow(verifier, identity, view, file)));
     }
 
     /// Starts to enforce the cluster's policy, and waits until the node knows it and the routes.
-    pub(super) async fn follow_policy(&mut self, keeper: Arc<PolicyKeeper>, wait: Wait) {
-        self.background.push(tokio::spawn(keeper.clone().run(wait)));
+    pub(super) async fn follow_policy(&mut self) {
+        let Membership { policy, wait, .. } = &self.parts.membership;
+        self.background.push(tokio::spawn(policy.clone().run(*wait)));
         self.background.push(tokio::spawn(publish::follow_policy(self.parts.publisher.clone())));
-        tokio::join!(keeper.started(), ready::cluster(&self.parts, &keeper, wait));
+        tokio::join!(policy.started(), ready::cluster(&self.parts.shared, policy, *wait));
+    }
+
+    /// Starts to serve clients.
+    pub(super) fn open(&self, listeners: Bound, parked: Sockets) {
+        let NodeParts { shared, live, metrics, server, .. } = &self.parts;
+        tokio::spawn(export_findings(shared.clone(), metrics));
+        server.open(listeners, parked);
+        tokio::spawn(live.clone().retry_unavailable(shared.shutdown.clone()));
     }
 
     /// Starts to keep relays, or to follow the host's address.
     pub(super) fn stay_reachable(&mut self, config: Config) {
-        let NodeParts { listening, publisher, gossip, .. } = &self.parts;
+        let NodeParts { listening, publisher, .. } = &self.parts;
         self.background.push(tokio::spawn(super::address::stay_reachable(
             config,
             *listening,
             publisher.clone(),
-            gossip.clone(),
+            publisher.gossip.clone(),
         )));
     }
 
     /// Starts to save the names of the cluster's services.
     pub(super) fn remember_services(&mut self, known: crate::registry::KnownServices) {
-        self.background.push(tokio::spawn(known.follow(self.parts.registry.clone())));
+        self.background.push(tokio::spawn(known.follow(self.parts.shared.router.registry().clone())));
     }
 
     /// On a coordinator, creates and publishes the keys that sign access tokens, and starts to rotate them.
@@ -207,7 +208,7 @@ impl Node {
 
     /// Whether gossip, the node's only source of knowledge about others, answers within `patience`.
     pub(super) async fn answers(&self, patience: Duration) -> bool {
-        let gossip = &self.parts.gossip;
+        let gossip = &self.parts.shared.gossip;
         let own = self.parts.publisher.identity.current().spiffe().name.clone();
         tokio::time::timeout(patience, gossip.why(own)).await.is_ok()
     }
@@ -217,9 +218,9 @@ impl Node {
         tokio::select! {
             // Other tasks end with gossip, so it is checked first.
             biased;
-            _ended = &mut self.parts.gossip_task => "gossip",
+            _ended = &mut self.parts.membership.task => "gossip",
             _ended = &mut self.server_task => "server",
-            () = self.parts.keeper_ended.ended() => "revocation storage",
+            () = self.parts.membership.keeper_ended.ended() => "revocation storage",
             () = one_ended(&mut self.background) => "upkeep",
         }
     }
@@ -301,7 +302,7 @@ mod tests {
             let idle = tokio::time::timeout(Duration::from_millis(50), node.broken()).await;
             assert!(idle.is_err(), "{idle:?} has ended");
             let task = match part {
-                "gossip" => &node.parts.gossip_task,
+                "gossip" => &node.parts.membership.task,
                 "server" => &node.server_task,
                 _ => node.background.iter().last().expect("upkeep"),
             };

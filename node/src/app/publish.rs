@@ -1,11 +1,12 @@
 //! Publication of the node's own records, and the certificates in them.
 
 use crate::{
-    config::Labels,
+    config::{Config, Labels},
     gossip::Gossip,
     identity::{Anchors, IdentityError, IdentityStore, NodeIdentity, Reloaded, UnixTime},
     peer::reauth,
     registry::Registry,
+    rpc::Parts,
     telemetry::Metrics,
     token::Issuer,
 };
@@ -80,14 +81,14 @@ pub(super) struct Publisher {
 
 impl Publisher {
     pub(super) fn new(
-        (identity, issuer, anchors): (Arc<IdentityStore>, Arc<Issuer>, Arc<Anchors>),
-        gossip: Gossip,
-        registry: Arc<Registry>,
-        (advertised, relay_enabled): (Vec<SocketAddr>, bool),
-        spoken_of: (String, Labels),
+        config: &Config,
+        identity: &Arc<IdentityStore>,
+        anchors: &Arc<Anchors>,
+        shared: &Parts,
+        advertised: &[SocketAddr],
         policy: watch::Receiver<Standing>,
         metrics: &Metrics,
-    ) -> Self {
+    ) -> Arc<Self> {
         let expiry = Expiry::default();
         metrics.register(|registry| {
             registry.register(
@@ -106,21 +107,21 @@ impl Publisher {
                 expiry.ca.clone(),
             );
         });
-        Self {
-            identity,
-            issuer,
-            anchors,
-            gossip,
-            registry,
-            advertised: advertised.into(),
-            relay_enabled,
-            spoken_of: spoken_of.into(),
+        Arc::new(Self {
+            identity: identity.clone(),
+            issuer: shared.issuer.clone(),
+            anchors: anchors.clone(),
+            gossip: shared.gossip.clone(),
+            registry: shared.router.registry().clone(),
+            advertised: advertised.to_vec().into(),
+            relay_enabled: config.relay_enabled,
+            spoken_of: (config.zone.clone(), config.labels.clone()).into(),
             policy,
             expiry,
             orphaned_signers: watch::Sender::default(),
             departure: watch::Sender::default(),
             change: Mutex::new(()),
-        }
+        })
     }
 
     pub(super) fn advertised(&self) -> Option<SocketAddr> {

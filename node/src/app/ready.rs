@@ -1,7 +1,6 @@
 //! What a starting node waits for, so that its first call works. Each wait is bounded: a node that is alone must serve, too.
 
-use super::node::NodeParts;
-use crate::upstream::Upstreams;
+use crate::{rpc::Parts, upstream::Upstreams};
 use p2p_cluster::policy::{PolicyKeeper, Wait};
 use p2p_core::relay;
 use std::{sync::Arc, time::Duration};
@@ -19,8 +18,8 @@ pub(super) async fn upstreams(upstreams: &Upstreams) {
 }
 
 /// Waits for the cluster's routes and its current policy, and for a relay if the node needs one.
-pub(super) async fn cluster(parts: &NodeParts, policy: &PolicyKeeper, wait: Wait) {
-    let NodeParts { gossip, registry, .. } = parts;
+pub(super) async fn cluster(Parts { gossip, router, .. }: &Parts, policy: &PolicyKeeper, wait: Wait) {
+    let registry = router.registry();
     let view = || gossip.view().borrow().clone();
     let has_met = || view().members.len() > 1;
     let is_alone = || match wait {
@@ -49,7 +48,8 @@ pub(super) async fn cluster(parts: &NodeParts, policy: &PolicyKeeper, wait: Wait
     until(CLUSTER_TIMEOUT, || has_routes() && has_policy() && is_reachable()).await;
 }
 
-async fn until(limit: Duration, is_done: impl Fn() -> bool) {
+/// Waits until `is_done`, for at most `limit`.
+pub(super) async fn until(limit: Duration, is_done: impl Fn() -> bool) {
     let poll = async {
         while !is_done() {
             sleep(POLL_INTERVAL).await;

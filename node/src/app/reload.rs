@@ -12,14 +12,13 @@ use super::{
     publish::Publisher,
 };
 use crate::{
-    auth::Auth,
     config::{Config, ConfigErrors, Key, Report, TakesEffect},
     identity::{IdentityError, Reloaded},
-    limit::Limits,
+    rpc::Parts,
     server::{Server, Stack, listener::Bound},
     shutdown::{Phase, ShutdownWatch},
     telemetry::Metrics,
-    upstream::{LoadError, Upstreams},
+    upstream::LoadError,
 };
 use p2p_proxy::insight::AccessLog;
 use prometheus_client::{
@@ -97,10 +96,8 @@ struct Labels {
 /// The parts of a node that follow its configuration.
 #[derive(Clone, Debug)]
 pub(super) struct LiveParts {
-    pub(super) limits: Arc<Limits>,
-    pub(super) auth: Arc<Auth>,
+    pub(super) shared: Parts,
     pub(super) joined_at: Vec<crate::config::SeedAddress>,
-    pub(super) upstreams: Arc<Upstreams>,
     pub(super) stack: Arc<Stack>,
     pub(super) server: Arc<Server>,
     pub(super) publisher: Arc<Publisher>,
@@ -252,7 +249,7 @@ impl Live {
         let read = spawn_blocking(move || load().map(|config| prepare(&config, &in_force, &[])));
         let mut prepared = in_time(read).await??;
         applied.refuse_new_issues(&mut prepared, &self.config())?;
-        match self.parts.upstreams.excess_with(&prepared.definitions()) {
+        match self.parts.shared.upstreams.excess_with(&prepared.definitions()) {
             0 => Ok(prepared),
             excess => Err(ReloadError::TooManyServices(excess)),
         }
@@ -305,6 +302,7 @@ impl Live {
 
     fn never_dial(&self, listeners: &Bound) {
         self.parts
+            .shared
             .upstreams
             .set_own_addresses(listeners.addresses(), self.config.borrow().listen_socket.clone());
     }
@@ -319,7 +317,7 @@ impl Live {
         if before.coordinator_addresses != config.coordinator_addresses {
             parts.publisher.gossip.set_seeds(super::state::seeds(&config, &parts.joined_at)).await;
         }
-        parts.limits.reconfigure(&config);
+        parts.shared.limits.reconfigure(&config);
         parts.server.limit_to((&config).into());
         parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
         parts.stack.set_timeouts(config.rpc_default_timeout, config.rpc_stream_idle_timeout);
@@ -327,9 +325,9 @@ impl Live {
         if log.is_some() || config.access_log.is_none() {
             parts.stack.insight().log_to(log);
         }
-        parts.upstreams.allow_remote(config.register_remote_upstreams);
-        parts.auth.reconfigure(config.access, config.trusted_proxies);
-        let other_services = parts.upstreams.reconfigure(prepared.definitions()).await;
+        parts.shared.upstreams.allow_remote(config.register_remote_upstreams);
+        parts.shared.router.auth().reconfigure(config.access, config.trusted_proxies);
+        let other_services = parts.shared.upstreams.reconfigure(prepared.definitions()).await;
         if (before.zone != config.zone || before.labels != config.labels)
             && let Err(refusal) = parts.publisher.speak_of(config.zone, config.labels).await
         {

@@ -9,6 +9,7 @@ use super::{
     publish::Publisher,
     reload::{Live, LiveParts},
     state::{self, State, is_incomplete, seeds},
+    upkeep,
 };
 use crate::{
     audit::Audit,
@@ -104,7 +105,7 @@ impl Ports {
     }
 }
 
-/// Who and where this node is, which all later steps need.
+/// Who and where this node is, and its connections, which all later steps need.
 pub(super) struct Host {
     /// With the seeds of the join token, if it names none.
     config: Config,
@@ -120,54 +121,29 @@ pub(super) struct Host {
     joined_at: Vec<SeedAddress>,
     listening: SocketAddr,
     advertised: Vec<SocketAddr>,
+    revocations: Arc<Revocations>,
+    pool: Arc<PeerPool>,
     metrics: Arc<Metrics>,
     renewals: RenewalMetrics,
     audit: Arc<Audit>,
     shutdown: ShutdownWatch,
 }
 
-/// What carries calls.
-pub(super) struct Routing {
-    pub(super) registry: Arc<Registry>,
-    pub(super) verifier: Arc<Verifier>,
-    revocations: Arc<Revocations>,
-    pool: Arc<PeerPool>,
-    auth: Arc<Auth>,
-    tracer: Tracer,
-    router: Arc<Router>,
-}
-
 /// What follows the cluster.
+#[derive(Debug)]
 pub(super) struct Membership {
     gossip: Gossip,
-    task: JoinHandle<()>,
+    pub(super) task: JoinHandle<()>,
     file: Arc<GossipFile>,
-    keeper_ended: KeeperEnd,
-    policy: Arc<PolicyKeeper>,
-    wait: Wait,
+    pub(super) keeper_ended: KeeperEnd,
+    pub(super) policy: Arc<PolicyKeeper>,
+    pub(super) wait: Wait,
 }
 
 impl Membership {
     pub(super) fn has_cluster(&self) -> bool {
         !matches!(self.wait, Wait::No)
     }
-}
-
-/// What issues credentials, if this is a coordinator.
-pub(super) struct Authority {
-    enrolment: Arc<Enrolment>,
-    issuer: Arc<Issuer>,
-    rotation: Arc<Rotation>,
-}
-
-/// What waits until the node is ready for clients.
-pub(super) struct Opening {
-    server: Arc<Server>,
-    listeners: Bound,
-    live: Live,
-    policy: Arc<PolicyKeeper>,
-    wait: Wait,
-    export_findings: BoxFuture<'static, ()>,
 }
 
 impl Host {
@@ -197,7 +173,11 @@ impl Host {
         let present = identity.current();
         let in_force = watch::Sender::new(config.clone());
         config.coordinator_addresses = seeds(&config, &tokens.coordinators());
+        let revocations = Revocations::new(&metrics);
+        let peers_max = config.peer_connections_max.get() as usize;
         Ok(Self {
+            pool: Arc::new(PeerPool::new(identity.clone(), revocations.clone(), peers_max, &metrics)),
+            revocations,
             id: present.spiffe().clone(),
             cluster: present.cluster_id().clone(),
             is_alone: present.stands_alone() || !config.https_enabled,
@@ -234,16 +214,13 @@ impl Host {
         if self.is_alone { &[] } else { &self.config.coordinator_addresses }
     }
 
-    /// Builds the connections to other nodes, the registry, authentication and the router.
-    pub(super) async fn build_routing(
+    /// Builds what carries calls: the registry, authentication and the router.
+    pub(super) async fn build_router(
         &self,
         Ports { threads, .. }: &Ports,
         known_signers: &[Chain],
-    ) -> Routing {
-        let Self { config, identity, id, cluster, metrics, .. } = self;
-        let peers_max = config.peer_connections_max.get() as usize;
-        let revocations = Revocations::new(metrics);
-        let pool = Arc::new(PeerPool::new(identity.clone(), revocations.clone(), peers_max, metrics));
+    ) -> Arc<Router> {
+        let Self { config, identity, id, cluster, revocations, pool, metrics, .. } = self;
         if threads.main().is_some() {
             pool.reserve_for_gossip();
         }
@@ -261,25 +238,17 @@ impl Host {
         };
         let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(objection), metrics));
         verifier.signers().restore(known_signers, &identity.current().trust(), UnixTime::now());
-        let auth = Arc::new(Auth::new(verifier.clone(), revocations.clone(), metrics).of_cluster(cluster));
+        let auth = Arc::new(Auth::new(verifier, revocations.clone(), metrics).of_cluster(cluster));
         let max_message_bytes = config.rpc_max_message_bytes as usize;
         let tracer = Tracer::start(trace::Settings::from_environment(), id, metrics).await;
-        let router = Arc::new(Router::new(
-            registry.clone(),
-            pool.clone(),
-            auth.clone(),
-            config.rpc_default_timeout,
-            max_message_bytes,
-            tracer.clone(),
-            metrics,
-        ));
-        Routing { registry, verifier, revocations, pool, auth, tracer, router }
+        let timeout = config.rpc_default_timeout;
+        Arc::new(Router::new(registry, pool.clone(), auth, timeout, max_message_bytes, tracer, metrics))
     }
 
     /// Starts gossip, which has no peers yet, and enforces the stored policy.
     pub(super) async fn start_gossip(
         &self,
-        routing: &Routing,
+        router: &Arc<Router>,
         file: GossipFile,
         keeper: Keeper,
         kept: Kept,
@@ -308,7 +277,7 @@ impl Host {
             own: own.into(),
             identity: identity.clone(),
             anchors: self.anchors.clone(),
-            pool: routing.pool.clone(),
+            pool: self.pool.clone(),
             seeds: self.seeds().to_vec(),
             interval: IntervalSettings::new(
                 config.gossip_interval_min,
@@ -322,29 +291,22 @@ impl Host {
             may_have_peers: !self.is_alone,
             file: file.clone(),
             revoking: Revoking {
-                table: routing.revocations.clone(),
+                table: self.revocations.clone(),
                 keeper,
                 kept,
                 autosave: config.state_autosave_interval,
             },
         };
         let (gossip, task) = gossip::spawn(setup, metrics);
-        let enforcer = Box::new(DataPlane(routing.router.clone()));
-        let revocations = routing.revocations.clone();
+        let enforcer = Box::new(DataPlane(router.clone()));
+        let revocations = self.revocations.clone();
         let policy =
             PolicyKeeper::new(policy, identity.clone(), gossip.clone(), enforcer, revocations, metrics).await;
         Membership { gossip, task, file, keeper_ended, policy, wait }
     }
 
-    pub(super) fn build_authority(
-        &self,
-        routing: &Routing,
-        membership: &Membership,
-        tokens: TokenStore,
-        rotation: RotationFile,
-    ) -> Authority {
-        let Self { config, identity, anchors, advertised, metrics, .. } = self;
-        let Routing { revocations, verifier, .. } = routing;
+    fn enrolment(&self, membership: &Membership, tokens: TokenStore) -> Arc<Enrolment> {
+        let Self { config, identity, advertised, revocations, metrics, .. } = self;
         let gossip = &membership.gossip;
         let teller = gossip.clone();
         let runtime = tokio::runtime::Handle::current();
@@ -367,29 +329,36 @@ impl Host {
         let enrolment = Enrolment::new(issuing, metrics);
         enrolment.set_coordinator_ca_ttl(config.coordinator_ca_ttl);
         enrolment.follow(gossip.clone(), membership.has_cluster());
+        enrolment
+    }
+
+    /// Builds what the built-in services and the gateway use.
+    pub(super) fn build_parts(
+        &self,
+        router: Arc<Router>,
+        membership: &Membership,
+        tokens: TokenStore,
+        rotation: RotationFile,
+        services: ServiceFile,
+        reload_source: Option<ReloadSource>,
+    ) -> Parts {
+        let Self { config, identity, anchors, revocations, pool, metrics, .. } = self;
+        let gossip = &membership.gossip;
+        let enrolment = self.enrolment(membership, tokens);
         let revoked = revocations.clone();
         let revoked_before = move |subject: &Subject| revoked.subject_before(subject.as_str());
-        let issuer =
-            Issuer::new(identity.clone(), enrolment.clone(), verifier.clone(), Box::new(revoked_before));
+        let issuer = Issuer::new(
+            identity.clone(),
+            enrolment.clone(),
+            router.auth().verifier().clone(),
+            Box::new(revoked_before),
+        );
         let issuer = Arc::new(issuer.with_signer_ttl(config.token_signer_ttl));
         let heir = gossip.clone();
         let runtime = tokio::runtime::Handle::current();
         let inherit = move |left_behind: &BTreeSet<NodeId>| runtime.block_on(heir.inherit(left_behind));
         let rotation =
             Rotation::new(rotation, identity.clone(), anchors.clone(), gossip.view(), Box::new(inherit));
-        Authority { enrolment, issuer, rotation }
-    }
-
-    /// Gathers what the built-in services and the gateway use.
-    pub(super) fn gather_parts(
-        &self,
-        Routing { registry, revocations, pool, tracer, router, .. }: &Routing,
-        membership: &Membership,
-        Authority { enrolment, issuer, rotation }: Authority,
-        services: ServiceFile,
-        reload_source: Option<ReloadSource>,
-    ) -> Parts {
-        let Self { config, identity, metrics, .. } = self;
         let remote = config.register_remote_upstreams;
         Parts {
             facts: Arc::new(NodeFacts {
@@ -402,20 +371,20 @@ impl Host {
                 seeds: self.seeds().len(),
             }),
             upstreams: Upstreams::new(
-                registry.clone(),
+                router.registry().clone(),
                 identity.clone(),
                 services,
                 remote,
-                tracer.clone(),
+                router.tracer().clone(),
                 metrics,
             ),
             limits: Arc::new(Limits::new(config, metrics)),
             audit: self.audit.clone(),
-            gossip: membership.gossip.clone(),
+            gossip: gossip.clone(),
             enrolment,
             issuer,
             rotation,
-            router: router.clone(),
+            router,
             revocations: revocations.clone(),
             streams: pool.streams().clone(),
             shutdown: self.shutdown.clone(),
@@ -452,74 +421,63 @@ impl Host {
     pub(super) async fn serve_peers(
         &self,
         ports: Ports,
-        routing: &Routing,
-        parts: Parts,
+        shared: Parts,
         stack: Arc<Stack>,
         membership: Membership,
         prepared: Prepared,
-    ) -> Result<(Node, Opening), StartError> {
-        let Membership { gossip, task: gossip_task, file, keeper_ended, policy, wait } = membership;
-        let export_findings = rpc::insight::export_findings(parts.clone(), &self.metrics).boxed();
-        let server = self.server(ports.threads, &stack, &parts);
-        let publisher = self.publisher(routing, &parts, &policy);
+    ) -> Result<(Node, Bound), StartError> {
+        let Self { config, identity, anchors, metrics, .. } = self;
+        let server = Server::on_threads(
+            ports.threads,
+            stack.clone(),
+            security(config, identity, &self.cluster),
+            self.revocations.clone(),
+            ServerLimits::from(config),
+            shared.gossip.view(),
+            metrics,
+        );
+        let standing = membership.policy.standing();
+        let publisher =
+            Publisher::new(config, identity, anchors, &shared, &self.advertised, standing, metrics);
         let reloadable = LiveParts {
-            limits: parts.limits.clone(),
-            auth: routing.auth.clone(),
+            shared: shared.clone(),
             joined_at: self.joined_at.clone(),
-            upstreams: parts.upstreams.clone(),
             stack: stack.clone(),
             server: server.clone(),
             publisher: publisher.clone(),
         };
-        let live = Live::new(self.in_force.clone(), self.unavailable.clone(), reloadable, &self.metrics);
+        let live = Live::new(self.in_force.clone(), self.unavailable.clone(), reloadable, metrics);
         let listeners = live.start(prepared).await?;
-        if self.config.peer_stream_enabled && !self.is_alone {
-            let registry = routing.registry.clone();
+        if config.peer_stream_enabled && !self.is_alone {
+            let registry = shared.router.registry().clone();
             let is_unary = Arc::new(move |path: &str| registry.is_unary(path));
-            parts.streams.switch_on(
-                calls_of_peers(stack.clone()),
-                is_unary,
-                self.address(),
-                self.shutdown.clone(),
-            );
+            shared.streams.switch_on(calls_of_peers(stack), is_unary, self.address(), self.shutdown.clone());
         }
         let server_task = tokio::spawn(server.clone().run(ports.listener, ports.local, ports.watch));
-        let running = NodeParts {
-            insight: stack.insight().clone(),
-            live: live.clone(),
+        let renewal = (!self.is_alone).then(|| self.renewal(&shared, &publisher));
+        let ca_keeper = self.ca_keeper(&shared.gossip);
+        let memory = || Memory::new(membership.file.clone(), self.id.name.clone(), shared.gossip.view());
+        let parts = NodeParts {
+            memory: (!self.is_alone).then(memory),
+            shared,
+            membership,
+            live,
             publisher,
-            renewer: (!self.is_alone)
-                .then(|| (self.renewer(routing, &gossip), self.renewals.clone(), parts.enrolment)),
-            ca_keeper: self.ca_keeper(routing, &gossip),
-            memory: (!self.is_alone).then(|| Memory::new(file, self.id.name.clone(), gossip.view())),
-            gossip,
-            gossip_task,
-            keeper_ended,
-            registry: routing.registry.clone(),
-            router: routing.router.clone(),
-            upstreams: parts.upstreams,
-            pool: routing.pool.clone(),
-            limits: parts.limits,
-            audit: parts.audit,
-            tracer: routing.tracer.clone(),
-            metrics: self.metrics.clone(),
+            metrics: metrics.clone(),
             shutdown: ports.shutdown,
-            server: server.clone(),
+            server,
             listening: self.listening,
         };
-        let node = Node::start(running, server_task).await?;
-        Ok((node, Opening { server, listeners, live, policy, wait, export_findings }))
+        Ok((Node::start(parts, server_task, renewal, ca_keeper).await?, listeners))
     }
 
     /// Waits for the policy and the routes, and then opens the listeners.
-    pub(super) async fn serve_clients(self, node: &mut Node, opening: Opening, parked: Sockets) {
+    pub(super) async fn serve_clients(self, node: &mut Node, listeners: Bound, parked: Sockets) {
         if !self.is_alone {
             node.stay_reachable(self.config);
         }
-        node.follow_policy(opening.policy, opening.wait).await;
-        opening.server.open(opening.listeners, parked);
-        tokio::spawn(opening.export_findings);
-        tokio::spawn(opening.live.retry_unavailable(self.shutdown));
+        node.follow_policy().await;
+        node.open(listeners, parked);
         tracing::info!(
             target: "p2p_node::app::builder",
             node = %self.id.name,
@@ -531,46 +489,24 @@ impl Host {
         );
     }
 
-    fn server(&self, threads: CallThreads, stack: &Arc<Stack>, parts: &Parts) -> Arc<Server> {
-        Server::on_threads(
-            threads,
-            stack.clone(),
-            security(&self.config, &self.identity, &self.cluster),
-            parts.revocations.clone(),
-            ServerLimits::from(&self.config),
-            parts.gossip.view(),
-            &self.metrics,
-        )
-    }
-
-    fn publisher(&self, routing: &Routing, parts: &Parts, policy: &PolicyKeeper) -> Arc<Publisher> {
-        Arc::new(Publisher::new(
-            (self.identity.clone(), parts.issuer.clone(), self.anchors.clone()),
-            parts.gossip.clone(),
-            routing.registry.clone(),
-            (self.advertised.clone(), self.config.relay_enabled),
-            (self.config.zone.clone(), self.config.labels.clone()),
-            policy.standing(),
-            &self.metrics,
-        ))
-    }
-
-    fn renewer(&self, routing: &Routing, gossip: &Gossip) -> Renewer {
-        Renewer {
+    /// The task that renews the node's certificate.
+    fn renewal(&self, shared: &Parts, publisher: &Arc<Publisher>) -> BoxFuture<'static, ()> {
+        let renewer = Renewer {
             identity: self.identity.clone(),
-            pool: routing.pool.clone(),
-            view: gossip.view(),
+            pool: self.pool.clone(),
+            view: shared.gossip.view(),
             seeds: self.config.coordinator_addresses.clone(),
             names: certificate::names(&self.config, &self.advertised),
             ttl: self.config.enrolled_certificate_ttl,
-        }
+        };
+        upkeep::renew(publisher.clone(), renewer, self.renewals.clone(), shared.enrolment.clone()).boxed()
     }
 
-    fn ca_keeper(&self, routing: &Routing, gossip: &Gossip) -> CaKeeper {
+    fn ca_keeper(&self, gossip: &Gossip) -> CaKeeper {
         CaKeeper {
             identity: self.identity.clone(),
             anchors: self.anchors.clone(),
-            pool: routing.pool.clone(),
+            pool: self.pool.clone(),
             view: gossip.view(),
             metrics: self.metrics.register(CaMetrics::register),
         }

@@ -19,7 +19,8 @@ pub(super) struct State {
     pub(super) tokens: TokenStore,
     pub(super) keeper: Keeper,
     pub(super) kept: Kept,
-    pub(super) signers: (SignerFile, Vec<Chain>),
+    pub(super) signers: SignerFile,
+    pub(super) known_signers: Vec<Chain>,
     pub(super) anchors: AnchorsFile,
     pub(super) rotation: RotationFile,
     pub(super) services: ServiceFile,
@@ -38,9 +39,9 @@ pub(super) fn open(config: &Config) -> Result<State, StartError> {
         ("service_state.json", config.service_state_file.as_str()),
     ])?;
     let tokens = TokenStore::load(&directory)?;
-    let signers = SignerFile::load(&directory)?;
+    let (signers, known_signers) = SignerFile::load(&directory)?;
     // Whoever has verified tokens has stored revocations before.
-    let has_run = tokens.has_signed() || !signers.1.is_empty();
+    let has_run = tokens.has_signed() || !known_signers.is_empty();
     check_owner(config)?;
     let (keeper, kept) = Keeper::reopen(&directory, &config.jwt_blacklist_file, has_run)?;
     let (anchors, rotation) = (AnchorsFile::load(&directory)?, RotationFile::load(&directory)?);
@@ -51,6 +52,7 @@ pub(super) fn open(config: &Config) -> Result<State, StartError> {
         keeper,
         kept,
         signers,
+        known_signers,
         anchors,
         rotation,
         services,

@@ -1,7 +1,9 @@
 //! The steps of a stop. Inbound calls may need the host's listeners, so those close last.
 
-use super::{node::NodeParts, publish::Departure};
+use super::{node::NodeParts, publish::Departure, ready::until};
 use crate::{
+    peer::PeerPool,
+    rpc::Parts,
     server::{
         drain::{STREAM_GRACE, TUNNEL_FLUSH},
         in_flight::POLL_INTERVAL,
@@ -16,7 +18,10 @@ use p2p_core::{
 };
 use p2p_proto::v1::{AwaitCallsRequest, tunnel_end_service_client::TunnelEndServiceClient};
 use p2p_transport::liveness::beside;
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
@@ -47,12 +52,13 @@ pub(super) fn longest(grace: Duration) -> Duration {
 
 pub(super) struct Stop<'a> {
     node: &'a NodeParts,
+    pool: &'a Arc<PeerPool>,
     grace: Duration,
 }
 
 impl<'a> Stop<'a> {
     pub(super) fn new(node: &'a NodeParts) -> Self {
-        Self { node, grace: node.live.config().shutdown_grace }
+        Self { node, pool: node.shared.gossip.pool(), grace: node.live.config().shutdown_grace }
     }
 
     /// Saves the present members for the next start, before others stop, too.
@@ -72,7 +78,7 @@ impl<'a> Stop<'a> {
 
     /// Has other nodes send no more calls, and keeps the listeners open while this host's servers and clients need them.
     pub(super) async fn leave(&self) {
-        let NodeParts { server, publisher, gossip, router, shutdown, .. } = self.node;
+        let NodeParts { server, publisher, shutdown, shared: Parts { gossip, router, .. }, .. } = self.node;
         let began = Instant::now();
         shutdown.advance(Phase::Leaving);
         if router.is_needed_only_for_tcp() && server.has_request_listeners() {
@@ -87,8 +93,7 @@ impl<'a> Stop<'a> {
 
         // No announcement keeps this host's own clients away from its servers.
         server.drain_listeners_of_local_services();
-        sleep(POLL_INTERVAL).await;
-        server.in_flight().wait(Step::Leave(Direction::Local), began + LEAVE_MIN, self.grace).await;
+        self.drained_calls_ended(&[Direction::Local], began + LEAVE_MIN).await;
 
         // Other nodes hold calls until then, even if this one never returns.
         let rest = if self.may_carry_calls() { self.grace } else { Duration::ZERO };
@@ -106,29 +111,40 @@ impl<'a> Stop<'a> {
         publisher.announce(Departure::Stopping).await;
         self.await_users_of_listeners(began).await;
         server.drain_request_listeners();
+        self.drained_calls_ended(&[Direction::Local, Direction::Outbound], began).await;
+    }
+
+    /// Waits until the calls that a `step` awaits have ended or expired. Returns whether one from before `began` is still open.
+    async fn calls_ended(&self, step: Step, began: Instant) -> bool {
+        self.node.server.in_flight().wait(step, began, self.grace).await
+    }
+
+    /// The same after listeners were drained, whose last requests need a moment to arrive.
+    async fn drained_calls_ended(&self, directions: &[Direction], began: Instant) {
         sleep(POLL_INTERVAL).await;
-        for direction in [Direction::Local, Direction::Outbound] {
-            server.in_flight().wait(Step::Leave(direction), began, self.grace).await;
+        for direction in directions {
+            self.calls_ended(Step::Leave(*direction), began).await;
         }
     }
 
-    /// Waits until an announcement has spread, and then while an inbound call is served, a client may reuse its connection,
-    /// or its call is held.
+    /// Waits until an announcement has spread, the inbound calls have ended, and nobody needs the listeners.
     async fn await_users_of_listeners(&self, began: Instant) {
-        let NodeParts { server, registry, pool, .. } = self.node;
+        let step = Step::Leave(Direction::Inbound);
         sleep(LEAVE_MIN).await;
-        server.in_flight().wait(Step::Leave(Direction::Inbound), began, self.grace).await;
-        // After this step, the node would not hear that the provider or relay of a held call is back.
-        let is_needed =
-            || server.expects_requests(KEEP_ALIVE_PAUSE) || registry.holds_calls() || pool.holds_calls();
-        while is_needed() && began.elapsed() < Step::Leave(Direction::Inbound).timeout(self.grace) {
-            sleep(POLL_INTERVAL).await;
-        }
+        self.calls_ended(step, began).await;
+        until(step.timeout(self.grace).saturating_sub(began.elapsed()), || self.are_listeners_unused()).await;
+    }
+
+    /// A client may be about to reuse its connection. And once it has left, the node would not hear that the provider or relay
+    /// of a held call is back.
+    fn are_listeners_unused(&self) -> bool {
+        let holds_calls = self.node.shared.router.registry().holds_calls() || self.pool.holds_calls();
+        !holds_calls && !self.node.server.expects_requests(KEEP_ALIVE_PAUSE)
     }
 
     /// Stops accepting, and waits until the `server` has no connections, or only those of expired calls.
     pub(super) async fn cut_over(&self, server: JoinHandle<()>) {
-        let NodeParts { gossip, pool, shutdown, tracer, .. } = self.node;
+        let NodeParts { shutdown, shared: Parts { gossip, router, .. }, .. } = self.node;
         let began = Instant::now();
         shutdown.advance(Phase::Draining);
         // Gossip streams would never end by themselves.
@@ -140,11 +156,11 @@ impl<'a> Stop<'a> {
                 tracing::warn!("the server task panicked");
             }
             // Calls that arrived over connections dialled by this node.
-            pool.streams().ended().await;
+            self.pool.streams().ended().await;
         };
         let release = async {
             sleep(ARRIVALS_AFTER_GOAWAY).await;
-            pool.release_own_tunnels();
+            self.pool.release_own_tunnels();
         };
         tokio::select! {
             biased;
@@ -157,7 +173,7 @@ impl<'a> Stop<'a> {
                 }
             }
         }
-        if timeout(self.grace.saturating_sub(began.elapsed()), tracer.close()).await.is_err() {
+        if timeout(self.grace.saturating_sub(began.elapsed()), router.tracer().close()).await.is_err() {
             tracing::warn!("the trace collector did not accept the last spans in time");
         }
     }
@@ -168,7 +184,7 @@ impl<'a> Stop<'a> {
         let has_connections = server.parking().will_detach();
         if has_connections {
             sleep(ARRIVALS_AFTER_GOAWAY).await;
-            server.in_flight().wait(Step::CutOver, began, self.grace).await;
+            self.calls_ended(Step::CutOver, began).await;
         }
         server.parking().detach_all().await;
         if has_connections {
@@ -181,14 +197,14 @@ impl<'a> Stop<'a> {
         self.node.server.parking().hand_over();
         self.node.shutdown.advance(Phase::Stopped);
         background.into_iter().for_each(|task| task.abort());
-        self.node.upstreams.close();
-        self.node.pool.close();
-        tokio::join!(self.node.audit.flush(), self.node.insight.flush());
+        self.node.shared.upstreams.close();
+        self.pool.close();
+        tokio::join!(self.node.shared.audit.flush(), self.node.shared.router.insight().flush());
         tracing::info!("stopped");
     }
 
     fn may_carry_calls(&self) -> bool {
-        !self.node.server.in_flight().is_empty() || !self.node.pool.tunnel_ends().is_empty()
+        !self.node.server.in_flight().is_empty() || !self.pool.tunnel_ends().is_empty()
     }
 
     /// Never resolves without an expired call: what then keeps a connection open is a response that is still being sent.
@@ -199,23 +215,24 @@ impl<'a> Stop<'a> {
             return std::future::pending().await;
         }
         // Those that have arrived since.
-        self.node.server.in_flight().wait(Step::CutOver, began, self.grace).await;
+        self.calls_ended(Step::CutOver, began).await;
         sleep(TUNNEL_FLUSH).await;
     }
 
-    /// Waits for this node's calls, and for those that it may relay. Returns whether one has expired, if all ends have told.
+    /// Waits for this node's calls, and for those that it may relay. Returns whether one has expired, or `None` if the end of
+    /// a tunnel does not respond.
     async fn await_calls(&self, step: Step) -> Option<bool> {
-        let ends = self.node.pool.tunnel_ends();
+        let ends = self.pool.tunnel_ends();
         let (own, relayed) = tokio::join!(
-            self.node.server.in_flight().wait(step, Instant::now(), self.grace),
+            self.calls_ended(step, Instant::now()),
             join_all(ends.iter().map(|end| self.await_calls_at(end, step)))
         );
         relayed.into_iter().try_fold(own, |any, has_expired| Some(any | has_expired?))
     }
 
     async fn await_calls_at(&self, end: &NodeId, step: Step) -> Option<bool> {
-        let address = self.node.gossip.view().borrow().members.get(end)?.address?;
-        let connection = self.node.pool.get(end, address).await.ok()?;
+        let address = self.node.shared.gossip.view().borrow().members.get(end)?.address?;
+        let connection = self.pool.get(end, address).await.ok()?;
         let mut request = tonic::Request::new(AwaitCallsRequest::default());
         request.get_mut().grace_ms = self.grace.as_millis().try_into().ok()?;
         request.get_mut().cutting_over = step == Step::CutOver;
