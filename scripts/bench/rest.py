@@ -18,13 +18,12 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "lib"))
-import tcp
-
 import envoy
 import h2load
 import http_nodes
 import released
 import servers
+import tcp
 from expectations import expect
 from nodes import Cluster, Process, Trouble, binaries, free_ports, main_with
 
