@@ -238,9 +238,11 @@ fn long_polls_drive_no_requests_out_of_their_zone() {
 
 #[test]
 fn any_fault_of_an_http_server_costs_at_most_3_points_more_than_under_round_robin() {
-    for seed in seeds(50) {
+    let lost = seeds(50).filter_map(|seed| {
         let scenario = Scenario { protocol: Protocol::Http, streams: 0.0, ..Scenario::with_any_fault(seed) };
         let [ours, turns] = [Policy::Ours, Policy::RoundRobin].map(|it| run(&scenario, it).failed());
-        assert!(ours <= turns + 0.03, "{ours:.3} against {turns:.3}: {scenario:?}");
-    }
+        (ours > turns + 0.03).then(|| format!("{ours:.3} against {turns:.3}: {scenario:?}"))
+    });
+    let lost: Vec<_> = lost.collect();
+    assert!(lost.is_empty(), "{} seeds:\n{}", lost.len(), lost.join("\n"));
 }
