@@ -36,7 +36,7 @@ pub enum State {
     Silent,
     /// It gets no new calls.
     Down,
-    /// It gets no new calls, and its open streams end.
+    /// It gets no new calls, and its open streams end, except at a web server.
     Fenced,
 }
 

@@ -16,7 +16,7 @@ pub enum Protocol {
     Http,
 }
 
-/// What holds for the services of one protocol. Code that all protocols pass asks for one of these, not for the protocol.
+/// What holds for the services of one protocol. The steps that all protocols share ask for one of these.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct ProtocolRules {
@@ -32,9 +32,9 @@ pub struct ProtocolRules {
     /// A repeatable call that is overdue at a silent server is hedged. A slow page can be what silences a web server, and would
     /// silence the next one, too.
     pub hedges_silent_server: bool,
-    /// A failed health check is obeyed at once, and ends open streams. A web server's check may just wait for a worker, or
-    /// fail so that the server can finish its requests before it stops.
-    pub is_fenced_by_check: bool,
+    /// A failed check of a `health_url` stops its calls at once, and ends open streams. A web server's check may just wait for a
+    /// worker, or fail so that the server can finish its requests before it stops.
+    pub obeys_health_url: bool,
 }
 
 /// A text that names no [`Protocol`].
@@ -64,8 +64,8 @@ impl Protocol {
             carries_http:         of(false, true,  false),
             needs_rule:           of(false, true,  true),
             prefers_own_host:     of(true,  false, true),
-            hedges_silent_server: of(true,  false, true),
-            is_fenced_by_check:   of(true,  false, true),
+            hedges_silent_server: of(true,  false, false),
+            obeys_health_url:     of(true,  false, true),
         }
     }
 

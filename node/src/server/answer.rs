@@ -108,7 +108,7 @@ impl AnswerBody {
     pub(super) fn account(&mut self, call: Option<Call>, slot: Option<Slot>) {
         self.accounting.call = call;
         self.accounting.slot = slot;
-        self.timer.boundary = self.accounting.is_stream().then(Boundary::default);
+        self.timer.boundary = self.accounting.may_stream().then(Boundary::default);
     }
 
     /// Attaches `span`, which then ends with the call; returns it if there is no call.

@@ -15,7 +15,7 @@ pub enum Ejection {
     Unreachable,
     /// Its calls are reset.
     Broken,
-    /// Its calls fail while they succeed elsewhere, lately with the status of this name.
+    /// Its calls fail while the method responds without such errors elsewhere, lately with the status of this name.
     Errors(&'static str),
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Breaker {
     pub(super) ejection: Option<Ejection>,
     /// When the last error or reset was counted. Calls that fail together count once.
     failed_at: Moment,
-    /// Those of the last errors, which count once, too: one user's bad requests always reach the same endpoint.
+    /// The keys of the last server errors. Errors with one key count once, too: one user's bad requests always reach the same endpoint.
     keys: [Option<u64>; 4],
 }
 
@@ -86,7 +86,7 @@ impl Breaker {
         }
     }
 
-    /// An error counts only if the method has worked elsewhere since the last one.
+    /// An error counts only if the method has responded without one since the last, which was then at another endpoint.
     fn server_error(
         &mut self,
         now: Moment,

@@ -30,11 +30,11 @@ const FORGIVEN: Duration = Duration::from_secs(60);
 /// The outcome of a call, as evidence for or against its provider.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The provider answered, even if with an error of the method itself.
+    /// The provider responded, and its response shows that it works.
     Answered,
-    /// The provider was unreachable, broke the connection, or reported that it is unavailable.
+    /// The provider was unreachable or broke the connection, or its server errors are enough to eject it.
     Failed,
-    /// No evidence: the caller gave up, or its deadline was too short.
+    /// No verdict: the caller gave up, its deadline was too short, or a server error may be due to the request.
     Unknown,
 }
 
@@ -43,7 +43,7 @@ pub enum Outcome {
 pub enum CircuitState {
     /// Calls go through.
     Closed,
-    /// No calls go through.
+    /// Only calls that have no other endpoint go through.
     Open {
         /// The time that remains.
         left: Duration,

@@ -17,7 +17,7 @@ pub(super) struct History {
     has_last_failed: bool,
     /// The most calls that were ahead of a successful one.
     proven_load: Option<u32>,
-    /// Calls in flight, and those of them that began by `oldest_since`. That bounds the oldest one's age without a list.
+    /// The calls in flight. `oldest` of them began by `oldest_since`, which bounds the oldest one's age without a list.
     pending: u32,
     oldest: u32,
     oldest_since: Moment,

@@ -19,7 +19,10 @@ impl Call<'_> {
         for (number, &endpoint) in
             attempts.tried().iter().enumerate().filter(|(number, _)| running[*number].is_some())
         {
-            let connection = sent[number].get().inspect(|_| reason = RetryReason::Stalled);
+            let connection = sent[number].get();
+            if connection.is_some() {
+                reason = RetryReason::Stalled;
+            }
             let silent = connection.as_ref().filter(|connection| connection.is_silent());
             let condition = self.endpoints.get(endpoint).condition();
             // A node responds to probes itself; a process whose workers are all taken does not.

@@ -24,8 +24,8 @@ impl Observer {
         let trail = request.extensions_mut().remove();
         let has_client = call.method.protocol().rules().carries_http && call.is_entry();
         let client = has_client.then(|| ClientConnection::take_from(request)).flatten();
-        let is_direct = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();
-        Self { trail, client, overhead: is_direct.then(|| call.caller.arrived.elapsed()) }
+        let is_from_caller = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();
+        Self { trail, client, overhead: is_from_caller.then(|| call.caller.arrived.elapsed()) }
     }
 
     /// Adds to the overhead.

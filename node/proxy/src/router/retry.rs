@@ -1,11 +1,12 @@
-//! The retry loop. [`Attempts`] decides; this waits for responses, and enforces the budget and the deadline.
+//! The retry loop. `outcome` says why an attempt has failed, and [`Attempts`] whether another follows. This waits for
+//! responses, and enforces the budget and the deadline.
 //!
 //! | the previous attempt | next attempt | takes from the budget |
 //! |---|---|---|
 //! | was not sent, or provably not processed | yes | no |
 //! | still waits for a connection to an unreachable endpoint | in its place, at a healthy endpoint | no |
-//! | waits for a node that has stopped responding | if idempotent: beside it, at a healthy endpoint | no |
-//! | waits for a process that does not respond, and far longer than usual | the same, except for HTTP | yes |
+//! | waits for a node that has stopped responding, or is suspect | if idempotent: beside it, at a healthy endpoint | no |
+//! | waits for a process that does not respond, and far longer than usual | the same, except for HTTP | yes, unless a new connection to it works |
 //! | broke, and nothing of a response was passed on | if idempotent | yes |
 //! | got UNAVAILABLE with `grpc-retry-pushback-ms` (gRFC A6) | if idempotent, after that time | yes |
 //! | got any other response | no | |

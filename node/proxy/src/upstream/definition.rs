@@ -196,7 +196,7 @@ impl Settings {
 
     /// Whether it must get no call unless its check passes.
     pub(super) fn is_fenced_by_check(&self) -> bool {
-        self.health_url.is_some() && (self.standby || self.protocol.rules().is_fenced_by_check)
+        self.health_url.is_some() && (self.standby || self.protocol.rules().obeys_health_url)
     }
 
     /// Whether its schema comes from reflection.

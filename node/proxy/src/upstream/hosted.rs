@@ -201,7 +201,7 @@ impl Hosted {
             State::Silent if matches!(self.problem, Some(Problem::Timeout(_))) => true,
             State::Silent | State::Down => {
                 // NOT_SERVING is no accident, unlike an HTTP status.
-                let tolerates = !settings.protocol().rules().is_fenced_by_check
+                let tolerates = !settings.protocol().rules().obeys_health_url
                     || (settings.protocol().is_grpc() && !self.has_declined);
                 tolerates
                     && self.health.may_be_transient()
@@ -431,7 +431,7 @@ impl Upstreams {
         let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_last_resort());
         let is_barred = hosted.problem.is_some() && upstream.settings.health_url.is_some() && !unresponsive;
         upstream.traffic.barred.store(is_barred, Ordering::SeqCst);
-        let ends_streams = upstream.protocol().rules().is_fenced_by_check;
+        let ends_streams = upstream.protocol().rules().obeys_health_url;
         upstream.traffic.set_fenced(ends_streams && hosted.health.state() == State::Fenced);
         let is_current = |shown: &Arc<Process>| {
             let same_schema =

@@ -33,7 +33,8 @@ pub(super) struct Accounting {
 }
 
 impl Accounting {
-    pub(super) fn is_stream(&self) -> bool {
+    /// Whether the response may have several messages, as any without a schema may.
+    pub(super) fn may_stream(&self) -> bool {
         self.call.as_ref().is_some_and(|call| is_stream(call.method.info.streaming))
     }
 
@@ -45,7 +46,7 @@ impl Accounting {
 
     /// Tracks data on its way to the client. Streams are exempt: their flow control lets clients wait as long as they like.
     pub(super) fn hand_over(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
-        match self.begun.as_ref().filter(|_| !self.is_stream()) {
+        match self.begun.as_ref().filter(|_| !self.may_stream()) {
             Some(begun) => frame.map_data(|part| begun.hands_over(part)),
             None => frame,
         }

@@ -1,4 +1,5 @@
 //! What ends a response before its service does: the deadline, a withdrawal such as a revoked token, or a drain.
+//! The layer `stack::deadline` chooses them for each call, and enforces them until the response begins.
 
 use crate::{auth::Withdrawn, error::Fault, router::DeadlineSource, server::boundary::Boundary};
 use bytes::Bytes;
