@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 
-/// What an endpoint costs more while it fails or refuses calls.
-const PENALTY: f64 = 3.0;
+/// What an endpoint costs more while it fails, refuses or holds calls.
+pub(super) const PENALTY: f64 = 3.0;
 /// How long that lasts after a call that it did not take.
 const BACKOFF: Duration = Duration::from_secs(1);
 /// What it costs more behind a relay.

@@ -2,7 +2,7 @@
 
 use super::{
     CHOICES, CallKind, Candidate, Choice, EndpointState, Gate, LOCALITY, MethodState, Tiers, WEIGHT_MIN,
-    endpoint::{Assessment, RELAY_COST},
+    endpoint::{Assessment, PENALTY, RELAY_COST},
     lock,
     method::MethodStats,
 };
@@ -148,8 +148,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
     /// The owner, unless a nearer or cheaper endpoint has earned its turn; and the lowest cost among those.
     fn cheapest_eligible(&self, turn: &Turn, rng: &mut impl Rng) -> Choice {
         let tiers = self.call.tiers;
-        let owners_cost = turn.owner.candidate.cost;
-        let overdue = self.overdue(turn);
+        let (owners_cost, overdue) = self.owners_cost(turn);
         let cost = |index| {
             if index == turn.index { Some(owners_cost) } else { self.rivals_cost(index, turn, overdue) }
         };
@@ -160,11 +159,13 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
         (if keeps_turn { turn.index } else { best }, cost)
     }
 
-    /// How long a rival's call may have waited. A late one there is no reason to send more to an owner that hangs.
-    fn overdue(&self, Turn { owner, .. }: &Turn) -> Duration {
+    /// An owner with an overdue call costs more. Also returns how long a rival's call may have waited: a late one there is no
+    /// reason to send more to an owner that hangs.
+    fn owners_cost(&self, Turn { owner, .. }: &Turn) -> (f64, Duration) {
         let is_timed = self.call.workload == CallKind::Unary;
         let waited = if is_timed { owner.history.waited(self.now) } else { Duration::ZERO };
-        self.stats.overdue(self.call.workload).max(waited)
+        let overdue = self.stats.overdue(self.call.workload);
+        (owner.candidate.cost + PENALTY * f64::from(waited > overdue), overdue.max(waited))
     }
 
     /// The cost of another endpoint, if its calls end no worse than the owner's.

@@ -252,6 +252,15 @@ fn an_endpoint_that_hangs_loses_its_turns_to_one_that_is_only_late() {
 }
 
 #[test]
+fn one_overdue_call_costs_an_endpoint_its_turns() {
+    let mut service = Service::of(2);
+    service.call(0, 1, None, CallOutcome::Success);
+    service.endpoints[0].begin(service.now, &service.method, CallKind::Unary, None);
+    service.now = service.now + milliseconds(300);
+    assert!((0..10).all(|_| service.pick(CallKind::Unary).0 == 1));
+}
+
+#[test]
 fn watches_without_a_schema_take_turns_and_are_no_load() {
     let mut service = Service::of(3);
     let mut counts = [0; 3];
