@@ -59,7 +59,7 @@ pub struct Circuit {
     /// Consecutive ejections.
     ejections: u32,
     closed_at: Moment,
-    /// The only such count of an endpoint. It includes the server errors that [`Self::count_error`] adds.
+    /// Every ejection rests on this count. It includes the server errors that [`Self::count_error`] adds.
     failures_in_a_row: u32,
     window: Window,
 }

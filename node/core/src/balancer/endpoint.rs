@@ -191,8 +191,7 @@ impl EndpointState {
         let history = state.methods.get(&method.id).copied().unwrap_or_default();
         // A node with several instances avoids the failing one itself.
         let is_failing = now < state.backoff_until
-            || (history.is_failing(stats.error_rate(0.0), state.breaker.circuit.failures_in_a_row())
-                && state.more_instances == 0);
+            || (history.is_failing(stats.error_rate(0.0)) && state.more_instances == 0);
         let penalty = PENALTY * f64::from(is_failing) + RELAY_COST * f64::from(relayed);
         let candidate =
             Candidate { cost: state.load.cost(now, state.ahead().into()) + penalty, gate: state.gate(now) };

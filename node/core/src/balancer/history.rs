@@ -14,7 +14,8 @@ pub(super) struct History {
     samples: f64,
     error_rate: f64,
     client_error_rate: f64,
-    has_last_failed: bool,
+    /// Unlike the count that ejects, this includes errors that all endpoints share.
+    consecutive_errors: u8,
     /// The most calls that were ahead of a successful one.
     proven_load: Option<u32>,
     /// The calls in flight. `oldest` of them began by `oldest_since`, which bounds the oldest one's age without a list.
@@ -72,13 +73,13 @@ impl History {
             self.samples = WINDOW.min(self.samples + 1.0);
             self.error_rate += (f64::from(is_error) - self.error_rate) / self.samples;
             self.client_error_rate += (f64::from(is_client_error) - self.client_error_rate) / self.samples;
-            self.has_last_failed = is_error;
+            self.consecutive_errors = if is_error { self.consecutive_errors.saturating_add(1) } else { 0 };
         }
     }
 
     pub(super) fn forget_errors(&mut self) {
         self.error_rate = 0.0;
-        self.has_last_failed = false;
+        self.consecutive_errors = 0;
     }
 
     pub(super) fn has_errors(&self) -> bool {
@@ -89,10 +90,9 @@ impl History {
         self.client_error_rate > TOLERANCE
     }
 
-    /// Whether its last call has failed, and not by chance: clearly more of its calls do than the method's `usual` share, or the
-    /// endpoint has had several `failures_in_a_row`.
-    pub(super) fn is_failing(&self, usual: f64, failures_in_a_row: u32) -> bool {
-        self.has_last_failed && (self.error_rate > TOLERANCE + 2.0 * usual || failures_in_a_row >= 3)
+    /// Whether its last calls have failed. One is enough if clearly more of them do than the method's `usual` share.
+    pub(super) fn is_failing(&self, usual: f64) -> bool {
+        self.consecutive_errors >= if self.error_rate > TOLERANCE + 2.0 * usual { 1 } else { 3 }
     }
 
     /// How long its oldest call has been waiting, at least.

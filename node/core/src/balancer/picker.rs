@@ -120,13 +120,16 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
         self.call.rotation.turns(self.call.tiers.count(), |index| (self.get)(index).weight)
     }
 
-    /// Available endpoints take turns.
+    /// Available endpoints take turns. A stream passes over one that is failing.
     fn next_turn(&self) -> Option<Turn> {
         let mut of_ejected = None;
+        let mut may_skip = self.call.workload == CallKind::Stream && !self.is_probe;
         self.turns().take(CHOICES).find_map(|index| {
             let owner = self.assess(index);
             of_ejected = of_ejected.or(owner.is_outlier.then_some(index));
-            let is_available = matches!(owner.candidate.gate, Gate::Free | Gate::Trial);
+            let is_skipped = owner.is_failing && std::mem::take(&mut may_skip);
+            let is_available =
+                owner.candidate.gate == Gate::Trial || (owner.candidate.gate == Gate::Free && !is_skipped);
             is_available.then_some(Turn { index, owner, of_ejected })
         })
     }

@@ -224,6 +224,34 @@ fn a_rare_broken_path_beside_the_caller_costs_its_share() {
 }
 
 #[test]
+fn mostly_bad_requests_do_not_gather_at_one_instance() {
+    let runs = ours(|seed| Scenario {
+        bad_requests: 0.78,
+        instances: on(&[1, 2, 3]),
+        zones: vec![0; 4],
+        seconds: 40.0,
+        ..http(seed, 9.0)
+    });
+    let peak = |(_, run): (u64, Run)| {
+        let windows = (0..8).map(|nth| f64::from(5 * nth)).flat_map(|from| [0, 1, 2].map(|at| (from, at)));
+        windows.map(|(from, at)| run.share(from..from + 5.0, |it| it.instance == at)).fold(0.0, f64::max)
+    };
+    let mean = runs.map(peak).sum::<f64>() / 20.0;
+    assert!(mean < 0.75, "{mean}");
+}
+
+#[test]
+fn streams_avoid_an_instance_that_resets_half_of_them() {
+    let runs = ours(|seed| {
+        let mut instances = on(&[1, 2, 3]);
+        instances[0].fault = Fault { outcome: CallOutcome::Reset, ..Fault::errors(0.5, 4.0..44.0) };
+        Scenario { streams: 1.0, ..Scenario::plain(seed, instances, 6.5, 44.0) }
+    });
+    let mean = runs.map(|(_, run)| run.failed()).sum::<f64>() / 20.0;
+    assert!(mean < 0.06, "{mean}");
+}
+
+#[test]
 fn long_polls_drive_no_requests_out_of_their_zone() {
     for (rate, open_polls) in [(5.0, 1.0), (100.0, 1.0), (100.0, 20.0)] {
         let polls = open_polls / 30.0 / rate;
