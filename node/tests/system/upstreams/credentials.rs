@@ -77,7 +77,8 @@ async fn a_service_gets_its_own_credentials_and_never_the_clusters() {
     assert_eq!(built_in.unwrap_err().code(), Code::Unauthenticated);
     assert_eq!(failures().await, Some(before + 2.0));
 
-    w1.reloads(|config| config.set("access", "[{methods: [demo.*], allow: [anonymous]}]"), "access").await;
+    let rules = "[{methods: [demo.*], allow: [anonymous]}]";
+    w1.reloads(|config| config.set("access", rules), "reload: done").await;
     assert_eq!(
         seen(&certificates.stranger(&w1).await, &[(OWN, "Bearer key")]).await,
         served("unknown", "Bearer key")
