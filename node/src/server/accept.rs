@@ -9,6 +9,7 @@ use super::{
     expiry::Expiry,
     http_service::{Adapter, Ingress, ListenerConfig},
     http2::{self, Requests},
+    linger::linger,
     local::{self, Reread},
     preface::{Missed, Waiting},
     unparsed::Explained,
@@ -45,15 +46,13 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
     net::{TcpStream, UnixStream},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 
-/// Time that a client of plain HTTP has to read its response.
-const LINGER: Duration = Duration::from_secs(1);
 /// First byte of every TLS handshake (RFC 8446 § 5.1, content type 22).
 const TLS_HANDSHAKE: u8 = 22;
 
@@ -346,16 +345,6 @@ async fn expect_tls(tcp: &mut TcpStream) -> Result<(), Refusal> {
             Err(Refusal::PlainHttp)
         }
         _ => Err(Refusal::Garbage),
-    }
-}
-
-/// Reads what the client still sends: closing earlier would reset the connection and could discard the response (RFC 9112
-/// § 9.6). The handshake timeout applies as well.
-async fn linger(tcp: &mut TcpStream) {
-    let mut rest = [0; 4096];
-    let drained = async { while tcp.read(&mut rest).await.is_ok_and(|read| read > 0) {} };
-    if tokio::time::timeout(LINGER, drained).await.is_err() {
-        tracing::debug!("a client of plain HTTP keeps sending; closing");
     }
 }
 

@@ -3,7 +3,7 @@
 mod request;
 mod response;
 
-use super::{Stack, admission::Activity, answer::limit_headers};
+use super::{Stack, admission::Activity, answer::limit_headers, linger::linger};
 use crate::{auth::Connection, cork::Cork, shutdown::ShutdownWatch};
 use p2p_transport::{
     flow::{Budget, FlowControl},
@@ -33,14 +33,14 @@ pub(super) struct Requests {
 /// Serves a connection, each request in its own task. A client may have this many concurrent `streams`. Once `drain` is set, only
 /// requests in flight finish.
 pub(super) async fn serve(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    mut socket: impl AsyncRead + AsyncWrite + Unpin,
     requests: Requests,
     streams: u32,
     drain: &AtomicBool,
     shutdown: ShutdownWatch,
 ) -> Result<(), h2::Error> {
     let Requests { stack, mut connection, activity } = requests;
-    let stream = Cork::new(stream, || activity.are_several());
+    let stream = Cork::new(&mut socket, || activity.are_several());
     let address = connection.address;
     let stream = super::unseen::watched(stream, |unseen| stack.note_unseen(unseen, address));
     let inbound = if connection.peer().is_some() { Inbound::Peer } else { Inbound::Client { streams } };
@@ -51,6 +51,7 @@ pub(super) async fn serve(
     }
     let mut is_draining = false;
     let mut idle = None;
+    let mut is_unread = false;
     let mut client = None;
     let is_tunnel = connection.address == p2p_core::relay::OUTBOUND_ONLY.ip();
     poll_fn(|context| {
@@ -59,7 +60,9 @@ pub(super) async fn serve(
             is_draining = true;
         }
         while let Poll::Ready(accepted) = http2.poll_accept(context)? {
-            let Some((mut request, mut responder)) = accepted else { return Poll::Ready(Ok(())) };
+            let Some((mut request, mut responder)) = accepted else {
+                return Poll::Ready(Ok::<_, h2::Error>(()));
+            };
             // Counted here: by the time its task runs, a busy node would take the reset for a late one.
             if responder.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
                 activity.broke_off(activity.now());
@@ -95,6 +98,7 @@ pub(super) async fn serve(
             // An idle client may not read its socket. The last GOAWAY tells it that its next request was not processed.
             if timer.as_mut().poll(context).is_ready() {
                 idle = None;
+                is_unread = connection.peer().is_none();
                 http2.abrupt_shutdown(h2::Reason::NO_ERROR);
                 context.waker().wake_by_ref();
             }
@@ -103,5 +107,11 @@ pub(super) async fn serve(
         }
         flow.poll(context, &mut http2).map(Ok)
     })
-    .await
+    .await?;
+    drop(http2);
+    // h2 is done when the last response is written, while the other end is still reading it and acknowledging that.
+    if is_draining && !is_unread {
+        Box::pin(linger(&mut socket)).await;
+    }
+    Ok(())
 }

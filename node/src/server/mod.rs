@@ -6,7 +6,7 @@
 //! | `accept` | one connection's life: TLS, ALPN, HTTP, drain |
 //! | `threads` | the threads that serve connections |
 //! | `http2` | the streams of an HTTP/2 connection |
-//! | `ends` | what closes an open connection |
+//! | `ends` `linger` | what closes an open connection; how its last bytes still arrive |
 //! | `in_flight` `drain` `fdstore` | restarts: the calls that a stopping node waits for; how streams end; the sockets that outlive it |
 //! | `resume` | the TCP connections that outlive it |
 //! | `expiry` | closing connections whose certificate has expired |
@@ -47,6 +47,7 @@ mod idle;
 pub(crate) mod in_flight;
 mod interface;
 mod kind;
+mod linger;
 pub(crate) mod listener;
 pub mod local;
 mod messages;
