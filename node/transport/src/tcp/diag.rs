@@ -10,7 +10,7 @@ const INFO: u16 = 2;
 
 /// The `struct tcp_info` of the socket at `local` that is connected to `remote`. `getsockopt` has it only for unsafe code.
 pub(super) fn tcp_info(local: SocketAddr, remote: SocketAddr) -> Option<Vec<u8>> {
-    let message = lookup(local, remote).ok()??;
+    let message = find(local, remote, 1 << (INFO - 1)).ok()??;
     let mut attributes = message.get(MESSAGE..)?;
     loop {
         let length = usize::from(u16::from_ne_bytes(*attributes.first_chunk()?));
@@ -22,12 +22,17 @@ pub(super) fn tcp_info(local: SocketAddr, remote: SocketAddr) -> Option<Vec<u8>>
     }
 }
 
-/// The whole `inet_diag_msg` and the attributes of the socket at `local` that is connected to `remote`, if there is one.
+/// The whole `inet_diag_msg` of the socket at `local` that is connected to `remote`, if there is one.
 pub(super) fn lookup(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
+    find(local, remote, 0)
+}
+
+/// The same, followed by the attributes whose bits are set in `extensions`.
+fn find(local: SocketAddr, remote: SocketAddr, extensions: u8) -> io::Result<Option<Vec<u8>>> {
     const PORTS: std::ops::Range<usize> = 4..8;
     let ports = [local.port().to_be_bytes(), remote.port().to_be_bytes()].concat();
     // Without a match, the kernel falls back to a socket that listens on the local port.
-    Ok(query(local, remote)?.filter(|message| message[PORTS] == ports))
+    Ok(query(local, remote, extensions)?.filter(|message| message[PORTS] == ports))
 }
 
 /// Fails if the kernel knows no TCP sockets at all, for which it gives the same error as for one that has gone.
@@ -36,15 +41,20 @@ pub(super) fn check_support() -> io::Result<()> {
     let address = listener.local_addr()?;
     let missing =
         "the kernel lacks its module tcp_diag; run `modprobe tcp_diag`, or give the listener a `workload`";
-    query(address, address)?.map(drop).ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, missing))
+    query(address, address, 0)?.map(drop).ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, missing))
 }
 
 #[cfg(target_os = "linux")]
-fn query(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
+fn query(local: SocketAddr, remote: SocketAddr, extensions: u8) -> io::Result<Option<Vec<u8>>> {
     use rustix::net::{
         AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
     };
-    use std::net::IpAddr;
+    use std::{cell::Cell, net::IpAddr, os::fd::OwnedFd};
+
+    thread_local! {
+        /// Opening and closing one costs more than a query. After an error it is dropped, with any late response.
+        static SOCKET: Cell<Option<OwnedFd>> = const { Cell::new(None) };
+    }
 
     const BY_FAMILY: u16 = 20;
     const REQUEST: u16 = 1;
@@ -65,7 +75,7 @@ fn query(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
         &REQUEST.to_ne_bytes(),
         &[0; 8],
         // inet_diag_req_v2: any state, any interface, no cookie.
-        &[u8::try_from(family.as_raw()).map_err(io::Error::other)?, TCP, 1 << (INFO - 1), 0],
+        &[u8::try_from(family.as_raw()).map_err(io::Error::other)?, TCP, extensions, 0],
         &[0xff; 4],
         &ports,
         &address(local),
@@ -73,16 +83,15 @@ fn query(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
         &[0; 4],
         &[0xff; 8],
     ];
-    let socket = socket_with(
-        AddressFamily::NETLINK,
-        SocketType::DGRAM,
-        SocketFlags::CLOEXEC,
-        Some(netlink::SOCK_DIAG),
-    )?;
+    let open = || {
+        socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))
+    };
+    let socket = SOCKET.take().map_or_else(open, Ok)?;
     send(&socket, &request.concat(), SendFlags::empty())?;
     // The kernel has responded by the time `send` returns.
     let mut response = [0; 1024];
     recv(&socket, &mut response, RecvFlags::DONTWAIT)?;
+    SOCKET.set(Some(socket));
     let word = |at: usize| [response[at], response[at + 1], response[at + 2], response[at + 3]];
     if response[4..6] == ERROR.to_ne_bytes() {
         let error = io::Error::from_raw_os_error(i32::from_ne_bytes(word(HEAD)).saturating_neg());
@@ -93,6 +102,6 @@ fn query(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
 
 /// Only Linux can tell.
 #[cfg(not(target_os = "linux"))]
-fn query(_local: SocketAddr, _remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
+fn query(_local: SocketAddr, _remote: SocketAddr, _extensions: u8) -> io::Result<Option<Vec<u8>>> {
     Err(io::ErrorKind::Unsupported.into())
 }
