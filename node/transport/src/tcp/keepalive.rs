@@ -7,7 +7,7 @@ use crate::tap::Reading;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use rustix::net::sockopt;
 use std::{
-    future::ready,
+    future::{pending, ready},
     io,
     net::SocketAddr,
     pin::Pin,
@@ -32,8 +32,11 @@ const RECHECK: Duration = Duration::from_secs(2);
 pub struct Keepalive(BoxFuture<'static, ()>);
 
 impl Keepalive {
-    /// Enables TCP keepalive on `stream`.
+    /// Enables TCP keepalive on `stream`, unless it leads over loopback, where no host can vanish.
     pub fn new(stream: &TcpStream) -> Self {
+        if stream.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback()) {
+            return Self(pending().boxed());
+        }
         // It fails only for a broken socket, which the next read reports.
         enable(stream).ok();
         Self(timed_out(stream).boxed())
