@@ -9,7 +9,7 @@ use sd_notify::NotifyState;
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs, io,
-    net::SocketAddr,
+    net::{SocketAddr, TcpListener},
     os::{
         fd::{AsFd, OwnedFd},
         unix::fs::MetadataExt as _,
@@ -17,7 +17,7 @@ use std::{
     path::Path,
     sync::{Mutex, OnceLock},
 };
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::UnixListener;
 
 /// Tells our sockets from those of a program that embeds the node.
 const PREFIX: &str = "p2p-node-";
@@ -86,8 +86,8 @@ pub(crate) fn retain(config: &Config) {
 /// The stored socket for `address`, or else a new one.
 pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     match find(&tcp_name(address)) {
-        Some(socket) => TcpListener::from_std(socket?.into()),
-        None => tcp::listen(address),
+        Some(socket) => Ok(socket?.into()),
+        None => tcp::listen(address)?.into_std(),
     }
 }
 

@@ -3,7 +3,8 @@
 //! The kernel names the caller's user. Port forwarders run as root, so no user is an operator here, as root is on the socket.
 
 use super::{
-    ACCEPT_PAUSE, Server, accept,
+    Server, accept,
+    acceptor::{Accepted, Acceptor},
     http_service::ListenerConfig,
     interface,
     resume::{
@@ -27,11 +28,11 @@ use p2p_transport::{
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, SocketAddr, TcpListener},
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Code;
 
@@ -151,52 +152,44 @@ impl Server {
     async fn accept_at(self: Arc<Self>, socket: Arc<TcpListener>, port: Arc<Port>) {
         let mut node = self.stack.shutdown();
         let (signal, shutdown) = Shutdown::new();
+        let stopped = port.closed.child_token();
+        let admit = {
+            let server = self.clone();
+            let port = port.clone();
+            move |accepted| server.admit_at(&port, accepted, shutdown.clone())
+        };
+        Acceptor { server: self, socket, stopped: stopped.clone(), admit }.spawn(&Handle::current());
         tokio::select! {
             biased;
             () = port.closed.cancelled() => return,
             () = port.draining.cancelled() => {}
             () = node.reached(Phase::Draining) => {}
-            () = self.keep_accepting(socket, &port, shutdown) => {}
         }
+        stopped.cancel();
         signal.advance(Phase::Draining);
         node.reached(Phase::Stopped).await;
         signal.advance(Phase::Stopped);
     }
 
-    async fn keep_accepting(
-        self: &Arc<Self>,
-        socket: Arc<TcpListener>,
-        port: &Arc<Port>,
-        shutdown: ShutdownWatch,
-    ) {
-        loop {
-            match socket.accept().await.and_then(|(stream, peer)| Ok((stream.into_std()?, peer))) {
-                Ok((stream, peer)) => self.admit_at(port, stream, peer, shutdown.clone()),
-                Err(error) => {
-                    self.not_accepted(&error);
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            }
-        }
-    }
-
+    /// Returns the runtime that serves the connection, if that may accept the next. For a TCP service it may not: a client can close
+    /// right after it has written, and a busy thread would be too late to find its user.
     fn admit_at(
         self: &Arc<Self>,
         port: &Arc<Port>,
-        stream: std::net::TcpStream,
-        peer: SocketAddr,
+        accepted: Accepted,
         shutdown: ShutdownWatch,
-    ) {
+    ) -> Option<Handle> {
+        let peer = accepted.peer;
         if !port.admits(peer) {
             // A reset, like every other refusal.
-            rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO)).ok();
-            return;
+            rustix::net::sockopt::set_socket_linger(&accepted.stream, Some(Duration::ZERO)).ok();
+            return None;
         }
         // At once, because a client that has closed its socket has no user any more.
         let owner = port.config.workload.is_none().then(|| tcp::owner(peer, port.config.listen));
         // A port check closes at once, too, but has sent nothing.
-        let closed_early =
-            matches!(owner, Some(Ok(None))) && stream.peek(&mut [0]).is_ok_and(|length| length > 0);
+        let closed_early = matches!(owner, Some(Ok(None)))
+            && rustix::io::ioctl_fionread(&accepted.stream).is_ok_and(|length| length > 0);
         let uid = owner.and_then(|owner| {
             owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?
         });
@@ -209,7 +202,7 @@ impl Server {
                 let connection = server.connection_at(&port, peer.ip(), uid).await;
                 let serving = accept::serve_plain(
                     &server,
-                    TcpStream::from_std(stream)?,
+                    accepted.into_stream()?,
                     connection,
                     Some(port.current.clone()),
                     ticket,
@@ -219,9 +212,10 @@ impl Server {
             });
         }
         self.spawn_tcp(port.clone(), closed_early, move || async move {
-            let socket = Socket::new(TcpStream::from_std(stream)?)?;
+            let socket = Socket::new(accepted.into_stream()?)?;
             server.client_at(&port, peer.ip(), uid).await?.serve(socket).await
         });
+        None
     }
 
     /// Goes on with a connection of the previous process, unless its listener has changed.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `admission` | connection limits, and which connection makes room for a new one |
 //! | `accept` | one connection's life: TLS, ALPN, HTTP, drain |
-//! | `threads` | the threads that serve connections |
+//! | `threads` `acceptor` | the threads that serve connections; which of them accepts those of a listener |
 //! | `http2` | the streams of an HTTP/2 connection |
 //! | `ends` `linger` | what closes an open connection; how its last bytes still arrive |
 //! | `in_flight` `drain` `fdstore` | restarts: the calls that a stopping node waits for; how streams end; the sockets that outlive it |
@@ -27,6 +27,7 @@
 //! | `faults` `metrics` | metrics of failed requests, and of connections |
 
 mod accept;
+mod acceptor;
 mod admission;
 mod answer;
 mod ask;
@@ -88,7 +89,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{net::TcpListener, runtime::Handle, sync::watch};
 use tokio_util::task::TaskTracker;
 
 /// Pause after a failed accept: the system has run out of a resource, such as file descriptors.
@@ -322,17 +323,16 @@ impl Server {
     }
 
     /// Admits a connection from `address`, and lets a call thread `serve` it. That thread counts it while its handle is held.
+    /// Returns the thread's runtime.
     fn spawn<F: Future<Output = Result<(), accept::Refusal>> + Send + 'static>(
         self: &Arc<Self>,
         address: IpAddr,
         exempt: bool,
         peer: impl std::fmt::Display + Send + 'static,
         serve: impl FnOnce(Option<CountGuard>, Arc<Ticket>) -> F + Send + 'static,
-    ) {
-        let ticket = match self.admission.admit(address, exempt) {
-            Ok(ticket) => Arc::new(ticket),
-            Err(limit) => return self.metrics.refused(limit),
-        };
+    ) -> Option<Handle> {
+        let ticket = self.admission.admit(address, exempt).map_err(|limit| self.metrics.refused(limit));
+        let ticket = Arc::new(ticket.ok()?);
         let server = self.clone();
         let (runtime, thread) = self.threads.assign();
         let task = async move {
@@ -346,5 +346,6 @@ impl Server {
             }
         };
         self.connections.spawn_on(task, &runtime);
+        Some(runtime)
     }
 }

@@ -44,9 +44,12 @@ impl CallThreads {
         Ok(Self { main: (count > 0).then(Handle::current), threads })
     }
 
-    /// The runtime for a new connection: the thread with the fewest. The connection counts until the guard is dropped.
+    /// The runtime for a new connection: the thread with the fewest, preferably this one. The connection counts until the guard is
+    /// dropped.
     pub(super) fn assign(&self) -> (Handle, Option<CountGuard>) {
-        let least = self.threads.iter().min_by_key(|(_, connections)| connections.get());
+        let here = Handle::current().id();
+        let least =
+            self.threads.iter().min_by_key(|(thread, connections)| (connections.get(), thread.id() != here));
         least.map_or_else(
             || (Handle::current(), None),
             |(thread, count)| (thread.clone(), Some(count.guard())),
