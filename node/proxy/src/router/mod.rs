@@ -13,7 +13,7 @@
 //! | `resume` | calls that resume a TCP connection at the one endpoint that has it |
 //! | `transport` `outcome` | one attempt at one endpoint; how it ended |
 //! | `attempt` `forwarded` `buffer` | its record for load balancing; the response's way back; buffering of responses |
-//! | `client_connection` | closes the connections to HTTP servers when their client closes its own |
+//! | `client_connection` `close_notices` | closes the connections to HTTP servers when their client closes its own |
 //! | `generic` `unary` `descriptors` | calls that this node makes for callers without stubs |
 //! | `messages` | envelopes and compression, for those calls and for web clients |
 //! | `deadline` `timeout` | `grpc-timeout`; the limits of calls without one |
@@ -42,6 +42,7 @@ use tonic::body::Body;
 mod attempt;
 mod buffer;
 mod client_connection;
+mod close_notices;
 mod deadline;
 mod descriptors;
 mod endpoints;
@@ -95,7 +96,7 @@ pub struct Router {
     retries: Mutex<RetryBudget>,
     started: Instant,
     generic: Generic,
-    close_notices: client_connection::CloseNotices,
+    close_notices: close_notices::CloseNotices,
     insight: Arc<Insight>,
 }
 

@@ -59,6 +59,10 @@ impl Call<'_> {
             return Err(no_provider());
         }
         let mut observer = Observer::take_from(self, &mut request);
+        let carries_http = method.protocol().rules().carries_http;
+        if let Some(entry_node) = self.caller.forwarded_by.as_ref().filter(|_| carries_http) {
+            router.read_notice(entry_node, request.headers());
+        }
         let ahead = match method.info.streaming {
             StreamingKind::Unary | StreamingKind::Server => Ahead::ToItsEnd,
             StreamingKind::Unspecified => Ahead::AsItIs,
@@ -83,7 +87,10 @@ impl Call<'_> {
             let latest = attempts.tried().len().saturating_sub(1);
             if let Some(endpoint) = next.take() {
                 observer.attempt(endpoints.get(endpoint));
-                let copy = request.take(attempts.processed());
+                let mut copy = request.take(attempts.processed());
+                if carries_http && endpoint >= endpoints.local.len() {
+                    router.attach_notice(&endpoints.get(endpoint).node, copy.headers_mut());
+                }
                 running[latest] = Some(Box::pin(self.attempt(endpoint, copy, &sent[latest])));
             } else if running.iter().all(Option::is_none) {
                 let (error, endpoint) = failure.ok_or_else(no_provider)?;

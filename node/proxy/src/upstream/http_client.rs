@@ -26,6 +26,10 @@ use tonic::body::Body;
 pub(crate) const CLIENT_CONNECTION: HeaderName = HeaderName::from_static("p2p-http-connection");
 /// In a response: the provider wants to know when that connection closes.
 pub(crate) const KEEPS_CONNECTION: HeaderName = HeaderName::from_static("p2p-http-keep");
+/// Its value if the provider reads [`CLOSED_CONNECTIONS`]. One before 0.5.0 sends 1.
+pub(crate) const READS_CLOSED: HeaderValue = HeaderValue::from_static("2");
+/// In a request: the id of a client connection that has closed at its entry node. It may be repeated.
+pub(crate) const CLOSED_CONNECTIONS: HeaderName = HeaderName::from_static("p2p-http-closed");
 
 /// Below the keep-alive timeout of common servers (gunicorn: 2 s). A POST that crosses the server's close cannot be repeated.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -79,6 +83,8 @@ pub(super) struct ServerConnection {
     sender: SendRequest<Body>,
     owner: Owner,
     generation: u64,
+    /// Whether its current request is the last that its owner makes.
+    is_spent: bool,
     /// Whether the server has responded in HTTP/1.0. hyper then sends later requests in that version, too.
     is_downgraded: bool,
 }
@@ -95,8 +101,17 @@ impl ServerConnection {
         (response, self)
     }
 
-    /// Whether it belongs to one client connection.
-    pub(super) fn is_private(&self) -> bool {
+    /// Says that the client sends no more requests on its own connection.
+    pub(super) fn client_is_done(&mut self) {
+        self.is_spent = self.is_private();
+    }
+
+    /// Whether it stays open until the entry node says that its client has closed.
+    pub(super) fn awaits_notice(&self) -> bool {
+        self.is_private() && !self.is_spent
+    }
+
+    fn is_private(&self) -> bool {
         matches!(self.owner.client, Client::Connection(_))
     }
 }
@@ -205,13 +220,13 @@ impl HttpClient {
             .await
             .map_err(SendError::Unsent)?;
         tokio::spawn(connection.with_upgrades());
-        Ok(ServerConnection { sender, owner, generation, is_downgraded: false })
+        Ok(ServerConnection { sender, owner, generation, is_spent: false, is_downgraded: false })
     }
 
     /// Takes back a connection whose request and response are both complete.
     pub(super) fn release(&self, connection: ServerConnection) {
         let mut pool = lock(&self.pool);
-        if connection.generation != pool.generation || pool.count >= IDLE_MAX {
+        if connection.is_spent || connection.generation != pool.generation || pool.count >= IDLE_MAX {
             return;
         }
         pool.count += 1;
@@ -261,6 +276,7 @@ mod tests {
                 sender,
                 owner: owner("w1", "shop", id),
                 generation: 0,
+                is_spent: false,
                 is_downgraded: false,
             });
             for other in [owner("w2", "shop", id), owner("w1", "cron", id), owner("w1", "shop", "3")] {

@@ -73,7 +73,7 @@ pub use definition::LoadError;
 #[doc(hidden)]
 pub use definition::{Definition, Settings, UpstreamId};
 pub use hosted::Upstreams;
-pub(crate) use http_client::{CLIENT_CONNECTION, KEEPS_CONNECTION};
+pub(crate) use http_client::{CLIENT_CONNECTION, CLOSED_CONNECTIONS, KEEPS_CONNECTION, READS_CLOSED};
 #[doc(hidden)]
 pub use orders::{Registered, Selector};
 pub use problem::Problem;

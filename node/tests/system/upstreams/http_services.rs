@@ -201,6 +201,15 @@ impl Cluster {
         .await;
     }
 
+    /// Sends a request that begins with `head` on a connection of its own.
+    async fn request_once(&self, head: &str) {
+        let mut stream = BufReader::new(TcpStream::connect(self.listener).await.expect("connected"));
+        stream.write_all(format!("{head}\r\nhost: localhost\r\n\r\n").as_bytes()).await.expect("sent");
+        let response = read_head(&mut stream).await.expect("a response");
+        assert!(response.contains(" 200 "), "{response}");
+        stream.read_exact(&mut [0; "blue".len()]).await.expect("a body");
+    }
+
     async fn websocket(&self) -> BufReader<TcpStream> {
         let mut stream = BufReader::new(TcpStream::connect(self.listener).await.expect("connected"));
         let request =
@@ -549,7 +558,7 @@ async fn a_login_of_a_connection_reaches_other_clients_only_with_share_connectio
         eventually("the login to last", async || {
             send(cluster.request("GET", "/login")).await;
             of_other = send(other.get(format!("http://{}/private", cluster.listener))).await.0;
-            let own = send(cluster.request("GET", "/private")).await.0;
+            let own = send(cluster.request("GET", "/private").header("connection", "close")).await.0;
             if own == 200 { Ok(()) } else { Err(own.to_string()) }
         })
         .await;
@@ -558,18 +567,44 @@ async fn a_login_of_a_connection_reaches_other_clients_only_with_share_connectio
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_provider_is_told_when_a_client_closes() {
+async fn a_provider_is_called_when_a_client_closes_unless_its_request_has_said_so() {
     let blue = Server::start("blue").await;
-    let cluster = Cluster::start(&[blue.service("")]).await;
-    assert_eq!(send(cluster.request("GET", "/").header("connection", "close")).await.0, 200);
-    let provider = cluster.certificates.client(&cluster.provider, "admin").await;
-    eventually("a notice", async || {
-        let metrics = provider.metrics().await;
-        let is_notice =
-            |line: &str| line.contains("CloseConnections") && line.contains("\"OK\"") && line.ends_with(" 1");
-        if metrics.lines().any(is_notice) { Ok(()) } else { Err(metrics) }
-    })
-    .await;
+    let cluster = Cluster::start(&[blue.service("health: none")]).await;
+    let notices = async || {
+        let metrics = cluster.certificates.client(&cluster.provider, "admin").await.metrics().await;
+        let lines =
+            metrics.lines().filter(|line| line.contains("CloseConnections") && line.contains("\"OK\""));
+        lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u32>().ok()).sum::<u32>()
+    };
+    for head in ["GET / HTTP/1.0", "GET / HTTP/1.1\r\nconnection: TE, Close"] {
+        cluster.request_once(head).await;
+        until("the server's connection to close", || blue.closed.load(SeqCst) == blue.accepted.load(SeqCst))
+            .await;
+    }
+    assert_eq!(notices().await, 0);
+    cluster.request_once("GET / HTTP/1.1").await;
+    eventually("a notice", async || (notices().await == 1).then_some(()).ok_or_else(String::new)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_takes_one_connection_at_a_time_does_not_wait_for_the_idle_timeout() {
+    let address = reserve_address();
+    let listener = TcpListener::bind(address).await.unwrap();
+    let blue = Server::new("blue", format!("http://{address}"));
+    let serving = blue.clone();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            serving.clone().serve(stream).await;
+        }
+    });
+    let cluster = Cluster::start(&[blue.service("health: none")]).await;
+    // Each would otherwise wait a second.
+    let requests = async {
+        for head in ["GET / HTTP/1.1", "GET / HTTP/1.1", "GET / HTTP/1.0"].repeat(40) {
+            cluster.request_once(head).await;
+        }
+    };
+    timeout(PATIENCE, requests).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -47,6 +47,8 @@ pub const MAY_CLOSE: HeaderName = HeaderName::from_static("p2p-http-close");
 const REASON: HeaderName = HeaderName::from_static("p2p-http-reason");
 /// The verb, if it is not the name of the method.
 const VERB: HeaderName = HeaderName::from_static("p2p-http-verb");
+/// In a request: its client sends no other on its connection.
+const LAST: HeaderName = HeaderName::from_static("p2p-http-last");
 /// The path and query.
 const TARGET: HeaderName = HeaderName::from_static("p2p-http-target");
 
@@ -76,6 +78,17 @@ pub fn upload_length(metadata: &HeaderMap) -> Option<u64> {
         Some(length) => headers::parse_length(length.as_bytes()),
         None => (!metadata.contains_key(headers::TRANSFER_ENCODING)).then_some(0),
     }
+}
+
+/// Whether a request with this metadata is the last of its client's connection.
+pub fn is_last(metadata: &HeaderMap) -> bool {
+    metadata.contains_key(LAST)
+}
+
+/// Whether an HTTP/1 message is the last one on its connection (RFC 9112 § 9.3).
+pub fn closes(version: Version, headers: &HeaderMap) -> bool {
+    let has = |option: &[u8]| headers::connection_options(headers).any(|it| it.eq_ignore_ascii_case(option));
+    has(b"close") || (version < Version::HTTP_11 && !has(b"keep-alive"))
 }
 
 /// Whether a request with this metadata asks for another protocol.
@@ -122,6 +135,9 @@ pub fn to_call(
     let offer = protocols.zip(head.extensions.remove());
     let mut metadata = headers::to_metadata(&head.headers, FROM_CLIENT);
     metadata.insert(TARGET, target);
+    if closes(head.version, &head.headers) {
+        metadata.insert(LAST, HeaderValue::from_static("1"));
+    }
     metadata.insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
     let (body, upgrade) = match offer {
         Some((protocols, connection)) => {

@@ -8,9 +8,9 @@ use super::{
 };
 use crate::{
     router::AttemptError,
-    upstream::http_client::{KEEPS_CONNECTION, Owner, SendError},
+    upstream::http_client::{KEEPS_CONNECTION, Owner, READS_CLOSED, SendError},
 };
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
+use http::{Request, Response, StatusCode};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
@@ -20,15 +20,6 @@ use p2p_transport::{error_chain, http_call};
 use std::{error::Error, pin::pin, sync::Arc};
 use tonic::{Status, body::Body};
 
-/// Whether a message is the last one on its connection (RFC 9112 § 9.3).
-fn closes(version: Version, headers: &HeaderMap) -> bool {
-    let has = |option: &str| {
-        let values = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
-        values.flat_map(|value| value.split(',')).any(|it| it.trim().eq_ignore_ascii_case(option))
-    };
-    has("close") || (version < Version::HTTP_11 && !has("keep-alive"))
-}
-
 impl Upstream {
     /// Makes the request. Once the server may have seen it, failures are responses: the entry node decides about a retry.
     pub(crate) async fn send_http(
@@ -37,6 +28,7 @@ impl Upstream {
     ) -> Result<Response<Body>, Box<AttemptError>> {
         let slot = self.take_slot()?;
         let owner = Owner::of(call.headers(), self.settings.share_connections);
+        let is_last = http_call::is_last(call.headers());
         let length = http_call::upload_length(call.headers());
         let (mut request, upgrade) = match http_call::from_call(*call) {
             Ok(decoded) => decoded,
@@ -46,11 +38,14 @@ impl Upstream {
         let upload = Upload::watch(request.body_mut(), length);
         let expectation = Expectation::of(&mut request);
         let sent = self.unless_drained(pin!(self.channel.connector().http.send(owner, request))).await;
-        let (mut response, connection) = match sent {
+        let (mut response, mut connection) = match sent {
             Ok(Ok(responded)) => responded,
             Ok(Err(error)) => return self.no_response(&error, &upload).map(Status::into_http),
             Err(drained) => return Ok(drained.into_grpc()),
         };
+        if is_last {
+            connection.client_is_done();
+        }
         let is_body_sent = expectation.as_ref().is_none_or(|it| it.respond(response.status()));
         let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         // Any other response ends by itself, so a drain lets it finish.
@@ -70,7 +65,7 @@ impl Upstream {
                 }))
             })
         } else {
-            let server_closes = closes(response.version(), response.headers());
+            let server_closes = http_call::closes(response.version(), response.headers());
             // Clients such as curl stop sending at a redirect, so no server can count on the rest.
             let is_redirect = response.status().is_redirection();
             let rest = if !is_body_sent || response.status() >= StatusCode::BAD_REQUEST {
@@ -85,8 +80,8 @@ impl Upstream {
             let upstream = self.clone();
             let cut = move |error: hyper::Error| trailers_of(upstream.disconnected(&error, &upload));
             let mut response = http_call::to_call_response(response, cut);
-            if exchange.connection.is_private() && !server_closes {
-                response.headers_mut().insert(KEEPS_CONNECTION, HeaderValue::from_static("1"));
+            if exchange.connection.awaits_notice() && !server_closes {
+                response.headers_mut().insert(KEEPS_CONNECTION, READS_CLOSED);
             }
             response.map(|messages| exchange.attach(messages))
         };
