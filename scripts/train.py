@@ -149,14 +149,26 @@ class Api(BaseHTTPRequestHandler):
         self.do_GET()
 
 
-def send_http(port: int, share: float) -> None:
+def request(connection: HTTPConnection, content: bytes | None, more: dict[str, str]) -> None:
     headers = {"host": "shop.api.localhost", "user-agent": "shop/1.0", "accept": "application/json"}
+    connection.request("POST" if content else "GET", "/orders?page=2", content, headers | more)
+    response = connection.getresponse()
+    if not response.read() or response.status != 200:
+        raise Trouble(f"an HTTP request failed with {response.status}")
+
+
+def send_http(port: int, share: float) -> None:
     with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
         for content in ([None] * 14 + [bytes(300)] * 5 + [bytes(90_000)]) * (1 + int(80 * share)):
-            connection.request("POST" if content else "GET", "/orders?page=2", content, headers)
-            response = connection.getresponse()
-            if not response.read() or response.status != 200:
-                raise Trouble(f"an HTTP request failed with {response.status}")
+            request(connection, content, {})
+
+
+def send_http_reconnecting(port: int, share: float) -> None:
+    """A connection for each request, as of a script, or of a proxy that announces the close."""
+    for content in [None, None, None, bytes(300)] * (1 + int(250 * share)):
+        for more in [{}, {"connection": "close"}]:
+            with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+                request(connection, content, more)
 
 
 def services(cluster: Cluster, tcp_port: int, http_port: int) -> list[dict[str, object]]:
@@ -204,6 +216,7 @@ def train(cluster: Cluster, binary: str, tcp_port: int, http_port: int, share: f
     ports = [grpc_port, api_port] * 4
     with ThreadPoolExecutor(len(ports)) as clients:
         list(clients.map(lambda port: send_http(port, share), ports))
+        list(clients.map(lambda port: send_http_reconnecting(port, share), [grpc_port, api_port, api_port]))
     for node in nodes.values():
         # A process that is killed writes no profile.
         node.stop()

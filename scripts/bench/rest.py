@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Measures an HTTP service through a listener and two nodes, beside two haproxies and, with --envoy, two Envoys.
 
-Prints a table: the CPU time that both proxies together take for a small request to nginx, on keep-alive connections
-and with one connection per request. The systems take turns; each figure is the median of the rounds. Loopback only.
-Needs haproxy, h2load, and nginx or else apt-get.
+Prints a table: the CPU time that both proxies together take for a small request to nginx, on keep-alive connections,
+with one connection per request, and behind another nginx. The systems take turns; each figure is the median of the
+rounds. Loopback only. Needs haproxy, h2load, and nginx or else apt-get.
 """
 
 import argparse
@@ -51,6 +51,13 @@ def reconnect(port: int, seconds: float) -> int:
     return requests
 
 
+def start_front(cluster: Cluster, listener: int) -> int:
+    """Starts an nginx with default settings before `listener`: it sends HTTP/1.0, on a connection for each request."""
+    port: int = free_ports(1)[0]
+    servers.start_nginx(cluster, port, f"location / {{ proxy_pass http://127.0.0.1:{listener}; }}", f"front-{port}")
+    return port
+
+
 def cpu_microseconds(port: int, processes: list[Process], load: Callable[[int, float], int], seconds: float) -> float:
     """`load` returns the number of its requests."""
     before = sum(process.cpu_seconds() for process in processes)
@@ -81,12 +88,14 @@ def main() -> None:
             systems.append((pair.listener, pair.processes))
         body = Path(cluster.directory, "body")
         body.write_text(BODY)
+        fronts = {port: start_front(cluster, port) for port, _ in systems}
         tcp.print_heading("CPU per request, µs", arguments.envoy)
         loads: dict[str, Callable[[int, float], int]] = {
             "GET, 64 connections": partial(keep_alive, ["-c64"]),
             "POST, 64 connections": partial(keep_alive, ["-c64", f"--data={body}"]),
             "GET, one connection": partial(keep_alive, ["-c1"]),
             "GET, one connection per request": reconnect,
+            "GET, one connection to nginx in front": lambda port, seconds: keep_alive(["-c1"], fronts[port], seconds),
         }
         for what, load in loads.items():
             # The first round warms up.

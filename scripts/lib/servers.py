@@ -17,7 +17,7 @@ from proxy_pairs import listens
 TOOLS = released.TARGET / "interop"
 NGINX = """daemon off;
 master_process off;
-pid nginx.pid;
+pid %s.pid;
 events {}
 http {
   access_log off;
@@ -76,11 +76,11 @@ def install_etcd() -> None:
     install_from_debian(["etcd-server", "etcd-client"], ["etcd", "etcdctl"])
 
 
-def start_nginx(cluster: Cluster, port: int, directives: str) -> None:
+def start_nginx(cluster: Cluster, port: int, directives: str, name: str = "nginx") -> None:
     """Relative paths in the server's `directives` are in the cluster's directory."""
     install_from_debian(["nginx"], ["nginx"])
-    Path(cluster.directory, "nginx.conf").write_text(NGINX % (port, directives))
-    nginx = cluster.run("nginx", ["nginx", "-e", "stderr", "-p", cluster.directory, "-c", "nginx.conf"])
+    Path(cluster.directory, f"{name}.conf").write_text(NGINX % (name, port, directives))
+    nginx = cluster.run(name, ["nginx", "-e", "stderr", "-p", cluster.directory, "-c", f"{name}.conf"])
     wait_for(lambda: listens(nginx, port), "nginx listens")
 
 
