@@ -18,8 +18,46 @@ use prost_reflect::DescriptorPool;
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path};
 
 const MARK: &str = "<!-- Generated from here on, by UPDATE_GOLDEN=1 cargo test -p p2pctl reference -->\n";
-const EXAMPLE: &str = include_str!("../../config/coordinator.yaml");
 const OPENAPI: &str = include_str!("../../node/src/gateway/openapi.json");
+
+/// The sections of configuration.md, each with its keys.
+const SECTIONS: &[(&str, &str)] = &[
+    ("Identity", "node_id cluster_id coordinator_mode zone labels"),
+    (
+        "Network",
+        "port bind_address coordinator_addresses join_token_file advertise_addresses outbound_only \
+         relay_enabled peer_connections_max peer_stream_enabled call_threads listen_socket listeners \
+         connections_max connections_per_address_max handshakes_max streams_per_connection_max \
+         connection_idle_timeout tls_handshake_timeout http_preface_timeout",
+    ),
+    (
+        "TLS",
+        "https_enabled ssl_verify ssl_cert_file ssl_key_file ssl_ca_cert_file ssl_ca_key_file \
+         public_cert_file public_key_file enrolled_certificate_ttl token_signer_ttl coordinator_ca_ttl \
+         recover_window",
+    ),
+    (
+        "Gossip",
+        "gossip_interval_current gossip_interval_min gossip_interval_max gossip_compression_enabled \
+         gossip_compression_threshold",
+    ),
+    (
+        "Rate limits",
+        "rate_limit_enabled rate_limit_rpc_requests rate_limit_rpc_burst rate_limit_health_requests \
+         rate_limit_health_burst rate_limit_metrics_requests rate_limit_metrics_burst \
+         rate_limit_grpc_requests rate_limit_grpc_burst rate_limit_default_requests \
+         rate_limit_default_burst rate_limit_overrides authentication_failures_max trusted_proxies \
+         calls_max calls_per_client_max buffer_max_bytes",
+    ),
+    ("Calls", "rpc_default_timeout rpc_stream_idle_timeout rpc_max_message_bytes shutdown_grace"),
+    ("Services", "services register_remote_upstreams"),
+    (
+        "State",
+        "state_directory jwt_blacklist_file gossip_state_file service_state_file state_autosave_interval",
+    ),
+    ("Access", "metrics_require_auth cors_allowed_origins access"),
+    ("Observability", "audit_log access_log access_log_errors_only log_level log_format"),
+];
 
 fn assert_page(name: &str, generated: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
@@ -49,23 +87,22 @@ fn cell(text: &str) -> String {
 
 #[test]
 fn the_page_of_configuration_explains_every_key() {
-    let (mut page, mut explained) = (String::new(), 0);
-    // The example file defines the order and the sections.
-    for line in EXAMPLE.lines() {
-        if let Some(title) = line.strip_prefix("# --- ") {
-            let title = title.split([',', '-']).next().unwrap_or_default().trim();
-            write!(page, "\n## {title}\n").expect("text");
+    let mut page = String::new();
+    let mut missing: BTreeSet<&str> = config::keys().iter().map(|key| key.name).collect();
+    for (title, names) in SECTIONS {
+        write!(page, "\n## {title}\n").expect("text");
+        for name in names.split(' ') {
+            assert!(missing.remove(name), "{name} is no key, or in two sections");
+            let key = config::keys().iter().find(|key| key.name == name).expect("a key");
+            let default = if key.default.is_empty() { String::new() } else { format!(" {}", key.default) };
+            let doc = plain(key.doc);
+            let when = effect::when(key.takes_effect);
+            let expected = plain(key.expected);
+            write!(page, "\n### {name}\n\n`{name}:{default}` · {expected} · takes effect {when}\n\n{doc}\n")
+                .expect("text");
         }
-        let name = line.strip_prefix("# ").unwrap_or(line).split(':').next();
-        let Some(key) = config::keys().iter().find(|key| Some(key.name) == name) else { continue };
-        let default = if key.default.is_empty() { String::new() } else { format!(" {}", key.default) };
-        let (name, doc, when) = (key.name, plain(key.doc), effect::when(key.takes_effect));
-        let expected = plain(key.expected);
-        write!(page, "\n### {name}\n\n`{name}:{default}` · {expected} · takes effect {when}\n\n{doc}\n")
-            .expect("text");
-        explained += 1;
     }
-    assert_eq!(explained, config::keys().len(), "every key once");
+    assert!(missing.is_empty(), "add these to SECTIONS: {missing:?}");
     assert_page("configuration.md", &page);
 }
 

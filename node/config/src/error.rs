@@ -80,7 +80,7 @@ pub enum Problem {
 
 fn did_you_mean(nearest: Option<&str>) -> String {
     nearest.map_or_else(
-        || "; config/coordinator.yaml explains the known ones".to_owned(),
+        || "; `p2pctl config show-defaults` explains the known ones".to_owned(),
         |name| format!(", did you mean {name}?"),
     )
 }

@@ -1,7 +1,7 @@
 //! The table of all configuration keys. The CLI and docs/configuration.md show its doc comments, so they explain how to
 //! choose a value.
 //!
-//! To add a key, add an entry here and, commented out, to both files in `config/`; a test compares them. `at reload` means
+//! To add a key, add an entry here, and its name to a section in `p2pctl/src/reference.rs`. `at reload` means
 //! that a running node adopts a new value (see `app/reload.rs`), `at start` that it needs a restart.
 
 use super::{
@@ -44,8 +44,8 @@ settings! {
     /// A Unix socket through which users of this host reach the node without certificates. p2pctl finds it by
     /// itself at /run/p2p/node.sock. The operating system identifies the caller. Root and the user that the
     /// node runs as count as an admin on coordinators; on other nodes they count as the node itself, and may
-    /// also register services. Other users are anonymous, unless access lists them as uid:N. The socket's
-    /// group may open it (mode 0660). Empty for none.
+    /// also register services. The user of a workload counts as that workload. Other users are
+    /// anonymous, unless access lists them as uid:N. The socket's group may open it (mode 0660). Empty for none.
     listen_socket: Option<PathBuf> = "", at start;
 
     /// Ports without TLS, through which programs on this host call services: a list such as [{listen: "127.0.0.1:8000"},
@@ -64,7 +64,8 @@ settings! {
 
     /// The addresses of any nodes of the cluster, as "IP:port" (an IPv6 address in brackets) or "host:port".
     /// Two or three that are rarely down are best. Names are resolved again at each attempt. Leave it empty
-    /// on the first node of a cluster, which waits for others to join. At most 64.
+    /// on the first node of a cluster, which waits for others to join. At most 64. A second coordinator also needs a
+    /// join token for its first start: without one it founds a CA of its own, and never joins.
     coordinator_addresses: Vec<SeedAddress> = "[]", at reload;
 
     /// A file with a join token, as printed by `p2pctl cluster join-token create`. A node without a
@@ -107,7 +108,8 @@ settings! {
     /// The initial interval at which this node compares records with a peer, to repair what the immediate
     /// push of changes missed. It then adapts to the load. It delays neither changes nor the detection of
     /// failures. A longer interval saves traffic on large clusters, a shorter one repairs sooner on lossy
-    /// networks. If it is not set, it stays between the shortest and the longest interval.
+    /// networks. If it is not set, it stays between the shortest and the longest interval. For a fixed interval, give all
+    /// three the same value.
     gossip_interval_current: Duration = "10s" or interval_within_bounds, at start;
 
     /// Whether large gossip messages are compressed with LZ4, for peers that can read it. Compressed messages
@@ -249,7 +251,7 @@ settings! {
 
     /// The lifetime of the certificates that this coordinator issues to nodes, at least 10s. Nodes renew them
     /// after two thirds of it. A shorter lifetime limits what a stolen key is worth, but also how long
-    /// coordinators may be down: a third of it.
+    /// coordinators may be down: about a quarter of it.
     enrolled_certificate_ttl: Duration = "30d", at start;
 
     /// The lifetime of the keys with which this coordinator signs access tokens, 30s to 90d. Tokens last at
@@ -348,9 +350,9 @@ settings! {
 
     /// Rules on who may call which methods, checked before the built-in table: a list of rules such as
     /// {methods: [p2p.v1.ClusterService/ListNodes], allow: ["anonymous"]}. The first rule that matches a
-    /// method decides alone: callers that it does not list are refused. Methods are globs (shop.Orders/Get,
-    /// shop.Orders/*, shop.*, *). allow lists anonymous, authenticated, admin, node, token, SPIFFE ids
-    /// (spiffe://CLUSTER/worker/*), subjects of tokens, and uid:N for users of this host over listen_socket.
+    /// method refuses the callers that it does not list; the cluster's policy may refuse others. Methods are globs (shop.Orders/Get,
+    /// shop.Orders/*, shop.*, *), which match the node's own services only if they name them. allow lists anonymous, authenticated, admin, node, token, SPIFFE ids
+    /// (spiffe://CLUSTER/worker/*), subjects of tokens, workload:NAME, and uid:N for users of this host.
     /// Tokens never reach beyond their scope. Gossip and admin-only methods cannot be opened. At most 64
     /// rules; give every node the same ones.
     access: AccessRules = "[]", at reload;
@@ -369,7 +371,7 @@ settings! {
     services: Services = "[]", at reload;
 
     /// Whether `p2pctl services register` may name a process on another host. Off by default: a registration
-    /// is permanent, and could turn this node into a relay to any address that it can reach. Services listed
+    /// could turn this node into a relay to any address that it can reach. Services listed
     /// under `services` are exempt.
     register_remote_upstreams: bool = "false", at reload;
 

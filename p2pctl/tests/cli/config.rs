@@ -137,8 +137,8 @@ fn a_file_is_made_for_a_new_node_which_the_node_takes() {
     );
     assert_golden("config_init", &shown);
     let file = read(dir.path(), "w-1.yaml");
-    assert!(file.starts_with("# A worker: a node that"), "{}", &file[..300]);
-    assert!(file.contains("\nnode_id: \"w-1\"\n") && file.contains("\n# shutdown_grace: 10s\n"));
+    assert!(file.contains("config show-defaults") && file.contains("\nnode_id: w-1\n"), "{file}");
+    assert!(!file.contains("shutdown_grace"), "{file}");
 }
 
 #[test]
@@ -149,6 +149,7 @@ fn a_new_file_that_does_not_fit_on_the_disk_leaves_nothing_behind() {
     let output = Command::new("sh")
         .args(["-c", limited, "sh", env!("CARGO_BIN_EXE_p2pctl")])
         .args(["config", "init", "--file", "node.yaml", "--role", "coordinator", "--node-id", "c-1"])
+        .args(["--state-directory", &"deep/".repeat(300)])
         .current_dir(dir.path())
         .output()
         .expect("ran");

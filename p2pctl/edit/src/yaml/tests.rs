@@ -117,19 +117,13 @@ fn what_cannot_be_edited_safely_is_left_alone() {
 }
 
 #[test]
-fn every_key_of_the_example_is_set_below_its_explanation_and_taken_out_again() {
-    let example = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../config/coordinator.yaml"));
+fn a_key_that_is_commented_out_is_set_below_its_explanation_and_taken_out_again() {
+    let explained = keys().iter().map(|key| format!("# What it means.\n# {}: {}\n\n", key.name, key.default));
+    let file = explained.collect::<String>() + "other: 1\n";
     for key in keys() {
-        let with = edited(example, key.name, "[some, thing]").expect(key.name);
-        let line = with.lines().position(|line| line.starts_with(&format!("{}:", key.name))).expect("set");
-        let above = with.lines().take(line).last().expect("an explanation");
-        let group = above.starts_with('#') || example.contains(&format!("{above}\n{}:", key.name));
-        assert!(group, "{}: below {above:?}", key.name);
-        let without = edited(&with, key.name, "").expect(key.name);
-        let commented = format!("\n# {}:", key.name);
-        if example.contains(&commented) {
-            assert_eq!(without, example, "{}", key.name);
-        }
+        let with = edited(&file, key.name, "[some, thing]").expect(key.name);
+        assert!(with.contains(&format!("\n# {0}: {1}\n{0}: ", key.name, key.default)), "{}", key.name);
+        assert_eq!(edited(&with, key.name, "").expect(key.name), file, "{}", key.name);
     }
 }
 

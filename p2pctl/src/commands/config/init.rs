@@ -22,7 +22,7 @@ use std::{
 /// The number of attempts to answer a question.
 const TRIES: usize = 3;
 
-/// Creates the configuration file of a new node, with every key explained
+/// Creates the configuration file of a new node
 ///
 /// Use it on a host that will run a node. On a terminal, it asks for what the flags leave open; without one, --role is
 /// required, and --coordinator-address for a worker. It never replaces an existing file: change that with `p2pctl config set`.
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_the_commented_example_with_the_answers() {
+    fn the_file_has_only_the_answers() {
         for role in ["coordinator", "worker"] {
             let line = format!(
                 "--role {role} --node-id n-1 --cluster-id shop --coordinator-address [::1]:9 --port 9001"
@@ -289,12 +289,7 @@ mod tests {
             assert_eq!(config.cluster_id.as_ref().map(ClusterId::as_str), Some("shop"));
             assert_eq!(config.ssl_key_file, Path::new("/etc/p2p/certs/n-1_key.pem"));
             assert_eq!(config.state_directory, Path::new("/var/lib/p2p-node"));
-            assert!(
-                text.contains("\n# cluster_id: \"p2p-core\"\ncluster_id: shop\n"),
-                "below its explanation"
-            );
-            assert!(!text.contains("To use") && text.contains("\n\n# --- Identity"), "{}", &text[..900]);
-            assert!(text.len() > 10_000, "the explanations stay");
+            assert!(text.lines().count() < 12 && text.contains("config show-defaults"), "{text}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The configuration file of a new node: the commented example for its role, with the node's own settings.
+//! The configuration file of a new node, with only the keys that are its own.
 
 use super::edit::edit;
 use crate::error::Failure;
@@ -7,11 +7,7 @@ use p2p_node::config::Config;
 use serde_yaml::Value;
 use std::path::Path;
 
-/// The commented examples for both roles.
-const COORDINATOR: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../config/coordinator.yaml"));
-const WORKER: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../config/worker.yaml"));
-/// The start of the examples' usage notes, which new files do not have.
-const TO_USE: &str = "#\n# To use: ";
+const HEADER: &str = "# Other keys have their defaults; `p2pctl config show-defaults` explains them all.\n";
 
 /// The settings of a new node.
 #[derive(Debug)]
@@ -31,12 +27,13 @@ pub(crate) struct NewNode<'a> {
 impl NewNode<'_> {
     /// The text of a valid configuration file; errors refer to it as `name`.
     pub(crate) fn text(&self, name: &str) -> Result<String, Failure> {
-        let mut text = without_use(if self.role == Role::Coordinator { COORDINATOR } else { WORKER });
+        let mut text = HEADER.to_owned();
         let path = |path: &Path| Value::from(path.display().to_string());
         let certificate = |kind: &str| path(&self.certificates.join(format!("{}_{kind}.pem", self.node_id)));
         let addresses = self.coordinator_addresses.iter().map(|address| Value::from(address.as_str()));
         let known = [
             ("node_id", Value::from(self.node_id.as_str())),
+            ("coordinator_mode", Value::from(self.role == Role::Coordinator)),
             ("port", Value::from(self.port)),
             ("coordinator_addresses", Value::Sequence(addresses.collect())),
             ("ssl_cert_file", certificate("cert")),
@@ -44,18 +41,11 @@ impl NewNode<'_> {
             ("state_directory", path(self.state_directory)),
         ];
         for (key, value) in known.iter().chain(&self.more) {
-            let splice = edit(&text, key, Some(value))
-                .map_err(|why| Failure::other(format!("the example's {key} {why}")))?;
+            let splice =
+                edit(&text, key, Some(value)).map_err(|why| Failure::other(format!("{key} {why}")))?;
             text = splice.map_or(text.clone(), |splice| splice.apply(&text));
         }
         let checked = Config::from_yaml(&text, name);
         checked.map(|_| text).map_err(|errors| Failure::usage(errors.to_string()))
     }
-}
-
-/// The example without its usage notes.
-fn without_use(template: &str) -> String {
-    let start = template.find(TO_USE).unwrap_or(template.len());
-    let end = template[start..].find("\n\n").map_or(template.len(), |at| start + at + 1);
-    [&template[..start], &template[end..]].concat()
 }

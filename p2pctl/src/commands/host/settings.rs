@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_explains_every_key_and_is_where_the_unit_wants_things() {
+    fn a_new_file_is_short_and_has_things_where_the_unit_wants_them() {
         let settings = draft(Some("w-1"), true).expect("valid");
         let (config, text) = (&settings.config, settings.text.as_ref().expect("new"));
         assert_eq!((config.node_id.as_str(), config.port), ("w-1", DEFAULT_PORT));
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(config.listen_socket.as_deref(), Some(SOCKET.as_ref()));
         assert_eq!(config.ssl_key_file.to_str(), Some("/etc/p2p/certs/w-1_key.pem"));
         assert_eq!(config.state_directory.to_str(), Some(STATE));
-        assert!(text.contains("# The one TCP port for everything"), "every key is explained");
+        assert!(text.lines().count() < 12 && text.contains("config show-defaults"), "{text}");
         assert_eq!(settings.reached().to_string(), "127.0.0.1:8001");
     }
 
