@@ -241,8 +241,20 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Turns a connection error into a failure with advice.
+    /// Turns a connection error into a failure with advice, which names the context in use.
     pub(crate) fn connect_failure(&self, error: &ConnectError) -> Failure {
+        let failure = self.advise(error);
+        let global = &self.global;
+        let in_use = global.chosen.as_ref().filter(|it| global.endpoint_of.is_some() || it.ca == global.ca);
+        match in_use.map(|context| format!("context {}", context.name)) {
+            Some(context) if !failure.message.contains(&context) => {
+                failure.hint(&format!("You are using the {context}; `p2pctl context list` shows the others"))
+            }
+            _ => failure,
+        }
+    }
+
+    fn advise(&self, error: &ConnectError) -> Failure {
         let message = error.to_string();
         let stopped =
             || if self.global.endpoint_given() { None } else { crate::commands::host::why_stopped() };

@@ -1,6 +1,6 @@
 //! The file of a user's contexts: reading, searching and changing it.
 
-use super::Context;
+use super::{Context, DEV};
 use crate::{error::Failure, files, output::Output};
 use p2p_core::suggest::nearest;
 use serde::{Deserialize, Serialize};
@@ -124,22 +124,41 @@ impl Contexts {
 
     /// Removes the contexts whose certificates were in `directory`, which has been deleted.
     pub(crate) fn forget(directory: &Path) -> Result<(), Failure> {
-        let Some(path) = path().filter(|path| path.exists()) else { return Ok(()) };
+        Self::remove(|context| context.ca.as_ref().is_some_and(|ca| ca.starts_with(directory))).map(drop)
+    }
+
+    /// Removes the contexts that are `unwanted`, and returns whether there was one.
+    pub(crate) fn remove(unwanted: impl Fn(&Context) -> bool) -> Result<bool, Failure> {
+        Self::change(|contexts| {
+            for removed in contexts.contexts.extract_if(.., |context| unwanted(context)) {
+                contexts.current.take_if(|current| *current == removed.name);
+            }
+        })
+    }
+
+    /// Makes the context of `p2pctl dev` no longer the current one. Returns whether it was.
+    pub(crate) fn leave_dev() -> Result<bool, Failure> {
+        Self::change(|contexts| drop(contexts.current.take_if(|current| current == DEV)))
+    }
+
+    /// Edits the file, if there is one, and returns whether that has changed it.
+    fn change(edit: impl FnOnce(&mut Self)) -> Result<bool, Failure> {
+        let Some(path) = path().filter(|path| path.exists()) else { return Ok(false) };
         let _lock = files::lock(&path);
-        let mut contexts = Self::read(path)?;
-        let before = contexts.contexts.len();
-        contexts.contexts.retain(|context| !context.ca.as_ref().is_some_and(|ca| ca.starts_with(directory)));
-        if contexts.contexts.len() == before {
-            return Ok(());
+        let before = Self::read(path)?;
+        let mut contexts = before.clone();
+        edit(&mut contexts);
+        if contexts == before {
+            return Ok(false);
         }
-        let known = |name: &String| contexts.contexts.iter().any(|context| context.name == *name);
-        contexts.current = contexts.current.take().filter(known);
-        contexts.save()
+        contexts.save().map(|()| true)
     }
 
     /// Adds `new`, or updates the context of that name; an endpoint that `new` leaves open is kept. Returns whether it is the
-    /// current context, which it becomes only if there is none.
+    /// current context, which it becomes only if there is none, or if it is new and replaces that of `p2pctl dev`.
     fn add(&mut self, new: Context) -> bool {
+        let is_new = self.contexts.iter().all(|known| known.name != new.name);
+        self.current.take_if(|current| is_new && current == DEV);
         let current = *self.current.get_or_insert_with(|| new.name.clone()) == new.name;
         match self.contexts.iter_mut().find(|known| known.name == new.name) {
             Some(known) => {
@@ -212,6 +231,15 @@ mod tests {
         assert!(contexts.add(context("shop")));
         assert!(!contexts.add(context("dev")));
         assert_eq!(contexts.current().expect("known").expect("some").name, "shop");
+    }
+
+    #[test]
+    fn only_a_new_one_takes_the_place_of_dev() {
+        let mut contexts = Contexts::default();
+        contexts.add(context(DEV));
+        assert!(contexts.add(context("shop")));
+        contexts.current = Some(DEV.to_owned());
+        assert!(!contexts.add(context("shop")));
     }
 
     #[test]

@@ -43,6 +43,8 @@ fn contexts_are_written_chosen_and_never_replaced_in_silence() {
     );
     fs::remove_file(dir.path().join("bank/admin_cert.pem")).expect("made");
     shown.push_str(&session(dir.path(), &["cluster nodes"]));
+    let removal = ["context remove bank", "context remove bank -o json", "context list"];
+    shown.push_str(&session(dir.path(), &removal));
     // Column widths depend on the directory.
     let line = |line: &str| match line.contains("DIR/") && !line.contains('"') {
         true => {

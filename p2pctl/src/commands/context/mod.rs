@@ -1,8 +1,9 @@
-//! `p2pctl context`: lists and selects contexts, which [`crate::context`] implements.
+//! `p2pctl context`: lists, selects and removes contexts, which [`crate::context`] implements.
 
 mod choose;
 mod current;
 mod list;
+mod remove;
 
 use crate::{error::Outcome, output::Output};
 use clap::Subcommand;
@@ -12,6 +13,8 @@ pub(crate) enum ContextCommand {
     Use(choose::UseArgs),
     List(list::ListArgs),
     Current(current::CurrentArgs),
+    #[command(alias = "delete")]
+    Remove(remove::RemoveArgs),
 }
 
 /// Runs the verb.
@@ -20,5 +23,6 @@ pub(crate) fn run(command: &ContextCommand, output: &Output) -> Outcome {
         ContextCommand::Use(args) => choose::run(args, output),
         ContextCommand::List(_) => list::run(output),
         ContextCommand::Current(_) => current::run(output),
+        ContextCommand::Remove(args) => remove::run(args, output),
     }
 }

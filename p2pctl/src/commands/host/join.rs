@@ -10,6 +10,7 @@ use super::{
     setup::{Setup, summary},
 };
 use crate::{
+    context::Contexts,
     error::{Failure, Outcome},
     output::{
         Output, quoted,
@@ -104,8 +105,22 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
     let outcome = setup.steps.finish(&node, &node.to_string());
     if !setup.steps.dry_run() {
         setup.tell_how_to_start(runs);
+        if setup.place.is_this_host() {
+            leave_dev(setup.steps.output());
+        }
     }
     outcome
+}
+
+/// A current context takes precedence over the socket of the node that has just joined.
+fn leave_dev(output: &Output) {
+    match Contexts::leave_dev() {
+        Ok(true) => {
+            output.note("The context dev is no longer the current one; p2pctl now uses this host's node.")
+        }
+        Ok(false) => {}
+        Err(failure) => output.note(&format!("The contexts were not checked: {}", failure.message)),
+    }
 }
 
 fn read(source: &TokenSource) -> Result<JoinToken, Failure> {

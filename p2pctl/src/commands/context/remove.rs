@@ -1,0 +1,38 @@
+//! `p2pctl context remove`
+
+use crate::{
+    context::Contexts,
+    error::{Exit, Outcome},
+    output::Output,
+};
+use clap::Args;
+use serde::Serialize;
+
+/// Removes a context
+///
+/// Use it when a cluster is gone. The certificate files stay. If it was the current context, there is none afterwards. It can be
+/// repeated.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  p2pctl context remove staging")]
+pub(crate) struct RemoveArgs {
+    /// Name of the context, as `p2pctl context list` shows it
+    name: String,
+}
+
+#[derive(Serialize)]
+struct Removed<'a> {
+    name: &'a str,
+}
+
+/// Runs the verb.
+pub(super) fn run(args: &RemoveArgs, output: &Output) -> Outcome {
+    let name = &args.name;
+    let changed = Contexts::remove(|context| context.name == *name)?;
+    output.changed(changed).object("Context", &Removed { name }, |_| match changed {
+        true => format!("changed: the context {name:?} is removed\n"),
+        false => format!("unchanged: there is no context named {name:?}\n"),
+    })?;
+    Ok(Exit::Success)
+}
