@@ -102,6 +102,11 @@ def enter(page, cluster, node):
     page.becomes("the token from the command on the page is accepted", "#members", *NODES)
     kept = browser.run("return document.cookie + JSON.stringify([localStorage, sessionStorage]) + location.href")
     page.told("the token is kept in memory only", "eyJ" not in kept, kept)
+    browser.open("about:blank")
+    browser.open(f"https://localhost:{node.port}/ui#token={cluster.p2pctl(*command)}")
+    page.becomes("a token in the fragment opens the page", "#members", *NODES)
+    address = browser.run("return location.href")
+    page.told("and is removed from the address", address.endswith("/ui"), address)
 
 
 def looks(page, nodes):

@@ -22,3 +22,33 @@ fn one_command_brings_up_a_cluster_that_routes_a_call_and_leaves_nothing_behind(
         TcpListener::bind(("127.0.0.1", port)).expect("nobody listens any more");
     }
 }
+
+#[test]
+fn the_address_of_the_page_has_a_token_that_only_reads() {
+    let dev = support::Dev::start();
+    let (page, token) = dev.page.split_once("#token=").unwrap();
+    assert_eq!(page, format!("https://127.0.0.1:{}/ui", dev.port));
+    let run = |line: &str| {
+        let mut command = support::p2pctl(dev.directory.path());
+        command.env("P2PCTL_TOKEN", token).args(line.split(' ')).output().unwrap().status.code()
+    };
+    assert_eq!(run("cluster nodes"), Some(0));
+    for line in
+        ["cluster evict worker-1 --yes", "token issue --subject a --scope a.*", "cluster join-token create"]
+    {
+        assert_eq!(run(line), Some(4), "{line}");
+    }
+}
+
+#[test]
+fn the_next_cluster_replaces_dev_as_the_current_context_and_errors_name_it() {
+    let dev = support::Dev::start();
+    let run = |line: &str| support::p2pctl(dev.directory.path()).args(line.split(' ')).output().unwrap();
+    assert!(
+        run(&format!("certs generate --cluster-id shop --endpoint 127.0.0.1:{}", dev.port)).status.success()
+    );
+    assert_eq!(support::text(&run("context current").stdout), "shop\n");
+    // The node at that address has another CA.
+    let said = support::text(&run("cluster nodes").stderr);
+    assert!(said.contains("You are using the context shop"), "{said}");
+}

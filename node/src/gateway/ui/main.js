@@ -174,4 +174,13 @@ document.addEventListener("visibilitychange", () => {
   hidden = new AbortController();
   refresh();
 });
-refresh();
+
+// Takes a token from the fragment, which browsers send to no server, and removes it from the address.
+function enter() {
+  const given = new URLSearchParams(location.hash.slice(1)).get("token");
+  if (given !== null) history.replaceState(null, "", location.pathname + location.search);
+  token = given ?? token;
+  refresh();
+}
+addEventListener("hashchange", enter);
+enter();

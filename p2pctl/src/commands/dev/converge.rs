@@ -26,8 +26,9 @@ pub(super) struct RoutedCall {
     pub(super) answer: String,
 }
 
-/// Waits until every node sees all others alive, then calls the last node through the first one.
-pub(super) async fn all_see_all(plan: &Plan) -> Result<RoutedCall, Failure> {
+/// Waits until every node sees all others alive, then calls the last node through the first one, to which it returns the
+/// connection.
+pub(super) async fn all_see_all(plan: &Plan) -> Result<(Connection, RoutedCall), Failure> {
     let deadline = Instant::now() + DEADLINE;
     let mut coordinator = None;
     // Sequentially, since the total is the time of the slowest node in any order.
@@ -38,7 +39,7 @@ pub(super) async fn all_see_all(plan: &Plan) -> Result<RoutedCall, Failure> {
         coordinator.get_or_insert(connection);
     }
     let connection = coordinator.context("a plan has at least one node")?;
-    call(plan, &connection).await
+    call(plan, &connection).await.map(|call| (connection, call))
 }
 
 /// Polls the node until it sees all others. `state` describes its last answer.

@@ -6,12 +6,14 @@
 //! | [`files`] | the directory with its lock, certificates and configurations |
 //! | [`process`] | child processes that never outlive p2pctl |
 //! | [`converge`] | waits until all nodes see each other, and makes the first routed call |
+//! | [`page`] | the token for the web page |
 //! | [`screen`] | the output |
 //! | [`node`] | the hidden verb that each child runs |
 
 mod converge;
 mod files;
 pub(crate) mod node;
+mod page;
 mod plan;
 mod process;
 mod screen;
@@ -31,7 +33,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 ///
 /// Use it to try P2P Core, or to develop a service against a real cluster. It shows the nodes, and makes a test call. All
 /// files are in one directory, and the next start uses them again, with the settings that you have changed. Ctrl-C stops
-/// all nodes. It also saves the context dev, so that p2pctl connects without flags.
+/// all nodes. It also saves the context dev, so that p2pctl connects without flags, and prints an address that opens the web
+/// page for a day.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -89,13 +92,16 @@ async fn serve(
             (node, status) = children.exited() => Err(process::early_exit(plan, &node, &status)),
         }
     };
-    let call = waiting("waiting until all nodes see each other", converged).await?;
+    let (coordinator, call) = waiting("waiting until all nodes see each other", converged).await?;
     let endpoint = plan.coordinator().address.to_string();
     let context =
         Context::of_admin(context::DEV, Some(endpoint), &plan.certificate_dir()).filter(|_| !args.once);
     let current = context.and_then(|context| context.remember(output));
     let screen = screen::Screen::new(plan, children, call, started.elapsed(), current);
-    output.object("DevCluster", &screen, |output| screen.text(output, args.once))?;
+    let shows_page = !args.once && !output.format().is_structured();
+    let token = if shows_page { page::token(&coordinator, output).await } else { None };
+    drop(coordinator);
+    output.object("DevCluster", &screen, |output| screen.text(output, args.once, token.as_deref()))?;
     if args.once {
         return Ok(Exit::Success);
     }

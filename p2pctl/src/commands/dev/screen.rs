@@ -86,8 +86,8 @@ impl Screen {
         }
     }
 
-    /// The output for people. With `--once`, it has no next commands, because the cluster stops.
-    pub(super) fn text(&self, output: &Output, once: bool) -> String {
+    /// The output for people. With `--once`, it has no next commands, because the cluster stops. `token` opens the page.
+    pub(super) fn text(&self, output: &Output, once: bool, token: Option<&str>) -> String {
         let mut table = Table::new(&["NODE", "ROLE", "ADDRESS", "PID"]);
         for node in &self.nodes {
             table.row(vec![
@@ -118,7 +118,11 @@ impl Screen {
             for command in &self.next {
                 text.push_str(&format!("  {command}\n"));
             }
-            text.push_str(&format!("\nIn a browser: {}\n\nCtrl-C stops all nodes.\n", self.page));
+            let fragment = token.map(|token| format!("#token={token}")).unwrap_or_default();
+            text.push_str(&format!(
+                "\nIn a browser, which will warn of the cluster's own CA: {}{fragment}\n\nCtrl-C stops all nodes.\n",
+                self.page
+            ));
         }
         text
     }

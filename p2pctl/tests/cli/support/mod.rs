@@ -19,6 +19,8 @@ pub struct Dev {
     child: Child,
     pub directory: tempfile::TempDir,
     pub port: u16,
+    /// The address of the web page, as printed.
+    pub page: String,
 }
 
 /// The environment variables that `p2pctl` reads.
@@ -62,9 +64,11 @@ impl Dev {
             .spawn()
             .expect("started");
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
-        let ready = lines.map_while(Result::ok).any(|line| line.contains("is ready after"));
-        let dev = Self { child, directory, port };
-        assert!(ready, "the cluster starts");
+        let line =
+            lines.map_while(Result::ok).find(|line| line.starts_with("In a browser")).unwrap_or_default();
+        let page = line.rsplit(' ').next().unwrap_or_default().to_owned();
+        let dev = Self { child, directory, port, page };
+        assert!(!dev.page.is_empty(), "the cluster starts");
         dev
     }
 
