@@ -123,7 +123,7 @@ Priority: optional
 Description: services find and call each other over gossip and mutual TLS
  The daemon p2p-node, one for each host, and its command-line client p2pctl.
  Nodes find each other by gossip, prove who they are with certificates, and
- pass gRPC calls, in one hop, to a node that serves them.
+ pass gRPC calls, HTTP requests and TCP connections to a node that serves them.
 CONTROL
     chmod -R u+rwX,go+rX,go-w "$tree"
     find "$tree" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} +

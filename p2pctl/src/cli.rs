@@ -32,14 +32,18 @@ Exit codes:
 
 Examples:
   p2pctl dev                        start a local cluster, until Ctrl-C
-  # In a second terminal, in the same folder: add a worker, until Ctrl-C
+  # In the same folder: offer a server, open a port to it, say who may connect
+  p2pctl services register db.orders --upstream tcp://127.0.0.1:5432
+  p2pctl listeners add db.orders --listen 25432 \\
+      --file .p2p-dev/coordinator-1/config.yaml
+  p2pctl policy allow db.orders --workload me --user $(id -u) --nodes '*'
+  # Add a worker, until Ctrl-C
   p2pctl config init --file worker-3.yaml --role worker --node-id worker-3 \\
       --port 8004 --coordinator-address 127.0.0.1:8001
   p2pctl cluster join-token create | p2p-node --config worker-3.yaml --join -
-  # In a third one: call a method, issue and revoke a token, change a limit
+  # In a third terminal: call a method, issue a token, change a limit
   p2pctl rpc call p2p.v1.SystemService/GetInfo --node worker-3
   p2pctl token issue --subject app --scope 'shop.*'
-  p2pctl token revoke --subject app
   p2pctl config set rate_limit_rpc_requests 200 --reload \\
       --file .p2p-dev/coordinator-1/config.yaml";
 
@@ -282,7 +286,7 @@ pub(crate) enum Command {
     Init(host::init::InitArgs),
     Join(host::join::JoinArgs),
     Leave(host::leave::LeaveArgs),
-    /// Creates, shows and verifies certificate files; needs no running node
+    /// Creates, shows and verifies certificate files, and revokes an admin's
     #[command(alias = "cert", subcommand, after_help = "Examples:\n  p2pctl certs generate --help")]
     Certs(certs::CertsCommand),
     /// Backs up, restores and rotates the CA of the cluster
@@ -315,7 +319,7 @@ pub(crate) enum Command {
     #[command(alias = "configs", subcommand)]
     #[command(after_help = "Examples:\n  p2pctl config set port 9001 --file config/worker.yaml --dry-run")]
     Config(config::ConfigCommand),
-    /// Lists and selects contexts: saved settings for connecting to a cluster
+    /// Lists, selects and removes contexts: saved settings for connecting to a cluster
     #[command(alias = "contexts", subcommand, after_help = "Examples:\n  p2pctl context list")]
     Context(context::ContextCommand),
     Top(top::TopArgs),

@@ -38,7 +38,8 @@ pub const HEALTH_INTERVALS: std::ops::RangeInclusive<Duration> =
 pub enum InvalidUpstream {
     /// Neither http nor https.
     #[error(
-        "write http://HOST:PORT for plain HTTP/2, https://HOST:PORT for TLS, unix:/PATH, or tcp://HOST:PORT if it is not gRPC"
+        "write http://HOST:PORT, https://HOST:PORT or unix:/PATH for gRPC, the same with the protocol http for a REST API, \
+         or tcp://HOST:PORT for anything else"
     )]
     Scheme,
     /// With a path, a query or a user.

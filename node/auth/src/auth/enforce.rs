@@ -150,9 +150,11 @@ impl Auth {
         }
         let hint = match (requester.uid, requester.principal, requester.workload) {
             (Some(uid), Principal::Anonymous, None) => {
-                format!(
-                    "; make the user a workload with `p2pctl policy allow`, or without a policy list uid:{uid} in `access`"
-                )
+                let otherwise = match self.cluster_policy.load().policy() {
+                    Some(_) => String::new(),
+                    None => format!(", or without a policy list uid:{uid} in `access`"),
+                };
+                format!("; make the user a workload with `p2pctl policy allow`{otherwise}")
             }
             _ => String::new(),
         };
@@ -181,7 +183,7 @@ impl Auth {
                 command_to_allow(caller, via, self.cluster_policy.load().policy().map(Arc::as_ref), path);
             let allow = lines_to_allow(caller, &via.node, path);
             let listener = via.listener.listen;
-            p2p_runtime::warn!(%listener, count, reason = %fault, command, allow, "refused a caller; to admit it, run `command` as an admin");
+            p2p_runtime::warn!(%listener, count, reason = %fault, command, allow, "refused a caller; an admin can admit it with this command");
         }
         if let Some(reason) = checked?
             && let Some(count) = self.callers.warnings.admit((pair, &reason))

@@ -339,7 +339,9 @@ pub(super) fn preflight(
     if is_repair {
         verdict.warnings = std::mem::take(&mut verdict.errors);
     }
-    verdict.warnings.iter().for_each(|warning| output.note(&format!("note: {warning}")));
+    // The node will say whether it can listen.
+    let is_news = |warning: &&String| !(node_decides && warning.starts_with("listeners: cannot listen"));
+    verdict.warnings.iter().filter(is_news).for_each(|warning| output.note(&format!("note: {warning}")));
     if node_decides || verdict.errors.is_empty() {
         return Ok(!verdict.prevents_start);
     }

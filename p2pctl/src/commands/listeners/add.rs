@@ -79,6 +79,9 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
                 .hint(&format!("Choose another port, or run `p2pctl listeners remove --listen {listen}`")),
         });
     }
+    if existing.is_none() && !listen.ip().to_canonical().is_loopback() {
+        check_exposed(args)?;
+    }
     let index = found.as_ref().map_or(edit.items.len(), |(index, _)| *index);
     if existing.is_none() {
         edit.items.push(Value::Mapping(Mapping::new()));
@@ -103,6 +106,21 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
         output.note(&format!("Next, as an admin: {next}"));
     }
     Ok(Exit::Success)
+}
+
+/// Says in terms of flags what the configuration would refuse.
+fn check_exposed(args: &AddArgs) -> Result<(), Failure> {
+    if args.listen.ip().to_canonical().is_unspecified() {
+        return Err(Failure::usage(
+            "a listener has no TLS, so it takes one address of this host, never a wildcard",
+        )
+        .hint("Give only the port; for containers, give the address of their bridge, and --workload"));
+    }
+    if args.workload.is_none() {
+        return Err(Failure::usage("beyond loopback no caller can be identified")
+            .hint("Give only the port, or name their workload with --workload"));
+    }
+    Ok(())
 }
 
 async fn protocol(

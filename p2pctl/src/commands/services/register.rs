@@ -36,8 +36,8 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 /// Registers a process with the connected node, as a provider of a service
 ///
 /// The node connects to the process and publishes the service; from then on, every node of the cluster routes calls to
-/// it. Use it for any gRPC, HTTP or TCP server that runs next to a node; list permanent services under `services:` in the node's
-/// configuration instead. A schema is needed only for JSON calls and reflection, and is read from the process if that
+/// it. Use it for any gRPC, HTTP or TCP server that runs next to a node. A permanent service needs --lease 0, or an entry under
+/// `services:` in the node's configuration. A schema is needed only for JSON calls and reflection, and is read from the process if that
 /// has reflection. The registration survives restarts of the node. Registering a name and instance again replaces the
 /// earlier registration; a drained or disabled one stays so until `enable`.
 #[derive(Debug, Args)]

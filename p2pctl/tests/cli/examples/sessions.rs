@@ -180,7 +180,7 @@ pub(crate) fn on_hosts(session: impl FnOnce()) {
     }
 }
 
-/// "Set up real hosts" of the README. Without systemd, the node is started with the command that is printed.
+/// The first steps of docs/first-cluster.md. Without systemd, the node is started with the command that is printed.
 #[test]
 fn the_readme_sets_up_hosts_with_ipv4_with_ipv6_only_and_without_systemd() {
     let script = r#"set -e
