@@ -2,7 +2,7 @@
 """Checks that dashboards, rules and alerts query only metrics that exist: every metric, label and value of a closed label in
 deploy/grafana and deploy/prometheus must be in docs/metrics.md (which a test compares with a node) or be recorded by a rule.
 Also checks that the dashboards match make_dashboards.py, and that each alert has a severity, a summary, an action, a test,
-and a link to its entry in docs/troubleshooting.md.
+and a link to its entry in docs/alerts.md.
 Needs only python3. Prints what is wrong and exits with 1 if anything is."""
 
 import json
@@ -28,7 +28,7 @@ WORDS = set(
 )
 SERIES = re.compile(r"(?<![\w:.$])([a-zA-Z_:][\w:]*)\s*(?:\{([^{}]*)\})?")
 MATCHER = re.compile(r'(\w+)\s*(=~|!~|!=|=)\s*"((?:[^"\\]|\\.)*)"')
-RUNBOOK = "file:///usr/share/doc/p2p-node/docs/troubleshooting.md"
+RUNBOOK = "file:///usr/share/doc/p2p-node/docs/alerts.md"
 FINDINGS = []
 
 
@@ -90,15 +90,15 @@ def expressions_of(dashboard):
 
 def check_runbook(alerts: str) -> None:
     """Checks that alerts and their entries match one to one, and that each entry has something to run or look at."""
-    page = read("docs", "troubleshooting.md")
-    entries = dict(re.findall(r"^### (P2p\w+)\n(.*?)(?=^#|\Z)", page, re.MULTILINE | re.DOTALL))
+    page = read("docs", "alerts.md")
+    entries = dict(re.findall(r"^## (P2p\w+)\n(.*?)(?=^#|\Z)", page, re.MULTILINE | re.DOTALL))
     for alert in alerts.split("- alert: ")[1:]:
         name = alert.split()[0]
         if f"runbook_url: {RUNBOOK}#{name.lower()}\n" not in alert:
-            FINDINGS.append(f"alerts.yml: {name} does not link to its entry in docs/troubleshooting.md")
+            FINDINGS.append(f"alerts.yml: {name} does not link to its entry in docs/alerts.md")
         if "`" not in entries.pop(name, ""):
-            FINDINGS.append(f"docs/troubleshooting.md: no entry says what to run for {name}")
-    FINDINGS.extend(f"docs/troubleshooting.md: there is no alert {name}" for name in entries)
+            FINDINGS.append(f"docs/alerts.md: no entry says what to run for {name}")
+    FINDINGS.extend(f"docs/alerts.md: there is no alert {name}" for name in entries)
 
 
 def main():

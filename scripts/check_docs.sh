@@ -4,13 +4,13 @@
 # each block of commands on the pages, and that every command `p2pctl ...` on any page exists, with its flags. Exits with 1 at the
 # first difference.
 #
-# Needs cargo, bash, curl, python3 with venv, and a network: the tutorial installs grpcio into a virtual environment, and a guide
+# Needs cargo, bash, curl, python3 with venv, and a network: guides install grpcio into a virtual environment, and one
 # builds a service in Rust. Parts of a page with other requirements (`<!-- needs: ... -->`) are skipped if these are
 # missing, or fail if the variable CI is set.
 # grpcurl and Redis come from conda-forge, into target/interop, if micromamba is installed.
 #
 # Arguments: --clone (use a new clone of the last commit, built as the pages say), --install (as root: install Go with the command
-# in languages.md, for the parts that need it), --binaries DIR (with DIR/examples; default: build them in the release profile),
+# in grpc.md, for the parts that need it), --binaries DIR (with DIR/examples; default: build them in the release profile),
 # --links-only, --tutorial-only (with the two nodes by hand)
 set -eu
 cd "$(dirname "$0")/.."
@@ -51,7 +51,7 @@ python3 scripts/lib/check_blocks.py README.md ARCHITECTURE.md deploy/README.md d
 
 if [ -n "$install" ]; then
     echo "==> Debian's packages"
-    DEBIAN_FRONTEND=noninteractive python3 scripts/lib/run_docs.py --folder "$work" --only install docs/languages.md
+    DEBIAN_FRONTEND=noninteractive python3 scripts/lib/run_docs.py --folder "$work" --only install docs/grpc.md
 fi
 
 if [ -z "$bin" ]; then
@@ -59,7 +59,7 @@ if [ -z "$bin" ]; then
         echo "==> the builds of the pages"
         # Keeps the README's `cargo install` out of the caller's ~/.cargo/bin.
         export CARGO_INSTALL_ROOT="$work/installed"
-        XDG_CONFIG_HOME=$work python3 scripts/lib/run_docs.py --only clone README.md docs/tutorial.md docs/calling.md docs/services.md
+        XDG_CONFIG_HOME=$work python3 scripts/lib/run_docs.py --only clone README.md deploy/README.md docs/rust.md
     fi
     cargo build --release --locked -p p2p-node -p p2pctl -p p2p-client --bins --example greeter --example bench --example call
     bin=$(realpath "${CARGO_TARGET_DIR:-target}/release")
@@ -91,18 +91,22 @@ PATH=$bin:$bin/examples:$PATH
 follow() {
     echo "==> $*"
     folder=$(mktemp -d "$work/XXXXXX")
-    XDG_CONFIG_HOME=$folder python3 scripts/lib/run_docs.py --folder "$folder" "$@"
+    XDG_CONFIG_HOME=$folder TMPDIR=$folder python3 scripts/lib/run_docs.py --folder "$folder" "$@"
 }
-follow README.md#two-nodes-by-hand --with-files
-follow docs/by-hand.md --with-files
-if [ -n "$tutorial_only" ]; then
-    follow docs/tutorial.md
-    exit 0
-fi
-follow docs/tutorial.md docs/tokens.md docs/calling.md docs/web.md docs/limits.md docs/operating.md \
-    docs/troubleshooting.md docs/networks.md docs/certificates.md#lifetimes \
+# Twice, because a reader may repeat it.
+follow README.md#two-nodes-by-hand README.md#two-nodes-by-hand --with-files
+follow docs/by-hand.md docs/certificates.md#recovery-drill --with-files
+follow docs/tutorial.md
+[ -z "$tutorial_only" ] || exit 0
+# Each guide stands alone.
+follow docs/grpc.md
+follow docs/rust.md
+follow docs/tokens.md
+follow docs/calling.md
+follow docs/web.md
+follow docs/limits.md
+follow docs/operating.md
+follow docs/certificates.md#certificates-the-ca-and-disaster-recovery docs/certificates.md#lifetimes \
     docs/certificates.md#admin-certificates docs/certificates.md#rotating-the-root docs/certificates.md#backups
-follow docs/joining.md docs/certificates.md#recovery-drill
 follow docs/configuration.md
-follow docs/languages.md docs/services.md
 follow docs/tracing.md

@@ -18,12 +18,12 @@ esac
 
 target=$(cd "${CARGO_TARGET_DIR:-target}" && pwd)
 base=$target/hosts/debian
-if ! [ -x "$base/usr/bin/protoc" ]; then
+if ! [ -x "$base/usr/bin/curl" ]; then
     echo "==> Debian"
     # shellcheck source=/dev/null
     suite=$(. /etc/os-release && echo "${VERSION_CODENAME:-stable}")
     rm -rf "$base" && mkdir -p "$base"
-    packages=systemd,systemd-sysv,dbus,libgcc-s1,ca-certificates,sudo,nftables,protobuf-compiler
+    packages=systemd,systemd-sysv,dbus,libgcc-s1,ca-certificates,sudo,nftables,protobuf-compiler,curl
     debootstrap --variant=minbase --include="$packages" "$suite" "$base" >"$base.log" 2>&1 ||
         { tail -n 20 "$base.log" >&2; rm -rf "$base"; exit 1; }
 fi
@@ -102,9 +102,9 @@ make c-1 1
 make w-1 2
 boot c-1
 boot w-1
-follow deploy/README.md#systemd
+follow docs/first-cluster.md#install-the-package docs/first-cluster.md#create-the-cluster
 install_package w-1
-follow README.md#set-up-real-hosts
+on c-1 p2pctl cluster join-token create --node w-1 | on w-1 p2pctl join -
 await c-1 'w-1 worker alive 10.0.0.2:8001' p2pctl cluster nodes
 on w-1 systemctl reload p2p-node
 
@@ -224,7 +224,7 @@ tar --extract --gzip --file "$target"/dist/p2p-core-*.tar.gz --directory "$work/
     --wildcards '*/bin/*'
 rm "$work"/w-2/root/p2p-node_*.deb
 boot w-2
-follow README.md#install docs/joining.md#adding-and-removing-nodes
+follow deploy/README.md#without-the-package docs/joining.md#adding-and-removing-nodes
 await c-1 'w-2 worker alive 10.0.0.3:8001' p2pctl cluster nodes
 
 echo "==> a second coordinator, and a new root"
@@ -267,15 +267,19 @@ make web-1 7
 for host in db-1 web-1; do
     boot $host
     install_package $host
-    on c-1 p2pctl cluster join-token create >"$work/token"
-    on $host p2pctl join - <"$work/token"
 done
+follow docs/first-cluster.md#join-the-hosts
 on web-1 useradd shop
 # A server that only greets stands in for PostgreSQL.
 on db-1 systemd-run --quiet --unit=orders systemd-socket-activate --listen=127.0.0.1:5432 --accept --inetd echo welcome
 await db-1 welcome bash -c 'head -n 1 </dev/tcp/127.0.0.1/5432'
-follow README.md#reach-a-database docs/listeners.md#reach-a-database
-await web-1 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/127.0.0.1/5432'
+on db-1 sh -c 'printf "HTTP/1.0 200 OK\r\n\r\nwelcome\n" >/root/response'
+on db-1 systemd-run --quiet --unit=api systemd-socket-activate --listen=127.0.0.1:8080 --accept --inetd \
+    sh -c 'sed "/^.$$/q" >/dev/null; cat /root/response'
+follow README.md#reach-a-database docs/first-cluster.md#reach-a-database docs/first-cluster.md#reach-a-rest-api \
+    docs/first-cluster.md#reach-a-grpc-service docs/first-cluster.md#add-a-second-instance
+await web-1 welcome runuser -u shop -- curl --silent http://127.0.0.1:18080/
+await web-1 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/127.0.0.1/15432'
 
 echo "==> leave"
 for host in w-2 c-2 api-1 db-1 web-1; do on $host p2pctl leave --yes; done

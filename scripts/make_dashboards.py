@@ -133,7 +133,7 @@ DASHBOARDS = {
         graph("Gossip interval", (f"p2p_gossip_interval_seconds{{{N}}}", "{{node_id}}"), unit="s", what="The time between comparisons of records. It grows with the load."),
         graph("Gossip load", (f"p2p_gossip_load{{{N}}}", "{{node_id}}"), unit="cps"),
         graph("Gossip streams", (f"p2p_gossip_links{{{N}}}", "{{node_id}}"), what="Each node opens about log2(n) + 4 in a cluster of n nodes; those opened by others count, too."),
-        graph("Refused gossip", (rate("p2p_gossip_refused_total", "reason"), "{{reason}}"), unit="cps", what="docs/troubleshooting.md explains each reason."),
+        graph("Refused gossip", (rate("p2p_gossip_refused_total", "reason"), "{{reason}}"), unit="cps", what="docs/alerts.md explains each reason."),
         graph("Dropped and slowed frames", (rate("p2p_gossip_dropped_frames_total", "node_id"), "dropped, {{node_id}}"), (rate("p2p_gossip_slowed_frames_total", "node_id"), "slowed, {{node_id}}"), unit="cps"),
         graph("Dials", (rate("p2p_peer_dials_total", "result"), "{{result}}"), unit="cps"),
         graph("Connections to other nodes", (f"p2p_peer_connections{{{N}}}", "{{node_id}}")),

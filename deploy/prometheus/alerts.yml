@@ -14,7 +14,7 @@ groups:
         annotations:
           summary: No instance of {{ $labels.service }} in {{ $labels.cluster_id }} serves
           action: Start an instance, or promote a standby. `p2pctl doctor` says what became of each.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnoprovider
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnoprovider
 
       - alert: P2pServiceFails
         expr: max by (cluster_id, service) (p2p_findings{kind="service_failing"}) > 0
@@ -23,7 +23,7 @@ groups:
         annotations:
           summary: Calls of {{ $labels.service }} in {{ $labels.cluster_id }} fail, time out or are shed
           action: Run `p2pctl services stats {{ $labels.service }} --by instance`.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pservicefails
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pservicefails
 
       - alert: P2pAllCallsDenied
         expr: max by (cluster_id, service) (p2p_findings{kind="all_denied"}) > 0
@@ -32,7 +32,7 @@ groups:
         annotations:
           summary: The policy of {{ $labels.cluster_id }} denies all calls of {{ $labels.service }}
           action: Correct the policy, or stop the callers if it locks them out on purpose.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pallcallsdenied
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pallcallsdenied
 
       - alert: P2pServiceUnhealthy
         expr: max by (cluster_id, service) (p2p_findings{kind=~"instance_failing|instance_overloaded|instance_ejected"}) > 0
@@ -41,7 +41,7 @@ groups:
         annotations:
           summary: An instance of {{ $labels.service }} in {{ $labels.cluster_id }} fails or is overloaded
           action: Run `p2pctl doctor` to see which. Calls go to other instances meanwhile.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pserviceunhealthy
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceunhealthy
 
       - alert: P2pServiceSlow
         expr: max by (cluster_id, service) (p2p_findings{kind=~"instance_slow|caller_slow"}) > 0
@@ -50,7 +50,7 @@ groups:
         annotations:
           summary: An instance or caller of {{ $labels.service }} in {{ $labels.cluster_id }} is much slower than the others
           action: Run `p2pctl doctor` to see which.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pserviceslow
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceslow
 
       - alert: P2pListenerWithoutService
         expr: max by (cluster_id, service) (p2p_findings{kind="listener_without_service"}) > 0
@@ -59,7 +59,7 @@ groups:
         annotations:
           summary: A listener in {{ $labels.cluster_id }} names {{ $labels.service }}, which does not exist
           action: Register the service, or correct the name. `p2pctl doctor` names the node.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2plistenerwithoutservice
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2plistenerwithoutservice
 
       - alert: P2pPolicyProblem
         expr: max by (cluster_id) (p2p_findings{kind=~"policy|provider"}) > 0
@@ -68,7 +68,7 @@ groups:
         annotations:
           summary: A policy of {{ $labels.cluster_id }} was discarded, is missing at a node, or refuses a provider
           action: Run `p2pctl doctor`, and compare `p2pctl policy history` with what you have applied.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2ppolicyproblem
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2ppolicyproblem
 
       - alert: P2pNodeImpaired
         expr: max by (cluster_id) (p2p_findings{kind="node_impaired"}) > 0
@@ -77,7 +77,7 @@ groups:
         annotations:
           summary: A node of {{ $labels.cluster_id }} reports a problem of its own
           action: Run `p2pctl doctor` to see which, and why.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodeimpaired
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodeimpaired
 
   - name: p2p-fleet
     rules:
@@ -88,7 +88,7 @@ groups:
         annotations:
           summary: Prometheus has no node to scrape
           action: Check /targets and /service-discovery in Prometheus, the addresses in http_sd_configs, and the token (`p2pctl token inspect @FILE`).
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnotargets
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnotargets
 
       - alert: P2pDiscoveryFails
         expr: increase(prometheus_sd_http_failures_total[10m]) > 0
@@ -97,7 +97,7 @@ groups:
         annotations:
           summary: Prometheus cannot fetch the list of nodes, so new ones are not scraped
           action: Its log shows the URL and the response. 401 means that the token has expired; write a new one to the same file. Add a second node to http_sd_configs in case one is down.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pdiscoveryfails
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pdiscoveryfails
 
       - alert: P2pNodeDown
         expr: up{job="p2p"} == 0
@@ -106,7 +106,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} of {{ $labels.cluster_id }} does not answer at {{ $labels.instance }}
           action: Run `p2pctl cluster why {{ $labels.node_id }}` on another node, and `systemctl status p2p-node` on its host. If it is gone for good, run `p2pctl cluster forget {{ $labels.node_id }}`.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodedown
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodedown
 
       # A node that left gracefully, or has been down for a day, is no longer a target; the second operand makes a cluster without
       # any coordinator target count as 0. Silence this alert for a cluster that is meant to have no coordinator, or of which this
@@ -118,7 +118,7 @@ groups:
         annotations:
           summary: No coordinator of {{ $labels.cluster_id }} answers
           action: Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md).
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnocoordinator
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnocoordinator
 
       # It must last as long as its window, so that a few restarts by an operator do not count.
       - alert: P2pNodeRestarts
@@ -128,7 +128,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} started {{ $value }} times within 15 minutes
           action: Look at the last log lines before each start (`journalctl -u p2p-node`).
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnoderestarts
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnoderestarts
 
       - alert: P2pTaskPanicked
         expr: increase(p2p_panics_total[15m]) > 0
@@ -136,7 +136,7 @@ groups:
         annotations:
           summary: A task of node {{ $labels.node_id }} panicked
           action: This is a bug in P2P Core. Report it with the lines around "a task panicked" in the node's log. The node keeps running; restart it if something no longer works.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2ptaskpanicked
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2ptaskpanicked
 
       - alert: P2pReloadRefused
         expr: increase(p2p_config_reloads_total{result="refused"}[1h]) > 0 unless ignoring (result) p2p_config_reload_refused == 0
@@ -145,7 +145,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} refused to reload its configuration
           action: It keeps its previous settings, but might not start again. Its log says what is wrong; correct that, and run `p2pctl config reload`.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2preloadrefused
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2preloadrefused
 
       - alert: P2pStateNotKept
         expr: sum by (cluster_id, node_id) (increase(p2p_state_writes_total{result="failed"}[10m])) > 0
@@ -153,7 +153,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} cannot write to its state_directory
           action: Check whether the disk is full or read-only. The node still serves calls, but refuses revocations, join tokens and registrations, and could not start again.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pstatenotkept
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pstatenotkept
 
       - alert: P2pFilesNearLimit
         expr: process_open_fds{job="p2p"} / process_max_fds{job="p2p"} > 0.8
@@ -162,7 +162,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} has {{ $value | humanizePercentage }} of its file descriptors open
           action: Raise LimitNOFILE in its unit to more than twice connections_max, or lower connections_max.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pfilesnearlimit
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pfilesnearlimit
 
       - alert: P2pVersionsMixed
         expr: count by (cluster_id) (count by (cluster_id, version) (p2p_build_info)) > 1
@@ -171,7 +171,7 @@ groups:
         annotations:
           summary: Nodes of {{ $labels.cluster_id }} have run {{ $value }} different releases for a day
           action: Finish the upgrade; `p2pctl cluster nodes -o wide` shows each node's release.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pversionsmixed
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pversionsmixed
 
   - name: p2p-gossip
     rules:
@@ -182,7 +182,7 @@ groups:
         annotations:
           summary: Nodes of {{ $labels.cluster_id }} disagree about who is alive; their counts differ by {{ $value }}
           action: The network between some of them is down, or a port is blocked in one direction. Compare `p2pctl cluster nodes` on the nodes with the most and the fewest members, and run `p2pctl cluster why NODE` for those that differ.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodesdisagree
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodesdisagree
 
       - alert: P2pMembersFlap
         expr: max by (cluster_id) (increase(p2p_member_transitions_total{state="suspect"}[15m])) > 20
@@ -191,7 +191,7 @@ groups:
         annotations:
           summary: Members of {{ $labels.cluster_id }} are repeatedly suspected of being down
           action: "`p2pctl cluster events` shows who suspects whom. If it is always the same member, check that host (stalls, CPU, swap); if one node suspects many, check that node; if everybody suspects everybody, the network."
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmembersflap
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pmembersflap
 
       # Members that are really down are no longer probed after some ten seconds.
       - alert: P2pNodeDoubtsItself
@@ -201,7 +201,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} misses most answers of other nodes, or wakes up late (local health {{ $value }}; 0 is healthy, 8 the worst)
           action: The cause is that host or its network, not the members that it suspects. Check CPU, swap and packet loss there, and whether a firewall blocks its connections.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodedoubtsitself
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodedoubtsitself
 
       - alert: P2pDeclaredDownWhileAlive
         expr: increase(p2p_gossip_identity_renewals_total[1h]) > 2
@@ -210,7 +210,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} was declared down while it was running, {{ $value | humanize }} times within an hour
           action: It stalls for many seconds, or the network loses its packets. Check CPU, swap and pauses of the virtual machine on that host.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pdeclareddownwhilealive
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pdeclareddownwhilealive
 
       - alert: P2pDuplicateIdentity
         expr: increase(p2p_gossip_identity_conflicts_total[10m]) > 2
@@ -218,7 +218,7 @@ groups:
         annotations:
           summary: Another process uses the identity of node {{ $labels.node_id }}
           action: Two processes share one certificate. Find the second (a cloned machine, a restored backup), and give it a certificate of its own. If the key was stolen, run `p2pctl cluster evict {{ $labels.node_id }}`.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pduplicateidentity
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pduplicateidentity
 
       - alert: P2pNewsDoesNotArrive
         expr: p2p_gossip_difference_seconds > 300
@@ -226,7 +226,7 @@ groups:
         annotations:
           summary: The records of node {{ $labels.node_id }} have differed from all others' for {{ $value | humanizeDuration }}
           action: It refuses records that others accept, or cannot get them. Check its log and p2p_gossip_refused_total by reason; untrusted and epoch_ahead name the cause.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnewsdoesnotarrive
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnewsdoesnotarrive
 
       - alert: P2pClockWrong
         expr: abs(p2p_clock_skew_seconds) > 30
@@ -235,7 +235,7 @@ groups:
         annotations:
           summary: The clock of node {{ $labels.node_id }} differs from the others' by {{ $value | humanizeDuration }}
           action: Fix time synchronisation on that host (`timedatectl`, chrony). Beyond a minute, the node refuses new tokens or accepts expired ones.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pclockwrong
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pclockwrong
 
       - alert: P2pGossipDropsFrames
         expr: rate(p2p_gossip_dropped_frames_total[5m]) > 0
@@ -244,7 +244,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} drops gossip because a queue is full
           action: A peer reads too slowly, or this node is short of CPU. Nothing is lost for good, since nodes regularly compare their records, but news is delayed.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pgossipdropsframes
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pgossipdropsframes
 
       - alert: P2pGossipRefused
         expr: sum by (cluster_id, node_id, reason) (increase(p2p_gossip_refused_total{reason!~"evicted|flood|hello|stalled"}[15m])) > 10
@@ -252,8 +252,8 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.node_id }} refuses gossip from other nodes ({{ $labels.reason }})
-          action: Its log names the peer. docs/troubleshooting.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pgossiprefused
+          action: Its log names the peer. docs/alerts.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pgossiprefused
 
   - name: p2p-calls
     rules:
@@ -264,7 +264,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of calls to {{ $labels.method }} in {{ $labels.cluster_id }} fail"
           action: Check the state of its providers with `p2pctl services list -o wide`, and the service's own log. If no provider is available, the entry node answers UNAVAILABLE, with a message that says so.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmethodfails
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pmethodfails
 
       - alert: P2pCircuitsOpen
         expr: p2p_circuits{state="open"} > 0
@@ -273,7 +273,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} sends no calls to {{ $value }} providers because they failed
           action: Its log names them. Check whether the node can reach them, and whether their processes respond.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcircuitsopen
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcircuitsopen
 
       - alert: P2pRetriesDenied
         expr: rate(p2p_retries_denied_total[5m]) > 0
@@ -282,7 +282,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} has used up its retry budget
           action: A fifth of all calls are already retries, so the failure is widespread. Check p2p_retries_total by reason, and the providers.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pretriesdenied
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pretriesdenied
 
       - alert: P2pServicesDisputed
         expr: max by (cluster_id) (p2p_services_disputed) > 0
@@ -291,7 +291,7 @@ groups:
         annotations:
           summary: Providers of {{ $value }} services in {{ $labels.cluster_id }} publish different descriptors
           action: Expected while a service is being upgraded. Otherwise, two teams use the same name; `p2pctl services list -o wide` shows the providers.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pservicesdisputed
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pservicesdisputed
 
       - alert: P2pMethodsConflicting
         expr: max by (cluster_id) (p2p_methods_conflicting) > 0
@@ -300,7 +300,7 @@ groups:
         annotations:
           summary: Providers of {{ $value }} methods in {{ $labels.cluster_id }} disagree on whether these stream
           action: Providers that differ from the majority get no calls. Logs say "provider left out" with the method and the node; upgrade that one, or rename its service.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmethodsconflicting
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pmethodsconflicting
 
       - alert: P2pMethodsUnnamed
         expr: max by (cluster_id) (p2p_methods_unnamed) > 0
@@ -309,7 +309,7 @@ groups:
         annotations:
           summary: "{{ $value }} methods in {{ $labels.cluster_id }} have no metrics of their own"
           action: There are more methods than p2p_methods_limit. The calls of those beyond it count as method `other`, and P2pMethodFails does not name them. Deregister services that nobody uses, or move some to another cluster.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmethodsunnamed
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pmethodsunnamed
 
   - name: p2p-limits
     rules:
@@ -320,7 +320,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} is at {{ $value | humanizePercentage }} of its limit on concurrent calls
           action: A service has become slow, or load has grown. Add entry nodes or providers, or raise calls_max.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcallsnearlimit
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcallsnearlimit
 
       - alert: P2pConnectionsNearLimit
         expr: p2p_connections / p2p_connections_limit > 0.8
@@ -329,7 +329,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} is at {{ $value | humanizePercentage }} of its connection limit
           action: Have each client keep a single connection, spread clients over more nodes, or raise connections_max and LimitNOFILE.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pconnectionsnearlimit
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pconnectionsnearlimit
 
       - alert: P2pCallsRefused
         expr: sum by (cluster_id, node_id, limit) (rate(p2p_calls_refused_total[5m])) > 0
@@ -338,7 +338,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} refuses calls because too many are in progress ({{ $labels.limit }})
           action: For `client`, find the client that has so many calls open, or raise calls_per_client_max; for `node`, see P2pCallsNearLimit.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcallsrefused
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcallsrefused
 
       - alert: P2pRateLimited
         expr: sum by (cluster_id, class) (rate(p2p_rate_limited_requests_total[5m])) > 1
@@ -347,7 +347,7 @@ groups:
         annotations:
           summary: Rate limits of class {{ $labels.class }} refuse {{ $value | humanize }} requests per second in {{ $labels.cluster_id }}
           action: If the client is legitimate, {{ if eq $labels.class "override" "shared" }}raise the limit of the rule in rate_limit_overrides that refuses it{{ else }}raise rate_limit_{{ $labels.class }}_requests, or add a rule for it to rate_limit_overrides{{ end }}.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pratelimited
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pratelimited
 
   - name: p2p-trust
     rules:
@@ -360,7 +360,7 @@ groups:
         annotations:
           summary: The certificate of node {{ $labels.node_id }} expires in {{ $value | humanizeDuration }}
           action: Its renewal is long overdue; the node's log says why it fails. Check that the node reaches a coordinator with the CA's key.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcertificateexpires
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcertificateexpires
 
       - alert: P2pCertificateExpiresNow
         expr: node:p2p_certificate_remaining:seconds < 86400 and node:p2p_certificate_late:ratio > 0.9
@@ -369,7 +369,7 @@ groups:
         annotations:
           summary: The certificate of node {{ $labels.node_id }} expires within a day
           action: As for P2pCertificateExpires, but now. Once the certificate has expired, no other node accepts it.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcertificateexpiresnow
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcertificateexpiresnow
 
       - alert: P2pCaExpires
         expr: min by (cluster_id) (node:p2p_ca_certificate_remaining:seconds) < 30 * 86400
@@ -377,7 +377,7 @@ groups:
         annotations:
           summary: A root certificate of {{ $labels.cluster_id }} expires in {{ $value | humanizeDuration }}
           action: Rotate the root with `p2pctl ca rotate` (docs/certificates.md). Once it has expired, nodes trust nobody.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcaexpires
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcaexpires
 
       # It is reissued when a third of its lifetime is left. As above, a short-lived one alerts only if that is late.
       - alert: P2pCoordinatorCaExpires
@@ -387,7 +387,7 @@ groups:
         annotations:
           summary: The own CA of coordinator {{ $labels.node_id }} expires in {{ $value | humanizeDuration }}
           action: Make sure that the coordinator reaches the one with the root's key, which reissues the CA; its log says why that fails. The certificates that this CA issued expire with it. Once it has expired, the coordinator has to join again.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcoordinatorcaexpires
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcoordinatorcaexpires
 
       - alert: P2pRenewalFails
         expr: sum by (cluster_id, node_id, result) (increase(p2p_certificate_renewals_total{result!~"ok|recovered"}[6h])) > 3 and on (cluster_id, node_id) node:p2p_certificate_late:ratio > 0
@@ -396,7 +396,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} cannot renew its certificate ({{ $labels.result }})
           action: The node keeps trying. `unreachable` means that no coordinator answers, `refused` that one declined; the node's log has the message.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2prenewalfails
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2prenewalfails
 
       - alert: P2pRevocationsIncomplete
         expr: p2p_revocations_incomplete == 1
@@ -405,7 +405,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} has lost revocations and accepts no access token
           action: It gets them back from the first node that it reaches; find out why it reaches none. If it is the only node, start it with --accept-state-loss, knowing that revoked tokens may work again.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2prevocationsincomplete
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2prevocationsincomplete
 
       - alert: P2pAuditLinesMissing
         expr: increase(p2p_audit_lines_total{result="missing"}[10m]) > 0
@@ -413,7 +413,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} could not write lines to its audit log
           action: Check whether the disk of audit_log is full or read-only. The missing lines are lost for good.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pauditlinesmissing
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pauditlinesmissing
 
       - alert: P2pAuthenticationAttacked
         expr: p2p_authentication_blocked_addresses > 0
@@ -422,4 +422,4 @@ groups:
         annotations:
           summary: Node {{ $labels.node_id }} slows down {{ $value }} addresses that repeatedly present invalid credentials
           action: Often a client that retries with an expired token. p2p_authentication_failures_total by reason shows what is wrong, the node's log where it comes from.
-          runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pauthenticationattacked
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pauthenticationattacked

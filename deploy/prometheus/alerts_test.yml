@@ -175,7 +175,7 @@ tests:
             exp_annotations:
               summary: "No instance of db.orders in shop serves"
               action: "Start an instance, or promote a standby. `p2pctl doctor` says what became of each."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnoprovider
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnoprovider
       - eval_time: 1m
         alertname: P2pServiceFails
         exp_alerts:
@@ -183,7 +183,7 @@ tests:
             exp_annotations:
               summary: "Calls of db.orders in shop fail, time out or are shed"
               action: "Run `p2pctl services stats db.orders --by instance`."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pservicefails
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pservicefails
       - eval_time: 1m
         alertname: P2pAllCallsDenied
         exp_alerts:
@@ -191,7 +191,7 @@ tests:
             exp_annotations:
               summary: "The policy of shop denies all calls of db.orders"
               action: "Correct the policy, or stop the callers if it locks them out on purpose."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pallcallsdenied
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pallcallsdenied
       - eval_time: 5m
         alertname: P2pServiceUnhealthy
         exp_alerts:
@@ -199,7 +199,7 @@ tests:
             exp_annotations:
               summary: "An instance of db.orders in shop fails or is overloaded"
               action: "Run `p2pctl doctor` to see which. Calls go to other instances meanwhile."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pserviceunhealthy
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceunhealthy
       - eval_time: 15m
         alertname: P2pServiceSlow
         exp_alerts:
@@ -207,7 +207,7 @@ tests:
             exp_annotations:
               summary: "An instance or caller of db.orders in shop is much slower than the others"
               action: "Run `p2pctl doctor` to see which."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pserviceslow
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceslow
       - eval_time: 15m
         alertname: P2pListenerWithoutService
         exp_alerts:
@@ -215,7 +215,7 @@ tests:
             exp_annotations:
               summary: "A listener in shop names db.orders, which does not exist"
               action: "Register the service, or correct the name. `p2pctl doctor` names the node."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2plistenerwithoutservice
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2plistenerwithoutservice
       - eval_time: 5m
         alertname: P2pPolicyProblem
         exp_alerts:
@@ -223,7 +223,7 @@ tests:
             exp_annotations:
               summary: "A policy of shop was discarded, is missing at a node, or refuses a provider"
               action: "Run `p2pctl doctor`, and compare `p2pctl policy history` with what you have applied."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2ppolicyproblem
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2ppolicyproblem
       - eval_time: 5m
         alertname: P2pNodeImpaired
         exp_alerts:
@@ -231,7 +231,7 @@ tests:
             exp_annotations:
               summary: "A node of shop reports a problem of its own"
               action: "Run `p2pctl doctor` to see which, and why."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodeimpaired
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodeimpaired
 
   - name: planned work fires no alert, and leaves none pending
     interval: 1m
@@ -287,7 +287,7 @@ tests:
             exp_annotations:
               summary: "Nodes of shop have run 2 different releases for a day"
               action: "Finish the upgrade; `p2pctl cluster nodes -o wide` shows each node's release."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pversionsmixed
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pversionsmixed
 
   # The only coordinator of shop is shut down gracefully, and is no target from then on. In depot, another one remains.
   - name: the last coordinator has left
@@ -307,7 +307,7 @@ tests:
             exp_annotations:
               summary: "No coordinator of shop answers"
               action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md)."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnocoordinator
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnocoordinator
 
   - name: every alert fires for a node with every problem
     interval: 1m
@@ -364,7 +364,7 @@ tests:
             exp_annotations:
               summary: "Prometheus cannot fetch the list of nodes, so new ones are not scraped"
               action: "Its log shows the URL and the response. 401 means that the token has expired; write a new one to the same file. Add a second node to http_sd_configs in case one is down."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pdiscoveryfails
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pdiscoveryfails
       - eval_time: 2h
         alertname: P2pNodeDown
         exp_alerts:
@@ -372,7 +372,7 @@ tests:
             exp_annotations:
               summary: "Node c1 of shop does not answer at h:1"
               action: "Run `p2pctl cluster why c1` on another node, and `systemctl status p2p-node` on its host. If it is gone for good, run `p2pctl cluster forget c1`."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodedown
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodedown
       - eval_time: 2h
         alertname: P2pNoCoordinator
         exp_alerts:
@@ -380,7 +380,7 @@ tests:
             exp_annotations:
               summary: "No coordinator of shop answers"
               action: "Calls continue, but until a coordinator is back, no node can join, and no certificate or token can be issued, renewed or revoked. Start one; if all are lost, restore the CA (docs/certificates.md)."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnocoordinator
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnocoordinator
       - eval_time: 2h
         alertname: P2pNodeRestarts
         exp_alerts:
@@ -388,7 +388,7 @@ tests:
             exp_annotations:
               summary: "Node c1 started 15 times within 15 minutes"
               action: "Look at the last log lines before each start (`journalctl -u p2p-node`)."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnoderestarts
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnoderestarts
       - eval_time: 2h
         alertname: P2pTaskPanicked
         exp_alerts:
@@ -396,7 +396,7 @@ tests:
             exp_annotations:
               summary: "A task of node c1 panicked"
               action: "This is a bug in P2P Core. Report it with the lines around \"a task panicked\" in the node's log. The node keeps running; restart it if something no longer works."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2ptaskpanicked
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2ptaskpanicked
       - eval_time: 2h
         alertname: P2pReloadRefused
         exp_alerts:
@@ -404,7 +404,7 @@ tests:
             exp_annotations:
               summary: "Node c1 refused to reload its configuration"
               action: "It keeps its previous settings, but might not start again. Its log says what is wrong; correct that, and run `p2pctl config reload`."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2preloadrefused
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2preloadrefused
       - eval_time: 2h
         alertname: P2pStateNotKept
         exp_alerts:
@@ -412,7 +412,7 @@ tests:
             exp_annotations:
               summary: "Node c1 cannot write to its state_directory"
               action: "Check whether the disk is full or read-only. The node still serves calls, but refuses revocations, join tokens and registrations, and could not start again."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pstatenotkept
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pstatenotkept
       - eval_time: 2h
         alertname: P2pFilesNearLimit
         exp_alerts:
@@ -420,7 +420,7 @@ tests:
             exp_annotations:
               summary: "Node c1 has 90% of its file descriptors open"
               action: "Raise LimitNOFILE in its unit to more than twice connections_max, or lower connections_max."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pfilesnearlimit
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pfilesnearlimit
       - eval_time: 2h
         alertname: P2pNodesDisagree
         exp_alerts:
@@ -428,7 +428,7 @@ tests:
             exp_annotations:
               summary: "Nodes of shop disagree about who is alive; their counts differ by 2"
               action: "The network between some of them is down, or a port is blocked in one direction. Compare `p2pctl cluster nodes` on the nodes with the most and the fewest members, and run `p2pctl cluster why NODE` for those that differ."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodesdisagree
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodesdisagree
       - eval_time: 2h
         alertname: P2pMembersFlap
         exp_alerts:
@@ -436,7 +436,7 @@ tests:
             exp_annotations:
               summary: "Members of shop are repeatedly suspected of being down"
               action: "`p2pctl cluster events` shows who suspects whom. If it is always the same member, check that host (stalls, CPU, swap); if one node suspects many, check that node; if everybody suspects everybody, the network."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmembersflap
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pmembersflap
       - eval_time: 2h
         alertname: P2pNodeDoubtsItself
         exp_alerts:
@@ -444,7 +444,7 @@ tests:
             exp_annotations:
               summary: "Node c1 misses most answers of other nodes, or wakes up late (local health 7; 0 is healthy, 8 the worst)"
               action: "The cause is that host or its network, not the members that it suspects. Check CPU, swap and packet loss there, and whether a firewall blocks its connections."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnodedoubtsitself
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodedoubtsitself
       - eval_time: 2h
         alertname: P2pDeclaredDownWhileAlive
         exp_alerts:
@@ -452,7 +452,7 @@ tests:
             exp_annotations:
               summary: "Node c1 was declared down while it was running, 60 times within an hour"
               action: "It stalls for many seconds, or the network loses its packets. Check CPU, swap and pauses of the virtual machine on that host."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pdeclareddownwhilealive
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pdeclareddownwhilealive
       - eval_time: 2h
         alertname: P2pDuplicateIdentity
         exp_alerts:
@@ -460,7 +460,7 @@ tests:
             exp_annotations:
               summary: "Another process uses the identity of node c1"
               action: "Two processes share one certificate. Find the second (a cloned machine, a restored backup), and give it a certificate of its own. If the key was stolen, run `p2pctl cluster evict c1`."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pduplicateidentity
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pduplicateidentity
       - eval_time: 2h
         alertname: P2pNewsDoesNotArrive
         exp_alerts:
@@ -468,7 +468,7 @@ tests:
             exp_annotations:
               summary: "The records of node c1 have differed from all others' for 10m 0s"
               action: "It refuses records that others accept, or cannot get them. Check its log and p2p_gossip_refused_total by reason; untrusted and epoch_ahead name the cause."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pnewsdoesnotarrive
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnewsdoesnotarrive
       - eval_time: 2h
         alertname: P2pClockWrong
         exp_alerts:
@@ -476,7 +476,7 @@ tests:
             exp_annotations:
               summary: "The clock of node c1 differs from the others' by 2m 0s"
               action: "Fix time synchronisation on that host (`timedatectl`, chrony). Beyond a minute, the node refuses new tokens or accepts expired ones."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pclockwrong
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pclockwrong
       - eval_time: 2h
         alertname: P2pGossipDropsFrames
         exp_alerts:
@@ -484,15 +484,15 @@ tests:
             exp_annotations:
               summary: "Node c1 drops gossip because a queue is full"
               action: "A peer reads too slowly, or this node is short of CPU. Nothing is lost for good, since nodes regularly compare their records, but news is delayed."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pgossipdropsframes
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pgossipdropsframes
       - eval_time: 2h
         alertname: P2pGossipRefused
         exp_alerts:
           - exp_labels: { cluster_id: shop, node_id: c1, reason: untrusted, severity: warning }
             exp_annotations:
               summary: "Node c1 refuses gossip from other nodes (untrusted)"
-              action: "Its log names the peer. docs/troubleshooting.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pgossiprefused
+              action: "Its log names the peer. docs/alerts.md explains each reason; epoch_ahead means that a clock is wrong, untrusted that a node uses another CA."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pgossiprefused
       - eval_time: 2h
         alertname: P2pMethodFails
         exp_alerts:
@@ -500,7 +500,7 @@ tests:
             exp_annotations:
               summary: "10% of calls to shop.Orders/Get in shop fail"
               action: "Check the state of its providers with `p2pctl services list -o wide`, and the service's own log. If no provider is available, the entry node answers UNAVAILABLE, with a message that says so."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmethodfails
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pmethodfails
       - eval_time: 2h
         alertname: P2pCircuitsOpen
         exp_alerts:
@@ -508,7 +508,7 @@ tests:
             exp_annotations:
               summary: "Node c1 sends no calls to 2 providers because they failed"
               action: "Its log names them. Check whether the node can reach them, and whether their processes respond."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcircuitsopen
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcircuitsopen
       - eval_time: 2h
         alertname: P2pRetriesDenied
         exp_alerts:
@@ -516,7 +516,7 @@ tests:
             exp_annotations:
               summary: "Node c1 has used up its retry budget"
               action: "A fifth of all calls are already retries, so the failure is widespread. Check p2p_retries_total by reason, and the providers."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pretriesdenied
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pretriesdenied
       - eval_time: 2h
         alertname: P2pServicesDisputed
         exp_alerts:
@@ -524,7 +524,7 @@ tests:
             exp_annotations:
               summary: "Providers of 2 services in shop publish different descriptors"
               action: "Expected while a service is being upgraded. Otherwise, two teams use the same name; `p2pctl services list -o wide` shows the providers."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pservicesdisputed
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pservicesdisputed
       - eval_time: 2h
         alertname: P2pMethodsConflicting
         exp_alerts:
@@ -532,7 +532,7 @@ tests:
             exp_annotations:
               summary: "Providers of 2 methods in shop disagree on whether these stream"
               action: "Providers that differ from the majority get no calls. Logs say \"provider left out\" with the method and the node; upgrade that one, or rename its service."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmethodsconflicting
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pmethodsconflicting
       - eval_time: 2h
         alertname: P2pMethodsUnnamed
         exp_alerts:
@@ -540,7 +540,7 @@ tests:
             exp_annotations:
               summary: "2 methods in shop have no metrics of their own"
               action: "There are more methods than p2p_methods_limit. The calls of those beyond it count as method `other`, and P2pMethodFails does not name them. Deregister services that nobody uses, or move some to another cluster."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pmethodsunnamed
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pmethodsunnamed
       - eval_time: 2h
         alertname: P2pCallsNearLimit
         exp_alerts:
@@ -548,7 +548,7 @@ tests:
             exp_annotations:
               summary: "Node c1 is at 90% of its limit on concurrent calls"
               action: "A service has become slow, or load has grown. Add entry nodes or providers, or raise calls_max."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcallsnearlimit
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcallsnearlimit
       - eval_time: 2h
         alertname: P2pConnectionsNearLimit
         exp_alerts:
@@ -556,7 +556,7 @@ tests:
             exp_annotations:
               summary: "Node c1 is at 90% of its connection limit"
               action: "Have each client keep a single connection, spread clients over more nodes, or raise connections_max and LimitNOFILE."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pconnectionsnearlimit
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pconnectionsnearlimit
       - eval_time: 2h
         alertname: P2pCallsRefused
         exp_alerts:
@@ -564,7 +564,7 @@ tests:
             exp_annotations:
               summary: "Node c1 refuses calls because too many are in progress (client)"
               action: "For `client`, find the client that has so many calls open, or raise calls_per_client_max; for `node`, see P2pCallsNearLimit."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcallsrefused
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcallsrefused
       - eval_time: 2h
         alertname: P2pRateLimited
         exp_alerts:
@@ -572,12 +572,12 @@ tests:
             exp_annotations:
               summary: "Rate limits of class rpc refuse 2 requests per second in shop"
               action: "If the client is legitimate, raise rate_limit_rpc_requests, or add a rule for it to rate_limit_overrides."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pratelimited
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pratelimited
           - exp_labels: { cluster_id: shop, class: shared, severity: info }
             exp_annotations:
               summary: "Rate limits of class shared refuse 3 requests per second in shop"
               action: "If the client is legitimate, raise the limit of the rule in rate_limit_overrides that refuses it."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pratelimited
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pratelimited
       - eval_time: 2h
         alertname: P2pCertificateExpires
         exp_alerts:
@@ -585,7 +585,7 @@ tests:
             exp_annotations:
               summary: "The certificate of node c1 expires in 5m 0s"
               action: "Its renewal is long overdue; the node's log says why it fails. Check that the node reaches a coordinator with the CA's key."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcertificateexpires
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcertificateexpires
       - eval_time: 2h
         alertname: P2pCertificateExpiresNow
         exp_alerts:
@@ -593,7 +593,7 @@ tests:
             exp_annotations:
               summary: "The certificate of node c1 expires within a day"
               action: "As for P2pCertificateExpires, but now. Once the certificate has expired, no other node accepts it."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcertificateexpiresnow
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcertificateexpiresnow
       - eval_time: 2h
         alertname: P2pCaExpires
         exp_alerts:
@@ -601,7 +601,7 @@ tests:
             exp_annotations:
               summary: "A root certificate of shop expires in 29d 22h 0m 0s"
               action: "Rotate the root with `p2pctl ca rotate` (docs/certificates.md). Once it has expired, nodes trust nobody."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcaexpires
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcaexpires
       - eval_time: 2h
         alertname: P2pCoordinatorCaExpires
         exp_alerts:
@@ -609,7 +609,7 @@ tests:
             exp_annotations:
               summary: "The own CA of coordinator c1 expires in 29d 22h 0m 0s"
               action: "Make sure that the coordinator reaches the one with the root's key, which reissues the CA; its log says why that fails. The certificates that this CA issued expire with it. Once it has expired, the coordinator has to join again."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pcoordinatorcaexpires
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pcoordinatorcaexpires
       - eval_time: 2h
         alertname: P2pRenewalFails
         exp_alerts:
@@ -617,7 +617,7 @@ tests:
             exp_annotations:
               summary: "Node c1 cannot renew its certificate (unreachable)"
               action: "The node keeps trying. `unreachable` means that no coordinator answers, `refused` that one declined; the node's log has the message."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2prenewalfails
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2prenewalfails
       - eval_time: 2h
         alertname: P2pRevocationsIncomplete
         exp_alerts:
@@ -625,7 +625,7 @@ tests:
             exp_annotations:
               summary: "Node c1 has lost revocations and accepts no access token"
               action: "It gets them back from the first node that it reaches; find out why it reaches none. If it is the only node, start it with --accept-state-loss, knowing that revoked tokens may work again."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2prevocationsincomplete
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2prevocationsincomplete
       - eval_time: 2h
         alertname: P2pAuditLinesMissing
         exp_alerts:
@@ -633,7 +633,7 @@ tests:
             exp_annotations:
               summary: "Node c1 could not write lines to its audit log"
               action: "Check whether the disk of audit_log is full or read-only. The missing lines are lost for good."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pauditlinesmissing
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pauditlinesmissing
       - eval_time: 2h
         alertname: P2pAuthenticationAttacked
         exp_alerts:
@@ -641,4 +641,4 @@ tests:
             exp_annotations:
               summary: "Node c1 slows down 3 addresses that repeatedly present invalid credentials"
               action: "Often a client that retries with an expired token. p2p_authentication_failures_total by reason shows what is wrong, the node's log where it comes from."
-              runbook_url: file:///usr/share/doc/p2p-node/docs/troubleshooting.md#p2pauthenticationattacked
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pauthenticationattacked

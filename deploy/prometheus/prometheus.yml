@@ -4,6 +4,7 @@
 # Only members may read the list of nodes, so Prometheus needs an access token. Tokens last 30 days at most: have a timer
 # write a new one each week. Prometheus reads the file at each request.
 #
+#   mkdir -p /etc/prometheus/p2p && cp /etc/p2p/certs/ca_cert.pem /etc/prometheus/p2p/
 #   p2pctl token issue --subject prometheus --scope p2p.v1.ClusterService/ListNodes \
 #       --scope p2p.v1.SystemService/GetMetrics --ttl 30d > /etc/prometheus/p2p/token
 #

@@ -17,6 +17,7 @@ Lines for other actions of the reader:
 
     <!-- needs: PROGRAM... -->  skips the rest of the section, with a notice, if one of these programs is missing
     <!-- stop: COMMAND -->      presses Ctrl-C in the terminal where COMMAND runs
+    <!-- running: COMMAND -->   starts this local cluster, which the page asks for in its text, and waits until it is ready
     <!-- instead: COMMAND -->   runs COMMAND in the background, in place of a skipped program
     <!-- type: TEXT -->         answers the questions of the next block on a host"""
 
@@ -25,7 +26,7 @@ import re
 # Options of blocks that only run when asked for.
 SPECIAL = ("clone", "install", "host", "skip")
 STEP = re.compile(
-    r"^(?:#+ (?P<heading>[^\n]+)|<!-- (?P<action>needs|stop|instead|type): (?P<what>[^\n]*) -->"
+    r"^(?:#+ (?P<heading>[^\n]+)|<!-- (?P<action>needs|stop|running|instead|type): (?P<what>[^\n]*) -->"
     r"|```(?P<language>\S*)(?P<info>[^\n]*)\n(?P<body>.*?)^```)$",
     re.MULTILINE | re.DOTALL,
 )

@@ -7,6 +7,7 @@ Except on hosts, the ports in PORTS are replaced by free ones everywhere on the 
 at the first block that does not behave as the page says."""
 
 import argparse
+import contextlib
 import os
 import pty
 import random
@@ -26,7 +27,7 @@ PATIENCE = 30
 # Maximum seconds for a block: one builds a program with its dependencies, and one in a new clone builds everything.
 BLOCK_TIMEOUT = 1200
 CLONE_TIMEOUT = 3600
-PORTS = ("8001", "8002", "8003", "8004", "50051", "50052", "50053", "4318", "6380", "6381", "8080", "8081")
+PORTS = ("8001", "8002", "8003", "8004", "50051", "50052", "50053", "50054", "4318", "6380", "6381", "8080", "8081")
 ON_HOST = os.path.join(os.path.dirname(os.path.abspath(__file__)), "on_host.sh")
 # A command of a session on hosts, with its output.
 SESSION = re.compile(r"^(\S+)\$ +(.+)\n((?:(?!\S+\$ ).*\n)*)", re.MULTILINE)
@@ -104,6 +105,8 @@ class Reader:
         # The file that keeps the directory and variables of the reader's shell.
         self.state = "/run/docs-shell" if hosts else os.path.abspath(".docs-shell")
         self.background = {}
+        # The process groups of the blocks, whose jobs may outlive them.
+        self.groups = []
         self.answer = ""
         self.shown = ""
 
@@ -114,7 +117,7 @@ class Reader:
         for offset, port in enumerate(PORTS):
             text = re.sub(rf"\b{port}\b", str(self.base + offset), text)
         # `p2pctl dev` starts at 8001 by default.
-        return re.sub(r"(p2pctl (?:-- )?dev)\n", rf"\1 --base-port {self.base}\n", text)
+        return re.sub(r"(p2pctl (?:-- )?dev)(?=\n| > | -->)", rf"\1 --base-port {self.base}", text)
 
     def follow(self, root, page):
         path, _, section = page.partition("#")
@@ -135,7 +138,7 @@ class Reader:
             elif step["language"] != "text" and step["info"] and not self.only:
                 with open(os.path.join(self.folder(), step["info"].strip()), "w", encoding="utf-8") as file:
                     file.write(step["body"])
-        if not done:
+        if not done and not self.background:
             sys.exit(f"{page}: there is nothing to run")
         print(f"{page}: {done} blocks behaved as it says", flush=True)
 
@@ -147,7 +150,7 @@ class Reader:
         elif action == "stop":
             self.interrupt(self.background.pop(what))
         else:
-            self.start(what, None)
+            self.start(what, "Ctrl-C stops all nodes." if action == "running" else None)
 
     def run(self, block, expected):
         if block["language"] == "console":
@@ -183,8 +186,10 @@ class Reader:
             self.shown += printed
         else:
             timeout = CLONE_TIMEOUT if self.only else BLOCK_TIMEOUT
-            done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=timeout)
-            code, printed = done.returncode, done.stdout
+            shell = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True)
+            self.groups.append(shell.pid)
+            printed = shell.communicate(timeout=timeout)[0]
+            code = shell.returncode
         if code != wanted:
             self.fail(body, f"exited with {code} instead of {wanted}", printed)
         if expected is not None:
@@ -222,6 +227,9 @@ class Reader:
     def stop(self):
         for process in reversed(self.background.values()):
             self.interrupt(process)
+        for group in self.groups:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(group, signal.SIGTERM)
 
 
 def main():

@@ -19,7 +19,7 @@ from parity_testbed import Client, Testbed
 PATIENCE, CALLS_PATIENCE = 15, 60
 # The only differences that are excluded, and why.
 EXCLUDED_METADATA = {
-    "p2p-principal": "added for the server (docs/services.md, What the process sees)",
+    "p2p-principal": "added for the server (docs/services.md, What the server sees)",
     "p2p-entry-node": "the same",
     "p2p-call-id": "the same, and returned to the client",
     "p2p-served-by": "names the provider to the client (docs/design/errors.md)",
