@@ -18,12 +18,12 @@ esac
 
 target=$(cd "${CARGO_TARGET_DIR:-target}" && pwd)
 base=$target/hosts/debian
-if ! [ -x "$base/usr/bin/curl" ]; then
+if ! [ -x "$base/usr/bin/python3" ]; then
     echo "==> Debian"
     # shellcheck source=/dev/null
     suite=$(. /etc/os-release && echo "${VERSION_CODENAME:-stable}")
     rm -rf "$base" && mkdir -p "$base"
-    packages=systemd,systemd-sysv,dbus,libgcc-s1,ca-certificates,sudo,nftables,protobuf-compiler,curl
+    packages=systemd,systemd-sysv,dbus,libgcc-s1,ca-certificates,sudo,nftables,protobuf-compiler,curl,python3-grpcio
     debootstrap --variant=minbase --include="$packages" "$suite" "$base" >"$base.log" 2>&1 ||
         { tail -n 20 "$base.log" >&2; rm -rf "$base"; exit 1; }
 fi
@@ -276,6 +276,12 @@ await db-1 welcome bash -c 'head -n 1 </dev/tcp/127.0.0.1/5432'
 on db-1 sh -c 'printf "HTTP/1.0 200 OK\r\n\r\nwelcome\n" >/root/response'
 on db-1 systemd-run --quiet --unit=api systemd-socket-activate --listen=127.0.0.1:8080 --accept --inetd \
     sh -c 'sed "/^.$$/q" >/dev/null; cat /root/response'
+on db-1 systemd-run --quiet --unit=stock python3 -c 'import grpc, concurrent.futures as futures
+server = grpc.server(futures.ThreadPoolExecutor())
+server.add_insecure_port("127.0.0.1:50051")
+server.start()
+server.wait_for_termination()'
+await db-1 open bash -c ': </dev/tcp/127.0.0.1/50051 && echo open'
 follow README.md#reach-a-database docs/first-cluster.md#reach-a-database docs/first-cluster.md#reach-a-rest-api \
     docs/first-cluster.md#reach-a-grpc-service docs/first-cluster.md#add-a-second-instance
 await web-1 welcome runuser -u shop -- curl --silent http://127.0.0.1:18080/
