@@ -152,7 +152,10 @@ async fn check_unneeded(
             bearer(token)
         );
         return Err(Failure::other(message)
-            .hint("Nothing was changed. To join as that node, run `p2pctl leave --purge` first"));
+            .hint(
+            "Nothing was changed. To join as that node, run `p2pctl leave --purge` first, which also deletes this host's \
+             listeners and services. To keep its name, the token needs --replace",
+        ));
     }
     // A script that runs at each boot must not depend on the coordinator.
     let Ok(coordinator) = Coordinator::find(token, patience).await else { return Ok(()) };

@@ -262,7 +262,7 @@ fn hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String
         .filter(|method| method.path.split('/').next() == Some(service.name.as_str()))
         .peekable();
     if own.peek().is_none() {
-        return "Point its clients at any node.".to_owned();
+        return "Its clients call it through a listener, or at any node's TLS port.".to_owned();
     }
     // People run what is suggested, so it must change nothing.
     match own.find(|method| {
