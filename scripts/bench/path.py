@@ -196,13 +196,16 @@ class Results:
         return table
 
     def draw(self, directory: str) -> None:
-        systems = {"P2P Core": WORKLOAD} | {rival: rival + AT_LISTENER for rival in RIVALS}
         lines = {
-            name: [median for column in SMALL_CALLS if (median := self.median(system, *column[1:]))]
-            for name, system in systems.items()
+            f"÷ {rival}": [
+                float(ratio)
+                for column in SMALL_CALLS
+                if (ratio := self.ratio(WORKLOAD, rival + AT_LISTENER, *column[1:]))
+            ]
+            for rival in RIVALS
         }
         steps = [str(LOADS[load][1] * LOADS[load][2]) for _, load, _ in SMALL_CALLS]
-        title = "CPU time of two proxies per small gRPC call, in µs (less is better)"
+        title = "CPU time per small gRPC call, as a multiple of a rival's (logarithmic; less is better)"
         Path(directory, "images").mkdir(exist_ok=True)
         Path(directory, "images", "cpu.svg").write_text(plot.svg(title, "calls in flight", steps, lines))
 
