@@ -40,11 +40,14 @@ pub(super) struct Acceptor<F> {
 impl<F: Fn(Accepted) -> Option<Handle> + Send + Sync + 'static> Acceptor<F> {
     /// Accepts until it is `stopped`, at first on `runtime`.
     pub(super) fn spawn(self, runtime: &Handle) {
-        runtime.spawn(async move {
+        // Tracked, so that a stopping node also waits for what it accepts in its last moment.
+        let tracker = self.server.connections.clone();
+        let task = async move {
             if let Some(next) = self.stopped.run_until_cancelled(self.accept_here()).await {
                 self.spawn(&next);
             }
-        });
+        };
+        tracker.spawn_on(task, runtime);
     }
 
     async fn accept_here(&self) -> Handle {
