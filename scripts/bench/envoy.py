@@ -53,6 +53,8 @@ def filters(protocol: Protocol, authorizes: bool) -> Message:
     manager = {
         **prefix,
         "generate_request_id": False,
+        # What nginx sends by default.
+        "http_protocol_options": {"accept_http_10": True},
         "route_config": {"virtual_hosts": [{"name": "bench", "domains": ["*"], "routes": [route]}]},
         "http_filters": [rule, router] if authorizes else [router],
     }
