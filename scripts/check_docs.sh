@@ -91,7 +91,7 @@ PATH=$bin:$bin/examples:$PATH
 follow() {
     echo "==> $*"
     folder=$(mktemp -d "$work/XXXXXX")
-    XDG_CONFIG_HOME=$folder TMPDIR=$folder python3 scripts/lib/run_docs.py --folder "$folder" "$@"
+    XDG_CONFIG_HOME=$folder TMPDIR=$work python3 scripts/lib/run_docs.py --folder "$folder" "$@"
 }
 # Twice, because a reader may repeat it.
 follow README.md#two-nodes-by-hand README.md#two-nodes-by-hand --with-files

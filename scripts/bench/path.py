@@ -213,7 +213,9 @@ class Results:
         tables = [self.ratios(), self.figures("CPU time per call, µs", CPU), self.figures("pair of", OTHERS)]
         texts = [table.text(markdown) for table in tables if table.rows]
         if ratio := self.ratio(TOKEN, PACKAGE, "small", "cpu_us"):
-            texts.append(f"With 256 in flight, a call with a token takes {ratio} times the CPU time of an anonymous one.")
+            texts.append(
+                f"With 256 in flight, a call with a token takes {ratio} times the CPU time of an anonymous one."
+            )
         if self.instructions:
             texts.append(
                 f"Both nodes of the plain build together take {self.instructions:,.0f} instructions per small call."
