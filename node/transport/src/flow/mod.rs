@@ -160,6 +160,8 @@ pub struct FlowControl {
     shared: Arc<Shared>,
     began: Instant,
     estimator: WindowEstimator,
+    /// For a client, the largest estimate so far. .NET keeps sending what a window has once allowed, so h2 would reset its stream.
+    peak: Option<u32>,
     stream_window: u32,
     connection_window: u32,
     announcement: Announcement,
@@ -195,6 +197,7 @@ impl FlowControl {
             shared: Arc::new(shared),
             began: Instant::now(),
             estimator: WindowEstimator::default(),
+            peak: None,
             stream_window,
             connection_window: connection_window(stream_window),
             announcement: Announcement::First,
@@ -217,6 +220,7 @@ impl FlowControl {
         budget: &'static Budget,
     ) -> Result<(server::Connection<Tap<S, Metered>, Bytes>, Self), h2::Error> {
         let mut flow = Self::new(budget, PREFACE, inbound.keep_alive());
+        flow.peak = matches!(inbound, Inbound::Client { .. }).then_some(WINDOW_BASE);
         let stream = Tap::through(stream, Metered(flow.shared.clone()));
         let mut http2 = settings::server(inbound, flow.stream_window).handshake(stream).await?;
         flow.pings = http2.ping_pong();
@@ -293,7 +297,8 @@ impl FlowControl {
     }
 
     fn resize(&mut self, context: &mut Context<'_>, http2: &mut impl Windows) {
-        let window = self.estimator.window().min(self.shared.budget.window_limit());
+        self.peak = self.peak.map(|peak| peak.max(self.estimator.window()));
+        let window = self.peak.unwrap_or(self.estimator.window()).min(self.shared.budget.window_limit());
         if window != self.stream_window && http2.set_stream_window(window).is_ok() {
             // Data under the former window may be on its way, so a smaller one waits for the real ACK.
             if window > self.stream_window {

@@ -129,6 +129,25 @@ async fn a_large_request_takes_one_round_trip_and_a_long_stream_grows_its_window
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_whose_first_round_trip_was_slow_keeps_its_window() {
+    let (near, far) = link(Duration::from_millis(1));
+    let mut server = Server::start(far, 256 << 20);
+    let (client, connection) = h2::client::handshake(near).await.unwrap();
+    sleep(FAR).await;
+    tokio::spawn(connection);
+    sleep(FAR).await;
+    // Enough for a ping, which shows that the link is short.
+    let _sample = upload(&client, [zeros(40 << 10)]);
+    length(server.accept().await.0).await;
+    sleep(FAR).await;
+    let request = Request::post("http://test/").body(()).unwrap();
+    let (_response, mut stream) = client.clone().send_request(request, false).unwrap();
+    stream.reserve_capacity(1 << 20);
+    sleep(FAR).await;
+    assert!(stream.capacity() > WINDOW_BASE as usize, "{}", stream.capacity());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_large_response_takes_one_round_trip() {
     let (near, far) = link(FAR);
     let (mut server, client) = (Server::start(far, 256 << 20), our_client(near).await);
