@@ -227,7 +227,9 @@ def test_no_limit_refuses_a_connection_that_was_admitted(new_cluster, stack):
     site.restart("provider")
     for connection in connections:
         assert_carries(*connection)
-    assert_reset(stack.enter_context(socket.create_connection(("127.0.0.1", site.port), TIMEOUT)))
+    # The reset may come before `connect` has returned.
+    with pytest.raises(ConnectionResetError), socket.create_connection(("127.0.0.1", site.port), TIMEOUT) as refused:
+        refused.recv(1)
 
 
 def test_more_connections_than_one_batch_are_resumed(new_cluster, stack):
