@@ -131,6 +131,7 @@ class Reader:
                 skipped = None if self.only or is_possible(page, heading, step["what"]) else heading
             elif step["action"]:
                 self.act(step["action"], step["what"])
+                done += step["action"] == "running" and not self.only
             elif step["language"] in ("sh", "console"):
                 if special(step) == self.only:
                     self.run(step, expected)
@@ -138,7 +139,7 @@ class Reader:
             elif step["language"] != "text" and step["info"] and not self.only:
                 with open(os.path.join(self.folder(), step["info"].strip()), "w", encoding="utf-8") as file:
                     file.write(step["body"])
-        if not done and not self.background:
+        if not done:
             sys.exit(f"{page}: there is nothing to run")
         print(f"{page}: {done} blocks behaved as it says", flush=True)
 
