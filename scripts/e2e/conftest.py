@@ -20,6 +20,7 @@ from nodes import ROOT, Cluster
 os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0", GRPC_VERBOSITY="ERROR")
 
 LOG_LINES = 40
+VERDICT_LINES = 6
 CLUSTERS = pytest.StashKey[list[Cluster]]()
 
 
@@ -94,10 +95,15 @@ def pair(new_cluster: Callable[..., Cluster]) -> Pair:
 
 
 @pytest.fixture
-def script() -> Callable[..., None]:
-    """Runs a program of scripts/, which must succeed."""
+def script(capfd: pytest.CaptureFixture[str]) -> Callable[..., None]:
+    """Runs a program of scripts/, which must succeed. A failure quotes its last lines, which give the verdict."""
 
     def run(name: str, *arguments: str | Path) -> None:
-        assert subprocess.call([Path(ROOT, "scripts", name), *arguments], cwd=ROOT, stdin=subprocess.DEVNULL) == 0
+        code = subprocess.call([Path(ROOT, "scripts", name), *arguments], cwd=ROOT, stdin=subprocess.DEVNULL)
+        if code != 0:
+            output, errors = capfd.readouterr()
+            print(output, errors, sep="")
+            verdict = [*output.splitlines()[-VERDICT_LINES:], *errors.splitlines()[-VERDICT_LINES:]]
+            pytest.fail("\n".join([f"{name} exited with {code}:", *verdict]), pytrace=False)
 
     return run
