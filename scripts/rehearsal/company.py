@@ -74,6 +74,8 @@ class Company:
         self.numbers = itertools.count(1)
         self.nodes: dict[str, Host] = {}
         self.providers: dict[str, list[Host]] = {service: [] for service in REGISTRATIONS}
+        # When entry nodes may have used a relay in place of a direct path. What was opened then stays on the relay.
+        self.detours: list[Window] = []
         self.coordinators = [self.new_host("c-1"), self.new_host("c-2")]
         self.root = self.coordinators[0]
         self.office = self.new_host("office")
@@ -255,6 +257,7 @@ class Company:
         ends = [request.provider] if request.is_on_stream else [it.name for it in providers]
         is_relayed = any(it.behind_nat and it.name in ends for it in providers)
         is_relayed |= request.kind in NEED_DATABASE and self.primary.behind_nat
+        is_relayed |= any(it.start <= request.routed <= it.end and it.selects(request) for it in self.detours)
         return host.name in (self.entry_of(request), *ends) or (is_relayed and host in self.coordinators)
 
     def needs(self, request: Request, host: Host) -> bool:
@@ -264,8 +267,8 @@ class Company:
         return self.entry_of(request) == host.name or is_sole_provider or is_database
 
     def is_lost_in_crash(self, request: Request, host: Host, crashed_at: float) -> bool:
-        began = request.opened if request.is_on_stream else request.start
-        return self.needs(request, host) or (began < crashed_at + RESET_DELAY and self.may_pass(request, host))
+        is_early = request.routed < crashed_at + RESET_DELAY
+        return self.needs(request, host) or (is_early and self.may_pass(request, host))
 
     def problems(self, since: float) -> Iterator[str]:
         """Yields what is not as it should be, the cheapest checks first."""
@@ -274,9 +277,11 @@ class Company:
                 process.alive()
         yield from self.ledger.unsettled(since)
         for host in self.nodes.values():
-            alive = {name for name, member in host.members().items() if member["state"] == "alive"}
-            if alive != set(self.nodes):
+            alive = {name: member for name, member in host.members().items() if member["state"] == "alive"}
+            if set(alive) != set(self.nodes):
                 yield f"{host.name} sees as alive: {sorted(alive)}"
+            if detoured := [name for name, it in alive.items() if it.get("via") and not it.get("outbound_only")]:
+                yield f"{host.name} still needs a relay for {detoured}"
         metrics = functools.cache(Host.metrics)
         for service, hosts in self.providers.items():
             for host in hosts:

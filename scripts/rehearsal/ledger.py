@@ -34,6 +34,11 @@ class Request:
         """Whether it used a stream or TCP connection that was already open, and so is bound to `provider`."""
         return self.kind in STREAMS and bool(self.provider)
 
+    @property
+    def routed(self) -> float:
+        """When its path was chosen."""
+        return self.opened if self.is_on_stream else self.start
+
 
 Selector = Callable[[Request], bool]
 

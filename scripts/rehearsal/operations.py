@@ -386,6 +386,9 @@ def short_outage(company: Company, random: Random) -> None:
     company.ledger.may_fail.append(
         Window("a certificate expires in an outage (listeners.md)", may_expire, end=start + CERTIFICATE_TTL)
     )
+    # When the network returns, a relay may connect before TCP repeats its attempt on the direct path.
+    detour = Window("the direct path is not back yet", lambda it: company.entry_of(it) == host.name)
+    company.detours.append(detour)
     time.sleep(1)
     company.ledger.note(f"  {host.name} is offline; expiring meanwhile: {[it.name for it in expiring]}")
     with (
@@ -394,3 +397,4 @@ def short_outage(company: Company, random: Random) -> None:
     ):
         host.go_offline(OUTAGE)
         company.settle()
+    detour.close()
