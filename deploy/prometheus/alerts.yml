@@ -204,7 +204,7 @@ groups:
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodedoubtsitself
 
       - alert: P2pDeclaredDownWhileAlive
-        expr: increase(p2p_gossip_identity_renewals_total[1h]) > 2
+        expr: round(increase(p2p_gossip_identity_renewals_total[1h])) > 2
         for: 15m
         labels: { severity: warning }
         annotations:

@@ -266,6 +266,14 @@ tests:
         eval_time: 52m
         exp_samples: [{ labels: '{alertname="P2pCoordinatorCaExpires"}', value: 1 }]
 
+  # Scrapes that miss the ends of the range make Prometheus extrapolate.
+  - name: two outages count as two
+    interval: 70s
+    input_series:
+      - { series: 'p2p_gossip_identity_renewals_total{cluster_id="shop",node_id="c1"}', values: "0x60 1x5 2x60" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="P2pDeclaredDownWhileAlive"}', eval_time: 100m, exp_samples: [] }
+
   - name: no node is known
     interval: 1m
     input_series: []
