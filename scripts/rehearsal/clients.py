@@ -124,7 +124,8 @@ def keep_requesting(kind: str, habit: str) -> None:
                 if error or not stays_open:
                     break
                 since = start
-                time.sleep(pause)
+                # The server paces a watch. A reader that lags would learn of a cut long after its cause.
+                time.sleep(0 if kind == "watch" else pause)
         time.sleep(1 if stays_open else pause)
 
 
