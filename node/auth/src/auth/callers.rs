@@ -52,6 +52,8 @@ pub(super) struct Callers {
     /// By a keyed hash of the pair, so that a lookup allocates nothing.
     pairs: Cache<u64, Arc<CallerCounts>>,
     hasher: RandomState,
+    /// How often the rules have changed.
+    generation: AtomicU64,
     totals: [Counter; 3],
     pub(super) warnings: Throttle,
 }
@@ -66,11 +68,22 @@ impl Callers {
             "Calls of user services by decision; audited ones a policy would deny",
             family,
         );
-        Self { pairs: Cache::new(PAIRS_MAX), hasher: RandomState::new(), totals, warnings: Throttle::new() }
+        Self {
+            pairs: Cache::new(PAIRS_MAX),
+            hasher: RandomState::new(),
+            generation: AtomicU64::new(0),
+            totals,
+            warnings: Throttle::new(),
+        }
     }
 
-    /// Counts a call of `path`, and returns the key of its caller and service.
-    pub(super) fn count(&self, caller: &Caller, path: &str, outcome: Outcome) -> u64 {
+    /// Identifies the rules in force. Read it before they decide.
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::SeqCst)
+    }
+
+    /// Counts a call of `path` that the rules of `generation` have decided, and returns the key of its caller and service.
+    pub(super) fn count(&self, caller: &Caller, path: &str, outcome: Outcome, generation: u64) -> u64 {
         let service = path.split_once('/').map_or(path, |(service, _)| service);
         let key = self.hasher.hash_one((
             caller.header(),
@@ -87,16 +100,22 @@ impl Callers {
             self.pairs.insert(key, pair.clone());
             pair
         });
-        if !matches!(outcome, Outcome::Denied) {
-            pair.admitted.store(true, Ordering::Relaxed);
+        if !matches!(outcome, Outcome::Denied) && !pair.admitted.load(Ordering::Relaxed) {
+            pair.admitted.store(true, Ordering::SeqCst);
+            // Checked afterwards, so that either this or `rules_changed` clears what the old rules have admitted.
+            if self.generation() != generation {
+                pair.admitted.store(false, Ordering::SeqCst);
+            }
         }
         self.totals[outcome as usize].inc();
         [&pair.allowed, &pair.audited, &pair.denied][outcome as usize].fetch_add(1, Ordering::Relaxed);
         key
     }
 
+    /// Call it once the new rules are in force.
     pub(super) fn rules_changed(&self) {
-        self.pairs.iter().for_each(|(_, pair)| pair.admitted.store(false, Ordering::Relaxed));
+        self.generation.fetch_add(1, Ordering::SeqCst);
+        self.pairs.iter().for_each(|(_, pair)| pair.admitted.store(false, Ordering::SeqCst));
     }
 
     /// All pairs, by service and caller.
@@ -104,5 +123,26 @@ impl Callers {
         let mut all: Vec<_> = self.pairs.iter().map(|(_, pair)| pair).collect();
         all.sort_by(|one, other| (&one.service, &one.caller).cmp(&(&other.service, &other.caller)));
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_core::Principal;
+
+    #[test]
+    fn a_call_that_the_old_rules_admit_during_a_change_does_not_count_for_the_new_ones() {
+        let callers = Callers::register(&mut Registry::default());
+        let caller = Caller::of(Principal::Anonymous, [127, 0, 0, 1].into());
+        let admit = |generation| callers.count(&caller, "db/Connect", Outcome::Allowed, generation);
+        let old = callers.generation();
+        callers.rules_changed();
+        admit(old);
+        assert_eq!(callers.all()[0].admitted_to(), None);
+        admit(callers.generation());
+        assert_eq!(callers.all()[0].admitted_to(), Some("db"));
+        callers.rules_changed();
+        assert_eq!(callers.all()[0].admitted_to(), None);
     }
 }

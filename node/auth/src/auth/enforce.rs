@@ -166,6 +166,7 @@ impl Auth {
 
     /// [`Self::check_user_call`], counted.
     pub(super) fn authorize_user_call(&self, caller: &Caller, path: &str) -> Result<(), Fault> {
+        let generation: u64 = self.callers.generation();
         let checked = self.check_user_call(caller, path);
         let outcome = match &checked {
             Ok(None) => Outcome::Allowed,
@@ -173,7 +174,7 @@ impl Auth {
             Err(fault) if fault.reason == Reason::NotProvided => return checked.map(drop),
             Err(_) => Outcome::Denied,
         };
-        let pair = self.callers.count(caller, path, outcome);
+        let pair = self.callers.count(caller, path, outcome, generation);
         if let (Err(fault), Some(via)) = (&checked, &caller.connection.via)
             // The page guard logs these with their own remedy.
             && !(via.needs_rule && caller.is_anonymous() && !via.listener.protocol.carries_connections())

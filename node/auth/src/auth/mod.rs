@@ -131,8 +131,8 @@ impl Auth {
     /// Applies `rules` before the table, to calls that begin from now on, and trusts `proxies` to report where
     /// requests come from.
     pub fn reconfigure(&self, rules: AccessRules, proxies: Vec<Network>) {
-        if self.policy.load().rules != rules {
-            self.callers.rules_changed();
+        let has_changed: bool = self.policy.load().rules != rules;
+        if has_changed {
             for (index, rule) in rules.iter().enumerate().filter(|(_, rule)| rule.widens()) {
                 p2p_runtime::warn!(
                     rule = index + 1,
@@ -146,6 +146,9 @@ impl Auth {
             user_rules.push(&rule.methods, Rule { line, allow: rule.allow.clone(), via: None });
         }
         self.policy.store(Arc::new(Policy { rules, user_rules, proxies }));
+        if has_changed {
+            self.callers.rules_changed();
+        }
         self.access_changed.notify_waiters();
     }
 
