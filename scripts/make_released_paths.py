@@ -202,7 +202,9 @@ class Crate:
                 for _, argument in it["sig"]["inputs"]:
                     if "impl_trait" in json.dumps(argument):
                         arguments.append(f"a{len(inputs)}")
-                        inputs.append(f"{arguments[-1]}: {self.rust(argument)}")
+                        # `Self` is the owner, which the check must name.
+                        text = json.dumps(argument).replace('{"generic": "Self"}', json.dumps({"generic": owner}))
+                        inputs.append(f"{arguments[-1]}: {self.rust(json.loads(text))}")
                     else:
                         arguments.append("any()")
                 call = f"<{owner}>::{item['name']}{named and '::' + named}({', '.join(arguments)});"

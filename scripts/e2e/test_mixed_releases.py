@@ -59,4 +59,5 @@ def test_compressed_gossip_passes_between_the_latest_release_and_new_nodes(new_c
             wait_for(lambda name=name: all(name in instances(it) for it in nodes), f"{name} is known everywhere")
     for node in nodes:
         assert not any(value for name, value in node.metrics().items() if name.startswith("p2p_gossip_refused_total"))
-    assert 0 < saving(nodes[1]) < saving(nodes[2])
+    # Without the history of a stream, LZ4 saves far less.
+    assert min(map(saving, nodes[1:])) > 1 / 3

@@ -338,22 +338,20 @@ def test_nobody_waits_for_a_node_that_does_not_return(new_cluster, stack):
 
 
 @pytest.mark.parametrize("old", ["entry", "provider"])
-def test_a_peer_of_the_latest_release_gets_a_reset(new_cluster, stack, released_binaries, old):
+def test_a_peer_of_the_latest_release_resumes_a_connection(new_cluster, stack, released_binaries, old):
     site = Site(new_cluster, stack, old={old: str(released_binaries / "p2p-node")})
     client, server = site.connect()
     site.restart("provider" if old == "entry" else "entry")
-    for connection in client, server:
-        connection.settimeout(5)
-    assert_reset(client, server)
+    assert_carries(client, server)
 
 
-def test_a_rollback_resets_both_programs_and_dials_no_server(new_cluster, stack, released_binaries):
+def test_a_rollback_delivers_what_was_sent_meanwhile(new_cluster, stack, released_binaries):
     site = Site(new_cluster, stack)
     client, server = site.connect()
     with site.away("provider", released_binaries / "p2p-node"):
         client.sendall(b"late")
-    assert_reset(client, server)
-    site.connect()
+    assert read(server, 4) == b"late"
+    assert_carries(client, server)
 
 
 @pytest.mark.parametrize("is_entry_old", [False, True])

@@ -8,17 +8,19 @@ Before each restart, the coordinator issues tokens, revokes one, evicts a name a
 After it, every node must know all of that, and each entry must reach each provider and deny what the policy denies.
 Each entry must also reach the servers as a TCP service in a namespace, through a listener.
 An HTTP service gets up to 100 POSTs per second through the listeners, and each entry must reach it at each provider.
+Nodes restart as under systemd, and one TCP connection from each entry to each provider stays open throughout.
 A node of each version also joins at a coordinator of the other.
 """
 
 import itertools
 import json
 import os
+import socket
 import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -29,7 +31,10 @@ import grpc
 
 import released
 from expectations import expect
-from nodes import ROOT, Cluster, Node, Trouble, free_ports, wait_for
+from nodes import PATIENCE, ROOT, Cluster, Node, Trouble, free_ports, wait_for
+from service_manager import ServiceManager
+
+from .test_resume import assert_carries
 
 LIB = Path(ROOT, "scripts/lib")
 ENTRIES, PROVIDERS = ["entry-1", "entry-2"], ["provider-1", "provider-2"]
@@ -44,9 +49,9 @@ default: deny
 workloads:
   app: {{nodes: ["entry-*"], user: {user}}}
 providers:
-  - {{services: ["shop.*", "staging.*", "shop-api"], nodes: ["provider-*"]}}
+  - {{services: ["shop.*", "staging.*", "session.*", "shop-api"], nodes: ["provider-*"]}}
 access:
-  - {{methods: ["staging.*", "shop-api/POST"], allow: ["workload:app"]}}
+  - {{methods: ["staging.*", "session.*", "shop-api/POST"], allow: ["workload:app"]}}
   - {{methods: ["shop.Stock/*"], allow: [shopper, "guest-{version}"]}}
 """
 
@@ -197,7 +202,11 @@ def load(client: Client, http_ports: list[int], step: str) -> Iterator[None]:
 class Rollout:
     """The nodes, and the state that they have acknowledged. The released p2pctl administers both versions."""
 
-    def __init__(self, cluster: Cluster, old: Path) -> None:
+    def __init__(self, cluster: Cluster, old: Path, stack: ExitStack) -> None:
+        self.stack = stack
+        self.managers = {name: stack.enter_context(closing(ServiceManager(f"{name}.notify"))) for name in ORDER}
+        self.connections: list[tuple[socket.socket, socket.socket]] = []
+        self.session_listeners = {way: free_ports(1)[0] for way in itertools.product(ENTRIES, PROVIDERS)}
         self.cluster = cluster
         self.nodes: dict[str, Node] = {}
         self.tokens: list[str] = []
@@ -228,25 +237,38 @@ class Rollout:
     def items(self, node: str, line: str) -> Any:
         return json.loads(self.p2pctl(node, f"{line} -o json"))["items"]
 
-    def start(self, name: str, folder: Path, port: int | None = None) -> None:
-        # Without seeds, a restarted node depends on the members that it has stored.
+    def start(self, name: str, folder: Path) -> None:
         settings = {"outbound_only": True, "advertise_addresses": []} if name == OUTBOUND_ONLY else {}
         if name in ENTRIES:
             settings["listeners"] = [
                 {"listen": f"127.0.0.1:{self.listeners[name]}", "service": "staging.raw.stock"},
                 {"listen": f"127.0.0.1:{self.http_listeners[name]}", "service": "shop-api", "protocol": "http"},
+                *({"listen": self.session_listeners[name, it], "service": f"session.{it}"} for it in PROVIDERS),
             ]
-        joins = port is None or name == OUTBOUND_ONLY
-        self.nodes[name] = self.cluster.start(name, folder / "p2p-node", port=port, joins=joins, settings=settings)
+        before = self.managers[name].environment
+        self.nodes[name] = self.cluster.start(name, str(folder / "p2p-node"), settings=settings, before=before)
         wait_for(self.nodes[name].ready, f"{name} is ready")
 
     def restart(self, name: str, folder: Path) -> None:
-        node = self.nodes[name]
-        node.forget_connection()
-        node.stop()
-        if node.child.returncode != 0:
-            raise Trouble(f"{name} exited with {node.child.returncode}")
-        self.start(name, folder, node.port)
+        # Without seeds, a restarted node depends on the members that it has stored.
+        if name != OUTBOUND_ONLY:
+            path = Path(f"{name}.yaml")
+            path.write_text(json.dumps(json.loads(path.read_text()) | {"coordinator_addresses": []}))
+        self.managers[name].restart(self.nodes[name], folder / "p2p-node")
+
+    def open_connections(self) -> None:
+        for provider in PROVIDERS:
+            server = self.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+            server.settimeout(PATIENCE)
+            name = f"session.{provider}"
+            upstream = f"tcp://127.0.0.1:{server.getsockname()[1]}"
+            self.p2pctl(provider, f"services register {name} --upstream {upstream} --health none")
+            for entry in ENTRIES:
+                wait_for(lambda entry=entry, name=name: name in self.p2pctl(entry, "services list"), name)
+                client = socket.create_connection(("127.0.0.1", self.session_listeners[entry, provider]), PATIENCE)
+                accepted = self.stack.enter_context(server.accept()[0])
+                accepted.settimeout(PATIENCE)
+                self.connections.append((self.stack.enter_context(client), accepted))
 
     def join(self, name: str, folder: Path) -> None:
         """Enrols a node with a token that the coordinator created before its restart."""
@@ -298,6 +320,8 @@ class Rollout:
             raise Trouble(f"{name} could not read its state: {[file.name for file in damaged]}")
 
     def check(self) -> None:
+        for client, server in self.connections:
+            assert_carries(client, server)
         for name in ORDER:
             self.check_node(name)
         if len(self.items("coordinator", "cluster join-token list")) != len(self.join_tokens):
@@ -315,7 +339,7 @@ class Rollout:
                 raise Trouble(f"{entry} does not enforce the policy")
 
 
-def test_an_upgrade_and_a_rollback_fail_no_call(new_cluster, binaries, released_binaries, monkeypatch):
+def test_an_upgrade_and_a_rollback_fail_no_call(new_cluster, binaries, released_binaries, stack, monkeypatch):
     old = released_binaries
     new = binaries
     cluster = new_cluster(*sorted(ORDER), folder=old, rate_limit_enabled=False)
@@ -323,9 +347,10 @@ def test_an_upgrade_and_a_rollback_fail_no_call(new_cluster, binaries, released_
     released.protoc(f"-I{LIB}", f"--python_out={out}", f"--grpc_python_out={out}", "stock.proto")
     monkeypatch.syspath_prepend(out)
     os.environ.update(PYTHONPATH=out)
-    rollout = Rollout(cluster, old)
+    rollout = Rollout(cluster, old, stack)
     rollout.add_state()
     rollout.check()
+    rollout.open_connections()
     for direction, before, after in ("upgrade", old, new), ("rollback", new, old):
         for name in ORDER:
             entries = [it for it in ENTRIES if it != name]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from nodes import ROOT, Trouble
 
-COMMIT = "8425918a"
+COMMIT = "3cfdbcd8"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
 REQUIREMENTS = Path(ROOT, "scripts/requirements.txt")

@@ -75,8 +75,8 @@ class ServiceManager:
             node.child = subprocess.Popen(launch, stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=sockets)
         node.pid = node.child.pid
 
-    def restart(self, node: Node) -> None:
+    def restart(self, node: Node, binary: Path | None = None) -> None:
         node.forget_connection()
         self.stop_for_restart(node)
-        self.start_again(node)
+        self.start_again(node, binary)
         wait_for(node.ready, f"{node.name} is ready")

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
@@ -157,7 +157,8 @@ def join_with_the_released_package() -> None:
 
 
 def upgrade() -> None:
-    install("new")
+    with transaction(15432):
+        install("new")
     # Its process still is the released one.
     sh("systemctl restart c-1")
     sh(f"{CTL} config set services '[{CART}, {CARTS}]' --reload")
@@ -220,10 +221,8 @@ def return_after_a_crash() -> None:
 
 
 def downgrade() -> None:
-    with ping() as connection:
+    with transaction(15432), transaction(15433):
         install("old")
-        with suppress(ConnectionResetError):
-            raise Trouble(f"no reset, but {connection.recv(1)!r}")
     call_both_services()
 
 

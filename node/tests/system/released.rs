@@ -16,8 +16,8 @@ use std::{
 use tempfile::TempDir;
 
 /// Its interface includes those of the releases before it.
-const LATEST: &str = "8425918a";
-const RELEASES: [&str; 5] = ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", LATEST];
+const LATEST: &str = "3cfdbcd8";
+const RELEASES: [&str; 6] = ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", LATEST];
 
 /// `first` and the releases after it.
 fn since(first: &str) -> &[&str] {
