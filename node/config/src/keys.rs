@@ -366,8 +366,8 @@ settings! {
     /// name. A schema is optional: it comes from gRPC
     /// `reflection`, from `descriptors`, or from `proto` files with `import_paths`. `health` is auto, grpc,
     /// tcp or none, checked every `health_interval` (5s); or give a `health_url`. Further fields: `max_concurrent`, `timeout`,
-    /// `stream_idle_timeout`, `labels`, `standby`, and for HTTP `share_connections`. At most 128; `p2pctl services register` adds
-    /// others while the node runs.
+    /// `stream_idle_timeout`, `labels`, `standby`, and for HTTP `share_connections` and `check_bodies`. At most 128;
+    /// `p2pctl services register` adds others while the node runs.
     services: Services = "[]", at reload;
 
     /// Whether `p2pctl services register` may name a process on another host. Off by default: a registration

@@ -434,6 +434,8 @@ pub struct UpstreamConfig {
     pub labels: Labels,
     /// Whether the clients of one caller at one entry node share connections to its HTTP server.
     pub share_connections: bool,
+    /// Whether an HTTP request is refused if its body begins with a request line.
+    pub check_bodies: bool,
     /// Whether it fails its health check on purpose while another instance is the active one.
     pub standby: bool,
     /// Replaces `rpc_default_timeout`; zero for no limit.
@@ -483,6 +485,7 @@ impl UpstreamConfig {
                 self.share_connections && self.protocol != Protocol::Http,
                 "share_connections is for `protocol: http`",
             ),
+            (!self.check_bodies && self.protocol != Protocol::Http, "check_bodies is for `protocol: http`"),
             (has_proto && has_descriptors, "give either descriptors or proto"),
             (!has_proto && !self.import_paths.is_empty(), "import_paths is for proto"),
             (
@@ -507,6 +510,7 @@ impl From<ServiceConfig> for UpstreamConfig {
             protocol: Protocol::Grpc,
             health_url: None,
             share_connections: false,
+            check_bodies: true,
             standby: false,
             descriptors: service.descriptors,
             proto: Vec::new(),
@@ -552,7 +556,7 @@ impl fmt::Display for Services {
     }
 }
 
-const FIELDS: [&str; 21] = [
+const FIELDS: [&str; 22] = [
     "name",
     "instance",
     "namespace",
@@ -567,6 +571,7 @@ const FIELDS: [&str; 21] = [
     "health_interval",
     "max_concurrent",
     "share_connections",
+    "check_bodies",
     "standby",
     "tls_ca",
     "tls_cert",
@@ -603,6 +608,7 @@ impl Setting for UpstreamConfig {
             health_interval: field(mapping.get("health_interval"))?.unwrap_or(HEALTH_INTERVAL),
             max_concurrent: field(mapping.get("max_concurrent"))?,
             share_connections: field(mapping.get("share_connections"))?.unwrap_or_default(),
+            check_bodies: field(mapping.get("check_bodies"))?.unwrap_or(true),
             standby: field(mapping.get("standby"))?.unwrap_or_default(),
             tls_ca: field(mapping.get("tls_ca"))?,
             tls_cert: field(mapping.get("tls_cert"))?,
@@ -630,6 +636,7 @@ impl Setting for UpstreamConfig {
             ("health_interval", self.health_interval.show()),
             ("max_concurrent", self.max_concurrent.show()),
             ("share_connections", self.share_connections.then_some(true).show()),
+            ("check_bodies", (!self.check_bodies).then_some(false).show()),
             ("standby", self.standby.then_some(true).show()),
             ("tls_ca", self.tls_ca.show()),
             ("tls_cert", self.tls_cert.show()),

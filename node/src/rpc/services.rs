@@ -231,6 +231,7 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
         namespace: None,
         health_url: None,
         share_connections: false,
+        check_bodies: true,
         standby: false,
         descriptors: some(request.file_descriptor_set),
         reflection: !request.no_reflection,

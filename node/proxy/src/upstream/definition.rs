@@ -106,6 +106,8 @@ pub struct Settings {
     pub max_concurrent: Option<NonZeroU32>,
     /// Whether the clients of one caller at one entry node share connections to its HTTP server.
     pub share_connections: bool,
+    /// Whether an HTTP request is refused if its body begins with a request line.
+    pub check_bodies: bool,
     /// Whether it fails its health check on purpose while another instance is the active one.
     pub standby: bool,
     /// The CA certificates against which its certificate is verified, as PEM.
@@ -160,6 +162,7 @@ impl Definition {
             health_interval: config.health_interval,
             max_concurrent: config.max_concurrent,
             share_connections: config.share_connections,
+            check_bodies: config.check_bodies,
             standby: config.standby,
             ca_pem: config
                 .tls_ca

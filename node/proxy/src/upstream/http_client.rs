@@ -83,6 +83,8 @@ pub(super) struct ServerConnection {
     sender: SendRequest<Body>,
     owner: Owner,
     generation: u64,
+    /// When it has been idle for too long; `None` if it is new.
+    expires: Option<Instant>,
     /// Whether its current request is the last that its owner makes.
     is_spent: bool,
     /// Whether the server has responded in HTTP/1.0. hyper then sends later requests in that version, too.
@@ -90,10 +92,14 @@ pub(super) struct ServerConnection {
 }
 
 impl ServerConnection {
-    /// Whether `request` would arrive whole. HTTP/1.0 has no chunks, upgrades or interim responses.
-    fn can_carry(&self, request: &Request<Body>) -> bool {
+    fn has_expired(&self, now: Instant) -> bool {
+        self.expires.is_some_and(|at| at <= now)
+    }
+
+    /// Whether a request with `headers` would arrive whole. HTTP/1.0 has no chunks, upgrades or interim responses.
+    fn can_carry(&self, headers: &HeaderMap) -> bool {
         let needs_http11 = [header::TRANSFER_ENCODING, header::UPGRADE, header::EXPECT];
-        !self.is_downgraded || !needs_http11.iter().any(|name| request.headers().contains_key(name))
+        !self.is_downgraded || !needs_http11.iter().any(|name| headers.contains_key(name))
     }
 
     fn responded(mut self, response: Response<Incoming>) -> (Response<Incoming>, Self) {
@@ -118,8 +124,7 @@ impl ServerConnection {
 
 #[derive(Debug, Default)]
 struct Pool {
-    /// Each with the time at which it expires.
-    idle: HashMap<Client, Vec<(ServerConnection, Instant)>>,
+    idle: HashMap<Client, Vec<ServerConnection>>,
     count: usize,
     /// Connections of an earlier one are not taken back.
     generation: u64,
@@ -127,13 +132,9 @@ struct Pool {
 }
 
 impl Pool {
-    fn take(
-        &mut self,
-        client: Client,
-        suits: impl Fn(&Owner) -> bool,
-    ) -> Option<(ServerConnection, Instant)> {
+    fn take(&mut self, client: Client, suits: impl Fn(&Owner) -> bool) -> Option<ServerConnection> {
         let idle = self.idle.get_mut(&client)?;
-        let index = idle.iter().rposition(|(connection, _)| suits(&connection.owner))?;
+        let index = idle.iter().rposition(|connection| suits(&connection.owner))?;
         self.count -= 1;
         Some(idle.remove(index))
     }
@@ -146,7 +147,7 @@ impl Pool {
             let mut pool = lock(&pool);
             let now = Instant::now();
             pool.idle.retain(|_, idle| {
-                idle.retain(|(_, expires)| now < *expires);
+                idle.retain(|connection| !connection.has_expired(now));
                 !idle.is_empty()
             });
             pool.count = pool.idle.values().map(Vec::len).sum();
@@ -169,10 +170,24 @@ impl HttpClient {
         Self { dialler, pool: Arc::default() }
     }
 
-    /// Sends `request` over an idle connection of `owner`, or a new one.
-    pub(super) async fn send(
+    /// An idle connection of `owner` for a request with `headers`, or a new one.
+    pub(super) async fn checkout(
         &self,
         owner: Owner,
+        headers: &HeaderMap,
+    ) -> Result<ServerConnection, SendError> {
+        while let Some(mut connection) = self.take_idle(&owner) {
+            if connection.can_carry(headers) && connection.sender.ready().await.is_ok() {
+                return Ok(connection);
+            }
+        }
+        Box::pin(self.connect(owner)).await
+    }
+
+    /// Sends `request` over `connection`, or over another if that was idle and has expired or closed.
+    pub(super) async fn send(
+        &self,
+        mut connection: ServerConnection,
         mut request: Request<Body>,
     ) -> Result<(Response<Incoming>, ServerConnection), SendError> {
         // HTTP/1.0 needs none.
@@ -181,27 +196,25 @@ impl HttpClient {
         {
             request.headers_mut().insert(header::HOST, host);
         }
-        while let Some((mut connection, expires)) = self.take_idle(&owner) {
-            if expires <= Instant::now()
-                || !connection.can_carry(&request)
-                || connection.sender.ready().await.is_err()
-            {
-                continue;
+        loop {
+            if !connection.has_expired(Instant::now()) {
+                let mut error = match connection.sender.try_send_request(request).await {
+                    Ok(response) => return Ok(connection.responded(response)),
+                    Err(error) => error,
+                };
+                request = match error.take_message() {
+                    Some(unsent) if connection.expires.is_some() => unsent,
+                    Some(_) => return Err(SendError::Unsent(error.into_error())),
+                    None => return Err(SendError::Sent(error.into_error())),
+                };
             }
-            request = match connection.sender.try_send_request(request).await {
-                Ok(response) => return Ok(connection.responded(response)),
-                Err(mut error) => error.take_message().ok_or_else(|| SendError::Sent(error.into_error()))?,
-            };
-        }
-        let mut connection = Box::pin(self.connect(owner)).await?;
-        match connection.sender.try_send_request(request).await {
-            Ok(response) => Ok(connection.responded(response)),
-            Err(error) if error.message().is_some() => Err(SendError::Unsent(error.into_error())),
-            Err(error) => Err(SendError::Sent(error.into_error())),
+            // A server may take only one connection at a time.
+            drop(connection.sender);
+            connection = Box::pin(self.checkout(connection.owner, request.headers())).await?;
         }
     }
 
-    fn take_idle(&self, owner: &Owner) -> Option<(ServerConnection, Instant)> {
+    fn take_idle(&self, owner: &Owner) -> Option<ServerConnection> {
         lock(&self.pool).take(owner.client, |other| other == owner)
     }
 
@@ -220,7 +233,14 @@ impl HttpClient {
             .await
             .map_err(SendError::Unsent)?;
         tokio::spawn(connection.with_upgrades());
-        Ok(ServerConnection { sender, owner, generation, is_spent: false, is_downgraded: false })
+        Ok(ServerConnection {
+            sender,
+            owner,
+            generation,
+            expires: None,
+            is_spent: false,
+            is_downgraded: false,
+        })
     }
 
     /// Takes back a connection whose request and response are both complete.
@@ -231,7 +251,7 @@ impl HttpClient {
         }
         pool.count += 1;
         let idle = pool.idle.entry(connection.owner.client).or_default();
-        idle.push((connection, Instant::now() + IDLE_TIMEOUT));
+        idle.push(ServerConnection { expires: Some(Instant::now() + IDLE_TIMEOUT), ..connection });
         if !std::mem::replace(&mut pool.is_swept, true) {
             tokio::spawn(Pool::sweep(Arc::downgrade(&self.pool)));
         }
@@ -276,6 +296,7 @@ mod tests {
                 sender,
                 owner: owner("w1", "shop", id),
                 generation: 0,
+                expires: None,
                 is_spent: false,
                 is_downgraded: false,
             });

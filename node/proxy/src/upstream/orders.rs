@@ -451,6 +451,7 @@ pub(super) mod tests {
             namespace: None,
             health_url: None,
             share_connections: false,
+            check_bodies: true,
             standby: false,
             reflection: true,
             timeouts: Timeouts::default(),

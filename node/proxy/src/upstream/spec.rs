@@ -54,6 +54,7 @@ impl From<Spec> for Definition {
             namespace: None,
             health_url: None,
             share_connections: false,
+            check_bodies: true,
             standby: false,
             descriptors,
             reflection: true,

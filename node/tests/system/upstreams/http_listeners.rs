@@ -218,7 +218,7 @@ async fn a_body_that_begins_with_a_request_line_is_refused_and_nothing_of_it_is_
         let mut server = shop.accept(&[verb]).await.0;
         client.send(late).await;
         client.head(&[" 400 "]).await;
-        client.until("chunked, or register the server as a TCP service").await;
+        client.until("`check_bodies: false`").await;
         assert_eq!(server.rest().await.unwrap_or_default(), "");
     }
     let chunked =

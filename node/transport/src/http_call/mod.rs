@@ -21,6 +21,7 @@ mod tests;
 mod upgrade;
 
 pub use headers::metadata_name;
+pub use smuggling::check_body;
 #[allow(deprecated)]
 pub use smuggling::close_after_ambiguous_body;
 pub use upgrade::{ClientUpgrade, Upgrade};
@@ -168,6 +169,17 @@ pub fn to_call(
 ///
 /// It is not one that [`to_call`] makes.
 pub fn from_call(call: Request<Body>) -> Result<(Request<Body>, Option<Upgrade>), Status> {
+    let (mut request, upgrade) = from_call_unguarded(call)?;
+    smuggling::guard(&mut request);
+    Ok((request, upgrade))
+}
+
+/// [`from_call`], with any body. Follow it with [`check_body`], unless the server is known to discard what it does not read.
+///
+/// # Errors
+///
+/// The call is not one that [`to_call`] makes.
+pub fn from_call_unguarded(call: Request<Body>) -> Result<(Request<Body>, Option<Upgrade>), Status> {
     let (head, messages) = call.into_parts();
     let malformed =
         || Status::invalid_argument("this is an HTTP service; use a listener or `p2pctl services connect`");
@@ -189,7 +201,7 @@ pub fn from_call(call: Request<Body>) -> Result<(Request<Body>, Option<Upgrade>)
     } else if framing == Framing::Length(0) {
         (Body::empty(), None)
     } else {
-        (smuggling::guard(Decoded::new(messages, Direction::Request, framing, drop), framing), None)
+        (Body::new(Decoded::new(messages, Direction::Request, framing, drop)), None)
     };
     let mut request = Request::new(body);
     *request.method_mut() = verb;

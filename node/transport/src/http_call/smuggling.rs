@@ -2,12 +2,15 @@
 //! caller would choose that one's verb and `p2p-principal`, so a body that begins with a request line is refused.
 
 use super::headers::Framing;
+use crate::resumed::Resumed;
 use bytes::{Bytes, BytesMut};
 use http::{Method, Request};
 use http_body::{Body as HttpBody, Frame};
+use http_body_util::BodyExt as _;
 use std::{
     pin::Pin,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 use tonic::{Status, body::Body};
 
@@ -16,38 +19,50 @@ const LINE_MAX: usize = 64 * 1024;
 /// No server knows a longer verb.
 const VERB_MAX: usize = 64;
 const VERSION: &[u8] = b"HTTP/";
-const REFUSAL: &str = "the body begins with an HTTP request line, which a server could take for a second request; send it \
-    with Transfer-Encoding: chunked, or register the server as a TCP service";
+const REFUSAL: &str = "the body begins with an HTTP request line, which a server could take for a second request; if the \
+    server discards the bodies that it does not read, list the service in its node's configuration with `check_bodies: false`; \
+    otherwise send this body with Transfer-Encoding: chunked";
+/// How long the head of a request waits for the start of its body. The client may be waiting for a response first.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Makes the body of `request` fail, with nothing of it forwarded, if it begins with a request line.
 #[deprecated(note = "`from_call` guards every body, and no request needs to close its connection")]
 pub async fn close_after_ambiguous_body(request: &mut Request<Body>) {
-    if let Ok(framing) = Framing::of_request(request.headers()) {
-        *request.body_mut() = guard(std::mem::take(request.body_mut()), framing);
-    }
+    guard(request);
 }
 
-/// Withholds `body` while it can still become a request line. The line with the size of a first chunk cannot.
-pub(super) fn guard(
-    body: impl HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
-    framing: Framing,
-) -> Body {
-    match framing {
-        Framing::Length(length @ 1..) => {
-            Body::new(Guarded { body, length, start: Some((BytesMut::new(), FirstLine::default())) })
-        }
-        Framing::Length(0) | Framing::Streamed => Body::new(body),
+/// Waits until the body of `request` is known not to begin with a request line, because a server may truncate a file when the
+/// head arrives. If that takes too long, the body itself fails later.
+///
+/// # Errors
+///
+/// INVALID_ARGUMENT if it begins with one; otherwise the error that has cut the body.
+pub async fn check_body(request: &mut Request<Body>) -> Result<(), Status> {
+    if guard(request)
+        && let Ok(Some(first)) = tokio::time::timeout(VERDICT_TIMEOUT, request.body_mut().frame()).await
+    {
+        let rest = std::mem::take(request.body_mut());
+        *request.body_mut() = Body::new(Resumed::new([Ok(first?)].into(), rest));
     }
+    Ok(())
 }
 
-struct Guarded<B> {
-    body: B,
+/// Withholds the body while it can still become a request line. Returns false if it cannot, as that of a chunked request.
+pub(super) fn guard(request: &mut Request<Body>) -> bool {
+    let Ok(Framing::Length(length @ 1..)) = Framing::of_request(request.headers()) else { return false };
+    let body = std::mem::take(request.body_mut());
+    *request.body_mut() = Body::new(Guarded { body, length, start: Some(Default::default()) });
+    true
+}
+
+struct Guarded {
+    body: Body,
     length: u64,
     /// What is withheld, and how it reads; `None` once it has been released.
     start: Option<(BytesMut, FirstLine)>,
 }
 
-impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for Guarded<B> {
+impl HttpBody for Guarded {
     type Data = Bytes;
     type Error = Status;
 
@@ -154,8 +169,8 @@ pub(super) fn judge(body: &[u8], piece: usize) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures_util::{FutureExt as _, stream};
-    use http_body_util::{BodyExt as _, StreamBody};
+    use futures_util::{FutureExt as _, Stream, stream};
+    use http_body_util::StreamBody;
     use proptest::{prelude::*, string::bytes_regex, test_runner::RngSeed};
 
     /// As `http.server` reads it, after any empty lines.
@@ -199,12 +214,25 @@ mod tests {
         assert_eq!(FirstLine::default().read(line(LINE_MAX + 2).as_bytes(), false), Verdict::Harmless);
     }
 
-    #[test]
-    fn a_body_that_is_cut_within_its_first_line_yields_nothing() {
+    fn upload(frames: impl Stream<Item = Result<Frame<Bytes>, Status>> + Send + 'static) -> Request<Body> {
+        Request::put("/").header("content-length", 99).body(Body::new(StreamBody::new(frames))).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_body_that_is_cut_within_its_first_line_yields_nothing() {
         for end in [None, Some(Err(Status::aborted("cut")))] {
             let frames = [Ok(Frame::data(Bytes::from("GET /a")))].into_iter().chain(end);
-            let mut body = guard(StreamBody::new(stream::iter(frames)), Framing::Length(99));
-            assert!(body.frame().now_or_never().unwrap().unwrap().is_err());
+            assert!(check_body(&mut upload(stream::iter(frames))).now_or_never().unwrap().is_err());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_that_comes_after_its_head_has_left_is_still_refused() {
+        let mut request = upload(stream::once(async {
+            tokio::time::sleep(2 * VERDICT_TIMEOUT).await;
+            Ok(Frame::data(Bytes::from("GET /a\n")))
+        }));
+        check_body(&mut request).await.unwrap();
+        assert_eq!(request.frame().await.unwrap().unwrap_err().message(), REFUSAL);
     }
 }

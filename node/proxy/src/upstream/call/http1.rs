@@ -4,7 +4,7 @@ use super::{
     Upstream,
     exchange::{Exchange, RestOfUpload},
     expect::Expectation,
-    upload::{Upload, UploadEnd},
+    upload::{Upload, UploadEnd, status_of_failure},
 };
 use crate::{
     router::AttemptError,
@@ -30,14 +30,26 @@ impl Upstream {
         let owner = Owner::of(call.headers(), self.settings.share_connections);
         let is_last = http_call::is_last(call.headers());
         let length = http_call::upload_length(call.headers());
-        let (mut request, upgrade) = match http_call::from_call(*call) {
+        let (mut request, upgrade) = match http_call::from_call_unguarded(*call) {
             Ok(decoded) => decoded,
             Err(status) => return Ok(status.into_http()),
         };
+        let pool = &self.channel.connector().http;
+        // Before the body is read, so that a request of any size can still go to another instance.
+        let connection = match self.unless_drained(pin!(pool.checkout(owner, request.headers()))).await {
+            Ok(Ok(connection)) => connection,
+            Ok(Err(error)) => return self.no_response(&error, &Upload::default()).map(Status::into_http),
+            Err(drained) => return Ok(drained.into_grpc()),
+        };
+        if self.settings.check_bodies
+            && let Err(error) = http_call::check_body(&mut request).await
+        {
+            return Ok(status_of_failure(&error).into_http());
+        }
         let is_safe = request.method().is_safe();
         let upload = Upload::watch(request.body_mut(), length);
         let expectation = Expectation::of(&mut request);
-        let sent = self.unless_drained(pin!(self.channel.connector().http.send(owner, request))).await;
+        let sent = self.unless_drained(pin!(pool.send(connection, request))).await;
         let (mut response, mut connection) = match sent {
             Ok(Ok(responded)) => responded,
             Ok(Err(error)) => return self.no_response(&error, &upload).map(Status::into_http),

@@ -60,6 +60,7 @@ async fn process() -> Settings {
         namespace: None,
         health_url: None,
         share_connections: false,
+        check_bodies: true,
         standby: false,
         reflection: true,
         timeouts: crate::registry::Timeouts::default(),

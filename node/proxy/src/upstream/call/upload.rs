@@ -21,8 +21,16 @@ pub(super) enum UploadEnd {
     ServerClosed,
 }
 
+/// The status of a call whose request body has failed with `error`.
+pub(super) fn status_of_failure(error: &Status) -> Status {
+    match error.code() == Code::InvalidArgument {
+        true => Fault::new(Reason::InvalidArgument, error.message()).to_status(),
+        false => request_cut_off(),
+    }
+}
+
 /// `None` for a request without a body.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Upload(Option<Arc<SetOnce<UploadEnd>>>);
 
 impl Upload {
@@ -69,10 +77,7 @@ impl HttpBody for Watched {
                 (self.remaining == Some(0)).then_some(UploadEnd::Complete)
             }
             Some(Ok(None)) | None => Some(UploadEnd::Complete),
-            Some(Err(status)) if status.code() == Code::InvalidArgument => {
-                Some(UploadEnd::Failed(Fault::new(Reason::InvalidArgument, status.message()).to_status()))
-            }
-            Some(Err(_)) => Some(UploadEnd::Failed(request_cut_off())),
+            Some(Err(error)) => Some(UploadEnd::Failed(status_of_failure(error))),
         };
         if let Some(end) = end {
             self.end.set(end).ok();
