@@ -8,6 +8,8 @@ use std::time::Duration;
 pub const ATTEMPTS_MAX: usize = 6;
 /// How many of them a service may have processed: the maximum of gRFC A6.
 const PROCESSED_MAX: u32 = 5;
+/// How many of them a server may cut off. The request may be what crashes the server.
+const CUTS_MAX: u8 = 2;
 
 /// Why an attempt has no final response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +79,7 @@ pub struct Attempts {
     tried: [usize; ATTEMPTS_MAX],
     count: usize,
     processed: u32,
+    cuts: u8,
     /// The endpoint that may serve the call over a new connection, if no other is left.
     second_chance: Option<usize>,
 }
@@ -84,7 +87,15 @@ pub struct Attempts {
 impl Attempts {
     /// No attempts yet. Only an `idempotent` call is repeated after it may have been processed.
     pub fn new(tiers: Tiers, idempotent: bool) -> Self {
-        Self { tiers, idempotent, tried: [0; ATTEMPTS_MAX], count: 0, processed: 0, second_chance: None }
+        Self {
+            tiers,
+            idempotent,
+            tried: [0; ATTEMPTS_MAX],
+            count: 0,
+            processed: 0,
+            cuts: 0,
+            second_chance: None,
+        }
     }
 
     /// The endpoint of each attempt so far.
@@ -106,6 +117,11 @@ impl Attempts {
     /// Makes the first attempt at the `endpoint` that a [`Picker`](super::Picker) has chosen, and returns that.
     pub fn first_at(&mut self, endpoint: usize) -> usize {
         self.begin(endpoint, RetryReason::NotSent)
+    }
+
+    /// Records that a server itself has closed or reset an attempt. The call is repeated only after the first such cut.
+    pub fn count_cut(&mut self) {
+        self.cuts = self.cuts.saturating_add(1);
     }
 
     /// The endpoint to try after an attempt at `failed` has ended for `reason`.
@@ -156,7 +172,7 @@ impl Attempts {
 
     fn allows(&self, reason: RetryReason) -> bool {
         let repeatable = self.idempotent && self.processed + 1 < PROCESSED_MAX;
-        self.count < ATTEMPTS_MAX && (repeatable || !reason.is_possibly_processed())
+        self.count < ATTEMPTS_MAX && self.cuts < CUTS_MAX && (repeatable || !reason.is_possibly_processed())
     }
 
     fn begin(&mut self, endpoint: usize, after: RetryReason) -> usize {
@@ -211,6 +227,20 @@ mod tests {
                 if is_idempotent { next.is_some() } else { runs.count() == 1 },
                 "seed {seed}: {attempts:?}"
             );
+        }
+    }
+
+    #[test]
+    fn a_call_that_crashes_servers_reaches_two_whatever_fails_in_between() {
+        for between in RetryReason::ALL {
+            let rng = &mut StdRng::seed_from_u64(0);
+            let mut attempts = Attempts::new(Tiers { local: 0, near: 0, far: 9 }, true);
+            let first = attempts.first_at(0);
+            attempts.count_cut();
+            let second = attempts.retry(first, RetryReason::Lost, free, rng).unwrap();
+            let third = attempts.retry(second, between, free, rng).unwrap();
+            attempts.count_cut();
+            assert_eq!(attempts.retry(third, RetryReason::Lost, free, rng), None);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::{
     forwarded::Forwarded,
-    outcome::{self, AttemptError},
+    outcome::{self, AttemptError, CUT},
 };
 use crate::{
     endpoint::moment,
@@ -49,6 +49,9 @@ pub(super) struct Attempt {
     /// When the headers of the response arrived. The rest also depends on how fast the caller reads.
     answered: Option<Moment>,
     settled: bool,
+    /// Whether a server may have processed an earlier attempt of its call.
+    pub(super) is_repetition: bool,
+    is_cut_by_server: bool,
     /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure.
     code: Code,
     connection: Option<Box<PeerConnection>>,
@@ -75,6 +78,8 @@ impl Attempt {
             began,
             answered: None,
             settled: false,
+            is_repetition: false,
+            is_cut_by_server: false,
             code: Code::Cancelled,
             connection: None,
             outage_guard: None,
@@ -127,7 +132,7 @@ impl Attempt {
         self.answered = Some(now());
         self.note(response.headers());
         if let Some(outcome) = attempt_outcome(response.headers()) {
-            self.settle(outcome);
+            self.settle_by(outcome, response.headers());
         } else if response.status() != http::StatusCode::OK {
             // Nodes answer gRPC calls with 200, unless the request's headers are too large for them.
             self.settle(CallOutcome::Denied);
@@ -179,7 +184,13 @@ impl Attempt {
             }
         }
         self.note(trailers);
-        self.settle(attempt_outcome(trailers).unwrap_or(CallOutcome::of_status(Code::Unknown)));
+        self.settle_by(attempt_outcome(trailers).unwrap_or(CallOutcome::of_status(Code::Unknown)), trailers);
+    }
+
+    /// Records the `outcome` of the status in `headers`.
+    fn settle_by(&mut self, outcome: CallOutcome, headers: &HeaderMap) {
+        self.is_cut_by_server = outcome == CallOutcome::Reset && headers.contains_key(CUT);
+        self.settle(outcome);
     }
 
     fn note(&mut self, headers: &HeaderMap) {
@@ -213,7 +224,15 @@ impl Attempt {
         let is_early = outcome == CallOutcome::Cancelled
             && self.answered.is_none()
             && self.method.is_early(now.since(self.began));
-        let outcome = if is_early { CallOutcome::Planned } else { outcome };
+        // Nor does a request that has failed elsewhere, too.
+        let outcome = if is_early || (self.is_cut_by_server && self.is_repetition) {
+            CallOutcome::Planned
+        } else if self.is_cut_by_server && self.rules.carries_http {
+            // Many web servers close the connection at an exception, where others respond with 500.
+            CallOutcome::ServerError("a closed connection")
+        } else {
+            outcome
+        };
         let took = (!is_stream).then(|| answered.since(self.began));
         self.provider.end(now, &self.method, &mut self.ticket, outcome, took);
     }

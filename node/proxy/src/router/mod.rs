@@ -71,7 +71,7 @@ use p2p_transport::head::{self, HEAD_MAX};
 use retry::Call;
 
 pub(crate) use forwarded::request_cut_off;
-pub(crate) use outcome::AttemptError;
+pub(crate) use outcome::{AttemptError, CUT};
 pub(crate) use steer::Layouts;
 
 pub use client_connection::ClientConnection;

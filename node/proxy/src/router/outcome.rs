@@ -8,6 +8,8 @@ use tonic::{Code, body::Body};
 
 /// The delay after which a provider accepts a retry, in milliseconds. Any other value forbids retries (gRFC A6).
 const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
+/// Beside `p2p-lost`: the server itself has closed or reset the call, rather than a node or the network.
+pub(crate) const CUT: HeaderName = HeaderName::from_static("p2p-cut");
 /// The longest pushback that is waited for here; longer ones are left to the caller.
 const PUSHBACK_MAX: Duration = Duration::from_secs(2);
 
@@ -24,6 +26,10 @@ pub(crate) struct AttemptError {
 impl AttemptError {
     pub(crate) fn new(reason: RetryReason, fault: Fault) -> Box<Self> {
         Box::new(Self { reason, result: Err(fault) })
+    }
+
+    pub(super) fn is_cut_by_server(&self) -> bool {
+        self.result.as_ref().is_ok_and(|response| response.headers().contains_key(CUT))
     }
 
     /// Whether the caller should get this rather than an `earlier` error. It must learn of a call that may have been processed.

@@ -1,11 +1,16 @@
 //! The request of a call, for each of its attempts. Each gets its own headers: a node gets the caller's token, a process must not.
 
 use bytes::Bytes;
-use http::{HeaderName, Request};
+use http::{HeaderMap, HeaderName, Request};
 use p2p_transport::{connection::OutboundRequest, outgoing::Outgoing, stream::Packed};
 
 /// The number of previous attempts that a provider may have processed (gRFC A6).
 const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
+
+/// Whether a server may have processed an earlier attempt of the request with these `headers`.
+pub(super) fn is_repetition(headers: &HeaderMap) -> bool {
+    headers.contains_key(PREVIOUS_ATTEMPTS)
+}
 
 #[derive(Debug)]
 pub(super) enum Resendable {

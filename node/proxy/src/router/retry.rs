@@ -7,7 +7,7 @@
 //! | still waits for a connection to an unreachable endpoint | in its place, at a healthy endpoint | no |
 //! | waits for a node that has stopped responding, or is suspect | if idempotent: beside it, at a healthy endpoint | no |
 //! | waits for a process that does not respond, and far longer than usual | the same, except for HTTP | yes, unless a new connection to it works |
-//! | broke, and nothing of a response was passed on | if idempotent | yes |
+//! | broke, and nothing of a response was passed on | if idempotent; only once if the server itself has cut it | yes |
 //! | got UNAVAILABLE with `grpc-retry-pushback-ms` (gRFC A6) | if idempotent, after that time | yes |
 //! | got any other response | no | |
 
@@ -101,6 +101,9 @@ impl Call<'_> {
                 Some((number, Ok(response))) => break (response, attempts.tried()[number]),
                 Some((number, Err(error))) => {
                     let endpoint = attempts.tried()[number];
+                    if error.is_cut_by_server() {
+                        attempts.count_cut();
+                    }
                     if request.rewind() {
                         next = Box::pin(self.retry(&mut attempts, endpoint, error.reason)).await;
                     }

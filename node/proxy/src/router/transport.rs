@@ -7,6 +7,7 @@ use super::{
     endpoints::Rank,
     forwarded::request_cut_off,
     outcome::{AttemptError, Outcome, classify},
+    resend,
     retry::Call,
     steer::{ANY_SUBSET, SUBSET},
     timeout_header,
@@ -60,7 +61,9 @@ impl Call<'_> {
         let (endpoint, unary) =
             (self.endpoints.get(index), self.method.info.streaming == StreamingKind::Unary);
         let span = self.span(endpoint, request.headers_mut());
-        let attempt = Attempt::start(endpoint, self.method, self.key);
+        let is_repetition = self.idempotent && resend::is_repetition(request.headers_mut());
+        let mut attempt = Attempt::start(endpoint, self.method, self.key);
+        attempt.is_repetition = is_repetition;
         if !self.endpoints.steered.is_empty() && !matches!(endpoint.transport, Transport::Peer) {
             request.headers_mut().remove(SUBSET);
         } else if self.endpoints.rank(index) == Rank::Eligible {
@@ -80,7 +83,7 @@ impl Call<'_> {
                 self.caller.identify(request.headers_mut(), &self.router.entry_node);
                 // The pool dials and sends in one step, so the request may be on its way from here on.
                 sent.set(Some(&Arc::default()));
-                let response = Box::pin(upstream.send_http(request.into_streaming())).await;
+                let response = Box::pin(upstream.send_http(request.into_streaming(), is_repetition)).await;
                 attempt.track(response).map(|response| self.router.served_here(response))
             }
             Transport::Upstream(upstream) => {

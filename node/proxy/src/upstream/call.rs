@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     registry::{Handler, Refused},
-    router::{AttemptError, request_cut_off},
+    router::{AttemptError, CUT, request_cut_off},
 };
 use bytes::Bytes;
 use futures_util::{
@@ -228,7 +228,7 @@ impl Upstream {
                 self.name()
             ));
         }
-        self.lost(error).to_status_with(code)
+        self.cut(error, code)
     }
 
     /// The fault of a call that this node has reset, because the process violates HTTP/2.
@@ -242,11 +242,15 @@ impl Upstream {
         self.fault(Reason::ProviderLost, "violated HTTP/2 during the call, which may have been processed")
     }
 
-    fn lost(&self, error: &dyn std::error::Error) -> Fault {
+    /// The status of a call that the process has closed or reset.
+    fn cut(&self, error: &dyn std::error::Error, code: Code) -> Status {
         self.gone.notify_one();
         self.metrics.call_failed("lost");
         p2p_runtime::debug!(service = %self.name(), upstream = %self.channel.connector().url(), why = error_chain(error), "upstream lost");
-        self.fault(Reason::ProviderLost, "failed during the call, which may have been processed")
+        let fault = self.fault(Reason::ProviderLost, "failed during the call, which may have been processed");
+        let mut status = fault.to_status_with(code);
+        status.metadata_mut().as_mut().insert(CUT, HeaderValue::from_static("1"));
+        status
     }
 
     /// The status of a call whose response is `what` instead of gRPC.

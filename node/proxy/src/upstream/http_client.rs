@@ -214,6 +214,11 @@ impl HttpClient {
         }
     }
 
+    /// Makes the next request of `owner` dial.
+    pub(super) fn close_idle(&self, owner: &Owner) {
+        while self.take_idle(owner).is_some() {}
+    }
+
     fn take_idle(&self, owner: &Owner) -> Option<ServerConnection> {
         lock(&self.pool).take(owner.client, |other| other == owner)
     }

@@ -87,6 +87,7 @@ impl Server {
             let mut status = if self.is_failing.load(SeqCst) { 500 } else { 200 };
             match head.split([' ', '?']).nth(1).unwrap_or_default() {
                 "/drop" => return Ok(()),
+                "/fresh" if is_logged_in => return Ok(()),
                 "/garbage" => return stream.write_all(b"SSH-2.0\r\n\r\n").await,
                 "/reject" => return stream.write_all(b"HTTP/1.1 413 No\r\ncontent-length: 0\r\n\r\n").await,
                 "/login" => is_logged_in = true,
@@ -659,5 +660,37 @@ async fn a_body_that_reads_like_a_request_reaches_the_server_whole_or_not_at_all
         assert_eq!(read_head(&mut stream).await.unwrap().split(' ').nth(1), Some(status));
         until("the server's connection to close", || blue.closed.load(SeqCst) == 1).await;
         assert_eq!(blue.count(""), heads);
+    }
+}
+
+/// Four are behind the entry node and one is behind the provider, so each is an endpoint of the entry node.
+async fn five_servers() -> (Cluster, Vec<Arc<Server>>) {
+    let names = ["a", "b", "c", "d", "e"];
+    let servers = futures_util::future::join_all(names.map(Server::start)).await;
+    let services: Vec<_> = servers.iter().map(|server| server.service("")).collect();
+    let local = format!("[{}]", services[1..].join(", "));
+    let with_local = |it: NodeConfig| if it.name == "c1" { it.set("services", &local) } else { it };
+    let cluster = Cluster::start_with(&services[..1], with_local).await;
+    cluster.is_served_by(&names).await;
+    (cluster, servers)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_url_that_every_server_cuts_is_sent_twice_without_an_ejection() {
+    let (cluster, servers) = five_servers().await;
+    for sent in 1..=40 {
+        assert_eq!(send(cluster.request("GET", "/drop")).await.0, 502);
+        assert_eq!(servers.iter().map(|it| it.count("GET /drop")).sum::<usize>(), 2 * sent);
+    }
+    for node in [&cluster.entry, &cluster.provider] {
+        assert!(!node.log().contains("ejected"), "{}", node.log());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_meets_a_stale_connection_is_repeated_over_a_new_one() {
+    let (cluster, _servers) = five_servers().await;
+    for target in [&["/login"; 9][..], &["/fresh"]].concat().repeat(5) {
+        assert_eq!(send(cluster.request("GET", target)).await.0, 200);
     }
 }

@@ -18,13 +18,14 @@ use p2p_core::{NodeId, balancer::RetryReason};
 use p2p_runtime::error::{Reason, trailers_of};
 use p2p_transport::{error_chain, http_call};
 use std::{error::Error, pin::pin, sync::Arc};
-use tonic::{Status, body::Body};
+use tonic::{Code, Status, body::Body};
 
 impl Upstream {
     /// Makes the request. Once the server may have seen it, failures are responses: the entry node decides about a retry.
     pub(crate) async fn send_http(
         self: &Arc<Self>,
         call: Box<Request<Body>>,
+        is_repetition: bool,
     ) -> Result<Response<Body>, Box<AttemptError>> {
         let slot = self.take_slot()?;
         let owner = Owner::of(call.headers(), self.settings.share_connections);
@@ -35,6 +36,10 @@ impl Upstream {
             Err(status) => return Ok(status.into_http()),
         };
         let pool = &self.channel.connector().http;
+        // A kept connection may be stale, and a request that is cut a second time fails.
+        if is_repetition {
+            pool.close_idle(&owner);
+        }
         // Before the body is read, so that a request of any size can still go to another instance.
         let connection = match self.unless_drained(pin!(pool.checkout(owner, request.headers()))).await {
             Ok(Ok(connection)) => connection,
@@ -68,7 +73,7 @@ impl Upstream {
             };
             let connection = match hyper::upgrade::on(&mut response).await {
                 Ok(connection) => TokioIo::new(connection),
-                Err(error) => return Ok(self.lost(&error).into_grpc()),
+                Err(error) => return Ok(self.cut(&error, Code::Unavailable).into_http()),
             };
             upgrade.serve(response.into_parts().0, connection).map(|body| {
                 Body::new(body.map_frame(move |frame| {
@@ -124,7 +129,7 @@ impl Upstream {
     fn disconnected(&self, error: &dyn Error, upload: &Upload) -> Status {
         match upload.end() {
             Some(UploadEnd::Failed(status)) => status.clone(),
-            Some(UploadEnd::Complete | UploadEnd::ServerClosed) | None => self.lost(error).to_status(),
+            Some(UploadEnd::Complete | UploadEnd::ServerClosed) | None => self.cut(error, Code::Unavailable),
         }
     }
 
