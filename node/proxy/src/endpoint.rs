@@ -151,9 +151,14 @@ impl Endpoint {
         self.most_instances.store(most, Ordering::Relaxed);
     }
 
+    /// The number of its healthy instances.
+    pub(crate) fn instances(&self) -> u32 {
+        self.instances.load(Ordering::Relaxed)
+    }
+
     /// Its share of the calls, relative to the endpoint with the most instances.
     pub(crate) fn weight(&self) -> f64 {
-        f64::from(self.instances.load(Ordering::Relaxed)) * self.instance_weight()
+        f64::from(self.instances()) * self.instance_weight()
     }
 
     /// The same for one instance of its service.

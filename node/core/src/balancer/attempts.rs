@@ -80,6 +80,10 @@ pub struct Attempts {
     count: usize,
     processed: u32,
     cuts: u8,
+    /// The hedges that the provider of each attempt may make among its own instances.
+    lent: [u32; ATTEMPTS_MAX],
+    /// How many attempts may be processed beside the first.
+    repetitions_max: u32,
     /// The endpoint that may serve the call over a new connection, if no other is left.
     second_chance: Option<usize>,
 }
@@ -94,6 +98,8 @@ impl Attempts {
             count: 0,
             processed: 0,
             cuts: 0,
+            lent: [0; ATTEMPTS_MAX],
+            repetitions_max: PROCESSED_MAX - 1,
             second_chance: None,
         }
     }
@@ -117,6 +123,30 @@ impl Attempts {
     /// Makes the first attempt at the `endpoint` that a [`Picker`](super::Picker) has chosen, and returns that.
     pub fn first_at(&mut self, endpoint: usize) -> usize {
         self.begin(endpoint, RetryReason::NotSent)
+    }
+
+    /// Lets the provider of the latest attempt hedge among its `instances`, and returns how often. Those hedges count as
+    /// processed. Half of what is left stays for other endpoints, or one attempt for the second chance of a sole one.
+    pub fn lend_hedges(&mut self, instances: u32) -> u32 {
+        let left = self.repetitions_left();
+        let spare = if self.tiers.count() == 1 { left.saturating_sub(1) } else { left / 2 };
+        let hedges = spare.min(instances.saturating_sub(1));
+        self.lent[self.count.saturating_sub(1)] = hedges;
+        hedges
+    }
+
+    /// Takes back the hedges of the attempt with this `number`, whose provider cannot have made any.
+    pub fn reclaim_hedges(&mut self, number: usize) {
+        self.lent[number] = 0;
+    }
+
+    /// Keeps a provider within the `hedges` that its entry node has lent.
+    pub fn limit_hedges(&mut self, hedges: u32) {
+        self.repetitions_max = self.repetitions_max.min(hedges);
+    }
+
+    fn repetitions_left(&self) -> u32 {
+        self.repetitions_max.saturating_sub(self.processed + self.lent.iter().sum::<u32>())
     }
 
     /// Records that a server itself has closed or reset an attempt. The call is repeated only after the first such cut.
@@ -171,7 +201,7 @@ impl Attempts {
     }
 
     fn allows(&self, reason: RetryReason) -> bool {
-        let repeatable = self.idempotent && self.processed + 1 < PROCESSED_MAX;
+        let repeatable = self.idempotent && self.repetitions_left() > 0;
         self.count < ATTEMPTS_MAX && self.cuts < CUTS_MAX && (repeatable || !reason.is_possibly_processed())
     }
 
@@ -241,6 +271,34 @@ mod tests {
             let third = attempts.retry(second, between, free, rng).unwrap();
             attempts.count_cut();
             assert_eq!(attempts.retry(third, RetryReason::Lost, free, rng), None);
+        }
+    }
+
+    /// Hedges for as long as `attempts` allows, and adds up what `run` returns for each endpoint.
+    fn stall_everywhere(mut attempts: Attempts, run: impl Fn(&mut Attempts, usize) -> u32) -> u32 {
+        let mut next = Some(attempts.first_at(0));
+        let mut stalled = Vec::new();
+        let mut runs = 0;
+        while let Some(at) = next {
+            runs += run(&mut attempts, at);
+            stalled.push((at, Progress::Stalled));
+            next = attempts.hedge(&stalled, RetryReason::Stalled, free, &mut StdRng::seed_from_u64(0));
+        }
+        runs
+    }
+
+    #[test]
+    fn the_hedges_of_all_nodes_together_reach_five_instances_at_most() {
+        let among = |count| Attempts::new(Tiers { local: 0, near: 0, far: count }, true);
+        for seed in 0..500 {
+            let rng = &mut StdRng::seed_from_u64(seed);
+            let hosts: Vec<u32> = (0..rng.random_range(1..8)).map(|_| rng.random_range(1..8)).collect();
+            let runs = stall_everywhere(among(hosts.len()), |entry, at| {
+                let mut provider = among(hosts[at] as usize);
+                provider.limit_hedges(entry.lend_hedges(hosts[at]));
+                stall_everywhere(provider, |_, _| 1)
+            });
+            assert!((hosts.iter().sum::<u32>().min(3)..=5).contains(&runs), "{runs} of {hosts:?}");
         }
     }
 

@@ -1,10 +1,24 @@
 //! Hedging: a further attempt beside those that have stalled. [`Attempts::hedge`] decides; this says which have.
 
 use super::{retry::Call, transport::SentOver};
+use http::{HeaderMap, HeaderName};
 use p2p_core::balancer::{Attempts, Condition, Progress, RetryReason};
 use std::time::Duration;
 
+/// Tells a provider with several instances how often it may hedge. Nodes before 0.6.0 neither send nor read it.
+const HEDGES: HeaderName = HeaderName::from_static("p2p-hedges");
+
 impl Call<'_> {
+    /// Makes the limit on attempts hold for entry node and provider together. `headers` are those of an attempt at `endpoint`.
+    pub(super) fn share_hedges(&self, attempts: &mut Attempts, endpoint: usize, headers: &mut HeaderMap) {
+        if let Some(hedges) = headers.remove(HEDGES).and_then(|it| it.to_str().ok()?.parse().ok()) {
+            attempts.limit_hedges(hedges);
+        }
+        if let instances @ 2.. = self.endpoints.get(endpoint).instances() {
+            headers.insert(HEDGES, attempts.lend_hedges(instances).into());
+        }
+    }
+
     /// A healthy endpoint, if most `running` attempts have stalled. Those that were sent go on, so a false alarm fails no call.
     pub(super) fn hedge<F>(
         &self,
@@ -49,7 +63,11 @@ impl Call<'_> {
         }
         *attempts = hedged;
         if reason == RetryReason::NotSent {
-            running.fill_with(|| None);
+            for (number, attempt) in running.iter_mut().enumerate() {
+                if attempt.take().is_some() {
+                    attempts.reclaim_hedges(number);
+                }
+            }
         }
         self.count_retry(next, reason);
         Some(next)

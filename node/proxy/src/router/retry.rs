@@ -91,6 +91,9 @@ impl Call<'_> {
                 if carries_http && endpoint >= endpoints.local.len() {
                     router.attach_notice(&endpoints.get(endpoint).node, copy.headers_mut());
                 }
+                if can_hedge && method.protocol().rules().hedges_silent_server {
+                    self.share_hedges(&mut attempts, endpoint, copy.headers_mut());
+                }
                 running[latest] = Some(Box::pin(self.attempt(endpoint, copy, &sent[latest])));
             } else if running.iter().all(Option::is_none) {
                 let (error, endpoint) = failure.ok_or_else(no_provider)?;
@@ -103,6 +106,9 @@ impl Call<'_> {
                     let endpoint = attempts.tried()[number];
                     if error.is_cut_by_server() {
                         attempts.count_cut();
+                    }
+                    if !error.reason.is_possibly_processed() || began.elapsed() < HEDGE_INTERVAL {
+                        attempts.reclaim_hedges(number);
                     }
                     if request.rewind() {
                         next = Box::pin(self.retry(&mut attempts, endpoint, error.reason)).await;
