@@ -12,8 +12,14 @@
 //! | got any other response | no | |
 
 use super::{
-    Router, endpoints::Endpoints, late, observer::Observer, outcome::AttemptError, resend::Resendable,
-    timed_out, transport::SentOver,
+    Router,
+    endpoints::Endpoints,
+    late,
+    observer::Observer,
+    outcome::{AttemptError, Outcome},
+    resend::Resendable,
+    timed_out,
+    transport::SentOver,
 };
 use crate::registry::Method;
 use futures_util::FutureExt as _;
@@ -27,7 +33,7 @@ use p2p_core::{
 use p2p_runtime::error::Fault;
 use p2p_transport::outgoing::{Ahead, Outgoing};
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::body::Body;
 
 /// How often a waiting call that could move checks whether it should.
@@ -78,7 +84,7 @@ impl Call<'_> {
         let mut attempts = Attempts::new(endpoints.tiers(), self.idempotent);
         let sent: [SentOver; ATTEMPTS_MAX] = Default::default();
         let mut running = [const { None }; ATTEMPTS_MAX];
-        let mut failure: Option<(Box<AttemptError>, usize)> = None;
+        let mut failure = Failure::default();
         let first =
             endpoints.pick(method, self.deadline.map(Instant::into_std), || router.registry.has_zone());
         let mut next = first.map(|endpoint| attempts.first_at(endpoint));
@@ -96,26 +102,25 @@ impl Call<'_> {
                 }
                 running[latest] = Some(Box::pin(self.attempt(endpoint, copy, &sent[latest])));
             } else if running.iter().all(Option::is_none) {
-                let (error, endpoint) = failure.ok_or_else(no_provider)?;
+                let (error, endpoint) = failure.0.ok_or_else(no_provider)?;
                 break (error.result?, endpoint);
             }
             let may_move = || can_hedge || sent[latest].get().is_none();
             match first_ready(&mut running, may_move).await {
                 Some((number, Ok(response))) => break (response, attempts.tried()[number]),
                 Some((number, Err(error))) => {
-                    let endpoint = attempts.tried()[number];
-                    if error.is_cut_by_server() {
-                        attempts.count_cut();
+                    let reason = error.reason;
+                    failure.record(error, number, &mut attempts, began);
+                    next = request.rewind().then(|| self.retry(&mut attempts, number, reason)).flatten();
+                    let Some(next) = next else { continue };
+                    if let RetryReason::Pushback(pause) = reason {
+                        let failed = |number, error| failure.record(error, number, &mut attempts, began);
+                        let earlier = Box::pin(timeout(pause, first_response(&mut running, failed))).await;
+                        if let Ok((number, response)) = earlier {
+                            break (response, attempts.tried()[number]);
+                        }
                     }
-                    if !error.reason.is_possibly_processed() || began.elapsed() < HEDGE_INTERVAL {
-                        attempts.reclaim_hedges(number);
-                    }
-                    if request.rewind() {
-                        next = Box::pin(self.retry(&mut attempts, endpoint, error.reason)).await;
-                    }
-                    if failure.as_ref().is_none_or(|(earlier, _)| error.supersedes(earlier)) {
-                        failure = Some((error, endpoint));
-                    }
+                    self.count_retry(next, reason);
                 }
                 None if may_move() => {
                     let waited = if can_hedge { began.elapsed() } else { Duration::ZERO };
@@ -138,9 +143,10 @@ impl Call<'_> {
         self.caller.forwarded_by.is_none()
     }
 
-    /// The endpoint to try after `failed`, if the budget and the deadline allow it. Waits for the service's pushback.
-    async fn retry(&self, attempts: &mut Attempts, failed: usize, reason: RetryReason) -> Option<usize> {
+    /// The endpoint to try after the attempt with this `number`, if the budget and the deadline allow it.
+    fn retry(&self, attempts: &mut Attempts, number: usize, reason: RetryReason) -> Option<usize> {
         let router = self.router;
+        let failed = attempts.tried()[number];
         let pause = if let RetryReason::Pushback(pause) = reason { pause } else { Duration::ZERO };
         let late = self.deadline.is_some_and(|deadline| Instant::now() + pause >= deadline);
         if late || (reason.is_possibly_processed() && !self.is_entry()) {
@@ -152,10 +158,6 @@ impl Call<'_> {
             router.metrics.denied.inc();
             return None;
         }
-        if !pause.is_zero() {
-            sleep(pause).await;
-        }
-        self.count_retry(next, reason);
         Some(next)
     }
 
@@ -163,6 +165,39 @@ impl Call<'_> {
         let node = &self.endpoints.get(next).node;
         p2p_runtime::debug!(peer.id = %node, method = %self.method.info.path, why = reason.word(), "retrying call");
         self.router.metrics.retried(reason);
+    }
+}
+
+/// The error that the caller gets if no attempt succeeds, and its endpoint.
+#[derive(Default)]
+struct Failure(Option<(Box<AttemptError>, usize)>);
+
+impl Failure {
+    /// Records the end of the attempt with this `number`, of a call that `began` then.
+    fn record(&mut self, error: Box<AttemptError>, number: usize, attempts: &mut Attempts, began: Instant) {
+        if error.is_cut_by_server() {
+            attempts.count_cut();
+        }
+        if !error.reason.is_possibly_processed() || began.elapsed() < HEDGE_INTERVAL {
+            attempts.reclaim_hedges(number);
+        }
+        if self.0.as_ref().is_none_or(|(earlier, _)| error.supersedes(earlier)) {
+            self.0 = Some((error, attempts.tried()[number]));
+        }
+    }
+}
+
+/// The first final response of the `running` attempts, with its index. It never resolves if all have `failed`.
+async fn first_response(
+    running: &mut [Option<impl Future<Output = Outcome> + Unpin>],
+    mut failed: impl FnMut(usize, Box<AttemptError>),
+) -> (usize, Response<Body>) {
+    loop {
+        match first_ready(running, || false).await {
+            Some((number, Ok(response))) => return (number, response),
+            Some((number, Err(error))) => failed(number, error),
+            None => {}
+        }
     }
 }
 
