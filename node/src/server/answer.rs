@@ -158,7 +158,9 @@ impl AnswerBody {
                 let Ok(permit) = permit else { return };
                 tokio::select! {
                     frame = self.frame() => match frame {
-                        Some(frame) => permit.send(frame),
+                        Some(Ok(data)) if data.is_data() => permit.send(Ok(data)),
+                        // The deadline must not add a second status while this one waits for the client.
+                        Some(status) => return permit.send(status),
                         None => return,
                     },
                     () = sender.closed() => return,
@@ -301,6 +303,34 @@ mod tests {
         let rest = answer.collect().await.unwrap();
         assert_eq!(rest.trailers().unwrap()[Status::GRPC_STATUS], "14");
         assert_eq!(rest.to_bytes(), sent.slice(3..7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_does_not_shorten_the_grace_period_of_a_deadline() {
+        let sent = Bytes::from([0, 0, 0, 0, 2, 7, 7].repeat(2));
+        let parts = [0..3, 3..5, 5..14].map(|part| Ok::<_, Status>(Frame::data(sent.slice(part))));
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let mut answer = limited(Body::new(StreamBody::new(stream::iter(parts))), Some(deadline), None);
+        answer.timer.boundary = Some(Boundary::default());
+        answer.frame().await.unwrap().unwrap();
+        tokio::time::sleep_until(deadline).await;
+        answer.frame().await.unwrap().unwrap();
+        answer.timer.cutoff.drain = Some(Box::pin(ready(Fault::new(Reason::NoProvider, "drained"))));
+        let rest = answer.collect().await.unwrap();
+        assert_eq!(rest.trailers().unwrap()[Status::GRPC_STATUS], "4");
+        assert_eq!(rest.to_bytes(), sent.slice(5..7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_detached_stream_that_is_read_after_its_deadline_has_one_status() {
+        let end = Ok::<_, Status>(Frame::trailers(crate::error::trailers_of(Status::ok(""))));
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let mut answer = limited(Body::new(StreamBody::new(stream::iter([end]))), Some(deadline), None);
+        answer.timer.boundary = Some(Boundary::default());
+        let mut answer = answer.detach();
+        tokio::time::sleep_until(deadline + 2 * GRACE).await;
+        assert_eq!(answer.frame().await.unwrap().unwrap().into_trailers().unwrap()[Status::GRPC_STATUS], "0");
+        assert!(answer.frame().await.is_none());
     }
 
     #[tokio::test]

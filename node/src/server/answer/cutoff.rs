@@ -85,7 +85,7 @@ impl CutoffTimer {
         if let Some(fault) = fired(withdrawn, context) {
             return Some(fault);
         }
-        if let Some(fault) = fired(drain, context) {
+        if let Some(fault) = fired(drain, context).filter(|_| !self.in_grace) {
             *deadline = Some(Instant::now());
             self.drained = Some(Box::new(fault));
         }
