@@ -225,6 +225,12 @@ impl Router {
         }))
     }
 
+    /// Whether a route says that calls of `method` must not be repeated, whatever its providers declare.
+    pub fn forbids_repetition(&self, method: &Method) -> bool {
+        let policy = self.auth.cluster_policy();
+        policy.route(method.access, method.info.path.as_str()).is_some_and(|it| it.idempotent == Some(false))
+    }
+
     /// The refusal of a forwarded call, which its entry node sends elsewhere.
     #[doc(hidden)]
     pub fn not_provided(&self, method: &str) -> Fault {

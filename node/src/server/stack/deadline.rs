@@ -111,14 +111,13 @@ fn register(
         false => Direction::Outbound,
     };
     let is_http = method.protocol().rules().carries_http;
+    // A PUT may be a long upload.
+    let is_repeatable =
+        if is_http { method.info.idempotency == Idempotency::NoSideEffects } else { method.is_repeatable() };
     Some(stack.in_flight.register(Entry {
         direction,
-        // A PUT may be a long upload.
-        is_repeatable: if is_http {
-            method.info.idempotency == Idempotency::NoSideEffects
-        } else {
-            method.is_repeatable()
-        },
+        // A route cannot make a call repeatable here, because its client does not know the route.
+        is_repeatable: is_repeatable && !stack.router.forbids_repetition(method),
         activity: activity.cloned(),
         may_be_unary: !method.is_described() && !is_http,
         ..unary_call(caller)
