@@ -16,6 +16,8 @@ use std::{
 pub(super) const PENALTY: f64 = 3.0;
 /// How long that lasts after a call that it did not take.
 const BACKOFF: Duration = Duration::from_secs(1);
+/// How long an HTTP request that probes it holds back the next one. Most HTTP clients would wait for ever.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// What it costs more behind a relay.
 pub(super) const RELAY_COST: f64 = 1.5;
 /// The most methods with a history at one endpoint.
@@ -66,6 +68,8 @@ pub(super) struct Assessment {
     pub(super) is_outlier: bool,
     /// Whether it has an old HTTP request that no later one has overtaken.
     pub(super) may_hold_poll: bool,
+    /// Whether it has also not responded since it was probed.
+    pub(super) seems_hung: bool,
 }
 
 /// One endpoint as seen from this node. It takes memory only once there is something to know: in a large cluster, a node never
@@ -84,6 +88,8 @@ struct State {
     condition: Condition,
     is_stopping: bool,
     backoff_until: Moment,
+    /// When an HTTP request last probed it, unless it has responded since.
+    probed_at: Option<Moment>,
     latency: Option<(Duration, Moment)>,
 }
 
@@ -200,7 +206,18 @@ impl EndpointState {
             responds && matches!(state.breaker.ejection, Some(Ejection::Errors(_) | Ejection::Broken));
         let may_hold_poll =
             stats.poll_age().is_some_and(|age| state.methods.values().any(|it| it.waited(now) > age));
-        Assessment { candidate, history, is_failing, is_outlier, may_hold_poll }
+        let seems_hung = may_hold_poll && state.probed_at.is_some();
+        Assessment { candidate, history, is_failing, is_outlier, may_hold_poll, seems_hung }
+    }
+
+    /// Records that an HTTP request probes it. Returns false instead while a recent probe has had no response.
+    pub(super) fn try_probe(&self, now: Moment) -> bool {
+        let mut state = self.state();
+        let is_due = state.probed_at.is_none_or(|at| now.since(at) >= PROBE_TIMEOUT);
+        if is_due {
+            state.probed_at = Some(now);
+        }
+        is_due
     }
 
     /// Records the start of a call, which must be followed by [`Self::end`].
@@ -237,7 +254,9 @@ impl EndpointState {
     /// [`Self::release`] for an HTTP request whose response has begun. It no longer counts as waiting either.
     pub fn respond(&self, now: Moment, method: &MethodState, ticket: &mut Ticket) {
         if ticket.is_waiting {
-            self.state().stop_waiting(now, method, ticket);
+            let mut state = self.state();
+            state.probed_at = None;
+            state.stop_waiting(now, method, ticket);
         }
     }
 
@@ -253,6 +272,9 @@ impl EndpointState {
         let stats = &mut *lock(&method.stats);
         let state = &mut *self.state();
         state.stop_waiting(now, method, ticket);
+        if !matches!(outcome, CallOutcome::Cancelled | CallOutcome::Timeout | CallOutcome::Planned) {
+            state.probed_at = None;
+        }
         let is_abandoned_poll = ticket.is_overtaken && outcome == CallOutcome::Cancelled;
         if let Some(age) = stats.poll_age().filter(|_| outcome == CallOutcome::Success) {
             state.overtake(now, ticket.began, age);

@@ -139,13 +139,18 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
         self.call.workload == CallKind::Stream || turn.owner.candidate.gate == Gate::Trial
     }
 
-    fn probes_failing_owner(&self, Turn { owner, .. }: &Turn) -> bool {
-        self.is_probe && owner.is_failing
+    /// A web server that hangs keeps each probe for ever, so it gets one at a time.
+    fn takes_probe(&self, index: usize) -> bool {
+        self.is_probe && (!self.stats.latency.is_http || (self.get)(index).state.try_probe(self.now))
+    }
+
+    fn probes_failing_owner(&self, Turn { index, owner, .. }: &Turn) -> bool {
+        owner.is_failing && self.takes_probe(*index)
     }
 
     /// Only another call shows whether its client errors are its own, or whether an old request holds it up.
-    fn probes_doubted_owner(&self, Turn { owner, .. }: &Turn) -> bool {
-        self.is_probe && (owner.history.has_client_errors() || owner.may_hold_poll)
+    fn probes_doubted_owner(&self, Turn { index, owner, .. }: &Turn) -> bool {
+        (owner.history.has_client_errors() || owner.may_hold_poll) && self.takes_probe(*index)
     }
 
     /// The owner, unless a nearer or cheaper endpoint has earned its turn; and the lowest cost among those.
@@ -158,7 +163,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
         let best = tiers.cheapest(CHOICES, cost, |index| (self.get)(index).weight, rng);
         let (best, cost) = best.unwrap_or((turn.index, owners_cost));
         let discount = LOCALITY * f64::from(tiers.of(turn.index).cmp(&tiers.of(best)) as i8);
-        let keeps_turn = cost - discount >= owners_cost || self.probes_doubted_owner(turn);
+        let keeps_turn = self.probes_doubted_owner(turn) || cost - discount >= owners_cost;
         (if keeps_turn { turn.index } else { best }, cost)
     }
 
@@ -173,8 +178,11 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Pick<'_, 'a, G> {
 
     /// The cost of another endpoint, if its calls end no worse than the owner's.
     fn rivals_cost(&self, index: usize, turn: &Turn, overdue: Duration) -> Option<f64> {
-        let Assessment { candidate: Candidate { cost, gate }, history, .. } = self.assess(index);
-        let has_earned = gate == Gate::Free && history.may_replace(&turn.owner.history, self.now, overdue);
+        let Assessment { candidate: Candidate { cost, gate }, history, seems_hung, .. } = self.assess(index);
+        // The history of an owner that hangs stays as good as it was.
+        let is_no_worse =
+            turn.owner.seems_hung || history.may_replace(&turn.owner.history, self.now, overdue);
+        let has_earned = gate == Gate::Free && !seems_hung && is_no_worse;
         // Its errors may come from the very calls that it would attract by being near.
         has_earned.then(|| if history.has_errors() { cost + self.nearness(index, turn) } else { cost })
     }

@@ -261,6 +261,32 @@ fn one_overdue_call_costs_an_endpoint_its_turns() {
 }
 
 #[test]
+fn a_web_server_that_hangs_traps_one_request_in_ten_seconds() {
+    for every_tenth in [CallOutcome::Success, CallOutcome::ClientError, INTERNAL] {
+        let mut service = Service { method: MethodState::of(0, crate::Protocol::Http), ..Service::of(3) };
+        let mut trapped = Vec::new();
+        for call in 0..6_500 {
+            match service.pick(CallKind::Unknown).0 {
+                0 => trapped.push(service.endpoints[0].begin(
+                    service.now,
+                    &service.method,
+                    CallKind::Unknown,
+                    None,
+                )),
+                at => drop(service.call(
+                    at,
+                    1,
+                    None,
+                    if call % 10 == 9 { every_tenth } else { CallOutcome::Success },
+                )),
+            }
+        }
+        trapped.retain(|ticket| ticket.began > seconds(6.0));
+        assert!((5..=6).contains(&trapped.len()), "{every_tenth:?}: {} in a minute", trapped.len());
+    }
+}
+
+#[test]
 fn watches_without_a_schema_take_turns_and_are_no_load() {
     let mut service = Service::of(3);
     let mut counts = [0; 3];
