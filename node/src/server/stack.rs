@@ -94,6 +94,12 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
             {
                 *method = provided;
             }
+            if method.protocol().carries_connections()
+                && !is_claim
+                && let Some(closed) = stack.router.at_closed_ports(method, caller.forwarded_by.is_some())
+            {
+                *method = closed;
+            }
             if let Some(tracked) = &exchange.tracked {
                 tracked.follow(request, deadline);
                 if method.protocol().carries_connections() {

@@ -6,9 +6,11 @@
 //!
 //! A path is looked up among the methods that providers describe, then by its service and its packages (`undescribed`).
 //! `precedence` says which providers count, by the policy and if names and patterns overlap; `overruled` reports the others.
+//! `closed_ports` has what a TCP connection tries if it finds no provider.
 
 mod ages;
 mod clash;
+mod closed_ports;
 mod kinds;
 mod known;
 mod metrics;
@@ -154,6 +156,7 @@ impl Registry {
             offer,
             state,
             unresponsive: false,
+            port_closed: false,
             not_serving: Default::default(),
             ejection: None,
             coverage: Coverage::Listed,

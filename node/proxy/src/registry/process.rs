@@ -97,6 +97,8 @@ pub(crate) struct Process {
     pub(crate) state: ServiceState,
     /// Whether it is busy or hangs, and gets calls only as a last resort.
     pub(crate) unresponsive: bool,
+    /// Whether it is a TCP server that would serve if its port were open.
+    pub(crate) port_closed: bool,
     /// The services of its pattern that get no calls, whatever its state.
     pub(crate) not_serving: BTreeSet<ServiceName>,
     /// Why its endpoint is ejected.

@@ -194,6 +194,7 @@ impl LocalService {
             descriptor_digest: self.digest().map(Bytes::from_owner).unwrap_or_default(),
             labels: self.labels.clone(),
             unresponsive: self.unresponsive,
+            port_closed: self.closed_ports().next().is_some(),
             coverage: self.coverage.into(),
             pattern: offers()
                 .map(|offer| &offer.name)

@@ -60,6 +60,10 @@ pub struct Method {
     pub(crate) instances: Arc<Vec<Arc<Endpoint>>>,
     /// The processes that are draining while others serve.
     pub(super) draining_instances: Arc<[Arc<Endpoint>]>,
+    /// The TCP servers whose port was closed, those of this node first.
+    pub(super) closed_ports: Vec<Arc<Endpoint>>,
+    /// Whether those stand in for its providers, so that a refusal is no news.
+    pub(crate) tries_closed_ports: bool,
     pub(super) protocol: Protocol,
     pub(crate) timeouts: Timeouts,
     pub(crate) layouts: Arc<Layouts>,
@@ -97,6 +101,8 @@ impl Method {
             metrics,
             instances: Arc::default(),
             draining_instances: Arc::default(),
+            closed_ports: Vec::new(),
+            tries_closed_ports: false,
             protocol: Protocol::Grpc,
             timeouts: Timeouts::default(),
             layouts: Arc::default(),
@@ -272,7 +278,7 @@ pub(super) struct Remote<'a> {
 
 impl Remote<'_> {
     /// Where its node takes calls, if it does.
-    fn address(&self) -> Option<SocketAddr> {
+    pub(super) fn address(&self) -> Option<SocketAddr> {
         self.member.address.filter(|_| self.member.may_serve())
     }
 }
@@ -459,9 +465,10 @@ impl Table {
         // Last, so that services being served take precedence. A method without any serving provider stays known, and its
         // callers learn that nobody provides it at the moment.
         table.add_withheld(&local, before, basis.metrics);
-        for remote in others {
+        for remote in &others {
             table.add_remote(remote, None, basis);
         }
+        table.add_closed_ports(&local, &others, basis);
         table.add_undescribed(&precedence, basis);
         table.share_providers();
         table.namespaced = precedence

@@ -52,6 +52,8 @@ pub(super) struct Attempt {
     /// Whether a server may have processed an earlier attempt of its call.
     pub(super) is_repetition: bool,
     is_cut_by_server: bool,
+    /// Whether its endpoint is known to be down, so that an ejection would only add an alarm.
+    tries_closed_port: bool,
     /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure.
     code: Code,
     connection: Option<Box<PeerConnection>>,
@@ -80,6 +82,7 @@ impl Attempt {
             settled: false,
             is_repetition: false,
             is_cut_by_server: false,
+            tries_closed_port: method.tries_closed_ports,
             code: Code::Cancelled,
             connection: None,
             outage_guard: None,
@@ -117,6 +120,7 @@ impl Attempt {
             self.code = fault.reason.row().code;
         }
         let response = sent.inspect_err(|error| match error.reason {
+            RetryReason::NotSent if self.tries_closed_port => self.settle(CallOutcome::Planned),
             RetryReason::NotSent => self.settle(CallOutcome::ConnectFailure),
             RetryReason::Lost | RetryReason::Pushback(_) => self.settle(CallOutcome::Reset),
             RetryReason::Closed | RetryReason::Refused | RetryReason::Stalled => {

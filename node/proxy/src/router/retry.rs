@@ -103,6 +103,9 @@ impl Call<'_> {
                 running[latest] = Some(Box::pin(self.attempt(endpoint, copy, &sent[latest])));
             } else if running.iter().all(Option::is_none) {
                 let (error, endpoint) = failure.0.ok_or_else(no_provider)?;
+                if method.tries_closed_ports && self.is_entry() && !error.reason.is_possibly_processed() {
+                    return Err(no_provider());
+                }
                 break (error.result?, endpoint);
             }
             let may_move = || can_hedge || sent[latest].get().is_none();

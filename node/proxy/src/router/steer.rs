@@ -302,6 +302,17 @@ impl Router {
         self.registry.await_restart_until(method, |found| self.can_route(found)).await
     }
 
+    /// What a TCP connection calls in place of a `method` that has no provider for it: the instances whose port was closed.
+    pub fn at_closed_ports(&self, method: &Method, is_forwarded: bool) -> Option<Arc<Method>> {
+        let is_served =
+            |method: &Method| if is_forwarded { method.is_here() } else { self.can_route(method) };
+        if is_served(method) {
+            return None;
+        }
+        // The connection may have waited for a restart since its lookup.
+        self.registry.find(method.info.path.as_wire())?.at_closed_ports().filter(is_served).map(Arc::new)
+    }
+
     /// Whether some calls can go to this node alone, and all of those are TCP connections.
     #[doc(hidden)]
     pub fn is_needed_only_for_tcp(&self) -> bool {

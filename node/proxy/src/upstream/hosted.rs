@@ -1,9 +1,9 @@
 //! All upstreams of a node, with their states and their entries in the registry.
 
 use super::{
-    Definition, Settings, UpstreamId, call::Upstream, channel::Channel, health::Failure, learn::Learned,
-    metrics::UpstreamMetrics, own::OwnAddresses, problem::Problem, records, state::ServiceFile,
-    traffic::TrafficById,
+    Definition, Settings, UpstreamId, call::Upstream, channel::Channel, dial::DialError, health::Failure,
+    learn::Learned, metrics::UpstreamMetrics, own::OwnAddresses, problem::Problem, records,
+    state::ServiceFile, traffic::TrafficById,
 };
 use crate::{
     endpoint::Transport,
@@ -211,6 +211,16 @@ impl Hosted {
             State::Unchecked | State::Fenced => false,
         };
         is_in_doubt && self.asked == ServiceState::Serving && self.learned.is_some()
+    }
+
+    /// Whether it is a TCP server that would serve if its port were open.
+    fn has_closed_port(&self) -> bool {
+        let settings = &self.upstream.settings;
+        matches!(&self.problem, Some(Problem::Dial(error)) if matches!(**error, DialError::Refused(_)))
+            && self.asked == ServiceState::Serving
+            && settings.protocol().carries_connections()
+            && settings.health_url.is_none()
+            && !settings.standby
     }
 
     /// Whether it fails its check on purpose. Broken web servers respond with 503, too, so only the operator can say that of them.
@@ -433,10 +443,12 @@ impl Upstreams {
         upstream.traffic.barred.store(is_barred, Ordering::SeqCst);
         let ends_streams = upstream.protocol().rules().obeys_health_url;
         upstream.traffic.set_fenced(ends_streams && hosted.health.state() == State::Fenced);
+        let port_closed = hosted.has_closed_port();
         let is_current = |shown: &Arc<Process>| {
             let same_schema =
                 hosted.learned.as_ref().is_none_or(|it| Arc::ptr_eq(&it.services, &shown.offer.described));
             (shown.state, shown.unresponsive) == (state, unresponsive)
+                && shown.port_closed == port_closed
                 && same_schema
                 && shown.not_serving == hosted.not_serving
                 && shown.ejection == shown.endpoint.ejection()
@@ -447,7 +459,9 @@ impl Upstreams {
         let offer = offer(id, &upstream.settings, hosted.learned.as_ref());
         // Its name is published before its methods are known, so that callers get UNAVAILABLE instead of UNIMPLEMENTED.
         let is_allowed = || self.granted(id, &upstream.settings, hosted.registered.is_some()).is_ok();
+        let takes_back_port = !port_closed && hosted.shown.as_ref().is_some_and(|shown| shown.port_closed);
         if hosted.learned.is_none()
+            && !takes_back_port
             && !(is_allowed() && self.fits(services, std::slice::from_ref(&offer)).is_ok())
         {
             return false;
@@ -462,6 +476,7 @@ impl Upstreams {
             offer,
             state,
             unresponsive,
+            port_closed,
             not_serving: hosted.not_serving.clone(),
             ejection: endpoint.ejection(),
             coverage,

@@ -1,0 +1,71 @@
+//! Instances of TCP services whose port was closed at their last check.
+//!
+//! Such a server may have started since, so a connection tries it instead of failing: no byte has been read, and the client
+//! would see a reset either way. For every other purpose, it is no provider.
+
+use super::{
+    Endpoint, LocalHandler, LocalService, Method, Table,
+    table::{Basis, Remote},
+};
+use crate::endpoint::Transport;
+use p2p_core::{Protocol, ServiceName};
+use std::sync::Arc;
+
+impl Table {
+    pub(super) fn add_closed_ports(
+        &mut self,
+        local: &[&LocalService],
+        remote: &[&Remote<'_>],
+        basis: &Basis<'_>,
+    ) {
+        for service in local {
+            self.add_to_connect(&service.name, service.closed_ports().cloned().collect());
+        }
+        for remote in remote.iter().filter(|remote| remote.record.port_closed) {
+            let Some(address) = remote.address() else { continue };
+            let endpoint = Endpoint::new(remote.node.clone(), address);
+            let endpoint = endpoint.of(Some(remote.name.clone()), basis.metrics.ejections.clone());
+            self.add_to_connect(remote.name, vec![Arc::new(endpoint)]);
+        }
+    }
+
+    fn add_to_connect(&mut self, service: &ServiceName, endpoints: Vec<Arc<Endpoint>>) {
+        if !endpoints.is_empty()
+            && let Some(method) =
+                self.methods.get_mut(format!("/{service}/{}", Protocol::TCP_METHOD).as_str())
+        {
+            Arc::make_mut(method).closed_ports.extend(endpoints);
+        }
+    }
+}
+
+impl LocalService {
+    /// Empty while another of its instances takes calls, because even a draining one would get the forwarded connection.
+    pub(super) fn closed_ports(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
+        self.processes.iter().filter(|it| it.port_closed && !self.takes_calls()).map(|it| &it.endpoint)
+    }
+}
+
+impl Method {
+    /// This method with those instances in place of its providers, if it has any.
+    #[cold]
+    pub(crate) fn at_closed_ports(&self) -> Option<Self> {
+        let first = self.closed_ports.first()?;
+        let local = match &first.transport {
+            Transport::Upstream(upstream) => {
+                Some(LocalHandler { handler: upstream.handler(), process: Some(first.clone()) })
+            }
+            Transport::Handler(_) | Transport::Peer => None,
+        };
+        let (instances, providers): (Vec<_>, Vec<_>) =
+            self.closed_ports.iter().cloned().partition(|endpoint| endpoint.upstream().is_some());
+        Some(Self {
+            local,
+            instances: Arc::new(instances),
+            providers: Arc::new(providers),
+            protocol: self.protocol,
+            tries_closed_ports: true,
+            ..Self::new(self.info.clone(), self.access, self.metrics.clone())
+        })
+    }
+}
