@@ -3,7 +3,7 @@
 use super::dial::Stream;
 use p2p_transport::{
     tap::Reading as _,
-    tcp::{Keepalive, is_acknowledged},
+    tcp::{HttpAck, Keepalive, is_acknowledged},
 };
 use std::{
     io::{self, ErrorKind, IoSlice},
@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub(super) struct ServerSocket {
     stream: Box<dyn Stream>,
     keepalive: Option<Keepalive>,
+    ack: HttpAck,
     has_ended: bool,
     /// The system reports a reset once. If a write gets it, the reader would see a clean end.
     was_reset: bool,
@@ -25,7 +26,13 @@ pub(super) struct ServerSocket {
 
 impl ServerSocket {
     pub(super) fn new(stream: Box<dyn Stream>) -> Self {
-        Self { keepalive: stream.tcp().map(Keepalive::new), stream, has_ended: false, was_reset: false }
+        Self {
+            keepalive: stream.tcp().map(Keepalive::new),
+            stream,
+            ack: HttpAck::default(),
+            has_ended: false,
+            was_reset: false,
+        }
     }
 
     /// Lets a reset follow the FIN, unless that could lose data. Off loopback, Linux reuses no port in TIME_WAIT, and would run
@@ -55,11 +62,15 @@ impl AsyncRead for ServerSocket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let Self { stream, keepalive, .. } = &mut *self;
-        let read = ready!(match keepalive {
-            Some(keepalive) => keepalive.poll_read(Pin::new(stream), context, buffer),
-            None => Pin::new(stream).poll_read(context, buffer),
-        });
+        let Self { stream, keepalive, ack, .. } = &mut *self;
+        let read = match keepalive {
+            Some(keepalive) => keepalive.poll_read(Pin::new(&mut *stream), context, buffer),
+            None => Pin::new(&mut *stream).poll_read(context, buffer),
+        };
+        if let Some(tcp) = stream.tcp() {
+            ack.after_read(tcp, read.is_ready().then(|| &buffer.filled()[before..]));
+        }
+        let read = ready!(read);
         self.has_ended = buffer.filled().len() == before;
         Poll::Ready(if self.has_ended && self.was_reset {
             Err(ErrorKind::ConnectionReset.into())

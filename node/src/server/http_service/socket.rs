@@ -1,7 +1,10 @@
 //! Where only the end of the connection ends a response, any end but a shutdown is a reset, even if this process is killed.
 
 use futures_util::task::AtomicWaker;
-use p2p_transport::{tap::Reading as _, tcp::Keepalive};
+use p2p_transport::{
+    tap::Reading as _,
+    tcp::{HttpAck, Keepalive},
+};
 use rustix::net::sockopt::set_socket_linger;
 use std::{
     io::{self, IoSlice},
@@ -42,13 +45,14 @@ impl SocketControl {
 pub(super) struct ClientSocket {
     stream: TcpStream,
     keepalive: Keepalive,
+    ack: HttpAck,
     control: Arc<SocketControl>,
     resets: bool,
 }
 
 impl ClientSocket {
     pub(super) fn new(stream: TcpStream, control: Arc<SocketControl>) -> Self {
-        Self { keepalive: Keepalive::new(&stream), stream, control, resets: false }
+        Self { keepalive: Keepalive::new(&stream), ack: HttpAck::default(), stream, control, resets: false }
     }
 
     fn writer(&mut self) -> io::Result<Pin<&mut TcpStream>> {
@@ -66,12 +70,15 @@ impl AsyncRead for ClientSocket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, keepalive, control, .. } = &mut *self;
+        let Self { stream, keepalive, ack, control, .. } = &mut *self;
         control.reader.register(context.waker());
         if control.is_aborted.load(Ordering::Acquire) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        keepalive.poll_read(Pin::new(stream), context, buffer)
+        let before = buffer.filled().len();
+        let read = keepalive.poll_read(Pin::new(&mut *stream), context, buffer);
+        ack.after_read(stream, read.is_ready().then(|| &buffer.filled()[before..]));
+        read
     }
 }
 

@@ -300,6 +300,7 @@ where
 /// Reads `bytes` as lines of metadata, an empty line, and messages. What a server gets must be unambiguous. For the fuzz targets.
 pub fn fuzz_call(bytes: &[u8]) {
     let end = bytes.windows(2).position(|pair| pair == b"\n\n").map_or(bytes.len(), |at| at + 2);
+    crate::tcp::quick_ack::is_whole_message(bytes);
     assert_eq!(smuggling::judge(bytes, 1), smuggling::judge(bytes, usize::MAX));
     let mut call = Request::new(Body::new(Full::new(Bytes::copy_from_slice(&bytes[end..]))));
     *call.uri_mut() = Uri::from_static("/shop/POST");

@@ -17,6 +17,7 @@
 //! | `messages` | bytes to messages, and back |
 //! | `socket` | a socket that is reset unless it ends cleanly |
 //! | `keepalive` | detects a vanished host |
+//! | `quick_ack` | sends the ACK that a program waits for |
 //! | `diag` | asks the kernel about a socket |
 //! | `owner` | the Unix user at the other end of a loopback connection |
 
@@ -28,6 +29,7 @@ mod owner;
 mod parked;
 mod provider;
 mod pump;
+pub(crate) mod quick_ack;
 mod socket;
 
 pub use caller::{CallerEnd, call, check_accepted, forward};
@@ -37,6 +39,7 @@ pub use owner::owner;
 pub use parked::{Detachable, ParkId, Parked, Resume};
 pub(crate) use provider::serve_stream;
 pub use provider::{resume, serve};
+pub use quick_ack::HttpAck;
 pub use socket::{Socket, listen};
 
 use crate::status;

@@ -1,6 +1,6 @@
 //! A socket that is reset unless it ends cleanly, even if this process is killed.
 
-use super::keepalive;
+use super::{keepalive, quick_ack::acknowledge};
 use rustix::net::{Shutdown, shutdown, sockopt::set_socket_linger};
 use std::{
     convert::Infallible,
@@ -58,6 +58,8 @@ struct Shared {
     was_reset: AtomicBool,
     /// The output is complete, but the connection has not ended cleanly.
     is_half_closed: AtomicBool,
+    /// Whether bytes were read since a read last had to wait.
+    owes_ack: AtomicBool,
     /// Set by the first read: its time, if it found the end of input while the output was open.
     hung_up_at: OnceLock<Option<Instant>>,
 }
@@ -90,6 +92,7 @@ impl Socket {
             writer: Some(writer),
             was_reset: false.into(),
             is_half_closed: false.into(),
+            owes_ack: false.into(),
             hung_up_at: OnceLock::new(),
         })))
     }
@@ -143,7 +146,12 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let (mut stream, before) = (crate::lock(&self.0.reader), buffer.filled().len());
-        let read = ready!(Pin::new(&mut *stream).poll_read(context, buffer));
+        let read = Pin::new(&mut *stream).poll_read(context, buffer);
+        // Any read may have been the first part of a message.
+        if self.0.owes_ack.swap(read.is_ready(), Ordering::Relaxed) && read.is_pending() {
+            acknowledge(self.stream());
+        }
+        let read = ready!(read);
         self.0.hung_up_at.get_or_init(|| {
             (buffer.filled().len() == before && !self.0.is_half_closed.load(Ordering::Relaxed))
                 .then(Instant::now)

@@ -1,0 +1,84 @@
+//! Sends the ACK that a program waits for.
+//!
+//! Without `TCP_NODELAY`, a second write waits for the ACK of the first unless it fills a segment, and loopback's segments have
+//! 64 KB. Linux delays that ACK by 40 ms, hoping for a response to carry it, which cannot come before the second write.
+
+use httparse::{Header, ParserConfig, Request, Response, Status};
+use std::mem::MaybeUninit;
+use tokio::net::TcpStream;
+
+/// A message with more headers is acknowledged like an incomplete one.
+const HEADERS_MAX: usize = 64;
+const LAST_CHUNK: &[u8] = b"\r\n0\r\n\r\n";
+
+/// Acknowledges all that was read from `stream`.
+pub(super) fn acknowledge(stream: &TcpStream) {
+    // This fails only for a broken socket, which the next read reports.
+    #[cfg(target_os = "linux")]
+    rustix::net::sockopt::set_tcp_quickack(stream, true).ok();
+}
+
+/// Acknowledges the parts of HTTP/1 messages. One that arrives whole, as most do, costs no system call.
+#[derive(Debug, Default)]
+pub struct HttpAck {
+    is_due: bool,
+    /// `None` before the first read. Clients of HTTP/2 set `TCP_NODELAY`.
+    is_http2: Option<bool>,
+}
+
+impl HttpAck {
+    /// Follows a read of `stream`: its `bytes`, or `None` if it would block.
+    pub fn after_read(&mut self, stream: &TcpStream, bytes: Option<&[u8]>) {
+        match bytes {
+            Some(bytes) => {
+                let is_http2 = *self.is_http2.get_or_insert_with(|| bytes.starts_with(b"PRI "));
+                self.is_due = !is_http2 && !is_whole_message(bytes);
+            }
+            None if std::mem::take(&mut self.is_due) => acknowledge(stream),
+            None => {}
+        }
+    }
+}
+
+/// hyper knows this, too, but does not tell its socket.
+pub(crate) fn is_whole_message(bytes: &[u8]) -> bool {
+    let mut room = [MaybeUninit::<Header<'_>>::uninit(); HEADERS_MAX];
+    let (parsed, headers, implies_no_body) = if bytes.starts_with(b"HTTP/") {
+        let mut head = Response::new(&mut []);
+        let parsed = ParserConfig::default().parse_response_with_uninit_headers(&mut head, bytes, &mut room);
+        (parsed, head.headers, matches!(head.code, Some(204 | 304)))
+    } else {
+        let mut head = Request::new(&mut []);
+        (head.parse_with_uninit_headers(bytes, &mut room), head.headers, true)
+    };
+    let Ok(Status::Complete(head_length)) = parsed else { return false };
+    let header = |name: &str| headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
+    let body_length: Option<usize> = match header("content-length") {
+        Some(length) => str::from_utf8(length.value).ok().and_then(|digits| digits.parse().ok()),
+        None if header("transfer-encoding").is_some() => return bytes.ends_with(LAST_CHUNK),
+        None => implies_no_body.then_some(0),
+    };
+    body_length == Some(bytes.len() - head_length)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_start_of_a_message_counts_as_whole() {
+        for message in [
+            "GET / HTTP/1.1\r\nHost: a\r\n\r\n",
+            "PUT / HTTP/1.0\r\nContent-Length: 5\r\n\r\n\r\n\r\na",
+            "PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n0\r\n0\r\n\r\n",
+            "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok",
+            "HTTP/1.1 204 No Content\r\n\r\n",
+        ] {
+            let whole = (0..=message.len()).find(|end| is_whole_message(&message.as_bytes()[..*end]));
+            assert_eq!(whole, Some(message.len()), "{message}");
+        }
+        for start in ["HTTP/1.1 100 Continue\r\n\r\n", "HTTP/1.0 200 OK\r\n\r\n", "--part\r\na: b\r\n\r\n"] {
+            assert!(!is_whole_message(start.as_bytes()), "{start}");
+        }
+    }
+}
