@@ -81,6 +81,8 @@ class Shop:
                 if self.path == "/checkout":
                     time.sleep(0.3)
                     post_once(shop.db[host])
+                if self.path == "/report":
+                    time.sleep(6)
                 if self.path == "/nested":
                     time.sleep(0.3)
                     assert post_once(shop.api[host])[0] == 200
@@ -180,6 +182,16 @@ def test_a_long_poll_holds_up_no_other_request(new_cluster, stack, restarted, is
     shop.poll("web")
     with load([partial(post_once, port) for port in (*shop.api.values(), *shop.db.values())], pause=0.2):
         shop.restart()
+
+
+def test_a_stop_waits_for_a_get_that_a_route_forbids_to_repeat(new_cluster, stack):
+    shop = Shop(new_cluster, stack, "web")
+    with open("policy.yaml", "a") as policy:
+        policy.write("\nroutes: [{methods: [api/GET], idempotent: false}]")
+    shop.cluster.p2pctl("policy", "apply", "policy.yaml")
+    shop.nodes["web"].child.terminate()
+    wait_for(lambda: not shop.nodes["web"].ready(), "the stop has begun")
+    assert post_once(shop.api["web"], "/report", verb="GET") == (200, b"")
 
 
 def test_a_client_that_pauses_between_requests_loses_none(new_cluster, stack):
