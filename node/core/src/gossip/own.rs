@@ -53,9 +53,9 @@ impl OwnState {
         let merged = cx.store.merge(state, unix_ms, cx.keyring.as_ref())?;
         // A node that has lost its relays has probably lost its network, and accuses nobody for a while.
         if !records.node.relays.is_empty() {
-            cx.membership.cut_off_until = now;
+            cx.membership.assume_cut_off(now);
         } else if !self.records.node.relays.is_empty() {
-            cx.membership.cut_off_until = now + CUT_OFF_MAX;
+            cx.membership.assume_cut_off(now + CUT_OFF_MAX);
         }
         self.records = records;
         let Merge::New(owner) = merged else { return Ok(false) };

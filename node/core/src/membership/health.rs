@@ -4,8 +4,6 @@
 //! The score only informs. Lifeguard also lengthens the delays of a node's own probes by it; the documentation of `membership`
 //! says why that is left out.
 
-use super::Membership;
-
 /// The worst score, as in Lifeguard.
 const WORST: u8 = 8;
 
@@ -13,11 +11,28 @@ const WORST: u8 = 8;
 #[derive(Default)]
 pub(super) struct LocalHealth {
     score: u8,
+    times_late: u64,
     /// The incarnation in the last packet that foca has sent.
     incarnation: u16,
 }
 
 impl LocalHealth {
+    pub(super) fn score(&self) -> u8 {
+        self.score
+    }
+
+    pub(super) fn times_late(&self) -> u64 {
+        self.times_late
+    }
+
+    /// Counts a tick that came too late to judge others.
+    pub(super) fn was_late(&mut self, has_members: bool) {
+        self.times_late += 1;
+        if has_members {
+            self.worse();
+        }
+    }
+
     /// Counts a sign that this node is fine: a probe was answered.
     pub(super) fn better(&mut self) {
         self.score = self.score.saturating_sub(1);
@@ -39,13 +54,5 @@ impl LocalHealth {
     /// Forgets the score: without other members, there is nothing to conclude it from.
     pub(super) fn forget(&mut self) {
         self.score = 0;
-    }
-}
-
-impl Membership {
-    /// Lifeguard's local health score, from 0 for a healthy node to 8. Each failed probe, each tick that was late and each
-    /// suspicion that this node had to refute adds 1, and each answered probe subtracts 1.
-    pub fn local_health(&self) -> u8 {
-        self.health.score
     }
 }

@@ -29,57 +29,71 @@
 //! al. 2018) for how confirmations shorten a suspicion. Lifeguard's local health multiplier is left out: in ten minutes with
 //! 16 to 128 nodes, with stalls of 2 to 8 s or 5 % loss, slowing down a node's own probes prevented nothing. The score behind
 //! it is kept for operators (`health`).
+//!
+//! This file passes each input to the parts, which own their state:
+//!
+//! | file | contents |
+//! |---|---|
+//! | `swim` `mirror` `timers` | foca; the index of its members; its timers |
+//! | `receive` `strangers` | what foca may see of a packet; statements that wait for records |
+//! | `probe` `rtt` | whom this node probes; how long the answers take |
+//! | `suspicion` `refusals` `evidence` | the time that suspects have; refused connections; why a member's state has changed |
+//! | `renewals` `isolation` `health` `lag` | this node itself: its later lives, whether it is cut off, whether it keeps up |
+//! | `outbox` `packet` `identity` | what is sent to whom, and its encoding |
+//! | `settings` | the times and counts |
 
-mod doubt;
 mod evidence;
 mod health;
 mod identity;
-mod known;
+mod isolation;
 mod lag;
 mod mirror;
+mod outbox;
 mod packet;
 mod probe;
 mod receive;
+mod refusals;
+mod renewals;
 mod rtt;
 mod settings;
-mod spread;
 mod strangers;
 mod suspicion;
+mod swim;
 #[cfg(test)]
 mod tests;
 mod timers;
 
-pub use doubt::Accusation;
 pub use evidence::{Finding, Reason};
 pub use identity::{CodecError, Life, LifeId, LifeId as Identity};
-pub use known::Liveness;
 pub use receive::PacketError;
+pub use refusals::Accusation;
 pub use rtt::Rtt;
 pub use settings::{MAX_PACKET, PROBE_PERIOD, suspicion_timeout};
-pub use spread::MAX_LIST_PART;
+pub use swim::Liveness;
 
 use crate::{
-    id::Epoch,
-    queue::{USUAL, take_first},
-    tag::ByNode,
+    id::{Epoch, NodeId},
     time::Moment,
 };
 use bytes::Bytes;
-use doubt::Refusal;
 use evidence::{Cause, Witness};
-use foca::{
-    AccumulatingRuntime, Foca, Identity as _, Member, Message, NoCustomBroadcast, OwnedNotification, Timer,
-};
+use foca::{Header, Identity as _, Member, Message, State, Timer};
 use health::LocalHealth;
 use identity::WireCodec;
-use mirror::Mirror;
-use probe::{PROBE_SLACK, Prober};
+use isolation::Isolation;
+use lag::Lag;
+use outbox::Outbox;
+use packet::Packet;
+use probe::{PROBE_SLACK, ProbeResult, Prober};
 use rand::{SeedableRng as _, rngs::StdRng};
-use settings::config;
-use std::{collections::VecDeque, time::Duration};
+use receive::Arrival;
+use refusals::Refusals;
+use renewals::Renewals;
+use rtt::Rtts;
+use std::{collections::BTreeSet, time::Duration};
 use strangers::Strangers;
-use suspicion::{OVERSLEPT, Suspicions};
-use timers::Timers;
+use suspicion::{OVERSLEPT, Suspicion, Suspicions};
+use swim::Swim;
 
 /// The minimum time between two refused dials that count as evidence against the same life.
 const EVIDENCE_PAUSE: Duration = Duration::from_secs(10);
@@ -89,115 +103,50 @@ const EVIDENCE_PAUSE: Duration = Duration::from_secs(10);
 pub const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum number of known lives, including those that are down. Lives of further nodes are ignored.
 pub const MAX_LIVES: usize = 16_384;
+/// The maximum number of members in one part of a list.
+const LIST_PART: usize = 512;
+/// The number of members in a packet that contradicts a list: as many as always fit, however long their names are.
+const CONTRADICTIONS: usize = 8;
+/// The maximum number of contradicting packets per part of a list. The rest follows with the next comparison of members.
+const MAX_CONTRADICTING: usize = 8;
+/// The maximum size of a part of a list, in bytes.
+pub const MAX_LIST_PART: usize = 128 * 1024;
 
 /// Failure detection for one node. The module documentation lists what it adds to foca.
 pub struct Membership {
-    foca: Foca<LifeId, WireCodec, StdRng, NoCustomBroadcast>,
-    codec: WireCodec,
-    /// The wall-clock time of the last received packet.
-    unix_ms: u64,
-    runtime: AccumulatingRuntime<LifeId>,
-    timers: Timers,
-    suspicions: Suspicions,
-    /// When this node last heard from anybody.
-    heard_at: Moment,
-    /// Members declared down since then, only because they were silent.
-    presumed: Vec<LifeId>,
-    witness: Witness,
-    prober: Prober,
-    evidence: ByNode<Refusal>,
-    rtts: ByNode<Rtt>,
-    mirror: Mirror,
+    swim: Swim,
     strangers: Strangers,
-    outbox: VecDeque<(LifeId, Bytes)>,
-    /// The recipients of gossip that foca would send to random members.
-    neighbours: Vec<LifeId>,
-    /// Additional recipients of that gossip.
-    guests: Vec<LifeId>,
-    turn: usize,
-    accusations: VecDeque<(LifeId, Accusation)>,
-    rng: StdRng,
-    renewals: u64,
-    renewed_at: Option<Moment>,
-    usurper: Option<LifeId>,
-    held_until: Option<Moment>,
-    /// Until when failed probes are put down to this node itself.
-    pub(crate) cut_off_until: Moment,
-    max_lives: usize,
-    left: bool,
-    times_late: u64,
-    lag: lag::Lag,
+    prober: Prober,
+    rtts: Rtts,
+    suspicions: Suspicions,
+    refusals: Refusals,
+    witness: Witness,
+    renewals: Renewals,
+    isolation: Isolation,
     health: LocalHealth,
+    lag: Lag,
+    outbox: Outbox,
+    rng: StdRng,
+    held_until: Option<Moment>,
+    left: bool,
 }
 
+/// Queries and outputs.
 impl Membership {
-    /// Failure detection for the life `own`, which knows no other member yet. `unix_ms` is the present time, which limits
-    /// how far ahead epochs may lie.
-    pub fn new(own: LifeId, unix_ms: u64, mut rng: StdRng) -> Self {
-        let own_rng = StdRng::from_rng(&mut rng);
-        Self {
-            foca: Foca::new(own, config(1), rng, WireCodec),
-            codec: WireCodec,
-            unix_ms,
-            runtime: AccumulatingRuntime::new(),
-            timers: Timers::default(),
-            suspicions: Suspicions::default(),
-            heard_at: Moment::default(),
-            presumed: Vec::new(),
-            witness: Witness::default(),
-            prober: Prober::default(),
-            evidence: ByNode::default(),
-            rtts: ByNode::default(),
-            mirror: Mirror::default(),
-            strangers: Strangers::default(),
-            outbox: VecDeque::new(),
-            neighbours: Vec::new(),
-            guests: Vec::new(),
-            turn: 0,
-            accusations: VecDeque::new(),
-            rng: own_rng,
-            renewals: 0,
-            renewed_at: None,
-            usurper: None,
-            held_until: None,
-            cut_off_until: Moment::default(),
-            max_lives: MAX_LIVES,
-            left: false,
-            times_late: 0,
-            lag: lag::Lag::default(),
-            health: LocalHealth::default(),
-        }
-    }
-
     /// This node's present life. Its generation grows with each renewal.
     pub fn own(&self) -> &LifeId {
-        self.foca.identity()
+        self.swim.own()
     }
 
     /// How often this node has renewed its identity because others had declared it down.
     pub fn renewals(&self) -> u64 {
-        self.renewals
-    }
-
-    /// Takes the next packet to send, with its recipient.
-    pub fn next_packet(&mut self) -> Option<(LifeId, Bytes)> {
-        take_first(&mut self.outbox)
-    }
-
-    /// Takes the next accusation to send, with its recipient.
-    pub fn next_accusation(&mut self) -> Option<(LifeId, Accusation)> {
-        self.accusations.pop_front()
-    }
-
-    /// Takes the next piece of evidence, which has changed or confirmed the state of a member.
-    pub fn next_finding(&mut self) -> Option<Finding> {
-        self.witness.next_finding()
+        self.renewals.count()
     }
 
     /// A later life of this very node that others know: this node's disk or clock was set back, or another process holds the
     /// same certificate.
     pub fn usurper(&self) -> Option<&LifeId> {
-        self.usurper.as_ref().filter(|life| life.supersedes(self.own()))
+        self.renewals.usurper(self.own())
     }
 
     /// Whether [`Self::leave`] was called.
@@ -205,73 +154,134 @@ impl Membership {
         self.left
     }
 
-    /// The time when [`Self::tick`] must be called next.
-    pub fn next_deadline(&self) -> Option<Moment> {
-        let due =
-            [self.timers.next(), self.suspicions.next(), self.prober.next()].into_iter().flatten().min();
-        due.map(|due| self.held_until.map_or(due, |until| due.max(until)))
-    }
-
-    /// Neither sends nor accepts anything until `until`, and keeps all members as they are. While another process holds this
-    /// node's id, others answer that process, so their silence means nothing.
-    pub fn hold(&mut self, until: Moment) {
-        self.held_until = Some(until);
-        self.outbox.clear();
-        self.accusations.clear();
-    }
-
-    fn is_silent(&self, now: Moment) -> bool {
-        self.left || self.held_until.is_some_and(|until| now < until)
-    }
-
-    /// Announces this node to `life`, which answers with a list of members. A lost announcement is not repeated; callers
-    /// retry until [`Self::active_count`] grows.
-    pub fn announce(&mut self, now: Moment, life: LifeId) {
-        if self.is_silent(now) {
-            return;
-        }
-        let result = self.foca.announce(life, &mut self.runtime);
-        self.settle(now, result, &Cause::Upkeep);
-    }
-
-    /// Replaces this node's identity with `own`, a later life.
-    pub fn supersede(&mut self, now: Moment, own: LifeId) {
-        if self.left {
-            return;
-        }
-        self.prober.clear();
-        let result = self.foca.change_identity(own, &mut self.runtime);
-        self.settle(now, result, &Cause::Upkeep);
-        self.reconnect(now);
-    }
-
-    /// Makes foca resume probing and gossiping, which it stops when its identity changes until somebody talks to the new
-    /// one. If the few packets that announce it are lost, nobody does. An empty update makes it resume at once.
-    fn reconnect(&mut self, now: Moment) {
-        let result = self.foca.apply_many(std::iter::empty(), true, &mut self.runtime);
-        self.settle(now, result, &Cause::Upkeep);
-    }
-
-    /// Tells the cluster that this life ends. After that, this instance ignores all input.
-    pub fn leave(&mut self, now: Moment) {
-        if !self.left {
-            let result = self.foca.leave_cluster(&mut self.runtime);
-            self.settle(now, result, &Cause::Upkeep);
-            self.left = true;
-            self.timers.clear();
-            self.suspicions.clear();
-            self.prober = Prober::default();
-        }
+    /// Lifeguard's local health score, from 0 for a healthy node to 8. Each failed probe, each tick that was late and each
+    /// suspicion that this node had to refute adds 1, and each answered probe subtracts 1.
+    pub fn local_health(&self) -> u8 {
+        self.health.score()
     }
 
     /// How often [`Self::tick`] was called too late to judge others by their answers.
     pub fn times_late(&self) -> u64 {
-        self.times_late
+        self.health.times_late()
     }
 
     /// `interval`, or longer while this node's timers fire late.
     pub(crate) fn stretch(&self, interval: Duration) -> Duration {
         self.lag.stretch(interval)
+    }
+
+    /// The known life of each other node, including those that are down.
+    pub fn lives(&self) -> impl Iterator<Item = (&LifeId, Liveness)> {
+        self.swim.others().map(|member| (member.id(), member.state().into()))
+    }
+
+    /// The known life of another node.
+    pub fn get(&self, node: &NodeId) -> Option<(&LifeId, Liveness)> {
+        self.swim.mirror.get(node).map(|member| (member.id(), member.state().into()))
+    }
+
+    /// The nodes whose life, address or liveness has changed since the last call.
+    pub fn take_changed(&mut self) -> BTreeSet<NodeId> {
+        self.swim.mirror.take_changed()
+    }
+
+    /// Members other than this node that are alive or suspect; none once this node has left.
+    pub fn active(&self) -> impl Iterator<Item = &LifeId> {
+        let active = self.swim.others().filter(|member| !self.left && member.state() != State::Down);
+        active.map(Member::id)
+    }
+
+    /// Whether the node is alive or suspect.
+    pub fn is_active(&self, node: &NodeId) -> bool {
+        !self.left && self.swim.mirror.active(node).is_some()
+    }
+
+    /// The number of active members, not counting this node.
+    pub fn active_count(&self) -> usize {
+        self.swim.active_count()
+    }
+
+    /// The round-trip time of the last answered probe of another node. The returned value keeps itself up to
+    /// date.
+    pub fn rtt(&self, node: &NodeId) -> Rtt {
+        self.rtts.get(node)
+    }
+
+    /// All active members as text, including this node. Two nodes that know the same members return the same text.
+    pub fn roll(&self) -> String {
+        use std::fmt::Write as _;
+        let mut lives: Vec<&LifeId> = self.active().chain([self.own()]).collect();
+        lives.sort_by(|one, other| one.node.cmp(&other.node));
+        lives.iter().fold(String::new(), |mut text, life| {
+            let written = writeln!(text, "{} {} {}", life.node, life.epoch, life.generation);
+            debug_assert!(written.is_ok(), "a String takes everything");
+            text
+        })
+    }
+
+    /// A value that changes whenever the result of [`Self::roll`] may have changed.
+    pub fn roll_version(&self) -> (u64, &LifeId) {
+        (self.swim.mirror.version(), self.own())
+    }
+
+    /// The list of all active members except `to`, in as many parts as necessary. foca answers a newcomer with one packet,
+    /// some 40 members, and leaves the rest to chance.
+    pub fn list_for(&mut self, to: &LifeId) -> Vec<Bytes> {
+        let members: Vec<_> = self.swim.active().filter(|member| member.id().node != to.node).collect();
+        let parts = members.chunks(LIST_PART).map(|part| part.iter().copied().cloned().collect());
+        parts.filter_map(|part| Packet::new(self.own(), to, Message::Gossip, part).write().ok()).collect()
+    }
+
+    /// Whether others have mentioned `node`, and its records are still missing.
+    pub fn awaits(&self, node: &NodeId) -> bool {
+        self.strangers.contains(node)
+    }
+
+    /// Takes the next packet to send, with its recipient.
+    pub fn next_packet(&mut self) -> Option<(LifeId, Bytes)> {
+        self.outbox.pop()
+    }
+
+    /// Takes the next accusation to send, with its recipient.
+    pub fn next_accusation(&mut self) -> Option<(LifeId, Accusation)> {
+        self.refusals.next_accusation()
+    }
+
+    /// Takes the next piece of evidence, which has changed or confirmed the state of a member.
+    pub fn next_finding(&mut self) -> Option<Finding> {
+        self.witness.next_finding()
+    }
+
+    /// The time when [`Self::tick`] must be called next.
+    pub fn next_deadline(&self) -> Option<Moment> {
+        let due =
+            [self.swim.timers.next(), self.suspicions.next(), self.prober.next()].into_iter().flatten().min();
+        due.map(|due| self.held_until.map_or(due, |until| due.max(until)))
+    }
+}
+
+/// Inputs.
+impl Membership {
+    /// Failure detection for the life `own`, which knows no other member yet. Each packet comes with its own wall-clock time.
+    pub fn new(own: LifeId, _unix_ms: u64, mut rng: StdRng) -> Self {
+        let own_rng = StdRng::from_rng(&mut rng);
+        Self {
+            swim: Swim::new(own, rng),
+            strangers: Strangers::default(),
+            prober: Prober::default(),
+            rtts: Rtts::default(),
+            suspicions: Suspicions::default(),
+            refusals: Refusals::default(),
+            witness: Witness::default(),
+            renewals: Renewals::default(),
+            isolation: Isolation::default(),
+            health: LocalHealth::default(),
+            lag: Lag::default(),
+            outbox: Outbox::default(),
+            rng: own_rng,
+            held_until: None,
+            left: false,
+        }
     }
 
     /// Processes everything that is due at `now`.
@@ -287,131 +297,357 @@ impl Membership {
             self.suspicions.woke(late);
         }
         if late >= PROBE_SLACK {
-            self.times_late += 1;
             self.prober.clear();
-            if self.active_count() > 0 {
-                self.health.worse();
-            }
+            self.health.was_late(self.active_count() > 0);
         }
         if self.held_until.take().is_some() {
             self.suspicions.clear();
             self.prober.clear();
-            self.watch(now);
+            self.suspicions.watch(now, self.swim.active_count(), self.swim.active());
         }
-        while let Some(timer) = self.timers.pop_due(now) {
-            self.handle_timer(now, timer);
+        while let Some(timer) = self.swim.timers.pop_due(now) {
+            self.swim.handle_timer(timer);
+            self.drain(now);
         }
         self.probe(now);
         self.expire_suspicions(now);
     }
 
-    fn handle_timer(&mut self, now: Moment, timer: Timer<LifeId>) {
-        let forgotten = if let Timer::RemoveDown(life) = &timer { Some(life.node.clone()) } else { None };
-        let result = self.foca.handle_timer(timer, &mut self.runtime);
-        self.carry_on(now, result);
-        // The node may have come back in the meantime.
-        if let Some(node) = forgotten
-            && self.others().all(|member| member.id().node != node)
-        {
-            self.mirror.forget(&node);
+    /// Processes a packet from `peer`, the node named in the connection's certificate. Statements about nodes that are not
+    /// `proven` by signed records wait for [`Self::introduce`].
+    pub fn receive(
+        &mut self,
+        now: Moment,
+        unix_ms: u64,
+        peer: &NodeId,
+        packet: &[u8],
+        proven: impl Fn(&NodeId) -> bool,
+    ) -> Result<(), PacketError> {
+        if self.is_silent(now) {
+            return Ok(());
+        }
+        let arrival = Arrival { now, unix_ms, peer, proven: &proven };
+        let read = Packet::read(packet)?;
+        let Header { src, message, .. } = read.header.clone();
+        arrival.check_source(&src, &self.swim.mirror)?;
+        self.hear(now, peer);
+        if self.swim.room() == 0 && self.get(peer).is_none() {
+            return Err(PacketError::Refused("the member list is full".into()));
+        }
+        let may_renew = self.renewals.may_renew(now, self.own());
+        if matches!(message, Message::TurnUndead) && !may_renew {
+            return Ok(());
+        }
+        if self.prober.received(now, &read.header).is_some_and(|rtt| self.rtts.record(now, peer, rtt)) {
+            self.swim.mirror.look_again(peer.clone());
+        }
+        if matches!(message, Message::Ack(_)) {
+            self.suspicions.answered(now, &src);
+        }
+        self.renewals.look_for_usurper(self.swim.own(), unix_ms, &read.members);
+        let refuted = read.members.iter().filter_map(|update| receive::refutation(update, &self.swim.mirror));
+        let refuted: Vec<_> = refuted.take(CONTRADICTIONS).collect();
+        let news = receive::news(&read, &self.swim);
+        let taken = arrival.filter_packet(read, packet, may_renew, &mut self.swim, &mut self.strangers)?;
+        let result = self.swim.receive(&taken);
+        self.drain(now);
+        if !news.is_empty() {
+            self.compare(now, &Cause::Packet(peer.clone()), |tag| news.contains(&tag));
+        }
+        if !refuted.is_empty() {
+            self.tell(&src, refuted);
+        }
+        if let Some(suspicion) = self.suspicions.of(&src) {
+            self.tell(&src, vec![Member::new(src.clone(), suspicion.incarnation, State::Suspect)]);
+        }
+        result.map_err(|error| PacketError::Refused(error.to_string()))
+    }
+
+    /// Processes a part of another node's list. It is old news and not passed on. Suspects in it count as ordinary members,
+    /// since they may have refuted by now, and the refutation is not repeated. If the list contains a life that is down
+    /// here, the peer has missed its end and is told, because nothing else might ever tell it. Nodes that are not `proven`
+    /// wait, as in [`Self::receive`].
+    pub fn take_list(
+        &mut self,
+        now: Moment,
+        unix_ms: u64,
+        peer: &NodeId,
+        part: &[u8],
+        proven: impl Fn(&NodeId) -> bool,
+    ) -> Result<(), PacketError> {
+        if self.is_silent(now) {
+            return Ok(());
+        }
+        let arrival = Arrival { now, unix_ms, peer, proven: &proven };
+        let Packet { header, members } = Packet::read_up_to(part, MAX_LIST_PART)?;
+        arrival.check_source(&header.src, &self.swim.mirror)?;
+        self.hear(now, peer);
+        self.renewals.look_for_usurper(self.swim.own(), unix_ms, &members);
+        let ended: Vec<_> = members.iter().filter_map(|it| receive::end_of(it, &self.swim.mirror)).collect();
+        let new = arrival.filter_list(&members, &mut self.swim, &mut self.strangers);
+        self.swim.apply(new, false);
+        self.settle(now, &Cause::Packet(peer.clone()));
+        for packet in ended.chunks(CONTRADICTIONS).take(MAX_CONTRADICTING) {
+            self.tell(&header.src, packet.to_vec());
+        }
+        Ok(())
+    }
+
+    /// Records of `nodes` have arrived: applies the waiting statements about them.
+    pub fn introduce<'a>(&mut self, now: Moment, nodes: impl Iterator<Item = &'a NodeId>) {
+        for ((by, is_gossip), members) in self.strangers.take(nodes, self.swim.room()) {
+            self.swim.apply(members, is_gossip);
+            self.settle(now, &Cause::Packet(by));
         }
     }
 
-    /// Collects foca's output and ignores its error. Errors here concern single packets or timers (a probe cycle interrupted
-    /// by a pause, a timer of a past connection state); the instance stays usable.
-    fn carry_on(&mut self, now: Moment, _result: Result<(), foca::Error>) {
-        self.drain(now);
+    /// Forgets nodes whose records have not arrived in time.
+    pub fn forget_strangers(&mut self, now: Moment) {
+        self.strangers.expire(now, &mut self.swim.mirror);
     }
 
-    /// Like [`Self::carry_on`], after an input that may have changed members.
-    fn settle(&mut self, now: Moment, result: Result<(), foca::Error>, cause: &Cause) {
-        self.carry_on(now, result);
+    /// Forgets the round-trip time of a node that is no longer shown.
+    pub fn forget_rtt(&mut self, node: &NodeId) {
+        self.rtts.forget(node);
+    }
+
+    /// Handles a refused connection: no process listens at the peer's address. An alive member becomes suspect at once; it
+    /// may refute as usual. If it does, but sends nothing to this node itself, a firewall lies between the two. From then
+    /// on, probes decide, which others help with; otherwise the member would be suspected everywhere, again and again.
+    pub fn refused(&mut self, now: Moment, node: &NodeId) {
+        let Some(member) = self.swim.mirror.active(node).cloned() else { return };
+        if self.is_silent(now) || !self.refusals.record(now, &member) {
+            return;
+        }
+        self.doubt(now, &member, Reason::Refused { address: member.id().address });
+        if self.suspicions.accuse(now, member.id(), member.incarnation(), &self.swim.own().node) {
+            let accusation = Accusation { life: member.id().clone(), incarnation: member.incarnation() };
+            self.refusals.accuse(&accusation, &self.swim, &mut self.rng);
+        }
+    }
+
+    /// Handles a report by `peer`, an active member, that another member refused its connection. Hearsay does not count:
+    /// each accuser must report over its own connection.
+    pub fn accused(&mut self, now: Moment, peer: &NodeId, accusation: &Accusation) {
+        if self.is_silent(now) {
+            return;
+        }
+        self.hear(now, peer);
+        let Accusation { life, incarnation } = accusation;
+        let Some(member) = self.swim.mirror.active(&life.node) else { return };
+        let speaks_of_it = member.id() == life && member.incarnation() == *incarnation;
+        if !speaks_of_it || life.node == *peer || !self.is_active(peer) {
+            return;
+        }
+        let reason = Reason::RefusedOther { by: peer.clone(), address: life.address };
+        if member.state() == State::Alive {
+            self.suspect(now, Member::new(life.clone(), *incarnation, State::Suspect), reason);
+            self.suspicions.accuse(now, life, *incarnation, peer);
+        } else if self.suspicions.accuse(now, life, *incarnation, peer) {
+            self.witness.confirm(now, member, reason);
+        }
+    }
+
+    /// Ends the present life of an evicted member, which nobody monitors any more. If it is readmitted, it must come back as
+    /// a new life.
+    pub fn expel(&mut self, now: Moment, node: &NodeId) {
+        if let Some(member) = self.swim.mirror.active(node) {
+            let down = Member::new(member.id().clone(), member.incarnation(), State::Down);
+            self.decide(now, down, &Cause::Upkeep, true);
+        }
+    }
+
+    /// Sets the recipients of news, which otherwise goes to random members. Each new connection costs both ends a handshake,
+    /// and a few permanent ones spread news as far. Neighbours are also probed, guests are not.
+    pub fn set_neighbours(&mut self, neighbours: Vec<LifeId>, guests: Vec<LifeId>) {
+        self.outbox.set_audience(neighbours.iter().cloned().chain(guests).collect());
+        self.prober.set_neighbours(neighbours);
+    }
+
+    /// Delays the first probe, unless that was sent: this node is still getting to know its cluster.
+    pub(crate) fn warm_up(&mut self, now: Moment) {
+        self.prober.warm_up(now, self.swim.active_count(), &mut self.rng);
+    }
+
+    /// Puts failed probes down to this node itself, `until` then.
+    pub(crate) fn assume_cut_off(&mut self, until: Moment) {
+        self.isolation.assume_until(until);
+    }
+
+    /// Neither sends nor accepts anything until `until`, and keeps all members as they are. While another process holds this
+    /// node's id, others answer that process, so their silence means nothing.
+    pub fn hold(&mut self, until: Moment) {
+        self.held_until = Some(until);
+        self.outbox.clear();
+        self.refusals.clear_accusations();
+    }
+
+    /// Announces this node to `life`, which answers with a list of members. A lost announcement is not repeated; callers
+    /// retry until [`Self::active_count`] grows.
+    pub fn announce(&mut self, now: Moment, life: LifeId) {
+        if !self.is_silent(now) {
+            self.swim.announce(life);
+            self.settle(now, &Cause::Upkeep);
+        }
+    }
+
+    /// Replaces this node's identity with `own`, a later life.
+    pub fn supersede(&mut self, now: Moment, own: LifeId) {
+        if !self.left {
+            self.prober.clear();
+            self.swim.change_identity(own);
+            self.settle(now, &Cause::Upkeep);
+            self.reconnect(now);
+        }
+    }
+
+    /// Tells the cluster that this life ends. After that, this instance ignores all input.
+    pub fn leave(&mut self, now: Moment) {
+        if !self.left {
+            self.swim.leave();
+            self.settle(now, &Cause::Upkeep);
+            self.left = true;
+            self.swim.timers.clear();
+            self.suspicions.clear();
+            self.prober.stop();
+        }
+    }
+}
+
+/// The steps that inputs share.
+impl Membership {
+    fn is_silent(&self, now: Moment) -> bool {
+        self.left || self.held_until.is_some_and(|until| now < until)
+    }
+
+    /// Takes the next step of the probe in progress if it is due, and starts the next probe.
+    fn probe(&mut self, now: Moment) {
+        match self.prober.step(now, &self.swim, &mut self.outbox, &mut self.rng) {
+            None => return,
+            Some(ProbeResult::Inconclusive) => {}
+            Some(ProbeResult::Answered) => self.health.better(),
+            Some(ProbeResult::Failed { member, helpers }) => {
+                self.health.worse();
+                if !self.isolation.is_assumed(now) {
+                    let node = &member.id().node;
+                    self.doubt(now, &member, Reason::ProbeFailed { last_rtt: self.rtt(node).get(), helpers });
+                    self.suspicions.witness(now, node);
+                }
+            }
+        }
+        self.tell_suspects(|suspicion| suspicion.is_asked(now));
+        self.prober.begin(now, &self.swim, &mut self.outbox, &mut self.rng);
+    }
+
+    /// Suspects an active `member`, or confirms that it is suspect.
+    fn doubt(&mut self, now: Moment, member: &Member<LifeId>, reason: Reason) {
+        if member.state() == State::Suspect {
+            self.witness.confirm(now, member, reason);
+        } else {
+            self.suspect(now, Member::new(member.id().clone(), member.incarnation(), State::Suspect), reason);
+        }
+    }
+
+    fn suspect(&mut self, now: Moment, suspect: Member<LifeId>, reason: Reason) {
+        self.decide(now, suspect, &Cause::Own(reason), true);
+    }
+
+    /// Applies this node's own verdict on a member, and gossips it if `is_told`.
+    fn decide(&mut self, now: Moment, member: Member<LifeId>, cause: &Cause, is_told: bool) {
+        let tag = member.id().addr();
+        self.swim.apply(vec![member], is_told);
+        self.drain(now);
+        self.compare(now, cause, |other| other == tag);
+    }
+
+    /// Declares suspects down whose time has run out. If nobody has spoken to this node in all that time, it may be cut off
+    /// itself: it then tells nobody, and drops the verdict in [`Self::hear`].
+    fn expire_suspicions(&mut self, now: Moment) {
+        let asked = self.suspicions.ask_last(now, self.isolation.heard_at());
+        if !asked.is_empty() {
+            self.tell_suspects(|suspicion| asked.contains(&suspicion.identity.node));
+        }
+        for suspicion in self.suspicions.take_due(now) {
+            let accusers = suspicion.accusers.len();
+            let reason = Reason::RanOut { after: now.since(suspicion.since), accusers };
+            let is_told = self.isolation.give_up(&suspicion.identity, suspicion.since);
+            self.decide(now, suspicion.update(State::Down), &Cause::Own(reason), is_told);
+        }
+    }
+
+    /// Records that `peer` speaks to this node. Verdicts from the silence before are dropped, since others know better.
+    fn hear(&mut self, now: Moment, peer: &NodeId) {
+        self.refusals.heard_from(peer);
+        let last = self.isolation.heard_at();
+        for life in self.isolation.end(now) {
+            self.swim.handle_timer(Timer::RemoveDown(life));
+            self.drain(now);
+        }
+        if self.suspicions.heard(now, last) {
+            self.tell_suspects(|_| true);
+        }
+    }
+
+    fn tell(&mut self, to: &LifeId, updates: Vec<Member<LifeId>>) {
+        self.outbox.send(Packet::new(self.swim.own(), to, Message::Gossip, updates));
+    }
+
+    /// Tells the `wanted` suspects that they are suspected here, and asks for an answer: nobody else may have told them.
+    fn tell_suspects(&mut self, wanted: impl Fn(&Suspicion) -> bool) {
+        for suspicion in self.suspicions.sample(wanted, &mut self.rng) {
+            let updates = vec![suspicion.update(State::Suspect)];
+            self.outbox.send(Packet::new(self.swim.own(), &suspicion.identity, Message::Ping(0), updates));
+        }
+    }
+
+    /// Makes foca resume probing and gossiping, which it stops when its identity changes until somebody talks to the new
+    /// one. If the few packets that announce it are lost, nobody does. An empty update makes it resume at once.
+    fn reconnect(&mut self, now: Moment) {
+        self.swim.apply(Vec::new(), true);
+        self.settle(now, &Cause::Upkeep);
+    }
+
+    /// [`Self::drain`] after an input that may have changed any member.
+    fn settle(&mut self, now: Moment, cause: &Cause) {
+        self.drain(now);
         self.compare(now, cause, |_| true);
     }
 
     /// Records what `cause` has changed, for the nodes whose tags satisfy `concerns`.
     fn compare(&mut self, now: Moment, cause: &Cause, concerns: impl Fn(u64) -> bool) {
-        let (own, count) = (self.foca.identity().addr(), self.foca.num_members());
-        let concerned = |member: &&Member<LifeId>| member.id().addr() != own && concerns(member.id().addr());
-        for member in self.foca.iter_membership_state().filter(concerned) {
-            if let Some(change) = self.mirror.take_over(member) {
-                self.suspicions.look_at(now, count, member);
-                self.witness.note_change(now, cause, change.before.as_ref(), member);
-            }
-        }
+        let count = self.active_count();
+        self.swim.compare(concerns, |before, member| {
+            self.suspicions.look_at(now, count, member);
+            self.witness.note_change(now, cause, before, member);
+        });
     }
 
+    /// Passes foca's output to the parts.
     fn drain(&mut self, now: Moment) {
-        let own = self.foca.identity().node.clone();
-        let was_long = self.runtime.backlog() > USUAL;
-        while let Some((to, packet)) = self.runtime.to_send() {
-            // foca announces itself to down members, which may include earlier lives of this very node.
-            if to.node == own {
-                continue;
-            }
-            let Ok(header) = self.codec.peek(&packet) else { continue };
+        let output = self.swim.take_output(now, |delay| self.lag.stretch(delay));
+        for (to, packet) in output.packets {
+            let Ok(header) = WireCodec.peek(&packet) else { continue };
             self.health.sent(header.src_incarnation);
-            let (to, packet) = match header.message {
-                Message::Gossip => self.readdress(to, packet),
-                Message::Ack(_)
-                | Message::Ping(_)
-                | Message::PingReq { .. }
-                | Message::IndirectPing { .. }
-                | Message::IndirectAck { .. }
-                | Message::ForwardedAck { .. }
-                | Message::Announce
-                | Message::Feed
-                | Message::Broadcast
-                | Message::TurnUndead => (to, packet),
-            };
-            self.outbox.push_back((to, packet));
-        }
-        while let Some((after, timer)) = self.runtime.to_schedule() {
-            match timer {
-                Timer::ChangeSuspectToDown { .. }
-                | Timer::ProbeRandomMember(_)
-                | Timer::SendIndirectProbe { .. } => {}
-                Timer::PeriodicAnnounce(_)
-                | Timer::PeriodicAnnounceDown(_)
-                | Timer::PeriodicGossip(_)
-                | Timer::RemoveDown(_) => self.timers.set(now + self.stretch(after), timer),
+            match header.message == Message::Gossip {
+                true => self.outbox.send_gossip(to, packet),
+                false => self.outbox.send_encoded(to, packet),
             }
         }
-        self.timers.rest(now, self.foca.updates_backlog() == 0);
-        let (mut resize, mut rejoined) = (false, false);
-        while let Some(notification) = self.runtime.to_notify() {
-            match notification {
-                OwnedNotification::MemberUp(_) => resize = true,
-                OwnedNotification::MemberDown(id) => {
-                    resize = true;
-                    self.rtts.remove(&id.node);
-                    self.evidence.remove(&id.node);
-                }
-                OwnedNotification::Rejoin(_) => {
-                    self.renewals += 1;
-                    self.renewed_at = Some(now);
-                    self.health.worse();
-                    rejoined = true;
-                }
-                // A later life has replaced an earlier one of the same node; `lives` shows the new one.
-                OwnedNotification::Rename(..)
-                | OwnedNotification::Active
-                | OwnedNotification::Idle
-                | OwnedNotification::Defunct => {}
-            }
+        for life in output.down {
+            self.rtts.forget(&life.node);
+            self.refusals.forget(&life.node);
         }
-        if was_long {
-            // It is empty now, but would keep its memory.
-            self.runtime = AccumulatingRuntime::new();
+        for _ in 0..output.renewals {
+            self.renewals.record(now);
+            self.health.worse();
         }
-        if resize {
-            // Only counts and the suspicion timeout change, which foca allows at run time.
-            if let Err(error) = self.foca.set_config(config(self.foca.num_members() + 1)) {
-                debug_assert!(false, "foca refused a configuration: {error}");
-            }
+        if self.active_count() == 0 {
+            self.prober.stop();
+            self.health.forget();
+        } else {
+            self.prober.schedule(now, self.swim.active_count(), &mut self.rng);
         }
-        self.schedule_probes(now);
-        if rejoined {
+        if output.renewals > 0 {
             self.prober.clear();
             self.reconnect(now);
             // Nobody listened to the previous life.

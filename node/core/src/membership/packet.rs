@@ -2,7 +2,7 @@
 
 use super::{CodecError, LifeId, MAX_PACKET, PacketError, identity::WireCodec};
 use bytes::{Buf, BufMut, Bytes};
-use foca::{Codec, Header, Member};
+use foca::{Codec, Header, Member, Message};
 
 /// The header and the piggybacked members of a packet.
 pub(super) struct Packet {
@@ -11,24 +11,32 @@ pub(super) struct Packet {
 }
 
 impl Packet {
+    /// A packet that foca has not made.
+    pub(super) fn new(
+        own: &LifeId,
+        to: &LifeId,
+        message: Message<LifeId>,
+        members: Vec<Member<LifeId>>,
+    ) -> Self {
+        // The lowest incarnation, which overrides nothing that others know of this node.
+        let header = Header { src: own.clone(), src_incarnation: 0, dst: to.clone(), message };
+        Self { header, members }
+    }
+
     /// Decodes a whole packet. foca would apply the members in front of trailing bytes before refusing these;
     /// this way, a malformed packet changes nothing.
-    pub(super) fn read(codec: &mut WireCodec, bytes: &[u8]) -> Result<Self, PacketError> {
-        Self::read_up_to(codec, bytes, MAX_PACKET)
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, PacketError> {
+        Self::read_up_to(bytes, MAX_PACKET)
     }
 
     /// Like [`Self::read`], with another size limit than that of packets.
-    pub(super) fn read_up_to(
-        codec: &mut WireCodec,
-        mut bytes: &[u8],
-        limit: usize,
-    ) -> Result<Self, PacketError> {
+    pub(super) fn read_up_to(mut bytes: &[u8], limit: usize) -> Result<Self, PacketError> {
         if bytes.len() > limit {
             return Err(PacketError::Refused(format!("{} bytes, at most {limit}", bytes.len())));
         }
-        let header = codec.decode_header(&mut bytes)?;
+        let header = WireCodec.decode_header(&mut bytes)?;
         let count = if bytes.len() < 2 { 0 } else { bytes.get_u16() };
-        let members = (0..count).map(|_| codec.decode_member(&mut bytes)).collect::<Result<_, _>>()?;
+        let members = (0..count).map(|_| WireCodec.decode_member(&mut bytes)).collect::<Result<_, _>>()?;
         if bytes.is_empty() {
             Ok(Self { header, members })
         } else {
@@ -39,7 +47,6 @@ impl Packet {
     /// Removes the members that `keep` rejects. Returns a copy of `bytes` if it rejects none.
     pub(super) fn retain(
         mut self,
-        codec: &mut WireCodec,
         bytes: &[u8],
         keep: impl FnMut(&Member<LifeId>) -> bool,
     ) -> Result<Bytes, PacketError> {
@@ -48,15 +55,15 @@ impl Packet {
         if self.members.len() == before {
             return Ok(Bytes::copy_from_slice(bytes));
         }
-        Ok(self.write(codec)?)
+        Ok(self.write()?)
     }
 
-    pub(super) fn write(&self, codec: &mut WireCodec) -> Result<Bytes, CodecError> {
+    pub(super) fn write(&self) -> Result<Bytes, CodecError> {
         let mut bytes = Vec::with_capacity(MAX_PACKET);
-        codec.encode_header(&self.header, &mut bytes)?;
+        WireCodec.encode_header(&self.header, &mut bytes)?;
         bytes.put_u16(u16::try_from(self.members.len()).expect("no more than one packet held"));
         for member in &self.members {
-            codec.encode_member(member, &mut bytes)?;
+            WireCodec.encode_member(member, &mut bytes)?;
         }
         Ok(bytes.into())
     }

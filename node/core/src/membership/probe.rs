@@ -10,15 +10,17 @@
 //! The packets are foca's own; foca answers them and forwards indirect probes.
 
 use super::{
-    LifeId, Membership, PROBE_PERIOD,
-    evidence::Reason,
+    LifeId, PROBE_PERIOD,
+    outbox::Outbox,
     packet::Packet,
     settings::{HELPERS, PROBE_RTT},
+    swim::Swim,
 };
 use crate::{id::NodeId, time::Moment};
-use foca::{Header, Member, Message, State};
+use foca::{Header, Member, Message};
 use rand::{
     RngExt as _,
+    rngs::StdRng,
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 use std::time::Duration;
@@ -33,7 +35,6 @@ const WARM_UP_MAX: Duration = Duration::from_secs(60);
 /// waiting to be read.
 pub(super) const PROBE_SLACK: Duration = Duration::from_millis(100);
 
-#[derive(Clone)]
 struct Current {
     target: LifeId,
     /// The incarnation that was probed; a higher one has spoken in the meantime.
@@ -45,9 +46,22 @@ struct Current {
     answered: bool,
 }
 
+/// How a probe has ended.
+pub(super) enum ProbeResult {
+    Answered,
+    /// The `member` is still as it was probed, and has answered neither this node nor the `helpers`.
+    Failed {
+        member: Member<LifeId>,
+        helpers: Vec<NodeId>,
+    },
+    Inconclusive,
+}
+
 /// The probe in progress, and the order of the next ones.
 #[derive(Default)]
 pub(super) struct Prober {
+    /// The active view.
+    neighbours: Vec<LifeId>,
     current: Option<Current>,
     /// The members still to be probed in this round, last one first. It is refilled when it is empty.
     round: Vec<NodeId>,
@@ -94,136 +108,104 @@ impl Prober {
     pub(super) fn clear(&mut self) {
         self.current = None;
     }
-}
 
-impl Membership {
-    /// Schedules the first probe once there is another member, at a random offset within the period.
-    pub(super) fn schedule_probes(&mut self, now: Moment) {
-        if self.active_count() == 0 {
-            self.prober = Prober::default();
-            self.health.forget();
-            return;
+    /// Stops probing until the next [`Self::schedule`].
+    pub(super) fn stop(&mut self) {
+        *self = Self { neighbours: std::mem::take(&mut self.neighbours), ..Self::default() };
+    }
+
+    pub(super) fn set_neighbours(&mut self, neighbours: Vec<LifeId>) {
+        self.neighbours = neighbours;
+    }
+
+    /// Schedules the first probe among this many other `members`, at a random offset within the period.
+    pub(super) fn schedule(&mut self, now: Moment, members: usize, rng: &mut StdRng) {
+        if self.next_at.is_none() {
+            self.warming = Some((now, 0));
         }
-        if self.prober.next_at.is_none() {
-            self.prober.warming = Some((now, 0));
-        }
-        if self.prober.warming.is_some_and(|(_, known)| self.active_count() > known) {
-            self.warm_up(now);
+        if self.warming.is_some_and(|(_, known)| members > known) {
+            self.warm_up(now, members, rng);
         }
     }
 
-    /// Delays the first probe, unless that was sent: this node is still getting to know its cluster.
-    pub(crate) fn warm_up(&mut self, now: Moment) {
-        let Some((began, _)) = self.prober.warming.filter(|(began, _)| now.since(*began) < WARM_UP_MAX)
-        else {
+    pub(super) fn warm_up(&mut self, now: Moment, members: usize, rng: &mut StdRng) {
+        let Some((began, _)) = self.warming.filter(|(began, _)| now.since(*began) < WARM_UP_MAX) else {
             return;
         };
-        let members = self.active_count();
-        self.prober.warming = Some((began, members));
-        let delay = WARM_UP * members.max(10).ilog10() + PROBE_PERIOD.mul_f64(self.rng.random());
-        self.prober.next_at = Some(now + delay);
+        self.warming = Some((began, members));
+        let delay = WARM_UP * members.max(10).ilog10() + PROBE_PERIOD.mul_f64(rng.random());
+        self.next_at = Some(now + delay);
     }
 
-    /// Takes the next step of the probe in progress if it is due, and starts the next probe.
-    pub(super) fn probe(&mut self, now: Moment) {
-        if self.prober.next().is_none_or(|due| due > now) {
-            return;
+    /// Takes the step that is due. At the end of a period, it returns the result, and [`Self::begin`] must follow.
+    pub(super) fn step(
+        &mut self,
+        now: Moment,
+        swim: &Swim,
+        outbox: &mut Outbox,
+        rng: &mut StdRng,
+    ) -> Option<ProbeResult> {
+        self.next().filter(|due| *due <= now)?;
+        if self.next_at.is_none_or(|at| at > now) {
+            self.ask_helpers(swim, outbox, rng);
+            return None;
         }
-        if self.prober.next_at.is_none_or(|at| at > now) {
-            self.ask_helpers();
-            return;
-        }
-        (self.prober.next_at, self.prober.warming) = (Some(now + PROBE_PERIOD), None);
-        match self.prober.current.take() {
-            Some(Current { answered: true, .. }) => self.health.better(),
+        self.next_at = Some(now + PROBE_PERIOD);
+        self.warming = None;
+        Some(match self.current.take() {
+            Some(Current { answered: true, .. }) => ProbeResult::Answered,
             Some(Current { target, incarnation, helpers: Some(helpers), .. }) => {
+                let is_same = |it: &&Member<LifeId>| *it.id() == target && it.incarnation() == incarnation;
                 let helpers = helpers.into_iter().map(|helper| helper.node.clone()).collect();
-                self.probe_failed(now, &target, incarnation, helpers);
+                let member = swim.mirror.active(&target.node).filter(is_same).cloned();
+                member.map_or(ProbeResult::Inconclusive, |member| ProbeResult::Failed { member, helpers })
             }
-            Some(Current { helpers: None, .. }) | None => {}
-        }
-        self.tell_suspects(|suspicion| suspicion.is_asked(now));
-        if let Some(target) = self.next_target() {
-            self.prober.number = self.prober.number.wrapping_add(1);
-            let number = self.prober.number;
-            self.write_to(target.id(), Message::Ping(number), Vec::new());
-            self.prober.current = Some(Current {
-                target: target.id().clone(),
-                incarnation: target.incarnation(),
-                number,
-                sent: now,
-                helpers: None,
-                answered: false,
-            });
-        }
+            Some(Current { helpers: None, .. }) | None => ProbeResult::Inconclusive,
+        })
     }
 
-    fn next_target(&mut self) -> Option<Member<LifeId>> {
-        if self.prober.round.is_empty() {
-            self.prober.round = self.observed().iter().map(|life| life.node.clone()).collect();
-            self.prober.round.shuffle(&mut self.rng);
+    /// Starts the next probe.
+    pub(super) fn begin(&mut self, now: Moment, swim: &Swim, outbox: &mut Outbox, rng: &mut StdRng) {
+        let Some(target) = self.next_target(swim, rng) else { return };
+        self.number = self.number.wrapping_add(1);
+        outbox.send(Packet::new(swim.own(), target.id(), Message::Ping(self.number), Vec::new()));
+        self.current = Some(Current {
+            target: target.id().clone(),
+            incarnation: target.incarnation(),
+            number: self.number,
+            sent: now,
+            helpers: None,
+            answered: false,
+        });
+    }
+
+    fn next_target<'a>(&mut self, swim: &'a Swim, rng: &mut StdRng) -> Option<&'a Member<LifeId>> {
+        let observed = self.observed(swim);
+        if self.round.is_empty() {
+            self.round = observed.iter().map(|life| life.node.clone()).collect();
+            self.round.shuffle(rng);
         }
-        let observed = self.observed();
-        while let Some(node) = self.prober.round.pop() {
-            // Members that have left the view in the meantime are observed by others.
-            let member = self.mirror.active(&node).filter(|_| observed.iter().any(|life| life.node == node));
-            if let Some(member) = member {
-                return Some(member.clone());
-            }
-        }
-        None
+        // Members that have left the view in the meantime are observed by others.
+        std::iter::from_fn(|| self.round.pop())
+            .filter(|node| observed.iter().any(|life| life.node == *node))
+            .find_map(|node| swim.mirror.active(&node))
     }
 
     /// The members that this node probes: its active view, or all members as long as it has none.
-    fn observed(&self) -> Vec<LifeId> {
+    fn observed(&self, swim: &Swim) -> Vec<LifeId> {
         match self.neighbours.is_empty() {
-            true => self.active().cloned().collect(),
+            true => swim.active().map(|member| member.id().clone()).collect(),
             false => self.neighbours.clone(),
         }
     }
 
-    fn ask_helpers(&mut self) {
-        let Some(Current { target, number, .. }) = self.prober.current.clone() else { return };
-        let mut others = self.observed();
+    fn ask_helpers(&mut self, swim: &Swim, outbox: &mut Outbox, rng: &mut StdRng) {
+        let mut others = self.observed(swim);
+        let Some(Current { target, number, helpers, .. }) = &mut self.current else { return };
         others.retain(|life| life.node != target.node);
-        let helpers: Vec<LifeId> = others.sample(&mut self.rng, HELPERS).cloned().collect();
-        for helper in &helpers {
-            let request = Message::PingReq { target: target.clone(), probe_number: number };
-            self.write_to(helper, request, Vec::new());
-        }
-        if let Some(current) = &mut self.prober.current {
-            current.helpers = Some(helpers);
-        }
-    }
-
-    fn probe_failed(&mut self, now: Moment, target: &LifeId, incarnation: u16, helpers: Vec<NodeId>) {
-        let same = |member: &&Member<LifeId>| member.id() == target && member.incarnation() == incarnation;
-        let Some(state) = self.mirror.active(&target.node).filter(same).map(Member::state) else { return };
-        self.health.worse();
-        if now < self.cut_off_until {
-            return;
-        }
-        let reason = Reason::ProbeFailed { last_rtt: self.rtt(&target.node).get(), helpers };
-        if state == State::Suspect {
-            self.confirm(now, &target.node, reason);
-        } else {
-            self.suspect(now, Member::new(target.clone(), incarnation, State::Suspect), reason);
-        }
-        self.suspicions.witness(now, &target.node);
-    }
-
-    /// Sends a packet that was not created by foca.
-    pub(super) fn write_to(&mut self, to: &LifeId, message: Message<LifeId>, members: Vec<Member<LifeId>>) {
-        let header = Header {
-            src: self.foca.identity().clone(),
-            // The lowest incarnation, which overrides nothing that others know of this node.
-            src_incarnation: 0,
-            dst: to.clone(),
-            message,
-        };
-        match (Packet { header, members }).write(&mut self.codec) {
-            Ok(packet) => self.outbox.push_back((to.clone(), packet)),
-            Err(error) => debug_assert!(false, "a packet was not encoded: {error}"),
+        for helper in helpers.insert(others.sample(rng, HELPERS).cloned().collect()) {
+            let request = Message::PingReq { target: target.clone(), probe_number: *number };
+            outbox.send(Packet::new(swim.own(), helper, request, Vec::new()));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Round-trip times that update within an otherwise unchanged view.
 
-use crate::time::Moment;
+use crate::{id::NodeId, tag::ByNode, time::Moment};
 use std::{
     fmt,
     sync::{
@@ -40,11 +40,40 @@ impl Rtt {
         self.get().filter(|_| now.since(Moment::at(at)) <= age)
     }
 
-    pub(super) fn set(&self, now: Moment, rtt: Duration) {
+    fn set(&self, now: Moment, rtt: Duration) {
         if let Some(last) = &self.0 {
             last.rtt.store(nanos(rtt), Ordering::Relaxed);
             last.at.store(nanos(now.elapsed()), Ordering::Relaxed);
         }
+    }
+}
+
+/// The times of the nodes that have answered a probe.
+#[derive(Default)]
+pub(super) struct Rtts(ByNode<Rtt>);
+
+impl Rtts {
+    pub(super) fn get(&self, node: &NodeId) -> Rtt {
+        self.0.get(node).cloned().unwrap_or_default()
+    }
+
+    /// Returns whether this is the first measurement of `node`.
+    pub(super) fn record(&mut self, now: Moment, node: &NodeId, rtt: Duration) -> bool {
+        if let Some(known) = self.0.get(node) {
+            known.set(now, rtt);
+            return false;
+        }
+        self.0.insert(node.clone(), Rtt::new(now, rtt));
+        true
+    }
+
+    pub(super) fn forget(&mut self, node: &NodeId) {
+        self.0.remove(node);
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
     }
 }
 

@@ -5,7 +5,7 @@
 //! have arrived, or the node has made contact itself. Until then, usually for a moment, statements about it wait here and
 //! are not passed on.
 
-use super::{LifeId, MAX_LIVES, Membership, evidence::Cause};
+use super::{LifeId, MAX_LIVES, mirror::Mirror};
 use crate::{id::NodeId, queue::USUAL, tag::ByNode, time::Moment};
 use foca::{Member, State};
 use std::{collections::BTreeMap, time::Duration};
@@ -60,6 +60,34 @@ impl Strangers {
         }
     }
 
+    pub(super) fn contains(&self, node: &NodeId) -> bool {
+        self.0.contains_key(node)
+    }
+
+    /// Takes the statements about at most `room` of `nodes`, by their sender and by whether they are gossip.
+    pub(super) fn take<'a>(
+        &mut self,
+        nodes: impl Iterator<Item = &'a NodeId>,
+        room: usize,
+    ) -> BTreeMap<(NodeId, bool), Vec<Member<LifeId>>> {
+        let mut told = BTreeMap::<_, Vec<_>>::new();
+        if !self.0.is_empty() {
+            for Told { member, by, is_gossip, .. } in nodes.filter_map(|node| self.0.remove(node)).take(room)
+            {
+                told.entry((by, is_gossip)).or_default().push(member);
+            }
+            self.free();
+        }
+        told
+    }
+
+    pub(super) fn expire(&mut self, now: Moment, mirror: &mut Mirror) {
+        for (node, _) in self.0.extract_if(|_, told| now.since(told.since) >= PATIENCE) {
+            mirror.look_again(node);
+        }
+        self.free();
+    }
+
     /// Frees the memory of a map that has grown large and is empty again.
     fn free(&mut self) {
         if self.0.is_empty() && self.0.capacity() > USUAL {
@@ -76,39 +104,4 @@ fn rank(member: &Member<LifeId>) -> (impl Ord + use<>, u16, u8) {
         State::Down => 2,
     };
     (member.id().order(), member.incarnation(), state)
-}
-
-impl Membership {
-    /// Whether others have mentioned `node`, and its records are still missing.
-    pub fn awaits(&self, node: &NodeId) -> bool {
-        self.strangers.0.contains_key(node)
-    }
-
-    /// Records of `nodes` have arrived: applies the waiting statements about them.
-    pub fn introduce<'a>(&mut self, now: Moment, nodes: impl Iterator<Item = &'a NodeId>) {
-        if self.strangers.0.is_empty() {
-            return;
-        }
-        let mut told: BTreeMap<(NodeId, bool), Vec<Member<LifeId>>> = BTreeMap::new();
-        let room = self.max_lives.saturating_sub(self.foca.iter_membership_state().len());
-        for Told { member, by, is_gossip, .. } in
-            nodes.filter_map(|node| self.strangers.0.remove(node)).take(room)
-        {
-            told.entry((by, is_gossip)).or_default().push(member);
-        }
-        self.strangers.free();
-        for ((by, is_gossip), members) in told {
-            let result = self.foca.apply_many(members.into_iter(), is_gossip, &mut self.runtime);
-            self.settle(now, result, &Cause::Packet(by));
-        }
-    }
-
-    /// Forgets nodes whose records have not arrived in time.
-    pub fn forget_strangers(&mut self, now: Moment) {
-        let late = self.strangers.0.extract_if(|_, told| now.since(told.since) >= PATIENCE);
-        for (node, _) in late {
-            self.mirror.look_again(node);
-        }
-        self.strangers.free();
-    }
 }

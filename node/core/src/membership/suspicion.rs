@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{id::NodeId, time::Moment};
 use foca::{Member, State};
+use rand::{rngs::StdRng, seq::IteratorRandom as _};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -20,6 +21,9 @@ const SILENCE: Duration = Duration::from_secs(3);
 const ASKING: Duration = Duration::from_secs(2);
 /// The most time that a silent suspect gains because this node is busy.
 const BUSY_MAX: Duration = Duration::from_secs(30);
+
+/// The maximum number of suspects that are told at once: as many as a node probes.
+const SUSPECTS_TOLD: usize = 16;
 
 pub(super) struct Suspicion {
     pub(super) identity: LifeId,
@@ -60,6 +64,11 @@ impl Suspicion {
         self.accusers.is_empty() && (self.witnessed.is_some() || is_overdue)
     }
 
+    /// The update that says that its member is in `state`.
+    pub(super) fn update(&self, state: State) -> Member<LifeId> {
+        Member::new(self.identity.clone(), self.incarnation, state)
+    }
+
     fn is_of(&self, member: &Member<LifeId>) -> bool {
         self.identity == *member.id() && self.incarnation == member.incarnation()
     }
@@ -82,6 +91,11 @@ impl Suspicions {
     /// The suspicion of exactly this life.
     pub(super) fn of(&self, life: &LifeId) -> Option<&Suspicion> {
         self.0.get(&life.node).filter(|known| known.identity == *life)
+    }
+
+    /// As many of the `wanted` suspicions as are told at once.
+    pub(super) fn sample(&self, wanted: impl Fn(&Suspicion) -> bool, rng: &mut StdRng) -> Vec<&Suspicion> {
+        self.0.values().filter(|suspicion| wanted(suspicion)).sample(rng, SUSPECTS_TOLD)
     }
 
     /// Gives one more round trip to the silent suspects whose time has run out while this node has heard nobody since

@@ -147,9 +147,9 @@ fn a_refused_dial_makes_suspect_at_once_and_once_per_pause() {
     assert_eq!(refuse(&mut group), Some(Liveness::Alive), "within the pause");
     group.run(EVIDENCE_PAUSE);
     assert_eq!(refuse(&mut group), Some(Liveness::Suspect), "after the pause");
-    assert!(group.nodes[0].evidence.len() <= 2);
+    assert!(group.nodes[0].refusals.len() <= 2);
     group.nodes[0].refused(group.now, &node("stranger"));
-    assert!(group.nodes[0].evidence.len() <= 2, "nothing is kept about strangers");
+    assert!(group.nodes[0].refusals.len() <= 2, "nothing is kept about strangers");
 }
 
 #[test]
@@ -208,7 +208,8 @@ fn renewals_are_limited_while_others_know_a_later_life() {
 fn a_node_that_learns_of_its_later_life_may_supersede_it() {
     let mut group = Group::joined(3);
     let usurper = life("n1", 50, 2001);
-    group.nodes[1].usurper = Some(usurper.clone());
+    let own = group.nodes[1].own().clone();
+    group.nodes[1].renewals.look_for_usurper(&own, usurper.epoch.0, &[foca::Member::alive(usurper.clone())]);
     assert_eq!(group.nodes[1].usurper(), Some(&usurper));
     let epoch = epoch_above(usurper.epoch);
     let now = group.now;
@@ -262,10 +263,14 @@ fn what_is_kept_about_members_does_not_outgrow_them() {
         group.nodes[3].announce(now, first);
         group.run(secs(6));
         let kept = &group.nodes[0];
-        assert!(kept.rtts.len() <= 3 && kept.evidence.len() <= 3, "round {round}");
+        assert!(kept.rtts.len() <= 3 && kept.refusals.len() <= 3, "round {round}");
         assert!(kept.suspicions.0.len() <= 3 && kept.outbox.is_empty());
         // foca's own timers, and one per node declared down, which runs for a day.
-        assert!(kept.timers.waiting.len() <= 16, "{} timers in round {round}", kept.timers.waiting.len());
+        assert!(
+            kept.swim.timers.waiting.len() <= 16,
+            "{} timers in round {round}",
+            kept.swim.timers.waiting.len()
+        );
     }
     assert!(group.nodes[0].rtt(&node("n1")).get().is_some());
 }

@@ -193,7 +193,7 @@ fn a_member_gone_for_a_day_is_forgotten_and_welcome_again() {
         drain(engine);
     }
     assert!(!engine.members().contains_key(&node("n1")), "forgotten");
-    assert!(!engine.cx.membership.measures(&node("n1")), "including its round-trip time");
+    assert!(engine.cx.membership.rtt(&node("n1")).get().is_none(), "including its round-trip time");
     let old = state("n1", 0, 1);
     receive(engine, now, states(vec![old.clone()]));
     assert!(!engine.members().contains_key(&node("n1")), "others' copies do not bring it back");

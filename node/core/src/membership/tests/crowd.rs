@@ -252,7 +252,7 @@ impl Crowd {
 impl Membership {
     /// Adds `others` as alive, as if they had always been known.
     fn meet(&mut self, now: Moment, others: impl Iterator<Item = LifeId>) {
-        let result = self.foca.apply_many(others.map(Member::alive), false, &mut self.runtime);
-        self.settle(now, result, &Cause::Upkeep);
+        self.swim.apply(others.map(Member::alive).collect(), false);
+        self.settle(now, &Cause::Upkeep);
     }
 }

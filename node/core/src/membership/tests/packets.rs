@@ -113,7 +113,7 @@ fn later_lives_of_this_node_are_shown_and_not_declared_down() {
 #[test]
 fn a_full_member_list_takes_no_strangers_but_still_hears_its_members() {
     let mut n0 = alone(life("n0", 0, 1000));
-    n0.max_lives = 3;
+    n0.swim.max_lives = 3;
     let many: Vec<_> = (2..9).map(|i| Member::alive(life(&format!("n{i}"), 0, 1000 + i))).collect();
     let from_n1 = |n0: &Membership, members: &[_]| packet(life("n1", 0, 1001), n0, Message::Gossip, members);
     let (now, n1) = (Moment::default(), node("n1"));
@@ -168,7 +168,7 @@ fn lives_without_end_that_have_all_ended_take_no_more_room_than_one() {
         n0.receive(Moment::default(), START_MS, &node("n1"), &packet, anybody).expect("taken");
     }
     assert_eq!(n0.get(&node("n1")), Some((&life("n1", 999 * 41 + 40, 1001), Liveness::Down)));
-    assert!(n0.timers.waiting.len() < 16, "{} timers", n0.timers.waiting.len());
+    assert!(n0.swim.timers.waiting.len() < 16, "{} timers", n0.swim.timers.waiting.len());
     n0.tick(Moment::at(Duration::from_secs(24 * 60 * 60)));
     assert_eq!(n0.get(&node("n1")), None, "it is forgotten a day later");
 }

@@ -1,0 +1,57 @@
+//! The packets to send, and who receives news about members.
+
+use super::{LifeId, MAX_PACKET, packet::Packet};
+use crate::queue::take_first;
+use bytes::Bytes;
+use std::collections::VecDeque;
+
+#[derive(Default)]
+pub(super) struct Outbox {
+    packets: VecDeque<(LifeId, Bytes)>,
+    /// The recipients of gossip that foca would send to random members.
+    audience: Vec<LifeId>,
+    turn: usize,
+}
+
+impl Outbox {
+    pub(super) fn set_audience(&mut self, audience: Vec<LifeId>) {
+        self.audience = audience;
+    }
+
+    pub(super) fn pop(&mut self) -> Option<(LifeId, Bytes)> {
+        take_first(&mut self.packets)
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.packets.clear();
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.packets.is_empty()
+    }
+
+    pub(super) fn send(&mut self, packet: Packet) {
+        match packet.write() {
+            Ok(bytes) => self.send_encoded(packet.header.dst, bytes),
+            Err(error) => debug_assert!(false, "a packet was not encoded: {error}"),
+        }
+    }
+
+    pub(super) fn send_encoded(&mut self, to: LifeId, packet: Bytes) {
+        self.packets.push_back((to, packet));
+    }
+
+    /// Redirects gossip from foca's random recipient `to` to the audience in turn.
+    pub(super) fn send_gossip(&mut self, to: LifeId, packet: Bytes) {
+        self.turn = self.turn.wrapping_add(1);
+        let readdressed = self.turn.checked_rem(self.audience.len()).and_then(|turn| {
+            let mut read = Packet::read(&packet).ok()?;
+            read.header.dst = self.audience[turn].clone();
+            // foca may have filled the packet up to the limit for a recipient with a shorter name.
+            let bytes = read.write().ok().filter(|bytes| bytes.len() <= MAX_PACKET)?;
+            Some((read.header.dst, bytes))
+        });
+        self.packets.push_back(readdressed.unwrap_or((to, packet)));
+    }
+}
