@@ -5,6 +5,11 @@
 //! of the HPACK table may shrink, which is harmless: indexes count from the newest entry.
 
 use crate::tap::Reading;
+use p2p_transport::frame_head::{
+    FrameHead,
+    flag::{PADDED, PRIORITY},
+    kind::{CONTINUATION, HEADERS},
+};
 use std::{
     io,
     pin::Pin,
@@ -13,11 +18,6 @@ use std::{
 use tokio::io::{AsyncRead, ReadBuf};
 
 const PREFACE_LEN: usize = 24;
-const FRAME_HEAD_LEN: usize = 9;
-const HEADERS: u8 = 1;
-const CONTINUATION: u8 = 9;
-const PADDED: u8 = 0x08;
-const PRIORITY: u8 = 0x20;
 const PRIORITY_LEN: usize = 5;
 /// The field's index in the static table, and its name, plain and with Huffman coding (RFC 7541).
 const INDEX: u8 = 1;
@@ -81,7 +81,7 @@ impl Authority {
 
     pub(super) fn mend(&mut self, mut bytes: &mut [u8]) {
         while self.http2 && !bytes.is_empty() {
-            let wanted = if self.payload > 0 { self.payload } else { FRAME_HEAD_LEN - self.head.len() };
+            let wanted = if self.payload > 0 { self.payload } else { FrameHead::LEN - self.head.len() };
             let part;
             (part, bytes) = bytes.split_at_mut(wanted.min(bytes.len()));
             if self.payload > 0 {
@@ -89,12 +89,12 @@ impl Authority {
                 continue;
             }
             self.head.extend_from_slice(part);
-            if let [a, b, c, kind, flags, _, _, _, _] = self.head[..] {
-                self.payload = u32::from_be_bytes([0, a, b, c]) as usize;
-                let has = |flag| kind == HEADERS && flags & flag != 0;
+            if let Some(head) = FrameHead::parse(&self.head) {
+                self.payload = head.length;
+                let has = |flag| head.kind == HEADERS && head.has(flag);
                 let before = if has(PRIORITY) { PRIORITY_LEN } else { 0 };
                 let fragment = Fragment { before, padding: (!has(PADDED)).then_some(0) };
-                self.fragment = [HEADERS, CONTINUATION].contains(&kind).then_some(fragment);
+                self.fragment = [HEADERS, CONTINUATION].contains(&head.kind).then_some(fragment);
                 self.head.clear();
             }
         }

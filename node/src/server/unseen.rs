@@ -4,20 +4,18 @@
 //! bare 431. It reports none of that, so this wrapper recognizes it by the frames that h2 sends (RFC 9113 § 4.1, § 6).
 
 use h2::Reason;
+use p2p_transport::frame_head::{
+    FrameHead,
+    flag::END_STREAM,
+    kind::{DATA, HEADERS, RST_STREAM},
+};
 use std::collections::BTreeSet;
 use tokio::io::AsyncWrite;
 use tokio_util::io::InspectWriter;
 
-/// Length of the head of a frame.
-const HEAD: usize = 9;
+const HEAD: usize = FrameHead::LEN;
 /// Length of the head and the error code of RST_STREAM.
 const RESET: usize = HEAD + 4;
-/// Frame types.
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
-/// A flag.
-const END_STREAM: u8 = 1;
 /// An error code.
 const REFUSED_STREAM: [u8; 4] = [0, 0, 0, 7];
 /// The error codes that blame the client. STREAM_CLOSED also follows frames that merely crossed the end of their stream.
@@ -72,7 +70,8 @@ impl Frames {
             self.known += taken;
             bytes = &bytes[taken..];
             // The error code of a reset is needed, too.
-            let complete = self.known == RESET || self.known == HEAD && self.start[3] != RST_STREAM;
+            let complete = self.known == RESET
+                || self.known == HEAD && FrameHead::kind_of(&self.start) != Some(RST_STREAM);
             if complete && let Some(unseen) = self.frame() {
                 tell(unseen);
             }
@@ -81,11 +80,10 @@ impl Frames {
 
     /// Ends the start of a frame, and tells what the frame refuses.
     fn frame(&mut self) -> Option<Unseen> {
-        let [high, middle, low, kind, flags, stream @ .., _, _, _, _] = self.start;
-        let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
+        let head @ FrameHead { length, kind, stream, .. } = FrameHead::parse(&self.start)?;
         self.rest = length.saturating_sub(self.known - HEAD);
         self.known = 0;
-        let (stream, ends) = (u32::from_be_bytes(stream), flags & END_STREAM != 0);
+        let ends = head.has(END_STREAM);
         match kind {
             HEADERS if !ends => {
                 self.answering.insert(stream);

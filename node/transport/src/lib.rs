@@ -10,6 +10,7 @@
 //! | [`connection`] [`liveness`] | one HTTP/2 client connection; whether it still responds |
 //! | [`settings`] | every HTTP/2 setting, of clients and servers |
 //! | [`flow`] | windows that follow the link, under one memory budget; bodies in both directions |
+//! | [`frame_head`] | the head of an HTTP/2 frame |
 //! | [`connect`] | TCP with last known addresses, and HTTP proxies |
 //! | [`stream`] | the caller's half of the peer stream |
 //! | [`tcp`] [`http_call`] | a TCP connection as a call; an HTTP request as one |
@@ -27,6 +28,7 @@ pub mod connection;
 pub mod cork;
 pub mod count;
 pub mod flow;
+pub mod frame_head;
 pub mod head;
 pub mod http_call;
 pub mod lane;

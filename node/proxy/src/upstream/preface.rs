@@ -2,6 +2,7 @@
 //! and regard a connection as open that the process has not accepted.
 
 use p2p_runtime::tap::{Reading, Tap};
+use p2p_transport::frame_head::{FrameHead, kind::SETTINGS};
 use std::{
     io,
     pin::Pin,
@@ -14,10 +15,6 @@ use tokio::{
 
 /// `Ok` for HTTP/2, otherwise a description of what was found instead.
 type Word = Result<(), &'static str>;
-
-/// Size of an HTTP/2 frame header (RFC 9113 § 4.1). Its fourth byte is the type; a server's first frame is SETTINGS.
-const FRAME_HEAD: usize = 9;
-const SETTINGS: u8 = 4;
 
 /// Inspects the first bytes of a stream.
 pub(super) struct Looking {
@@ -47,7 +44,8 @@ fn foreign(head: &[u8]) -> Option<&'static str> {
         Some("it speaks HTTP/1, and gRPC needs HTTP/2")
     } else if head.first() == Some(&0x15) && head.get(1) == Some(&3) {
         Some("it speaks TLS; write https:// and give its CA")
-    } else if head.get(3).is_some_and(|kind| *kind != SETTINGS) {
+    } else if FrameHead::kind_of(head).is_some_and(|kind| kind != SETTINGS) {
+        // A server's first frame has its settings.
         Some("it does not speak HTTP/2")
     } else {
         None
@@ -62,14 +60,14 @@ impl Reading for Looking {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         // Another read means that h2 has processed the previous bytes, so the settings of the process are in effect.
-        if self.seen.len() == FRAME_HEAD {
+        if self.seen.len() == FrameHead::LEN {
             self.tell(Ok(()));
         }
         let before = buffer.filled().len();
         ready!(stream.poll_read(context, buffer))?;
-        if self.seen.len() < FRAME_HEAD {
+        if self.seen.len() < FrameHead::LEN {
             let new = &buffer.filled()[before..];
-            self.seen.extend(new.iter().take(FRAME_HEAD - self.seen.len()));
+            self.seen.extend(new.iter().take(FrameHead::LEN - self.seen.len()));
             if let Some(what) = foreign(&self.seen) {
                 self.tell(Err(what));
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, what)));

@@ -1,7 +1,15 @@
 //! What arrives on a connection, by the heads of its frames (RFC 9113 § 4.1). h2 does not tell before a reader asks.
 
 use super::{Shared, early_ack::EarlyAck};
-use crate::{lock, tap::Reading};
+use crate::{
+    frame_head::{
+        FrameHead,
+        flag::{ACK, END_HEADERS},
+        kind::*,
+    },
+    lock,
+    tap::Reading,
+};
 use p2p_core::calls::PART_MIN;
 use std::{
     io,
@@ -14,17 +22,7 @@ use tokio::{
     time::Instant,
 };
 
-pub(super) const HEAD: usize = 9;
-/// Frame types, and flags.
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
-const PUSH_PROMISE: u8 = 5;
-const GOAWAY: u8 = 7;
-const CONTINUATION: u8 = 9;
-const ACK: u8 = 1;
-const END_HEADERS: u8 = 4;
+pub(super) const HEAD: usize = FrameHead::LEN;
 /// A whole frame.
 pub(super) const SETTINGS_ACK: [u8; HEAD] = [0, 0, 0, SETTINGS, ACK, 0, 0, 0, 0];
 /// The length of a setting, and the id of one (RFC 9113 § 6.5).
@@ -37,7 +35,7 @@ const UNCOUNTED_MAX: usize = 32 * 1024;
 const BATCH_MAX: usize = 256 * 1024;
 
 pub(super) fn is_settings_ack(head: &[u8]) -> bool {
-    matches!(head, [0, 0, 0, SETTINGS, flags, ..] if flags & ACK != 0)
+    FrameHead::parse(head).is_some_and(|head| head.kind == SETTINGS && head.has(ACK) && head.length == 0)
 }
 
 /// What has happened since the connection's task last asked.
@@ -103,25 +101,28 @@ impl Meter {
                 self.settings(&bytes[..length]);
                 (self.rest, bytes) = (self.rest - length, &bytes[length..]);
                 self.payload(length);
-            } else if let (0, Some((head, rest))) = (self.known, bytes.split_first_chunk()) {
-                bytes = rest;
-                self.begin(*head);
+            } else if let (0, Some(head)) = (self.known, FrameHead::parse(bytes)) {
+                bytes = &bytes[HEAD..];
+                self.begin(head);
             } else {
                 self.head[self.known] = bytes[0];
                 (self.known, bytes) = ((self.known + 1) % HEAD, &bytes[1..]);
-                if self.known == 0 {
-                    self.begin(self.head);
+                if self.known == 0
+                    && let Some(head) = FrameHead::parse(&self.head)
+                {
+                    self.begin(head);
                 }
             }
         }
     }
 
-    fn begin(&mut self, [high, middle, low, kind, flags, stream @ ..]: [u8; HEAD]) {
-        self.rest = u32::from_be_bytes([0, high, middle, low]) as usize;
-        self.current = (kind == DATA).then(|| u32::from_be_bytes(stream) & (u32::MAX >> 1));
-        self.arrivals.acknowledged |= kind == SETTINGS && flags & ACK != 0;
+    fn begin(&mut self, head: FrameHead) {
+        let kind = head.kind;
+        self.rest = head.length;
+        self.current = (kind == DATA).then_some(head.stream);
+        self.arrivals.acknowledged |= kind == SETTINGS && head.has(ACK);
         self.is_in_header_block =
-            matches!(kind, HEADERS | PUSH_PROMISE | CONTINUATION) && flags & END_HEADERS == 0;
+            matches!(kind, HEADERS | PUSH_PROMISE | CONTINUATION) && !head.has(END_HEADERS);
         self.going_away |= kind == GOAWAY;
         self.setting = (kind == SETTINGS).then_some([0; SETTING]);
         self.resets += usize::from(kind == RST_STREAM);
