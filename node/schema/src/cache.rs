@@ -1,10 +1,8 @@
 //! Schemas fetched from other nodes, by digest.
 
 use super::Schema;
-use std::{
-    collections::{HashMap, VecDeque},
-    sync::{Arc, Mutex, PoisonError},
-};
+use quick_cache::{Weighter, unsync::Cache};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// The maximum number of schemas in the cache.
 const CACHE_LIMIT: usize = 256;
@@ -15,45 +13,36 @@ const CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// determines the bytes.
 pub type Verdict = Result<Arc<Schema>, Arc<str>>;
 
-/// Schemas by digest, including digests of unusable descriptors. The oldest entries are evicted first.
-#[derive(Debug, Default)]
-pub struct SchemaCache(Mutex<State>);
+/// Schemas by digest, including digests of unusable descriptors. It has one shard, since a schema must fit into its shard.
+#[derive(Debug)]
+pub struct SchemaCache(Mutex<Cache<[u8; 32], Verdict, BySize>>);
 
-#[derive(Debug, Default)]
-struct State {
-    verdicts: HashMap<[u8; 32], Verdict>,
-    order: VecDeque<[u8; 32]>,
-    bytes: usize,
+/// Small entries weigh their share of the bytes, which limits their number.
+#[derive(Clone)]
+struct BySize;
+
+impl Weighter<[u8; 32], Verdict> for BySize {
+    fn weight(&self, _: &[u8; 32], verdict: &Verdict) -> u64 {
+        let bytes = verdict.as_ref().map_or_else(|why| why.len(), |schema| schema.encoded().len());
+        bytes.max(CACHE_BYTES / CACHE_LIMIT) as u64
+    }
 }
 
-fn bytes_of(verdict: &Verdict) -> usize {
-    match verdict {
-        Ok(schema) => schema.encoded().len(),
-        Err(why) => why.len(),
+impl Default for SchemaCache {
+    fn default() -> Self {
+        Self(Mutex::new(Cache::with_weighter(CACHE_LIMIT, CACHE_BYTES as u64, BySize)))
     }
 }
 
 impl SchemaCache {
     /// The cached result for `digest`.
     pub fn get(&self, digest: &[u8; 32]) -> Option<Verdict> {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        state.verdicts.get(digest).cloned()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(digest).cloned()
     }
 
     /// Caches the result for `digest`.
     pub fn insert(&self, digest: [u8; 32], verdict: Verdict) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let bytes = bytes_of(&verdict);
-        if state.verdicts.insert(digest, verdict).is_some() {
-            return;
-        }
-        state.order.push_back(digest);
-        state.bytes += bytes;
-        while state.order.len() > CACHE_LIMIT || (state.bytes > CACHE_BYTES && state.order.len() > 1) {
-            let Some(oldest) = state.order.pop_front() else { break };
-            let gone = state.verdicts.remove(&oldest);
-            state.bytes -= gone.as_ref().map_or(0, bytes_of);
-        }
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(digest, verdict);
     }
 }
 
@@ -62,17 +51,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_leave_when_there_are_too_many_or_they_are_too_large() {
-        let cache = SchemaCache::default();
+    fn older_entries_make_room_when_there_are_too_many_or_they_are_too_large() {
         let digest = |at: usize| crate::sha256(&at.to_be_bytes());
-        let large: Arc<str> = "x".repeat(CACHE_BYTES / 4).into();
-        for at in 0..6 {
-            cache.insert(digest(at), Err(large.clone()));
+        for (bytes, room) in [(CACHE_BYTES / 4, 4), (1, CACHE_LIMIT)] {
+            let cache = SchemaCache::default();
+            for at in 0..2 * room {
+                cache.insert(digest(at), Err("x".repeat(bytes).into()));
+                assert!(cache.get(&digest(at)).is_some());
+            }
+            assert_eq!((0..2 * room).filter_map(|at| cache.get(&digest(at))).count(), room);
         }
-        assert!(cache.get(&digest(1)).is_none() && cache.get(&digest(2)).is_some());
-        for at in 6..6 + CACHE_LIMIT {
-            cache.insert(digest(at), Err("x".into()));
-        }
-        assert!(cache.get(&digest(5)).is_none() && cache.get(&digest(6)).is_some());
     }
 }
