@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Runs libFuzzer on the targets of node/core/fuzz. Needs a C++ compiler (Debian: g++).
+# Runs libFuzzer on the targets of node/fuzz. Needs a C++ compiler (Debian: g++).
 #
 # Usage: scripts/fuzz.sh SECONDS [TARGET...]
 #
 # The targets, by default all, share the time. target/fuzz keeps their logs, and the inputs from which the next run continues.
-# Exits with 1 if an input failed; add that to node/core/fuzz/corpus, which `cargo test` replays.
+# Exits with 1 if an input failed; add that to node/fuzz/corpus, which `cargo test` replays.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -21,7 +21,7 @@ fuzzer=$work/debug/examples/fuzz
 
 # Reuses the dependencies of the tests. Cargo keeps what a wrapper has compiled apart from the rest.
 CARGO_BUILD_BUILD_DIR=$build CARGO_INCREMENTAL=0 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/instrument.sh \
-    cargo build --workspace --locked --features p2p-core-fuzz/libfuzzer --example fuzz --target-dir "$work"
+    cargo build --workspace --locked --features p2p-fuzz/libfuzzer --example fuzz --target-dir "$work"
 
 names=$(FUZZ_WRITE_SEEDS=$work/corpus "$fuzzer")
 targets=("$@")

@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     fn version_1_is_read_and_another_version_or_a_cut_record_is_not() {
-        let stored = include_bytes!("../../../core/fuzz/corpus/handover/version-1");
+        let stored = include_bytes!("../../../fuzz/corpus/handover/version-1");
         let ends: Vec<_> = parse(stored).unwrap().into_iter().map(|(_, end)| end).collect();
         assert_eq!(ends, [End::Client(client()), End::Server(server(1))]);
         assert!(parse(&stored[..stored.len() - 1]).is_err());
