@@ -4,7 +4,7 @@ use super::{Node, NodeBuilder, ReloadError, error::StartError, reload::tell, sys
 use crate::{
     config::{ConfigFile, LogFormat, ReloadRequest, ReloadSource, Report},
     registry::ServiceError,
-    server::{fdstore, resume::handover},
+    server::{resume::handover, stop::fdstore},
     telemetry::{self, LogFilter},
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

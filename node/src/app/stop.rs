@@ -5,9 +5,11 @@ use crate::{
     peer::PeerPool,
     rpc::Parts,
     server::{
-        drain::{STREAM_GRACE, TUNNEL_FLUSH},
-        in_flight::POLL_INTERVAL,
         resume::DETACH_TIMEOUT,
+        stop::{
+            drain::{STREAM_GRACE, TUNNEL_FLUSH},
+            in_flight::POLL_INTERVAL,
+        },
     },
     shutdown::Phase,
 };

@@ -10,7 +10,7 @@ use crate::{
     registry::code_word,
     router::{AnswerLimit, Inherited, Target, UnaryCall, within},
     rpc::{CALL, Parts, generic_act},
-    server::namespace,
+    server::stack::namespace,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;

@@ -6,7 +6,7 @@ use crate::{
     error::{Fault, Reason},
     registry::code_word,
     router::{Inherited, Target, UnaryCall},
-    server::namespace,
+    server::stack::namespace,
 };
 use bytes::Bytes;
 use p2p_core::{MethodPath, NodeId, method::StreamingKind};

@@ -4,7 +4,7 @@ use super::Parts;
 use crate::{
     auth::Caller,
     error::{Fault, Reason},
-    server::namespace,
+    server::stack::namespace,
     shutdown::Phase,
 };
 use p2p_core::namespace::Namespace;

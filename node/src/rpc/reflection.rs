@@ -14,7 +14,7 @@ use crate::{
     registry::Method,
     router::{Router, within},
     schema::{Schema, rename::rename},
-    server::namespace,
+    server::stack::namespace,
 };
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};

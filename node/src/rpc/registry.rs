@@ -8,7 +8,7 @@ use crate::{
     auth::{Access, Caller},
     error::{Fault, Reason},
     registry::{Method, Registry},
-    server::namespace,
+    server::stack::namespace,
 };
 use p2p_core::suggest;
 use p2p_proto::v1::{

@@ -3,7 +3,7 @@
 use crate::{
     registry::{LocalService, ServiceError},
     schema::Schema,
-    server::in_flight::InFlight,
+    server::stop::in_flight::InFlight,
 };
 use p2p_core::stop::Step;
 use p2p_proto::v1::{

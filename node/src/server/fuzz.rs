@@ -1,6 +1,6 @@
 //! Fuzz targets for the parsers of what clients send. `scripts/fuzz.sh` runs them.
 
-use super::{authority::Authority, boundary::Boundary, http_service::guard, web::Dialect};
+use super::{body::boundary::Boundary, connection::authority::Authority, http_service::guard, web::Dialect};
 use crate::{
     router::{
         GRPC_TIMEOUT, grpc_timeout,

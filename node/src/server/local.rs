@@ -8,7 +8,7 @@
 //!
 //! Towards user services, a user whom the cluster's policy declares a workload is that workload instead.
 
-use super::fdstore;
+use super::stop::fdstore;
 use crate::{
     auth::{Connection, LocalUser},
     identity::IdentityStore,
@@ -107,7 +107,7 @@ pub(crate) async fn connection_of_user(uid: u32, identity: &IdentityStore) -> Co
     let (principal, operator) = principal_of(uid, rustix::process::geteuid().as_raw(), &own);
     Connection::new(ADDRESS, principal)
         .of_user(LocalUser { uid, operator })
-        .with_user_name(super::users::name_of(uid).await)
+        .with_user_name(super::listener::users::name_of(uid).await)
 }
 
 /// The principal of the user `uid` at the node `own`, which runs as `own_uid`, and whether that user operates the node.

@@ -1,78 +1,36 @@
 //! The node's single port: accepts connections, authenticates clients, and hands requests to [`stack`].
+//! The table follows a request's way.
 //!
-//! | file | contents |
+//! | module | contents |
 //! |---|---|
-//! | `admission` | connection limits, and which connection makes room for a new one |
-//! | `accept` | one connection's life: TLS, ALPN, HTTP, drain |
-//! | `threads` `acceptor` | the threads that serve connections; which of them accepts those of a listener |
-//! | `http2` | the streams of an HTTP/2 connection |
-//! | `ends` `linger` | what closes an open connection; how its last bytes still arrive |
-//! | `in_flight` `drain` `fdstore` | restarts: the calls that a stopping node waits for; how streams end; the sockets that outlive it |
-//! | `resume` | the TCP connections that outlive it |
-//! | `expiry` | closing connections whose certificate has expired |
-//! | [`local`] `authority` | the Unix socket for users of this host; how gRPC's C core names it |
-//! | `listener` `interface` `namespace` | ports without TLS for programs on this host; where their clients may be; the namespace of a request |
-//! | `host` | checks of the host that a request names, against DNS rebinding among others |
-//! | `preface` `unparsed` | the deadline for the head of a request; the answer to one that cannot be parsed |
-//! | [`stack`] `traced` | the layers that each request passes; the same within a span |
-//! | `users` | the names of Unix users |
-//! | `web` | gRPC-Web, Connect and CORS, in front of the stack |
-//! | [`http_service`] | requests for HTTP services, likewise |
-//! | `kind` | classification of requests |
-//! | `answer` `boundary` `slow_reader` | response bodies, which enforce the deadline and count the call; where messages end; clients that do not read them |
-//! | `messages` | holds back partial response messages |
-//! | `whole` `ask` `idle` | request bodies: aborted and unread ones; those of streams; idle streams |
-//! | `unseen` | requests that the HTTP/2 library refuses itself |
+//! | `listener` [`local`] | ports without TLS for programs on this host; the Unix socket for its users |
+//! | `connection` | admission, TLS, HTTP/2 and HTTP/1, and what closes a connection |
+//! | `web` [`http_service`] | gRPC-Web and Connect, and requests for HTTP services, as calls |
+//! | [`stack`] | the layers that each request passes |
+//! | `body` | the bodies of requests and responses |
+//! | `stop` `resume` | what a stop waits for and ends; the TCP connections that outlive it |
 //! | `fuzz` | fuzz targets for the private parsers here |
-//! | `faults` `metrics` | metrics of failed requests, and of connections |
 
-mod accept;
-mod acceptor;
-mod admission;
-mod answer;
-mod ask;
-mod authority;
-mod boundary;
-pub(crate) mod drain;
-mod ends;
-mod expiry;
-mod faults;
-pub(crate) mod fdstore;
+mod body;
+mod connection;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzz;
-mod host;
-mod http2;
 pub mod http_service;
-mod idle;
-pub(crate) mod in_flight;
-mod interface;
-mod kind;
-mod linger;
 pub(crate) mod listener;
 pub mod local;
-mod messages;
-mod metrics;
-pub(crate) mod namespace;
-mod preface;
 pub(crate) mod resume;
-mod slow_reader;
 pub mod stack;
-mod threads;
-mod traced;
-mod unparsed;
-mod unseen;
-pub(crate) mod users;
+pub(crate) mod stop;
 mod web;
-mod whole;
 
-pub use answer::AnswerBody;
+pub use body::answer::AnswerBody;
+pub use body::whole::WholeBody;
+pub(crate) use connection::threads::CallThreads;
 pub use local::LocalSocket;
 pub use stack::Stack;
-pub(crate) use threads::CallThreads;
 #[doc(hidden)]
 pub use web::may_come_from_a_page;
-pub use whole::WholeBody;
 
 use crate::{
     config::{Config, Network},
@@ -80,8 +38,11 @@ use crate::{
     revocation::Revocations,
     shutdown::{Phase, ShutdownWatch},
 };
-use admission::{Admission, Ticket};
-use metrics::ConnectionMetrics;
+use connection::{
+    accept,
+    admission::{Admission, Ticket},
+    metrics::ConnectionMetrics,
+};
 use p2p_core::{NodeId, Principal, gossip::View};
 use p2p_transport::count::CountGuard;
 use std::{
@@ -209,7 +170,7 @@ impl Server {
         self.stack.ready.set(()).ok();
     }
 
-    pub(crate) fn in_flight(&self) -> &in_flight::InFlight {
+    pub(crate) fn in_flight(&self) -> &stop::in_flight::InFlight {
         &self.stack.in_flight
     }
 

@@ -1,18 +1,29 @@
 //! The request stack: the tower layers that every request passes, gRPC or HTTP, from a connection or a peer stream.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `steps` `deadline` `layer` | the layers that decide at once; the one that ends requests; a function as a layer |
+//! | `exchange` `traced` | a request on its way through them; the same within a span |
+//! | `kind` `namespace` `host` | the class of a request; its namespace; checks of the host that it names |
+//! | `http_only` | what only requests to HTTP services need |
+//! | `faults` | the metrics of failed requests |
 
 mod deadline;
 mod exchange;
+mod faults;
+pub(super) mod host;
 mod http_only;
+pub(super) mod kind;
 mod layer;
+pub(crate) mod namespace;
 mod steps;
+mod traced;
 
 use super::{
-    answer::AnswerBody,
-    faults::Faults,
-    in_flight::InFlight,
-    messages::WholeMessages,
+    body::{answer::AnswerBody, messages::WholeMessages},
+    connection::unseen::Unseen,
     resume::Parking,
-    unseen::Unseen,
+    stop::in_flight::InFlight,
     web::{self, Dialect, Origins},
 };
 use crate::{
@@ -29,6 +40,7 @@ use crate::{
 };
 use deadline::Deadline;
 use exchange::{Exchange, Target};
+use faults::Faults;
 use futures_util::{FutureExt as _, future::Either};
 use http::{Request, Response};
 use layer::step;
@@ -272,7 +284,8 @@ impl Stack {
                 Box::pin(exchange.stack.ready.wait()).await;
             }
             if exchange.connection.unnamed_user().is_some() {
-                Box::pin(super::users::retry_name(exchange.stack.auth(), &exchange.connection)).await;
+                Box::pin(super::listener::users::retry_name(exchange.stack.auth(), &exchange.connection))
+                    .await;
             }
             let result = run_layers(&mut exchange).await;
             let finishing = match (result, &exchange.target) {

@@ -5,7 +5,7 @@ use crate::{
     config::Listener,
     error::{Fault, Reason},
     rpc::{Parts, members},
-    server::{local, users},
+    server::{listener::users, local},
 };
 use p2p_core::{
     MethodPath, NodeId, Principal, SpiffeId, TokenHolder,

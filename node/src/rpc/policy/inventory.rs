@@ -3,7 +3,7 @@
 use crate::{
     config::policy::Inventory,
     rpc::{Parts, members},
-    server::users,
+    server::listener::users,
 };
 use p2p_core::{
     NodeId,

@@ -4,7 +4,7 @@
 use crate::{
     config::origin::WebOrigin,
     error::{Fault, Reason},
-    server::host,
+    server::stack::host,
 };
 use http::{HeaderName, Method, Request, header};
 

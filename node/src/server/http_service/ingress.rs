@@ -6,7 +6,7 @@ use crate::{
     config::Listener,
     gateway::Endpoint,
     router::ClientConnection,
-    server::{AnswerBody, Stack, admission::Begun, namespace},
+    server::{AnswerBody, Stack, connection::admission::Begun, stack::namespace},
 };
 use arc_swap::ArcSwap;
 use futures_util::FutureExt as _;

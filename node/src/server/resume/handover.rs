@@ -4,7 +4,7 @@
 //! for each socket. The sockets follow in batches, in the order of their records.
 
 use super::PARK_TIMEOUT;
-use crate::{auth::Connection, config::Listener, server::fdstore};
+use crate::{auth::Connection, config::Listener, server::stop::fdstore};
 use p2p_core::{
     NodeId,
     pump::{Position, Progress},

@@ -15,7 +15,7 @@ mod provider;
 pub(super) use entry::Client;
 pub(super) use provider::unknown_claim;
 
-use super::{drain, idle::Activity};
+use super::{body::idle::Activity, stop::drain};
 use crate::{
     auth::Caller,
     error::Fault,

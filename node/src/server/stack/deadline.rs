@@ -2,6 +2,7 @@
 
 use super::{
     Stack,
+    kind::{asks_on, is_stream},
     steps::{Authorized, Route},
 };
 use crate::{
@@ -11,14 +12,17 @@ use crate::{
     registry::Method,
     router::DeadlineSource,
     server::{
-        answer::{AnswerBody, Cutoff},
-        ask::AskBody,
-        drain,
+        body::{
+            answer::{AnswerBody, Cutoff},
+            ask::AskBody,
+            idle::{Activity, first},
+        },
         http_service::after_sending,
-        idle::{Activity, first},
-        in_flight::{Entry, Registration},
-        kind::{asks_on, is_stream},
         resume::Resumable,
+        stop::{
+            drain,
+            in_flight::{Entry, Registration},
+        },
     },
     shutdown::ShutdownWatch,
     upstream::StreamEnd,

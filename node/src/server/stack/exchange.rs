@@ -1,6 +1,6 @@
 //! A request on its way through the stack, and the response that ends it.
 
-use super::{HttpLabels, Stack, steps};
+use super::{HttpLabels, Stack, kind::Asked, steps};
 use crate::{
     auth::{CALL_ID, Caller, Connection},
     error::{Fault, Reason},
@@ -8,11 +8,12 @@ use crate::{
     limit::{Metered, RateClass, Slot, Weight},
     registry::Method,
     server::{
-        answer::{AnswerBody, Call, without_body},
-        kind::Asked,
+        body::{
+            answer::{AnswerBody, Call, without_body},
+            whole::drain,
+        },
         resume::{self, Resumable},
         web::Dialect,
-        whole::drain,
     },
 };
 use http::{HeaderMap, HeaderValue, Request, Response};

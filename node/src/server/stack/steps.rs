@@ -2,7 +2,9 @@
 
 use super::{
     exchange::{Authenticated, Exchange, Target},
-    http_only,
+    host, http_only,
+    kind::{grpc_media_type, is_grpc},
+    namespace,
 };
 use crate::{
     audit::Act,
@@ -11,12 +13,7 @@ use crate::{
     gateway::Endpoint,
     limit::Client,
     registry::{Method, Part, Registry},
-    server::{
-        answer::Call,
-        host,
-        kind::{grpc_media_type, is_grpc},
-        namespace, resume,
-    },
+    server::{body::answer::Call, resume},
     shutdown::Phase,
 };
 use http::{Request, Uri};

@@ -13,7 +13,7 @@ use crate::{
         AnswerLimit, GRPC_TIMEOUT, JsonMethod, Router,
         messages::{Encoding, Messages, envelope, packed},
     },
-    server::kind::asks_on,
+    server::stack::kind::asks_on,
 };
 use bytes::Bytes;
 use futures_util::stream::{try_unfold, unfold};

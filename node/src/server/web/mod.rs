@@ -22,7 +22,10 @@ pub(super) use call::call;
 pub(super) use dialect::Dialect;
 pub(super) use origin::Origins;
 
-use super::{AnswerBody, Stack, host, kind::is_grpc};
+use super::{
+    AnswerBody, Stack,
+    stack::{host, kind::is_grpc},
+};
 use crate::{
     auth::Connection,
     gateway::{Endpoint, is_metadata, options_of_all, secure},

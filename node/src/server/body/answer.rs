@@ -1,0 +1,351 @@
+//! The body of every response. `cutoff` ends it early, and `accounting` counts its call until it ends.
+
+mod accounting;
+mod cutoff;
+
+pub(in crate::server) use accounting::Call;
+pub(in crate::server) use cutoff::Cutoff;
+
+use super::{boundary::Boundary, idle::Activity};
+use crate::{
+    auth::CALL_ID,
+    error::{Fault, Reason},
+    limit::Slot,
+    router::oversized,
+    server::{connection::admission::Begun, stack::kind::grpc_media_type, stop::in_flight::Registration},
+    telemetry::trace::Span,
+};
+use accounting::Accounting;
+use bytes::Bytes;
+use cutoff::CutoffTimer;
+use futures_util::stream;
+use http::{HeaderMap, Response, header};
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use http_body_util::{BodyExt as _, StreamBody};
+use p2p_transport::head::{self, TooLarge};
+use std::{
+    fmt,
+    future::poll_fn,
+    pin::Pin,
+    task::{Context, Poll},
+};
+use tokio::sync::mpsc;
+use tonic::{Status, body::Body};
+
+/// The body of a response.
+pub struct AnswerBody {
+    inner: Body,
+    timer: CutoffTimer,
+    /// The size of trailers that the client accepts.
+    header_limit: u32,
+    accounting: Accounting,
+}
+
+impl HttpBody for AnswerBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        let Poll::Ready(next) = Pin::new(&mut this.inner).poll_frame(context) else {
+            return this.timer.poll(context, false).map(|fault| Some(Ok(Frame::trailers(this.end(&fault)))));
+        };
+        this.accounting.responded();
+        // The deadline, a revoked token, a new policy, idleness, or a drain.
+        if let Some(fault) = next.as_ref().and_then(|frame| this.timer.check(context, frame)) {
+            return Poll::Ready(Some(Ok(Frame::trailers(this.end(&fault)))));
+        }
+        let pass = |frame: Frame<Bytes>| {
+            // After the deadline or a drain, only the rest of a message.
+            let frame = frame.map_data(|data| this.timer.pass(data, &mut this.inner));
+            // The limits on messages and trailers.
+            let frame = refuse_oversized(frame, this.header_limit);
+            // The time that the client has to read it.
+            this.accounting.hand_over(frame)
+        };
+        let next = next.map(|frame| frame.map(pass));
+        // Metrics, the audit log and the span; the end frees the call's places in the limits.
+        this.accounting.record(next.as_ref(), &this.inner);
+        Poll::Ready(next)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+impl fmt::Debug for AnswerBody {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AnswerBody").field("call", &self.accounting.call).finish_non_exhaustive()
+    }
+}
+
+impl AnswerBody {
+    /// A body that nothing ends early.
+    pub(in crate::server) fn new(inner: Body) -> Self {
+        Self::of_call(inner, Cutoff::default(), None, None)
+    }
+
+    pub(in crate::server) fn of_call(
+        inner: Body,
+        cutoff: Cutoff,
+        activity: Option<Activity>,
+        registration: Option<Registration>,
+    ) -> Self {
+        let accounting = Accounting { activity, _registration: registration, ..Accounting::default() };
+        Self { inner, timer: CutoffTimer::new(cutoff), header_limit: u32::MAX, accounting }
+    }
+
+    /// Records `call` and frees `slot` when the body ends.
+    pub(in crate::server) fn account(&mut self, call: Option<Call>, slot: Option<Slot>) {
+        self.accounting.call = call;
+        self.accounting.slot = slot;
+        self.timer.boundary = self.accounting.may_stream().then(Boundary::default);
+    }
+
+    /// Attaches `span`, which then ends with the call; returns it if there is no call.
+    pub(in crate::server) fn end_with(&mut self, span: Span) -> Option<Span> {
+        let Some(call) = &mut self.accounting.call else { return Some(span) };
+        call.span = Some(Box::new(span));
+        None
+    }
+
+    /// Wraps the inner body.
+    pub(in crate::server) fn map(self, wrap: impl FnOnce(Body) -> Body) -> Self {
+        Self { inner: wrap(self.inner), ..self }
+    }
+
+    /// Attaches the call to its connection.
+    pub(in crate::server) fn of_connection(mut self, mut begun: Begun) -> Self {
+        if self.is_end_stream() {
+            begun.answered();
+        }
+        self.accounting.begun = Some(begun);
+        self
+    }
+
+    /// Ends the response when it is overdue, and returns its trailers. For a sender that waits for window, and so does not poll
+    /// the body.
+    pub(in crate::server) fn poll_overdue(&mut self, context: &mut Context<'_>) -> Poll<HeaderMap> {
+        self.timer.poll(context, true).map(|fault| self.end(&fault))
+    }
+
+    /// Moves a stream into a task of its own, where it ends in time even if nobody polls the returned body. For protocols that
+    /// carry the status in the body: their client finds it when it reads on.
+    pub(in crate::server) fn detach(mut self) -> Self {
+        if self.timer.boundary.is_none() || self.is_end_stream() {
+            return self;
+        }
+        let (sender, mut frames) = mpsc::channel(1);
+        tokio::spawn(async move {
+            loop {
+                let permit = tokio::select! {
+                    biased;
+                    permit = sender.reserve() => permit,
+                    trailers = poll_fn(|context| self.poll_overdue(context)) => {
+                        let _client_left = sender.send(Ok(Frame::trailers(trailers))).await;
+                        return;
+                    }
+                };
+                let Ok(permit) = permit else { return };
+                tokio::select! {
+                    frame = self.frame() => match frame {
+                        Some(Ok(data)) if data.is_data() => permit.send(Ok(data)),
+                        // The deadline must not add a second status while this one waits for the client.
+                        Some(status) => return permit.send(status),
+                        None => return,
+                    },
+                    () = sender.closed() => return,
+                }
+            }
+        });
+        let frames = stream::poll_fn(move |context| frames.poll_recv(context));
+        Self::new(Body::new(StreamBody::new(frames)))
+    }
+
+    /// Ends the response, and with it the call. Returns its trailers.
+    fn end(&mut self, fault: &Fault) -> HeaderMap {
+        let trailers = fault.to_trailers();
+        self.inner = Body::empty();
+        self.timer.cutoff = Cutoff::default();
+        self.accounting.responded();
+        self.accounting.end(Some(&trailers));
+        trailers
+    }
+}
+
+/// In a stream that has begun, a message over the size limit shows in the trailers.
+fn refuse_oversized(frame: Frame<Bytes>, header_limit: u32) -> Frame<Bytes> {
+    let Some(trailers) = frame.trailers_ref() else { return frame };
+    match oversized(trailers)
+        .or_else(|| head::check(&[], trailers, header_limit as usize).err().map(too_large))
+    {
+        Some(fault) => Frame::trailers(fault.to_trailers()),
+        None => frame,
+    }
+}
+
+fn too_large(excess: TooLarge) -> Fault {
+    Fault::new(Reason::HeadersTooLarge, format!("the response was dropped: the client {excess}"))
+}
+
+/// Fails a response whose headers or trailers exceed the `limit` of its client, which might close the connection otherwise.
+pub(in crate::server) fn limit_headers(
+    mut response: Response<AnswerBody>,
+    limit: usize,
+) -> Response<AnswerBody> {
+    response.body_mut().header_limit = u32::try_from(limit).unwrap_or(u32::MAX);
+    let Err(excess) = head::check(&[(":status", response.status().as_str())], response.headers(), limit)
+    else {
+        return response;
+    };
+    let fault = too_large(excess);
+    response.body_mut().end(&fault);
+    let is_grpc = grpc_media_type(response.headers()).is_some();
+    let mut refusal = if is_grpc { fault.into_grpc() } else { fault.into_http() };
+    refusal.headers_mut().extend(response.headers_mut().remove(CALL_ID).map(|id| (CALL_ID, id)));
+    refusal.map(AnswerBody::new)
+}
+
+/// The response to HEAD: with the body's length, but without the body, which hyper omits in HTTP/1 only.
+pub(in crate::server) fn without_body(answer: Response<AnswerBody>) -> Response<AnswerBody> {
+    let (mut head, body) = answer.into_parts();
+    if let Some(length) = HttpBody::size_hint(&body).exact() {
+        head.headers.insert(header::CONTENT_LENGTH, length.into());
+    }
+    Response::from_parts(head, body.map(|_| Body::empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{cutoff::GRACE, *};
+    use crate::auth::Withdrawn;
+    use std::{future::ready, time::Duration};
+    use tokio::time::Instant;
+    use tonic::Code;
+
+    fn limited(inner: Body, deadline: Option<Instant>, withdrawn: Option<Withdrawn>) -> AnswerBody {
+        AnswerBody::of_call(inner, Cutoff { deadline, withdrawn, ..Cutoff::default() }, None, None)
+    }
+
+    /// The final status of a response whose body ends with `last`.
+    async fn code(last: HeaderMap, withdrawn: Option<Withdrawn>) -> Code {
+        let inner = Body::new(StreamBody::new(tokio_stream::iter([Ok::<_, Status>(Frame::trailers(last))])));
+        let mut answer = limited(inner, None, withdrawn);
+        let frame = answer.frame().await.expect("more").expect("a frame");
+        Code::from_bytes(frame.trailers_ref().expect("trailers")[Status::GRPC_STATUS].as_bytes())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deadline_ends_a_stream_between_messages() {
+        let sent = Bytes::from([&[0, 0, 0, 1, 2][..], &[7; 258]].concat().repeat(3));
+        for (before, stalls) in (0..=526).flat_map(|before| [(before, false), (before, true)]) {
+            let (sender, frames) = tokio::sync::mpsc::unbounded_channel::<Result<_, Status>>();
+            let inner = StreamBody::new(tokio_stream::wrappers::UnboundedReceiverStream::new(frames));
+            let deadline = Instant::now() + Duration::from_secs(1);
+            let mut answer = limited(Body::new(inner), Some(deadline), None);
+            answer.timer.boundary = Some(Boundary::default());
+            sender.send(Ok(Frame::data(sent.slice(..before)))).unwrap();
+            answer.frame().await.unwrap().unwrap();
+            tokio::time::sleep_until(deadline).await;
+            if !stalls {
+                sender.send(Ok(Frame::data(sent.slice(before..)))).unwrap();
+                sender.send(Ok(Frame::trailers(crate::error::trailers_of(Status::ok(""))))).unwrap();
+            }
+            let rest = answer.collect().await.unwrap();
+            assert_eq!(rest.trailers().unwrap()[Status::GRPC_STATUS], "4");
+            assert_eq!(
+                before + rest.to_bytes().len(),
+                if stalls { before } else { before.next_multiple_of(263) }
+            );
+            assert_eq!(deadline.elapsed() >= GRACE, stalls && before % 263 != 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn data_that_waits_for_window_has_the_grace_period() {
+        let sent = Bytes::from([0, 0, 0, 0, 2, 7, 7].repeat(3));
+        for (before, window_opens) in [(3, true), (3, false), (7, true), (7, false)] {
+            let parts = [sent.slice(..before), sent.slice(before..)].map(Frame::data).map(Ok::<_, Status>);
+            let deadline = Instant::now() + Duration::from_secs(1);
+            let mut answer = limited(Body::new(StreamBody::new(stream::iter(parts))), Some(deadline), None);
+            answer.timer.boundary = Some(Boundary::default());
+            answer.frame().await.unwrap().unwrap();
+            tokio::time::sleep_until(deadline).await;
+            if before == 3 {
+                assert_eq!(answer.frame().await.unwrap().unwrap().into_data().unwrap(), sent.slice(3..7));
+            }
+            let blocked =
+                tokio::time::timeout(GRACE / 2, poll_fn(|context| answer.poll_overdue(context))).await;
+            assert!(blocked.is_err(), "cut after {before} bytes");
+            let trailers = match window_opens {
+                true => answer.frame().await.unwrap().unwrap().into_trailers().unwrap(),
+                false => poll_fn(|context| answer.poll_overdue(context)).await,
+            };
+            assert_eq!(trailers[Status::GRPC_STATUS], "4");
+            assert_eq!(deadline.elapsed() < GRACE, window_opens);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_ends_a_stream_between_messages() {
+        let sent = Bytes::from([0, 0, 0, 0, 2, 7, 7].repeat(3));
+        let parts = [sent.slice(..3), sent.slice(3..)].map(|part| Ok::<_, Status>(Frame::data(part)));
+        let mut answer = limited(Body::new(StreamBody::new(stream::iter(parts))), None, None);
+        answer.timer.boundary = Some(Boundary::default());
+        answer.frame().await.unwrap().unwrap();
+        answer.timer.cutoff.drain = Some(Box::pin(ready(Fault::new(Reason::NoProvider, "drained"))));
+        let rest = answer.collect().await.unwrap();
+        assert_eq!(rest.trailers().unwrap()[Status::GRPC_STATUS], "14");
+        assert_eq!(rest.to_bytes(), sent.slice(3..7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_does_not_shorten_the_grace_period_of_a_deadline() {
+        let sent = Bytes::from([0, 0, 0, 0, 2, 7, 7].repeat(2));
+        let parts = [0..3, 3..5, 5..14].map(|part| Ok::<_, Status>(Frame::data(sent.slice(part))));
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let mut answer = limited(Body::new(StreamBody::new(stream::iter(parts))), Some(deadline), None);
+        answer.timer.boundary = Some(Boundary::default());
+        answer.frame().await.unwrap().unwrap();
+        tokio::time::sleep_until(deadline).await;
+        answer.frame().await.unwrap().unwrap();
+        answer.timer.cutoff.drain = Some(Box::pin(ready(Fault::new(Reason::NoProvider, "drained"))));
+        let rest = answer.collect().await.unwrap();
+        assert_eq!(rest.trailers().unwrap()[Status::GRPC_STATUS], "4");
+        assert_eq!(rest.to_bytes(), sent.slice(5..7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_detached_stream_that_is_read_after_its_deadline_has_one_status() {
+        let end = Ok::<_, Status>(Frame::trailers(crate::error::trailers_of(Status::ok(""))));
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let mut answer = limited(Body::new(StreamBody::new(stream::iter([end]))), Some(deadline), None);
+        answer.timer.boundary = Some(Boundary::default());
+        let mut answer = answer.detach();
+        tokio::time::sleep_until(deadline + 2 * GRACE).await;
+        assert_eq!(answer.frame().await.unwrap().unwrap().into_trailers().unwrap()[Status::GRPC_STATUS], "0");
+        assert!(answer.frame().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn what_fails_because_its_request_was_cut_off_ends_with_why_it_was() {
+        let lost = || Fault::new(Reason::ProviderLost, "broke off").to_trailers();
+        let idle = || -> Option<Withdrawn> {
+            Some(Box::pin(ready(Fault::new(Reason::DeadlineExceeded, "nothing has passed"))))
+        };
+        assert_eq!(code(lost(), None).await, Code::Unavailable);
+        assert_eq!(code(lost(), idle()).await, Code::DeadlineExceeded);
+        // A success stays a success.
+        let mut well = HeaderMap::new();
+        well.insert(Status::GRPC_STATUS, http::HeaderValue::from_static("0"));
+        assert_eq!(code(well, idle()).await, Code::Ok);
+    }
+}

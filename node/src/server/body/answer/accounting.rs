@@ -1,0 +1,157 @@
+//! What counts a call until its response has ended: metrics, the audit log, its span, and the limits.
+
+use crate::{
+    audit::Act,
+    error::trailers_of,
+    limit::Slot,
+    registry::{Begun as Counted, Method, Part, code_word},
+    server::{
+        body::idle::Activity, connection::admission::Begun, stack::kind::is_stream,
+        stop::in_flight::Registration,
+    },
+    telemetry::trace::Span,
+};
+use bytes::Bytes;
+use http::HeaderMap;
+use http_body::{Body as _, Frame};
+use p2p_core::{method::StreamingKind, outcome::CallOutcome};
+use p2p_proxy::insight::Tracked;
+use p2p_runtime::error::call_outcome;
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+use tonic::{Code, Status, body::Body};
+
+/// Each part is set by the layer that it belongs to.
+#[derive(Debug, Default)]
+pub(super) struct Accounting {
+    pub(super) call: Option<Call>,
+    /// Counts the call as in flight.
+    pub(super) slot: Option<Slot>,
+    /// Counts the call on its connection.
+    pub(super) begun: Option<Begun>,
+    /// Set for streams of user services.
+    pub(super) activity: Option<Activity>,
+    /// Lets a stopping node wait for the call until the body is dropped.
+    pub(super) _registration: Option<Registration>,
+}
+
+impl Accounting {
+    /// Whether the response may have several messages, as any without a schema may.
+    pub(super) fn may_stream(&self) -> bool {
+        self.call.as_ref().is_some_and(|call| is_stream(call.method.info.streaming))
+    }
+
+    pub(super) fn responded(&mut self) {
+        if let Some(begun) = &mut self.begun {
+            begun.answered();
+        }
+    }
+
+    /// Tracks data on its way to the client. Streams are exempt: their flow control lets clients wait as long as they like.
+    pub(super) fn hand_over(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
+        match self.begun.as_ref().filter(|_| !self.may_stream()) {
+            Some(begun) => frame.map_data(|part| begun.hands_over(part)),
+            None => frame,
+        }
+    }
+
+    /// Records what the body returns, of which `rest` is left.
+    pub(super) fn record(&mut self, next: Option<&Result<Frame<Bytes>, Status>>, rest: &Body) {
+        if let Some(activity) = &self.activity {
+            activity.note();
+        }
+        match next.map(|frame| frame.as_ref().map(Frame::trailers_ref)) {
+            Some(Ok(Some(trailers))) if self.call.is_some() => self.end(Some(trailers)),
+            Some(Err(status)) => self.end(Some(&trailers_of(status.clone()))),
+            // The body may not be polled again before the client has taken this frame, so its end is checked now.
+            Some(Ok(_)) if !rest.is_end_stream() => {}
+            Some(Ok(_)) | None => self.end(None),
+        }
+    }
+
+    pub(super) fn end(&mut self, trailers: Option<&HeaderMap>) {
+        if let (Some(call), Some(trailers)) = (&mut self.call, trailers) {
+            call.note(trailers);
+        }
+        self.call = None;
+        self.slot = None;
+        self.begun = None;
+    }
+}
+
+/// A call in progress. Records its metrics when the response ends or the caller cancels.
+#[derive(Debug)]
+pub(in crate::server) struct Call {
+    method: Arc<Method>,
+    counted: Counted,
+    started: Instant,
+    code: Option<Code>,
+    outcome: CallOutcome,
+    timeout: Option<Duration>,
+    act: Option<Box<Act>>,
+    /// The call's span, if it is traced.
+    pub(super) span: Option<Box<Span>>,
+    tracked: Option<Arc<Tracked>>,
+}
+
+impl Call {
+    pub(in crate::server) fn start(method: Arc<Method>, part: Part) -> Self {
+        let started = Instant::now();
+        let counted = method.metrics.begin(part, started.into_std());
+        Self {
+            method,
+            counted,
+            started,
+            code: None,
+            outcome: CallOutcome::Cancelled,
+            timeout: None,
+            act: None,
+            span: None,
+            tracked: None,
+        }
+    }
+
+    pub(in crate::server) fn set_deadline(&mut self, deadline: Option<Instant>) {
+        self.timeout = deadline.map(|deadline| deadline - self.started);
+    }
+
+    /// Attaches an audited act, which is logged when the call ends, however it does.
+    pub(in crate::server) fn audit(&mut self, act: Act) {
+        self.act = Some(Box::new(act));
+    }
+
+    /// Keeps `tracked` until the call ends.
+    pub(in crate::server) fn keep(&mut self, tracked: Option<Arc<Tracked>>) {
+        self.tracked = tracked;
+    }
+
+    /// Records the gRPC status, if these headers or trailers contain one.
+    pub(in crate::server) fn note(&mut self, headers: &HeaderMap) {
+        if let Some(status) = p2p_transport::status::code(headers) {
+            self.code = Some(Code::from_bytes(status.as_bytes()));
+            self.outcome = call_outcome(headers).unwrap_or(self.outcome);
+            if let Some(tracked) = &self.tracked {
+                tracked.note(headers);
+            }
+        }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let code = self.code.unwrap_or(Code::Cancelled);
+        if let Some(act) = &mut self.act {
+            act.ended(code_word(code));
+        }
+        let is_stream =
+            !matches!(self.method.info.streaming, StreamingKind::Unary | StreamingKind::Unspecified);
+        let outcome = self
+            .tracked
+            .as_deref()
+            .map_or(self.outcome.with_timeout(self.timeout, is_stream), Tracked::outcome);
+        if let Some(span) = &mut self.span {
+            span.finish(code, outcome);
+        }
+        self.method.metrics.finish(&self.counted, code, outcome, self.started.elapsed());
+    }
+}

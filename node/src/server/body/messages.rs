@@ -1,0 +1,197 @@
+//! Holds back a response message until all of it has arrived.
+//!
+//! If a provider is lost within a message, the client then gets none of it. grpc-go would report the part as INTERNAL, whatever
+//! status follows.
+
+use super::boundary::Boundary;
+use bytes::{Bytes, BytesMut};
+use http_body::{Body as HttpBody, Frame};
+use p2p_transport::flow::{Budget, Charge};
+use std::{
+    collections::VecDeque,
+    mem::take,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+use tonic::{Status, body::Body};
+
+/// Messages that lack more bytes pass as they arrive: waiting for them would leave the client's link idle.
+const HELD_MAX: usize = 1 << 20;
+/// Smaller parts are copied together, since each would keep its whole read buffer alive.
+const MERGED_BELOW: usize = 4 * 1024;
+
+/// A gRPC response body that ends between messages if it fails. Frames of whole messages pass untouched.
+pub(in crate::server) struct WholeMessages {
+    inner: Body,
+    boundary: Boundary,
+    /// Data that has arrived, and has not passed `boundary`.
+    unread: Bytes,
+    held: Option<Box<Held>>,
+}
+
+/// A message that arrives in several parts.
+#[derive(Default)]
+struct Held {
+    parts: VecDeque<Bytes>,
+    /// Small parts that follow those.
+    merged: BytesMut,
+    /// For the whole message, once its length is known.
+    charge: Option<Charge>,
+    released: bool,
+    /// Trailers that came in place of its rest.
+    trailers: Option<Frame<Bytes>>,
+}
+
+impl Held {
+    fn push(&mut self, part: Bytes, boundary: &Boundary) {
+        self.released = !boundary.is_within_message();
+        if let Some(missing) = boundary.missing().filter(|_| self.charge.is_none()) {
+            self.charge =
+                (missing <= HELD_MAX).then(|| Budget::global().try_charge(part.len() + missing)).flatten();
+            self.released = self.charge.is_none();
+        }
+        if !self.merged.is_empty() && self.merged.len() + part.len() >= MERGED_BELOW {
+            self.parts.push_back(take(&mut self.merged).freeze());
+        }
+        if part.len() < MERGED_BELOW {
+            self.merged.extend_from_slice(&part);
+        } else {
+            self.parts.push_back(part);
+        }
+    }
+
+    fn pop(&mut self) -> Option<Frame<Bytes>> {
+        let merged = || (!self.merged.is_empty()).then(|| take(&mut self.merged).freeze());
+        self.parts.pop_front().or_else(merged).map(Frame::data).or_else(|| self.trailers.take())
+    }
+}
+
+impl WholeMessages {
+    pub(in crate::server) fn wrap(inner: Body) -> Body {
+        Body::new(Self { inner, boundary: Boundary::default(), unread: Bytes::new(), held: None })
+    }
+
+    /// Consumes some unread data, and returns it unless it is held.
+    fn advance(&mut self) -> Option<Bytes> {
+        if !self.boundary.is_within_message() {
+            match whole_length(&self.unread) {
+                0 => self.held = Some(Box::default()),
+                length => return Some(self.unread.split_to(length)),
+            }
+        }
+        let part = self.unread.split_to(self.boundary.advance(&self.unread));
+        let Some(held) = &mut self.held else { return Some(part) };
+        held.push(part, &self.boundary);
+        None
+    }
+}
+
+/// The length of the whole messages with which `data` begins.
+fn whole_length(data: &[u8]) -> usize {
+    let mut boundary = Boundary::default();
+    let mut length = 0;
+    while let passed @ 1.. = boundary.advance(&data[length..])
+        && !boundary.is_within_message()
+    {
+        length += passed;
+    }
+    length
+}
+
+impl HttpBody for WholeMessages {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        loop {
+            if let Some(held) = this.held.as_mut().filter(|held| held.released) {
+                match held.pop() {
+                    Some(frame) => return Poll::Ready(Some(Ok(frame))),
+                    None => this.held = None,
+                }
+            }
+            if !this.unread.is_empty() {
+                let Some(data) = this.advance() else { continue };
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
+            let Some(frame) = ready!(Pin::new(&mut this.inner).poll_frame(context)?) else {
+                return Poll::Ready(None);
+            };
+            match (frame.into_data(), &mut this.held) {
+                (Ok(data), _) => this.unread = data,
+                // Without the part, a truncated response would pass for a complete one.
+                (Err(trailers), Some(held)) if is_ok(&trailers) => {
+                    held.trailers = Some(trailers);
+                    held.released = true;
+                }
+                (Err(trailers), held) => {
+                    *held = None;
+                    return Poll::Ready(Some(Ok(trailers)));
+                }
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.held.is_none() && self.unread.is_empty() && self.inner.is_end_stream()
+    }
+}
+
+fn is_ok(trailers: &Frame<Bytes>) -> bool {
+    trailers.trailers_ref().and_then(p2p_transport::status::code).is_some_and(|code| code == "0")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::trailers_of;
+    use futures_util::{FutureExt as _, stream};
+    use http_body_util::{BodyExt as _, StreamBody};
+    use proptest::{collection::vec, prelude::*, sample::Index};
+
+    fn message(length: usize) -> Vec<u8> {
+        let prefix = [0].into_iter().chain(u32::try_from(length).unwrap().to_be_bytes());
+        prefix.chain((0..251).cycle().take(length)).collect()
+    }
+
+    fn received(sent: &[u8], piece: usize, status: Status) -> Bytes {
+        let trailers = trailers_of(status);
+        let data = sent.chunks(piece).map(|part| Frame::data(Bytes::copy_from_slice(part)));
+        let frames: Vec<Result<_, Status>> =
+            data.chain([Frame::trailers(trailers.clone())]).map(Ok).collect();
+        let body = WholeMessages::wrap(Body::new(StreamBody::new(stream::iter(frames))));
+        let body = body.collect().now_or_never().unwrap().unwrap();
+        assert_eq!(body.trailers(), Some(&trailers));
+        body.to_bytes()
+    }
+
+    proptest! {
+        #[test]
+        fn only_a_failure_drops_a_partial_message(
+            lengths in vec(prop_oneof![0..9_usize, 0..12_000_usize], 1..5),
+            piece in prop_oneof![1..20_usize, 1..9000_usize],
+            cut in any::<Index>(),
+        ) {
+            let mut sent = Vec::new();
+            let mut ends = vec![0];
+            for length in lengths {
+                sent.extend(message(length));
+                ends.push(sent.len());
+            }
+            sent.truncate(cut.index(sent.len() + 1));
+            let whole = ends.into_iter().rfind(|end| *end <= sent.len()).unwrap();
+            prop_assert_eq!(received(&sent, piece, Status::unavailable("")), &sent[..whole]);
+            prop_assert_eq!(received(&sent, piece, Status::ok("")), sent);
+        }
+    }
+
+    #[test]
+    fn a_message_above_the_limit_passes_as_it_arrives() {
+        assert_eq!(received(&message(HELD_MAX)[..100], 1, Status::unavailable("")).len(), 0);
+        assert_eq!(received(&message(HELD_MAX + 1)[..100], 1, Status::unavailable("")).len(), 100);
+    }
+}

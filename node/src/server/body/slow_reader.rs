@@ -1,0 +1,117 @@
+//! Responses that clients do not read.
+//!
+//! With HTTP/2 flow control, a client decides how much it takes. The rest waits here or in h2, neither of which then polls
+//! the response body, so the body cannot enforce a timeout. But its bytes exist until they have been sent, so they carry a
+//! timer that ends with them.
+
+use bytes::Bytes;
+use p2p_transport::lock;
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Time that part of a response may wait for its client ...
+const TAKEN: Duration = Duration::from_secs(30);
+/// ... plus a second for each of this many bytes: the rate of the slowest link.
+const SLOWEST: usize = 16 * 1024;
+
+/// How long further small parts join the timer of the first.
+const SHARED_FOR: Duration = Duration::from_millis(500);
+
+type Timer = Arc<AbortOnDropHandle<()>>;
+
+/// The timers of one connection. Small parts share one, because a task for each would cost a tenth of a call.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Unread(Arc<Mutex<Option<Timer>>>);
+
+impl Unread {
+    /// Calls `late` if `part` has not been sent in time.
+    pub(in crate::server) fn within_time(&self, part: Bytes, late: impl FnOnce() + Send + 'static) -> Bytes {
+        let more = Duration::from_secs(u64::try_from(part.len() / SLOWEST).unwrap_or(u64::MAX));
+        let start = |shared: Option<Arc<Mutex<Option<Timer>>>>| {
+            Arc::new(AbortOnDropHandle::new(tokio::spawn(async move {
+                sleep(SHARED_FOR).await;
+                drop(shared.map(|shared| lock(&shared).take()));
+                sleep(TAKEN.saturating_add(more)).await;
+                late();
+            })))
+        };
+        let timer = match more.is_zero() {
+            true => lock(&self.0).get_or_insert_with(|| start(Some(self.0.clone()))).clone(),
+            false => start(None),
+        };
+        Bytes::from_owner(Waiting { part, _timer: timer })
+    }
+}
+
+struct Waiting {
+    part: Bytes,
+    _timer: Timer,
+}
+
+impl AsRef<[u8]> for Waiting {
+    fn as_ref(&self) -> &[u8] {
+        &self.part
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        revocation::Live,
+        server::{
+            AnswerBody,
+            connection::admission::tests::{A, admission},
+            connection::http2::respond,
+        },
+    };
+    use http::{Request, Response};
+    use http_body_util::Full;
+    use p2p_core::Principal;
+    use tokio::time::Instant;
+    use tonic::body::Body;
+
+    /// How long a client with a window of `window` bytes may leave `length` bytes unread; `None`: for ever.
+    async fn patience(principal: Principal, window: u32, length: usize) -> Option<Duration> {
+        let ticket = admission(1, 1, 1).admit(A, false).expect("room");
+        ticket.rests_on(&Live::default().register(principal, Vec::new()));
+        let (near, far) = tokio::io::duplex(1024);
+        let calls = ticket.activity();
+        let server = tokio::spawn(async move {
+            let mut connection = h2::server::handshake(near).await.expect("HTTP/2");
+            while let Some(Ok((_, responder))) = connection.accept().await {
+                let answer = AnswerBody::new(Body::new(Full::new(Bytes::from(vec![0; length]))));
+                let response = Response::new(answer.of_connection(calls.begin()));
+                tokio::spawn(respond(responder, || std::future::ready(response)));
+            }
+        });
+        let client = h2::client::Builder::new().initial_window_size(window).handshake::<_, Bytes>(far).await;
+        let (mut send, connection) = client.expect("HTTP/2");
+        let client = tokio::spawn(connection);
+        let (answer, _) = send.send_request(Request::new(()), true).expect("sent");
+        let _answer = answer.await.expect("its head");
+        let since = Instant::now();
+        let hour = Duration::from_secs(3600);
+        let ended = tokio::time::timeout(hour, ticket.ended()).await;
+        server.abort();
+        client.abort();
+        ended.is_ok().then(|| since.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stranger_takes_its_answer_in_time_or_loses_its_connection() {
+        let admin = Principal::Certificate("spiffe://c/admin/a".parse().expect("an id"));
+        let seconds = |patience: Option<Duration>| patience.map(|it| it.as_secs());
+        // With a window of one byte, h2 holds the whole response, and its body is gone.
+        for window in [0, 1] {
+            assert_eq!(seconds(patience(Principal::Anonymous, window, 100).await), Some(30));
+            assert_eq!(seconds(patience(Principal::Anonymous, window, 10 * SLOWEST).await), Some(40));
+        }
+        assert_eq!(patience(Principal::Anonymous, 1000, 100).await, None, "it has left");
+        assert_eq!(patience(admin, 0, 100).await, None, "it takes of its own share");
+    }
+}

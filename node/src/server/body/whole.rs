@@ -1,0 +1,99 @@
+//! Request bodies: an aborted one counts against its connection, an unread one is drained.
+
+use crate::server::connection::admission::Activity;
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+/// Maximum size of an unread body that is drained before the response is sent, in bytes.
+const DRAINED_MAX: usize = 64 * 1024;
+/// Timeout for draining it.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the rest of an HTTP/1 request is discarded, and how long it may pause meanwhile.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
+const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// The body of an HTTP/1 request. If it breaks off, the client is the cause: it cancelled the call, violated HTTP, or is gone.
+#[derive(Debug)]
+pub struct WholeBody {
+    /// `None` once it has ended.
+    inner: Option<Incoming>,
+    /// That of its connection at a node, and when the body began.
+    activity: Option<(Activity, u64)>,
+}
+
+impl WholeBody {
+    pub(in crate::server) fn new(inner: Incoming, activity: Activity) -> Self {
+        let began = activity.now();
+        Self { inner: Some(inner), activity: Some((activity, began)) }
+    }
+}
+
+impl From<Incoming> for WholeBody {
+    fn from(inner: Incoming) -> Self {
+        Self { inner: Some(inner), activity: None }
+    }
+}
+
+impl Body for WholeBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        let this = self.get_mut();
+        let Some(inner) = &mut this.inner else { return Poll::Ready(None) };
+        let frame = Pin::new(inner).poll_frame(context);
+        if matches!(frame, Poll::Ready(Some(Err(_)) | None)) {
+            this.inner = None;
+        }
+        if let (Poll::Ready(Some(Err(_))), Some((activity, began))) = (&frame, &this.activity) {
+            activity.broke_off(*began);
+        }
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.as_ref().is_none_or(Incoming::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.as_ref().map_or_else(|| SizeHint::with_exact(0), Incoming::size_hint)
+    }
+}
+
+/// Discards the rest while the response is sent. Otherwise hyper closes the connection without notice, and a client that reads
+/// only after it has written gets a reset in place of the response.
+impl Drop for WholeBody {
+    fn drop(&mut self) {
+        let rest = self.inner.take().filter(|inner| !inner.is_end_stream());
+        let Some((mut rest, runtime)) = rest.zip(tokio::runtime::Handle::try_current().ok()) else { return };
+        let mut begun = self.activity.as_ref().map(|(activity, _)| activity.begin());
+        if let Some(begun) = &mut begun {
+            begun.answered();
+        }
+        runtime.spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
+            let _begun = begun;
+            while let Ok(Some(Ok(_))) = tokio::time::timeout(DISCARD_PAUSE_MAX, rest.frame()).await {}
+        }));
+    }
+}
+
+/// Drains a small body that was not read. A response sent before the request has ended resets its stream, and some clients,
+/// curl among them, then report an error instead of the response.
+pub(in crate::server) async fn drain(body: tonic::body::Body) {
+    let small = http_body_util::Limited::new(body, DRAINED_MAX);
+    let read = small.collect();
+    if tokio::time::timeout(DRAIN_TIMEOUT, read).await.is_err() {
+        tracing::debug!(target: "p2p_node::server::whole", "the body of a refused request did not end");
+    }
+}

@@ -1,0 +1,34 @@
+//! Closes connections whose certificate has expired.
+//!
+//! A handshake proves a certificate for one moment, but a connection may stay open for months. Nodes prove their renewed
+//! certificates on it ([`reauth`]). When the last one that was proved expires, a GOAWAY sends new calls to a new connection,
+//! and those in flight get a moment to finish.
+
+use crate::{
+    auth::Connection,
+    peer::reauth,
+    server::{Security, Server},
+};
+use std::sync::Arc;
+
+/// Decides when a connection must end.
+pub(super) struct Expiry {
+    pub(super) connection: Arc<Connection>,
+    pub(super) server: Arc<Server>,
+}
+
+impl Expiry {
+    /// Waits until the certificate has expired or lost its root; for ever if there is none.
+    pub(super) async fn passed(&self) {
+        match (self.connection.session(), &self.server.security) {
+            // Boxed, so that the connections without a certificate do not pay for it.
+            (Some(session), Security::Tls(identity)) => Box::pin(session.monitor(identity)).await,
+            (None, _) | (_, Security::Plain(_)) => self.connection.expired().await,
+        }
+    }
+
+    /// After [`Self::passed`]: waits until calls in flight must end as well.
+    pub(super) async fn over(&self) {
+        reauth::last_calls(self.connection.peer(), &self.server.view).await;
+    }
+}

@@ -1,0 +1,68 @@
+//! The body of an HTTP/2 request.
+
+use crate::server::connection::admission::Activity;
+use bytes::Bytes;
+use h2::Reason;
+use http::{Request, header::CONTENT_LENGTH};
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use p2p_transport::flow::RecvBody;
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+use tonic::{Code, Status, body::Body};
+
+/// If it breaks off, that counts against its connection: the client has cancelled the call, violated HTTP, or is gone.
+pub(super) struct RequestBody {
+    stream: RecvBody,
+    /// By `content-length`, which h2 enforces.
+    remaining: Option<u64>,
+    activity: Activity,
+    began: u64,
+}
+
+impl RequestBody {
+    pub(super) fn wrap(request: Request<RecvBody>, activity: Activity) -> Box<Request<Body>> {
+        let remaining =
+            request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        let began = activity.now();
+        Box::new(request.map(|stream| Body::new(Self { stream, remaining, activity, began })))
+    }
+
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        let frame = ready!(Pin::new(&mut self.stream).poll_frame(context)?);
+        if let (Some(remaining), Some(data)) = (&mut self.remaining, frame.as_ref().and_then(Frame::data_ref))
+        {
+            *remaining = remaining.saturating_sub(data.len() as u64);
+        }
+        Poll::Ready(frame.map(Ok))
+    }
+}
+
+impl HttpBody for RequestBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.poll_next(context).map_err(|error| {
+            self.activity.broke_off(self.began);
+            let cancelled = matches!(error.reason(), Some(Reason::CANCEL | Reason::NO_ERROR));
+            let code = if cancelled { Code::Cancelled } else { Code::Unknown };
+            let mut status = Status::new(code, format!("the request broke off: {error}"));
+            status.set_source(Arc::new(error));
+            status
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.stream.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.remaining.map(SizeHint::with_exact).unwrap_or_default()
+    }
+}

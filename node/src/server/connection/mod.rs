@@ -1,0 +1,25 @@
+//! A connection, from its admission to its end. Its requests go to the stack.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `admission` | connection limits, and which connection makes room for a new one |
+//! | `threads` | the threads that serve connections |
+//! | `accept` | one connection's life: TLS, ALPN, HTTP, drain |
+//! | `http2` `unseen` | the streams of an HTTP/2 connection; requests that h2 refuses itself |
+//! | `authority` | how gRPC's C core names the local socket |
+//! | `preface` `unparsed` | the deadline for the head of a request; the response to one that cannot be parsed |
+//! | `ends` `expiry` `linger` | what closes an open connection; expired certificates; how its last bytes still arrive |
+//! | `metrics` | the metrics of connections |
+
+pub(super) mod accept;
+pub(super) mod admission;
+pub(super) mod authority;
+mod ends;
+mod expiry;
+pub(super) mod http2;
+mod linger;
+pub(super) mod metrics;
+mod preface;
+pub(super) mod threads;
+mod unparsed;
+pub(super) mod unseen;

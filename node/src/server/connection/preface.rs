@@ -1,0 +1,223 @@
+//! The deadline for the head of a request.
+//!
+//! hyper waits for ever for a client that completes the TLS handshake and then stays silent, even during a graceful shutdown
+//! (hyperium/hyper#4170), and its own timeout for HTTP/1 heads also runs while a connection is idle. This wrapper fails
+//! reads instead: when the first head is late, and in HTTP/1 when any later one is not completed in time.
+
+use super::admission::Activity;
+use crate::tap::{Reading, Tap};
+use std::{
+    io,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncRead, ReadBuf},
+    time::Sleep,
+};
+
+/// Length of the HTTP/2 client preface; any HTTP/1.1 request is longer.
+const ENOUGH: usize = 24;
+
+/// A stream on which request heads must arrive in time.
+pub(super) type PrefaceDeadline<S> = Tap<S, Waiting>;
+
+/// The state of request heads, for those who no longer hold the stream.
+#[derive(Debug, Default)]
+pub(super) struct Heads {
+    /// The client has sent something.
+    spoken: AtomicBool,
+    missed: AtomicBool,
+    /// A head has ended since the last read.
+    ended: AtomicBool,
+    any: AtomicBool,
+}
+
+/// Which deadline was missed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Missed {
+    /// That of the first request.
+    First,
+    /// That of a later head.
+    Later,
+}
+
+impl Heads {
+    /// A head is complete: there is a request. Requests of HTTP/1.0 may be shorter than [`ENOUGH`].
+    pub(super) fn ended(&self) {
+        self.spoken.store(true, Ordering::Relaxed);
+        self.ended.store(true, Ordering::Relaxed);
+        self.any.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_spoken(&self) -> bool {
+        self.spoken.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn missed(&self) -> Option<Missed> {
+        let which = if self.any.load(Ordering::Relaxed) { Missed::Later } else { Missed::First };
+        self.missed.load(Ordering::Relaxed).then_some(which)
+    }
+}
+
+/// Enforces the deadline on reads.
+pub(super) struct Waiting {
+    read: usize,
+    timeout: Duration,
+    deadline: Option<Pin<Box<Sleep>>>,
+    heads: Arc<Heads>,
+    /// The calls of an HTTP/1 connection: bytes that arrive while none is in flight belong to a head.
+    calls: Option<Activity>,
+    /// Called when the first bytes have arrived.
+    on_spoken: Option<Box<dyn FnOnce() + Send>>,
+}
+
+impl Waiting {
+    /// Reads `stream`. `calls` is given for HTTP/1 only.
+    pub(super) fn on<S>(
+        stream: S,
+        timeout: Duration,
+        calls: Option<Activity>,
+        on_spoken: impl FnOnce() + Send + 'static,
+    ) -> PrefaceDeadline<S> {
+        let waiting = Self {
+            read: 0,
+            timeout,
+            deadline: Some(Box::pin(tokio::time::sleep(timeout))),
+            heads: Arc::default(),
+            calls,
+            on_spoken: Some(Box::new(on_spoken)),
+        };
+        Tap::through(stream, waiting)
+    }
+
+    /// The state of request heads on this stream.
+    pub(super) fn heads(&self) -> Arc<Heads> {
+        self.heads.clone()
+    }
+}
+
+impl Waiting {
+    fn speaks(&mut self) {
+        self.heads.spoken.store(true, Ordering::Relaxed);
+        if let Some(tell) = self.on_spoken.take() {
+            tell();
+        }
+    }
+
+    /// Counts bytes that have arrived.
+    fn note(&mut self, bytes: usize) {
+        if self.read < ENOUGH {
+            self.read += bytes;
+            if self.read >= ENOUGH {
+                self.speaks();
+            }
+        }
+        match &self.calls {
+            None if self.read >= ENOUGH => self.deadline = None,
+            Some(calls) if bytes > 0 && self.deadline.is_none() && calls.are_none() => {
+                self.deadline = Some(Box::pin(tokio::time::sleep(self.timeout)));
+            }
+            None | Some(_) => {}
+        }
+    }
+}
+
+impl Reading for Waiting {
+    fn poll_read<S: AsyncRead>(
+        &mut self,
+        stream: Pin<&mut S>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.calls.is_some() && self.heads.ended.swap(false, Ordering::Relaxed) {
+            self.deadline = None;
+            self.speaks();
+        }
+        let before = buffer.filled().len();
+        match stream.poll_read(context, buffer) {
+            Poll::Ready(result) => {
+                self.note(buffer.filled().len() - before);
+                Poll::Ready(result)
+            }
+            Poll::Pending => {
+                let Some(deadline) = &mut self.deadline else { return Poll::Pending };
+                deadline.as_mut().poll(context).map(|()| {
+                    self.heads.missed.store(true, Ordering::Relaxed);
+                    Err(io::Error::new(io::ErrorKind::TimedOut, "the client sent no request in time"))
+                })
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::connection::admission::tests::{A, admission};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    async fn is_cut_off(stream: &mut PrefaceDeadline<DuplexStream>) {
+        let error = stream.read(&mut [0; 64]).await.expect_err("cut off");
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_client_is_cut_off_and_a_speaking_one_is_not() {
+        let (mut client, server) = tokio::io::duplex(64);
+        let mut guarded = Waiting::on(server, TIMEOUT, None, || ());
+        client.write_all(b"too short").await.expect("written");
+        let mut buf = [0; 64];
+        assert_eq!(guarded.read(&mut buf).await.expect("the bytes"), 9);
+        is_cut_off(&mut guarded).await;
+        assert_eq!(guarded.reading().heads().missed(), Some(Missed::First));
+
+        let (mut client, server) = tokio::io::duplex(64);
+        let mut guarded = Waiting::on(server, TIMEOUT, None, || ());
+        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("written");
+        assert_eq!(guarded.read(&mut buf).await.expect("the bytes"), 24);
+        tokio::time::advance(Duration::from_secs(60)).await;
+        client.write_all(b"later").await.expect("written");
+        assert_eq!(guarded.read(&mut buf).await.expect("the bytes"), 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_head_of_http_1_has_its_time_and_the_pause_before_it_has_none() {
+        let (mut client, server) = tokio::io::duplex(64);
+        let ticket = admission(1, 1, 1).admit(A, false).expect("room");
+        let calls = ticket.activity();
+        let mut guarded = Waiting::on(server, TIMEOUT, Some(calls.clone()), || ());
+        let heads = guarded.reading().heads();
+        let mut buf = [0; 64];
+        client.write_all(b"GET /health HTTP/1.1\r\nhost: x\r\n").await.expect("written");
+        assert_eq!(guarded.read(&mut buf).await.expect("the bytes"), 31);
+        assert!(heads.is_spoken());
+        tokio::time::advance(TIMEOUT / 2).await;
+        client.write_all(b"\r\n").await.expect("written");
+        assert_eq!(guarded.read(&mut buf).await.expect("the bytes"), 2);
+        heads.ended();
+        let call = calls.begin();
+        // The call, and the pause after it, may take any time.
+        let mut waits = tokio::spawn(async move {
+            let read = guarded.read(&mut [0; 64]).await;
+            (guarded, read.expect("the bytes"))
+        });
+        for end in [Some(call), None] {
+            let early = tokio::time::timeout(TIMEOUT * 3, &mut waits).await;
+            assert!(early.is_err(), "cut off");
+            drop(end);
+        }
+        client.write_all(b"GET /hea").await.expect("written");
+        let (mut guarded, read) = waits.await.expect("no panic");
+        assert_eq!(read, 8);
+        is_cut_off(&mut guarded).await;
+        assert_eq!(heads.missed(), Some(Missed::Later));
+    }
+}

@@ -1,0 +1,76 @@
+//! Accepts the connections of a listener. Waking a second thread for each would cost about as much as a small request, so the
+//! acceptor moves to the thread that serves them.
+
+use crate::server::{ACCEPT_PAUSE, Server};
+use p2p_transport::lane::Lane;
+use std::{future::poll_fn, io, net::SocketAddr, sync::Arc, task::Poll};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    runtime::Handle,
+};
+use tokio_util::sync::CancellationToken;
+
+/// A new connection, which is registered with the runtime that has accepted it.
+pub(super) struct Accepted {
+    pub(super) stream: TcpStream,
+    pub(super) peer: SocketAddr,
+    lane: Lane,
+}
+
+impl Accepted {
+    /// Its stream, registered with the current runtime.
+    pub(super) fn into_stream(self) -> io::Result<TcpStream> {
+        if self.lane == Lane::current() {
+            Ok(self.stream)
+        } else {
+            TcpStream::from_std(self.stream.into_std()?)
+        }
+    }
+}
+
+pub(super) struct Acceptor<F> {
+    pub(super) server: Arc<Server>,
+    /// Registered with no runtime, whose thread each connection would wake.
+    pub(super) socket: Arc<std::net::TcpListener>,
+    pub(super) stopped: CancellationToken,
+    /// Serves a connection. Returns the runtime on which the next is best accepted, if any.
+    pub(super) admit: F,
+}
+
+impl<F: Fn(Accepted) -> Option<Handle> + Send + Sync + 'static> Acceptor<F> {
+    /// Accepts until it is `stopped`, at first on `runtime`.
+    pub(super) fn spawn(self, runtime: &Handle) {
+        // Tracked, so that a stopping node also waits for what it accepts in its last moment.
+        let tracker = self.server.connections.clone();
+        let task = async move {
+            if let Some(next) = self.stopped.run_until_cancelled(self.accept_here()).await {
+                self.spawn(&next);
+            }
+        };
+        tracker.spawn_on(task, runtime);
+    }
+
+    async fn accept_here(&self) -> Handle {
+        loop {
+            match self.accept_until_moved().await {
+                Ok(next) => return next,
+                Err(error) => self.server.not_accepted(&error),
+            }
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+        }
+    }
+
+    /// It moves only when the backlog is empty, because the other thread may be busy.
+    async fn accept_until_moved(&self) -> io::Result<Handle> {
+        let socket = TcpListener::from_std(self.socket.try_clone()?)?;
+        let here = Handle::current().id();
+        poll_fn(|context| {
+            let mut next = None;
+            while let Poll::Ready((stream, peer)) = socket.poll_accept(context)? {
+                next = (self.admit)(Accepted { stream, peer, lane: Lane::current() });
+            }
+            next.filter(|next| next.id() != here).map_or(Poll::Pending, |next| Poll::Ready(Ok(next)))
+        })
+        .await
+    }
+}

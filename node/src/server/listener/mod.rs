@@ -1,0 +1,340 @@
+//! Listeners: ports without TLS in front of the stack, for programs on this host.
+//!
+//! The kernel names the caller's user. Port forwarders run as root, so no user is an operator here, as root is on the socket.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `acceptor` | which thread accepts a listener's connections |
+//! | `interface` | where its clients may be |
+//! | `users` | the names of their Unix users |
+
+mod acceptor;
+mod interface;
+pub(crate) mod users;
+
+use super::{
+    Server,
+    connection::accept,
+    http_service::ListenerConfig,
+    resume::{
+        Client,
+        handover::{self, Waiting},
+    },
+};
+use crate::{
+    auth::{Connection, LocalUser},
+    config::Listener,
+    shutdown::{Phase, Shutdown, ShutdownWatch},
+};
+use acceptor::{Accepted, Acceptor};
+use p2p_core::{MethodPath, Principal, ServiceName};
+use p2p_proxy::insight::ListenerActivity;
+use p2p_runtime::{error::IDLE, log::Throttle};
+use p2p_transport::{
+    lock,
+    tcp::{self, Broken, Socket},
+};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr, TcpListener},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::runtime::Handle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::Code;
+
+const CLOSED_EARLY: &str = "the client closed its socket before its Unix user was known, so its data was dropped; \
+    give the listener a `workload`, or let the client half-close and wait (nc -N)";
+
+/// An open listener.
+#[derive(Debug)]
+struct Port {
+    /// Without its `hosts` and `allowed_origins`, which are checked for each request.
+    config: Arc<Listener>,
+    current: ListenerConfig,
+    /// Ends it, with its connections: their rights came from its settings.
+    closed: CancellationToken,
+    /// Drains it ahead of the node.
+    draining: CancellationToken,
+    warnings: Throttle,
+    activity: Arc<ListenerActivity>,
+}
+
+/// The listeners of a node, by address.
+#[derive(Debug, Default)]
+pub(crate) struct Listeners(Mutex<BTreeMap<SocketAddr, Open>>);
+
+type Open = (Arc<TcpListener>, Arc<Port>, DropGuard);
+
+/// Listeners with their sockets, which accept nothing yet.
+#[derive(Debug)]
+pub(crate) struct Bound(Vec<(Listener, Arc<TcpListener>)>);
+
+impl Bound {
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.0.iter().map(|(config, _)| config.listen).collect()
+    }
+}
+
+impl Listeners {
+    /// Binds those of `wanted` that are not open yet. Also returns the addresses that cannot be used.
+    pub(crate) fn bind(&self, wanted: &[Listener]) -> (Bound, Vec<(SocketAddr, io::Error)>) {
+        let open = lock(&self.0);
+        let bind = |config: &Listener| match open.get(&config.listen) {
+            Some((socket, ..)) => Ok((config.clone(), socket.clone())),
+            None => super::stop::fdstore::listen(config.listen)
+                .map(|socket| (config.clone(), Arc::new(socket)))
+                .map_err(|error| (config.listen, error)),
+        };
+        let mut failed = Vec::new();
+        let bound = wanted.iter().filter_map(|config| bind(config).map_err(|error| failed.push(error)).ok());
+        (Bound(bound.collect()), failed)
+    }
+
+    /// Frees the ports, and lets their connections go on.
+    pub(super) fn stop_accepting(&self) {
+        std::mem::take(&mut *lock(&self.0)).into_values().for_each(|(.., guard)| drop(guard.disarm()));
+    }
+}
+
+impl Server {
+    /// The listeners that are open.
+    pub(crate) fn listeners(&self) -> &Listeners {
+        &self.listeners
+    }
+
+    /// Replaces the listeners. Those that have not changed keep their connections.
+    pub(crate) fn open_listeners(self: &Arc<Self>, bound: Bound) {
+        let mut open = lock(&self.listeners.0);
+        let mut before = std::mem::take(&mut *open);
+        for (mut config, socket) in bound.0 {
+            let current = Arc::new(config.clone());
+            config.hosts.clear();
+            config.allowed_origins.clear();
+            let address = config.listen;
+            let entry = before.remove(&address).filter(|(_, port, _)| *port.config == config).unwrap_or_else(|| {
+                tracing::info!(%address, service = config.service.as_ref().map(ServiceName::as_str), "a listener is open");
+                super::stop::fdstore::store_tcp(address, &socket);
+                let closed = CancellationToken::new();
+                let activity = self.stack.insight().track_listener(address);
+                let port = Arc::new(Port::new(config, current.clone(), closed.clone(), activity));
+                tokio::spawn(self.clone().accept_at(socket.clone(), port.clone()));
+                (socket, port, closed.drop_guard())
+            });
+            entry.1.current.store(current);
+            open.insert(address, entry);
+        }
+    }
+
+    /// The listeners for gRPC and HTTP.
+    fn request_listeners(&self) -> Vec<Arc<Port>> {
+        let listeners = lock(&self.listeners.0);
+        let ports = listeners.values().map(|(_, port, _)| port.clone());
+        ports.filter(|port| !port.config.protocol.carries_connections()).collect()
+    }
+
+    pub(crate) fn has_request_listeners(&self) -> bool {
+        !self.request_listeners().is_empty()
+    }
+
+    pub(crate) fn drain_request_listeners(&self) {
+        self.request_listeners().iter().for_each(|port| port.draining.cancel());
+    }
+
+    /// Drains the listeners that can bring requests to servers of this host. Those servers may still need the others.
+    pub(crate) fn drain_listeners_of_local_services(&self) {
+        let local = self.stack.registry().local();
+        for port in self.request_listeners() {
+            let is_local = |service: &ServiceName| match &port.config.namespace {
+                Some(namespace) => namespace.service(service).is_ok_and(|full| local.contains_key(&full)),
+                None => local.contains_key(service),
+            };
+            if port.config.service.as_ref().is_none_or(is_local) {
+                port.draining.cancel();
+            }
+        }
+    }
+
+    /// Serves a listener, whose connections get a shutdown signal of their own.
+    async fn accept_at(self: Arc<Self>, socket: Arc<TcpListener>, port: Arc<Port>) {
+        let mut node = self.stack.shutdown();
+        let (signal, shutdown) = Shutdown::new();
+        let stopped = port.closed.child_token();
+        let admit = {
+            let server = self.clone();
+            let port = port.clone();
+            move |accepted| server.admit_at(&port, accepted, shutdown.clone())
+        };
+        Acceptor { server: self, socket, stopped: stopped.clone(), admit }.spawn(&Handle::current());
+        tokio::select! {
+            biased;
+            () = port.closed.cancelled() => return,
+            () = port.draining.cancelled() => {}
+            () = node.reached(Phase::Draining) => {}
+        }
+        stopped.cancel();
+        signal.advance(Phase::Draining);
+        node.reached(Phase::Stopped).await;
+        signal.advance(Phase::Stopped);
+    }
+
+    /// Returns the runtime that serves the connection, if that may accept the next. For a TCP service it may not: a client can close
+    /// right after it has written, and a busy thread would be too late to find its user.
+    fn admit_at(
+        self: &Arc<Self>,
+        port: &Arc<Port>,
+        accepted: Accepted,
+        shutdown: ShutdownWatch,
+    ) -> Option<Handle> {
+        let peer = accepted.peer;
+        if !port.admits(peer) {
+            // A reset, like every other refusal.
+            rustix::net::sockopt::set_socket_linger(&accepted.stream, Some(Duration::ZERO)).ok();
+            return None;
+        }
+        // At once, because a client that has closed its socket has no user any more.
+        let owner = port.config.workload.is_none().then(|| tcp::owner(peer, port.config.listen));
+        // A port check closes at once, too, but has sent nothing.
+        let closed_early = matches!(owner, Some(Ok(None)))
+            && rustix::io::ioctl_fionread(&accepted.stream).is_ok_and(|length| length > 0);
+        let uid = owner.and_then(|owner| {
+            owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?
+        });
+        let (server, port) = (self.clone(), port.clone());
+        if !port.config.protocol.carries_connections() {
+            let counted = port.activity.count_connection();
+            return self.spawn(peer.ip(), true, peer, move |thread, ticket| async move {
+                let _thread = thread;
+                let _counted = counted;
+                let connection = server.connection_at(&port, peer.ip(), uid).await;
+                let serving = accept::serve_plain(
+                    &server,
+                    accepted.into_stream()?,
+                    connection,
+                    Some(port.current.clone()),
+                    ticket,
+                    shutdown,
+                );
+                port.closed.run_until_cancelled(serving).await.unwrap_or(Ok(()))
+            });
+        }
+        self.spawn_tcp(port.clone(), closed_early, move || async move {
+            let socket = Socket::new(accepted.into_stream()?)?;
+            server.client_at(&port, peer.ip(), uid).await?.serve(socket).await
+        });
+        None
+    }
+
+    /// Goes on with a connection of the previous process, unless its listener has changed.
+    pub(super) fn resume_client(self: &Arc<Self>, parked: Waiting<handover::Client>) {
+        let port = lock(&self.listeners.0).get(&parked.end.listen).map(|(_, port, _)| port.clone());
+        let Some(port) = port else { return };
+        if handover::Client::settings_of(&port.config) != parked.end.settings {
+            return port.report("it cannot be resumed: its listener has changed");
+        }
+        let server = self.clone();
+        self.spawn_tcp(port.clone(), false, move || async move {
+            server.client_at(&port, parked.end.address, parked.end.uid).await?.serve_parked(parked).await
+        });
+    }
+
+    /// Lets a call thread `serve` a connection for a TCP service. It takes a function, because the task would hold a future twice.
+    fn spawn_tcp<F: Future<Output = Result<(), Broken>> + Send>(
+        &self,
+        port: Arc<Port>,
+        closed_early: bool,
+        serve: impl FnOnce() -> F + Send + 'static,
+    ) {
+        let counted = port.activity.count_connection();
+        let mut shutdown = self.stack.shutdown();
+        let (runtime, thread) = self.threads.assign();
+        let task = async move {
+            let _thread = thread;
+            let _counted = counted;
+            tokio::select! {
+                served = serve() => match served {
+                    Err(broken) if broken.is_by_a_program() => {}
+                    Err(Broken::Call(status)) if status.metadata().contains_key(IDLE.as_str()) => {}
+                    Err(Broken::Call(status))
+                        if closed_early && [Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
+                    {
+                        port.report(CLOSED_EARLY);
+                    }
+                    // Denials are logged with their remedy.
+                    Err(Broken::Call(status))
+                        if ![Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
+                    {
+                        port.report(status.message());
+                    }
+                    Ok(()) | Err(Broken::Call(_) | Broken::Write(_)) => {}
+                },
+                () = port.closed.cancelled() => {}
+                () = shutdown.reached(Phase::Stopped) => {}
+            }
+        };
+        self.connections.spawn_on(task, &runtime);
+    }
+
+    async fn connection_at(&self, port: &Port, peer: IpAddr, uid: Option<u32>) -> Connection {
+        let node = self.stack.gateway().pool().identity().current().spiffe().clone();
+        let connection =
+            Connection::new(peer.to_canonical(), Principal::Anonymous).through(port.config.clone(), &node);
+        match uid {
+            Some(uid) => connection
+                .of_user(LocalUser { uid, operator: false })
+                .with_user_name(users::name_of(uid).await),
+            None => connection,
+        }
+    }
+
+    async fn client_at(&self, port: &Port, peer: IpAddr, uid: Option<u32>) -> io::Result<Client<'_>> {
+        let service = port.config.service.as_ref().map_or("", ServiceName::as_str);
+        let path: MethodPath = format!("{service}/{}", tcp::METHOD).parse().map_err(io::Error::other)?;
+        Ok(Client::new(&self.stack, Arc::new(self.connection_at(port, peer, uid).await), path))
+    }
+}
+
+impl Port {
+    fn new(
+        config: Listener,
+        current: Arc<Listener>,
+        closed: CancellationToken,
+        activity: Arc<ListenerActivity>,
+    ) -> Self {
+        Self {
+            config: Arc::new(config),
+            current: Arc::new(current.into()),
+            closed,
+            draining: CancellationToken::new(),
+            warnings: Throttle::new(),
+            activity,
+        }
+    }
+
+    fn admits(&self, peer: SocketAddr) -> bool {
+        let why = match interface::admits(self.config.listen, peer.ip()) {
+            Ok(true) => return true,
+            Ok(false) => {
+                format!("{peer} is not behind this listener's interface; each bridge needs its own listener")
+            }
+            Err(error) => format!("the route to {peer} cannot be found: {error}"),
+        };
+        self.report(&why);
+        false
+    }
+
+    /// A client of a TCP service sees only a reset.
+    fn report(&self, why: &str) {
+        self.activity.record_refusal(why);
+        // Another address, port or duration is not another cause.
+        let cause: Vec<_> = why
+            .split(' ')
+            .filter(|word| !word.starts_with(|c: char| c.is_ascii_digit() || c == '['))
+            .collect();
+        if let Some(count) = self.warnings.admit(cause) {
+            tracing::warn!(listener = %self.config.listen, count, why, "a connection has failed");
+        }
+    }
+}

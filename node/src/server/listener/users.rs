@@ -1,0 +1,86 @@
+//! The names of this host's Unix users. They may come from a directory service, which can be slow or down.
+
+use crate::auth::{Auth, Connection};
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
+use nix::unistd::User;
+use p2p_transport::lock;
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use tokio::time::{Instant, timeout};
+
+/// How long a new connection waits for its user's name, which it may not need.
+const CONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a request waits whose workload may depend on the name.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long new connections reuse the result of a lookup, which takes a second thread and often a file.
+const REUSE: Duration = Duration::from_secs(1);
+
+type Lookup = Shared<BoxFuture<'static, Option<String>>>;
+
+/// The running lookups by uid. None can be cancelled, so a silent directory must not get a thread for each connection.
+static LOOKUPS: Mutex<BTreeMap<u32, Lookup>> = Mutex::new(BTreeMap::new());
+
+/// The latest result for each uid, with the time at which it expires.
+static RECENT: Mutex<BTreeMap<u32, (Option<String>, Instant)>> = Mutex::new(BTreeMap::new());
+
+fn look_up(uid: u32) -> Lookup {
+    let find = move || {
+        let name = User::from_uid(uid.into()).ok().flatten().map(|user| user.name);
+        remember(uid, name.clone());
+        lock(&LOOKUPS).remove(&uid);
+        name
+    };
+    let start = || tokio::task::spawn_blocking(find).map(|name| name.ok().flatten()).boxed().shared();
+    lock(&LOOKUPS).entry(uid).or_insert_with(start).clone()
+}
+
+fn remember(uid: u32, name: Option<String>) {
+    let now = Instant::now();
+    let mut recent = lock(&RECENT);
+    recent.retain(|_, (_, expires)| now < *expires);
+    recent.insert(uid, (name, now + REUSE));
+}
+
+/// The name of the user of a new connection.
+pub(in crate::server) async fn name_of(uid: u32) -> Option<String> {
+    if let Some((name, _)) = lock(&RECENT).get(&uid).filter(|(_, expires)| Instant::now() < *expires) {
+        return name.clone();
+    }
+    timeout(CONNECTION_TIMEOUT, look_up(uid)).await.ok().flatten()
+}
+
+/// Looks again for a name that `connection` lacks, if the policy needs it. An outage can look like an unknown user.
+pub(in crate::server) async fn retry_name(auth: &Auth, connection: &Connection) {
+    if let Some(uid) = connection.unnamed_user().filter(|uid| auth.cluster_policy().needs_name_of(*uid))
+        && let Ok(Some(name)) = timeout(REQUEST_TIMEOUT, look_up(uid)).await
+    {
+        connection.name_user(name);
+    }
+}
+
+/// The id of a user of this host, given as its name or id.
+pub(crate) async fn uid_of(user: String) -> Option<u32> {
+    if let Ok(uid) = user.parse() {
+        return Some(uid);
+    }
+    let found = tokio::task::spawn_blocking(move || User::from_name(&user)).await;
+    Some(found.ok()?.ok()??.uid.as_raw())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_name_is_reused_only_for_a_moment() {
+        const UNKNOWN: u32 = 3_999_999_999;
+        tokio::time::pause();
+        remember(UNKNOWN, Some("removed".to_owned()));
+        assert_eq!(name_of(UNKNOWN).await.as_deref(), Some("removed"));
+        tokio::time::advance(REUSE).await;
+        assert_eq!(name_of(UNKNOWN).await, None);
+    }
+}

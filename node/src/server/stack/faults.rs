@@ -1,0 +1,105 @@
+//! Metrics of requests that failed at this node.
+
+use crate::error::{Fault, Reason};
+use p2p_runtime::log::Throttle;
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{counter::Counter, family::Family},
+    registry::Registry,
+};
+use std::net::IpAddr;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Labels {
+    reason: &'static str,
+}
+
+/// The counters of faults, one per reason, resolved in advance.
+#[derive(Debug)]
+pub(super) struct Faults {
+    by_reason: [Counter; Reason::ALL.len()],
+    violations: Counter,
+    warnings: Throttle,
+}
+
+impl Faults {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let faults = Family::<Labels, Counter>::default();
+        registry.register(
+            "request_faults",
+            "Requests that this node refused or could not get served, by reason; errors returned by services do not count",
+            faults.clone(),
+        );
+        let violations = Counter::default();
+        registry.register(
+            "stream_protocol_errors",
+            "HTTP/2 streams that this node reset because their client violated the protocol",
+            violations.clone(),
+        );
+        let by_reason =
+            Reason::ALL.map(|reason| faults.get_or_create_owned(&Labels { reason: reason.row().word }));
+        Self { by_reason, violations, warnings: Throttle::new() }
+    }
+
+    /// Counts and logs a stream that was reset with `error`. Its call only looks cancelled.
+    pub(super) fn count_violation(&self, error: h2::Reason, client: IpAddr) {
+        self.violations.inc();
+        if let Some(count) = self.warnings.admit(u32::from(error)) {
+            tracing::warn!(target: "p2p_node::server::faults", %client, ?error, count, "reset a stream whose client violates HTTP/2");
+        }
+    }
+
+    /// Counts a fault on its way to the caller.
+    pub(super) fn count(&self, fault: Fault) -> Fault {
+        self.by_reason[fault.reason as usize].inc();
+        fault
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        error::{Retry, Row, Source},
+        telemetry::code_word,
+    };
+
+    #[test]
+    fn every_reason_counts_at_its_own_place() {
+        assert_eq!(Reason::Internal as usize + 1, Reason::ALL.len(), "the last one");
+        for (place, reason) in Reason::ALL.into_iter().enumerate() {
+            assert_eq!(reason as usize, place, "{reason:?}");
+            let faults = Faults::register(&mut Registry::default());
+            faults.count(Fault::new(reason, ""));
+            assert_eq!(faults.by_reason[place].get(), 1);
+        }
+    }
+
+    #[test]
+    fn the_documented_table_is_this_one() {
+        let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/design/errors.md");
+        let page = std::fs::read_to_string(page).unwrap();
+        let (_, section) = page.split_once("\n## Errors\n").unwrap();
+        let section = section.split("\n## ").next().unwrap();
+        let told: Vec<&str> = section.lines().filter(|line| line.starts_with("| `")).collect();
+        assert_eq!(told.len(), Reason::ALL.len());
+        for (reason, told) in Reason::ALL.into_iter().zip(told) {
+            let Row { word, code, http, source, retry } = reason.row();
+            let source = match source {
+                Source::Caller => "caller",
+                Source::Us => "us",
+                Source::Provider => "provider",
+            };
+            let retry = match retry {
+                Retry::No => "no",
+                Retry::Later => "later",
+                Retry::Elsewhere => "elsewhere",
+            };
+            let rest = format!(" | {} | {} | {source} | {retry} |", code_word(code), http.as_u16());
+            assert!(
+                told.starts_with(&format!("| `{word}`")) && told.ends_with(&rest),
+                "{word}{rest}\n{told}"
+            );
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Checks of the host that a request names.
+
+use crate::{
+    auth::Connection,
+    error::{Fault, Reason},
+};
+use http::{Request, Version, header, uri::Authority};
+use std::net::IpAddr;
+
+/// Refuses HTTP/1.1 requests that do not name exactly one host: nodes and proxies on the way could each pick a
+/// different one (RFC 9112 § 3.2).
+///
+/// # Errors
+///
+/// [`Reason::InvalidArgument`].
+pub(in crate::server) fn check_named<T>(request: &Request<T>) -> Result<(), Fault> {
+    let is_host = |value: &header::HeaderValue| value.is_empty() || authority(value).is_some();
+    let mut named = request.headers().get_all(header::HOST).iter();
+    match (request.version(), named.next(), named.next()) {
+        (Version::HTTP_11, None, _) | (_, Some(_), Some(_)) => {}
+        (_, Some(host), None) if !is_host(host) => {}
+        (_, None | Some(_), _) => return Ok(()),
+    }
+    Err(Fault::new(
+        Reason::InvalidArgument,
+        "a request must have exactly one Host header, with a name or an address",
+    ))
+}
+
+/// Some clients name a Unix socket by its path. No browser does.
+pub(in crate::server) fn replace_path(headers: &mut header::HeaderMap) {
+    if let Some(host) = headers.get_mut(header::HOST).filter(|host| authority(host).is_none()) {
+        *host = header::HeaderValue::from_static("localhost");
+    }
+}
+
+fn authority(value: &header::HeaderValue) -> Option<Authority> {
+    value.to_str().ok()?.parse().ok()
+}
+
+/// Refuses requests that a browser may have sent on behalf of another site. A site can point its own name at this host (DNS
+/// rebinding); the browser then takes our responses for the site's and shows them to its scripts. Where callers are trusted
+/// because they are on this host, those scripts could do whatever their victim may. There, a request must name this host by
+/// an address, or by a name that no site can have.
+///
+/// # Errors
+///
+/// [`Reason::Denied`].
+pub(in crate::server) fn check<T>(connection: &Connection, request: &Request<T>) -> Result<(), Fault> {
+    if !connection.is_believed_for_its_place() {
+        return Ok(());
+    }
+    match site(request) {
+        None => Ok(()),
+        Some(host) => Err(Fault::new(
+            Reason::Denied,
+            format!(
+                "requests without credentials must name this host as localhost or by its address, not as {host}"
+            ),
+        )),
+    }
+}
+
+/// The host that `request` names, if a web site could have that name.
+pub(in crate::server) fn site<T>(request: &Request<T>) -> Option<String> {
+    let named = request
+        .uri()
+        .authority()
+        .cloned()
+        .or_else(|| request.headers().get(header::HOST).and_then(authority));
+    named.as_ref().map(Authority::host).filter(|host| may_be_of_a_site(host)).map(str::to_owned)
+}
+
+pub(in crate::server) fn may_be_of_a_site(host: &str) -> bool {
+    let host = host.trim_end_matches('.');
+    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
+    // Containers know their host by such names.
+    let is_local = [".localhost", ".docker.internal", ".containers.internal"]
+        .iter()
+        .any(|it| host.to_ascii_lowercase().ends_with(it));
+    address.is_err() && host.contains('.') && !is_local
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_core::Principal;
+    use std::net::Ipv4Addr;
+
+    fn ask(connection: &Connection, host: &str) -> bool {
+        let request =
+            Request::builder().uri("/cluster/nodes").header("host", host).body(()).expect("a request");
+        check(connection, &request).is_ok()
+    }
+
+    #[test]
+    fn a_request_names_one_host() {
+        let is_fine = |version, hosts: &[&str]| {
+            let request = Request::builder().version(version);
+            let request = hosts.iter().fold(request, |request, host| request.header("host", *host));
+            check_named(&request.body(()).expect("a request")).is_ok()
+        };
+        for hosts in [&["node-1:8001"][..], &["[::1]:8001"], &[""]] {
+            assert!(is_fine(Version::HTTP_11, hosts), "{hosts:?}");
+        }
+        for hosts in [&[][..], &["a", "a"], &["a b"], &["a/b"]] {
+            assert!(!is_fine(Version::HTTP_11, hosts), "{hosts:?}");
+        }
+        assert!(is_fine(Version::HTTP_10, &[]) && is_fine(Version::HTTP_2, &[]), "it need not, there");
+    }
+
+    #[test]
+    fn a_caller_who_is_believed_for_its_place_asks_this_host_and_no_site() {
+        let admin = Principal::Certificate("spiffe://c/admin/local".parse().expect("an id"));
+        let plain = Connection::new(Ipv4Addr::LOCALHOST.into(), admin);
+        for host in ["localhost:8001", "127.0.0.1", "[::1]:8001", "node", "shop.localhost"] {
+            assert!(ask(&plain, host), "{host}");
+        }
+        for host in
+            ["rebound.example", "rebound.example:8001", "rebound.example.", "127.0.0.1.rebound.example"]
+        {
+            assert!(!ask(&plain, host), "{host}");
+        }
+        let stranger = Connection::new(Ipv4Addr::LOCALHOST.into(), Principal::Anonymous);
+        assert!(ask(&stranger, "node-1.example"), "who is believed for what it shows may use any name");
+    }
+}

@@ -1,0 +1,85 @@
+//! Classification of requests: gRPC or HTTP, which limits apply, and whether they stream.
+
+use crate::{
+    auth::Access,
+    gateway::Endpoint,
+    limit::{RateClass, Weight},
+    registry::Method as RegisteredMethod,
+};
+use http::{HeaderMap, Method, Request, Version, header};
+use p2p_core::method::StreamingKind;
+use tonic::body::Body;
+
+/// gRPC is POST over HTTP/2 with its own media type; the gateway handles everything else.
+pub(in crate::server) fn is_grpc(request: &Request<Body>) -> bool {
+    request.version() == Version::HTTP_2
+        && request.method() == Method::POST
+        && grpc_media_type(request.headers()).is_some_and(|rest| {
+            // Not gRPC-Web, which frames its responses differently.
+            rest.is_empty() || rest.starts_with(b"+") || rest.starts_with(b";")
+        })
+}
+
+/// What follows `application/grpc` in a request's media type.
+pub(in crate::server) fn grpc_media_type(headers: &HeaderMap) -> Option<&[u8]> {
+    headers.get(header::CONTENT_TYPE)?.as_bytes().strip_prefix(b"application/grpc")
+}
+
+/// What a request asks for, as far as limits are concerned.
+pub(super) struct Asked<'a> {
+    pub(super) class: RateClass,
+    /// The method. For an endpoint, the equivalent method; empty if unknown.
+    pub(in crate::server) path: &'a str,
+    /// How it counts, unless it comes from a node.
+    pub(super) weight: Weight,
+}
+
+impl<'a> Asked<'a> {
+    const UNKNOWN: Self = Self { class: RateClass::Default, path: "", weight: Weight::Client };
+
+    pub(in crate::server) fn of_call(method: Option<&'a RegisteredMethod>) -> Self {
+        method.map_or(Self::UNKNOWN, |method| {
+            let weight = match (method.access == Access::Node, is_observation(method.class)) {
+                (true, _) => Weight::Vital,
+                // It lasts as long as its caller likes.
+                (false, true) if is_stream(method.info.streaming) => Weight::Watch,
+                (false, true) => Weight::Vital,
+                (false, false) => Weight::Client,
+            };
+            Self { class: method.class, path: method.info.path.as_str(), weight }
+        })
+    }
+
+    pub(super) fn of_endpoint(endpoint: Option<Endpoint>) -> Self {
+        endpoint.map_or(Self::UNKNOWN, |endpoint| {
+            let weight = if is_observation(endpoint.class()) { Weight::Vital } else { Weight::Client };
+            Self { class: endpoint.class(), path: endpoint.method(), weight }
+        })
+    }
+}
+
+/// A node at its limits must remain observable.
+fn is_observation(class: RateClass) -> bool {
+    match class {
+        RateClass::Health | RateClass::Metrics => true,
+        RateClass::Rpc | RateClass::Grpc | RateClass::Default => false,
+    }
+}
+
+/// A method without a schema may be a stream, and counts as one.
+pub(in crate::server) fn is_stream(streaming: StreamingKind) -> bool {
+    match streaming {
+        StreamingKind::Unary => false,
+        StreamingKind::Server | StreamingKind::Client | StreamingKind::Bidi | StreamingKind::Unspecified => {
+            true
+        }
+    }
+}
+
+/// Whether the caller keeps sending after the call has begun.
+pub(in crate::server) fn asks_on(streaming: StreamingKind) -> bool {
+    match streaming {
+        StreamingKind::Unary | StreamingKind::Server => false,
+        StreamingKind::Client | StreamingKind::Bidi | StreamingKind::Unspecified => true,
+    }
+}

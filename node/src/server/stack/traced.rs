@@ -1,0 +1,60 @@
+//! Traced requests: the same steps, within a span.
+
+use super::{
+    Stack,
+    kind::{Asked, is_grpc},
+};
+use crate::{
+    auth::Connection,
+    gateway::Endpoint,
+    limit::Weight,
+    server::body::answer::AnswerBody,
+    telemetry::trace::{Span, Traced, logged},
+};
+use http::{Request, Response};
+use std::sync::Arc;
+use tonic::body::Body;
+use tracing::Instrument as _;
+
+impl Stack {
+    /// Handles a request that belongs to a trace.
+    pub(super) async fn answer_traced(
+        &self,
+        trace: Traced,
+        connection: Arc<Connection>,
+        request: Box<Request<Body>>,
+    ) -> Response<AnswerBody> {
+        let (log, grpc) = (trace.log(), is_grpc(&request));
+        let mut span = self.span(trace, &request);
+        let mut answer = self.answer_any(connection, request).instrument(log.clone()).await;
+        if let Some(span) = &mut span {
+            span.note_http(answer.headers());
+        }
+        // HTTP requests, and calls of unknown methods, have no `Call` that could end the span; they are answered by now.
+        match span.and_then(|span| answer.body_mut().end_with(span)) {
+            Some(mut span) if grpc => span.note(answer.headers()),
+            Some(mut span) => span.answered_http(answer.status()),
+            None => {}
+        }
+        answer.map(|body| body.map(|inner| logged(inner, log)))
+    }
+
+    /// The span of a request, if it is recorded here, named after the registered method or the endpoint.
+    fn span(&self, trace: Traced, request: &Request<Body>) -> Option<Span> {
+        let path = request.uri().path();
+        let grpc = is_grpc(request);
+        let known = self.registry().table().methods.get(path).cloned().filter(|_| grpc);
+        let endpoint = if grpc { None } else { Endpoint::resolve(path).ok() };
+        // Monitoring and gossip would begin a trace every second.
+        let asked = if grpc { Asked::of_call(known.as_deref()) } else { Asked::of_endpoint(endpoint) };
+        if trace.begins() && matches!(asked.weight, Weight::Vital | Weight::Watch) {
+            return None;
+        }
+        let span = trace.record(request.headers())?;
+        Some(match known {
+            Some(method) => span.of_call(method.protocol(), &method.info.path, request.headers()),
+            None if grpc => span.of_method(None),
+            None => span.of_endpoint(request.method(), endpoint.map_or("other", Endpoint::path)),
+        })
+    }
+}

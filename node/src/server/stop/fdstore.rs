@@ -1,0 +1,139 @@
+//! systemd's file descriptor store. It keeps the listeners and the local socket open between two processes, so that their clients
+//! wait instead of being refused. The TLS port is not stored: its refusals make peers and clients fail over at once.
+
+use crate::config::Config;
+use listenfd::ListenFd;
+use p2p_transport::{lock, tcp};
+use rustix::net::{Shutdown, shutdown};
+use sd_notify::NotifyState;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs, io,
+    net::{SocketAddr, TcpListener},
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::fs::MetadataExt as _,
+    },
+    path::Path,
+    sync::{Mutex, OnceLock},
+};
+use tokio::net::UnixListener;
+
+/// Tells our sockets from those of a program that embeds the node.
+const PREFIX: &str = "p2p-node-";
+
+/// The socket that holds the parked connections.
+const PARKED: &str = "p2p-node-parked";
+
+/// The stored sockets by name. Unset unless the node is a daemon under a service manager.
+static STORED: OnceLock<Mutex<BTreeMap<String, OwnedFd>>> = OnceLock::new();
+
+/// Takes over the sockets of the previous process. It changes the environment, so no other thread may run yet.
+pub(crate) fn inherit() {
+    if env::var_os("NOTIFY_SOCKET").is_none() {
+        return;
+    }
+    let mut stored = lock(STORED.get_or_init(Mutex::default));
+    let mut passed = None;
+    let names = env::var("LISTEN_FDNAMES").unwrap_or_default();
+    for (index, name) in names.split(':').enumerate().filter(|(_, name)| name.starts_with(PREFIX)) {
+        let passed = passed.get_or_insert_with(ListenFd::from_env);
+        let socket = match passed.take_tcp_listener(index) {
+            Ok(socket) => socket.map(OwnedFd::from),
+            Err(_not_tcp) => passed.take_unix_listener(index).ok().flatten().map(OwnedFd::from),
+        };
+        stored.extend(socket.map(|socket| (name.to_owned(), socket)));
+    }
+}
+
+/// Whether a service manager keeps sockets for the next process.
+pub(crate) fn is_available() -> bool {
+    STORED.get().is_some()
+}
+
+/// Stores the `pair` that holds the parked connections.
+pub(in crate::server) fn store_parked(pair: impl AsFd) -> io::Result<()> {
+    // Its other end is closed, for which systemd would drop it if it polled it.
+    let states = [NotifyState::FdStore, NotifyState::FdName(PARKED), NotifyState::Custom("FDPOLL=0")];
+    sd_notify::notify_with_fds(&states, &[pair.as_fd()])
+}
+
+/// Takes it out of the store.
+pub(in crate::server) fn take_parked() -> Option<OwnedFd> {
+    let pair = lock(STORED.get()?).remove(PARKED)?;
+    remove(PARKED);
+    Some(pair)
+}
+
+fn remove(name: &str) {
+    if let Err(error) = sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]) {
+        tracing::warn!(target: "p2p_node::server::fdstore", %error, name, "could not remove a socket from the service manager's store");
+    }
+}
+
+/// Closes the stored sockets that `config` does not name.
+pub(crate) fn retain(config: &Config) {
+    let Some(stored) = STORED.get() else { return };
+    let mut wanted: BTreeSet<_> = config.listeners.iter().map(|listener| tcp_name(listener.listen)).collect();
+    wanted.extend(config.listen_socket.as_deref().and_then(unix_name));
+    for (name, socket) in lock(stored).extract_if(.., |name, _| !wanted.contains(name)) {
+        // Frees the port now; systemd closes its copy a moment later.
+        shutdown(&socket, Shutdown::Both).ok();
+        remove(&name);
+    }
+}
+
+/// The stored socket for `address`, or else a new one.
+pub(in crate::server) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    match find(&tcp_name(address)) {
+        Some(socket) => Ok(socket?.into()),
+        None => tcp::listen(address)?.into_std(),
+    }
+}
+
+/// The stored socket behind the file at `path`.
+pub(in crate::server) fn find_unix(path: &Path) -> Option<io::Result<UnixListener>> {
+    Some(find(&unix_name(path)?)?.and_then(|socket| UnixListener::from_std(socket.into())))
+}
+
+/// Stores a listener's socket until [`retain`] drops it.
+pub(in crate::server) fn store_tcp(address: SocketAddr, socket: &TcpListener) {
+    store(tcp_name(address), socket);
+}
+
+/// Stores the local socket. Returns whether it is stored, so that its file must stay.
+pub(in crate::server) fn store_unix(path: &Path, socket: &UnixListener) -> bool {
+    unix_name(path).is_some_and(|name| store(name, socket))
+}
+
+fn find(name: &str) -> Option<io::Result<OwnedFd>> {
+    let socket = lock(STORED.get()?).get(name)?.try_clone();
+    // systemd may pass it in blocking mode.
+    Some(socket.and_then(|socket| Ok(rustix::io::ioctl_fionbio(&socket, true).map(|()| socket)?)))
+}
+
+fn store(name: String, socket: impl AsFd) -> bool {
+    let Some(mut stored) = STORED.get().map(lock) else { return false };
+    if stored.contains_key(&name) {
+        return true;
+    }
+    let sent = socket.as_fd().try_clone_to_owned().and_then(|socket| {
+        sd_notify::notify_with_fds(&[NotifyState::FdStore, NotifyState::FdName(&name)], &[socket.as_fd()])?;
+        stored.insert(name.clone(), socket);
+        Ok(())
+    });
+    sent.inspect_err(
+        |error| tracing::warn!(target: "p2p_node::server::fdstore", %error, name, "could not store a socket with the service manager"),
+    )
+    .is_ok()
+}
+
+/// Colons separate the names in `LISTEN_FDNAMES`.
+fn tcp_name(address: SocketAddr) -> String {
+    format!("{PREFIX}tcp-{address}").replace(':', "_")
+}
+
+/// By inode, because no client can reach a socket whose file was removed or replaced.
+fn unix_name(path: &Path) -> Option<String> {
+    fs::symlink_metadata(path).ok().map(|file| format!("{PREFIX}unix-{}-{}", file.dev(), file.ino()))
+}

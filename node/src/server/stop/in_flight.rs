@@ -1,0 +1,89 @@
+//! The calls that a stopping node may have to wait for.
+
+use crate::server::body::idle::Activity;
+use p2p_core::stop::{Direction, OpenCall, Step};
+use p2p_transport::lock;
+use slab::Slab;
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+/// A stop polls, so that the end of a call has nobody to wake.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Threads mostly get a shard of their own.
+const SHARDS: usize = 16;
+
+type Shard = Arc<Mutex<Slab<Entry>>>;
+
+#[derive(Debug)]
+pub(in crate::server) struct Entry {
+    pub(in crate::server) arrived: Instant,
+    pub(in crate::server) direction: Direction,
+    pub(in crate::server) is_repeatable: bool,
+    /// Set unless it is known to be unary.
+    pub(in crate::server) activity: Option<Activity>,
+    /// Whether it is a gRPC call without a schema.
+    pub(in crate::server) may_be_unary: bool,
+}
+
+impl Entry {
+    /// `None` once it has turned out to be a stream.
+    fn as_call(&self, now: Instant) -> Option<OpenCall> {
+        let activity = self.activity.as_ref();
+        activity.is_none_or(|it| it.ends_by_itself(self.may_be_unary)).then(|| OpenCall {
+            age: now.saturating_duration_since(self.arrived),
+            direction: self.direction,
+            is_repeatable: self.is_repeatable && !activity.is_some_and(Activity::has_responded),
+        })
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct InFlight([Shard; SHARDS]);
+
+/// Keeps a call in [`InFlight`].
+#[derive(Debug)]
+pub(in crate::server) struct Registration(Shard, usize);
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        lock(&self.0).remove(self.1);
+    }
+}
+
+impl InFlight {
+    pub(in crate::server) fn register(&self, entry: Entry) -> Registration {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static OWN: usize = THREADS.fetch_add(1, Relaxed) % SHARDS);
+        let shard = OWN.with(|own| &self.0[*own]);
+        Registration(shard.clone(), lock(shard).insert(entry))
+    }
+
+    fn any(&self, now: Instant, test: impl Fn(OpenCall) -> bool) -> bool {
+        self.0.iter().any(|shard| lock(shard).iter().filter_map(|(_, it)| it.as_call(now)).any(&test))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.any(Instant::now(), |_| true)
+    }
+
+    /// Whether a call has lasted for `age`.
+    pub(crate) fn has_call_of(&self, age: Duration) -> bool {
+        self.any(Instant::now(), |call| call.age >= age)
+    }
+
+    /// Waits for the calls of a `step` that `began` then. Returns whether a call from before that is still open.
+    pub(crate) async fn wait(&self, step: Step, began: Instant, grace: Duration) -> bool {
+        loop {
+            let now = Instant::now();
+            if !self.any(now, |call| step.awaits(call, now - began, grace)) {
+                return self.any(now, |call| call.age >= now - began);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
