@@ -36,6 +36,7 @@ from nodes import ROOT, Process, Trouble, binaries, main_with, wait_for
 from released import run
 
 LIB = Path(ROOT, "scripts/lib")
+SAMPLES = Path(ROOT, "scripts/samples")
 PUBLIC = {"hub": 1, "r1": 2, "r2": 3, "shop": 4, "old": 5, "edge": 6, "proxy": 7, "nat-a": 11, "nat-b": 12}
 STOCK = {"name": "shop.Stock", "upstream": "http://127.0.0.1:50051", "proto": [str(LIB / "stock.proto")]}
 ECHO = {"name": proxy_pairs.SERVICE, "upstream": "http://127.0.0.1:50052", "health": "tcp", "reflection": False}
@@ -189,10 +190,10 @@ def measure_detour(client: Any, match: str, cause: str) -> float:
 
 
 def check_proxy() -> None:
-    proxy = start("proxy", "proxy", sys.executable, LIB / "connect_proxy.py", "3128", "ada:s3cret")
+    proxy = start("proxy", "proxy", sys.executable, SAMPLES / "connect_proxy.py", "3128", "ada:s3cret")
     wait_for(lambda: has_printed(proxy, "ready"), "the proxy listens")
     drop("edge", "cut", f"oifname eth0 ip daddr != {address('proxy')}", hook="output")
-    start("edge", "edge.stock", sys.executable, LIB / "stock_server.py", "50051")
+    start("edge", "edge.stock", sys.executable, SAMPLES / "stock_server.py", "50051")
     join("edge", [f"HTTPS_PROXY=http://ada:s3cret@{address('proxy')}:3128"], services=[STOCK])
     # As systemd would start it.
     start_node("edge", variables=shlex.split(Path("edge.root/etc/p2p/environment").read_text()))
@@ -266,7 +267,7 @@ def isolated(arguments: argparse.Namespace) -> None:
     for host in "r1", "r2":
         configure(host)
     for host in "shop", "b":
-        start(host, f"{host}.stock", sys.executable, LIB / "stock_server.py", "50051")
+        start(host, f"{host}.stock", sys.executable, SAMPLES / "stock_server.py", "50051")
     nodes = {host: start_node(host) for host in ("hub", "r1", "r2", "shop")}
     if arguments.released:
         start_node("old", arguments.released / "p2p-node")

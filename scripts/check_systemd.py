@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Installs the latest release's Debian package under a real systemd, upgrades it, restarts under load, and downgrades.
 
-The steps are in lib/systemd_guest.py. They run in an emulated machine without a network, so times are only printed.
+The steps are in systemd_guest.py. They run in an emulated machine without a network, so times are only printed.
 Needs root on x86-64, qemu-system-x86, debootstrap and e2fsprogs. The first run puts Debian into the target directory.
 """
 
@@ -73,8 +73,8 @@ def main() -> None:
     share.mkdir()
     shutil.copy(old, share / "old.deb")
     shutil.copy(arguments.package or WORK / "new.deb", share / "new.deb")
-    for module in "systemd_guest.py", "nodes.py", "expectations.py":
-        shutil.copy(Path(ROOT, "scripts/lib", module), share)
+    for module in "systemd_guest.py", "lib/nodes.py", "lib/expectations.py":
+        shutil.copy(Path(ROOT, "scripts", module), share)
     boot(share)
     if not (share / "passed").exists():
         raise Trouble(f"failed; see {share}/journal.log and {WORK}/console.log")

@@ -20,7 +20,7 @@ work=$build/fuzz
 fuzzer=$work/debug/examples/fuzz
 
 # Reuses the dependencies of the tests. Cargo keeps what a wrapper has compiled apart from the rest.
-CARGO_BUILD_BUILD_DIR=$build CARGO_INCREMENTAL=0 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/instrument.sh \
+CARGO_BUILD_BUILD_DIR=$build CARGO_INCREMENTAL=0 RUSTC_WORKSPACE_WRAPPER=$PWD/node/fuzz/instrument.sh \
     cargo build --workspace --locked --features p2p-fuzz/libfuzzer --example fuzz --target-dir "$work"
 
 names=$(FUZZ_WRITE_SEEDS=$work/corpus "$fuzzer")

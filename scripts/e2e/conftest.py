@@ -13,8 +13,9 @@ import pytest
 
 import namespaces
 import released
-from node_pair import Pair
 from nodes import ROOT, Cluster
+
+from .support.node_pair import Pair
 
 # grpcio reads these when it is imported.
 os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0", GRPC_VERBOSITY="ERROR")

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from clocks import BEYOND, DAY, HOUR, SETTINGS, Campaign, Clocks, is_replaced
 from nodes import Cluster, wait_for
+
+from .support.clocks import BEYOND, DAY, HOUR, SETTINGS, Campaign, Clocks, is_replaced
 
 
 def jump(campaign: Campaign, names: list[str], restarts: bool) -> None:

@@ -24,11 +24,13 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 import released
 from expectations import has_printed
-from node_pair import Pair
 from nodes import ROOT, Process, free_ports, wait_for
 from servers import TOOLS, install_etcd, install_from_npm
 
+from .support.node_pair import Pair
+
 LIB = Path(ROOT, "scripts/lib")
+SAMPLES = Path(ROOT, "scripts/samples")
 NPM = ["@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1", "@grpc/reflection@1.0.4", "grpc-health-check@2.1.0"]
 
 
@@ -148,10 +150,10 @@ def test_a_stock_server_works_with_and_without_reflection_and_gzip(pair, name, m
     released.protoc(f"-I{LIB}", "--python_out=.", "--grpc_python_out=.", "stock.proto")
     monkeypatch.syspath_prepend(pair.cluster.directory)
     os.environ["PYTHONPATH"] = pair.cluster.directory
-    command = [sys.executable, LIB / "stock_server.py"]
+    command = [sys.executable, SAMPLES / "stock_server.py"]
     if name == "grpc-js":
         install_from_npm(TOOLS / "npm", NPM)
-        command = ["node", LIB / "stock_server.cjs"]
+        command = ["node", SAMPLES / "stock_server.cjs"]
     for features in [], ["gzip"], ["reflection"], ["reflection", "gzip"]:
         port = free_ports(1)[0]
         server = pair.cluster.run(f"{name}-{port}", [*command, str(port), *features])

@@ -20,16 +20,16 @@ from typing import ClassVar
 
 import pytest
 
-import firefox
 import http_nodes
-import page_guard
 import released
 import servers
 from browser import Browser
 from nodes import ROOT, free_ports, wait_for
 from proxy_pairs import listens
 
-LIB = Path(ROOT, "scripts/lib")
+from .support import firefox, page_guard
+
+SAMPLES = Path(ROOT, "scripts/samples")
 SERVERS = ["uvicorn", "node", "nginx"]
 CALLER = "spiffe://bench/workload/app"
 NGINX = """default_type text/html;
@@ -175,9 +175,9 @@ def shop(new_cluster):
         return {"name": name, "upstream": f"http://127.0.0.1:{ports[server]}", "health_url": "/healthz"}
 
     cluster = new_cluster("entry", "first", "second")
-    options = [f"--app-dir={LIB}", f"--port={ports['uvicorn']}", "--lifespan=off"]
+    options = [f"--app-dir={SAMPLES}", f"--port={ports['uvicorn']}", "--lifespan=off"]
     uvicorn = cluster.run("uvicorn", [sys.executable, "-m", "uvicorn", *options, "rest_server:app"])
-    node = cluster.run("node", ["node", LIB / "rest_server.cjs", str(ports["node"])])
+    node = cluster.run("node", ["node", SAMPLES / "rest_server.cjs", str(ports["node"])])
     servers.start_nginx(cluster, ports["nginx"], NGINX % {"port": named_listener})
     for process in uvicorn, node:
         wait_for(partial(listens, process, ports[process.name]), f"{process.name} listens")

@@ -22,9 +22,10 @@ from websockets.sync.server import ServerConnection, serve
 import released
 import servers
 from expectations import has_printed
-from node_pair import Pair
 from nodes import free_ports, program, wait_for
 from proxy_pairs import listens
+
+from .support.node_pair import Pair
 
 POLICY = f"""workloads:
   app: {{nodes: [entry], user: {os.geteuid()}}}

@@ -23,6 +23,7 @@ from released import run
 from servers import install_from_npm
 
 LIB = Path(ROOT, "scripts/lib")
+SAMPLES = Path(ROOT, "scripts/samples")
 TOOLS = released.TARGET / "interop/web"
 NPM = [
     "@bufbuild/buf@1.76.0",
@@ -106,9 +107,9 @@ def stock(new_cluster):
     cluster = new_cluster("entry", "provider")
     os.environ.update(PYTHONPATH=".", BUF_CACHE_DIR=cluster.directory)
     released.protoc(f"-I{LIB}", "--python_out=.", "--grpc_python_out=.", "stock.proto")
-    server = cluster.run("server", [sys.executable, LIB / "stock_server.py", str(service_port), "reflection"])
+    server = cluster.run("server", [sys.executable, SAMPLES / "stock_server.py", str(service_port), "reflection"])
     esbuild = [TOOLS / "node_modules/.bin/esbuild", "--bundle", "--log-level=warning"]
-    run(*map(str, esbuild), LIB / "web_page.mjs", "--outfile=page/page.js")
+    run(*map(str, esbuild), SAMPLES / "web_page.mjs", "--outfile=page/page.js")
     Path("page/index.html").write_text('<meta charset="utf-8"><script src="page.js"></script>')
     cluster.run("page", [sys.executable, "-m", "http.server", "-b", "127.0.0.1", "-d", "page", str(page_port)])
     issue = "req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -addext subjectAltName=DNS:localhost"

@@ -10,9 +10,10 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from clocks import DAY, Clocks, is_replaced
 from expectations import expect
 from nodes import Cluster, Node, Trouble, free_ports, program, wait_for
+
+from .support.clocks import DAY, Clocks, is_replaced
 
 # A certificate of 30 days is then due, and still valid.
 STEP_DAYS = 25

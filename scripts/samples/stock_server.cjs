@@ -8,7 +8,7 @@ const { ReflectionService } = require("@grpc/reflection");
 const { HealthImplementation } = require("grpc-health-check");
 
 const [port, ...features] = process.argv.slice(2);
-const definition = loadSync(path.join(__dirname, "stock.proto"), { defaults: true });
+const definition = loadSync(path.join(__dirname, "../lib/stock.proto"), { defaults: true });
 const gzip = { "grpc.default_compression_algorithm": grpc.compressionAlgorithms.gzip };
 const server = new grpc.Server(features.includes("gzip") ? gzip : {});
 server.addService(grpc.loadPackageDefinition(definition).shop.Stock.service, {
