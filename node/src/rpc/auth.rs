@@ -26,6 +26,7 @@ use tonic::{Request, Response, Status};
 pub(super) struct AccessTokens(pub(super) Parts);
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl AuthService for AccessTokens {
     async fn issue_token(
         &self,

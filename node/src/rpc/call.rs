@@ -21,6 +21,7 @@ use tonic::{Code, Request, Response, Status};
 pub(super) struct CallService(pub(super) Parts);
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl RpcService for CallService {
     async fn call(&self, request: Request<CallRequest>) -> Result<Response<CallResponse>, Status> {
         self.call_method(request).await.map(Response::new).map_err(|fault| fault.to_status())
@@ -31,7 +32,7 @@ impl RpcService for CallService {
     async fn broadcast(
         &self,
         request: Request<BroadcastRequest>,
-    ) -> Result<Response<Self::BroadcastStream>, Status> {
+    ) -> Result<Response<broadcast::Results>, Status> {
         let results = broadcast::broadcast(&self.0, request).await;
         results.map(Response::new).map_err(|fault| fault.to_status())
     }

@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status};
 pub(super) struct Cluster(pub(super) Parts);
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl ClusterService for Cluster {
     async fn list_nodes(
         &self,

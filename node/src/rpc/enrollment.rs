@@ -30,6 +30,7 @@ impl Enrollment {
 }
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl EnrollmentService for Enrollment {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
         let (caller, note) = (caller(request.extensions())?, note_of(request.extensions()));

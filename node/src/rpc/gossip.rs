@@ -9,6 +9,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub(super) struct GossipFrames(pub(super) Gossip);
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl GossipService for GossipFrames {
     type ExchangeStream = Accepted;
 

@@ -12,10 +12,10 @@ use p2p_proto::health::{
     HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
     health_check_response::ServingStatus, health_server,
 };
-use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
-use tokio_stream::{Stream, wrappers::ReceiverStream};
-use tonic::{Request, Response, Status};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, codegen::BoxStream};
 
 /// Maximum number of services that `List` returns.
 const LIST_LIMIT: usize = 4_096;
@@ -84,8 +84,9 @@ fn serving_in(
 }
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl health_server::Health for Health {
-    type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
+    type WatchStream = BoxStream<HealthCheckResponse>;
 
     async fn check(
         &self,
@@ -114,7 +115,7 @@ impl health_server::Health for Health {
     async fn watch(
         &self,
         request: Request<HealthCheckRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    ) -> Result<Response<BoxStream<HealthCheckResponse>>, Status> {
         let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
         let namespace = namespace::of(request.metadata().as_ref());
         let at_listener = is_at_listener(&request);

@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 pub(super) struct JoinTokens(pub(super) Arc<Enrolment>);
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl JoinTokenService for JoinTokens {
     async fn check_join_token(
         &self,

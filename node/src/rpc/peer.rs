@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub(super) struct PeerCalls(pub(super) Arc<Streams>);
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl PeerService for PeerCalls {
     type CallsStream = Outflow;
     type ClientCallsStream = Outflow;

@@ -24,13 +24,11 @@ use prost_reflect::FileDescriptor;
 use prost_types::FileDescriptorProto;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    pin::Pin,
     sync::Arc,
     time::Duration,
 };
 use tokio::time::Instant;
-use tokio_stream::Stream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
 /// Timeout of one request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -325,14 +323,14 @@ macro_rules! serve {
             }
 
             #[tonic::async_trait]
+            #[p2p_macros::without_self_bound]
             impl ServerReflection for Reflection {
-                type ServerReflectionInfoStream =
-                    Pin<Box<dyn Stream<Item = Result<ServerReflectionResponse, Status>> + Send>>;
+                type ServerReflectionInfoStream = BoxStream<ServerReflectionResponse>;
 
                 async fn server_reflection_info(
                     &self,
                     request: Request<Streaming<ServerReflectionRequest>>,
-                ) -> Result<Response<Self::ServerReflectionInfoStream>, Status> {
+                ) -> Result<Response<BoxStream<ServerReflectionResponse>>, Status> {
                     let method = concat!(
                         "grpc.reflection.",
                         stringify!($version),

@@ -27,6 +27,7 @@ const GET_DESCRIPTORS: &str = "p2p.v1.RegistryService/GetDescriptors";
 pub(super) struct Methods(pub(super) Parts);
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl RegistryService for Methods {
     async fn list_methods(
         &self,

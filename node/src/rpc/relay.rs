@@ -34,11 +34,15 @@ impl Relay {
 }
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl RelayService for Relay {
     type ListenStream = Messages<IncomingTunnel>;
     type TunnelStream = Messages<TunnelData>;
 
-    async fn listen(&self, request: Request<ListenRequest>) -> Result<Response<Self::ListenStream>, Status> {
+    async fn listen(
+        &self,
+        request: Request<ListenRequest>,
+    ) -> Result<Response<Messages<IncomingTunnel>>, Status> {
         let (node, caller) = calling_node(request.extensions())?;
         self.check_enabled()?;
         let tunnels = self.parts.gossip.pool().listener(&node, self.parts.shutdown.clone());
@@ -50,7 +54,7 @@ impl RelayService for Relay {
     async fn tunnel(
         &self,
         request: Request<Streaming<TunnelData>>,
-    ) -> Result<Response<Self::TunnelStream>, Status> {
+    ) -> Result<Response<Messages<TunnelData>>, Status> {
         let ((node, _), pool) = (calling_node(request.extensions())?, self.parts.gossip.pool());
         let (metadata, _, messages) = request.into_parts();
         let text = |name| metadata.as_ref().get(name)?.to_str().ok();

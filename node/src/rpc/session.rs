@@ -9,6 +9,7 @@ use tonic::{Request, Response, Status};
 pub(super) struct Sessions(pub(super) Gossip);
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl SessionService for Sessions {
     async fn reauthenticate(
         &self,

@@ -74,6 +74,7 @@ impl System {
 }
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl SystemService for System {
     async fn echo(&self, request: Request<EchoRequest>) -> Result<Response<EchoResponse>, Status> {
         let message = request.into_inner().message;

@@ -32,6 +32,7 @@ use tonic::{Request, Response, Status};
 pub(super) struct Trust(pub(super) Parts);
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl TrustService for Trust {
     async fn forget_node(
         &self,

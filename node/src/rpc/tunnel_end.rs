@@ -32,6 +32,7 @@ struct TunnelEnd {
 }
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl TunnelEndService for TunnelEnd {
     async fn await_calls(
         &self,

@@ -15,6 +15,7 @@ pub(super) const REQUEST_MAX: usize = 64 * 1024;
 pub(super) struct ServerConnections(pub(super) Arc<Upstreams>);
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl UpstreamService for ServerConnections {
     async fn close_connections(
         &self,

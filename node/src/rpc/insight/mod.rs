@@ -22,6 +22,7 @@ pub(super) struct Insights(pub(super) Parts);
 type Responses = BoxStream<'static, Result<TapResponse, Status>>;
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl InsightService for Insights {
     async fn get_stats(&self, request: Request<GetStatsRequest>) -> Result<Response<Stats>, Status> {
         let (mut stats, wanted) = (of_cluster(&self.0).await, request.into_inner().service);

@@ -99,6 +99,7 @@ impl Policies {
 }
 
 #[tonic::async_trait]
+#[p2p_macros::without_self_bound]
 impl PolicyService for Policies {
     async fn get_policy(&self, request: Request<GetPolicyRequest>) -> Result<Response<PolicyInfo>, Status> {
         let held = self.parts.gossip.policy().borrow().0.clone();
