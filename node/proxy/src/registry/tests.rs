@@ -188,7 +188,11 @@ fn who_takes_over_while_a_process_is_restarted_does_not_keep_it_out() {
 fn streaming_here(state: ServiceState) -> LocalService {
     let path = "shop.Orders/Get".parse().expect("a path");
     let method = MethodInfo { path, streaming: StreamingKind::Server, idempotency: Idempotency::Unknown };
-    let schema = Arc::new(p2p_schema::Schema::decode(p2p_proto::DESCRIPTORS).expect("descriptors"));
+    // Property tests call this thousands of times.
+    static SCHEMA: std::sync::LazyLock<Arc<p2p_schema::Schema>> = std::sync::LazyLock::new(|| {
+        Arc::new(p2p_schema::Schema::decode(p2p_proto::DESCRIPTORS).expect("descriptors"))
+    });
+    let schema = SCHEMA.clone();
     let handler: Handler = Arc::new(|_| unreachable!("nobody calls"));
     LocalService::of_upstream("shop.Orders".parse().expect("a name"), vec![method], schema, state, handler)
 }
