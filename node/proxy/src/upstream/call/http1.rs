@@ -15,7 +15,10 @@ use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
 use p2p_core::{NodeId, balancer::RetryReason};
-use p2p_runtime::error::{Reason, trailers_of};
+use p2p_runtime::{
+    error::{Reason, trailers_of},
+    log::Throttle,
+};
 use p2p_transport::{error_chain, http_call};
 use std::{error::Error, pin::pin, sync::Arc};
 use tonic::{Code, Status, body::Body};
@@ -49,7 +52,7 @@ impl Upstream {
         if self.settings.check_bodies
             && let Err(error) = http_call::check_body(&mut request).await
         {
-            return Ok(status_of_failure(&error).into_http());
+            return Ok(self.body_failed(status_of_failure(&error)).into_http());
         }
         let is_safe = request.method().is_safe();
         let upload = Upload::watch(request.body_mut(), length);
@@ -128,9 +131,20 @@ impl Upstream {
     /// The status of a request whose connection has ended with `error`.
     fn disconnected(&self, error: &dyn Error, upload: &Upload) -> Status {
         match upload.end() {
-            Some(UploadEnd::Failed(status)) => status.clone(),
+            Some(UploadEnd::Failed(status)) => self.body_failed(status.clone()),
             Some(UploadEnd::Complete | UploadEnd::ServerClosed) | None => self.cut(error, Code::Unavailable),
         }
+    }
+
+    /// Logs a `status` that refuses the body of a request, because only this node's operator can allow it.
+    fn body_failed(&self, status: Status) -> Status {
+        static WARNINGS: Throttle = Throttle::new();
+        if status.code() == Code::InvalidArgument
+            && let Some(count) = WARNINGS.admit(self.name().to_string())
+        {
+            p2p_runtime::warn!(service = %self.name(), count, why = status.message(), "refused the body of a request");
+        }
+        status
     }
 
     fn not_http(&self, what: &str) -> Status {
