@@ -4,18 +4,51 @@
 //! 64 KB. Linux delays that ACK by 40 ms, hoping for a response to carry it, which cannot come before the second write.
 
 use httparse::{Header, ParserConfig, Request, Response, Status};
-use std::mem::MaybeUninit;
-use tokio::net::TcpStream;
+use std::{mem::MaybeUninit, pin::Pin, task::Context, time::Duration};
+use tokio::{
+    net::TcpStream,
+    time::{Sleep, sleep},
+};
 
+/// How long a response may take to carry the ACK. Sending one after each read would slow quick round trips.
+const ACK_DELAY: Duration = Duration::from_millis(2);
 /// A message with more headers is acknowledged like an incomplete one.
 const HEADERS_MAX: usize = 64;
 const LAST_CHUNK: &[u8] = b"\r\n0\r\n\r\n";
 
 /// Acknowledges all that was read from `stream`.
-pub(super) fn acknowledge(stream: &TcpStream) {
+fn acknowledge(stream: &TcpStream) {
     // This fails only for a broken socket, which the next read reports.
     #[cfg(target_os = "linux")]
     rustix::net::sockopt::set_tcp_quickack(stream, true).ok();
+}
+
+/// Acknowledges bytes of an unknown protocol within [`ACK_DELAY`], unless a write has done so.
+#[derive(Debug, Default)]
+pub(super) struct TimedAck {
+    is_due: bool,
+    /// Reads do not move it, so a busy connection sets one timer for many.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl TimedAck {
+    pub(super) fn after_read(&mut self, stream: &TcpStream, would_block: bool, context: &mut Context<'_>) {
+        if !would_block {
+            self.is_due = true;
+            return;
+        }
+        if self.is_due && self.timer.is_none() {
+            self.timer = Some(Box::pin(sleep(ACK_DELAY)));
+        }
+        let has_fired = self.timer.take_if(|timer| timer.as_mut().poll(context).is_ready()).is_some();
+        if has_fired && std::mem::take(&mut self.is_due) {
+            acknowledge(stream);
+        }
+    }
+
+    pub(super) fn after_write(&mut self) {
+        self.is_due = false;
+    }
 }
 
 /// Acknowledges the parts of HTTP/1 messages. One that arrives whole, as most do, costs no system call.

@@ -1,6 +1,6 @@
 //! A socket that is reset unless it ends cleanly, even if this process is killed.
 
-use super::{keepalive, quick_ack::acknowledge};
+use super::{keepalive, quick_ack::TimedAck};
 use rustix::net::{Shutdown, shutdown, sockopt::set_socket_linger};
 use std::{
     convert::Infallible,
@@ -52,14 +52,12 @@ pub struct Socket(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    reader: std::sync::Mutex<OwnedReadHalf>,
+    reader: std::sync::Mutex<(OwnedReadHalf, TimedAck)>,
     writer: Option<OwnedWriteHalf>,
     /// The system reports a reset or a timeout once. If the writer gets it, the reader would see a clean end.
     was_reset: AtomicBool,
     /// The output is complete, but the connection has not ended cleanly.
     is_half_closed: AtomicBool,
-    /// Whether bytes were read since a read last had to wait.
-    owes_ack: AtomicBool,
     /// Set by the first read: its time, if it found the end of input while the output was open.
     hung_up_at: OnceLock<Option<Instant>>,
 }
@@ -88,11 +86,10 @@ impl Socket {
         keepalive::enable(&stream).ok();
         let (reader, writer) = stream.into_split();
         Ok(Self(Arc::new(Shared {
-            reader: reader.into(),
+            reader: (reader, TimedAck::default()).into(),
             writer: Some(writer),
             was_reset: false.into(),
             is_half_closed: false.into(),
-            owes_ack: false.into(),
             hung_up_at: OnceLock::new(),
         })))
     }
@@ -145,12 +142,10 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (mut stream, before) = (crate::lock(&self.0.reader), buffer.filled().len());
-        let read = Pin::new(&mut *stream).poll_read(context, buffer);
-        // Any read may have been the first part of a message.
-        if self.0.owes_ack.swap(read.is_ready(), Ordering::Relaxed) && read.is_pending() {
-            acknowledge(self.stream());
-        }
+        let (stream, ack) = &mut *crate::lock(&self.0.reader);
+        let before = buffer.filled().len();
+        let read = Pin::new(stream).poll_read(context, buffer);
+        ack.after_read(self.stream(), read.is_pending(), context);
         let read = ready!(read);
         self.0.hung_up_at.get_or_init(|| {
             (buffer.filled().len() == before && !self.0.is_half_closed.load(Ordering::Relaxed))
@@ -167,7 +162,7 @@ impl AsyncWrite for Socket {
         loop {
             ready!(self.stream().poll_write_ready(context))?;
             // No read may come between an error and the flag.
-            let _reader = crate::lock(&self.0.reader);
+            let (_, ack) = &mut *crate::lock(&self.0.reader);
             match self.stream().try_write(bytes) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 // A broken pipe follows a clean end of input, or an error that the reader has got.
@@ -175,7 +170,10 @@ impl AsyncWrite for Socket {
                     self.0.was_reset.store(true, Ordering::Relaxed);
                     return Poll::Ready(Err(error));
                 }
-                written => return Poll::Ready(written),
+                written => {
+                    ack.after_write();
+                    return Poll::Ready(written);
+                }
             }
         }
     }
