@@ -148,8 +148,21 @@ impl Bans {
 
     /// Whether `node` is banned according to all coordinators except `mute`.
     fn banned_without(&self, node: &NodeId, mute: &BTreeSet<NodeId>) -> bool {
-        let decisive = self.said_of(node, mute).max_by_key(|ban| (ban.counter, !ban.readmitted));
-        decisive.is_some_and(|ban| !ban.readmitted)
+        self.banned_ignoring(node, mute, mute)
+    }
+
+    /// Whether `node` is banned without the evictions of some coordinators, and the readmissions of others.
+    fn banned_ignoring(
+        &self,
+        node: &NodeId,
+        evicting: &BTreeSet<NodeId>,
+        readmitting: &BTreeSet<NodeId>,
+    ) -> bool {
+        let eviction =
+            self.said_of(node, evicting).filter(|ban| !ban.readmitted).map(|ban| ban.counter).max();
+        let readmission =
+            self.said_of(node, readmitting).filter(|ban| ban.readmitted).map(|ban| ban.counter).max();
+        eviction.is_some() && eviction >= readmission
     }
 
     /// The statements of all coordinators except `mute` about `node`.
@@ -165,25 +178,22 @@ impl Bans {
         let mut mute = BTreeSet::new();
         let mut certain = BTreeSet::new();
         loop {
-            let open = |who: &&NodeId| !mute.contains(*who) && !certain.contains(*who);
-            let safe: Vec<NodeId> = coordinators
-                .iter()
-                .filter(open)
-                .filter(|who| !self.banned_without(who, &mute))
-                .cloned()
-                .collect();
-            let uncertain: BTreeSet<NodeId> =
-                coordinators.iter().filter(|who| !certain.contains(*who)).cloned().collect();
-            let fallen: Vec<NodeId> = coordinators
-                .iter()
-                .filter(open)
-                .filter(|who| self.banned_without(who, &uncertain))
-                .cloned()
-                .collect();
+            let uncertain = &coordinators - &certain;
+            let open = &uncertain - &mute;
+            let banned = |evicting, readmitting| -> BTreeSet<NodeId> {
+                open.iter().filter(|who| self.banned_ignoring(who, evicting, readmitting)).cloned().collect()
+            };
+            // Neither verdict may rest on the word of a coordinator that can still fall.
+            let safe = &open - &banned(&mute, &uncertain);
+            let mut fallen = banned(&uncertain, &mute);
             if safe.is_empty() && fallen.is_empty() {
-                break;
+                // Evicted coordinators cannot readmit each other.
+                fallen = banned(&uncertain, &uncertain);
+                if fallen.is_empty() {
+                    break;
+                }
             }
-            certain.extend(safe.into_iter().filter(|who| !fallen.contains(who)));
+            certain.extend(safe);
             mute.extend(fallen);
         }
         let banned = self.said.keys().filter(|node| self.banned_without(node, &mute)).cloned().collect();
@@ -210,6 +220,20 @@ mod tests {
             NodeEviction { node_id: node.to_owned(), counter, readmitted, held_since, ..Default::default() };
         bans.hear(&id(signer), &said);
         bans.decide();
+    }
+
+    #[test]
+    fn a_coordinator_that_only_evicted_ones_have_readmitted_has_no_say() {
+        let mut bans = Bans::default();
+        say(&mut bans, "c2", "w1", false, 0);
+        say(&mut bans, "c2", "c3", false, 0);
+        say(&mut bans, "c1", "c3", true, 0);
+        say(&mut bans, "c3", "w1", true, 0);
+        assert!(bans.banned().is_empty());
+        say(&mut bans, "c2", "c1", false, 0);
+        assert_eq!(bans.banned(), &["c1", "c3", "w1"].map(id).into());
+        say(&mut bans, "c3", "c1", true, 0);
+        assert_eq!(bans.banned(), &["c1", "c3", "w1"].map(id).into());
     }
 
     proptest! {
