@@ -26,7 +26,10 @@ PATIENCE = 30
 TICKS = os.sysconf("SC_CLK_TCK")
 # Below the ephemeral range, where a connection or a bind to port 0 could take a port before its server listens.
 PORTS = range(12_000, 18_000)
-UNUSED_PORTS = iter(random.sample(PORTS, len(PORTS)))
+# Each worker of pytest-xdist has a share of its own.
+WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+OWN_PORTS = PORTS[WORKER :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
+UNUSED_PORTS = iter(random.sample(OWN_PORTS, len(OWN_PORTS)))
 
 
 class Trouble(Exception):

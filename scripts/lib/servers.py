@@ -6,7 +6,8 @@ import os
 import re
 import shutil
 import signal
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import released
@@ -34,6 +35,16 @@ ErrorLog apache.log
 AS_NOBODY = ["unshare", "--user", "--map-user=nobody"] if os.geteuid() == 0 else []
 
 
+@contextmanager
+def installing(source: str) -> Iterator[None]:
+    """Waits for other installations from `source`, because checks run side by side."""
+    TOOLS.mkdir(parents=True, exist_ok=True)
+    with (TOOLS / f"{source}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@installing("debian")
 def install_from_debian(packages: list[str], programs: list[str]) -> None:
     """Unpacks Debian's packages: installing them would start a service."""
     folder = TOOLS / programs[0]
@@ -52,6 +63,7 @@ def unpack(packages: list[str], folder: Path) -> None:
         package.unlink()
 
 
+@installing("debian")
 def unpack_with_dependencies(*packages: str) -> Path:
     """Unpacks Debian's packages and the dependencies that this machine lacks. Returns their /usr."""
     folder = TOOLS / packages[0]
@@ -66,6 +78,7 @@ def unpack_with_dependencies(*packages: str) -> Path:
     return folder / "usr"
 
 
+@installing("npm")
 def install_from_npm(folder: Path, packages: list[str]) -> None:
     released.run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", folder, *packages)
     os.environ["NODE_PATH"] = f"{folder}/node_modules"
@@ -96,18 +109,15 @@ def start_apache(cluster: Cluster, port: int, modules: list[str], directives: st
     wait_for(lambda: listens(apache, port), "Apache listens")
 
 
+@installing("conda")
 def install_from_conda(package: str, program: str, *other_packages: str) -> None:
     folder = TOOLS / f"conda-{package}"
     os.environ["PATH"] += f":{folder}/bin"
-    TOOLS.mkdir(parents=True, exist_ok=True)
-    # Checks run side by side.
-    with (TOOLS / "conda.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if shutil.which(program):
-            return
-        if not shutil.which("micromamba"):
-            raise Trouble(f"{program} is missing; install {package}, or micromamba")
-        released.run("micromamba", "create", "-q", "-y", "-p", folder, "-c", "conda-forge", package, *other_packages)
+    if shutil.which(program):
+        return
+    if not shutil.which("micromamba"):
+        raise Trouble(f"{program} is missing; install {package}, or micromamba")
+    released.run("micromamba", "create", "-q", "-y", "-p", folder, "-c", "conda-forge", package, *other_packages)
 
 
 def install_postgresql() -> None:
@@ -142,8 +152,8 @@ def install_redis() -> None:
     install_from_conda("redis-server", "redis-server")
 
 
+@installing("debian")
 def install_prometheus() -> None:
-    TOOLS.mkdir(parents=True, exist_ok=True)
     find = '. ./programs.sh && prometheus_program prometheus "$0"'
     program = released.run("sh", "-c", find, TOOLS, cwd=os.path.dirname(__file__))
     if not program:
