@@ -343,6 +343,11 @@ settings! {
     /// the port is open to strangers, because metrics name services, methods and zones.
     metrics_require_auth: bool = "false", at reload;
 
+    /// The Unix users of this host, by name or id, who may read /prometheus/targets and the metrics of all
+    /// members without credentials or rate limits. That holds at each listener that has neither `service` nor
+    /// `workload`. They get no other right.
+    metrics_users: Vec<super::user::UnixUser> = "[]", at reload;
+
     /// The origins whose web pages may call methods by Connect or gRPC-Web, such as `https://app.example.com`,
     /// or "*" for all. They need a token, or a rule that admits anonymous callers: a page never gets the
     /// rights of its visitor's certificate. At most 64.

@@ -56,6 +56,7 @@ mod sources;
 mod table;
 #[cfg(test)]
 mod tests;
+pub mod user;
 #[doc(hidden)]
 pub use p2p_runtime::text;
 

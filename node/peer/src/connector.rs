@@ -36,13 +36,21 @@ pub(crate) struct PeerConnector {
     pub(crate) key: Key,
     /// In milliseconds since `peers` was created.
     pub(crate) last_used: AtomicU64,
+    /// The same for monitoring, which does not count as a use.
+    pub(crate) last_monitored: AtomicU64,
     /// Whether calls have used it, and not only gossip.
     pub(crate) has_calls: AtomicBool,
 }
 
 impl PeerConnector {
     pub(crate) fn new(peers: Arc<OnceLock<Weak<PeerPool>>>, key: Key) -> Self {
-        Self { peers, key, last_used: AtomicU64::new(0), has_calls: AtomicBool::new(false) }
+        Self {
+            peers,
+            key,
+            last_used: AtomicU64::new(0),
+            last_monitored: AtomicU64::new(0),
+            has_calls: AtomicBool::new(false),
+        }
     }
 
     fn peers(&self) -> Option<Arc<PeerPool>> {

@@ -44,7 +44,8 @@ impl PeerPool {
         address: SocketAddr,
         service: &str,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        self.monitored((node.clone(), address), Class::Tcp(service.into())).await
+        let class = Class::Tcp(service.into());
+        self.monitored((node.clone(), address), |place| self.slot_for(place, &class)).await
     }
 
     /// [`Self::connection_for_tcp`] for an HTTP request whose body or response would delay other calls.
@@ -57,7 +58,21 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        self.monitored((node.clone(), address), Class::Transfers).await
+        self.monitored((node.clone(), address), |place| self.slot_for(place, &Class::Transfers)).await
+    }
+
+    /// A connection to ask for metrics or statistics. It pushes no connection of calls out of the pool.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::get`].
+    pub async fn connection_for_monitoring(
+        self: &Arc<Self>,
+        node: &NodeId,
+        address: SocketAddr,
+    ) -> Result<PeerConnection, Arc<DialError>> {
+        self.slots.attach(self);
+        self.monitored((node.clone(), address), |place| self.slots.for_monitoring(place)).await
     }
 }
 
@@ -100,18 +115,18 @@ impl PeerPool {
         node: &NodeId,
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
-        self.monitored((node.clone(), address), Class::Calls).await
+        self.monitored((node.clone(), address), |place| self.slot_for(place, &Class::Calls)).await
     }
 
     async fn monitored(
         self: &Arc<Self>,
         place: Place,
-        class: Class,
+        slot_of: impl Fn(&Place) -> Arc<PeerSlot>,
     ) -> Result<PeerConnection, Arc<DialError>> {
         let mut first_failure = None;
         let mut held = None;
         loop {
-            let slot = self.slot_for(&place, &class);
+            let slot = slot_of(&place);
             slot.connector().has_calls.store(true, Ordering::Relaxed);
             match Self::get_from(slot, Paths::Any).await {
                 Err(_)

@@ -55,9 +55,9 @@ impl SlotTable {
         self.pool.get_or_init(|| Arc::downgrade(pool));
     }
 
-    /// Milliseconds since it was created.
+    /// Milliseconds since it was created. Zero stands for "never".
     pub(crate) fn now(&self) -> u64 {
-        millis(self.start.elapsed())
+        millis(self.start.elapsed()).max(1)
     }
 
     /// The current lane's slot for calls, if there is one.
@@ -68,6 +68,13 @@ impl SlotTable {
     /// The same, created if there is none.
     pub(crate) fn for_calls(&self, place: &Place) -> Arc<PeerSlot> {
         self.get_or_create(&mut lock(&self.slots), Key::of_calls(place))
+    }
+
+    /// The same for monitoring. That visits all members, so it makes room only among slots that nothing else has used of late.
+    pub(crate) fn for_monitoring(&self, place: &Place) -> Arc<PeerSlot> {
+        let slot = self.entry(&mut lock(&self.slots), Key::of_calls(place), self.idle_since());
+        slot.connector().last_monitored.store(self.now(), Relaxed);
+        slot
     }
 
     /// The slot for a new stream of a `class` that has several, created if none suits.
@@ -103,33 +110,46 @@ impl SlotTable {
         removed
     }
 
+    fn idle_since(&self) -> u64 {
+        self.now().saturating_sub(millis(IDLE_MAX))
+    }
+
     pub(crate) fn remove_idle(&self) {
-        let idle_since = self.now().saturating_sub(millis(IDLE_MAX));
-        self.remove(|_, slot| slot.connector().last_used.load(Relaxed) <= idle_since && !is_in_use(slot));
+        let idle_since = self.idle_since();
+        self.remove(|_, slot| {
+            let PeerConnector { last_used, last_monitored, .. } = slot.connector();
+            last_used.load(Relaxed).max(last_monitored.load(Relaxed)) <= idle_since && !is_in_use(slot)
+        });
     }
 
     fn get_or_create(&self, slots: &mut Slots, key: Key) -> Arc<PeerSlot> {
+        let slot = self.entry(slots, key, u64::MAX);
+        slot.connector().last_used.store(self.now(), Relaxed);
+        slot
+    }
+
+    /// The slot of `key`. A new one may displace those that are `unused_since` that time.
+    fn entry(&self, slots: &mut Slots, key: Key, unused_since: u64) -> Arc<PeerSlot> {
         if !slots.contains_key(&key) && slots.len() >= self.idle_max {
-            self.make_room(slots);
+            self.make_room(slots, unused_since);
         }
         let slot = slots
             .entry(key)
             .or_insert_with_key(|key| PeerSlot::new(PeerConnector::new(self.pool.clone(), key.clone())))
             .clone();
-        slot.connector().last_used.store(self.now(), Relaxed);
         self.show(slots);
         slot
     }
 
     /// Drops the least recently used idle connections until there is room for one more. Connections in use, including those
     /// used by gossip, do not count: dropping one would not close it, and a second one would be dialled beside it.
-    fn make_room(&self, slots: &mut Slots) {
+    fn make_room(&self, slots: &mut Slots, unused_since: u64) {
         let idle = slots.iter().filter(|(_, slot)| !is_in_use(slot));
         let mut idle: Vec<_> =
             idle.map(|(place, slot)| (slot.connector().last_used.load(Relaxed), place.clone())).collect();
         idle.sort_unstable_by_key(|(last_used, _)| *last_used);
         let excess = (idle.len() + 1).saturating_sub(self.idle_max);
-        for (_, place) in idle.iter().take(excess) {
+        for (_, place) in idle.iter().take(excess).filter(|(last_used, _)| *last_used <= unused_since) {
             slots.remove(place);
         }
     }
@@ -171,5 +191,22 @@ impl SlotTable {
 
     pub(crate) fn all(&self) -> Slots {
         lock(&self.slots).clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn monitoring_displaces_no_slot_of_calls() {
+        let table = SlotTable::new(4, Gauge::default());
+        let place = |number: u16| (format!("w-{number}").parse().unwrap(), ([127, 0, 0, 1], number).into());
+        for called in 0..4 {
+            table.for_calls(&place(called));
+            (0..100).for_each(|number| drop(table.for_monitoring(&place(number))));
+            assert!((0..=called).all(|number| table.existing(&place(number)).is_some()));
+            assert!(table.open() <= 5);
+        }
     }
 }

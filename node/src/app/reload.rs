@@ -320,6 +320,7 @@ impl Live {
         parts.shared.limits.reconfigure(&config);
         parts.server.limit_to((&config).into());
         parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
+        parts.stack.gateway().scrapers.set(config.metrics_users.clone());
         parts.stack.set_timeouts(config.rpc_default_timeout, config.rpc_stream_idle_timeout);
         parts.stack.allow_origins(config.cors_allowed_origins);
         if log.is_some() || config.access_log.is_none() {

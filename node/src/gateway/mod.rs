@@ -15,6 +15,8 @@
 //! | `GET /openapi.json` | anybody | this table for programs: `openapi.json` beside this file |
 //! | `GET /ui` | anybody; its data: members | a web page that shows what the other endpoints return |
 //!
+//! The `metrics_users` also get the metrics and the targets (`scrapers`).
+//!
 //! HEAD is answered like GET without the body, OPTIONS with the methods that an endpoint supports, or for `*` with all of
 //! them. Other methods get 405, other paths 404 (those of methods 415, unless `server::web` takes them), and requests that accept none of the available
 //! media types 406. Errors are problem documents (RFC 9457), whatever `Accept` says.
@@ -26,6 +28,7 @@ mod jsonrpc;
 mod metadata;
 mod nodes;
 mod scrape;
+mod scrapers;
 mod targets;
 mod ui;
 
@@ -84,12 +87,18 @@ pub struct Gateway {
     parts: Parts,
     metrics: Arc<Metrics>,
     metrics_require_auth: AtomicBool,
+    pub(crate) scrapers: scrapers::Scrapers,
 }
 
 impl Gateway {
     /// A gateway to `parts`.
     pub fn new(parts: Parts, metrics: Arc<Metrics>, metrics_require_auth: bool) -> Self {
-        Self { parts, metrics, metrics_require_auth: metrics_require_auth.into() }
+        Self {
+            parts,
+            metrics,
+            metrics_require_auth: metrics_require_auth.into(),
+            scrapers: Default::default(),
+        }
     }
 
     /// Sets whether metrics require authentication from now on.
@@ -149,7 +158,19 @@ impl Gateway {
             Endpoint::Metrics => {
                 let mut query = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
                 match query.find(|(name, node)| name == "node" && node != self.parts.facts.node.as_str()) {
-                    Some((_, node)) => scrape::of_member(&self.parts, caller, &node, request.headers()).await,
+                    Some((_, node)) => {
+                        // This node asks with its own certificate, whatever the other requires of scrapers.
+                        if !self.scrapers.admit(endpoint, &caller.connection) {
+                            let what = "the metrics of another node";
+                            self.parts.router.auth().authorize(
+                                caller,
+                                Access::Member,
+                                endpoint.method(),
+                                what,
+                            )?;
+                        }
+                        scrape::of_member(&self.parts, &node, request.headers()).await
+                    }
                     None => self.metrics(request.headers()).await,
                 }
             }

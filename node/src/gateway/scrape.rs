@@ -2,7 +2,6 @@
 
 use super::{Format, packed};
 use crate::{
-    auth::{Access, Caller},
     error::{Fault, Reason},
     rpc::Parts,
 };
@@ -14,28 +13,20 @@ use tower::ServiceExt as _;
 /// Maximum size of a member's metrics, in bytes.
 const METRICS_MAX: usize = 16 * 1024 * 1024;
 
-/// Always for members only: this node asks with its own certificate, whatever the other requires of scrapers.
 pub(super) async fn of_member(
     parts: &Parts,
-    caller: &Caller,
     name: &str,
     headers: &HeaderMap,
 ) -> Result<Response<Body>, Fault> {
-    parts.router.auth().authorize(
-        caller,
-        Access::Member,
-        "p2p.v1.SystemService/GetMetrics",
-        "the metrics of another node",
-    )?;
     let view = parts.gossip.view().borrow().clone();
     let member = name.parse().ok().and_then(|node| view.members.get_key_value(&node));
     let member = member.and_then(|(node, member)| Some((node, member.address?)));
     let (node, address) =
-        member.ok_or_else(|| Fault::new(Reason::NotFound, "`node` is not the id of a member"))?;
+        member.ok_or_else(|| Fault::new(Reason::NotFound, "`node` is not the id of a running member"))?;
     let failed =
         |why: &dyn std::fmt::Display| Fault::new(Reason::ProviderUnreachable, format!("node {node}: {why}"));
     let connection =
-        parts.gossip.pool().connection_for_call(node, address).await.map_err(|error| failed(&error))?;
+        parts.gossip.pool().connection_for_monitoring(node, address).await.map_err(|error| failed(&error))?;
     let mut request = Request::new(Body::empty());
     *request.uri_mut() = Uri::from_static("/metrics");
     let _waiting = connection.liveness().wait();

@@ -37,11 +37,11 @@ pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
     nodes.iter().filter_map(group).collect()
 }
 
-/// The address of a node to ask for the metrics of an outbound-only one: its relay, or any that is alive.
+/// The address of a node to ask for the metrics of an outbound-only one: its relay, or any other, if possible a live one.
 fn relay_of<'a>(node: &NodeInfo, nodes: &'a [NodeInfo]) -> Option<&'a String> {
-    let alive =
-        nodes.iter().filter(|other| other.state() == MemberState::Alive && !other.addresses.is_empty());
-    alive.min_by_key(|other| !node.via.contains(&other.node_id))?.addresses.first()
+    let dialable = nodes.iter().filter(|other| !other.evicted && !other.addresses.is_empty());
+    let rank = |other: &&NodeInfo| (other.state() != MemberState::Alive, !node.via.contains(&other.node_id));
+    dialable.min_by_key(rank)?.addresses.first()
 }
 
 fn is_target(node: &NodeInfo) -> bool {

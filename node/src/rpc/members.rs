@@ -15,7 +15,7 @@ const AT_ONCE: usize = 256;
 pub(super) async fn connect(parts: &Parts, node: &NodeId) -> Result<Connection, Status> {
     let address = parts.gossip.view().borrow().members.get(node).and_then(|member| member.address);
     let address = address.ok_or_else(|| Status::unavailable("its address is not known"))?;
-    let connection = parts.gossip.pool().connection_for_call(node, address).await;
+    let connection = parts.gossip.pool().connection_for_monitoring(node, address).await;
     connection.map(|connection| connection.channel()).map_err(|error| Status::unavailable(error.to_string()))
 }
 

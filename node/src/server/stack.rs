@@ -93,6 +93,11 @@ fn is_forwarded_user_call(exchange: &Exchange<'_>) -> bool {
     exchange.connection.peer().is_some() && Target::Grpc(method).user_method().is_some()
 }
 
+fn needs_user_name(Exchange { stack, request, .. }: &Exchange<'_>, uid: u32) -> bool {
+    stack.auth().cluster_policy().needs_name_of(uid)
+        || stack.gateway.scrapers.need_name_of(uid, request.uri().path())
+}
+
 async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     let Authorized { exchange, caller, mut route, deadline } = request;
     let is_claim = exchange.is_claim();
@@ -283,9 +288,8 @@ impl Stack {
             if !exchange.stack.ready.initialized() && is_forwarded_user_call(&exchange) {
                 Box::pin(exchange.stack.ready.wait()).await;
             }
-            if exchange.connection.unnamed_user().is_some() {
-                Box::pin(super::listener::users::retry_name(exchange.stack.auth(), &exchange.connection))
-                    .await;
+            if exchange.connection.unnamed_user().is_some_and(|uid| needs_user_name(&exchange, uid)) {
+                Box::pin(super::listener::users::retry_name(&exchange.connection)).await;
             }
             let result = run_layers(&mut exchange).await;
             let finishing = match (result, &exchange.target) {

@@ -158,7 +158,8 @@ impl Connection {
         self.via.as_ref().and_then(|via| via.listener.workload.as_ref().zip(via.workload.as_ref()))
     }
 
-    pub(super) fn user_name(&self) -> Option<&str> {
+    /// The name of its Unix user, if that is known.
+    pub fn user_name(&self) -> Option<&str> {
         self.user_name.as_ref()?.get().map(String::as_str)
     }
 

@@ -1,6 +1,6 @@
 //! The names of this host's Unix users. They may come from a directory service, which can be slow or down.
 
-use crate::auth::{Auth, Connection};
+use crate::auth::Connection;
 use futures_util::{
     FutureExt as _,
     future::{BoxFuture, Shared},
@@ -52,9 +52,9 @@ pub(in crate::server) async fn name_of(uid: u32) -> Option<String> {
     timeout(CONNECTION_TIMEOUT, look_up(uid)).await.ok().flatten()
 }
 
-/// Looks again for a name that `connection` lacks, if the policy needs it. An outage can look like an unknown user.
-pub(in crate::server) async fn retry_name(auth: &Auth, connection: &Connection) {
-    if let Some(uid) = connection.unnamed_user().filter(|uid| auth.cluster_policy().needs_name_of(*uid))
+/// Looks again for a name that `connection` lacks. An outage can look like an unknown user.
+pub(in crate::server) async fn retry_name(connection: &Connection) {
+    if let Some(uid) = connection.unnamed_user()
         && let Ok(Some(name)) = timeout(REQUEST_TIMEOUT, look_up(uid)).await
     {
         connection.name_user(name);

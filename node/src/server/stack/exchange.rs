@@ -89,7 +89,13 @@ impl Metered for Authenticated<'_, '_> {
     }
 
     fn is_paid(&self) -> bool {
-        self.exchange.is_claim()
+        match self.exchange.target {
+            // The number of scrapes follows the size of the cluster.
+            Target::Http(Some(endpoint)) => {
+                self.exchange.stack.gateway.scrapers.admit(endpoint, &self.caller.connection)
+            }
+            Target::Http(None) | Target::Grpc(_) | Target::Unlisted(_) => self.exchange.is_claim(),
+        }
     }
 
     fn charged_as(&self) -> (RateClass, &str) {

@@ -250,7 +250,7 @@ fn authorize_http(Exchange { stack, request, .. }: &Exchange<'_>, caller: &Calle
         ));
     }
     // What an endpoint accepts is no secret.
-    if !options {
+    if !options && !stack.gateway.scrapers.admit(endpoint, &caller.connection) {
         stack.auth().authorize(caller, stack.gateway.access(endpoint), endpoint.method(), endpoint.path())?;
     }
     Ok(Route::Gateway(endpoint))

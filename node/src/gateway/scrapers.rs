@@ -1,0 +1,33 @@
+//! `metrics_users`: the Unix users who may monitor the cluster through a listener.
+
+use super::Endpoint;
+use crate::{auth::Connection, config::user::UnixUser};
+use arc_swap::ArcSwap;
+
+const ENDPOINTS: [Endpoint; 2] = [Endpoint::Metrics, Endpoint::PrometheusTargets];
+
+#[derive(Debug, Default)]
+pub(crate) struct Scrapers(ArcSwap<Vec<UnixUser>>);
+
+impl Scrapers {
+    pub(crate) fn set(&self, users: Vec<UnixUser>) {
+        self.0.store(users.into());
+    }
+
+    /// Whether the user of `connection` may use `endpoint`. A request that may come from a web page has no user.
+    pub(crate) fn admit(&self, endpoint: Endpoint, connection: &Connection) -> bool {
+        ENDPOINTS.contains(&endpoint)
+            && connection.listener().is_some_and(|it| it.service.is_none() && it.workload.is_none())
+            && connection
+                .user
+                .is_some_and(|user| self.0.load().iter().any(|it| it.is(user.uid, connection.user_name())))
+    }
+
+    /// Whether the name of the user `uid` may decide about a request for `path`.
+    pub(crate) fn need_name_of(&self, uid: u32, path: &str) -> bool {
+        let users = self.0.load();
+        !users.is_empty()
+            && !users.contains(&UnixUser::Id(uid))
+            && ENDPOINTS.iter().any(|it| it.path() == path)
+    }
+}
