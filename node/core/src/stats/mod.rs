@@ -5,10 +5,12 @@
 //! | `mod` | a bounded table of rows, and the tables of the last minute |
 //! | [`durations`] | their histogram |
 //! | [`findings`] | what is wrong with the cluster |
+//! | [`hang`] | whether an HTTP server hangs |
 //! | `verdict` | which rows show a problem, and their order |
 
 pub mod durations;
 pub mod findings;
+pub mod hang;
 #[cfg(test)]
 mod tests;
 mod verdict;
@@ -136,6 +138,7 @@ fn add(to: &mut StatsRow, from: &StatsRow) {
     }
     to.tcp |= from.tcp;
     to.http |= from.http;
+    to.hangs |= from.hangs;
     for (to, from) in [(&mut to.errors, &from.errors), (&mut to.earlier_errors, &from.earlier_errors)] {
         for (status, count) in from.iter().filter(|(status, _)| status.len() <= TEXT_MAX) {
             if to.len() < ERRORS_MAX || to.contains_key(status) {

@@ -6,9 +6,12 @@ use p2p_transport::{count::GuardCount, lock};
 use std::{
     net::SocketAddr,
     sync::{Arc, Mutex},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
+use tokio::time::Instant;
 
+/// How long dropped data is a finding, so that an operator who follows the alert still sees it.
+const DROP_REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
 /// The length of a stored reason, in characters. It may quote the caller's request.
 const REASON_MAX: usize = 400;
 
@@ -17,6 +20,8 @@ const REASON_MAX: usize = 400;
 pub struct ListenerActivity {
     connections: GuardCount,
     last_refusal: Mutex<Option<ListenerRefusal>>,
+    /// The number of connections whose data was dropped, and the time of the last.
+    dropped: Mutex<Option<(u64, Instant)>>,
 }
 
 impl ListenerActivity {
@@ -29,6 +34,17 @@ impl ListenerActivity {
     pub fn record_refusal(&self, reason: &str) {
         let reason = reason.chars().take(REASON_MAX).collect();
         *lock(&self.last_refusal) = Some(ListenerRefusal { time: Some(SystemTime::now().into()), reason });
+    }
+
+    /// Records that the data of a client was dropped, which that client cannot notice.
+    pub fn record_drop(&self) {
+        let mut dropped = lock(&self.dropped);
+        *dropped = Some((dropped.map_or(0, |(count, _)| count) + 1, Instant::now()));
+    }
+
+    /// The number of such clients, if the last one is recent.
+    pub fn recently_dropped(&self) -> Option<u64> {
+        lock(&self.dropped).filter(|(_, at)| at.elapsed() < DROP_REPORTED_FOR).map(|(count, _)| count)
     }
 
     /// The fields that do not come from the configuration or the registry.
@@ -55,5 +71,22 @@ impl Insight {
     /// The activity of the listener at `address`, if it is open.
     pub fn listener(&self, address: SocketAddr) -> Option<Arc<ListenerActivity>> {
         lock(&self.listeners).get(&address)?.upgrade()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn dropped_data_is_reported_for_a_quarter_of_an_hour() {
+        let activity = ListenerActivity::default();
+        for count in 1..=2 {
+            activity.record_drop();
+            tokio::time::advance(Duration::from_secs(899)).await;
+            assert_eq!(activity.recently_dropped(), Some(count));
+        }
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(activity.recently_dropped(), None);
     }
 }

@@ -188,6 +188,7 @@ impl Hosted {
         self.starting_since = Some(Instant::now());
         self.problem = Some(Problem::Starting);
         self.has_declined = false;
+        self.upstream.traffic.responses.reset();
         // The old process may still respond on these connections. Calls in flight finish.
         super::channel::reconnect(&self.upstream.channel);
     }
@@ -213,10 +214,14 @@ impl Hosted {
         is_in_doubt && self.asked == ServiceState::Serving && self.learned.is_some()
     }
 
+    fn is_refusing(&self) -> bool {
+        matches!(&self.problem, Some(Problem::Dial(error)) if matches!(**error, DialError::Refused(_)))
+    }
+
     /// Whether it is a TCP server that would serve if its port were open.
     fn has_closed_port(&self) -> bool {
         let settings = &self.upstream.settings;
-        matches!(&self.problem, Some(Problem::Dial(error)) if matches!(**error, DialError::Refused(_)))
+        self.is_refusing()
             && self.asked == ServiceState::Serving
             && settings.protocol().carries_connections()
             && settings.health_url.is_none()
@@ -268,6 +273,10 @@ impl Hosted {
             checked: self.checked.is_some(),
             standby: self.is_standby(),
             declines: self.has_declined,
+            // A check tells a hang from long polls that only their clients end.
+            hangs: spec.health_url.is_none()
+                && !self.is_refusing()
+                && self.upstream.traffic.responses.have_ceased(),
             starting: self.starting_since.is_some_and(|since| since.elapsed() < START_GRACE),
         }
     }

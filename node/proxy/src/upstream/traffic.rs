@@ -1,7 +1,9 @@
 //! The open calls of an instance. All its definitions share them, so that none is orphaned when one replaces another.
 
 use super::UpstreamId;
-use p2p_transport::count::GuardCount;
+use crate::endpoint::moment;
+use p2p_core::{Moment, stats::hang::Unanswered};
+use p2p_transport::{count::GuardCount, lock};
 use std::{
     collections::BTreeMap,
     sync::{
@@ -22,6 +24,7 @@ pub(super) struct Traffic {
     pub(super) barred: AtomicBool,
     /// The TCP connections on which it has sent bytes, and which it has not closed.
     pub(super) responding: GuardCount,
+    pub(super) responses: Responses,
     fenced: AtomicBool,
     end_streams: watch::Sender<()>,
 }
@@ -59,6 +62,53 @@ impl Traffic {
                 signal.changed().await.ok();
             }
             self.fenced.load(Ordering::SeqCst)
+        }
+    }
+}
+
+fn now() -> Moment {
+    moment(std::time::Instant::now())
+}
+
+/// Whether the HTTP requests of an instance get responses.
+#[derive(Debug)]
+pub(super) struct Responses(Mutex<Unanswered>);
+
+impl Default for Responses {
+    fn default() -> Self {
+        Self(Mutex::new(Unanswered::since(now())))
+    }
+}
+
+impl Responses {
+    /// Counts a request as abandoned if the result is dropped before its end.
+    pub(super) fn await_one(&self) -> AwaitedResponse<'_> {
+        AwaitedResponse(Some(self))
+    }
+
+    /// Starts anew, after a response or for a new process.
+    pub(super) fn reset(&self) {
+        *lock(&self.0) = Unanswered::since(now());
+    }
+
+    pub(super) fn have_ceased(&self) -> bool {
+        lock(&self.0).hangs(now())
+    }
+}
+
+pub(super) struct AwaitedResponse<'a>(Option<&'a Responses>);
+
+impl AwaitedResponse<'_> {
+    /// The wait has ended while the caller was still there.
+    pub(super) fn end(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for AwaitedResponse<'_> {
+    fn drop(&mut self) {
+        if let Some(responses) = self.0 {
+            lock(&responses.0).abandon(now());
         }
     }
 }

@@ -11,7 +11,7 @@ use p2p_core::{
 };
 use p2p_proto::v1::{
     Finding, GetNodeStatsRequest, MemberState, NodeInfo, ServiceInfo, ServiceProvider, ServiceState, Stats,
-    StatsRow, insight_service_client::InsightServiceClient,
+    StatsRow, UpstreamInfo, insight_service_client::InsightServiceClient,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,16 +56,25 @@ fn members_as_routed(parts: &Parts) -> Vec<NodeInfo> {
     members
 }
 
+/// The upstream behind `provider`, if it is at this node and meant to serve.
+fn own_upstream<'a>(
+    parts: &Parts,
+    service: &'a ServiceInfo,
+    provider: &ServiceProvider,
+) -> Option<&'a UpstreamInfo> {
+    let here = parts.facts.node.as_str();
+    let own =
+        service.upstreams.iter().find(|it| provider.node_id == here && it.instance == provider.instance);
+    own.filter(|upstream| upstream.state() == ServiceState::Serving)
+}
+
 /// What this node finds wrong with an instance, apart from the results of calls.
 fn problem(
     parts: &Parts,
     service: &ServiceInfo,
     provider: &ServiceProvider,
 ) -> Option<(&'static str, String)> {
-    let here = parts.facts.node.as_str();
-    let own =
-        service.upstreams.iter().find(|it| provider.node_id == here && it.instance == provider.instance);
-    let own = own.filter(|upstream| upstream.state() == ServiceState::Serving);
+    let own = own_upstream(parts, service, provider);
     // This node ejects another as a whole, which proves nothing against each of its instances.
     let is_sole = || service.providers.iter().filter(|other| other.node_id == provider.node_id).count() == 1;
     let has_provider = || {
@@ -78,6 +87,9 @@ fn problem(
             Some((FAILING, format!("{} (a standby needs `standby: true` in `services`)", upstream.problem)))
         }
         Some(upstream) if !upstream.healthy => Some((FAILING, upstream.problem.clone())),
+        Some(upstream) if upstream.hangs => {
+            Some((FAILING, "it responds to no request, and its callers give up".to_owned()))
+        }
         _ if !provider.ejection.is_empty() && (own.is_some() || is_sole()) => {
             Some((EJECTED, provider.ejection.clone()))
         }
@@ -103,7 +115,12 @@ fn own_findings(parts: &Parts) -> Vec<Finding> {
     found.extend(crate::examine::policy::findings(parts));
     let members = view.members.values().filter(|member| !member.evicted);
     let known = members.flat_map(|member| member.records.services.keys()).map(p2p_core::ServiceName::as_str);
-    found.extend(parts.running.in_force().listeners.iter().filter_map(|listener| {
+    let listeners = parts.running.in_force().listeners;
+    found.extend(listeners.iter().filter_map(|listener| {
+        let dropped = parts.router.insight().listener(listener.listen)?.recently_dropped()?;
+        Some(findings::of_dropped_data(here, listener.listen, listener.service.as_ref()?.as_str(), dropped))
+    }));
+    found.extend(listeners.iter().filter_map(|listener| {
         let name = listener.service.as_ref()?;
         let name = listener.namespace.as_ref().map_or(Ok(name.clone()), |it| it.service(name)).ok()?;
         findings::of_listener(here, listener.listen, name.as_str(), known.clone())
@@ -118,7 +135,8 @@ pub(super) fn of_node(parts: &Parts) -> Stats {
         for provider in &service.providers {
             let (problem, why) = problem(parts, service, provider).unwrap_or_default();
             if !problem.is_empty() {
-                table.add(&StatsRow { problem: problem.to_owned(), why, ..row_of(service, provider) });
+                let hangs = own_upstream(parts, service, provider).is_some_and(|it| it.hangs);
+                table.add(&StatsRow { problem: problem.to_owned(), why, hangs, ..row_of(service, provider) });
             }
         }
     }

@@ -260,6 +260,7 @@ impl Server {
                     Err(Broken::Call(status))
                         if closed_early && [Code::PermissionDenied, Code::Unauthenticated].contains(&status.code()) =>
                     {
+                        port.activity.record_drop();
                         port.report(CLOSED_EARLY);
                     }
                     // Denials are logged with their remedy.

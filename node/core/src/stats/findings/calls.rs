@@ -1,11 +1,15 @@
 //! What the statistics of calls show.
 
-use super::{Kind, members::is_running, quoted};
+use super::{
+    Kind,
+    members::{NAMED_MAX, is_running, is_withdrawn},
+    quoted,
+};
 use crate::stats::{
     EJECTED, FAILING, NOWHERE, OVERLOADED, SLOW,
     verdict::{CALLS_MIN, Context, count},
 };
-use p2p_proto::v1::{Finding, NodeInfo, StatsRow};
+use p2p_proto::v1::{Finding, NodeInfo, ServiceState, StatsRow};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DENIED: &str = "PERMISSION_DENIED";
@@ -26,12 +30,13 @@ fn is_instance(row: &StatsRow) -> bool {
 pub fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> {
     let gone: BTreeSet<_> =
         members.iter().filter(|it| !is_running(it)).map(|it| it.node_id.as_str()).collect();
-    let is_in_use = |row: &StatsRow| {
-        !super::members::is_withdrawn(&row.state)
-            && !row.name.split('/').next().is_some_and(|node| gone.contains(node))
-    };
+    let is_present = |row: &StatsRow| !row.name.split('/').next().is_some_and(|node| gone.contains(node));
+    let is_in_use = |row: &StatsRow| !is_withdrawn(&row.state) && is_present(row);
     let mut findings = Vec::new();
     for rows in by_service(rows).values() {
+        let published = rows.iter().copied().filter(|row| is_instance(row) && !row.state.is_empty());
+        let instances: Vec<_> = published.filter(|row| is_present(row)).collect();
+        findings.extend(hung(&instances));
         for row in rows {
             let kind = match (row.by.as_str(), row.problem.as_str()) {
                 // Its problem may be only that of an instance which callers no longer reach.
@@ -43,10 +48,43 @@ pub fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> {
                 (_, SLOW) => Kind::InstanceSlow,
                 _ => continue,
             };
-            findings.push(finding(kind, row));
+            let drained = (kind == Kind::ServiceFailing).then(|| drained(row, &instances)).flatten();
+            findings.push(drained.unwrap_or_else(|| finding(kind, row)));
         }
     }
     findings
+}
+
+fn is_serving(row: &StatsRow) -> bool {
+    row.state == ServiceState::Serving.word()
+}
+
+/// The finding if all of a service's `instances` that get calls hang.
+fn hung(instances: &[&StatsRow]) -> Option<Finding> {
+    // Once its backlog is full, a hung server also fails the check of its port.
+    let service = &instances.iter().find(|row| row.hangs && !is_withdrawn(&row.state))?.service;
+    instances.iter().all(|row| row.hangs || !is_serving(row)).then(|| {
+        let fix = "restart its server, or repair what that waits for; if it has only long polls that their clients end, \
+                   give it a `health_url`";
+        Kind::ServiceHung.of_service(service, "it hangs".to_owned(), "its callers time out", fix.to_owned())
+    })
+}
+
+/// The finding about a failing `service`, if an operator has left none of its `instances` serving.
+fn drained(service: &StatsRow, instances: &[&StatsRow]) -> Option<Finding> {
+    let withdrawn = instances.iter().filter(|row| is_withdrawn(&row.state)).take(NAMED_MAX);
+    let states: Vec<_> = withdrawn.map(|row| format!("{} is {}", row.name, row.state)).collect();
+    (!states.is_empty() && !instances.iter().any(|row| is_serving(row))).then(|| {
+        Kind::ServiceFailing.of_service(
+            &service.service,
+            format!("it is failing because no instance is in service: {}", states.join(", ")),
+            "it is still called, and those calls fail",
+            format!(
+                "`p2pctl services enable {}` on the host of an instance; or stop its callers",
+                quoted(&service.service)
+            ),
+        )
+    })
 }
 
 fn finding(kind: Kind, row: &StatsRow) -> Finding {

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 /// How long a host that has left is taken to be restarting. By default, it exits within 17 s.
 const RESTART_SECONDS: i64 = 20;
 /// The limit of hosts that a finding names.
-const NAMED_MAX: usize = 5;
+pub(super) const NAMED_MAX: usize = 5;
 
 pub(super) fn is_running(member: &NodeInfo) -> bool {
     !member.evicted && matches!(member.state(), MemberState::Alive | MemberState::Suspect)
@@ -121,4 +121,17 @@ pub fn of_listener<'a>(
         "register the service; or correct `listeners` on its host, then `p2pctl config reload`".to_owned(),
     );
     Some(Finding { service: service.to_owned(), ..found })
+}
+
+/// The finding about a listener of `node` that has dropped the data of `count` clients.
+pub fn of_dropped_data(node: &str, listen: SocketAddr, service: &str, count: u64) -> Finding {
+    let found = Kind::ListenerDropsData.finding(
+        node,
+        format!("its listener {listen} for {service} has dropped the data of clients that wrote and closed at once ({count} so far)"),
+        "a closed socket has no Unix user that the policy could admit, and its client sees no error",
+        "give that listener a `workload`, which then stands for all users of its host (listeners.md), \
+         or let the clients half-close and wait, as `nc -N` does"
+            .to_owned(),
+    );
+    Finding { service: service.to_owned(), ..found }
 }

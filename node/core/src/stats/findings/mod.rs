@@ -12,7 +12,7 @@ mod members;
 mod tests;
 
 pub use calls::{admitted_in, of_calls};
-pub use members::{has_provider, of_listener, of_member};
+pub use members::{has_provider, of_dropped_data, of_listener, of_member};
 
 use crate::ServiceName;
 use p2p_proto::v1::{Finding, NodeInfo, StatsRow};
@@ -34,6 +34,10 @@ pub enum Kind {
     AllDenied,
     /// Many calls of a service fail.
     ServiceFailing,
+    /// No instance of an HTTP service responds.
+    ServiceHung,
+    /// A listener drops what its clients have written.
+    ListenerDropsData,
     /// An instance fails its health check, or many calls.
     InstanceFailing,
     /// An instance sheds calls, or lets them time out.
@@ -64,6 +68,8 @@ impl Kind {
         Self::NoProvider,
         Self::AllDenied,
         Self::ServiceFailing,
+        Self::ServiceHung,
+        Self::ListenerDropsData,
         Self::InstanceFailing,
         Self::InstanceOverloaded,
         Self::InstanceEjected,
@@ -83,6 +89,8 @@ impl Kind {
             Self::NoProvider => "no_provider",
             Self::AllDenied => "all_denied",
             Self::ServiceFailing => "service_failing",
+            Self::ServiceHung => "service_hung",
+            Self::ListenerDropsData => "listener_drops_data",
             Self::InstanceFailing => "instance_failing",
             Self::InstanceOverloaded => "instance_overloaded",
             Self::InstanceEjected => "instance_ejected",
@@ -127,7 +135,10 @@ impl Kind {
 
 /// "critical" if a finding of this `check` means that callers are hurt, otherwise "warning".
 pub fn severity(check: &str) -> &'static str {
-    match matches!(Kind::named(check), Some(Kind::NoProvider | Kind::AllDenied | Kind::ServiceFailing)) {
+    match matches!(
+        Kind::named(check),
+        Some(Kind::NoProvider | Kind::AllDenied | Kind::ServiceFailing | Kind::ServiceHung)
+    ) {
         true => "critical",
         false => "warning",
     }
@@ -147,7 +158,14 @@ pub fn reported_by(node: &str, findings: &[Finding]) -> Vec<Finding> {
     let cut = |text: &str| text[..text.floor_char_boundary(TEXT_MAX)].replace(char::is_control, " ");
     let credible = findings.iter().filter(|it| it.subject == node).filter_map(|it| {
         let kind = Kind::named(&it.check).filter(|kind| {
-            matches!(kind, Kind::NodeImpaired | Kind::ListenerWithoutService | Kind::Policy | Kind::Provider)
+            matches!(
+                kind,
+                Kind::NodeImpaired
+                    | Kind::ListenerDropsData
+                    | Kind::ListenerWithoutService
+                    | Kind::Policy
+                    | Kind::Provider
+            )
         })?;
         let service = ServiceName::or_pattern(&it.service).map(|name| name.to_string()).unwrap_or_default();
         Some(Finding { service, ..kind.finding(node, cut(&it.what), &cut(&it.why), cut(&it.fix)) })
@@ -161,7 +179,7 @@ fn one_per_cause(mut findings: Vec<Finding>) -> Vec<Finding> {
     findings.dedup_by(|next, first| {
         let is_absorbed = next.service == first.service
             && first.severity == "critical"
-            && Kind::named(&next.check) != Some(Kind::InstanceSlow);
+            && !matches!(Kind::named(&next.check), Some(Kind::InstanceSlow | Kind::ServiceHung));
         if is_absorbed && next.severity != "critical" && first.what.len() + next.what.len() < TEXT_MAX {
             first.what = format!("{}; {}", first.what, next.what);
             if Kind::named(&first.check) == Some(Kind::ServiceFailing) {

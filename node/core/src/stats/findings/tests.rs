@@ -159,3 +159,29 @@ fn past_timeouts_do_not_make_a_mended_instance_slow() {
     let hung = [SERVED, ["Get", "w2", "batch", "DEADLINE_EXCEEDED"]];
     assert_eq!(kinds(&[], &rows(&[(3, &hung), (25, &[SERVED])]), 0), NONE);
 }
+
+fn instance(name: &str, state: &str, hangs: bool) -> StatsRow {
+    let problem = if hangs { crate::stats::FAILING } else { "" };
+    let [service, by, name, state, problem] = [SERVICE, "instance", name, state, problem].map(str::to_owned);
+    StatsRow { service, by, name, state, problem, hangs, ..StatsRow::default() }
+}
+
+#[test]
+fn a_service_hangs_if_no_serving_instance_responds() {
+    let beside = |other| kinds(&[], &[instance("w1", "serving", true), other], 0);
+    assert_eq!(beside(instance("w2", "serving", false)), ["instance_failing"]);
+    assert_eq!(beside(instance("w2", "serving", true)), ["service_hung"]);
+    assert_eq!(beside(instance("w2", "draining", false)), ["service_hung"]);
+    assert_eq!(beside(instance("w2", "not_serving", false)), ["service_hung"]);
+    assert_eq!(kinds(&[], &[instance("w1", "not_serving", true)], 0), ["service_hung"]);
+}
+
+#[test]
+fn calls_that_fail_because_of_a_drain_name_it() {
+    assert_eq!(kinds(&[], &[instance("w1", "draining", false)], 0), NONE);
+    let mut rows = rows(&[(5, &[["Get", NOWHERE, "web", "UNAVAILABLE"]])]);
+    rows.push(instance("w1", "draining", false));
+    assert!(of_calls(&rows, &[])[0].what.ends_with("w1 is draining"));
+    rows.push(instance("w2", "serving", false));
+    assert!(!of_calls(&rows, &[])[0].what.contains("draining"));
+}

@@ -44,7 +44,10 @@ impl Upstream {
             pool.close_idle(&owner);
         }
         // Before the body is read, so that a request of any size can still go to another instance.
-        let connection = match self.unless_drained(pin!(pool.checkout(owner, request.headers()))).await {
+        let awaited = self.traffic.responses.await_one();
+        let connection = self.unless_drained(pin!(pool.checkout(owner, request.headers()))).await;
+        awaited.end();
+        let connection = match connection {
             Ok(Ok(connection)) => connection,
             Ok(Err(error)) => return self.no_response(&error, &Upload::default()).map(Status::into_http),
             Err(drained) => return Ok(drained.into_grpc()),
@@ -57,12 +60,15 @@ impl Upstream {
         let is_safe = request.method().is_safe();
         let upload = Upload::watch(request.body_mut(), length);
         let expectation = Expectation::of(&mut request);
+        let awaited = self.traffic.responses.await_one();
         let sent = self.unless_drained(pin!(pool.send(connection, request))).await;
+        awaited.end();
         let (mut response, mut connection) = match sent {
             Ok(Ok(responded)) => responded,
             Ok(Err(error)) => return self.no_response(&error, &upload).map(Status::into_http),
             Err(drained) => return Ok(drained.into_grpc()),
         };
+        self.traffic.responses.reset();
         if is_last {
             connection.client_is_done();
         }
