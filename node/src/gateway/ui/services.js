@@ -15,6 +15,7 @@ const rowsBy = (by, service) => (stats?.rows ?? []).filter((row) => row.by === b
 const errorShare = (row) => Object.values(row.errors).reduce((all, many) => all + many, 0) / (row.calls || 1);
 const percent = (share) => (share > 0 && share < 0.01 ? "< 1 %" : `${Math.round(share * 100)} %`);
 const problem = (row, text = row.problem) => state(row.problem === "slow" ? "suspect" : "down", text);
+const isDenied = (row) => row.by === "caller" && row.calls > 0 && (row.errors.PERMISSION_DENIED ?? 0) + (row.errors.UNAUTHENTICATED ?? 0) === row.calls;
 const findingOf = (service) => stats?.findings.find((finding) => finding.subject === service);
 
 // Columns for whatever has a row; `of` finds it.
@@ -102,19 +103,20 @@ function drawGraph() {
     svg("text", { x, y: y(names, name), "text-anchor": anchor }, name.length > LABEL ? `…${name.slice(1 - LABEL)}` : name);
   const line = (edge) => {
     const [from, to] = [y(callers, edge.name), y(services, edge.service)];
-    const title = `${edge.name} → ${edge.service}: ${short(edge.calls_per_second)} calls/s${edge.problem ? `, ${edge.why}` : ""}`;
-    const kind = !edge.problem ? "" : edge.problem === "slow" ? "suspect" : "down";
+    const title = `${edge.name} → ${edge.service}: ${short(edge.calls_per_second)} calls/s${isDenied(edge) ? ", all denied" : edge.problem ? `, ${edge.why}` : ""}`;
+    const kind = isDenied(edge) ? "denied" : !edge.problem ? "" : edge.problem === "slow" ? "suspect" : "down";
     const width = 1.5 + Math.log10(1 + edge.calls_per_second);
     return svg("path", { d: `M240,${from} C380,${from} 380,${to} 520,${to}`, class: kind, "stroke-width": width }, svg("title", {}, title));
   };
+  const denial = (edge) => svg("text", { x: 380, y: (y(callers, edge.name) + y(services, edge.service)) / 2, class: "denial" }, "✕ denied");
   put($("graph"), svg("svg", { viewBox: `0 0 760 ${height}`, role: "img", "aria-label": "Who calls whom; each service's details list its callers" },
-    ...edges.toReversed().map(line), ...callers.map(label(callers, 232, "end")), ...services.map(label(services, 528, "start"))));
+    ...edges.toReversed().map(line), ...edges.filter(isDenied).map(denial), ...callers.map(label(callers, 232, "end")), ...services.map(label(services, 528, "start"))));
 }
 
 function drawService(service) {
   const part = (by, title) => {
     const made = el("table");
-    const named = (row) => [row.name, row.problem ? el("p", {}, problem(row), el("span.dim", {}, ` ${row.why}`)) : undefined];
+    const named = (row) => [row.name, isDenied(row) ? el("p", {}, state("down", "denied")) : row.problem ? el("p", {}, problem(row), el("span.dim", {}, ` ${row.why}`)) : undefined];
     table(made, [[title, ".id", named], ...figures((row) => row)], rowsBy(by, service).slice(0, EDGES));
     return made;
   };
