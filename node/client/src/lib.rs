@@ -49,6 +49,7 @@ pub mod endpoint;
 pub mod error;
 mod files;
 pub mod http2;
+mod member;
 pub mod raw;
 pub mod refusal;
 pub mod replay;

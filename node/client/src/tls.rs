@@ -23,16 +23,7 @@ pub(crate) fn client_config(options: &ConnectOptions) -> Result<Arc<ClientConfig
     if let Some(tls) = &options.tls {
         return Ok(tls.clone());
     }
-    let files = |reason: &str| ConnectError::Files { reason: reason.to_owned() };
-    let certificates = |pem| CertificateDer::pem_slice_iter(pem).filter_map(Result::ok);
-    let ca_pem = options.ca_pem.as_deref().ok_or(ConnectError::NoCa)?;
-    let mut roots = RootCertStore::empty();
-    if roots.add_parsable_certificates(certificates(ca_pem)).0 == 0 {
-        return Err(files("the CA file contains no PEM certificate"));
-    }
-    if let Some(role) = options.role {
-        roots = roots_for(role, certificates(ca_pem));
-    }
+    let roots = roots(options)?;
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| files_error(&error))?
@@ -51,6 +42,24 @@ pub(crate) fn client_config(options: &ConnectOptions) -> Result<Arc<ClientConfig
     };
     config.alpn_protocols = vec![b"h2".to_vec(), p2p_core::CLUSTER_ALPN.to_vec()];
     Ok(Arc::new(config))
+}
+
+fn files(reason: &str) -> ConnectError {
+    ConnectError::Files { reason: reason.to_owned() }
+}
+
+fn certificates(pem: &[u8]) -> impl Iterator<Item = CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(pem).filter_map(Result::ok)
+}
+
+/// The certificates that `options` trust.
+pub(crate) fn roots(options: &ConnectOptions) -> Result<RootCertStore, ConnectError> {
+    let ca_pem = options.ca_pem.as_deref().ok_or(ConnectError::NoCa)?;
+    let mut roots = RootCertStore::empty();
+    if roots.add_parsable_certificates(certificates(ca_pem)).0 == 0 {
+        return Err(files("the CA file contains no PEM certificate"));
+    }
+    Ok(options.role.map_or(roots, |role| roots_for(role, certificates(ca_pem))))
 }
 
 /// The name that the node's certificate must have.
@@ -75,11 +84,15 @@ pub(crate) fn has_role(chain: Option<&[CertificateDer<'_>]>, role: Role) -> bool
 
 /// The role in a certificate; `None` for a CA, or a certificate of no cluster.
 fn role_of(certificate: &CertificateDer<'_>) -> Option<Role> {
+    id_of(certificate).map(|id| id.role)
+}
+
+pub(crate) fn id_of(certificate: &CertificateDer<'_>) -> Option<SpiffeId> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let mut names = certificate.valid_uri_names();
     let id: SpiffeId = names.next()?.parse().ok()?;
     // Exactly one is allowed (SPIFFE X.509-SVID § 2).
-    names.next().is_none().then_some(id.role)
+    names.next().is_none().then_some(id)
 }
 
 #[cfg(test)]

@@ -128,7 +128,8 @@ async fn dial(options: &ConnectOptions, node: &NodeInfo) -> Result<Answer, Unask
 
 async fn dial_at(options: &ConnectOptions, node: &NodeInfo, endpoint: Endpoint) -> Result<Answer, Unasked> {
     let options = ConnectOptions { endpoint, others: Vec::new(), ..options.clone() };
-    match crate::session::connect(&options).await {
+    let connect = async { crate::session::connect(&options.for_member(&node.node_id)?).await };
+    match connect.await {
         Ok(connection) => ask(&connection, node).await,
         // The entry was reached over its socket, without files; other nodes require some.
         Err(ConnectError::NoCa) => Err(Unasked::NoAdmin),
@@ -192,9 +193,7 @@ fn not_examined(id: &str, address: &str, reason: &str) -> Finding {
         subject: id.to_owned(),
         what: format!("it could not be examined from here: {reason}"),
         why: "what only the node itself knows, such as its files and its limits, was not checked".into(),
-        fix: format!(
-            "run `p2pctl doctor` on its host, or where it can be reached at {address} and its certificate has that name"
-        ),
+        fix: format!("run `p2pctl doctor` on its host, or where it can be reached at {address}"),
     }
 }
 
