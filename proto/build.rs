@@ -29,6 +29,7 @@ const EXTENSIBLE: &[&str] = &[
     "ControlServiceRequest",
     "EndStreamsRequest",
     "ExplainForwardedRequest",
+    "FindUnexpectedRequest",
     "FindUsersRequest",
     "ForwardPolicyRequest",
     "ForgetNodeRequest",

@@ -3,7 +3,7 @@
 
 use super::{Loaded, PersistError, StateDirectory, StateFile};
 use arc_swap::ArcSwap;
-use p2p_core::{Epoch, NodeId};
+use p2p_core::{Epoch, NodeId, gossip::expected::ExpectedMembers};
 use serde::{Deserialize, Serialize};
 use std::{
     net::SocketAddr,
@@ -17,6 +17,11 @@ struct GossipState {
     epoch: Epoch,
     #[serde(default)]
     members: Vec<KnownMember>,
+    #[serde(default)]
+    expected: ExpectedMembers,
+    /// Differs from `epoch` if an older release has run since, which keeps `expected` without updating it.
+    #[serde(default)]
+    expected_in: Option<Epoch>,
 }
 
 /// The last known address of a member. Whether it is alive is for the node at that address to tell.
@@ -93,8 +98,11 @@ impl GossipFile {
             );
             epoch = Epoch::next(None, unix_ms);
         }
+        let current = stored.as_ref().filter(|state| state.expected_in == last);
+        let expected = current.map(|state| state.expected.clone()).unwrap_or_default();
         let members = stored.map(|state| state.members).unwrap_or_default();
-        let state = GossipState { node_id: node_id.clone(), epoch, members };
+        let state =
+            GossipState { node_id: node_id.clone(), epoch, members, expected, expected_in: Some(epoch) };
         file.save(&state)?;
         Ok(Self { file, state: ArcSwap::from_pointee(state), change: Mutex::new(()), moved_aside })
     }
@@ -149,6 +157,20 @@ impl GossipFile {
         self.replace(|state| state.members = members)
     }
 
+    /// The expected members that were last stored.
+    pub fn expected(&self) -> ExpectedMembers {
+        self.state.load().expected.clone()
+    }
+
+    /// [`Self::remember`] for the expected members. It calls `list` in its turn, so that no older list overwrites a newer one.
+    ///
+    /// # Errors
+    ///
+    /// If saving fails; the previous list is kept.
+    pub fn expect(&self, list: impl FnOnce() -> ExpectedMembers) -> Result<bool, PersistError> {
+        self.replace(|state| state.expected = list())
+    }
+
     /// Applies `change` to a copy of the state and saves it if it differs. The new state is adopted once it is durable.
     fn replace(&self, change: impl FnOnce(&mut GossipState)) -> Result<bool, PersistError> {
         // Guards no data, so it is usable even after a panic.
@@ -156,6 +178,7 @@ impl GossipFile {
         let state = self.state.load_full();
         let mut changed = GossipState::clone(&state);
         change(&mut changed);
+        changed.expected_in = Some(changed.epoch);
         if changed == *state {
             return Ok(false);
         }

@@ -338,7 +338,10 @@ fn the_epoch_is_on_disk_before_it_is_used() {
         let text = fs::read_to_string(fixture.path("gossip_state.json")).unwrap();
         serde_json::from_str::<serde_json::Value>(&text).unwrap()
     };
-    assert_eq!(stored(), serde_json::json!({"version": 1, "node_id": "n", "epoch": 1_000, "members": []}));
+    assert_eq!(
+        stored(),
+        serde_json::json!({"version": 1, "node_id": "n", "epoch": 1_000, "members": [], "expected": {}, "expected_in": 1_000})
+    );
     epoch.raise(Epoch(2_000)).unwrap();
     assert_eq!((epoch.epoch(), &stored()["epoch"]), (Epoch(2_000), &2_000.into()));
     epoch.raise(Epoch(1_500)).unwrap();

@@ -77,6 +77,7 @@ impl Node {
         let mut background: FuturesUnordered<_> = [
             tokio::spawn(upkeep::follow_trust(publisher.clone())),
             tokio::spawn(ca_keeper.run()),
+            tokio::spawn(gossip.roll_call().clone().keep()),
             tokio::spawn(follow_cluster(router.registry().clone(), gossip.pool().clone(), gossip.view())),
             tokio::spawn(publish::follow_services(publisher.clone())),
             tokio::spawn(forget_idle(limits.clone(), gossip.pool().clone())),

@@ -201,7 +201,8 @@ impl<'a> Stop<'a> {
         background.into_iter().for_each(|task| task.abort());
         self.node.shared.upstreams.close();
         self.pool.close();
-        tokio::join!(self.node.shared.audit.flush(), self.node.shared.router.insight().flush());
+        let Parts { audit, router, gossip, .. } = &self.node.shared;
+        tokio::join!(audit.flush(), router.insight().flush(), gossip.roll_call().save());
         tracing::info!("stopped");
     }
 

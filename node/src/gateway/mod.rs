@@ -185,7 +185,8 @@ impl Gateway {
                 packed(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::PrometheusTargets => {
-                let nodes = cluster::nodes(&self.parts.gossip.view().borrow());
+                let mut nodes = cluster::nodes(&self.parts.gossip.view().borrow());
+                nodes.extend(cluster::absent(&self.parts));
                 let groups = targets::groups(self.parts.gossip.cluster(), &nodes);
                 Ok(json_answer(StatusCode::OK, &groups))
             }

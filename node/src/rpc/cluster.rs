@@ -3,7 +3,7 @@
 use super::{Parts, caller, events, evict, note};
 use p2p_core::{
     NodeId, Role,
-    gossip::{MemberView, View},
+    gossip::{MemberView, View, expected::ExpectedMember},
     grant::Grant,
     stats::findings,
 };
@@ -70,13 +70,40 @@ pub fn nodes(view: &View) -> Vec<NodeInfo> {
     view.members.iter().map(|(node, member)| node_info(node, member)).collect()
 }
 
-/// [`nodes`], with the relays through which this node reaches them.
+/// [`nodes`], with the relays through which this node reaches them, and with the [`missing`] ones.
 pub(crate) fn members(parts: &Parts) -> Vec<NodeInfo> {
     let view = parts.gossip.view().borrow().clone();
-    view.members
+    let shown = view
+        .members
         .iter()
-        .map(|(node, member)| NodeInfo { via: via(parts, node, member), ..node_info(node, member) })
-        .collect()
+        .map(|(node, member)| NodeInfo { via: via(parts, node, member), ..node_info(node, member) });
+    let mut members: Vec<_> = shown.chain(missing(parts)).collect();
+    members.sort_by(|one, other| one.node_id.cmp(&other.node_id));
+    members
+}
+
+/// The members from before this node's start of which it has not heard since. Some may still be booting.
+pub(crate) fn absent(parts: &Parts) -> impl Iterator<Item = NodeInfo> {
+    parts.gossip.roll_call().absent().into_iter().map(|(node, member)| {
+        let ExpectedMember { epoch, role, zone, address, services, down_since, .. } = member;
+        NodeInfo {
+            node_id: node.to_string(),
+            role,
+            state: MemberState::Down.into(),
+            outbound_only: address.is_none(),
+            addresses: Vec::from_iter(address),
+            zone,
+            epoch: epoch.0,
+            services,
+            last_change: down_since.map(timestamp_ms),
+            ..NodeInfo::default()
+        }
+    })
+}
+
+/// The [`absent`] members that count as down.
+pub(super) fn missing(parts: &Parts) -> impl Iterator<Item = NodeInfo> {
+    absent(parts).filter(|member| member.last_change.is_some())
 }
 
 /// The relays through which this node reaches a member.
@@ -136,7 +163,7 @@ pub fn status(parts: &Parts) -> ClusterStatus {
         node_id: parts.facts.node.to_string(),
         alive: count(MemberState::Alive),
         suspect: count(MemberState::Suspect),
-        down: count(MemberState::Down),
+        down: u32::try_from(view.count(MemberState::Down) + missing(parts).count()).unwrap_or(u32::MAX),
         left: count(MemberState::Left),
         coordinators: u32::try_from(coordinators).unwrap_or(u32::MAX),
         services: u32::try_from(services.len()).unwrap_or(u32::MAX),
@@ -147,6 +174,7 @@ pub fn status(parts: &Parts) -> ClusterStatus {
 fn problems(parts: &Parts, view: &View) -> Vec<String> {
     let members = view.members.iter().filter(|(_, member)| !member.evicted);
     let members = members.filter_map(|(node, member)| findings::of_member(node.as_str(), member.state));
+    let members = members.chain(missing(parts).filter_map(|it| findings::of_member(&it.node_id, it.state())));
     own_problems(parts, view).into_iter().chain(members.map(|found| found.summary)).collect()
 }
 

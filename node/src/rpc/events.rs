@@ -7,7 +7,7 @@ use crate::{
 };
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use p2p_core::{NodeId, gossip, suggest};
-use p2p_proto::v1::{EventsResponse, Evidence, MemberState, WhyResponse, events_response::Event};
+use p2p_proto::v1::{EventsResponse, Evidence, MemberState, NodeInfo, WhyResponse, events_response::Event};
 use std::sync::Arc;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 use tonic::Status;
@@ -20,6 +20,9 @@ pub(super) async fn why(parts: &Parts, name: &str) -> Result<WhyResponse, Fault>
     let node: NodeId = name.parse().map_err(|error| {
         Fault::new(Reason::InvalidArgument, format!("{name:?} is not a node id: {error}"))
     })?;
+    if let Some(missing) = super::cluster::missing(parts).find(|member| member.node_id == name) {
+        return Ok(why_missing(parts, missing));
+    }
     let evidence = parts.gossip.why(node.clone()).await;
     let view = parts.gossip.view().borrow().clone();
     let member = view.members.get(&node);
@@ -43,6 +46,30 @@ pub(super) async fn why(parts: &Parts, name: &str) -> Result<WhyResponse, Fault>
         seen_by: parts.facts.node.to_string(),
         evidence: evidence.iter().map(|evidence| message(evidence)).collect(),
     })
+}
+
+fn why_missing(
+    parts: &Parts,
+    NodeInfo { node_id, state, last_change, outbound_only, .. }: NodeInfo,
+) -> WhyResponse {
+    let evidence = vec![Evidence {
+        at: last_change,
+        node_id: node_id.clone(),
+        to: state,
+        kind: "absent".to_owned(),
+        reason: "it was a member before this node's start, and has not been heard of since".to_owned(),
+        ..Evidence::default()
+    }];
+    let seen_by = parts.facts.node.to_string();
+    WhyResponse {
+        node_id,
+        state,
+        since: last_change,
+        outbound_only,
+        seen_by,
+        evidence,
+        ..WhyResponse::default()
+    }
 }
 
 /// The events of members that this node keeps, oldest first.

@@ -24,7 +24,8 @@ pub(super) async fn evict(
         ));
     }
     let view = parts.gossip.view().borrow().clone();
-    if !request.unknown_too && !view.members.contains_key(&node) {
+    let is_known = view.members.contains_key(&node) || parts.gossip.roll_call().absent().contains_key(&node);
+    if !request.unknown_too && !is_known {
         return Err(Fault::new(
             Reason::NotFound,
             format!(

@@ -84,7 +84,9 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
         return Err(Fault::new(Reason::Precondition, message));
     }
     let member = view.members.get(&node);
-    let Some(epoch) = member.map(|it| it.epoch).or_else(|| parts.enrolment.last_epoch(&node)) else {
+    let of_absent = parts.gossip.roll_call().absent().get(&node).map(|it| it.epoch);
+    let Some(epoch) = member.map(|it| it.epoch).or(of_absent).or_else(|| parts.enrolment.last_epoch(&node))
+    else {
         let hint = meant(&node, view.members.keys());
         return Err(Fault::new(Reason::NotFound, format!("no node {node} is known here{hint}")));
     };

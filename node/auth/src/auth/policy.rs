@@ -113,6 +113,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.EnrollmentService/RevokeJoinToken", Access::Admin),
     ("p2p.v1.EnrollmentService/RotateCa", Access::Admin),
     ("p2p.v1.GossipService/*", Access::Node),
+    ("p2p.v1.InsightService/FindUnexpected", Access::Member),
     ("p2p.v1.InsightService/GetNodeStats", Access::Member),
     ("p2p.v1.InsightService/GetStats", Access::Member),
     ("p2p.v1.InsightService/Tap", Access::Admin),

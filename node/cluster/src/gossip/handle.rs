@@ -38,6 +38,7 @@ pub struct Gossip {
     pub(super) pool: Arc<PeerPool>,
     pub(super) twin_noticed: watch::Receiver<Option<SystemTime>>,
     pub(super) seeds: watch::Receiver<Vec<SeedAddress>>,
+    pub(super) roll_call: Arc<super::RollCall>,
     /// The members that were on disk at the start.
     pub(crate) saved_members: Arc<[p2p_persist::KnownMember]>,
     pub(super) revocations_compared: watch::Receiver<bool>,
@@ -60,6 +61,11 @@ impl Gossip {
     /// Whether [`Self::view`] has caught up with another member's since the start.
     pub fn knows_members(&self) -> bool {
         *self.knows_members.borrow()
+    }
+
+    /// The members that this node expects, even if nobody has records of them.
+    pub fn roll_call(&self) -> &Arc<super::RollCall> {
+        &self.roll_call
     }
 
     /// The cluster's id.

@@ -78,7 +78,7 @@ impl Memory {
     }
 }
 
-fn failure(saved: Result<Result<bool, PersistError>, tokio::task::JoinError>) -> Option<String> {
+pub(super) fn failure(saved: Result<Result<bool, PersistError>, tokio::task::JoinError>) -> Option<String> {
     match saved {
         Ok(Ok(_)) => None,
         Ok(Err(error)) => Some(error.to_string()),

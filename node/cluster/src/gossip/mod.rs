@@ -11,6 +11,7 @@
 //! | `stream` `link` | one gossip stream: hello, then frames both ways; its sending half |
 //! | `inbox` `outbox` | receive limits, per peer and in total; the bounded send queue of each peer |
 //! | `frame` | encoding and decoding of messages, with compression for peers that support it |
+//! | `memory` `roll_call` | what the next start knows of members: where to dial, and whom to expect |
 //! | `keyring` | signing and verifying for the engine, with this node's identity |
 //! | `events` `metrics` `zones` | logging, metrics, and metrics by zone |
 //!
@@ -34,6 +35,7 @@ mod metrics;
 mod outbox;
 mod receipt;
 mod revoke;
+mod roll_call;
 mod setup;
 mod skew;
 mod stream;
@@ -47,6 +49,7 @@ pub use link::LinkError;
 pub use memory::Memory;
 pub use metrics::GossipCost;
 pub use receipt::Receipt;
+pub use roll_call::RollCall;
 pub use setup::{GossipSetup, Revoking};
 pub use stream::Accepted;
 pub use task::spawn;

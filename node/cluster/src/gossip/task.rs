@@ -66,6 +66,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
     let cluster = setup.cluster.clone();
     let pool = setup.pool.clone();
     let anchors = setup.anchors.clone();
+    let roll_call = super::RollCall::new(&setup, published.view.clone());
     let mut task = Task {
         engine: Engine::new(config, setup.own.clone(), unix_ms(), keyring, rng),
         clock,
@@ -92,6 +93,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
         pool: pool.clone(),
         twin_noticed: published.twin_noticed,
         seeds: task.seeds.subscribe(),
+        roll_call,
         saved_members: task.file.members().into(),
         revocations_compared: task.enforcer.compared(),
         knows_members: published.knows_members,

@@ -13,7 +13,7 @@ use std::{
 };
 
 /// How long members that are gone are remembered.
-const PURGE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const PURGE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many others must have forgotten a member that this node has never known alive.
 const WITNESSES: usize = 2;
 /// How long the result of verifying a member's records is reused.

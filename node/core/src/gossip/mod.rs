@@ -20,6 +20,7 @@
 //! | `discovery` `neighbours` | when to dial the seeds, and who receives news and probes |
 //! | `dissemination` | which states are accepted, pushed, offered and requested |
 //! | `anti_entropy` `members` `missing` | how records and member lists are compared, and gaps are filled |
+//! | [`expected`] | the members that a node misses after its restart |
 //! | `roster` `gone` `evidence` | what the [`View`] shows of a member, why, and for how long |
 //! | `revoke` `ban` | how revocations are signed, spread and dropped, and who is evicted |
 //! | `policy` | which version of the policy this node holds |
@@ -35,6 +36,7 @@ mod discovery;
 mod dissemination;
 mod effect;
 mod evidence;
+pub mod expected;
 mod gone;
 mod hello;
 mod interval;

@@ -11,8 +11,8 @@ pub(crate) use stats::of_cluster;
 use super::{Parts, from_root_coordinator, root_coordinator_only};
 use futures_util::stream::BoxStream;
 use p2p_proto::v1::{
-    GetNodeStatsRequest, GetStatsRequest, Stats, TapRequest, TapResponse,
-    insight_service_server::InsightService,
+    FindUnexpectedRequest, FindUnexpectedResponse, GetNodeStatsRequest, GetStatsRequest, Stats, TapRequest,
+    TapResponse, insight_service_server::InsightService,
 };
 use tonic::{Code, Request, Response, Status};
 
@@ -38,6 +38,14 @@ impl InsightService for Insights {
         _request: Request<GetNodeStatsRequest>,
     ) -> Result<Response<Stats>, Status> {
         Ok(Response::new(stats::of_node(&self.0)))
+    }
+
+    async fn find_unexpected(
+        &self,
+        request: Request<FindUnexpectedRequest>,
+    ) -> Result<Response<FindUnexpectedResponse>, Status> {
+        let node_ids = self.0.gossip.roll_call().unexpected(request.into_inner().node_ids);
+        Ok(Response::new(FindUnexpectedResponse { node_ids }))
     }
 
     type TapStream = Responses;

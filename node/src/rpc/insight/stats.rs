@@ -115,6 +115,8 @@ fn own_findings(parts: &Parts) -> Vec<Finding> {
     found.extend(crate::examine::policy::findings(parts));
     let members = view.members.values().filter(|member| !member.evicted);
     let known = members.flat_map(|member| member.records.services.keys()).map(p2p_core::ServiceName::as_str);
+    let absent = parts.gossip.roll_call().absent();
+    let known = known.chain(absent.values().flat_map(|member| &member.services).map(String::as_str));
     let listeners = parts.running.in_force().listeners;
     found.extend(listeners.iter().filter_map(|listener| {
         let dropped = parts.router.insight().listener(listener.listen)?.recently_dropped()?;
