@@ -25,6 +25,23 @@ groups:
           action: Run `p2pctl services stats {{ $labels.service }} --by instance`.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pservicefails
 
+      # The finding itself takes 15 s, and planned work does not cause it.
+      - alert: P2pServiceHangs
+        expr: max by (cluster_id, service) (p2p_findings{kind="service_hung"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: No instance of {{ $labels.service }} in {{ $labels.cluster_id }} responds, and its callers give up
+          action: Restart its server, or repair what that waits for. `p2pctl doctor` names the instances.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pservicehangs
+
+      - alert: P2pListenerDropsData
+        expr: max by (cluster_id, service) (p2p_findings{kind="listener_drops_data"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: A listener in {{ $labels.cluster_id }} drops data for {{ $labels.service }}
+          action: Its clients write and close at once, so give it a `workload`. `p2pctl doctor` names the node.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2plistenerdropsdata
+
       - alert: P2pAllCallsDenied
         expr: max by (cluster_id, service) (p2p_findings{kind="all_denied"}) > 0
         for: 1m
@@ -81,17 +98,36 @@ groups:
 
   - name: p2p-fleet
     rules:
+      # Only local.yml has this job. While it or all nodes are down, the alerts below would only repeat that.
+      - alert: P2pLocalNodeDown
+        expr: up{job="p2p-local"} == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: The node beside Prometheus does not respond at {{ $labels.instance }}, so no node is monitored
+          action: Run `systemctl status p2p-node` and `p2pctl listeners list` on the host of Prometheus.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2plocalnodedown
+
+      - alert: P2pAllScrapesFail
+        expr: max by (cluster_id) (up{job="p2p"}) == 0 unless on () up{job="p2p-local"} == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Prometheus can scrape no node of {{ $labels.cluster_id }}; its token has probably expired
+          action: Its page /targets has the error. For a 401, write a new token to its file; for a certificate error, copy the current CA file. Otherwise, check the network and the nodes.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pallscrapesfail
+
       - alert: P2pNoTargets
-        expr: absent(up{job="p2p"})
+        expr: absent(up{job="p2p"}) unless on () up{job="p2p-local"} == 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: Prometheus has no node to scrape
-          action: Check /targets and /service-discovery in Prometheus, the addresses in http_sd_configs, and the token (`p2pctl token inspect @FILE`).
+          action: Check /targets and /service-discovery in Prometheus, the addresses in http_sd_configs, and the token (`p2pctl token inspect @FILE`) or the node's metrics_users.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnotargets
 
       - alert: P2pDiscoveryFails
-        expr: increase(prometheus_sd_http_failures_total[10m]) > 0
+        expr: increase(prometheus_sd_http_failures_total[10m]) > 0 and on () up{job="p2p"} == 1
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -100,7 +136,7 @@ groups:
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pdiscoveryfails
 
       - alert: P2pNodeDown
-        expr: up{job="p2p"} == 0
+        expr: up{job="p2p"} == 0 and on (cluster_id) up{job="p2p"} == 1
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -112,7 +148,7 @@ groups:
       # any coordinator target count as 0. Silence this alert for a cluster that is meant to have no coordinator, or of which this
       # Prometheus scrapes only workers.
       - alert: P2pNoCoordinator
-        expr: (sum by (cluster_id) (cluster:p2p_nodes:up{role="coordinator"}) or 0 * sum by (cluster_id) (cluster:p2p_nodes:up{role="worker"})) == 0
+        expr: (sum by (cluster_id) (cluster:p2p_nodes:up{role="coordinator"}) or 0 * sum by (cluster_id) (cluster:p2p_nodes:up{role="worker"})) == 0 and on (cluster_id) up{job="p2p"} == 1
         for: 5m
         labels: { severity: critical }
         annotations:

@@ -274,6 +274,52 @@ tests:
     promql_expr_test:
       - { expr: 'ALERTS{alertname="P2pDeclaredDownWhileAlive"}', eval_time: 100m, exp_samples: [] }
 
+  - name: an expired token raises one alert
+    interval: 1m
+    input_series:
+      - { series: 'up{job="p2p",cluster_id="shop",node_id="c1",role="coordinator"}', values: "1x4 0x60" }
+      - { series: 'up{job="p2p",cluster_id="shop",node_id="w1",role="worker"}', values: "1x5 0x60" }
+      - { series: 'prometheus_sd_http_failures_total', values: "0x4 1+2x60" }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 8m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="P2pAllScrapesFail",cluster_id="shop",severity="critical",alertstate="firing"}', value: 1 }
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="P2pAllScrapesFail",cluster_id="shop",severity="critical",alertstate="firing"}', value: 1 }
+
+  - name: so does the loss of the node beside Prometheus
+    interval: 1m
+    input_series:
+      - { series: 'up{job="p2p",cluster_id="shop",node_id="c1",role="coordinator"}', values: "1x4 0x60" }
+      - { series: 'up{job="p2p",cluster_id="shop",node_id="w1",role="worker"}', values: "1x5 0x60" }
+      - { series: 'prometheus_sd_http_failures_total', values: "0x4 1+2x60" }
+      - { series: 'up{job="p2p-local"}', values: "1x4 0x60" }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 8m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="P2pLocalNodeDown",job="p2p-local",severity="critical",alertstate="firing"}', value: 1 }
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="P2pLocalNodeDown",job="p2p-local",severity="critical",alertstate="firing"}', value: 1 }
+
+  - name: a hang and dropped data alert at once
+    interval: 1m
+    input_series:
+      - { series: 'up{job="p2p",cluster_id="shop",node_id="c1",role="coordinator"}', values: "1x5" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="service_hung",service="api"}', values: "0 1" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="listener_drops_data",service="api"}', values: "0 1" }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 1m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="P2pServiceHangs",cluster_id="shop",service="api",severity="critical",alertstate="firing"}', value: 1 }
+          - { labels: 'ALERTS{alertname="P2pListenerDropsData",cluster_id="shop",service="api",severity="warning",alertstate="firing"}', value: 1 }
+
   - name: no node is known
     interval: 1m
     input_series: []
@@ -321,6 +367,7 @@ tests:
     interval: 1m
     input_series:
       - { series: 'up{job="p2p",cluster_id="shop",node_id="c1",role="coordinator",instance="h:1"}', values: "0x200" }
+      - { series: 'up{job="p2p",cluster_id="shop",node_id="w1",role="worker"}', values: "1x200" }
       - { series: 'prometheus_sd_http_failures_total', values: "0+2x200" }
       - { series: 'process_start_time_seconds{job="p2p",cluster_id="shop",node_id="c1"}', values: "0+60x200" }
       - { series: 'process_open_fds{job="p2p",cluster_id="shop",node_id="c1"}', values: "900x200" }
