@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, chdir
 from pathlib import Path
@@ -13,6 +14,8 @@ import pytest
 
 import namespaces
 import released
+import servers
+from host import Host, prepare_hosts
 from nodes import ROOT, Cluster
 
 from .support.node_pair import Pair
@@ -93,6 +96,36 @@ def new_cluster(binaries: Path, stack: ExitStack, request: pytest.FixtureRequest
 @pytest.fixture
 def pair(new_cluster: Callable[..., Cluster]) -> Pair:
     return Pair(new_cluster("entry", "provider"))
+
+
+@pytest.fixture
+def hosts(binaries: Path, stack: ExitStack) -> Callable[..., list[Host]]:
+    """Sets up a cluster of hosts, the first a coordinator. Keywords are settings. Needs root, and `namespaces`."""
+
+    def create(*names: str, **settings: object) -> list[Host]:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="p2p-", ignore_cleanup_errors=True))
+        os.chmod(folder, 0o755)
+        stack.enter_context(chdir(folder))
+        prepare_hosts(binaries)
+        made = [Host(name, number) for number, name in enumerate(names, 1)]
+        for host in made:
+            stack.callback(host.power_off)
+            if host is made[0]:
+                host.run(f"p2pctl init --cluster-id shop --node {host.name} --advertise {host.address}")
+            else:
+                host.run(f"p2pctl join {made[0].run(f'p2pctl cluster join-token create --node {host.name}')}")
+            host.configure(**settings)
+            host.start_node()
+        made[0].run("p2pctl policy default deny")
+        return made
+
+    return create
+
+
+@pytest.fixture
+def prometheus() -> None:
+    """As a fixture, it also runs before a test enters its namespaces, from which no registry can be reached."""
+    servers.install_prometheus()
 
 
 @pytest.fixture

@@ -4,22 +4,23 @@ c-1, c-2       coordinators and relays
 app-1, app-2   shop.Orders, shop-api, and PostgreSQL with a standby; app-2 is behind NAT, and also has Redis
 web-1, web-2   steady clients and pools; web-2 is behind NAT
 batch-1        clients that come rarely, so that nothing keeps their paths warm
-office         no node: Prometheus, and clients of `services connect`, with tokens
+watch-1        Prometheus without secrets, whose alerts are judged
+office         no node: another Prometheus, and clients of `services connect`, with tokens
 """
 
 import functools
 import itertools
 import json
-import shutil
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from alarms import Alarms, speed_up
+import monitoring
+from alarms import Alarms
 from host import Host
 from ledger import Ledger, Request, Window
-from nodes import ROOT, Trouble
+from nodes import Trouble
 
 CERTIFICATE_TTL = 60
 TOKEN_TTL = 20
@@ -83,7 +84,8 @@ class Company:
         self.laptop = self.new_host("laptop")
         self.primary = self.new_host("app-1")
         self.standby = self.new_host("app-2", behind_nat=True)
-        self.alarms = Alarms(ledger, self.coordinators, self.office)
+        self.monitor = self.new_host("watch-1")
+        self.alarms = Alarms(ledger, self.coordinators, self.monitor)
         ledger.forbid("no rule names the intern", lambda it: it.user == "intern")
         self.report_denied = self.deny_report()
         outlived = Window("a stream outlives its token by ten minutes (tokens.md)", self.has_outlived_token)
@@ -104,6 +106,8 @@ class Company:
         for host, coordinator in zip([*web, batch], itertools.cycle(self.coordinators[::-1])):
             self.join(host, coordinator)
         self.allow(self.root, "shop", "--nodes 'web-*,batch-*,app-*'")
+        self.join(self.monitor, self.root)
+        monitoring.start_without_secrets(self.monitor)
         self.start_office()
         self.settle()
         for host in web:
@@ -222,28 +226,17 @@ class Company:
                 self.ledger.note(f"no new token from {coordinator.name}: {str(trouble).splitlines()[1]}")
 
     def start_office(self) -> None:
-        folder = self.office.folder
         self.distribute_ca()
         self.replace_tokens(self.root)
         threading.Thread(target=self.keep_replacing_tokens, daemon=True).start()
         self.connect(self.office)
-        shutil.copytree(Path(ROOT, "deploy/prometheus"), folder, dirs_exist_ok=True)
-        for rules in folder / "alerts.yml", folder / "rules.yml":
-            rules.write_text(speed_up(rules.read_text()))
-        text = (folder / "prometheus.yml").read_text()
-        for old, new in {
+        replacements = {
             "/etc/prometheus/p2p/token": "prometheus.token",
             "/etc/prometheus/p2p/": "",
             "10.0.0.1": self.coordinators[0].address,
             "10.0.0.2": self.coordinators[1].address,
-            "interval: 15s": "interval: 5s",
-            "interval: 30s": "interval: 5s",
-        }.items():
-            text = text.replace(old, new)
-        (folder / "prometheus.yml").write_text(text)
-        self.office.run("install -d -o dba dba")
-        line = "prometheus --config.file=prometheus.yml --storage.tsdb.path=dba --web.listen-address=127.0.0.1:9090"
-        self.office.start("prometheus", line, "dba", ready="ready to receive")
+        }
+        monitoring.start_prometheus(self.office, "prometheus.yml", replacements)
 
     def has_outlived_token(self, request: Request) -> bool:
         return request.host == self.office.name and request.is_on_stream and request.end - request.opened > 600
@@ -289,10 +282,16 @@ class Company:
                 if healthy != ((service, host) != ("db.orders", self.standby)):
                     yield f"the health of {service} on {host.name} is {healthy}"
         api = "curl -fsS http://127.0.0.1:9090/api/v1"
-        targets = json.loads(self.office.run(f"{api}/targets"))["data"]["activeTargets"]
-        if missing := set(self.nodes) - {it["labels"].get("node_id") for it in targets if it["health"] == "up"}:
-            yield f"Prometheus does not scrape {sorted(missing)}: { {it['lastError'] for it in targets} }"
-        for group in json.loads(self.office.run(f"{api}/rules"))["data"]["groups"]:
+        series = []
+        for host in self.office, self.monitor:
+            targets = json.loads(host.run(f"{api}/targets"))["data"]["activeTargets"]
+            scraped = {it["labels"].get("node_id"): it["labels"] for it in targets if it["health"] == "up"}
+            if missing := set(self.nodes) - set(scraped):
+                yield f"{host.name} does not scrape {sorted(missing)}: { {it['lastError'] for it in targets} }"
+            series.append([scraped.get(name) for name in self.nodes])
+        if series[0] != series[1]:
+            yield f"the two configurations of Prometheus give different labels: {series}"
+        for group in json.loads(self.monitor.run(f"{api}/rules"))["data"]["groups"]:
             yield from (
                 f"the rule {it['name']} fails: {it['lastError']}" for it in group["rules"] if it["health"] == "err"
             )

@@ -20,7 +20,7 @@ from released import run
 from service_manager import ServiceManager
 
 HERE = Path(__file__).resolve().parent
-USERS = ["p2p", "shop", "report", "intern", "dba"]
+USERS = ["p2p", "shop", "report", "intern", "dba", "prometheus"]
 DISK = {"etc": "/etc/p2p", "state": "/var/lib/p2p-node"}
 FOLDERS = DISK | {"run": "/run/p2p"}
 INSTALLED = "/usr/local/sbin"

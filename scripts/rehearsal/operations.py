@@ -200,9 +200,10 @@ def restart(company: Company, host: Host) -> None:
 
 @operation
 def restart_nodes(company: Company, random: Random) -> None:
-    """One of each kind: a relay, a provider and an entry node."""
+    """One of each kind: a relay, a provider, an entry node, and that of Prometheus."""
     for kind in random.sample(["c", "app", "web"], 3):
         restart(company, company.nodes[f"{kind}-{random.randint(1, 2)}"])
+    restart(company, company.monitor)
 
 
 @operation

@@ -1,0 +1,131 @@
+"""Whenever callers get no service, `doctor` on a coordinator and an alert name the cause.
+
+Each test is one fault of the host `app`, whose gRPC, HTTP and TCP services the host `web` calls.
+"""
+
+import json
+import signal
+import sys
+
+import pytest
+
+import monitoring
+import namespaces
+from alarms import Alarms
+from ledger import Ledger
+from nodes import ROOT, Trouble, wait_for
+from released import run
+
+pytestmark = [pytest.mark.namespaces, pytest.mark.release]
+
+PROGRAM = f"{sys.executable} {ROOT}/scripts/samples/three_protocols.py"
+SERVICES = {"demo.Grpc": "grpc", "demo-http": "http", "demo-tcp": "tcp"}
+NO_PROVIDER = "no_provider", "P2pNoProvider"
+FAILS = "service_failing", "P2pServiceFails"
+HOST_IS_LOST = dict.fromkeys(SERVICES, NO_PROVIDER) | {"app": ("node_down", "P2pNodeDown")}
+LINK_IS_LOST = dict.fromkeys(SERVICES, FAILS) | {"app": ("unreachable_leg", None)}
+REJECT = "meta l4proto tcp reject with tcp reset"
+
+
+def send(host, number, *names):
+    for name in names:
+        host.processes[name].child.send_signal(number)
+
+
+def firewall(host, rule):
+    namespaces.drop(host.name, "fault")
+    namespaces.on(host.name, f"nft add rule ip fault input iifname eth0 {rule}")
+
+
+def power_off(host):
+    run("ip", "link", "set", f"to-{host.name}", "down")
+    send(host, signal.SIGKILL, "node", "server")
+
+
+def freeze(host):
+    firewall(host, "drop")
+    send(host, signal.SIGSTOP, "node", "server")
+
+
+# The fault, and the finding and alert for each subject. troubleshooting.md lists the services that have none.
+OUTAGES = {
+    "server-gone": (lambda app, _: app.stop("server", signal.SIGKILL), dict.fromkeys(SERVICES, NO_PROVIDER)),
+    "server-frozen": (
+        lambda app, _: send(app, signal.SIGSTOP, "server"),
+        {"demo.Grpc": FAILS, "demo-http": ("service_hung", "P2pServiceHangs")},
+    ),
+    "server-refusing": (lambda app, _: send(app, signal.SIGUSR1, "server"), {"demo.Grpc": FAILS, "demo-http": FAILS}),
+    "node-gone": (lambda app, _: app.stop("node", signal.SIGKILL), HOST_IS_LOST),
+    "node-stopped": (lambda app, _: app.stop("node"), dict.fromkeys(SERVICES, NO_PROVIDER)),
+    "node-frozen": (lambda app, _: send(app, signal.SIGSTOP, "node"), HOST_IS_LOST),
+    "node-refusing": (
+        lambda app, _: [app.run(f"p2pctl services disable {name} --yes") for name in SERVICES],
+        dict.fromkeys(SERVICES, FAILS),
+    ),
+    "entry-gone": (lambda _, web: web.stop("node", signal.SIGKILL), {"web": ("node_down", "P2pNodeDown")}),
+    "entry-frozen": (lambda _, web: send(web, signal.SIGSTOP, "node"), {"web": ("node_down", "P2pNodeDown")}),
+    "host-gone": (lambda app, _: power_off(app), HOST_IS_LOST),
+    "host-frozen": (lambda app, _: freeze(app), HOST_IS_LOST),
+    "host-refusing": (lambda app, _: firewall(app, REJECT), HOST_IS_LOST),
+    "link-gone": (lambda app, web: web.run(f"ip route add unreachable {app.address}"), LINK_IS_LOST),
+    "link-frozen": (lambda app, web: firewall(app, f"ip saddr {web.address} drop"), LINK_IS_LOST),
+    "link-refusing": (lambda app, web: firewall(app, f"ip saddr {web.address} {REJECT}"), LINK_IS_LOST),
+}
+DISK_FAULTS = {
+    "gone": "mount -t tmpfs -o mode=000 none /var/lib/p2p-node",
+    "refusing": "mount --bind -o ro /var/lib/p2p-node /var/lib/p2p-node",
+}
+
+
+def served(web):
+    return set(web.run(f"{PROGRAM} call", "shop").split())
+
+
+def set_up(hosts):
+    # Without a relay, a broken link is an outage.
+    coordinator, app, web = hosts("c", "app", "web", relay_enabled=False)
+    monitoring.start_without_secrets(coordinator)
+    app.start("server", f"{PROGRAM} serve", "shop", ready="ready")
+    for port, (name, protocol) in enumerate(SERVICES.items(), 7000):
+        upstream = f"{protocol.replace('grpc', 'http')}://127.0.0.1:{port}"
+        app.run(f"p2pctl services register {name} --upstream {upstream} --protocol {protocol}")
+        wait_for(lambda name=name: all(name in it.get("/cluster/nodes") for it in (coordinator, web)), "it is known")
+        coordinator.run(f"p2pctl policy allow {name} --workload shop --user shop --nodes web")
+        web.run(f"p2pctl listeners add {name} --listen {port}")
+    wait_for(lambda: served(web) == set(SERVICES.values()), "all are served")
+    web.start("clients", f"{PROGRAM} keep-calling", "shop")
+    query = "curl -fsS http://127.0.0.1:9090/api/v1/query?query=p2p_findings"
+    wait_for(lambda: "no_provider" in coordinator.run(query), "Prometheus scrapes", pause=1)
+    assert reports(coordinator) == set()
+    return coordinator, app, web
+
+
+def reports(coordinator):
+    found = json.loads(coordinator.attempt("p2pctl doctor -o json").stdout)["items"]
+    alerts = {(it.subject, it.kind) for it in Alarms(Ledger(), [], coordinator).alerts()}
+    return {(it["subject"], it["check"]) for it in found if it["check"] not in ("open_files", "ca_backup")} | alerts
+
+
+def await_reports(coordinator, wanted):
+    try:
+        wait_for(lambda: wanted <= reports(coordinator), "the cause is named", 90, pause=3)
+    except Trouble:
+        pytest.fail(f"wanted {sorted(wanted)}, got {sorted(reports(coordinator))}")
+
+
+@pytest.mark.parametrize("outage", OUTAGES)
+def test_an_outage_is_named(prometheus, hosts, outage):
+    coordinator, app, web = set_up(hosts)
+    cause, names = OUTAGES[outage]
+    cause(app, web)
+    await_reports(coordinator, {(subject, name) for subject in names for name in names[subject] if name})
+    assert served(web) == set()
+
+
+@pytest.mark.parametrize("fault", DISK_FAULTS)
+def test_a_broken_disk_alerts_but_is_no_outage(prometheus, hosts, fault):
+    coordinator, app, web = set_up(hosts)
+    app.run(DISK_FAULTS[fault])
+    assert app.attempt("p2pctl services register more --upstream tcp://127.0.0.1:7002").returncode != 0
+    await_reports(coordinator, {("app", "P2pStateNotKept")})
+    assert served(web) == set(SERVICES.values())

@@ -1,0 +1,140 @@
+"""What Prometheus may read without secrets, and outages that no call's status shows."""
+
+import json
+import os
+import pwd
+import signal
+import socket
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from nodes import PATIENCE, free_ports, wait_for
+
+from .test_health import serve
+
+SCRAPES = ["/prometheus/targets", "/metrics", "/metrics?node=c", "/metrics?node=nat"]
+
+
+def get(port, path, timeout=PATIENCE, **headers):
+    with closing(HTTPConnection("127.0.0.1", port, timeout=timeout)) as client:
+        client.request("GET", path, headers=headers)
+        return client.getresponse().status
+
+
+def findings(node):
+    return {(it["check"], it["subject"]) for it in json.loads(node.get("/health?stats")[1])["stats"]["findings"]}
+
+
+def await_findings(node, *wanted):
+    wait_for(lambda: findings(node) == set(wanted), f"the findings are {wanted}", 2 * PATIENCE, pause=1)
+
+
+def await_alive(nodes):
+    for node in nodes:
+        wait_for(node.ready, f"{node.name} is ready", pause=0.2)
+    wait_for(lambda: all(list(it.states().values()).count("alive") == len(nodes) for it in nodes), "all meet")
+
+
+def test_metrics_users_may_scrape_and_do_nothing_else(new_cluster):
+    cluster = new_cluster("c", "w", "nat", metrics_require_auth=True)
+    port, of_workload = free_ports(2)
+    listeners = [{"listen": f"127.0.0.1:{port}"}, {"listen": f"127.0.0.1:{of_workload}", "workload": "app"}]
+    nodes = [
+        cluster.start("c"),
+        cluster.start("w", settings={"listeners": listeners, "metrics_users": [pwd.getpwuid(os.geteuid()).pw_name]}),
+        cluster.start("nat", settings={"outbound_only": True, "advertise_addresses": []}),
+    ]
+    await_alive(nodes)
+    wait_for(lambda: get(port, SCRAPES[-1]) == 200, "a relay is known")
+    with ThreadPoolExecutor(16) as pool:
+        assert set(pool.map(lambda path: get(port, path), SCRAPES * 70)) == {200}
+    assert {get(port, path) for path in ["/cluster/nodes", "/cluster/events"]} <= {401, 403}
+    assert {get(of_workload, path) for path in SCRAPES} <= {401, 403}
+    for page in {"origin": "http://shop.example"}, {"host": "shop.example"}:
+        assert all(get(port, path, **page) in (401, 403, 421) for path in SCRAPES[::2])
+    other = f"[{os.geteuid() + 1}]"
+    cluster.p2pctl("config", "set", "metrics_users", other, "--file=w.yaml", "--reload", at=nodes[1].address)
+    assert {get(port, path) for path in SCRAPES[::2]} <= {401, 403}
+
+
+def test_a_hung_http_server_is_a_finding_until_it_responds(pair, stack):
+    done = threading.Event()
+
+    class Hanging(BaseHTTPRequestHandler):
+        def do_GET(self):
+            if self.path == "/poll":
+                done.wait()
+            self.send_response_only(204)
+            self.end_headers()
+
+    server = serve(stack, ThreadingHTTPServer, Hanging)
+    stack.callback(done.set)
+    ports = [pair.offer("checked", server, "http", "--health-url=/"), pair.offer("plain", server, "http")]
+
+    def give_up():
+        for port in ports:
+            with suppress(TimeoutError):
+                get(port, "/poll", timeout=0.5)
+        return findings(pair.entry)
+
+    assert wait_for(give_up, "there is a finding", 2 * PATIENCE) == {("service_hung", "plain")}
+    assert get(ports[1], "/") == 204
+    assert findings(pair.entry) == set()
+
+
+def test_a_listener_that_drops_data_is_a_finding(pair, stack):
+    server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    port = pair.offer("logs", server.getsockname()[1])
+
+    def write_and_close():
+        pair.entry.child.send_signal(signal.SIGSTOP)
+        with socket.create_connection(("127.0.0.1", port)) as client:
+            client.sendall(b"a line\n")
+        pair.entry.child.send_signal(signal.SIGCONT)
+        return ("listener_drops_data", "entry") in findings(pair.provider)
+
+    wait_for(write_and_close, "the drop is reported", pause=1)
+
+
+def test_after_a_power_cut_only_the_host_that_never_left_is_down(new_cluster, stack):
+    server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    services = [{"name": "orders", "upstream": f"tcp://127.0.0.1:{server.getsockname()[1]}"}]
+    cluster = new_cluster("c", "away", "retired", "db")
+    first, away, retired = map(cluster.start, ["c", "away", "retired"])
+    db = cluster.start("db", settings={"services": services, "outbound_only": True, "advertise_addresses": []})
+    await_alive([first, away, retired, db])
+    away.stop()
+    retired.stop()
+
+    def saved():
+        with open("c/gossip_state.json") as file:
+            return list(json.load(file)["expected"])
+
+    wait_for(lambda: saved() == ["db"], "the leave is on disk")
+    for node in first, db:
+        node.stop(signal.SIGKILL)
+    nodes = [cluster.start("c", port=first.port, joins=False), cluster.start("away")]
+    await_alive(nodes)
+    assert findings(nodes[0]) == set()
+    for node in nodes:
+        await_findings(node, ("no_provider", "orders"), ("node_down", "db"))
+        assert node.states() == {"away": "alive", "c": "alive", "db": "down"}
+        assert '"node_id":"db"' in node.get("/prometheus/targets")[1]
+    assert "before this node's start" in cluster.p2pctl("cluster", "why", "db")
+    cluster.p2pctl("cluster", "forget", "db")
+    for node in nodes:
+        await_findings(node)
+
+
+def test_doctor_examines_a_node_at_an_address_that_its_certificate_lacks(new_cluster):
+    cluster = new_cluster("c", "moved")
+    first = cluster.start("c")
+    cluster.start("moved", settings={"bind_address": "127.0.0.2", "advertise_addresses": []})
+    wait_for(lambda: first.ready() and first.states().get("moved") == "alive", "it joins", pause=0.2)
+    doctor = ["p2pctl", "--endpoint", first.address, *cluster.tls_arguments("admin"), "doctor", "-o", "json"]
+    items = json.loads(subprocess.run(doctor, capture_output=True).stdout)["items"]
+    assert [it for it in items if it["check"] not in ("open_files", "ca_backup")] == []
