@@ -45,6 +45,7 @@ use connection::{
 };
 use p2p_core::{NodeId, Principal, gossip::View};
 use p2p_transport::count::CountGuard;
+use resume::resets;
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -158,12 +159,16 @@ impl Server {
 
     /// Begins to serve clients, also those whose sockets the previous process has `parked`.
     pub(crate) fn open(self: &Arc<Self>, listeners: listener::Bound, parked: resume::handover::Sockets) {
+        resets::count(parked.resets);
+        resets::report(parked.expired, "this process has started too late");
         for server in parked.servers {
             self.stack.parking.hold(server);
         }
         self.set_ready();
         self.open_listeners(listeners);
-        parked.clients.into_iter().for_each(|client| self.resume_client(client));
+        let orphans =
+            parked.clients.into_iter().map(|client| self.resume_client(client)).filter(Option::is_none);
+        resets::report(orphans.count(), "their listener has changed, or is gone");
     }
 
     fn set_ready(&self) {

@@ -210,7 +210,7 @@ impl Stack {
         });
         let faults = metrics.register(Faults::register);
         Self {
-            parking: Parking::new(router.clone(), limits.clone(), shutdown.clone()),
+            parking: Parking::new(router.clone(), limits.clone(), shutdown.clone(), metrics),
             router,
             gateway,
             limits,

@@ -31,6 +31,7 @@ use p2p_core::{MethodPath, Principal, ServiceName};
 use p2p_proxy::insight::ListenerActivity;
 use p2p_runtime::{error::IDLE, log::Throttle};
 use p2p_transport::{
+    liveness::beside,
     lock,
     tcp::{self, Broken, Socket},
 };
@@ -167,10 +168,15 @@ impl Server {
             let port = port.clone();
             move |accepted| server.admit_at(&port, accepted, shutdown.clone())
         };
-        Acceptor { server: self, socket, stopped: stopped.clone(), admit }.spawn(&Handle::current());
+        let accept = async {
+            // Meanwhile, clients wait in the backlog, as they did during the restart.
+            self.stack.parking.await_service_of(&port.config).await;
+            Acceptor { server: self.clone(), socket, stopped: stopped.clone(), admit }
+                .spawn(&Handle::current());
+        };
         tokio::select! {
             biased;
-            () = port.closed.cancelled() => return,
+            () = beside(accept, port.closed.cancelled()) => return,
             () = port.draining.cancelled() => {}
             () = node.reached(Phase::Draining) => {}
         }
@@ -228,16 +234,14 @@ impl Server {
     }
 
     /// Goes on with a connection of the previous process, unless its listener has changed.
-    pub(super) fn resume_client(self: &Arc<Self>, parked: Waiting<handover::Client>) {
+    pub(super) fn resume_client(self: &Arc<Self>, parked: Waiting<handover::Client>) -> Option<()> {
         let port = lock(&self.listeners.0).get(&parked.end.listen).map(|(_, port, _)| port.clone());
-        let Some(port) = port else { return };
-        if handover::Client::settings_of(&port.config) != parked.end.settings {
-            return port.report("it cannot be resumed: its listener has changed");
-        }
+        let port = port.filter(|port| handover::Client::settings_of(&port.config) == parked.end.settings)?;
         let server = self.clone();
         self.spawn_tcp(port.clone(), false, move || async move {
             server.client_at(&port, parked.end.address, parked.end.uid).await?.serve_parked(parked).await
         });
+        Some(())
     }
 
     /// Lets a call thread `serve` a connection for a TCP service. It takes a function, because the task would hold a future twice.

@@ -1,13 +1,14 @@
 //! A client's socket at a listener, from one call to the next.
 
 use super::{
-    PARK_TIMEOUT, Parking, Restart, Resumable,
+    DETACH_TIMEOUT, PARK_TIMEOUT, Parking, Restart, Resumable,
     handover::{self, Waiting},
-    lacks_feature,
+    lacks_feature, resets,
 };
 use crate::{
     auth::{Connection, SERVED_BY},
-    server::{AnswerBody, Stack},
+    config::Listener,
+    server::{AnswerBody, Stack, stop::fdstore},
     shutdown::Phase,
 };
 use http::Response;
@@ -16,14 +17,14 @@ use p2p_proto::v1::MemberState;
 use p2p_proxy::router::ViaRelay;
 use p2p_transport::{
     lock,
-    tcp::{self, Broken, CallerEnd, Resume, Socket},
+    tcp::{self, Broken, CallerEnd, Parked, Resume, Socket},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Code, Status};
 
-/// The pause before a claim is repeated doubles between these.
+/// The pause before a call for a parked socket is repeated doubles between these.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_millis(800);
 
@@ -53,7 +54,14 @@ impl<'a> Client<'a> {
     /// Carries a new connection until it ends, or the next process takes it over.
     pub(in crate::server) async fn serve(mut self, socket: Socket) -> Result<(), Broken> {
         // Boxed here and below, so that an open connection does not keep the memory that only its start needs.
-        let accepted = Box::pin(self.call(Resume::Offer, None)).await?;
+        let accepted = match Box::pin(self.offer()).await {
+            Err(Broken::Call(status))
+                if status.code() == Code::Unavailable && self.stack.parking.is_leaving_to_restart() =>
+            {
+                return self.hand_over(&socket);
+            }
+            accepted => accepted?,
+        };
         accepted.end.attach(&socket, accepted.response.headers());
         match self.carry(accepted, socket).await? {
             Some(parked) => Box::pin(self.serve_parked(*parked)).await,
@@ -61,18 +69,53 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// The same for a connection that is `parked`.
+    /// Leaves a socket that was never attached to the next process.
+    fn hand_over(&self, socket: &Socket) -> Result<(), Broken> {
+        let socket = Parked::unattached(socket).inspect_err(|error| resets::report(1, &error.to_string()))?;
+        let end = handover::Client::of(&self.connection, self.stack.registry().node().clone());
+        lock(&self.stack.parking.clients).push(Waiting {
+            id: None,
+            socket,
+            expires: Instant::now() + PARK_TIMEOUT,
+            end,
+        });
+        Ok(())
+    }
+
+    /// [`Self::serve`] for a connection that is `parked`.
     pub(in crate::server) async fn serve_parked(mut self, parked: ParkedClient) -> Result<(), Broken> {
         let mut next = Some(Box::new(parked));
         while let Some(parked) = next {
-            let Some(accepted) = Box::pin(self.await_claim(&parked)).await? else {
+            let Some(accepted) =
+                Box::pin(self.await_call(&parked)).await.inspect_err(|_| resets::count(1))?
+            else {
                 lock(&self.stack.parking.clients).push(*parked);
                 break;
             };
-            let socket = accepted.end.resume(parked.socket)?;
+            let socket = match parked.id {
+                Some(_) => accepted.end.resume(parked.socket)?,
+                None => {
+                    let socket = parked.socket.into_unattached()?;
+                    accepted.end.attach(&socket, accepted.response.headers());
+                    socket
+                }
+            };
             next = self.carry(accepted, socket).await?;
         }
         Ok(())
+    }
+
+    /// The first call of a connection. In a restart, it must be accepted while there is still time to detach it.
+    async fn offer(&self) -> Result<Box<Accepted>, Broken> {
+        let too_late = async {
+            self.stack.parking.reached(Restart::Detaching).await;
+            sleep(DETACH_TIMEOUT / 4).await;
+        };
+        tokio::select! {
+            biased;
+            accepted = self.call(Resume::Offer, None) => accepted,
+            () = too_late => Err(Status::unavailable("this node restarts").into()),
+        }
     }
 
     async fn call(&self, ask: Resume, provider: Option<NodeId>) -> Result<Box<Accepted>, Broken> {
@@ -105,41 +148,61 @@ impl<'a> Client<'a> {
                 parking.is_detaching_with(&provider)
                     || relay.as_ref().is_some_and(|it| parking.is_leaving(it))
             });
-            call.end.set(end.detachable()).ok();
+            end.detachable().on_overflow(resets::report_overflow);
         } else {
             self.open = None;
         }
+        call.end.set(provider.is_some().then(|| end.detachable())).ok();
         // An idle connection should cost little.
         *response.headers_mut() = http::HeaderMap::new();
         *response.extensions_mut() = http::Extensions::new();
         let detached = end.carry(&socket, response.body_mut(), AnswerBody::poll_overdue).await?;
         Ok(detached.zip(provider).map(|((id, socket), provider)| {
             let end = handover::Client::of(&self.connection, provider);
-            Box::new(Waiting { id, socket, expires: Instant::now() + PARK_TIMEOUT, end })
+            Box::new(Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end })
         }))
     }
 
-    /// The call that resumes `parked`; `None` if the next process must make it.
-    async fn await_claim(&self, parked: &ParkedClient) -> Result<Option<Box<Accepted>>, Broken> {
+    /// The call that resumes or opens `parked`; `None` if the next process must make it.
+    async fn await_call(&self, parked: &ParkedClient) -> Result<Option<Box<Accepted>>, Broken> {
         let parking = &self.stack.parking;
         let provider = &parked.end.provider;
-        let mut why = format!("{provider} has not come back, or is out of reach");
+        let mut why = format!(
+            "{} has not come back, or is out of reach",
+            parked.id.map_or("its provider", |_| provider.as_str())
+        );
+        let mut shutdown = parking.shutdown.clone();
         let claim = async {
             let mut pause = Duration::ZERO;
             loop {
                 let slot = parking.limits.keep_connection(None);
+                let back = async {
+                    sleep(pause).await;
+                    if let Some(listener) = self.connection.listener().filter(|_| parked.id.is_none()) {
+                        parking.await_service_of(listener).await;
+                    }
+                    parking.await_provider(provider).await
+                };
                 tokio::select! {
                     biased;
-                    () = parking.reached(Restart::Detaching) => return Ok(None),
-                    () = parking.stops_for_good() => return Err(Status::cancelled("this node stops").into()),
-                    back = async { sleep(pause).await; parking.await_provider(provider).await } => back?,
+                    // A new call would have to detach again, with a longer tail.
+                    () = shutdown.reached(Phase::Draining) => return Ok(None),
+                    back = back => back?,
                 }
                 // The call has a slot of its own.
                 drop(slot);
-                let ask = Resume::Claim(parked.id, parked.socket.progress());
+                let call = async {
+                    match parked.id {
+                        Some(id) => {
+                            self.call(Resume::Claim(id, parked.socket.progress()), Some(provider.clone()))
+                                .await
+                        }
+                        None => self.offer().await,
+                    }
+                };
                 // A claim that was cut off may have used up the id, and is then refused.
                 tokio::select! {
-                    claimed = self.call(ask, Some(provider.clone())) => match claimed {
+                    claimed = call => match claimed {
                         Err(Broken::Call(status)) if status.code() == Code::Unavailable => why = status.message().to_owned(),
                         claimed => return claimed.map(Some),
                     },
@@ -163,11 +226,32 @@ impl Parking {
             && self.member(relay).is_some_and(|it| it.state == MemberState::Left)
     }
 
-    async fn stops_for_good(&self) {
-        self.shutdown.clone().reached(Phase::Draining).await;
-        if self.is_restarting() {
-            std::future::pending().await
-        }
+    fn is_leaving_to_restart(&self) -> bool {
+        self.is_restarting() && self.shutdown.phase() >= Phase::Leaving
+    }
+
+    /// After a restart, waits to hear of a member with the TCP service of `listener`. Those who could tell may restart, too.
+    pub(in crate::server) async fn await_service_of(&self, listener: &Listener) {
+        let service = listener.service.as_ref().filter(|_| listener.protocol.carries_connections());
+        let Some((service, restarted_at)) = service.zip(fdstore::restarted_at()) else { return };
+        let Ok(service) = listener.namespace.as_ref().map_or(Ok(service.clone()), |it| it.service(service))
+        else {
+            return;
+        };
+        let registry = self.router.registry();
+        let mut updates = registry.updates();
+        let known = async {
+            while !registry
+                .cluster()
+                .members
+                .values()
+                .any(|member| member.records.services.contains_key(&service))
+            {
+                // Never an error: the registry holds the sender.
+                updates.changed().await.ok();
+            }
+        };
+        timeout_at(restarted_at + PARK_TIMEOUT, known).await.ok();
     }
 
     /// Waits until `provider` takes calls, even if other providers do so already.

@@ -1,9 +1,10 @@
 //! Parked sockets on their way to the next process.
 //!
 //! systemd stores few descriptors, so they wait inside one: a Unix socket, whose first message carries a memfd with a record
-//! for each socket. The sockets follow in batches, in the order of their records.
+//! for each socket. The sockets follow in batches, in the order of their records. A last record without a socket may tell how
+//! many connections the restart has reset.
 
-use super::PARK_TIMEOUT;
+use super::{PARK_TIMEOUT, resets};
 use crate::{auth::Connection, config::Listener, server::stop::fdstore};
 use p2p_core::{
     NodeId,
@@ -38,7 +39,8 @@ const BATCH: usize = 253;
 /// A parked socket, and what a call must match to resume this `end`.
 #[derive(Debug)]
 pub(crate) struct Waiting<E> {
-    pub(super) id: ParkId,
+    /// `None` for a client's socket that was never attached to a call. Release 0.5.0 drops only that socket.
+    pub(super) id: Option<ParkId>,
     pub(super) socket: Parked,
     pub(super) expires: Instant,
     pub(in crate::server) end: E,
@@ -53,6 +55,7 @@ pub(crate) struct Client {
     pub(in crate::server) address: IpAddr,
     /// Its Unix user at the accept. Since then, the socket may have passed to another.
     pub(in crate::server) uid: Option<u32>,
+    /// This node, if no provider has accepted the connection yet.
     pub(super) provider: NodeId,
 }
 
@@ -92,6 +95,10 @@ impl Client {
 pub(crate) struct Sockets {
     pub(in crate::server) clients: Vec<Waiting<Client>>,
     pub(in crate::server) servers: Vec<Waiting<Server>>,
+    /// How many connections the old process has reset, and logged.
+    pub(in crate::server) resets: u64,
+    /// How many sockets have expired in the store.
+    pub(in crate::server) expired: usize,
 }
 
 /// What is stored of a socket. Fields may be added, but none may change.
@@ -130,6 +137,8 @@ struct Record {
     service: String,
     #[prost(string, tag = "15")]
     instance: String,
+    #[prost(uint64, tag = "16")]
+    resets: u64,
 }
 
 #[derive(Debug, PartialEq)]
@@ -143,7 +152,7 @@ impl Record {
         let Progress { sent, received } = socket.progress();
         let left = expires.saturating_duration_since(Instant::now());
         Self {
-            id: id.0.to_vec(),
+            id: id.map(|id| id.0.to_vec()).unwrap_or_default(),
             sent: sent.bytes,
             has_sent_end: sent.has_ended,
             received: received.bytes,
@@ -198,7 +207,7 @@ impl Record {
             received: Position { bytes: self.received, has_ended: self.has_received_end },
         };
         Some(Waiting {
-            id: ParkId(self.id.try_into().ok()?),
+            id: if self.id.is_empty() { None } else { Some(ParkId(self.id.try_into().ok()?)) },
             socket: Parked::new(socket, progress, self.tail.into()),
             expires: Instant::now() + left,
             end,
@@ -226,27 +235,28 @@ pub(in crate::server) fn fuzz(bytes: &[u8]) {
 }
 
 /// Leaves `sockets` in the service manager's store. Those that do not fit are reset.
-pub(super) fn store(sockets: Sockets) {
+pub(super) fn store(sockets: &Sockets) {
     let count = sockets.clients.len() + sockets.servers.len();
-    if count == 0 {
+    if count == 0 && sockets.resets == 0 {
         return;
     }
-    match pack(&sockets).and_then(|(pair, packed)| fdstore::store_parked(&pair).map(|()| packed)) {
+    match pack(sockets).and_then(|(pair, packed)| fdstore::store_parked(&pair).map(|()| packed)) {
         Ok(packed) if packed == count => tracing::info!(count, "TCP connections wait for the next process"),
-        Ok(packed) => {
-            tracing::warn!(count, packed, "not all TCP connections fit into the store; resetting the others")
-        }
-        Err(error) => tracing::warn!(%error, count, "TCP connections cannot be stored; resetting them"),
+        Ok(packed) => resets::report(count - packed, "they do not fit into the store"),
+        Err(error) => resets::report(count, &format!("they cannot be stored: {error}")),
     }
 }
 
 /// The end of a pair from which `sockets` can be received, and how many of them it has taken.
-fn pack(Sockets { clients, servers }: &Sockets) -> io::Result<(UnixStream, usize)> {
+fn pack(Sockets { clients, servers, resets, .. }: &Sockets) -> io::Result<(UnixStream, usize)> {
     let of_clients = clients.iter().map(|it| Record::of(it, End::Client(it.end.clone())));
     let of_servers = servers.iter().map(|it| Record::of(it, End::Server(it.end.clone())));
     let mut file = BufWriter::new(memory_file()?);
     file.write_all(HEADER)?;
-    for record in of_clients.chain(of_servers) {
+    // Every record needs a valid name.
+    let of_resets =
+        (*resets > 0).then(|| Record { resets: *resets, node: "none".to_owned(), ..Record::default() });
+    for record in of_clients.chain(of_servers).chain(of_resets) {
         file.write_all(&record.encode_length_delimited_to_vec())?;
     }
     let (sender, receiver) = UnixStream::pair()?;
@@ -323,12 +333,18 @@ fn unpack(pair: BorrowedFd<'_>) -> io::Result<Sockets> {
     let mut bytes = Vec::new();
     file.rewind()?;
     file.read_to_end(&mut bytes)?;
-    for ((record, end), socket) in parse(&bytes)?.into_iter().zip(descriptors) {
+    let mut records = parse(&bytes)?;
+    let without_socket = records.split_off(descriptors.len().min(records.len()));
+    sockets.resets =
+        without_socket.iter().map(|(record, _)| record.resets.max(1)).fold(0, u64::saturating_add);
+    let stored = records.len();
+    for ((record, end), socket) in records.into_iter().zip(descriptors) {
         match end {
             End::Client(end) => sockets.clients.extend(record.into_waiting(socket, end)),
             End::Server(end) => sockets.servers.extend(record.into_waiting(socket, end)),
         }
     }
+    sockets.expired = stored - sockets.clients.len() - sockets.servers.len();
     Ok(sockets)
 }
 
@@ -360,7 +376,12 @@ mod tests {
         let sent = Position { bytes: number as u64, has_ended: true };
         let socket =
             Parked::new(far.into(), Progress { sent, ..Progress::default() }, number.to_string().into());
-        Waiting { id: ParkId([number as u8; 16]), socket, expires: Instant::now() + PARK_TIMEOUT, end }
+        Waiting {
+            id: (number != 7).then_some(ParkId([number as u8; 16])),
+            socket,
+            expires: Instant::now() + PARK_TIMEOUT,
+            end,
+        }
     }
 
     fn check<E: PartialEq + std::fmt::Debug>(got: &Waiting<E>, number: usize, end: &E) {
@@ -369,7 +390,7 @@ mod tests {
         assert_eq!(text, number.to_string());
         assert_eq!(got.socket.tail(), text.as_bytes());
         assert_eq!(got.socket.progress().sent, Position { bytes: number as u64, has_ended: true });
-        assert_eq!(got.id, ParkId([number as u8; 16]));
+        assert_eq!(got.id, (number != 7).then_some(ParkId([number as u8; 16])));
         assert_eq!(got.end, *end);
     }
 
@@ -377,10 +398,12 @@ mod tests {
     fn each_socket_keeps_its_record_across_batches_and_an_expired_one_is_dropped() {
         let mut servers: Vec<_> = (0..BATCH + 9).map(|number| waiting(number, server(number))).collect();
         servers[0].expires = Instant::now();
-        let (pair, packed) = pack(&Sockets { clients: vec![waiting(7, client())], servers }).unwrap();
+        let (pair, packed) =
+            pack(&Sockets { clients: vec![waiting(7, client())], servers, resets: 3, expired: 0 }).unwrap();
         assert_eq!(packed, BATCH + 10);
         std::thread::sleep(Duration::from_millis(2));
         let sockets = unpack(pair.as_fd()).unwrap();
+        assert_eq!((sockets.resets, sockets.expired), (3, 1));
         check(&sockets.clients[0], 7, &client());
         assert_eq!(sockets.servers.len(), BATCH + 8);
         for (number, got) in (1..).zip(&sockets.servers) {

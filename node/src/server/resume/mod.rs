@@ -7,10 +7,12 @@
 //! | `entry` | the client's socket, from one call to the next |
 //! | `provider` | the servers' sockets that wait for a call |
 //! | `handover` | both kinds on their way to the next process |
+//! | `resets` | the count of connections that could not be kept |
 
 mod entry;
 pub(crate) mod handover;
 mod provider;
+pub(super) mod resets;
 
 pub(super) use entry::Client;
 pub(super) use provider::unknown_claim;
@@ -18,11 +20,12 @@ pub(super) use provider::unknown_claim;
 use super::{body::idle::Activity, stop::drain};
 use crate::{
     auth::Caller,
-    error::Fault,
+    error::{Fault, Reason},
     limit::Limits,
     registry::Method,
     router::Router,
     shutdown::{Phase, ShutdownWatch},
+    telemetry::Metrics,
 };
 use handover::Waiting;
 use http::{Request, Response};
@@ -32,7 +35,7 @@ use p2p_transport::{
     tcp::{Detachable, Resume},
 };
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 use tokio::sync::{SetOnce, watch};
@@ -63,8 +66,8 @@ pub(super) struct Resumable {
     ask: Resume,
     /// Where an entry node sends its claim.
     provider: Option<NodeId>,
-    /// This node's end, once the provider has agreed. If it has both, the client's.
-    end: SetOnce<Detachable>,
+    /// Set when the provider accepts: this node's end, unless it cannot detach. If the node has both, the client's.
+    end: SetOnce<Option<Detachable>>,
 }
 
 impl Resumable {
@@ -86,13 +89,21 @@ pub(crate) struct Parking {
     restart: watch::Sender<Restart>,
     /// Counts the connections that a restart has yet to park.
     open: TaskTracker,
+    /// The count of resets when the restart was planned. Nobody may scrape the later ones before the next process.
+    earlier_resets: OnceLock<u64>,
     servers: provider::Servers,
     /// The clients' sockets that wait for the next process.
     clients: Mutex<Vec<Waiting<handover::Client>>>,
 }
 
 impl Parking {
-    pub(super) fn new(router: Arc<Router>, limits: Arc<Limits>, shutdown: ShutdownWatch) -> Arc<Self> {
+    pub(super) fn new(
+        router: Arc<Router>,
+        limits: Arc<Limits>,
+        shutdown: ShutdownWatch,
+        metrics: &Metrics,
+    ) -> Arc<Self> {
+        metrics.register(resets::register);
         let open = TaskTracker::new();
         open.close();
         Arc::new(Self {
@@ -101,6 +112,7 @@ impl Parking {
             shutdown,
             restart: watch::Sender::new(Restart::None),
             open,
+            earlier_resets: OnceLock::new(),
             servers: provider::Servers::default(),
             clients: Mutex::default(),
         })
@@ -108,6 +120,7 @@ impl Parking {
 
     /// Makes the coming stop a restart, which ends no resumable call before [`Self::detach_all`].
     pub(crate) fn plan_restart(&self) {
+        self.earlier_resets.get_or_init(resets::total);
         self.restart.send_replace(Restart::Planned);
     }
 
@@ -123,7 +136,7 @@ impl Parking {
         }
         self.restart.send_replace(Restart::Detaching);
         if tokio::time::timeout(DETACH_TIMEOUT, self.open.wait()).await.is_err() {
-            tracing::warn!(count = self.open.len(), "TCP connections did not detach in time; resetting them");
+            resets::report(self.open.len(), "they did not detach in time");
             self.restart.send_replace(Restart::Over);
         }
     }
@@ -131,9 +144,14 @@ impl Parking {
     /// Leaves the parked sockets to the next process after a restart, and resets them after a stop.
     pub(crate) fn hand_over(&self) {
         let clients = std::mem::take(&mut *lock(&self.clients));
-        let sockets = handover::Sockets { clients, servers: self.servers.take_all() };
-        if self.is_restarting() {
-            handover::store(sockets);
+        let servers = self.servers.take_all();
+        if let Some(earlier) = self.earlier_resets.get() {
+            handover::store(&handover::Sockets {
+                clients,
+                servers,
+                resets: resets::total() - earlier,
+                expired: 0,
+            });
         }
     }
 
@@ -146,13 +164,20 @@ impl Parking {
         self.restart.subscribe().wait_for(|now| *now >= stage).await.ok();
     }
 
+    async fn stops_for_good(&self) {
+        self.shutdown.clone().reached(Phase::Draining).await;
+        if self.is_restarting() {
+            std::future::pending().await
+        }
+    }
+
     fn member(&self, node: &NodeId) -> Option<Arc<MemberView>> {
         self.router.registry().cluster().members.get(node).cloned()
     }
 
-    /// Whether this node or the one at the `other` end of a call is about to detach it.
+    /// Whether this node detaches its calls, or the one at the `other` end of a call is about to.
     fn is_detaching_with(&self, other: &NodeId) -> bool {
-        (self.is_restarting() && self.shutdown.phase() >= Phase::Draining)
+        *self.restart.borrow() >= Restart::Detaching
             || self.member(other).is_some_and(|member| member.records.node.detaching)
     }
 
@@ -198,11 +223,14 @@ impl Parking {
         carrier.reached(Phase::Draining).await;
         // Boxed, so that an open connection does not keep the memory that only its end needs.
         Box::pin(async {
+            // A restart cuts no call that is still being opened or claimed.
             let end = tokio::select! {
                 biased;
-                end = call.end.wait() => end,
-                fault = drain::stream(carrier.clone(), activity.clone(), false) => return fault,
+                end = call.end.wait() => end.as_ref(),
+                () = self.stops_for_good() => None,
+                () = self.reached(Restart::Over) => None,
             };
+            let Some(end) = end else { return drain::stream(carrier, activity, false).await };
             if self.shutdown.phase() < Phase::Draining {
                 // Only the tunnel's relay is leaving.
                 end.detach();
@@ -214,7 +242,7 @@ impl Parking {
             self.reached(Restart::Detaching).await;
             end.detach();
             self.reached(Restart::Over).await;
-            drain::stream_end()
+            Fault::new(Reason::NoProvider, "a node has restarted before this connection could detach")
         })
         .await
     }

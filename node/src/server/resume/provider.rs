@@ -3,6 +3,7 @@
 use super::{
     PARK_TIMEOUT, Parking, Resumable,
     handover::{Server, Waiting},
+    resets,
 };
 use crate::{
     auth::Caller,
@@ -54,6 +55,7 @@ pub(in crate::server) fn unknown_claim() -> Fault {
 
 fn warn_of_reset(Server { entry, instance, .. }: &Server, why: &str) {
     static WARNINGS: Throttle = Throttle::new();
+    resets::count(1);
     if let Some(count) = WARNINGS.admit((entry, why)) {
         tracing::warn!(peer.id = %entry, service = instance.service, count, why, "a parked TCP connection is reset");
     }
@@ -66,8 +68,19 @@ impl Parking {
 
     /// Agrees to what `call` asks, if a server of this node has accepted it with `response`.
     pub(super) fn grant(self: &Arc<Self>, call: &Resumable, caller: &Caller, response: &mut Response<Body>) {
-        let Some(end) = response.extensions_mut().remove::<Detachable>() else { return };
-        let Some(instance) = response.extensions_mut().remove::<TcpInstance>() else { return };
+        let end = response.extensions_mut().remove::<Detachable>();
+        let end = end.zip(response.extensions_mut().remove()).map(|(end, instance)| {
+            self.let_detach(&end, instance, caller);
+            call.ask.grant(response.headers_mut());
+            end
+        });
+        if caller.forwarded_by.is_some() {
+            call.end.set(end).ok();
+        }
+    }
+
+    fn let_detach(self: &Arc<Self>, end: &Detachable, instance: TcpInstance, caller: &Caller) {
+        end.on_overflow(resets::report_overflow);
         let entry = self.entry_of(caller).clone();
         let server = Server { entry: entry.clone(), caller: caller.name(), instance };
         let parking = self.clone();
@@ -78,20 +91,18 @@ impl Parking {
             let _open = open;
             parking.park(server, socket)
         });
-        call.ask.grant(response.headers_mut());
-        if caller.forwarded_by.is_some() {
-            call.end.set(end).ok();
-        }
     }
 
     fn park(self: &Arc<Self>, end: Server, socket: Parked) -> Option<ParkId> {
         let id = ParkId(rand::random());
-        self.hold(Waiting { id, socket, expires: Instant::now() + PARK_TIMEOUT, end }).then_some(id)
+        self.hold(Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end }).then_some(id)
     }
 
     /// Keeps a server's socket until it is claimed or expires. Returns false if its instance was removed.
     pub(in crate::server) fn hold(self: &Arc<Self>, waiting: Waiting<Server>) -> bool {
-        let Waiting { id, expires, end: Server { entry, instance, .. }, .. } = &waiting;
+        let Waiting { id: Some(id), expires, end: Server { entry, instance, .. }, .. } = &waiting else {
+            return false;
+        };
         let Some(seat) = self.router.seat(instance) else {
             warn_of_reset(&waiting.end, "its instance was removed, or has another address");
             return false;

@@ -60,11 +60,6 @@ pub(in crate::server) async fn stream(
     };
     // Boxed, so that an open stream does not keep the memory that only its end needs.
     Box::pin(quiet).await;
-    stream_end()
-}
-
-/// The fault with which such a stream ends.
-pub(in crate::server) fn stream_end() -> Fault {
     // Not `ShuttingDown`, which would tell the entry node that the call was not processed.
     Fault::new(Reason::NoProvider, "a node that carries this stream is shutting down").planned("shutdown")
 }

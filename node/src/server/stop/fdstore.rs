@@ -17,7 +17,7 @@ use std::{
     path::Path,
     sync::{Mutex, OnceLock},
 };
-use tokio::net::UnixListener;
+use tokio::{net::UnixListener, time::Instant};
 
 /// Tells our sockets from those of a program that embeds the node.
 const PREFIX: &str = "p2p-node-";
@@ -28,6 +28,9 @@ const PARKED: &str = "p2p-node-parked";
 /// The stored sockets by name. Unset unless the node is a daemon under a service manager.
 static STORED: OnceLock<Mutex<BTreeMap<String, OwnedFd>>> = OnceLock::new();
 
+/// When this process began, if it has taken over sockets.
+static RESTARTED_AT: OnceLock<Instant> = OnceLock::new();
+
 /// Takes over the sockets of the previous process. It changes the environment, so no other thread may run yet.
 pub(crate) fn inherit() {
     if env::var_os("NOTIFY_SOCKET").is_none() {
@@ -37,6 +40,7 @@ pub(crate) fn inherit() {
     let mut passed = None;
     let names = env::var("LISTEN_FDNAMES").unwrap_or_default();
     for (index, name) in names.split(':').enumerate().filter(|(_, name)| name.starts_with(PREFIX)) {
+        RESTARTED_AT.get_or_init(Instant::now);
         let passed = passed.get_or_insert_with(ListenFd::from_env);
         let socket = match passed.take_tcp_listener(index) {
             Ok(socket) => socket.map(OwnedFd::from),
@@ -44,6 +48,10 @@ pub(crate) fn inherit() {
         };
         stored.extend(socket.map(|socket| (name.to_owned(), socket)));
     }
+}
+
+pub(in crate::server) fn restarted_at() -> Option<Instant> {
+    RESTARTED_AT.get().copied()
 }
 
 /// Whether a service manager keeps sockets for the next process.

@@ -147,6 +147,27 @@ impl Parked {
         Self { socket, progress, charge: Budget::global().charge(tail.len()), tail }
     }
 
+    /// A socket that no call has read or written yet.
+    ///
+    /// # Errors
+    ///
+    /// No descriptor is left.
+    pub fn unattached(socket: &Socket) -> io::Result<Self> {
+        Ok(Self::new(socket.duplicate()?, Progress::default(), Bytes::new()))
+    }
+
+    /// The reverse of [`Self::unattached`], in this thread's runtime.
+    ///
+    /// # Errors
+    ///
+    /// The socket is broken, or has carried bytes.
+    pub fn into_unattached(self) -> io::Result<Socket> {
+        if self.progress != Progress::default() {
+            return Err(io::Error::other("the socket was attached to a call"));
+        }
+        Socket::resumed(self.socket)
+    }
+
     /// The socket of an end that has detached.
     pub(super) fn of(socket: &Socket, link: &Link<Socket>) -> io::Result<Self> {
         let socket = socket.duplicate()?;
@@ -210,6 +231,11 @@ impl Detachable {
     /// Sets what keeps and names the socket of a provider that has detached. Without an id, the call ends with a reset.
     pub fn park_with(&self, park: impl FnOnce(Parked) -> Option<ParkId> + Send + 'static) {
         self.change(|state| state.park = Some(Box::new(park)));
+    }
+
+    /// Sets what is called if the connection is reset because the budget has no room for its tail.
+    pub fn on_overflow(&self, report: fn()) {
+        self.change(|state| state.on_overflow = Some(report));
     }
 
     /// Makes it detach now.

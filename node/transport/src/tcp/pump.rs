@@ -48,6 +48,8 @@ pub(super) struct State<R> {
     /// Whether a node that carries the call is about to detach it.
     pub(super) is_way_leaving: Option<Box<dyn Fn() -> bool + Send>>,
     pub(super) park: Option<Park>,
+    /// Called if the budget has no room for the tail, which resets the connection.
+    pub(super) on_overflow: Option<fn()>,
     sender: Waker,
     driver: Waker,
 }
@@ -75,6 +77,7 @@ impl<R> Link<R> {
             charge: Budget::global().charge(0),
             is_way_leaving: None,
             park: None,
+            on_overflow: None,
             sender: Waker::noop().clone(),
             driver: Waker::noop().clone(),
         })))
@@ -201,7 +204,7 @@ impl<R> State<R> {
         output: &mut Output<impl AsyncWrite + Unpin>,
         context: &mut Context<'_>,
     ) -> Next {
-        let Self { pump, charge, is_way_leaving, driver, .. } = self;
+        let Self { pump, charge, is_way_leaving, on_overflow, driver, .. } = self;
         driver.clone_from(context.waker());
         match received {
             Some(Piece::Data(data)) => pump.receive_data(data),
@@ -217,6 +220,9 @@ impl<R> State<R> {
             pump.detach();
         }
         if (pump.is_detaching() || charge.bytes() > 0) && !charge.try_set(pump.tail_length()) {
+            if let Some(report) = on_overflow.take() {
+                report();
+            }
             pump.break_off();
         }
         match pump.ending() {
