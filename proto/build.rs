@@ -25,6 +25,7 @@ const EXTENSIBLE: &[&str] = &[
     "CheckJoinTokenRequest",
     "CheckPolicyRequest",
     "AwaitCallsRequest",
+    "AwaitRelayedCallsRequest",
     "CloseConnectionsRequest",
     "ControlServiceRequest",
     "EndStreamsRequest",
@@ -39,6 +40,7 @@ const EXTENSIBLE: &[&str] = &[
     "GetStatsRequest",
     "KeepBansRequest",
     "RegisterUpstreamRequest",
+    "ReleaseTunnelsRequest",
     "RevokeAdminRequest",
     "TapRequest",
 ];

@@ -21,6 +21,10 @@ pub const OUTBOUND_ONLY: SocketAddr =
 pub const RELAY: &str = "relay";
 /// The feature that says that it accepts tunnels, and dials back.
 pub const TUNNEL: &str = "tunnel";
+/// The feature by which a leaving relay says that it will release its tunnels after its last request.
+pub const RELEASES: &str = "tunnel-release";
+/// How long before such a relay's announced exit its tunnels end at the latest.
+pub const RELEASE_MARGIN: Duration = Duration::from_millis(2500);
 
 /// The number of relays of an outbound-only node: one to lose. More would multiply the connections of every relay.
 const HOMES: usize = 2;
@@ -119,6 +123,24 @@ pub fn towards(
         ranked[TRIED_MAX - 1..].sort_unstable_by_key(|((locality, random), _)| (*locality == tried, *random));
     }
     ranked.into_iter().take(TRIED_MAX).map(|(_, node)| node.clone()).collect()
+}
+
+/// How much longer a tunnel `from` one member `to` another may be used, if its relay `via` has left. With another relay, it
+/// moves at once.
+pub fn tunnel_lasts(
+    view: &View,
+    from: &NodeId,
+    via: &NodeId,
+    to: &NodeId,
+    unix_ms: u64,
+    rng: &mut impl Rng,
+) -> Option<Duration> {
+    let relay = view.members.get(via).filter(|relay| relay.state == MemberState::Left)?;
+    if !has(relay, RELEASES) || !towards(view, from, to, |_| true, rng).is_empty() {
+        return Some(Duration::ZERO);
+    }
+    let exit = relay.since_unix_ms.saturating_add(relay.records.node.exits_within_ms.into());
+    Some(Duration::from_millis(exit.saturating_sub(unix_ms)).saturating_sub(RELEASE_MARGIN))
 }
 
 /// The relays that an outbound-only node is connected or connecting to.

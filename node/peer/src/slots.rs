@@ -5,7 +5,8 @@ use crate::{
     class::{self, Class, Load},
     connector::{PeerConnector, PeerSlot},
 };
-use p2p_core::gossip::View;
+use p2p_core::{NodeId, gossip::View};
+use p2p_proto::v1::MemberState;
 use p2p_runtime::lane::Lane;
 use p2p_transport::lock;
 use prometheus_client::metrics::gauge::Gauge;
@@ -87,7 +88,12 @@ impl SlotTable {
             .map(|(key, slot)| (key, Load::of(slot, view)))
             .collect();
         open.shuffle(&mut rand::rng());
-        let key = class::choose(&open, class, lane).cloned().unwrap_or_else(|| {
+        // A tunnel through a relay that has left is kept only while no other can be opened.
+        let has_left =
+            |relay: &NodeId| view.members.get(relay).is_some_and(|it| it.state == MemberState::Left);
+        let is_last_way = |key: &&Key| slots[*key].has(|it| it.is_usable() && it.via().is_some_and(has_left));
+        let last_way = open.iter().map(|(key, _)| *key).find(is_last_way);
+        let key = last_way.or_else(|| class::choose(&open, class, lane)).cloned().unwrap_or_else(|| {
             let number = open.iter().map(|(key, _)| key.number + 1).max().unwrap_or_default();
             Key { place: place.clone(), lane, class: class.clone(), number }
         });

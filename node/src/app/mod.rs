@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | [`builder`] `start` | start-up, in order; its steps |
-//! | [`node`] `stop` | a running node and its shutdown, in order; the steps of that |
+//! | [`node`] `stop` `tunnel_ends` | a running node and its shutdown, in order; the steps of that; a relay's part in them |
 //! | [`error`] | errors that keep a node from starting |
 //! | `state` | the state on disk at start |
 //! | `listen` | the port and the local socket, and their security |
@@ -34,6 +34,7 @@ mod start;
 mod state;
 mod stop;
 mod systemd;
+mod tunnel_ends;
 mod upkeep;
 
 pub use arguments::{Arguments, redact_usage_error};

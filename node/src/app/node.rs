@@ -236,8 +236,8 @@ impl Node {
         let stop = Stop::new(&self.parts);
         stop.save_members().await;
         stop.finish().await;
-        stop.leave().await;
-        stop.cut_over(self.server_task).await;
+        let tunnel_ends = stop.leave().await;
+        stop.cut_over(self.server_task, tunnel_ends).await;
         stop.exit(self.background).await;
     }
 }

@@ -56,6 +56,8 @@ pub(super) enum Departure {
     Leaving {
         exits_within: Duration,
         detaching: bool,
+        /// Whether it will tell the ends of its tunnels when its last request has ended.
+        releases: bool,
     },
 }
 
@@ -193,6 +195,10 @@ impl Publisher {
             ]
             .into_iter()
             .chain(relays)
+            .chain(
+                matches!(departure, Some(Departure::Leaving { releases: true, .. }))
+                    .then_some(relay::RELEASES),
+            )
             .map(str::to_owned)
             .collect(),
             outbound_only,

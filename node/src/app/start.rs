@@ -412,7 +412,7 @@ impl Host {
         );
         services.extend(rpc::built_in(parts)?);
         services.push(rpc::policy::service(parts, membership.policy.clone())?);
-        services.push(rpc::tunnel_end::service(stack.in_flight.clone())?);
+        services.push(rpc::tunnel_end::service(stack.in_flight.clone(), self.pool.clone())?);
         parts.router.registry().install(services)?;
         Ok(Arc::new(stack))
     }

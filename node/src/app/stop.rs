@@ -1,6 +1,6 @@
 //! The steps of a stop. Inbound calls may need the host's listeners, so those close last.
 
-use super::{node::NodeParts, publish::Departure, ready::until};
+use super::{node::NodeParts, publish::Departure, ready::until, tunnel_ends::TunnelEnds};
 use crate::{
     peer::PeerPool,
     rpc::Parts,
@@ -13,7 +13,7 @@ use crate::{
     },
     shutdown::Phase,
 };
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 use p2p_core::{
     NodeId,
     stop::{Direction, LEAVE_MIN, Step},
@@ -38,6 +38,7 @@ const FAREWELL: Duration = Duration::from_secs(1);
 
 /// What the TCP connections of a restart may add.
 const DETACHING: Duration = DETACH_TIMEOUT.saturating_add(TUNNEL_FLUSH);
+const _: () = assert!(DETACHING.as_millis() == p2p_core::relay::RELEASE_MARGIN.as_millis());
 
 /// The longest time from the announcement that a node is leaving to its exit.
 fn longest_exit(grace: Duration) -> Duration {
@@ -79,15 +80,21 @@ impl<'a> Stop<'a> {
     }
 
     /// Has other nodes send no more calls, and keeps the listeners open while this host's servers and clients need them.
-    pub(super) async fn leave(&self) {
+    /// Returns the members that wait for this relay to release its tunnels.
+    pub(super) async fn leave(&self) -> Option<TunnelEnds> {
         let NodeParts { server, publisher, shutdown, shared: Parts { gossip, router, .. }, .. } = self.node;
         let began = Instant::now();
         shutdown.advance(Phase::Leaving);
         if router.is_needed_only_for_tcp() && server.has_request_listeners() {
             self.finish_own_requests(began).await;
         }
+        let releases = self.pool.relays_tcp();
         publisher
-            .announce(Departure::Leaving { exits_within: longest_exit(self.grace), detaching: false })
+            .announce(Departure::Leaving {
+                exits_within: longest_exit(self.grace),
+                detaching: false,
+                releases,
+            })
             .await;
         // A refusal was logged just now.
         gossip.announce_leaving().await.ok();
@@ -97,13 +104,25 @@ impl<'a> Stop<'a> {
         server.drain_listeners_of_local_services();
         self.drained_calls_ended(&[Direction::Local], began + LEAVE_MIN).await;
 
+        let view = gossip.view().borrow().clone();
+        let ends = if releases {
+            Some(TunnelEnds::connect(self.pool, &view, &self.pool.both_tunnel_ends()).await)
+        } else {
+            None
+        };
+
         // Other nodes hold calls until then, even if this one never returns.
         let rest = if self.may_carry_calls() { self.grace } else { Duration::ZERO };
         let detaching = server.parking().will_detach();
-        let rest = rest.saturating_add(if detaching { DETACHING } else { Duration::ZERO });
+        let rest = rest.saturating_add(if detaching || releases { DETACHING } else { Duration::ZERO });
         publisher
-            .announce(Departure::Leaving { exits_within: began.elapsed().saturating_add(rest), detaching })
+            .announce(Departure::Leaving {
+                exits_within: began.elapsed().saturating_add(rest),
+                detaching,
+                releases,
+            })
             .await;
+        ends
     }
 
     /// A request from this host may need its database, which other nodes stop reaching once it leaves. Such requests can
@@ -145,7 +164,7 @@ impl<'a> Stop<'a> {
     }
 
     /// Stops accepting, and waits until the `server` has no connections, or only those of expired calls.
-    pub(super) async fn cut_over(&self, server: JoinHandle<()>) {
+    pub(super) async fn cut_over(&self, server: JoinHandle<()>, ends: Option<TunnelEnds>) {
         let NodeParts { shutdown, shared: Parts { gossip, router, .. }, .. } = self.node;
         let began = Instant::now();
         shutdown.advance(Phase::Draining);
@@ -164,10 +183,11 @@ impl<'a> Stop<'a> {
             sleep(ARRIVALS_AFTER_GOAWAY).await;
             self.pool.release_own_tunnels();
         };
+        let calls = timeout(self.grace, self.only_expired_calls_remain());
         tokio::select! {
             biased;
             () = beside(release, closed) => {}
-            (expired, ()) = join(timeout(self.grace, self.only_expired_calls_remain()), self.detach(began)) => {
+            (expired, (), ()) = join3(calls, self.detach(began), self.release_tunnels(ends, began)) => {
                 if expired.is_err() || self.node.server.in_flight().has_call_of(self.grace) {
                     tracing::warn!(grace_seconds = self.grace.as_secs(), "calls in flight did not finish; ending them");
                 } else {
@@ -192,6 +212,17 @@ impl<'a> Stop<'a> {
         if has_connections {
             sleep(TUNNEL_FLUSH).await;
         }
+    }
+
+    /// The same for the TCP connections that this node relays.
+    async fn release_tunnels(&self, ends: Option<TunnelEnds>, began: Instant) {
+        let Some(mut ends) = ends else { return };
+        let own = async {
+            sleep(ARRIVALS_AFTER_GOAWAY).await;
+            self.calls_ended(Step::CutOver, began).await
+        };
+        timeout(self.grace, join(own, ends.await_calls(self.grace))).await.ok();
+        timeout(DETACHING, join(ends.release(), until(DETACHING, || !self.pool.relays_tcp()))).await.ok();
     }
 
     /// Ends everything.

@@ -200,7 +200,7 @@ impl Gateway {
         }
     }
 
-    pub(crate) fn pool(&self) -> &crate::peer::PeerPool {
+    pub(crate) fn pool(&self) -> &Arc<crate::peer::PeerPool> {
         self.parts.gossip.pool()
     }
 

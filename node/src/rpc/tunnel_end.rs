@@ -1,34 +1,44 @@
-//! `p2p.v1.TunnelEndService`: tells a stopping relay when the calls that it may carry have ended.
+//! `p2p.v1.TunnelEndService`: tells a stopping relay when the calls that it may carry have ended, and hears when its
+//! tunnels may end.
 
 use crate::{
+    peer::PeerPool,
     registry::{LocalService, ServiceError},
     schema::Schema,
     server::stop::in_flight::InFlight,
 };
 use p2p_core::stop::Step;
 use p2p_proto::v1::{
-    AwaitCallsRequest, AwaitCallsResponse,
+    AwaitCallsRequest, AwaitCallsResponse, AwaitRelayedCallsRequest, AwaitRelayedCallsResponse,
+    ReleaseTunnelsRequest, ReleaseTunnelsResponse,
     tunnel_end_service_server::{TunnelEndService, TunnelEndServiceServer},
 };
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Request, Response, Status};
 
 /// Each wait polls all calls. A node has few relays, and one that is refused only takes longer to stop.
 const WAITS_MAX: usize = 8;
 
-pub(crate) fn service(calls: InFlight) -> Result<LocalService, ServiceError> {
-    let server = TunnelEndServiceServer::new(TunnelEnd { calls, waits: Semaphore::new(WAITS_MAX) });
+pub(crate) fn service(calls: InFlight, pool: Arc<PeerPool>) -> Result<LocalService, ServiceError> {
+    let server = TunnelEndServiceServer::new(TunnelEnd { calls, pool, waits: Semaphore::new(WAITS_MAX) });
     LocalService::new(decompressing!(server), Arc::new(Schema::built_in(p2p_proto::DESCRIPTORS)))
 }
 
 #[derive(Debug)]
 struct TunnelEnd {
     calls: InFlight,
+    pool: Arc<PeerPool>,
     waits: Semaphore,
+}
+
+impl TunnelEnd {
+    fn admit_wait(&self) -> Result<SemaphorePermit<'_>, Status> {
+        self.waits.try_acquire().map_err(|_| Status::resource_exhausted("too many relays are waiting"))
+    }
 }
 
 #[tonic::async_trait]
@@ -38,13 +48,27 @@ impl TunnelEndService for TunnelEnd {
         &self,
         request: Request<AwaitCallsRequest>,
     ) -> Result<Response<AwaitCallsResponse>, Status> {
-        let _permit = self
-            .waits
-            .try_acquire()
-            .map_err(|_| Status::resource_exhausted("too many relays are waiting"))?;
+        let _permit = self.admit_wait()?;
         let request = request.into_inner();
         let step = if request.cutting_over { Step::CutOver } else { Step::Finish };
         let grace = Duration::from_millis(request.grace_ms.into());
         Ok(Response::new(AwaitCallsResponse { overdue: self.calls.wait(step, Instant::now(), grace).await }))
+    }
+
+    async fn await_relayed_calls(
+        &self,
+        request: Request<AwaitRelayedCallsRequest>,
+    ) -> Result<Response<AwaitRelayedCallsResponse>, Status> {
+        let _permit = self.admit_wait()?;
+        self.calls.wait_for_relayed(Duration::from_millis(request.get_ref().grace_ms.into())).await;
+        Ok(Response::new(AwaitRelayedCallsResponse {}))
+    }
+
+    async fn release_tunnels(
+        &self,
+        request: Request<ReleaseTunnelsRequest>,
+    ) -> Result<Response<ReleaseTunnelsResponse>, Status> {
+        self.pool.release_tunnels(&super::calling_node(request.extensions())?.0);
+        Ok(Response::new(ReleaseTunnelsResponse {}))
     }
 }

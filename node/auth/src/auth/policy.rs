@@ -159,6 +159,8 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.TrustService/KeepBans", Access::Admin),
     ("p2p.v1.TrustService/RevokeAdmin", Access::Admin),
     ("p2p.v1.TunnelEndService/AwaitCalls", Access::Node),
+    ("p2p.v1.TunnelEndService/AwaitRelayedCalls", Access::Node),
+    ("p2p.v1.TunnelEndService/ReleaseTunnels", Access::Node),
     ("p2p.v1.UpstreamService/CloseConnections", Access::Node),
     ("*", Access::Authenticated),
 ];

@@ -90,6 +90,7 @@ struct Pending {
 struct Open {
     id: u64,
     to: NodeId,
+    carries_tcp: bool,
     closed: CancellationToken,
 }
 
@@ -154,6 +155,15 @@ impl Forwarder {
         lock(&self.tunnels).open.values().flatten().map(|open| open.to.clone()).collect()
     }
 
+    pub(super) fn carries_tcp(&self) -> bool {
+        lock(&self.tunnels).open.values().flatten().any(|tunnel| tunnel.carries_tcp)
+    }
+
+    pub(super) fn both_ends(&self) -> BTreeSet<NodeId> {
+        let open = &lock(&self.tunnels).open;
+        open.keys().chain(open.values().flatten().map(|tunnel| &tunnel.to)).cloned().collect()
+    }
+
     pub(super) fn open_server(&self) -> mpsc::Receiver<(NodeId, Tunnel)> {
         let (sender, tunnels) = mpsc::channel(BACKLOG);
         self.server.get_or_init(|| sender);
@@ -173,7 +183,7 @@ impl Forwarder {
         to: &NodeId,
         towards: Data,
     ) -> Result<Data, Status> {
-        let permit = self.permit(&pool.view.borrow(), from, to)?;
+        let permit = self.permit(&pool.view.borrow(), leg, from, to)?;
         let back = timeout(ACCEPT_TIMEOUT, self.far_leg(pool, to, leg, permit.watch(towards))).await;
         let back =
             back.map_err(|_elapsed| Status::unavailable(format!("{to} does not respond to the relay")))??;
@@ -191,7 +201,13 @@ impl Forwarder {
         Ok(permit.watch(back))
     }
 
-    fn permit(self: &Arc<Self>, view: &View, from: &NodeId, to: &NodeId) -> Result<Arc<Permit>, Status> {
+    fn permit(
+        self: &Arc<Self>,
+        view: &View,
+        leg: &Class,
+        from: &NodeId,
+        to: &NodeId,
+    ) -> Result<Arc<Permit>, Status> {
         if let Some(stranger) =
             [from, to].into_iter().find(|node| view.members.get(*node).is_none_or(|it| it.evicted))
         {
@@ -210,7 +226,7 @@ impl Forwarder {
         if let Some(stale) = open.iter().filter(|open| open.to == *to).nth_back(PER_PAIR - 1) {
             stale.closed.cancel();
         }
-        open.push(Open { id, to: to.clone(), closed: closed.clone() });
+        open.push(Open { id, to: to.clone(), carries_tcp: leg.carries_tcp(), closed: closed.clone() });
         self.open.inc();
         Ok(Arc::new(Permit {
             forwarder: self.clone(),

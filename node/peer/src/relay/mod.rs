@@ -13,11 +13,13 @@
 //! | `path` | the dialler: direct or through which relay, and the return to the direct path |
 //! | `forward` | the relay, and the delivery of tunnels to this node's server |
 //! | `home` | the outbound-only node; the check that any other can be dialled |
+//! | `release` | when the tunnels through a relay that has left must end |
 //! | `tunnel` | a stream of messages as a stream of bytes |
 
 mod forward;
 mod home;
 mod path;
+mod release;
 mod tunnel;
 
 pub use forward::{TUNNEL_ID, TUNNEL_TCP, TUNNEL_TO};
@@ -26,7 +28,7 @@ pub use tunnel::{DATA_MAX, Data, Tunnel, received};
 
 use crate::{Class, PeerPool};
 use futures_util::stream::BoxStream;
-use p2p_core::NodeId;
+use p2p_core::{Epoch, NodeId};
 use p2p_proto::v1::IncomingTunnel;
 use p2p_runtime::{shutdown::ShutdownWatch, telemetry::Metrics};
 use p2p_transport::{count::GuardCount, lock};
@@ -47,6 +49,8 @@ pub struct Relays {
     pub(crate) relink: broadcast::Sender<NodeId>,
     /// The calls that wait for a restarting relay.
     pub(crate) held_calls: GuardCount,
+    /// The starts of relays that have released their tunnels.
+    released: watch::Sender<BTreeMap<NodeId, Epoch>>,
 }
 
 impl Relays {
@@ -57,6 +61,7 @@ impl Relays {
             forwarder: forward::Forwarder::register(registry),
             relink: broadcast::Sender::new(1024),
             held_calls: GuardCount::default(),
+            released: watch::Sender::default(),
         })
     }
 
@@ -85,6 +90,16 @@ impl PeerPool {
     /// The members to which this node relays tunnels of others.
     pub fn tunnel_ends(&self) -> BTreeSet<NodeId> {
         self.relays.forwarder.ends()
+    }
+
+    /// The members at either end of those tunnels.
+    pub fn both_tunnel_ends(&self) -> BTreeSet<NodeId> {
+        self.relays.forwarder.both_ends()
+    }
+
+    /// Whether any of those tunnels is for TCP streams.
+    pub fn relays_tcp(&self) -> bool {
+        self.relays.forwarder.carries_tcp()
     }
 
     /// Relays a tunnel that carries TCP streams, over a leg of its own, and returns its other direction.

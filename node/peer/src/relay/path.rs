@@ -302,13 +302,17 @@ impl PathFinder {
         lock(&self.causes).retain(|node, _| view.members.contains_key(node));
         let own = pool.own_node();
         self.leave_remote_relays(pool, view, &own);
-        retire(pool, |_, slot| {
+        retire(pool, |(node, _), slot| {
             let has_tcp_streams = slot.has(PeerConnection::has_tcp_streams);
             let Some(connection) = slot.all().into_iter().find(|open| open.via().is_some()) else {
                 return false;
             };
             let relay = connection.via().and_then(|relay| view.members.get(relay));
             if relay.is_some_and(|relay| relay.may_serve()) || connection.via() == Some(&own) {
+                return false;
+            }
+            let lasts = connection.via().and_then(|via| pool.tunnel_lasts(view, &own, via, node));
+            if matches!(slot.connector().key.class, Class::Tcp(_)) && lasts > Some(Duration::ZERO) {
                 return false;
             }
             let is_leaving = relay.is_some_and(|relay| relay.records.node.leaving && !relay.evicted);

@@ -249,11 +249,10 @@ pub(in crate::server) async fn serve_tunnel(
         .map_err(|_| Refusal::Timeout)?;
     let tls = Box::new(tls.map_err(|error| Refusal::Handshake(explain::handshake(&error)))?);
     let connection = connection_of(&tls, p2p_core::relay::OUTBOUND_ONLY)?;
-    if connection.peer().is_none() {
+    let Some(peer) = connection.peer().cloned() else {
         return Err(Refusal::Certificate("only nodes may connect through a relay".to_owned()));
-    }
-    // A relay ends its own calls itself.
-    let relay = Some(relay).filter(|relay| connection.peer() != Some(relay));
+    };
+    let ending = server.stack.gateway().pool().tunnel_ending(&peer, relay);
     let proven = register(server, identity, tls, connection, &ticket)?;
     let serve = |shutdown| async move {
         match server.threads.main().filter(|_| proven.stream.get_ref().1.alpn_protocol() == Some(GOSSIP_ALPN))
@@ -266,7 +265,7 @@ pub(in crate::server) async fn serve_tunnel(
             }
         }
     };
-    drain::tunnel(shutdown, server.view.clone(), relay, closed, |shutdown| Box::pin(serve(shutdown))).await
+    drain::tunnel(shutdown, ending, closed, |shutdown| Box::pin(serve(shutdown))).await
 }
 
 /// Makes a connection end when its certificate is revoked.

@@ -13,7 +13,6 @@ use crate::{
 };
 use http::Response;
 use p2p_core::{MethodPath, NodeId};
-use p2p_proto::v1::MemberState;
 use p2p_proxy::router::ViaRelay;
 use p2p_transport::{
     lock,
@@ -54,7 +53,7 @@ impl<'a> Client<'a> {
     /// Carries a new connection until it ends, or the next process takes it over.
     pub(in crate::server) async fn serve(mut self, socket: Socket) -> Result<(), Broken> {
         // Boxed here and below, so that an open connection does not keep the memory that only its start needs.
-        let accepted = match Box::pin(self.offer()).await {
+        let accepted = match Box::pin(self.call(Resume::Offer, None)).await {
             Err(Broken::Call(status))
                 if status.code() == Code::Unavailable && self.stack.parking.is_leaving_to_restart() =>
             {
@@ -105,24 +104,20 @@ impl<'a> Client<'a> {
         Ok(())
     }
 
-    /// The first call of a connection. In a restart, it must be accepted while there is still time to detach it.
-    async fn offer(&self) -> Result<Box<Accepted>, Broken> {
-        let too_late = async {
-            self.stack.parking.reached(Restart::Detaching).await;
-            sleep(DETACH_TIMEOUT / 4).await;
-        };
-        tokio::select! {
-            biased;
-            accepted = self.call(Resume::Offer, None) => accepted,
-            () = too_late => Err(Status::unavailable("this node restarts").into()),
-        }
-    }
-
+    /// In a restart, a call must be accepted while there is time to detach it. A claim gets longer, since a cut may use up its id.
     async fn call(&self, ask: Resume, provider: Option<NodeId>) -> Result<Box<Accepted>, Broken> {
         let call = Resumable::new(ask, provider);
         let (end, mut request) = CallerEnd::open(&self.path);
         request.extensions_mut().insert(call.clone());
-        let response = self.stack.answer_native(self.connection.clone(), Box::new(request)).await;
+        let too_late = async {
+            self.stack.parking.reached(Restart::Detaching).await;
+            sleep(DETACH_TIMEOUT / 4 * if call.is_claim() { 3 } else { 1 }).await;
+        };
+        let response = tokio::select! {
+            biased;
+            response = self.stack.answer_native(self.connection.clone(), Box::new(request)) => response,
+            () = too_late => return Err(Status::unavailable("this node restarts").into()),
+        };
         tcp::check_accepted(response.headers())?;
         if call.is_claim() && !ask.is_granted(response.headers()) {
             return Err(cannot_resume("its provider runs a release that cannot resume it"));
@@ -144,9 +139,10 @@ impl<'a> Client<'a> {
         if let Some(provider) = provider.clone() {
             let relay = response.extensions_mut().remove().map(|ViaRelay(relay)| relay);
             let parking = parking.clone();
+            let pool = self.stack.gateway().pool().clone();
             end.detachable().allow(move || {
                 parking.is_detaching_with(&provider)
-                    || relay.as_ref().is_some_and(|it| parking.is_leaving(it))
+                    || relay.as_ref().is_some_and(|it| pool.is_tunnel_ending(it, &provider))
             });
             end.detachable().on_overflow(resets::report_overflow);
         } else {
@@ -156,7 +152,11 @@ impl<'a> Client<'a> {
         // An idle connection should cost little.
         *response.headers_mut() = http::HeaderMap::new();
         *response.extensions_mut() = http::Extensions::new();
-        let detached = end.carry(&socket, response.body_mut(), AnswerBody::poll_overdue).await?;
+        let detached = match end.carry(&socket, response.body_mut(), AnswerBody::poll_overdue).await {
+            // The restart has reported it.
+            Err(_) if *parking.restart.borrow() == Restart::Over => None,
+            carried => carried?,
+        };
         Ok(detached.zip(provider).map(|((id, socket), provider)| {
             let end = handover::Client::of(&self.connection, provider);
             Box::new(Waiting { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end })
@@ -191,22 +191,13 @@ impl<'a> Client<'a> {
                 }
                 // The call has a slot of its own.
                 drop(slot);
-                let call = async {
-                    match parked.id {
-                        Some(id) => {
-                            self.call(Resume::Claim(id, parked.socket.progress()), Some(provider.clone()))
-                                .await
-                        }
-                        None => self.offer().await,
-                    }
-                };
+                let ask = parked.id.map_or(Resume::Offer, |id| Resume::Claim(id, parked.socket.progress()));
                 // A claim that was cut off may have used up the id, and is then refused.
-                tokio::select! {
-                    claimed = call => match claimed {
-                        Err(Broken::Call(status)) if status.code() == Code::Unavailable => why = status.message().to_owned(),
-                        claimed => return claimed.map(Some),
-                    },
-                    () = parking.reached(Restart::Over) => return Ok(None),
+                match self.call(ask, parked.id.map(|_| provider.clone())).await {
+                    Err(Broken::Call(status)) if status.code() == Code::Unavailable => {
+                        why = status.message().to_owned()
+                    }
+                    called => return called.map(Some),
                 }
                 pause = (2 * pause).clamp(FIRST_PAUSE, LONGEST_PAUSE);
             }
@@ -221,11 +212,6 @@ fn cannot_resume(why: &str) -> Broken {
 }
 
 impl Parking {
-    fn is_leaving(&self, relay: &NodeId) -> bool {
-        relay != self.router.registry().node()
-            && self.member(relay).is_some_and(|it| it.state == MemberState::Left)
-    }
-
     fn is_leaving_to_restart(&self) -> bool {
         self.is_restarting() && self.shutdown.phase() >= Phase::Leaving
     }

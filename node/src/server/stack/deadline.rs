@@ -92,6 +92,7 @@ fn unary_call(caller: &Caller) -> Entry {
         arrived: caller.arrived,
         direction: Direction::Outbound,
         is_repeatable: false,
+        is_relayed: caller.connection.address == p2p_core::relay::OUTBOUND_ONLY.ip(),
         activity: None,
         may_be_unary: false,
     }

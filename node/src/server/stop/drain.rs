@@ -5,12 +5,8 @@ use crate::{
     server::body::idle::Activity,
     shutdown::{Phase, Shutdown, ShutdownWatch},
 };
-use p2p_core::{NodeId, gossip::View};
-use std::{sync::Arc, time::Duration};
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep, sleep_until, timeout},
-};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// A connection or stream on which nothing happens for so long is not in the middle of an exchange.
 const QUIET: Duration = Duration::from_millis(250);
@@ -64,23 +60,18 @@ pub(in crate::server) async fn stream(
     Fault::new(Reason::NoProvider, "a node that carries this stream is shutting down").planned("shutdown")
 }
 
-/// Serves a tunnel with a signal that also drains it when its `relay` leaves, which cannot tell calls from streams inside.
+/// Serves a tunnel with a signal that also drains it when it is `ending` with its relay, which cannot tell calls from streams inside.
 pub(in crate::server) async fn tunnel<F: Future>(
     mut node: ShutdownWatch,
-    mut view: watch::Receiver<Arc<View>>,
-    relay: Option<&NodeId>,
+    ending: impl Future<Output = ()>,
     closed: impl Future<Output = ()>,
     serve: impl FnOnce(ShutdownWatch) -> F,
 ) -> F::Output {
     let (signal, watch) = Shutdown::new();
-    let is_leaving = |view: &Arc<View>| {
-        let relay = relay.and_then(|relay| view.members.get(relay));
-        relay.is_some_and(|relay| relay.state == p2p_proto::v1::MemberState::Left)
-    };
     let follow = async {
         tokio::select! {
             () = node.reached(Phase::Draining) => {}
-            true = async { view.wait_for(is_leaving).await.is_ok() } => {}
+            () = ending => {}
         }
         signal.advance(Phase::Draining);
         node.reached(Phase::Stopped).await;

@@ -24,6 +24,8 @@ pub(in crate::server) struct Entry {
     pub(in crate::server) arrived: Instant,
     pub(in crate::server) direction: Direction,
     pub(in crate::server) is_repeatable: bool,
+    /// Whether it has come through a tunnel.
+    pub(in crate::server) is_relayed: bool,
     /// Set unless it is known to be unary.
     pub(in crate::server) activity: Option<Activity>,
     /// Whether it is a gRPC call without a schema.
@@ -74,6 +76,20 @@ impl InFlight {
     /// Whether a call has lasted for `age`.
     pub(crate) fn has_call_of(&self, age: Duration) -> bool {
         self.any(Instant::now(), |call| call.age >= age)
+    }
+
+    /// Waits for the relayed calls that a cut-over which begins now would wait for.
+    pub(crate) async fn wait_for_relayed(&self, grace: Duration) {
+        let began = Instant::now();
+        let is_awaited = |entry: &Entry| {
+            entry.is_relayed
+                && entry
+                    .as_call(Instant::now())
+                    .is_some_and(|call| Step::CutOver.awaits(call, began.elapsed(), grace))
+        };
+        while self.0.iter().any(|shard| lock(shard).iter().any(|(_, entry)| is_awaited(entry))) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Waits for the calls of a `step` that `began` then. Returns whether a call from before that is still open.

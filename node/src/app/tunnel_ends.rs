@@ -1,0 +1,37 @@
+//! The members whose tunnels a stopping relay keeps until its last request has ended.
+
+use crate::peer::PeerPool;
+use futures_util::future::join_all;
+use p2p_core::{NodeId, gossip::View, stop::LEAVE_MIN};
+use p2p_proto::v1::{
+    AwaitRelayedCallsRequest, ReleaseTunnelsRequest, tunnel_end_service_client::TunnelEndServiceClient,
+};
+use p2p_transport::connection::Connection;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::time::timeout;
+
+/// Connections to those members. One that is not reached, or fails, ends its tunnels by itself before the announced exit.
+pub(super) struct TunnelEnds(Vec<TunnelEndServiceClient<Connection>>);
+
+impl TunnelEnds {
+    /// Comes before the cut-over, after which no outbound-only member can be dialled.
+    pub(super) async fn connect(pool: &Arc<PeerPool>, view: &View, ends: &BTreeSet<NodeId>) -> Self {
+        let dials = ends
+            .iter()
+            .filter_map(|end| Some(timeout(LEAVE_MIN, pool.get(end, view.members.get(end)?.address?))));
+        let connections = join_all(Vec::from_iter(dials)).await.into_iter().flatten().flatten();
+        Self(connections.map(|it| TunnelEndServiceClient::new(it.channel())).collect())
+    }
+
+    /// Waits for the calls that have reached them through tunnels.
+    pub(super) async fn await_calls(&mut self, grace: Duration) {
+        let mut request = AwaitRelayedCallsRequest::default();
+        request.grace_ms = grace.as_millis().try_into().unwrap_or(u32::MAX);
+        join_all(self.0.iter_mut().map(|end| end.await_relayed_calls(request))).await;
+    }
+
+    /// Lets their TCP connections detach.
+    pub(super) async fn release(mut self) {
+        join_all(self.0.iter_mut().map(|end| end.release_tunnels(ReleaseTunnelsRequest::default()))).await;
+    }
+}
