@@ -24,7 +24,7 @@ use tokio::{
 /// Pause between dials that only spare calls a change of threads.
 const OWN_DIAL_PAUSE_MS: u64 = 100;
 /// Pause between dials of a member whose relay is restarting.
-const RELAY_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const RELAY_PAUSE: Duration = Duration::from_millis(100);
 /// An overloaded peer may accept a new connection before it has worked through the old one. Repeating its calls at once would
 /// double its load.
 const CATCH_UP: Duration = Duration::from_millis(500);

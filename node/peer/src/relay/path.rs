@@ -4,7 +4,7 @@ use super::{
     Data, TUNNEL_TO, Tunnel, lock,
     tunnel::{self, holding, pipe},
 };
-use crate::{Class, DialError, Paths, PeerConnection, PeerPool, PeerSlot, Place};
+use crate::{Class, DialError, Paths, PeerConnection, PeerPool, PeerSlot, Place, recovery::RELAY_PAUSE};
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use p2p_core::{
     NodeId,
@@ -129,7 +129,13 @@ impl PathFinder {
                         sleep(HANDSHAKE_HEAD_START).await;
                     }
                 }
-                self.relayed(pool, place, class).await
+                loop {
+                    match self.relayed(pool, place, class).await {
+                        // A firewall lets the direct dial wait for seconds, in which the relay may return.
+                        Err(_) if self.awaits_relay(pool, place) => sleep(RELAY_PAUSE).await,
+                        result => return result,
+                    }
+                }
             };
             let direct = async {
                 sleep(if is_detoured { HEAD_START } else { Duration::ZERO }).await;
@@ -246,7 +252,9 @@ impl PathFinder {
             // Without a connection, the next dial finds out.
             loop {
                 sleep(DirectPath::PROBE_PAUSE).await;
-                if pool.slots.matching(|key, slot| is_relayed(&key.place, slot)).is_empty() {
+                if pool.slots.matching(|key, slot| is_relayed(&key.place, slot)).is_empty()
+                    && !self.awaits_relay(pool, &place)
+                {
                     return;
                 }
                 let connected = AtomicUsize::new(0);
