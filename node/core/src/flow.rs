@@ -2,7 +2,12 @@
 //!
 //! A window caps throughput at one window per round trip, and is also what a stalled reader makes us hold. So each connection
 //! grows its window toward the link's bandwidth-delay product ([`WindowEstimator`]), and all of them stay below a limit that
-//! falls as the node's memory budget fills ([`window_limit`]).
+//! falls as the node's memory budget fills ([`window_limit`]). Between nodes, a window also shrinks to fit a slow link
+//! ([`QueueLimit`]).
+
+mod queue;
+
+pub use queue::{QueueLimit, Sample};
 
 use crate::Moment;
 use std::time::Duration;
@@ -71,7 +76,7 @@ impl WindowEstimator {
     /// Records that data has arrived. Returns whether to send a ping; `now` is read only if one may be due.
     pub fn received(&mut self, bytes: u64, now: impl FnOnce() -> Moment) -> bool {
         self.received += bytes;
-        if self.ping_sent.is_some() || self.received < SAMPLE_AFTER || self.window == WINDOW_MAX {
+        if self.ping_sent.is_some() || self.received < SAMPLE_AFTER {
             return false;
         }
         self.received = 0;

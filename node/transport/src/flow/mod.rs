@@ -8,12 +8,14 @@
 //! | `mod` | what a connection's task does after each poll of h2: count, ping, resize |
 //! | `meter` `resets` | what has arrived; streams that the other side has reset |
 //! | `early_ack` | larger windows apply before they are acknowledged |
+//! | `queue` | between nodes, windows shrink to fit a slow link |
 //! | `budget` | the memory that waiting data may take |
 //! | `receive` `send` | the two halves of a stream |
 
 mod budget;
 mod early_ack;
 mod meter;
+mod queue;
 mod receive;
 mod resets;
 mod send;
@@ -41,6 +43,7 @@ use p2p_core::{
     Moment,
     flow::{WINDOW_BASE, WindowEstimator, connection_window},
 };
+use queue::QueueSampler;
 use receive::Inbox;
 use resets::RecentResets;
 use std::{
@@ -162,6 +165,9 @@ pub struct FlowControl {
     estimator: WindowEstimator,
     /// For a client, the largest estimate so far. .NET keeps sending what a window has once allowed, so h2 would reset its stream.
     peak: Option<u32>,
+    is_between_nodes: bool,
+    /// Set between nodes, after the first round trip.
+    queue: Option<Box<QueueSampler>>,
     stream_window: u32,
     connection_window: u32,
     announcement: Announcement,
@@ -198,6 +204,8 @@ impl FlowControl {
             began: Instant::now(),
             estimator: WindowEstimator::default(),
             peak: None,
+            is_between_nodes: false,
+            queue: None,
             stream_window,
             connection_window: connection_window(stream_window),
             announcement: Announcement::First,
@@ -221,6 +229,7 @@ impl FlowControl {
     ) -> Result<(server::Connection<Tap<S, Metered>, Bytes>, Self), h2::Error> {
         let mut flow = Self::new(budget, PREFACE, inbound.keep_alive());
         flow.peak = matches!(inbound, Inbound::Client { .. }).then_some(WINDOW_BASE);
+        flow.is_between_nodes = inbound == Inbound::Peer;
         let stream = Tap::through(stream, Metered(flow.shared.clone()));
         let mut http2 = settings::server(inbound, flow.stream_window).handshake(stream).await?;
         flow.pings = http2.ping_pong();
@@ -234,6 +243,7 @@ impl FlowControl {
     ) -> Result<(client::SendRequest<Bytes>, client::Connection<Tap<S, Metered>, Bytes>, Self), h2::Error>
     {
         let mut flow = Self::new(Budget::global(), 0, outbound.keep_alive());
+        flow.is_between_nodes = outbound == Outbound::Peer;
         let stream = Tap::through(stream, Metered(flow.shared.clone()));
         let (sender, mut http2) = settings::client(outbound, flow.stream_window).handshake(stream).await?;
         flow.pings = http2.ping_pong();
@@ -273,11 +283,14 @@ impl FlowControl {
         if arrivals.acknowledged {
             if self.announcement == Announcement::First {
                 self.estimator.established(self.now());
+                self.queue = self.is_between_nodes.then(|| Box::new(QueueSampler::new(self.now())));
             }
             self.announcement = Announcement::Acknowledged;
         }
         let began = self.began;
-        if self.estimator.received(arrivals.data, || Moment::at(began.elapsed())) {
+        let is_due = self.queue.as_mut().is_some_and(|queue| queue.received(arrivals.data))
+            && self.settled_window().is_some();
+        if self.estimator.received(arrivals.data, || Moment::at(began.elapsed())) || is_due {
             self.ping();
         }
         self.ping_deadline.take_if(|_| arrivals.any);
@@ -287,7 +300,11 @@ impl FlowControl {
         if self.estimator.is_sampling()
             && self.pings.as_mut().is_some_and(|pings| pings.poll_pong(context).is_ready())
         {
-            self.estimator.pong_received(self.now());
+            let now = self.now();
+            self.estimator.pong_received(now);
+            if let Some(queue) = &mut self.queue {
+                queue.pong_received(now, self.estimator.window());
+            }
         }
         // A sender that does not acknowledge a smaller window gets no larger one for the connection, either.
         if self.announcement == Announcement::Acknowledged {
@@ -296,9 +313,22 @@ impl FlowControl {
         Poll::Pending
     }
 
+    fn queue_limit(&self) -> u32 {
+        self.queue.as_ref().map_or(u32::MAX, |queue| queue.limit())
+    }
+
+    /// The window, unless data beyond the queue's limit may still be on its way.
+    fn settled_window(&self) -> Option<u32> {
+        let limit = self.queue_limit();
+        let is_settled = limit == u32::MAX
+            || (self.announcement == Announcement::Acknowledged && self.stream_window <= limit);
+        is_settled.then_some(self.stream_window)
+    }
+
     fn resize(&mut self, context: &mut Context<'_>, http2: &mut impl Windows) {
         self.peak = self.peak.map(|peak| peak.max(self.estimator.window()));
-        let window = self.peak.unwrap_or(self.estimator.window()).min(self.shared.budget.window_limit());
+        let limit = self.shared.budget.window_limit().min(self.queue_limit());
+        let window = self.peak.unwrap_or(self.estimator.window()).min(limit);
         if window != self.stream_window && http2.set_stream_window(window).is_ok() {
             // Data under the former window may be on its way, so a smaller one waits for the real ACK.
             if window > self.stream_window {
@@ -319,7 +349,12 @@ impl FlowControl {
     fn ping(&mut self) {
         // Fails while the last one awaits its response.
         if self.pings.as_mut().is_some_and(|pings| pings.send_ping(Ping::opaque()).is_ok()) {
-            self.estimator.ping_sent(self.now());
+            let now = self.now();
+            let window = self.settled_window();
+            self.estimator.ping_sent(now);
+            if let Some(queue) = &mut self.queue {
+                queue.ping_sent(now, window);
+            }
         }
     }
 

@@ -1,0 +1,45 @@
+//! Takes the samples for the [`QueueLimit`] of a connection between nodes.
+
+use p2p_core::{
+    Moment,
+    flow::{QueueLimit, Sample},
+};
+
+#[derive(Debug)]
+pub(super) struct QueueSampler {
+    limit: QueueLimit,
+    /// The data since the last ping or its response.
+    received: u64,
+    /// When the ping that is on its way was sent, and under which window.
+    ping: Option<(Moment, u32)>,
+}
+
+impl QueueSampler {
+    /// For a connection that completes its first round trip `now`.
+    pub(super) fn new(now: Moment) -> Self {
+        Self { limit: QueueLimit::new(now.elapsed()), received: 0, ping: None }
+    }
+
+    pub(super) fn limit(&self) -> u32 {
+        self.limit.window()
+    }
+
+    /// Records that data has arrived, and returns whether a ping is due.
+    pub(super) fn received(&mut self, bytes: u64) -> bool {
+        self.received += bytes;
+        self.limit.needs_sample(self.received)
+    }
+
+    /// A ping is a sample only with the `window` that its data obeys.
+    pub(super) fn ping_sent(&mut self, now: Moment, window: Option<u32>) {
+        self.received = 0;
+        self.ping = window.map(|window| (now, window));
+    }
+
+    pub(super) fn pong_received(&mut self, now: Moment, wanted: u32) {
+        let received = std::mem::take(&mut self.received);
+        if let Some((sent, window)) = self.ping.take() {
+            self.limit.record(now, Sample { window, received, took: now.since(sent) }, wanted);
+        }
+    }
+}
