@@ -178,8 +178,9 @@ def stalled(site, is_upload):
         (["entry"], {"provider": "entry"}),
         (["hub"], {"is_relayed": True}),
         (["provider"], {"is_relayed": True}),
+        (["hub", "entry", "provider"], {"is_relayed": True}),
     ],
-    ids=["entry", "provider", "both", "one_host", "relay", "relayed_provider"],
+    ids=["entry", "provider", "both", "one_host", "relay", "relayed_provider", "all"],
 )
 def test_every_byte_arrives_once_and_in_order(new_cluster, stack, restarted, layout):
     site = Site(new_cluster, stack, **layout)

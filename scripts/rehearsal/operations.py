@@ -5,6 +5,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from random import Random
 
@@ -181,17 +182,17 @@ def bad_release(company: Company, random: Random) -> None:
         deploy(company, host)
 
 
+def is_resumed(company: Company, request: Request) -> bool:
+    return request.kind in ("sql", "cache") and request.is_on_stream and request.host in company.nodes
+
+
 def restart(company: Company, host: Host) -> None:
     ledger = company.ledger
     ledger.note(f"  {host.name} restarts")
-
-    def is_resumed(request: Request) -> bool:
-        return request.kind in ("sql", "cache") and request.is_on_stream and request.host in company.nodes
-
     with (
-        ledger.tolerating(PORTS_PAUSE, lambda it: company.entry_of(it) == host.name and not is_resumed(it)),
+        ledger.tolerating(PORTS_PAUSE, lambda it: company.entry_of(it) == host.name and not is_resumed(company, it)),
         ledger.tolerating(
-            ENDS_WITH_NODE, lambda it: it.kind in LASTING and company.may_pass(it, host) and not is_resumed(it)
+            ENDS_WITH_NODE, lambda it: it.kind in LASTING and company.may_pass(it, host) and not is_resumed(company, it)
         ),
     ):
         host.restart_node()
@@ -204,6 +205,25 @@ def restart_nodes(company: Company, random: Random) -> None:
     for kind in random.sample(["c", "app", "web"], 3):
         restart(company, company.nodes[f"{kind}-{random.randint(1, 2)}"])
     restart(company, company.monitor)
+
+
+@operation
+def restart_all_at_once(company: Company, _random: Random) -> None:
+    """As a careless playbook does. Requests may fail, but no TCP connection is lost."""
+
+    def may_fail(request: Request) -> bool:
+        # The Redis client gives up by itself during the pause.
+        return not is_resumed(company, request) or "TimeoutError" in request.error
+
+    with (
+        company.ledger.tolerating("all providers restart at the same time (restarts.md)", may_fail),
+        company.alarms.fault(*company.providers, *company.nodes),
+        ThreadPoolExecutor(len(company.nodes)) as pool,
+    ):
+        list(pool.map(Host.restart_node, company.nodes.values()))
+        company.settle()
+    for host in company.nodes.values():
+        expect(host.metrics()["p2p_tcp_restart_resets_total"], 0, f"connections that {host.name} has reset")
 
 
 @operation
