@@ -247,7 +247,9 @@ pub struct HealthUrl {
 
 /// A text that is no [`HealthUrl`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("health_url is http://HOST:PORT/PATH, or /PATH for an HTTP service, in ASCII without spaces")]
+#[error(
+    "health_url is http://HOST:PORT/PATH, the same with https, or /PATH for an HTTP service, in ASCII without spaces"
+)]
 pub struct InvalidHealthUrl;
 
 impl FromStr for HealthUrl {
@@ -256,9 +258,11 @@ impl FromStr for HealthUrl {
         if text.starts_with('/') && !text.starts_with("//") {
             return Ok(Self { relative: true, ..format!("http://localhost{text}").parse()? });
         }
-        let rest = text.strip_prefix("http://").ok_or(InvalidHealthUrl)?;
+        let (scheme, rest) = text.split_once("://").ok_or(InvalidHealthUrl)?;
+        let port = if scheme == "https" { 443 } else { 80 };
         let (server, path) = rest.find('/').map_or((rest, "/"), |slash| rest.split_at(slash));
-        let server = format!("http://{server}").parse().or_else(|_| format!("http://{server}:80").parse());
+        let server =
+            format!("{scheme}://{server}").parse().or_else(|_| format!("{scheme}://{server}:{port}").parse());
         let is_plain = path.bytes().all(|byte| byte.is_ascii_graphic() && !b"#<>`\"".contains(&byte));
         server
             .ok()
@@ -468,15 +472,18 @@ impl UpstreamConfig {
     /// The first rule across fields that it breaks.
     fn contradiction(&self) -> Option<&'static str> {
         let (has_proto, has_descriptors) = (!self.proto.is_empty(), self.descriptors.is_some());
+        let is_check_tls = self.health_url.as_ref().is_some_and(|url| url.server.tls);
+        let uses_tls = self.upstream.is_tls() || is_check_tls;
         let rules = [
             (!HEALTH_INTERVALS.contains(&self.health_interval), "health_interval must be 100ms to 1h"),
             (
                 self.upstream.is_tls() && self.tls_ca.is_none(),
                 "an https upstream needs tls_ca, the file of its CA",
             ),
-            (!self.upstream.is_tls() && self.tls_ca.is_some(), "tls_ca is for https upstreams"),
+            (is_check_tls && self.tls_ca.is_none(), "an https health_url needs tls_ca, the file of its CA"),
+            (!uses_tls && self.tls_ca.is_some(), "tls_ca is for https upstreams and health URLs"),
             (self.tls_cert.is_some() != self.tls_key.is_some(), "give both tls_cert and tls_key, or neither"),
-            (!self.upstream.is_tls() && self.tls_cert.is_some(), "tls_cert is for https upstreams"),
+            (!uses_tls && self.tls_cert.is_some(), "tls_cert is for https upstreams and health URLs"),
             (
                 self.health_url.is_some() && self.health != HealthCheck::Auto,
                 "give either health or health_url",
@@ -795,6 +802,7 @@ mod tests {
             ("{name: a.B, upstream: 'http://0.0.0.0:1'}", "unspecified"),
             ("{name: a.B, upstream: 'http://h:1/x'}", "without a path"),
             ("{name: a.B, upstream: 'https://h:1'}", "needs tls_ca"),
+            ("{name: db, upstream: 'tcp://h:1', health_url: 'https://h/primary'}", "health_url needs tls_ca"),
             ("{name: a.B, upstream: 'http://h:1', tls_ca: x}", "is for https"),
             ("{name: a.B, upstream: 'http://h:1', health: http}", "auto, grpc, tcp or none"),
             ("{name: a.B, upstream: 'http://h:1', max_concurent: 1}", "did you mean max_concurrent?"),

@@ -3,7 +3,7 @@
 use super::Parts;
 use crate::{
     config::{
-        HealthCheck, InstanceName, Labels, UpstreamAddress,
+        HealthCheck, InstanceName, Labels,
         service::HEALTH_INTERVAL,
         service::{HEALTH_INTERVALS, UpstreamTarget, protocol_conflict},
     },
@@ -160,9 +160,14 @@ pub(super) async fn register(
     if settings.health_url.is_some() && settings.health != HealthCheck::Auto {
         return Err(invalid("give either a health check or a health URL"));
     }
+    if settings.uses_tls() != settings.ca_pem.is_some() {
+        return Err(invalid(
+            "an https upstream or health URL needs the certificate of its CA (--tls-ca), and an http one takes none",
+        ));
+    }
     if !tls_cert_file.is_empty() || !tls_key_file.is_empty() {
         let files = ClientCertificateFiles { cert: tls_cert_file.into(), key: tls_key_file.into() };
-        definition.settings.client_certificate = Some(usable(files, &definition.settings.address).await?);
+        definition.settings.client_certificate = Some(usable(files, &definition.settings).await?);
     }
     if lease > MAX_LEASE {
         return Err(invalid("a lease is at most 36500d; 0 means for ever"));
@@ -191,12 +196,9 @@ pub(super) async fn register(
     })
 }
 
-async fn usable(
-    files: ClientCertificateFiles,
-    address: &UpstreamAddress,
-) -> Result<ClientCertificateFiles, Fault> {
-    if !address.is_tls() {
-        return Err(invalid("a client certificate is for https upstreams"));
+async fn usable(files: ClientCertificateFiles, settings: &Settings) -> Result<ClientCertificateFiles, Fault> {
+    if !settings.uses_tls() {
+        return Err(invalid("a client certificate is for https upstreams and health URLs"));
     }
     if !files.cert.is_absolute() || !files.key.is_absolute() {
         return Err(invalid("the client certificate and its key are absolute paths on the node's host"));
@@ -222,9 +224,6 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
     }
     let some = |bytes: bytes::Bytes| Some(bytes).filter(|bytes| !bytes.is_empty());
     let ca_pem = some(request.ca_pem);
-    if address.is_tls() != ca_pem.is_some() {
-        return Err(invalid("an https upstream needs the certificate of its CA, and an http one takes none"));
-    }
     let settings = Settings {
         address,
         protocol,

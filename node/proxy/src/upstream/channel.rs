@@ -42,15 +42,15 @@ pub(super) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Chann
     let dialler = Arc::new(Dialler::new(settings, own.clone())?);
     let health_url = settings.health_url.clone().map(|url| {
         if url.is_relative() {
-            return (url, dialler.clone());
+            return Ok((url, dialler.clone()));
         }
         let server = UpstreamTarget { address: UpstreamAddress::Tcp(url.server.clone()), tcp: false };
-        (url, Arc::new(Dialler::at(server, None)))
+        Dialler::at(server, settings).map(|dialler| (url, Arc::new(dialler)))
     });
     Ok(Pool::new(UpstreamConnector {
         http: HttpClient::new(dialler.clone()),
         dialler,
-        health_url,
+        health_url: health_url.transpose()?,
         probed,
         silent: watch::Sender::default(),
     }))

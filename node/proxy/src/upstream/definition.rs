@@ -197,6 +197,11 @@ impl Settings {
         self.protocol
     }
 
+    /// Whether the process or its `health_url` is reached over TLS.
+    pub fn uses_tls(&self) -> bool {
+        self.address.is_tls() || self.health_url.as_ref().is_some_and(|url| url.server.tls)
+    }
+
     /// Whether it must get no call unless its check passes.
     pub(super) fn is_fenced_by_check(&self) -> bool {
         self.health_url.is_some() && (self.standby || self.protocol.rules().obeys_health_url)

@@ -112,18 +112,18 @@ pub(super) struct Dialler {
 
 impl Dialler {
     pub(super) fn new(settings: &Settings, own: Arc<OwnAddresses>) -> Result<Self, Problem> {
-        let certificate = ClientCertificate::new(settings.client_certificate.clone());
-        Ok(Self { certificate, own, ..Self::at(settings.target(), Trust::of(settings)?) })
+        Ok(Self { own, ..Self::at(settings.target(), settings)? })
     }
 
-    pub(super) fn at(url: UpstreamTarget, tls: Option<Trust>) -> Self {
-        Self {
+    /// Dials `url`. If that is https, it uses the CA and the client certificate of `settings`.
+    pub(super) fn at(url: UpstreamTarget, settings: &Settings) -> Result<Self, Problem> {
+        Ok(Self {
             host: Host::new(authority(&url.address)),
+            tls: Trust::of(settings)?.filter(|_| url.address.is_tls()),
             url,
-            tls,
-            certificate: ClientCertificate::default(),
+            certificate: ClientCertificate::new(settings.client_certificate.clone()),
             own: Arc::default(),
-        }
+        })
     }
 
     /// Opens a connection.
@@ -331,6 +331,10 @@ mod tests {
             return p2p_testkit::skip("no IPv6 on loopback");
         };
         let url = format!("http://localhost:{}", address.port()).parse().expect("a URL");
-        Dialler::at(url, None).knock().await.expect("somebody accepts");
+        Dialler::at(url, &crate::upstream::orders::tests::stock())
+            .unwrap()
+            .knock()
+            .await
+            .expect("somebody accepts");
     }
 }

@@ -16,7 +16,7 @@ use p2p_proto::health::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 use p2p_transport::liveness::beside;
-use std::{collections::BTreeSet, future::pending, time::Duration};
+use std::{collections::BTreeSet, future::pending, sync::OnceLock, time::Duration};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
     time::{Instant, timeout_at},
@@ -138,7 +138,7 @@ pub(super) fn reported(status: ServingStatus) -> Problem {
 
 /// Any 2xx passes.
 async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> Result<(), Failure> {
-    let failed = |error: &dyn std::error::Error| Failure {
+    let failed = |error: &dyn std::fmt::Display| Failure {
         problem: Problem::Unhealthy(format!("nothing at {}: {}", url.redacted(), short(&error.to_string()))),
         silent: true,
         check: Check::NoResult,
@@ -156,8 +156,15 @@ async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> R
     let request = Request::get(&url.path).header(header::HOST, dialler.authority());
     let request =
         request.header(header::CONNECTION, "close").body(String::new()).map_err(|error| failed(&error))?;
+    let broken = OnceLock::<std::io::Error>::new();
     let exchange = async {
-        let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
+        let response = sender.send_request(request).await.map_err(|error| match broken.get() {
+            // With TLS 1.3, a client is refused only after the handshake.
+            Some(cause) if dialler.url.address.is_tls() => failed(&format!(
+                "it may want a client certificate (tls_cert, tls_key), or another one: {cause}"
+            )),
+            Some(_) | None => failed(&error),
+        })?;
         let status = response.status();
         // Unread bytes would reset the connection, which servers log.
         tokio::time::timeout(BODY_TIMEOUT, Limited::new(response.into_body(), ANSWER_MAX).collect())
@@ -172,7 +179,8 @@ async fn get(url: &HealthUrl, dialler: &Dialler, process: &UpstreamAddress) -> R
     };
     let drive = async {
         // The request reports their errors.
-        drop(tokio::join!(connection, request_first(pipe, stream)));
+        let copy = async { request_first(pipe, stream).await.map_err(|error| broken.set(error)) };
+        drop(tokio::join!(connection, copy));
         pending().await
     };
     beside(drive, exchange).await

@@ -172,6 +172,8 @@ impl Hosted {
             && old.protocol() == new.protocol()
             && old.health == new.health
             && old.health_url == new.health_url
+            && old.ca_pem == new.ca_pem
+            && old.client_certificate == new.client_certificate
         {
             self.health = before.health;
             self.starting_since = before.starting_since;

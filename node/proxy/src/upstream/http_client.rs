@@ -294,7 +294,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_its_owner_gets_a_connection_and_only_its_entry_node_closes_it() {
-        let client = HttpClient::new(Arc::new(Dialler::at("http://127.0.0.1:1".parse().unwrap(), None)));
+        let client = HttpClient::new(Arc::new(
+            Dialler::new(&crate::upstream::orders::tests::stock(), Arc::default()).unwrap(),
+        ));
         for id in ["1", "2", "none"] {
             let (sender, _) = Builder::new().handshake(TokioIo::new(tokio::io::empty())).await.unwrap();
             client.release(ServerConnection {

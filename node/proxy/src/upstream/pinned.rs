@@ -24,10 +24,6 @@ pub(super) struct PinnedOrIssued {
 fn check_dates_and_name(der: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<(), Error> {
     let (_, certificate) =
         x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
-    if certificate.version() != x509_parser::x509::X509Version::V3 {
-        let why = "its certificate is of X.509 version 1; make one with `openssl req -x509`";
-        return Err(Error::General(why.to_owned()));
-    }
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < certificate.validity().not_before.timestamp() {
         return Err(CertificateError::NotValidYet.into());
@@ -54,12 +50,16 @@ impl ServerCertVerifier for PinnedOrIssued {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        let parsed = x509_parser::parse_x509_certificate(end_entity).ok().map(|(_, certificate)| certificate);
+        if parsed.as_ref().is_some_and(|it| it.version() != x509_parser::x509::X509Version::V3) {
+            let why = "its certificate is of X.509 version 1; make one with a subjectAltName";
+            return Err(Error::General(why.to_owned()));
+        }
         if self.pinned.iter().any(|pinned| pinned.as_ref() == end_entity.as_ref()) {
             return check_dates_and_name(end_entity, name, now).map(|()| ServerCertVerified::assertion());
         }
         self.issued.verify_server_cert(end_entity, intermediates, name, ocsp_response, now).map_err(|error| {
-            let is_self_signed = x509_parser::parse_x509_certificate(end_entity)
-                .is_ok_and(|(_, certificate)| certificate.subject() == certificate.issuer());
+            let is_self_signed = parsed.is_some_and(|it| it.subject() == it.issuer());
             // WebPKI would complain that it is a CA, which is not what the operator has to change.
             if is_self_signed {
                 Error::General("its certificate is self-signed, and is not in tls_ca".to_owned())

@@ -26,7 +26,7 @@ pub(super) struct Trust {
 impl Trust {
     /// `None` for an upstream without TLS.
     pub(super) fn of(settings: &Settings) -> Result<Option<Self>, Problem> {
-        if !settings.address.is_tls() {
+        if !settings.uses_tls() {
             return Ok(None);
         }
         let config = client_config(settings.ca_pem.as_deref().unwrap_or_default())?;

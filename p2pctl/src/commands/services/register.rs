@@ -90,7 +90,7 @@ pub(crate) struct RegisterArgs {
     /// Health check: auto (grpc.health.v1 if the process supports it), grpc, tcp or none
     #[arg(long, value_name = "HOW", default_value = "auto")]
     health: HealthCheck,
-    /// An http:// URL that must answer with 2xx; otherwise the process gets no call, and its streams and connections end.
+    /// An http:// or https:// URL that must answer with 2xx; otherwise the process gets no call, and its streams and connections end.
     /// For an HTTP service it may be a path, and running requests finish
     #[arg(long, value_name = "URL", conflicts_with = "health")]
     health_url: Option<HealthUrl>,
@@ -100,10 +100,10 @@ pub(crate) struct RegisterArgs {
     /// Maximum number of concurrent calls; further calls go to other providers or are refused
     #[arg(long, value_name = "N")]
     max_concurrent: Option<NonZeroU32>,
-    /// CA certificate (PEM) to verify an https upstream with. The node keeps a copy: register again when it changes
+    /// CA certificate (PEM) to verify an https upstream or health URL with. The node keeps a copy: register again when it changes
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// Client certificate (PEM) for an https upstream that demands one: a file on the node's host, read for each connection
+    /// Client certificate (PEM) for an https server that demands one: a file on the node's host, read for each connection
     #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
     tls_cert: Option<PathBuf>,
     /// Private key (PEM) of that certificate, also on the node's host
