@@ -202,7 +202,7 @@ def test_messages_name_the_cause(clone):
     assert "larger than 1 MiB" in sh("p2pctl certs inspect /dev/zero", 1)
     register = "p2pctl services register db.orders --upstream tcp://127.0.0.1:5432 --health none --label a=1"
     assert "drops" not in sh(f"{register} --label b=2")
-    assert "drops the label b=2" in sh(register)
+    assert "add --label b=2" in sh(register)
     sh("p2pctl rpc call p2p.v1.SystemService/Echo {}")
     assert "locked out" not in sh("p2pctl policy default deny")
     Path("node.yaml").write_text("node_id: a\nlabels:\n  team: search\n  release:\n")

@@ -20,7 +20,7 @@
 //! | `listing` | entries of the configuration without a name, which stand for all services of their process |
 //! | `records` | whether other nodes will accept what they publish |
 //! | `hosted` | all upstreams of the node, and their states |
-//! | `orders` | commands of admins: register, deregister, set the state |
+//! | `orders` `dropped` | commands of admins: register, deregister, set the state; what registering again loses |
 //! | `watch` | the task of each upstream: discovers methods, checks health, updates the registry |
 //! | `state` | what survives a restart |
 //!
@@ -40,6 +40,7 @@ mod configured;
 mod definition;
 mod descriptors;
 mod dial;
+mod dropped;
 pub(crate) mod hang_up;
 mod health;
 mod hosted;

@@ -5,6 +5,7 @@ use super::{
     Definition, Settings, UpstreamId,
     call::Upstream,
     channel::{self, Channel},
+    dropped::Flags,
     health::{self, Failure},
     hosted::{Hosted, Upstreams, offer},
     learn::{Learned, learn, list},
@@ -128,11 +129,11 @@ impl Upstreams {
                 let before = this.insert(hosted, Some((learned, health)));
                 registered.changed |=
                     before.as_ref().is_none_or(|it| it.upstream.settings != settings || it.lease() != lease);
-                let dropped = before.iter().flat_map(|it| it.upstream.settings.labels.as_map());
-                for (name, value) in dropped.filter(|(name, _)| !settings.labels.as_map().contains_key(*name))
+                let flags = Flags::of(&settings, lease);
+                for warning in before
+                    .iter()
+                    .flat_map(|it| Flags::of(&it.upstream.settings, it.lease()).dropped_by(&flags))
                 {
-                    let warning =
-                        format!("this drops the label {name}={value}; to keep it, repeat its --label");
                     if !registered.warnings.contains(&warning) {
                         registered.warnings.push(warning);
                     }

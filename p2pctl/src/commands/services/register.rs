@@ -33,13 +33,16 @@ use std::{
 /// The largest accepted file of descriptors or certificates, in bytes.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
+const LOOPBACK_TRUST: &str = "The server sees all callers as local, so it must not trust loopback: \
+    /usr/share/doc/p2p-node/docs/first-cluster.md#check-whom-the-server-trusts";
+
 /// Registers a process with the connected node, as a provider of a service
 ///
 /// The node connects to the process and publishes the service; from then on, every node of the cluster routes calls to
 /// it. Use it for any gRPC, HTTP or TCP server that runs next to a node. A permanent service needs --lease 0, or an entry under
 /// `services:` in the node's configuration. A schema is needed only for JSON calls and reflection, and is read from the process if that
 /// has reflection. The registration survives restarts of the node. Registering a name and instance again replaces the
-/// earlier registration; a drained or disabled one stays so until `enable`.
+/// earlier registration, so repeat every flag; a drained or disabled one stays so until `enable`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -159,6 +162,9 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     }
     if is_older && (args.call_timeout.is_some() || args.stream_idle_timeout.is_some()) {
         output.note("warning: this node is too old for timeouts per service, and has ignored them");
+    }
+    if args.upstream.tcp && args.upstream.address.is_local() {
+        output.note(LOOPBACK_TRUST);
     }
     // Only the hint needs the methods.
     let methods = session.answer(connection.list_methods()).await.unwrap_or_default();
