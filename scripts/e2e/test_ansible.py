@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from p2p_plan import SERVICE_FIELDS, p2p_plan
 
 import namespaces
 import released
@@ -86,7 +87,7 @@ def wipe(host):
 
 
 def query(user):
-    return on("web-1", f"runuser -u {user} -- psql -h 127.0.0.1 -p 15432 -U postgres -XAtc 'select 6 * 7'").stdout
+    return on("web-1", f"runuser -u {user} -- psql -h orders.internal -U postgres -XAtc 'select 6 * 7'").stdout
 
 
 def test_the_role_passes_ansible_lint(project):
@@ -98,6 +99,62 @@ def test_the_playbook_stops_at_an_unreachable_host(project, binaries):
     run("sed", "-i", "s/10.0.0./127.0.0./", "inventory.yml")
     play(succeeds=False)
     assert re.findall(r"\[(\S+)\]: UNREACHABLE", Path("play.log").read_text()) == ["c-1"]
+
+
+GROUPS = {"all": ["db-1", "db-2", "web-1"], "db": ["db-1", "db-2"]}
+ROW = {"service": "api", "address": "127.77.0.1:8080", "name": "API.internal", "servers": ["db-1"], "clients": "db"}
+
+
+def test_a_host_gets_no_listener_at_the_address_of_its_own_server():
+    own, other, outside = (p2p_plan([ROW | {"protocol": "http"}], GROUPS, host) for host in GROUPS["all"])
+    names = ["127.77.0.1 api.internal"]
+    service = {"name": "api", "upstream": "http://127.77.0.1:8080", "protocol": "http"}
+    listener = {"listen": "127.77.0.1:8080", "service": "api", "protocol": "http", "hosts": ["api.internal"]}
+    assert own == {"services": [service], "listeners": [], "names": names}
+    assert other == {"services": [], "listeners": [listener], "names": names}
+    assert not any(outside.values())
+    assert p2p_plan([ROW | {"upstream": "tcp://127.0.0.1:8080"}], GROUPS, "db-1")["listeners"]
+
+
+@pytest.mark.parametrize(
+    ("mistake", "cause"),
+    [
+        ({"address": ROW["address"]}, "already the address of api"),
+        ({"name": "api.internal"}, "already the name"),
+        *(({"name": name}, "no host name") for name in ["a_b", "a b", "a\n", "-a", "10.0.0.1", "a..b", "ä", "a" * 64]),
+        ({"name": "api.localhost"}, "by themselves"),
+        ({"address": 5432}, "is not like"),
+        ({"address": "10.0.0.1:5432"}, "not on loopback"),
+        ({"address": "127.77.0.2:8001"}, "the node itself"),
+        ({"address": "127.0.0.1:9000"}, "would share"),
+        ({"upstream": "tcp://127.77.0.1:8080", "servers": ["db-2"]}, "would share"),
+        ({"clients": ["web"]}, "no host or group 'web'"),
+        ({"helth_url": "/"}, "unknown field"),
+        ({"service": "api"}, "each replica needs its own"),
+        ({"name": "db-2"}, "would hide"),
+        ({"upstream": None}, "upstream is missing"),
+        ({"upstream": "127.0.0.1:80"}, "begins with"),
+        ({"protocol": "HTTP"}, "protocol is"),
+    ],
+)
+def test_a_mistake_in_the_table_is_named(mistake, cause):
+    second = ROW | {"service": "other", "address": "127.77.0.2:8080", "name": None}
+    with pytest.raises(ValueError, match=cause):
+        p2p_plan([ROW, second | mistake], GROUPS, "db-2", listeners=[{"listen": 9000}])
+
+
+def test_a_row_takes_every_documented_field_of_a_service():
+    table = Path(ROOT, "docs/services.md").read_text().partition("| field |")[2].partition("\n\n")[0]
+    documented = {field for line in table.splitlines() for field in re.findall(r"`(\w+)`", line.split("|")[1])}
+    assert documented == SERVICE_FIELDS | {"name"}
+
+
+@pytest.mark.namespaces
+def test_a_clash_at_the_last_host_stops_the_playbook_before_the_first(project, binaries):
+    Path("host_vars").mkdir()
+    Path("host_vars/web-1.yml").write_text('p2p_node_listeners: [{listen: "127.77.0.1:5432"}]')
+    assert play(succeeds=False) == [0]
+    assert "on web-1, a listener would share 127.77.0.1:5432" in Path("play.log").read_text()
 
 
 @pytest.mark.release

@@ -14,7 +14,11 @@ p2p_node_coordinator_addresses: >-
 p2p_node_name: "{{ inventory_hostname | lower }}"
 # More flags of `p2pctl init` or `join`, such as [--outbound-only] or [--advertise, 10.0.0.5].
 p2p_node_flags: []
-# As the keys `services` and `listeners` of the configuration.
+# The services of the whole fleet, each with its address and the hosts of its servers and clients (docs/replicas.md).
+p2p_node_table: []
+# Whether the names in that table go into a block of /etc/hosts.
+p2p_node_etc_hosts: false
+# Further entries of one host, as the keys `services` and `listeners` of the configuration.
 p2p_node_services: []
 p2p_node_listeners: []
 # The cluster's policy, on the control machine. Leave it empty to manage the policy with p2pctl.

@@ -13,7 +13,7 @@
 # Before the node starts, which a damaged drop-in would prevent.
 - name: Write the services and listeners
   ansible.builtin.copy:
-    content: "{{ {'services': p2p_node_services + p2p_node_also, 'listeners': p2p_node_listeners} | to_nice_yaml }}"
+    content: "{{ p2p_node_settings | to_nice_yaml }}"
     dest: "{{ p2p_node_drop_in }}"
     group: p2p
     mode: "0640"

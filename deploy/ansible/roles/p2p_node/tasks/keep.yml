@@ -18,9 +18,9 @@
         p2p_node_kept: >-
           {%- set listed = [] -%}
           {%- set kept = [] -%}
-          {%- for it in p2p_node_services + (p2p_node_read.content | b64decode | from_yaml).services -%}
+          {%- for it in p2p_node_plan.services + (p2p_node_read.content | b64decode | from_yaml).services -%}
           {%- set id = [it.namespace | default(''), it.instance | default(''), it.name | default(it.upstream)] -%}
-          {%- if loop.index > p2p_node_services | length and id not in listed -%}{%- set _ = kept.append(it) -%}{%- endif -%}
+          {%- if loop.index > p2p_node_plan.services | length and id not in listed -%}{%- set _ = kept.append(it) -%}{%- endif -%}
           {%- set _ = listed.append(id) -%}
           {%- endfor -%}
           {{ kept }}
