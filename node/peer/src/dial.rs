@@ -20,7 +20,8 @@ use p2p_transport::{
     connection::Connection,
     error_chain,
     liveness::{Liveness, Monitored},
-    settings::Outbound,
+    read_ahead::ReadAhead,
+    settings::{Outbound, PEER_TLS_BUFFER},
     tap::{Reading, Tap},
 };
 use rustls_pki_types::{ServerName, UnixTime};
@@ -286,7 +287,7 @@ pub(super) async fn handshake(
     let liveness = Arc::<Liveness>::default();
     let traffic = Arc::<Traffic>::default();
     let tcp = InspectReader::new(InspectWriter::new(tcp, traffic.counter()), traffic.counter());
-    let tcp = Tap::through(tcp, Monitored(liveness.clone()));
+    let tcp = ReadAhead::of(Tap::through(tcp, Monitored(liveness.clone())));
     let tls_error = |why: String| DialError::Tls { address, why };
     // The verifier checks the SPIFFE id; the name would only be used for SNI.
     let name = ServerName::IpAddress(address.ip().into());
@@ -294,7 +295,7 @@ pub(super) async fn handshake(
         gossip.then(|| GOSSIP_ALPN.to_vec()).into_iter().chain(config.alpn_protocols.iter().cloned());
     let tls = TlsConnector::from(config.clone())
         .with_alpn(protocols.collect())
-        .connect(name, tcp)
+        .connect_with(name, tcp, |tls| tls.set_buffer_limit(Some(PEER_TLS_BUFFER)))
         .await
         .map_err(|error| tls_error(explain::handshake(&error)))?;
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();

@@ -3,16 +3,28 @@
 //! An HTTP/2 connection writes whenever one of its streams has data, so thirty responses that become ready together would
 //! take thirty system calls, TLS records and TCP segments. Here, a flush first yields once to the other tasks that are
 //! ready, and their writes join the buffer. If no other task is about to write, the data is sent at once.
+//!
+//! Clients and servers mostly allow frames of only 16 KiB, so a large message would take many writes, too. A flush therefore
+//! yields again after each such frame.
+
+use crate::{
+    flow::{Budget, Charge},
+    frame_head::FrameHead,
+    settings::BULK,
+};
 
 use std::{
     io::{self, IoSlice},
+    ops::RangeInclusive,
     pin::Pin,
     task::{Context, Poll, ready},
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Maximum size of the buffer, in bytes: what one TLS record holds (RFC 8446 § 5.1). Larger writes bypass it uncopied.
+/// Maximum size of the buffer for small writes, in bytes: what one TLS record holds (RFC 8446 § 5.1).
 const PIECE_MAX: usize = 16 * 1024;
+/// The writes that are parts of a large message. Larger ones bypass the buffer uncopied.
+const PARTS: RangeInclusive<usize> = PIECE_MAX / 2..=PIECE_MAX + 64 * FrameHead::LEN;
 
 pin_project_lite::pin_project! {
     /// `stream`, whose writes are coalesced while `others` reports that more may come.
@@ -24,6 +36,8 @@ pin_project_lite::pin_project! {
         piece: Vec<u8>,
         sent: usize,
         waited: bool,
+        // Set while the buffer has room for the parts of a large message.
+        bulk: Option<Charge>,
     }
 }
 
@@ -37,7 +51,7 @@ impl<S: AsyncWrite> Cork<S, fn() -> bool> {
 impl<S: AsyncWrite, F: Fn() -> bool> Cork<S, F> {
     /// Coalesces writes to `stream`. `others` tells whether another task may be about to write.
     pub fn new(stream: S, others: F) -> Self {
-        Self { stream, others, piece: Vec::new(), sent: 0, waited: false }
+        Self { stream, others, piece: Vec::new(), sent: 0, waited: false, bulk: None }
     }
 
     /// Sends the buffered bytes.
@@ -52,6 +66,7 @@ impl<S: AsyncWrite, F: Fn() -> bool> Cork<S, F> {
         }
         // Frees the buffer: idle connections should not keep one.
         (*this.piece, *this.sent, *this.waited) = (Vec::new(), 0, false);
+        *this.bulk = None;
         Poll::Ready(Ok(()))
     }
 
@@ -61,10 +76,24 @@ impl<S: AsyncWrite, F: Fn() -> bool> Cork<S, F> {
         context: &mut Context<'_>,
         length: usize,
     ) -> Poll<io::Result<bool>> {
-        if self.piece.len() + length > PIECE_MAX {
+        if self.piece.len() + length > self.room() || length > *PARTS.end() {
             ready!(self.as_mut().poll_send(context))?;
         }
-        Poll::Ready(Ok(length <= PIECE_MAX))
+        if PARTS.contains(&length) {
+            let this = self.as_mut().project();
+            *this.waited = false;
+            if this.bulk.is_none()
+                && let Some(charge) = Budget::global().try_charge(BULK)
+            {
+                this.piece.reserve_exact(BULK - this.piece.len());
+                *this.bulk = Some(charge);
+            }
+        }
+        Poll::Ready(Ok(length <= self.room()))
+    }
+
+    fn room(&self) -> usize {
+        if self.bulk.is_some() { BULK } else { PIECE_MAX }
     }
 }
 
@@ -111,7 +140,7 @@ impl<S: AsyncWrite, F: Fn() -> bool> AsyncWrite for Cork<S, F> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.as_mut().project();
-        if !this.piece.is_empty() && !*this.waited && (this.others)() {
+        if !this.piece.is_empty() && !*this.waited && (this.bulk.is_some() || (this.others)()) {
             // Yields to the back of the run queue, so that all tasks that are ready run first.
             *this.waited = true;
             context.waker().wake_by_ref();

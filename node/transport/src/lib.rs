@@ -16,7 +16,7 @@
 //! | [`tcp`] [`http_call`] | a TCP connection as a call; an HTTP request as one |
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
 //! | [`head`] [`status`] | limits of headers; statuses of servers that do not follow the specification |
-//! | [`cork`] [`tap`] [`lane`] | byte streams that batch writes or inspect reads; the runtime of a connection |
+//! | [`cork`] [`read_ahead`] [`tap`] [`lane`] | byte streams that batch writes, batch reads or inspect them; the runtime of a connection |
 //! | [`count`] | how many calls or connections are in some state |
 //! | [`text`] | the encodings of credentials and other files that users write |
 //!
@@ -35,6 +35,7 @@ pub mod lane;
 pub mod liveness;
 pub mod outgoing;
 pub mod pool;
+pub mod read_ahead;
 pub mod replay;
 pub mod resumed;
 pub mod settings;

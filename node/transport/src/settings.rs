@@ -7,10 +7,12 @@ use std::time::Duration;
 /// How many cancelled calls a client connection remembers. For five seconds, responses to them are ignored; by default, h2
 /// takes more than a few for an attack, and closes the connection with all its calls.
 pub const CANCELLED_MAX: usize = 16 * 1024;
-/// How much of one stream may wait for the socket, in bytes.
+/// How much of one stream may wait for the socket of a client or server, in bytes.
 pub(crate) const SEND_BUFFER: usize = 32 * 1024;
-/// The largest frame between nodes. Each costs a system call at both ends.
-const PEER_FRAME_MAX: u32 = SEND_BUFFER as u32;
+/// How much of a large transfer is read, framed or written at a time. Each such step costs a system call and a wakeup.
+pub(crate) const BULK: usize = 128 * 1024;
+/// How much TLS may buffer for another node, so that a frame with its head takes one write.
+pub const PEER_TLS_BUFFER: usize = BULK + 4096;
 /// How many streams a client opens before it knows the server's limit (RFC 9113 § 6.5.2 recommends no lower one).
 const FIRST_STREAMS: usize = 100;
 /// h2 would close a connection that holds many small frames. We merge them instead, and their window slows the sender.
@@ -77,7 +79,7 @@ pub(crate) fn client(outbound: Outbound, window: u32) -> h2::client::Builder {
         .max_concurrent_reset_streams(CANCELLED_MAX)
         .max_local_error_reset_streams(None);
     if outbound == Outbound::Peer {
-        builder.max_frame_size(PEER_FRAME_MAX);
+        builder.max_frame_size(BULK as u32).max_send_buffer_size(BULK);
     }
     builder
 }
@@ -122,7 +124,8 @@ pub(crate) fn server(inbound: Inbound, window: u32) -> h2::server::Builder {
         // One connection carries the calls of many clients. Calls beyond a stream limit would silently wait at the sender;
         // those refused by `calls_max` go to another provider instead. Cancellations are limited where a call enters.
         Inbound::Peer => builder
-            .max_frame_size(PEER_FRAME_MAX)
+            .max_frame_size(BULK as u32)
+            .max_send_buffer_size(BULK)
             .max_pending_accept_reset_streams(usize::MAX)
             .max_local_error_reset_streams(None),
     };

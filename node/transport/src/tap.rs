@@ -34,6 +34,11 @@ impl<S, R> Tap<S, R> {
         Self { stream, reading }
     }
 
+    /// The stream below.
+    pub fn stream_mut(&mut self) -> &mut S {
+        &mut self.stream
+    }
+
     /// The read interceptor.
     pub fn reading(&self) -> &R {
         &self.reading

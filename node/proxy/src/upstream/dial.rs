@@ -10,6 +10,7 @@ use p2p_transport::{
     connect::{Host, HostError},
     connection::Connection,
     error_chain,
+    read_ahead::ReadAhead,
     settings::Outbound,
 };
 use rustls_pki_types::ServerName;
@@ -204,7 +205,7 @@ impl Dialler {
             }
         };
         let tcp = self.connect().await?;
-        let Some(trust) = &self.tls else { return self.handshake(tcp).await };
+        let Some(trust) = &self.tls else { return self.handshake(ReadAhead::of(tcp)).await };
         self.secure(tcp, trust, &address.host, b"h2", |tls| async move {
             if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
                 let why = "the process does not speak HTTP/2 (no ALPN h2); for HTTP/1, add --protocol http";

@@ -32,8 +32,7 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use p2p_core::{NodeId, Principal, Role};
-use p2p_transport::count::CountGuard;
-use p2p_transport::head::HEAD_MAX;
+use p2p_transport::{count::CountGuard, head::HEAD_MAX, read_ahead::ReadAhead, settings::PEER_TLS_BUFFER};
 use rustls_pki_types::UnixTime;
 use std::{
     convert::Infallible,
@@ -175,7 +174,7 @@ pub(in crate::server) async fn serve_plain(
     let http2 = first[..read] == *b"PRI" && connection.listener().is_none_or(|it| it.service.is_none());
     let live = server.revocations.live().register(connection.principal.clone(), Vec::new());
     let (adapter, stream) = Adapter::new(tcp);
-    let mut proven = Proven::new(stream, http2, connection, live);
+    let mut proven = Proven::new(ReadAhead::of(stream), http2, connection, live);
     proven.ingress = listener
         .filter(|_| !http2)
         .map(|it| Arc::new(Ingress::new(adapter, &server.stack, &proven.connection, it)));
@@ -185,12 +184,12 @@ pub(in crate::server) async fn serve_plain(
 /// Serves a connection whose handshake another runtime has made.
 async fn serve_moved(
     server: Arc<Server>,
-    mut proven: Proven<Box<TlsStream<TcpStream>>>,
+    mut proven: Proven<Box<TlsStream<Tap<TcpStream, ReadAhead>>>>,
     ticket: Arc<Ticket>,
     shutdown: ShutdownWatch,
 ) -> Result<(), Refusal> {
     // A socket stays registered with the runtime that it began in, so a duplicate takes its place.
-    let tcp = proven.stream.get_mut().0;
+    let tcp = proven.stream.get_mut().0.stream_mut();
     *tcp = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
     speak_http(&server, proven, ticket, shutdown).await
 }
@@ -203,7 +202,7 @@ async fn prove(
     peer: SocketAddr,
     exempt: bool,
     ticket: &Ticket,
-) -> Result<Proven<Box<TlsStream<TcpStream>>>, Refusal> {
+) -> Result<Proven<Box<TlsStream<Tap<TcpStream, ReadAhead>>>>, Refusal> {
     let failures = server.stack.limits().failures();
     match (!exempt).then(|| failures.admit_handshake(peer.ip())) {
         None | Some(Ok(Duration::ZERO)) => {}
@@ -215,7 +214,7 @@ async fn prove(
     let acceptor = TlsAcceptor::from(identity.listener_config());
     let handshake = tokio::time::timeout(server.admission.limits().handshake, async {
         expect_tls(&mut tcp).await?;
-        match acceptor.accept(tcp).into_fallible().await {
+        match acceptor.accept(ReadAhead::of(tcp)).into_fallible().await {
             Ok(tls) => Ok(Box::new(tls)),
             Err((error, mut tcp)) => {
                 if shows_bad_evidence(&error) {
@@ -272,12 +271,15 @@ pub(in crate::server) async fn serve_tunnel(
 fn register<S>(
     server: &Server,
     identity: &IdentityStore,
-    tls: Box<TlsStream<S>>,
+    mut tls: Box<TlsStream<S>>,
     mut connection: Connection,
     ticket: &Ticket,
 ) -> Result<Proven<Box<TlsStream<S>>>, Refusal> {
     if connection.certificate.is_some() {
         ticket.is_member();
+    }
+    if connection.peer().is_some() {
+        tls.get_mut().1.set_buffer_limit(Some(PEER_TLS_BUFFER));
     }
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
     let live = match &connection.certificate {

@@ -1,7 +1,10 @@
 //! The sending half of a stream.
 
 use super::{Budget, budget::Charge};
-use crate::{head, settings::SEND_BUFFER};
+use crate::{
+    head,
+    settings::{BULK, SEND_BUFFER},
+};
 use bytes::Bytes;
 use h2::{Reason, SendStream};
 use http::HeaderMap;
@@ -20,6 +23,8 @@ pub struct BodySender {
     stream: SendStream<Bytes>,
     /// Data that waits for window.
     waiting: Bytes,
+    /// The size of the frame that it is the rest of, and keeps alive.
+    frame_length: usize,
     /// Set while it does.
     blocked: Option<Charge>,
     sent: usize,
@@ -30,7 +35,15 @@ pub struct BodySender {
 impl BodySender {
     /// A sender that has sent nothing yet.
     pub fn new(stream: SendStream<Bytes>) -> Self {
-        Self { stream, waiting: Bytes::new(), blocked: None, sent: 0, complete: false, trailers_limit: None }
+        Self {
+            stream,
+            waiting: Bytes::new(),
+            frame_length: 0,
+            blocked: None,
+            sent: 0,
+            complete: false,
+            trailers_limit: None,
+        }
     }
 
     /// Makes trailers of more than `limit` bytes fail the stream.
@@ -63,7 +76,10 @@ impl BodySender {
                 return self.stream.poll_reset(context).map(|reason| Err(reason?.into()));
             };
             match frame.transpose().map_err(|_| Reason::INTERNAL_ERROR)?.map(|frame| frame.into_data()) {
-                Some(Ok(data)) => self.waiting = data,
+                Some(Ok(data)) => {
+                    self.frame_length = data.len();
+                    self.waiting = data;
+                }
                 Some(Err(frame)) => self.end(frame.into_trailers().unwrap_or_default())?,
                 None => {
                     self.stream.send_data(Bytes::new(), true)?;
@@ -88,7 +104,8 @@ impl BodySender {
                 return Poll::Ready(Ok(capacity.min(length)));
             }
             // What h2 holds, or else the frame that waits here.
-            self.blocked.get_or_insert_with(|| Budget::global().charge(SEND_BUFFER));
+            self.blocked
+                .get_or_insert_with(|| Budget::global().charge(self.frame_length.clamp(SEND_BUFFER, BULK)));
             ready!(self.stream.poll_capacity(context)).ok_or(Reason::CANCEL)??;
         }
     }

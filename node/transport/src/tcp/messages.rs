@@ -1,5 +1,9 @@
 //! The bytes of a connection as gRPC messages. Neither side waits for a whole message, or keeps a buffer while it is idle.
 
+use crate::{
+    flow::Budget,
+    settings::{BULK, SEND_BUFFER},
+};
 use bytes::{Buf as _, Bytes, BytesMut};
 use p2p_core::pump::{Ending, Signal};
 use std::{
@@ -14,7 +18,7 @@ use tonic::Status;
 /// A flag for compression, and the length.
 pub(crate) const PREFIX: usize = 5;
 /// The largest message with its prefix.
-pub(crate) const MESSAGE_MAX: usize = 64 * 1024;
+pub(crate) const MESSAGE_MAX: usize = BULK;
 
 pub(crate) const EMPTY: &[u8] = &[0; PREFIX];
 
@@ -26,13 +30,15 @@ pub(super) fn poll_read_message(
     reader: &mut (impl AsyncRead + Unpin),
     context: &mut Context<'_>,
 ) -> Poll<io::Result<Bytes>> {
-    let mut message = BytesMut::with_capacity(MESSAGE_MAX);
+    // A message may have to wait for a stalled reader, so it shrinks with the windows.
+    let room = (Budget::global().window_limit() as usize / 2).clamp(SEND_BUFFER, MESSAGE_MAX);
+    let mut message = BytesMut::with_capacity(room);
     message.extend_from_slice(EMPTY);
     let read = ready!(poll_read_buf(Pin::new(reader), context, &mut message))?;
     let length = u32::try_from(read).map_err(io::Error::other)?;
     message[1..PREFIX].copy_from_slice(&length.to_be_bytes());
     // A small one must not keep the whole buffer alive while it waits.
-    let is_small = message.len() < MESSAGE_MAX / 4;
+    let is_small = message.len() < room / 4;
     Poll::Ready(Ok(if is_small { Bytes::copy_from_slice(&message) } else { message.freeze() }))
 }
 

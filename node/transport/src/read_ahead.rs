@@ -1,0 +1,88 @@
+//! Reads bulk data with few system calls. rustls and h2 ask for one record or frame at a time, or less.
+
+use crate::{
+    flow::{Budget, Charge},
+    settings::BULK,
+    tap::{Reading, Tap},
+};
+use bytes::{Buf as _, BytesMut};
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio_util::io::poll_read_buf;
+
+/// A read of this many bytes suggests that more will follow. It is the least that rustls asks for.
+const LARGE: usize = 4096;
+
+/// A read buffer that exists only while it has data, and only after a large read. Small calls are not copied.
+#[derive(Debug, Default)]
+pub struct ReadAhead {
+    unread: Option<(BytesMut, Charge)>,
+    was_large: bool,
+}
+
+impl ReadAhead {
+    /// Reads `stream` ahead.
+    pub fn of<S>(stream: S) -> Tap<S, Self> {
+        Tap::through(stream, Self::default())
+    }
+}
+
+impl Reading for ReadAhead {
+    fn poll_read<S: AsyncRead>(
+        &mut self,
+        mut stream: Pin<&mut S>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.unread.is_none()
+            && self.was_large
+            && buffer.remaining() < BULK / 2
+            && let Some(charge) = Budget::global().try_charge(BULK)
+        {
+            let mut bytes = BytesMut::with_capacity(BULK);
+            self.was_large = ready!(poll_read_buf(stream.as_mut(), context, &mut bytes))? >= LARGE;
+            self.unread = Some((bytes, charge));
+        }
+        let Some((bytes, _)) = &mut self.unread else {
+            let room = buffer.remaining();
+            ready!(stream.poll_read(context, buffer))?;
+            self.was_large = room - buffer.remaining() >= LARGE;
+            return Poll::Ready(Ok(()));
+        };
+        let length = bytes.len().min(buffer.remaining());
+        buffer.put_slice(&bytes[..length]);
+        bytes.advance(length);
+        self.unread.take_if(|(bytes, _)| bytes.is_empty());
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt as _;
+    use proptest::prelude::*;
+    use tokio::io::AsyncReadExt as _;
+
+    proptest! {
+        #[test]
+        fn all_bytes_pass_in_order(blocks in 0..1500_usize, reads in prop::collection::vec(100..BULK, 1..9)) {
+            let sent = Vec::from_iter(0..251_u8).repeat(blocks);
+            let mut stream = ReadAhead::of(&sent[..]);
+            let mut received = Vec::new();
+            for room in reads.into_iter().cycle() {
+                let mut buffer = vec![0; room];
+                match stream.read(&mut buffer).now_or_never().unwrap().unwrap() {
+                    0 => break,
+                    length => received.extend_from_slice(&buffer[..length]),
+                }
+            }
+            prop_assert!(received == sent);
+            prop_assert!(stream.reading().unread.is_none());
+        }
+    }
+}
