@@ -285,7 +285,8 @@ impl PathFinder {
             // Its record may no longer name the relay that it has lost.
             view.members.keys().any(is_restarting)
         } else {
-            relays.iter().all(is_restarting)
+            // A dial may have failed just before the record of a new process named its relay.
+            (*address == OUTBOUND_ONLY && is_restarting(node)) || relays.iter().all(is_restarting)
         }
     }
 
