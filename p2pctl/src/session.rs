@@ -149,6 +149,11 @@ impl<'a> Session<'a> {
             }
             Err(error) => return Err(self.connect_failure(&error)),
         };
+        // The rights of a caller at a worker's socket end at this host.
+        if options.endpoint.socket().is_some() && options.ca_pem.is_none() && !error.coordinators().is_empty()
+        {
+            return Err(self.call_failure(&error).hint("Run this command on a coordinator's host"));
+        }
         let why = error.to_string();
         for endpoint in error.coordinators().into_iter().take(COORDINATORS_TRIED) {
             output.note(&format!("{}; trying {endpoint}", why.split("; ask ").next().unwrap_or_default()));
@@ -287,7 +292,7 @@ impl<'a> Session<'a> {
                     .to_owned(),
             }),
             ConnectError::TimedOut { .. } => Failure::timed_out(message)
-                .hint("Is this a P2P node, or is it overloaded? Use --timeout to wait longer"),
+                .hint("Its host may be down, overloaded or behind a firewall. Use --timeout to wait longer"),
             ConnectError::Tls { refused_by_node: true, .. } => {
                 let shown = match &self.global.cert {
                     Some(cert) => format!("Your certificate is {}. ", cert.display()),
@@ -326,7 +331,12 @@ impl<'a> Session<'a> {
             ErrorKind::Unauthenticated | ErrorKind::Tls => {
                 Failure::unauthenticated(message).hint(ADMIN_ADVICE)
             }
-            ErrorKind::Denied if self.global.cert.is_none() => Failure::denied(message).hint(ADMIN_ADVICE),
+            ErrorKind::Denied
+                if self.global.cert.is_none()
+                    && (error.refuses_principal() || self.global.endpoint.socket().is_none()) =>
+            {
+                Failure::denied(message).hint(ADMIN_ADVICE)
+            }
             // Another certificate helps only if the caller's identity is the reason.
             ErrorKind::Denied if error.refuses_principal() => {
                 Failure::denied(message).hint("`p2pctl certs inspect` shows the role of your certificate")

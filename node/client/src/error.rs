@@ -60,8 +60,8 @@ pub enum ConnectError {
         /// Whether the node refused our certificate, rather than we the node's.
         refused_by_node: bool,
     },
-    /// The address accepts connections but does not complete the handshake.
-    #[error("{endpoint} accepted the connection but did not answer within {timeout:?}")]
+    /// The connection or its handshake took too long.
+    #[error("{endpoint} did not answer within {timeout:?}")]
     TimedOut {
         /// The address of the node.
         endpoint: Endpoint,

@@ -165,7 +165,7 @@ impl fmt::Display for Reason {
             Self::NewLife { epoch, generation, by } => {
                 write!(
                     f,
-                    "it came back as a new life (epoch {epoch}, generation {generation}), reported by {by}"
+                    "it has restarted or rejoined (epoch {epoch}, generation {generation}), reported by {by}"
                 )
             }
             Self::Departed => f.write_str("it announced that it was leaving"),
@@ -289,7 +289,7 @@ mod tests {
             ),
             (
                 Reason::NewLife { epoch: Epoch(7), generation: 1, by },
-                "it came back as a new life (epoch 7, generation 1), reported by w2",
+                "it has restarted or rejoined (epoch 7, generation 1), reported by w2",
             ),
         ] {
             assert_eq!(reason.to_string(), text);

@@ -535,7 +535,8 @@ impl Upstreams {
             return Ok(());
         };
         Err(Problem::NotGranted(format!(
-            "{remote} is not on this host; set register_remote_upstreams: true in the configuration of this node to allow that"
+            "{remote} is not on loopback; let the server listen on 127.0.0.1, or allow other addresses on this host with \
+             `p2pctl config set register_remote_upstreams true --reload`"
         )))
     }
 

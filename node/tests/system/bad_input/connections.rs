@@ -208,7 +208,7 @@ async fn two_clusters_do_not_join_whatever_the_reason() {
         let ca = certificates.path(ca).display().to_string();
         let config = certificates.config(name).set("ssl_ca_cert_file", &ca).seeds(&[&seed]);
         let mut stranger = TestNode::start(Binary::Node, config).await;
-        let line = stranger.logs("seed not reached").await;
+        let line = stranger.logs("coordinator address not reached").await;
         assert!(line.contains(sentence), "{line}");
         let trusted = std::fs::read_to_string(ca).expect("a file of the test");
         let other = Client::connect(stranger.address, &trusted, Some(certificates.pair(name))).await;

@@ -188,7 +188,7 @@ async fn peers_that_say_nothing_are_waited_for_in_vain_and_not_for_long() {
     let address = silent.local_addr().expect("an address").to_string();
     let config = cluster.certificates.config("w2").seeds(&[&address, &cluster.c1.address.to_string()]);
     let mut node = TestNode::start(Binary::Node, config).await;
-    let line = node.logs("seed not reached").await;
+    let line = node.logs("coordinator address not reached").await;
     assert!(line.contains("did not answer within 5s"), "{line}");
     let client = cluster.certificates.observer(&node).await;
     client.awaits_state("w1", MemberState::Alive).await;

@@ -124,11 +124,11 @@ async fn what_may_not_be_registered_is_refused_with_a_reason() {
     let admin = certificates.client(&c1, "admin").await;
 
     for (request, code, why) in [
-        (registration("http://192.0.2.1:50051"), Code::PermissionDenied, "register_remote_upstreams: true"),
+        (registration("http://192.0.2.1:50051"), Code::PermissionDenied, "register_remote_upstreams true"),
         (
             registration("http://elsewhere.example:1"),
             Code::PermissionDenied,
-            "register_remote_upstreams: true",
+            "register_remote_upstreams true",
         ),
         (registration("http://127.0.0.1"), Code::InvalidArgument, "port is missing"),
         (registration("https://127.0.0.1:1"), Code::InvalidArgument, "needs the certificate of its CA"),

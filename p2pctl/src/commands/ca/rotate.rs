@@ -74,6 +74,9 @@ pub(crate) async fn run(args: &RotateArgs, session: &Session<'_>, output: &Outpu
         let line = progress(&status);
         if line != told {
             output.note(&line);
+            if told.is_empty() {
+                output.note("To go on without a host that is gone, run this again with --force NODE.");
+            }
             told = line;
         }
         waiting_since(started, &awaited(&status), sleep(LOOK)).await;

@@ -40,5 +40,6 @@ pub(crate) fn run(args: IssueArgs, output: &Output) -> Outcome {
     let request = AdminRequest { out, name: args.admin, days: args.days, force: args.force };
     let files = issue_admin(&request, UnixTime::now()).map_err(failure)?;
     written(&files, output)?;
+    output.note(&format!("The certificate expires in {}d; --days sets that.", request.days));
     Ok(Exit::Success)
 }

@@ -20,7 +20,7 @@ use p2p_node::identity::{DEFAULT_CLUSTER_ID, IdentityFiles, NodeIdentity, San};
 
 /// Creates a cluster, with this host as its coordinator and CA
 ///
-/// Use it once, on the first host of the cluster. It writes /etc/p2p/node.yaml with every key explained, creates the CA and
+/// Use it once, on the first host of the cluster. It writes /etc/p2p/node.yaml, creates the CA and
 /// the certificates in /etc/p2p/certs, enables and starts the systemd unit, and waits until the node is ready. It also saves a
 /// context, so that p2pctl connects without flags. Existing files are kept: a second run changes nothing, and an
 /// interrupted one can be repeated.
@@ -183,7 +183,7 @@ fn context(setup: &mut Setup<'_>, settings: &Settings, node: &Summary) -> Result
 fn next(node: &Summary, flags: &str) -> String {
     let sudo = if std::env::var_os("SUDO_USER").is_some() { "sudo " } else { "" };
     format!(
-        "\nTo add a host, create a join token here:\n\n  {sudo}p2pctl{flags} cluster join-token create\n\nand use it there:\n\n  \
+        "\nTo add a host, create a join token here:\n\n  {sudo}p2pctl{flags} cluster join-token create --node HOST\n\nand use it there:\n\n  \
          {sudo}p2pctl join TOKEN\n\nWhoever has {CERTIFICATES}/ca_key.pem controls the cluster. Keep a backup elsewhere:\n\n  \
          {sudo}p2pctl ca backup --ca-dir {CERTIFICATES} --out {}-ca.backup",
         node.cluster_id

@@ -30,7 +30,7 @@ use std::time::Duration;
 ///
 /// Use it on each further host, with a token from `p2pctl cluster join-token create`. It checks the connection to the
 /// coordinator step by step, and reports where it fails. Then it generates the node's key, and the coordinator issues a
-/// certificate after checking that it can reach this host, unless that is --outbound-only. It writes /etc/p2p/node.yaml with every key explained, and enables and
+/// certificate after checking that it can reach this host, unless that is --outbound-only. It writes /etc/p2p/node.yaml, and enables and
 /// starts the systemd unit. Existing files are kept: a second run changes nothing, and an interrupted one can be repeated.
 #[derive(Debug, Args)]
 #[command(after_help = "\

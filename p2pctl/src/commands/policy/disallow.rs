@@ -65,11 +65,30 @@ pub(super) async fn run(args: &DisallowArgs, session: &Session<'_>, output: &Out
         }
         draft.warnings.extend(draft.wide_rules(&args.service));
         draft.warnings.extend(still_admitted(draft, &named, &callers));
+        if callers.contains(&Allow::Token) {
+            draft.warnings.extend(still_admitted(draft, &named, &listed_subjects(draft, &named)));
+        }
         Ok(())
     };
     let (draft, exit) = args.edit.run(session, output, edit).await?;
     args.edit.note_next_step(output);
     Ok(if still_admitted(&draft, &named, &callers).is_empty() { exit } else { Exit::Degraded })
+}
+
+/// The tokens that rules admit by their subject, to some of the `named` methods.
+fn listed_subjects(draft: &Draft, named: &Methods) -> Vec<Allow> {
+    let mut subjects = Vec::new();
+    for Admission { caller, rule, .. } in draft.parts_of(named).iter().flat_map(|part| draft.admissions(part))
+    {
+        if matches!(caller, Allow::Subject(_))
+            && caller.workload().is_none()
+            && rule.is_some_and(|it| it.allow.contains(&caller))
+            && !subjects.contains(&caller)
+        {
+            subjects.push(caller);
+        }
+    }
+    subjects
 }
 
 /// Why each of `callers` may still call some of the `named` methods.

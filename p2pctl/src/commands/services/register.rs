@@ -177,14 +177,7 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
 fn next_command(args: &RegisterArgs) -> String {
     let name = args.name.as_ref().map(|name| format!(" {}", quoted(name.as_str()))).unwrap_or_default();
     let namespace = args.namespace.as_ref().map(|it| format!(" --namespace {it}")).unwrap_or_default();
-    // Clients of a TCP server default to its port; a node cannot bind a privileged one.
-    let port = match &args.upstream.address {
-        UpstreamAddress::Tcp(url) if args.upstream.tcp && url.address.port >= 1024 => {
-            url.address.port.to_string()
-        }
-        UpstreamAddress::Tcp(_) | UpstreamAddress::Unix(_) => "PORT".to_owned(),
-    };
-    format!("p2pctl listeners add{name}{namespace} --listen {port}")
+    format!("p2pctl listeners add{name}{namespace} --listen PORT")
 }
 
 fn request(args: &RegisterArgs) -> Result<RegisterServiceRequest, Failure> {

@@ -209,9 +209,9 @@ impl Round {
                 for address in resolve(&seed).await {
                     if let Err(error) = self.dial(address).await {
                         if first {
-                            p2p_runtime::warn!(seed = %seed, %error, "seed not reached; trying again");
+                            p2p_runtime::warn!(seed = %seed, %error, "coordinator address not reached; trying again");
                         } else {
-                            p2p_runtime::debug!(seed = %seed, %error, "seed not reached");
+                            p2p_runtime::debug!(seed = %seed, %error, "coordinator address not reached");
                         }
                     }
                 }
