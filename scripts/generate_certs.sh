@@ -9,10 +9,6 @@ if [ $# -eq 0 ] && [ -f ca_key.pem ] && [ ! -e certs/ca_cert.pem ]; then
     cp -p ca_cert.pem ca_key.pem certs/
     echo "Using the CA in $PWD, which a coordinator has created." >&2
 fi
-# It has also created its own certificate.
-if [ $# -eq 0 ] && [ -e certs/coordinator_cert.pem ]; then
-    set -- --node worker:worker
-fi
 if command -v p2pctl >/dev/null 2>&1; then
     exec p2pctl certs generate "$@"
 fi

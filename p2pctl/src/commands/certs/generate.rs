@@ -18,6 +18,7 @@ use std::{
 
 /// The default port of a node.
 const DEFAULT_PORT: u16 = 8001;
+const DEFAULT_NODES: [&str; 2] = ["coordinator:coordinator", "worker:worker"];
 
 /// Creates a CA, and certificates for nodes and an admin
 ///
@@ -43,7 +44,7 @@ pub(crate) struct GenerateArgs {
     cluster_id: Option<ClusterId>,
     /// Node to create a certificate for, a worker unless followed by :coordinator; repeat for more
     #[arg(long = "node", value_name = "NAME[:ROLE]")]
-    #[arg(default_values = ["coordinator:coordinator", "worker:worker"])]
+    #[arg(default_values = DEFAULT_NODES)]
     nodes: Vec<NodeRole>,
     /// Host name or IP address of the nodes, in addition to localhost; repeat for more
     #[arg(long = "san", value_name = "HOST|IP")]
@@ -83,7 +84,8 @@ struct WrittenFile {
 }
 
 /// Runs the verb.
-pub(crate) fn run(args: GenerateArgs, endpoint: Option<&Endpoint>, output: &Output) -> Outcome {
+pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &Output) -> Outcome {
+    follow_coordinator(&mut args, output);
     refuse_second_ca(&args)?;
     let request = GenerateRequest {
         out: args.out,
@@ -128,6 +130,27 @@ pub(crate) fn ca_elsewhere(out: &Path) -> Option<&'static str> {
     let has_ca = |directory: &Path| directory.join("ca_key.pem").exists();
     let found = [".", CERTIFICATES].into_iter().find(|directory| has_ca(Path::new(directory)));
     found.filter(|_| out == Path::new("certs") && !has_ca(out))
+}
+
+/// Without flags, adds to the CA and the certificate that a coordinator has made at its first start.
+fn follow_coordinator(args: &mut GenerateArgs, output: &Output) {
+    let has_default_nodes = args.nodes.iter().map(|it| format!("{}:{}", it.node, it.role)).eq(DEFAULT_NODES);
+    if !has_default_nodes || args.self_signed || args.cluster_id.is_some() {
+        return;
+    }
+    if ca_elsewhere(&args.out) == Some(".") {
+        output.note("Using the CA in this directory; --cluster-id creates a new cluster.");
+        args.out = ".".into();
+    }
+    let has = |file: &str| args.out.join(file).exists();
+    if has("ca_key.pem")
+        && has("coordinator_cert.pem")
+        && !has("worker_cert.pem")
+        && !args.force
+        && args.sans.is_empty()
+    {
+        args.nodes.retain(|it| it.role == Role::Worker);
+    }
 }
 
 /// Workers alone are meant for an existing cluster, which would refuse those of a new CA.
