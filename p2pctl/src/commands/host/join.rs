@@ -19,12 +19,16 @@ use crate::{
     session::TokenSource,
 };
 use clap::Args;
-use p2p_core::ClusterId;
+use p2p_core::{ClusterId, NodeId, Role};
 use p2p_node::{
     config::advertise,
     identity::{IdentityFiles, JoinToken, Joining, NodeIdentity, San, UnixTime, files::node_sans},
 };
+use p2p_proto::v1::{MemberState, NodeInfo};
 use std::time::Duration;
+
+/// As many as the configuration takes.
+const COORDINATOR_ADDRESSES_MAX: usize = 64;
 
 /// Joins this host to a cluster as a new node, with a join token
 ///
@@ -66,7 +70,7 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
     let token = read(&args.join_token);
     let mut node = args.node.clone();
     node.outbound_only = args.outbound_only;
-    let settings = match (Settings::existing(&setup.place, &node)?, &token) {
+    let mut settings = match (Settings::existing(&setup.place, &node)?, &token) {
         (Some(settings), _) => settings,
         (None, Ok(token)) => Settings::draft(&node, draft(token, setup))?,
         (None, Err(failure)) => return Err(failure.clone()),
@@ -92,7 +96,23 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
             }
             keep(identity, &settings, setup)?
         }
-        (None, token) => enrol(token?, patience, &settings, setup).await?,
+        (None, token) => {
+            let token = token?;
+            let (coordinator, owners) = enrol(&token, patience, &settings, setup).await?;
+            if settings.is_new() && !setup.steps.dry_run() {
+                let mut draft = draft(&token, setup);
+                match coordinator.members(&files, patience).await {
+                    Ok(members) => {
+                        add_coordinators(&mut draft.coordinator_addresses, members, &settings.config.node_id)
+                    }
+                    Err(error) => setup.steps.output().note(&format!(
+                        "warning: coordinator_addresses gets only the token's coordinator: {error}"
+                    )),
+                }
+                settings = Settings::draft(&node, draft)?;
+            }
+            (token.cluster, owners)
+        }
     };
 
     // 3. The configuration, and the node itself.
@@ -160,7 +180,12 @@ async fn check_unneeded(
     // A script that runs at each boot must not depend on the coordinator.
     let Ok(coordinator) = Coordinator::find(token, patience).await else { return Ok(()) };
     if !coordinator.would_replace(token, &own.name).await {
-        return Ok(());
+        let Some(why) = coordinator.revocation(files, patience).await else { return Ok(()) };
+        return Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name)).hint(&format!(
+            "Nothing was changed. On a coordinator, create a token with `--node {} --replace`. {}",
+            own.name,
+            how_to_replace(files, place)
+        )));
     }
     let failure =
         Failure::other("the join token is meant to replace this node's key, but `join` replaces no file");
@@ -199,19 +224,19 @@ fn keep(
 
 /// Gets a new certificate, after all checks that change nothing.
 async fn enrol(
-    token: JoinToken,
+    token: &JoinToken,
     patience: Duration,
     settings: &Settings,
     setup: &mut Setup<'_>,
-) -> Result<(ClusterId, Owners), Failure> {
-    knows_the_cluster(settings, &token, &setup.place)?;
+) -> Result<(Coordinator, Owners), Failure> {
+    knows_the_cluster(settings, token, &setup.place)?;
     settings.require_renewable(&setup.place)?;
     // Detected as the node itself does at start: from the route to the coordinator.
     let advertised = advertise::addresses(&settings.config, settings.listens()).await;
     let mut joining = joining(settings, setup, &advertised);
-    joining.check(&token, UnixTime::now()).map_err(|error| Failure::usage(error.to_string()))?;
-    setup.steps.checked("token", described(&token))?;
-    let coordinator = Coordinator::find(&token, patience).await?;
+    joining.check(token, UnixTime::now()).map_err(|error| Failure::usage(error.to_string()))?;
+    setup.steps.checked("token", described(token))?;
+    let coordinator = Coordinator::find(token, patience).await?;
     setup.steps.checked("coordinator", format!("{} answers, and matches the token", coordinator.address))?;
     // Held open until the coordinator has connected back.
     let listening = setup.port(settings)?;
@@ -222,13 +247,28 @@ async fn enrol(
     setup.steps.checked("address", reached)?;
     let owners = setup.directories()?;
     if !setup.steps.dry_run() {
-        coordinator.enrol(&token, &mut joining, advertised.into_iter().skip(1)).await?;
+        coordinator.enrol(token, &mut joining, advertised.into_iter().skip(1)).await?;
         certificates::give(&joining.files, owners)?;
     }
     drop(listening);
     let made = format!("{} {} of cluster {}", token.role, joining.node, token.cluster);
     setup.steps.changed("certificate", made)?;
-    Ok((token.cluster, owners))
+    Ok((coordinator, owners))
+}
+
+/// Adds the other coordinators, so that the node `own` also finds its cluster without that of the token.
+fn add_coordinators(addresses: &mut Vec<String>, members: Vec<NodeInfo>, own: &NodeId) {
+    let coordinators = members.into_iter().filter(|it| {
+        it.role == Role::Coordinator.as_str()
+            && it.node_id != own.as_str()
+            && it.state() != MemberState::Left
+            && !it.evicted
+    });
+    for address in coordinators.flat_map(|it| it.addresses) {
+        if addresses.len() < COORDINATOR_ADDRESSES_MAX && !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
 }
 
 /// The settings of the new node that the token contains.
