@@ -117,7 +117,7 @@ fn write(file: &NewFile) -> io::Result<()> {
 }
 
 fn write_synced(path: &Path, file: &NewFile) -> io::Result<()> {
-    let mut opened = OpenOptions::new().write(true).create_new(true).mode(file.mode).open(path)?;
+    let mut opened = p2p_runtime::owner::create_new(OpenOptions::new().write(true).mode(file.mode), path)?;
     // The unit's umask would hide a public certificate from the programs that need it. Some file systems have no modes.
     opened.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(file.mode)).ok();
     opened.write_all(file.contents.as_bytes())?;

@@ -48,14 +48,11 @@ impl StateDirectory {
                 "other users may change this node's state; chmod 700 the directory",
             );
         }
-        let mut lock = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(absolute.join(LOCK))
-            .map_err(failed)?;
+        let mut lock = p2p_runtime::owner::open_or_create(
+            OpenOptions::new().read(true).write(true).mode(0o600),
+            &absolute.join(LOCK),
+        )
+        .map_err(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {

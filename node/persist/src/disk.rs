@@ -14,14 +14,14 @@ use std::{
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
     #[cfg(any(test, feature = "testing"))]
     faults::step()?;
-    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+    p2p_runtime::owner::create_new(OpenOptions::new().write(true).mode(0o600), path)
 }
 
 /// Opens a file for reading and writing, and creates it if missing.
 pub(super) fn open_or_create(path: &Path) -> io::Result<File> {
     #[cfg(any(test, feature = "testing"))]
     faults::step()?;
-    OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
+    p2p_runtime::owner::open_or_create(OpenOptions::new().read(true).write(true).mode(0o600), path)
 }
 
 /// Writes all of `bytes`.

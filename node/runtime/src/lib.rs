@@ -7,9 +7,11 @@
 //! | [`telemetry`] | log output, metrics and traces |
 //! | [`log`] | the logging macros of all layers, and the throttle for repeated lines |
 //! | [`pace`] | slowed reads |
+//! | [`owner`] | who owns the files that root's node creates |
 
 pub mod error;
 pub mod log;
+pub mod owner;
 pub mod pace;
 pub mod shutdown;
 pub mod telemetry;

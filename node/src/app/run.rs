@@ -45,6 +45,7 @@ type AddServices<'a> = Box<dyn FnOnce(NodeBuilder) -> Result<NodeBuilder, Servic
 #[inline(never)]
 fn run(file: ConfigFile, add: AddServices<'_>) -> ExitCode {
     fdstore::inherit();
+    p2p_runtime::owner::follow_directories();
     raise_open_files_limit();
     let parked = handover::inherit();
     let config = match file.load() {

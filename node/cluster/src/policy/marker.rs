@@ -46,7 +46,8 @@ impl MarkerFiles {
                 if fs::read(path).is_ok_and(|known| known == bytes) {
                     return Ok(());
                 }
-                let mut file = File::create(path)?;
+                let mut file =
+                    p2p_runtime::owner::open_or_create(File::options().write(true).truncate(true), path)?;
                 file.write_all(&bytes)?;
                 file.sync_all()
             };

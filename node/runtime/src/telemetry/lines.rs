@@ -190,7 +190,7 @@ struct LogFile {
 
 impl LogFile {
     fn open(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
+        let file = crate::owner::open_or_create(OpenOptions::new().append(true).mode(0o600), path)?;
         // A file that is writable but not readable is assumed to end with a whole line.
         Ok(Self { path: path.to_owned(), file, torn: is_torn(path).unwrap_or(false) })
     }

@@ -1,0 +1,42 @@
+//! Files that root's node creates belong to the owner of their directory, so that the unit's user can open them afterwards.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io,
+    os::unix::fs::{MetadataExt as _, fchown},
+    path::Path,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+static IS_ROOTS_NODE: AtomicBool = AtomicBool::new(false);
+
+/// Applies this to the process. `p2pctl` does not, since an admin's key must stay root's.
+pub fn follow_directories() {
+    IS_ROOTS_NODE.store(rustix::process::geteuid().is_root(), Ordering::Relaxed);
+}
+
+/// Creates a file that must not exist.
+///
+/// # Errors
+///
+/// As [`OpenOptions::open`].
+pub fn create_new(options: &OpenOptions, path: &Path) -> io::Result<File> {
+    let file = options.clone().create_new(true).open(path)?;
+    if IS_ROOTS_NODE.load(Ordering::Relaxed)
+        && let Ok(directory) = fs::metadata(path.with_file_name("."))
+        && directory.uid() != 0
+    {
+        // Some file systems have no owners.
+        fchown(&file, Some(directory.uid()), Some(directory.gid())).ok();
+    }
+    Ok(file)
+}
+
+/// Opens a file, or creates it. One that exists keeps its owner: it may be a link to a file of root's.
+///
+/// # Errors
+///
+/// As [`OpenOptions::open`].
+pub fn open_or_create(options: &OpenOptions, path: &Path) -> io::Result<File> {
+    create_new(options, path).or_else(|_| options.clone().create(true).open(path))
+}
