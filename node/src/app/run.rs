@@ -36,14 +36,20 @@ pub fn run_with_services(
     file: ConfigFile,
     add: impl FnOnce(NodeBuilder) -> Result<NodeBuilder, ServiceError>,
 ) -> ExitCode {
-    run(file, Box::new(add))
+    let mut is_started = false;
+    let code = run(file, Box::new(add), &mut is_started);
+    if !is_started && code != ExitCode::SUCCESS {
+        // The next start may fail, too. Clients are refused meanwhile, and do not hang.
+        fdstore::release();
+    }
+    code
 }
 
 type AddServices<'a> = Box<dyn FnOnce(NodeBuilder) -> Result<NodeBuilder, ServiceError> + 'a>;
 
 /// Not generic, or every program that calls it would compile the node's start and its tasks again.
 #[inline(never)]
-fn run(file: ConfigFile, add: AddServices<'_>) -> ExitCode {
+fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCode {
     fdstore::inherit();
     p2p_runtime::owner::follow_directories();
     raise_open_files_limit();
@@ -77,7 +83,7 @@ fn run(file: ConfigFile, add: AddServices<'_>) -> ExitCode {
         }
     };
     let outcome = match builder {
-        Ok(builder) => runtime.block_on(serve(builder, &file, &log)),
+        Ok(builder) => runtime.block_on(serve(builder, &file, &log, is_started)),
         Err(error) => Err(StartError::Service(error)),
     };
     // Blocking work that is still running, such as a name lookup, must not keep the process alive.
@@ -118,7 +124,12 @@ fn runtime(without_calls: bool) -> std::io::Result<Runtime> {
     builder.enable_all().build()
 }
 
-async fn serve(builder: NodeBuilder, file: &ConfigFile, log: &LogFilter) -> Result<(), StartError> {
+async fn serve(
+    builder: NodeBuilder,
+    file: &ConfigFile,
+    log: &LogFilter,
+    is_started: &mut bool,
+) -> Result<(), StartError> {
     let mut stop = StopSignals::new().map_err(|error| StartError::Signals { error })?;
     let mut hangup = signal(SignalKind::hangup()).map_err(|error| StartError::Signals { error })?;
     let (source, mut requests) = ReloadSource::new(file.path());
@@ -132,6 +143,7 @@ async fn serve(builder: NodeBuilder, file: &ConfigFile, log: &LogFilter) -> Resu
             return if is_visible.load(Ordering::Relaxed) { shut_down(start, stop).await } else { Ok(()) };
         }
     };
+    *is_started = true;
     systemd::ready(&node);
     let mut watchdog = systemd::Watchdog::from_environment();
     loop {

@@ -81,9 +81,18 @@ fn remove(name: &str) {
 
 /// Closes the stored sockets that `config` does not name.
 pub(crate) fn retain(config: &Config) {
-    let Some(stored) = STORED.get() else { return };
     let mut wanted: BTreeSet<_> = config.listeners.iter().map(|listener| tcp_name(listener.listen)).collect();
     wanted.extend(config.listen_socket.as_deref().and_then(unix_name));
+    close_except(&wanted);
+}
+
+/// Closes all stored sockets.
+pub(crate) fn release() {
+    close_except(&BTreeSet::new());
+}
+
+fn close_except(wanted: &BTreeSet<String>) {
+    let Some(stored) = STORED.get() else { return };
     for (name, socket) in lock(stored).extract_if(.., |name, _| !wanted.contains(name)) {
         // Frees the port now; systemd closes its copy a moment later.
         shutdown(&socket, Shutdown::Both).ok();
