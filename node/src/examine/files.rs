@@ -41,7 +41,7 @@ pub(super) fn all(config: &Config, role: Role, file: Option<&Path>) -> Vec<Findi
     let mut findings: Vec<Finding> = keys.filter_map(|key| secret(&key)).collect();
     findings.extend(file.and_then(configuration));
     // A node without a file is part of another program.
-    findings.extend(file.and_then(|_| super::hidden_package()));
+    findings.extend(file.and_then(|_| super::hidden_package().or_else(super::package::old_unit)));
     findings.extend(state_directory(&absolute(&config.state_directory)));
     findings.extend(ca_key.and_then(|key| ca_backup(&absolute(&config.ssl_ca_cert_file), &absolute(key))));
     findings.extend(ca_key.and_then(|key| lost_ca_key(&absolute(&config.ssl_ca_cert_file), &absolute(key))));

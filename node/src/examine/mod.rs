@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `files` | file permissions, the state directory, the backup and expiry of the CA |
 //! | `legs` | which members answer this node |
-//! | `package` | files that take precedence over the package |
+//! | `package` | files that take precedence over the package; an outdated unit |
 //! | `root` | a lost holder of the root's key, and a stalled rotation |
 //! | `policy` | a missing or discarded policy, and members that cannot enforce it |
 //!

@@ -1,4 +1,4 @@
-//! Finds an earlier installation by hand that takes precedence over the package.
+//! Finds an earlier installation by hand that takes precedence over the package, or whose unit is outdated.
 
 use super::finding;
 use p2p_proto::v1::Finding;
@@ -8,8 +8,11 @@ use std::{fs, path::Path};
 const HIDDEN_BY: [(&str, &str); 3] = [
     ("/usr/bin/p2p-node", "/usr/local/bin/p2p-node"),
     ("/usr/bin/p2pctl", "/usr/local/bin/p2pctl"),
-    (UNIT, "/etc/systemd/system/p2p-node.service"),
+    (UNIT, OWN_UNIT),
 ];
+const OWN_UNIT: &str = "/etc/systemd/system/p2p-node.service";
+/// Without these, a restart is a stop and a start.
+const RESTART_SETTINGS: [&str; 2] = ["RestartKillSignal", "FileDescriptorStoreMax"];
 const UNIT: &str = "/lib/systemd/system/p2p-node.service";
 
 /// The finding if this host has the package, but uses other files. A link leads somewhere on purpose.
@@ -28,4 +31,24 @@ pub fn hidden_package() -> Option<Finding> {
             ),
         )
     })
+}
+
+/// The finding if the unit that `init` or `join` has written is too old to keep connections. No upgrade replaces it.
+pub(super) fn old_unit() -> Option<Finding> {
+    let unit = fs::read_to_string(OWN_UNIT).ok().filter(|unit| !unit.is_empty())?;
+    let drop_ins = fs::read_dir(format!("{OWN_UNIT}.d")).into_iter().flatten().flatten();
+    let texts: Vec<String> =
+        drop_ins.filter_map(|it| fs::read_to_string(it.path()).ok()).chain([unit]).collect();
+    let is_set =
+        |key: &str| texts.iter().flat_map(|text| text.lines()).any(|line| line.trim().starts_with(key));
+    let missing = RESTART_SETTINGS.into_iter().find(|key| !is_set(key))?;
+    Some(finding(
+        "installation",
+        format!("{OWN_UNIT} is of an older release, and lacks {missing}"),
+        "each restart of the node resets its TCP connections",
+        format!(
+            "on its host, in this release's archive, `cp deploy/systemd/p2p-node.service {OWN_UNIT} && systemctl daemon-reload \
+             && systemctl restart p2p-node`; your own changes of the unit belong in `systemctl edit p2p-node`"
+        ),
+    ))
 }
