@@ -11,23 +11,22 @@ jobs:
   build:
     strategy:
       matrix:
-        # The oldest runners, because the binaries need the glibc that they are built with.
-        runner: [ubuntu-22.04, ubuntu-22.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
-    env:
-      RUSTUP_TOOLCHAIN: "1.95"
+    container:
+      # The image decides which glibc the binaries need, and check_release.sh asserts it.
+      image: rust:1.95-bookworm
+      options: --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component llvm-tools
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup component add llvm-tools
       - run: scripts/build_release.sh
       - run: scripts/check_release.sh target/dist "${GITHUB_REF_NAME#v}"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.runner }}
           path: target/dist/p2p-*
@@ -40,7 +39,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           merge-multiple: true
       - run: sha256sum p2p-* >SHA256SUMS
