@@ -18,6 +18,8 @@ use prost_reflect::DescriptorPool;
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path};
 
 const MARK: &str = "<!-- Generated from here on, by UPDATE_GOLDEN=1 cargo test -p p2pctl reference -->\n";
+/// What follows this is written by hand again.
+const END_MARK: &str = "\n<!-- End of the generated part -->";
 const OPENAPI: &str = include_str!("../../node/src/gateway/openapi.json");
 
 /// The sections of configuration.md, each with its keys.
@@ -63,8 +65,9 @@ fn assert_page(name: &str, generated: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
     let page = fs::read_to_string(&path).expect("the page");
     let (by_hand, written) = page.split_once(MARK).expect("the mark");
+    let (written, rest) = written.split_at(written.find(END_MARK).unwrap_or(written.len()));
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        fs::write(&path, format!("{by_hand}{MARK}{generated}")).expect("the page is writable");
+        fs::write(&path, format!("{by_hand}{MARK}{generated}{rest}")).expect("the page is writable");
         return;
     }
     assert_eq!(generated, written, "docs/{name} is out of date; if that is right, run with UPDATE_GOLDEN=1");

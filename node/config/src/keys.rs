@@ -63,8 +63,8 @@ settings! {
     coordinator_mode: bool = "false", at start;
 
     /// The addresses of any nodes of the cluster, as "IP:port" (an IPv6 address in brackets) or "host:port".
-    /// Two or three that are rarely down are best. Names are resolved again at each attempt. Leave it empty
-    /// on the first node of a cluster, which waits for others to join. At most 64. A second coordinator also needs a
+    /// Two or three that are rarely down are best. Names are resolved again at each attempt. The first node
+    /// needs none until there is a second coordinator. At most 64. A second coordinator also needs a
     /// join token for its first start: without one it founds a CA of its own, and never joins.
     coordinator_addresses: Vec<SeedAddress> = "[]", at reload;
 
@@ -375,7 +375,7 @@ settings! {
     /// `p2pctl services register` adds others while the node runs.
     services: Services = "[]", at reload;
 
-    /// Whether `p2pctl services register` may name a process on another host. Off by default: a registration
+    /// Whether `p2pctl services register` may name an address that is not on loopback. Off by default: a registration
     /// could turn this node into a relay to any address that it can reach. Services listed
     /// under `services` are exempt.
     register_remote_upstreams: bool = "false", at reload;
