@@ -11,8 +11,8 @@ use crate::{
     flow::{Budget, Charge},
     frame_head::FrameHead,
     settings::BULK,
+    skew::SKEW,
 };
-
 use std::{
     io::{self, IoSlice},
     ops::RangeInclusive,
@@ -86,6 +86,8 @@ impl<S: AsyncWrite, F: Fn() -> bool> Cork<S, F> {
                 && let Some(charge) = Budget::global().try_charge(BULK)
             {
                 this.piece.reserve_exact(BULK - this.piece.len());
+                this.piece.splice(..0, [0; SKEW]);
+                *this.sent += SKEW;
                 *this.bulk = Some(charge);
             }
         }
@@ -204,6 +206,18 @@ mod tests {
         assert!(flush(&mut cork).is_pending());
         cork.shutdown().await.expect("sent");
         assert_eq!(cork.stream.0.len(), 2);
+    }
+
+    #[tokio::test]
+    async fn the_frames_of_a_large_message_take_one_write() {
+        let mut cork = Cork::new(Pieces::default(), || false);
+        for _ in 0..5 {
+            cork.write_all(&[1; PIECE_MAX]).await.expect("room");
+            assert!(flush(&mut cork).is_pending());
+        }
+        assert!(flush(&mut cork).is_ready());
+        assert_eq!(cork.stream.0, [vec![1; 5 * PIECE_MAX]]);
+        assert!(cork.bulk.is_none());
     }
 
     #[tokio::test]

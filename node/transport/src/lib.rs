@@ -39,6 +39,7 @@ pub mod read_ahead;
 pub mod replay;
 pub mod resumed;
 pub mod settings;
+mod skew;
 pub mod status;
 pub mod stream;
 pub mod tap;

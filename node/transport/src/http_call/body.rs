@@ -5,10 +5,12 @@ use super::{
     headers::{Framing, from_metadata, to_metadata},
 };
 use crate::{
+    flow::MERGED_BELOW,
+    skew::{self, SKEW},
     status,
     tcp::messages::{Decoder, EMPTY, MESSAGE_MAX, PREFIX},
 };
-use bytes::{BufMut as _, Bytes};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use std::{
@@ -36,8 +38,10 @@ impl<B: Body, F: FnOnce(B::Error) -> Result<HeaderMap, Status>> Encoded<B, F> {
     }
 
     fn message(&mut self) -> Frame<Bytes> {
-        let data = self.unsent.split_to(self.unsent.len().min(MESSAGE_MAX - PREFIX));
-        let mut message = Vec::with_capacity(data.len() + 2 * PREFIX);
+        let data = self.unsent.split_to(self.unsent.len().min(MESSAGE_MAX - SKEW - 2 * PREFIX));
+        let room = data.len() + 2 * PREFIX;
+        let mut message =
+            if room < MERGED_BELOW { BytesMut::with_capacity(room) } else { skew::buffer(room) };
         message.put_uint(data.len() as u64, PREFIX);
         message.extend_from_slice(&data);
         if self.status.is_none() && self.unsent.is_empty() && self.body.is_end_stream() {

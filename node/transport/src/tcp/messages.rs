@@ -3,8 +3,9 @@
 use crate::{
     flow::Budget,
     settings::{BULK, SEND_BUFFER},
+    skew::{self, SKEW},
 };
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 use p2p_core::pump::{Ending, Signal};
 use std::{
     io,
@@ -32,7 +33,7 @@ pub(super) fn poll_read_message(
 ) -> Poll<io::Result<Bytes>> {
     // A message may have to wait for a stalled reader, so it shrinks with the windows.
     let room = (Budget::global().window_limit() as usize / 2).clamp(SEND_BUFFER, MESSAGE_MAX);
-    let mut message = BytesMut::with_capacity(room);
+    let mut message = skew::buffer(room - SKEW);
     message.extend_from_slice(EMPTY);
     let read = ready!(poll_read_buf(Pin::new(reader), context, &mut message))?;
     let length = u32::try_from(read).map_err(io::Error::other)?;
