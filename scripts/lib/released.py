@@ -50,6 +50,8 @@ def cargo(workspace: Path, *arguments: str) -> Path:
         "cargo",
         *arguments,
         f"--config=build.build-dir={json.dumps(str(TARGET))}",
+        # As in this tree's profile, or they would differ.
+        '--config=profile.dev.package."*".codegen-units=1',
         "--target-dir",
         output,
         cwd=workspace,
