@@ -6,7 +6,8 @@ COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     cargo build --release --locked -p p2p-node -p p2pctl \
-    && cp target/release/p2p-node target/release/p2pctl /usr/local/bin/
+    && cp target/release/p2p-node target/release/p2pctl /usr/local/bin/ \
+    && scripts/notices.sh >THIRD-PARTY-LICENSES.yaml
 
 FROM debian:bookworm-slim
 # Traces for an https:// collector need the CAs. Any version will do, and Debian keeps only the newest.
@@ -18,6 +19,7 @@ RUN apt-get update \
     && useradd --uid 10001 --gid p2p --home-dir /var/lib/p2p-node --shell /usr/sbin/nologin p2p \
     && install -d -o p2p -g p2p -m 0700 /var/lib/p2p-node /etc/p2p/certs /run/p2p
 COPY --from=build /usr/local/bin/p2p-node /usr/local/bin/p2pctl /usr/local/bin/
+COPY --from=build /src/LICENSE /src/THIRD-PARTY-LICENSES.yaml /usr/share/doc/p2p-node/
 COPY config/coordinator.yaml config/worker.yaml /etc/p2p/
 USER p2p
 WORKDIR /etc/p2p

@@ -13,7 +13,7 @@
 # machine that built them.
 #
 # Arguments: --plain (no profile-guided optimization), --no-build (use the existing binaries of a plain build), --debug (use
-# the debug profile, and compress quickly), --out DIR (instead of target/dist)
+# the debug profile, compress quickly, and leave out the libraries' notices; only for tests), --out DIR (instead of target/dist)
 set -eu
 # The content must not depend on who packs it.
 umask 022
@@ -72,6 +72,7 @@ gzip --no-name --best "$share"/man/man1/*.1
 "$bin/p2pctl" completions fish >"$share/fish/vendor_completions.d/p2pctl.fish"
 install -m 0644 config/coordinator.yaml config/worker.yaml "$root/config/"
 install -m 0644 README.md ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE "$root/"
+[ $profile = debug ] || scripts/notices.sh >"$root/THIRD-PARTY-LICENSES.yaml"
 cp -r docs "$root/docs"
 cp -r deploy "$root/deploy"
 install -d "$root/proto"
@@ -104,6 +105,7 @@ if command -v dpkg-deb >/dev/null; then
     install -D -m 0644 deploy/README.md "$doc/deploy/README.md"
     install -m 0644 LICENSE "$doc/copyright"
     ln -s copyright "$doc/LICENSE"
+    [ $profile = debug ] || install -m 0644 "$root/THIRD-PARTY-LICENSES.yaml" "$doc/"
     gzip --no-name --best <CHANGELOG.md >"$doc/changelog.gz"
     cp -r docs "$root/proto" "$doc/"
     install -m 0755 deploy/debian/postinst deploy/debian/prerm deploy/debian/postrm "$tree/DEBIAN/"
