@@ -10,8 +10,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler, SimpleHTTPRequestHandler, ThreadingHTTPServer
 
+from browser import Browser
 from nodes import PATIENCE, free_ports, wait_for
 
 from .test_health import serve
@@ -98,6 +99,20 @@ def test_a_listener_that_drops_data_is_a_finding(pair, stack):
         return ("listener_drops_data", "entry") in findings(pair.provider)
 
     wait_for(write_and_close, "the drop is reported", pause=1)
+
+
+def test_the_page_marks_a_denied_caller(pair, stack):
+    server = serve(stack, ThreadingHTTPServer, SimpleHTTPRequestHandler)
+    port = pair.offer("files", server, "http")
+    scopes = ["--scope=p2p.v1.ClusterService/*", "--scope=p2p.v1.InsightService/GetStats"]
+    token = pair.cluster.p2pctl("token", "issue", "--subject=viewer", *scopes)
+    edges = "return [...document.querySelectorAll('#graph .denied')].map(it => it.textContent)"
+    with Browser() as browser:
+        assert [get(port, "/"), get(port, "/", **{"p2p-authorization": f"Bearer {token}"})] == [200, 403]
+        browser.open(f"https://localhost:{pair.entry.port}/ui#token={token}")
+        [denied] = wait_for(lambda: browser.run(edges), "a denied caller is drawn", pause=0.3)
+        assert denied.startswith("viewer → files")
+        assert "denied" in browser.run("return document.querySelector('#graph .denial').textContent")
 
 
 def test_after_a_power_cut_only_the_host_that_never_left_is_down(new_cluster, stack):
