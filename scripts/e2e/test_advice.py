@@ -94,12 +94,15 @@ def test_the_first_steps_work_in_either_order(binaries, tmp_path, stack, folder,
     config = shutil.copy(Path(ROOT, "config/coordinator.yaml"), tmp_path)
     Path(config).write_text(Path(config).read_text().replace('"certs/', f'"{folder}'))
     assert is_node_first or p2pctl("certs", "generate")
+    if not is_node_first:
+        # As a worker in the same folder is told to.
+        shutil.copy(tmp_path / "certs/ca_cert.pem", tmp_path)
     log = stack.enter_context((tmp_path / "log").open("w"))
     node = stack.enter_context(subprocess.Popen([binaries / "p2p-node", "--config", config], cwd=tmp_path, stderr=log))
     stack.callback(node.kill)
     wait_for(lambda: "listening" in (tmp_path / "log").read_text(), "the node listens")
     assert not is_node_first or p2pctl("certs", "generate")
-    assert p2pctl("cluster", "nodes")
+    assert p2pctl("cluster", "nodes") and p2pctl("cluster", "join-token", "create")
     assert len(list(tmp_path.rglob("ca_key.pem"))) == 1
 
 

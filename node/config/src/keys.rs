@@ -427,5 +427,12 @@ fn beside_certificate(parsed: &Parsed, name: &str) -> Option<PathBuf> {
     // Where `p2pctl certs generate` puts the CA. A coordinator that overlooked it would begin a second cluster.
     let generated = directory.join("certs");
     let has_ca = |directory: &Path| directory.join("ca_cert.pem").exists();
-    Some(if !has_ca(directory) && has_ca(&generated) { generated.join(name) } else { directory.join(name) })
+    // A copy of its certificate, as for a worker in the same directory, must not hide its key.
+    let ca = |directory: &Path| std::fs::read(directory.join("ca_cert.pem")).ok();
+    let is_copy = || !directory.join(name).exists() && ca(directory) == ca(&generated);
+    Some(if has_ca(&generated) && (!has_ca(directory) || is_copy()) {
+        generated.join(name)
+    } else {
+        directory.join(name)
+    })
 }
