@@ -182,7 +182,7 @@ async fn check_unneeded(
     if !coordinator.would_replace(token, &own.name).await {
         let Some(why) = coordinator.revocation(files, patience).await else { return Ok(()) };
         return Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name)).hint(&format!(
-            "Nothing was changed. On a coordinator, create a token with `--node {} --replace`. {}",
+            "Nothing was changed. On a coordinator, create a token with `--node {} --replace`, and use that one. {}",
             own.name,
             how_to_replace(files, place)
         )));

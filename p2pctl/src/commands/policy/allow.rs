@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     error::{Failure, Outcome},
-    output::Output,
+    output::{Output, quoted},
     session::Session,
 };
 use clap::Args;
@@ -87,6 +87,10 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
             .try_for_each(|caller| draft.allow_caller(&granted, caller, others))
             .map_err(refused)?;
         draft.warnings.extend(lower_case_verb(&named));
+        draft.warnings.extend(args.callers.iter().filter_map(|caller| {
+            let subject = quoted(caller.to_string().strip_prefix("token:")?);
+            Some(format!("no token can be issued for {caller}; for the subject, write --caller {subject}"))
+        }));
         if let Some(workload) = args.workload.as_ref().filter(|_| is_redeclared) {
             check_user(draft, workload, session, output).await?;
         }

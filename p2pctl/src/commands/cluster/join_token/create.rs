@@ -131,6 +131,9 @@ fn of_holder(node: &NodeInfo, replace: bool, now: i64) -> Option<String> {
     let runs = matches!(node.state(), MemberState::Alive | MemberState::Suspect);
     let certified = node.cert_expires_at.as_ref().is_some_and(|end| end.seconds >= now);
     match (replace, runs) {
+        (false, _) if node.evicted => Some(format!(
+            "{id} is evicted, so this token will be refused. A worker needs a token with --replace, and a coordinator another name"
+        )),
         (true, true) => Some(format!(
             "{id} is {state}: stop that node before another host joins. Otherwise, a worker is cut off, and a coordinator takes \
              the name back"
@@ -197,6 +200,8 @@ mod tests {
         assert!(told(MemberState::Alive, true, 0).contains("stop that node before another host joins"));
         assert!(told(MemberState::Down, false, 0).starts_with("w-3 is down, but its certificate"));
         assert_eq!(told(MemberState::Down, true, 0), "");
+        let evicted = NodeInfo { evicted: true, ..node(MemberState::Down) };
+        assert!(of_holder(&evicted, false, 0).unwrap().starts_with("w-3 is evicted"));
         assert_eq!(told(MemberState::Down, false, 101), "");
     }
 }
