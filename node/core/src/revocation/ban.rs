@@ -114,10 +114,9 @@ impl Bans {
         // The coordinators that it has evicted stay out, so their statements cannot stand in for its own.
         let counts = |signer: &NodeId| signer != coordinator && !with.decided.mute.contains(signer);
         without.said.values_mut().for_each(|by| by.retain(|signer, _| counts(signer)));
-        let without = without.decided();
-        let is_lifted = |node: &&NodeId| {
-            (with.banned().contains(*node) && !without.banned.contains(*node))
-                || with.held_since().get(*node) > without.held_since.get(*node)
+        let is_lifted = |node: &NodeId, without: &Decided| {
+            (with.banned().contains(node) && !without.banned.contains(node))
+                || with.held_since().get(node) > without.held_since.get(node)
         };
         let statement = |node: &NodeId| NodeEviction {
             node_id: node.to_string(),
@@ -127,7 +126,19 @@ impl Bans {
             held_since: with.held_since().get(node).copied().unwrap_or(0),
             worker: with.was_worker(node),
         };
-        with.said.keys().filter(is_lifted).map(statement).collect()
+        let mut unstated: Vec<&NodeId> = with.said.keys().collect();
+        let mut statements = Vec::new();
+        // A statement may readmit a coordinator, whose own then lift further bans.
+        loop {
+            let decided = without.decided();
+            let due: Vec<_> =
+                unstated.extract_if(.., |node| is_lifted(node, &decided)).map(statement).collect();
+            if due.is_empty() {
+                return statements;
+            }
+            due.iter().for_each(|it| without.hear(own, it));
+            statements.extend(due);
+        }
     }
 
     /// What has changed since `before` for other nodes than `except`.
@@ -234,6 +245,19 @@ mod tests {
         assert_eq!(bans.banned(), &["c1", "c3", "w1"].map(id).into());
         say(&mut bans, "c3", "c1", true, 0);
         assert_eq!(bans.banned(), &["c1", "c3", "w1"].map(id).into());
+    }
+
+    #[test]
+    fn an_inherited_readmission_of_a_coordinator_lifts_no_ban() {
+        let mut bans = Bans::default();
+        say(&mut bans, "c2", "c3", false, 0);
+        say(&mut bans, "c2", "w1", false, 0);
+        say(&mut bans, "c3", "w1", true, 0);
+        say(&mut bans, "c1", "w1", false, 0);
+        say(&mut bans, "c1", "c3", true, 1);
+        bans.inherited(&id("c2"), &id("c1"), 0).iter().for_each(|it| bans.hear(&id("c2"), it));
+        say(&mut bans, "c2", "c1", false, 0);
+        assert_eq!(bans.banned(), &["c1", "w1"].map(id).into());
     }
 
     proptest! {
