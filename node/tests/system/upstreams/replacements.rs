@@ -35,7 +35,11 @@ async fn tls_ca_follows_its_file_and_outlasts_a_broken_one() {
     for (name, contents) in [("replaced", &new.0[..]), ("half-written", &new.0[..100]), ("empty", "")] {
         fs::write(&ca, contents).unwrap();
         client.hello("x").await.expect("the open connection stays");
-        process = Process::start_at(name, with(&new), process.kill().await).await;
+        // Otherwise, the result of a check between the two processes could arrive after the greeting.
+        let address = process.kill().await;
+        super::states::awaits(&client, p2p_proto::v1::ServiceState::NotServing).await;
+        process = Process::start_at(name, with(&new), address).await;
+        super::states::awaits(&client, p2p_proto::v1::ServiceState::Serving).await;
         awaits_greeting(&client, name).await;
     }
 }
