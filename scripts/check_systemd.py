@@ -18,7 +18,7 @@ from nodes import ROOT, Trouble, main_with
 from released import pack, run
 
 WORK = released.TARGET / "systemd"
-PACKAGES = "systemd-sysv,dbus,udev,kmod,linux-image-amd64,redis-server,postgresql,python3-grpcio"
+PACKAGES = "systemd-sysv,dbus,udev,kmod,linux-image-amd64,redis-server,postgresql,python3-grpcio,needrestart"
 TIMEOUT = 1800
 
 

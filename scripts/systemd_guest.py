@@ -193,6 +193,9 @@ def refuse_a_bad_configuration() -> None:
         CONFIG.write_text(f"{good}prot: 8001\n")
         sh("systemctl reload p2p-node", succeeds=False)
         expect_in(sh("dpkg --install /mnt/new.deb"), "prot: unknown key")
+    # As Ubuntu does after each upgrade. The coordinator stands for another host.
+    Path("/etc/needrestart/conf.d/c-1.conf").write_text("$nrconf{blacklist_rc} = [qr(^c-1)];\n")
+    expect_in(sh("needrestart -l -r a -u NeedRestart::UI::stdio").partition("deferred")[2], "p2p-node.service")
     CONFIG.write_text(good)
     expect(unit("MainPID"), process, "the process")
     warnings = sh(f"journalctl --sync && journalctl -p warning _PID={process}")
@@ -218,6 +221,14 @@ def return_after_a_crash() -> None:
     sh("systemctl kill --signal=KILL p2p-node")
     wait_for(lambda: unit("NRestarts") == "1" and unit("ActiveState") == "active", "a restart", TIMEOUT, pause=1)
     call_once()
+
+
+def refuse_clients_while_no_start_succeeds() -> None:
+    sh("mv /etc/p2p/certs/w-1_key.pem /etc/p2p/key")
+    sh("systemctl restart p2p-node", succeeds=False)
+    expect_in(sh("timeout 20 redis-cli -p 16379 ping", succeeds=False), "refused")
+    sh("mv /etc/p2p/key /etc/p2p/certs/w-1_key.pem && systemctl restart p2p-node")
+    call_both_services()
 
 
 def downgrade() -> None:
@@ -254,6 +265,7 @@ def main() -> None:
             name_the_hardening,
             release_a_removed_listener,
             return_after_a_crash,
+            refuse_clients_while_no_start_succeeds,
             restart_under_load,
             reinstall_under_load,
             refuse_a_bad_configuration,
