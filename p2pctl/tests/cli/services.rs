@@ -34,7 +34,7 @@ fn a_service_is_registered_listed_drained_disabled_enabled_and_deregistered() {
     assert_eq!(listed(), Value::Null);
     let none = services(&["list"]);
     assert!(
-        text(&none.stderr).starts_with("No services yet: `p2pctl services register "),
+        text(&none.stderr).starts_with("No node provides a service now: `p2pctl services register "),
         "{}",
         text(&none.stderr)
     );

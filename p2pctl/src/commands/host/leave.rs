@@ -100,8 +100,7 @@ async fn retire(args: &LeaveArgs, place: &Place, steps: &mut Steps<'_>) -> Outco
     let outcome = steps.finish(&node, &state);
     if args.purge && steps.any_changed() && !steps.dry_run() && node.role == "worker" {
         steps.output().note(&format!(
-            "Its name stays taken until its certificate expires. To reuse it earlier, create a join token with `p2pctl cluster \
-             join-token create --node {name} --replace`."
+            "To reuse its name, create a join token with `p2pctl cluster join-token create --node {name} --replace`."
         ));
     }
     outcome

@@ -169,7 +169,8 @@ fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
         groups.push("every node, admin and token, until the policy has `mode: enforce`".to_owned());
     } else if !unlisted.is_empty() {
         groups.push(
-            "every node, admin, token and workload, by default (to close that: p2pctl policy default deny)"
+            "every node, admin, token and workload, by default, except at TCP and HTTP listeners (to close that: p2pctl \
+             policy default deny)"
                 .to_owned(),
         );
     }

@@ -50,7 +50,7 @@ pub(crate) async fn run(args: &ListArgs, session: &Session<'_>, output: &Output)
     output.list(KIND, &services, |detail| table(&services, detail))?;
     if services.is_empty() {
         output.note(
-            "No services yet: `p2pctl services register NAME --upstream URL` adds one; `p2pctl rpc list` shows the \
+            "No node provides a service now: `p2pctl services register NAME --upstream URL` adds one; `p2pctl rpc list` shows the \
              built-in methods.",
         );
     }
