@@ -52,6 +52,10 @@ def cargo(workspace: Path, *arguments: str) -> Path:
         f"--config=build.build-dir={json.dumps(str(TARGET))}",
         # As in this tree's profile, or they would differ.
         '--config=profile.dev.package."*".codegen-units=1',
+        # Only its simulator needs the optimizer, and nobody debugs a release here.
+        "--config=profile.dev.package.p2p-core.opt-level=0",
+        "--config=profile.dev.package.p2p-proto.opt-level=0",
+        "--config=profile.dev.debug=false",
         "--target-dir",
         output,
         cwd=workspace,
