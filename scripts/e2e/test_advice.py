@@ -5,6 +5,7 @@ import os
 import shutil
 import socket
 import subprocess
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,18 @@ def refusal(host, line):
     done = host.attempt(line)
     assert done.returncode != 0, done.stdout
     return done.stderr
+
+
+@contextmanager
+def coordinator(binaries, folder):
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    command = [binaries / "p2p-node", "--config", "coordinator.yaml"]
+    with (folder / "log").open("w") as log, subprocess.Popen(command, cwd=folder, stderr=log) as node:
+        try:
+            wait_for(lambda: "listening" in (folder / "log").read_text(), "the node listens")
+            yield
+        finally:
+            node.terminate()
 
 
 @pytest.mark.namespaces
@@ -73,6 +86,16 @@ def test_a_run_as_root_leaves_its_files_to_the_unit_but_follows_no_link(hosts):
 
 
 @pytest.mark.namespaces
+def test_a_first_run_as_root_leaves_its_directories_to_the_owner(binaries, tmp_path):
+    shutil.copy(Path(ROOT, "config/coordinator.yaml"), tmp_path)
+    os.chown(tmp_path, 65534, 65534)
+    with coordinator(binaries, tmp_path):
+        pass
+    assert (tmp_path / "certs/ca_key.pem").exists() and list(tmp_path.glob("data/**/lock"))
+    assert {it.name for it in tmp_path.rglob("*") if it.stat().st_uid == 0} == {"coordinator.yaml", "log"}
+
+
+@pytest.mark.namespaces
 def test_doctor_names_a_unit_that_keeps_no_connections(hosts):
     [host] = hosts("c")
     current = Path(ROOT, "deploy/systemd", UNIT.name).read_text()
@@ -90,17 +113,13 @@ def test_the_first_steps_work_in_either_order(binaries, tmp_path, stack, folder,
         return subprocess.call([binaries / "p2pctl", *words], cwd=tmp_path) == 0
 
     os.environ["XDG_CONFIG_HOME"] = str(tmp_path)
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     config = shutil.copy(Path(ROOT, "config/coordinator.yaml"), tmp_path)
     Path(config).write_text(Path(config).read_text().replace('"certs/', f'"{folder}'))
     assert is_node_first or p2pctl("certs", "generate")
     if not is_node_first:
         # As a worker in the same folder is told to.
         shutil.copy(tmp_path / "certs/ca_cert.pem", tmp_path)
-    log = stack.enter_context((tmp_path / "log").open("w"))
-    node = stack.enter_context(subprocess.Popen([binaries / "p2p-node", "--config", config], cwd=tmp_path, stderr=log))
-    stack.callback(node.kill)
-    wait_for(lambda: "listening" in (tmp_path / "log").read_text(), "the node listens")
+    stack.enter_context(coordinator(binaries, tmp_path))
     assert not is_node_first or p2pctl("certs", "generate")
     assert p2pctl("cluster", "nodes") and p2pctl("cluster", "join-token", "create")
     assert len(list(tmp_path.rglob("ca_key.pem"))) == 1

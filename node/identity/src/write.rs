@@ -96,7 +96,7 @@ fn directory_of(path: &Path) -> &Path {
 /// hard-linked instead, which fails even if the target was created a moment ago.
 fn write(file: &NewFile) -> io::Result<()> {
     let directory = directory_of(&file.path);
-    fs::create_dir_all(directory)?;
+    p2p_runtime::owner::create_directories(directory, 0o777)?;
     let mut random = [0; 8];
     aws_lc_rs::rand::fill(&mut random).map_err(io::Error::other)?;
     let temporary = directory.join(format!(".tmp-{:016x}", u64::from_be_bytes(random)));

@@ -2,9 +2,9 @@
 
 use super::{PersistError, disk, writes::Writes};
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions, TryLockError},
+    fs::{self, File, OpenOptions, TryLockError},
     io::{self, Read, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
+    os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -39,7 +39,7 @@ impl StateDirectory {
         let path = path.as_ref();
         let failed = |source| PersistError::Directory { directory: path.to_owned(), source };
         let absolute = std::path::absolute(path).map_err(failed)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(&absolute).map_err(failed)?;
+        p2p_runtime::owner::create_directories(&absolute, 0o700).map_err(failed)?;
         let mode = fs::metadata(&absolute).map_err(failed)?.permissions().mode();
         if mode & OTHERS_WRITE != 0 {
             p2p_runtime::warn!(
