@@ -267,6 +267,9 @@ impl<'a> Session<'a> {
             ConnectError::NoCa if !self.global.endpoint_given() && self.global.endpoint_of.is_none() && let Some(advice) = crate::context::socket_denied() => Failure::usage(advice),
             ConnectError::NoCa if let Some(why) = stopped() => Failure::usage(why),
             ConnectError::Unreachable { .. } if let Some(why) = stopped() => Failure::unreachable(format!("{message}; {why}")),
+            ConnectError::NoCa if crate::commands::certs::generate::awaits_admin() => {
+                Failure::usage(message).hint("`p2pctl certs generate` makes you an admin with the CA in this directory")
+            }
             ConnectError::NoCa => Failure::usage(format!(
                 "no CA certificate to verify the node at {} with. Pass --ca FILE (or set P2PCTL_CA), the \
                  ca_cert.pem of its cluster, use a context (`p2pctl context list`), or start a local cluster \

@@ -125,6 +125,26 @@ def test_the_first_steps_work_in_either_order(binaries, tmp_path, stack, folder,
     assert len(list(tmp_path.rglob("ca_key.pem"))) == 1
 
 
+@pytest.mark.namespaces
+def test_the_advice_leads_through_a_first_and_a_second_try(binaries, tmp_path):
+    def run(line, check=True):
+        return subprocess.run(line.split(), cwd=folder, env=variables, capture_output=True, text=True, check=check)
+
+    def follow(done):
+        return run(done.stderr.split("`")[1])
+
+    variables = {"PATH": str(binaries), "XDG_CONFIG_HOME": str(tmp_path)}
+    for folder in tmp_path / "first", tmp_path / "second":
+        shutil.copytree(Path(ROOT, "config"), folder)
+        with coordinator(binaries, folder):
+            if folder.name == "first":
+                follow(run("p2pctl cluster nodes", check=False))
+            else:
+                follow(run("p2pctl certs generate"))
+                run("p2pctl certs generate --force")
+            assert "alive" in run("p2pctl cluster nodes").stdout
+
+
 @pytest.mark.parametrize("mistake", [{"ssl_key_file": "lost.pem"}, {"no_such_key": 1}])
 def test_clients_of_a_node_that_cannot_start_are_refused(new_cluster, stack, mistake):
     site = Site(new_cluster, stack)

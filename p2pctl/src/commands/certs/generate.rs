@@ -118,6 +118,10 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
     {
         if context.has_namesake() {
             output.note(&context.not_saved());
+            output.note(&format!(
+                "If the other cluster is gone, run `p2pctl context remove {}`, and repeat this command with --force.",
+                context.name
+            ));
         } else {
             context.remember(output);
         }
@@ -132,6 +136,19 @@ pub(crate) fn ca_elsewhere(out: &Path) -> Option<&'static str> {
     found.filter(|_| out == Path::new("certs") && !has_ca(out))
 }
 
+/// Whether a coordinator has made its CA here, and nobody has made an admin's certificate yet.
+pub(crate) fn awaits_admin() -> bool {
+    ["certs", "."]
+        .iter()
+        .map(Path::new)
+        .any(|it| has_only_coordinator(it) && !it.join("admin_cert.pem").exists())
+}
+
+fn has_only_coordinator(directory: &Path) -> bool {
+    let has = |file: &str| directory.join(file).exists();
+    has("ca_key.pem") && has("coordinator_cert.pem") && !has("worker_cert.pem")
+}
+
 /// Without flags, adds to the CA and the certificate that a coordinator has made at its first start.
 fn follow_coordinator(args: &mut GenerateArgs, output: &Output) {
     let has_default_nodes = args.nodes.iter().map(|it| format!("{}:{}", it.node, it.role)).eq(DEFAULT_NODES);
@@ -142,13 +159,7 @@ fn follow_coordinator(args: &mut GenerateArgs, output: &Output) {
         output.note("Using the CA in this directory; --cluster-id creates a new cluster.");
         args.out = ".".into();
     }
-    let has = |file: &str| args.out.join(file).exists();
-    if has("ca_key.pem")
-        && has("coordinator_cert.pem")
-        && !has("worker_cert.pem")
-        && !args.force
-        && args.sans.is_empty()
-    {
+    if has_only_coordinator(&args.out) && !args.force && args.sans.is_empty() {
         args.nodes.retain(|it| it.role == Role::Worker);
     }
 }
