@@ -37,12 +37,14 @@ def coordinator(binaries, folder):
 
 @pytest.mark.namespaces
 def test_root_on_a_worker_gets_advice_that_helps(hosts):
-    _, worker = hosts("c", "w")
+    first, worker = hosts("c", "w")
+    first.run("p2pctl policy default allow")
     register = f"p2pctl services register db --upstream tcp://{worker.address}:5432"
     said = refusal(worker, register)
     assert "not on loopback" in said and "--cert" not in said
     worker.run(said.split("`")[1])
     worker.run(register)
+    assert "admits nobody at a listener" in worker.attempt("p2pctl policy who db").stderr
     said = refusal(worker, "p2pctl policy allow db --caller admin")
     assert "on a coordinator's host" in said and "CA certificate" not in said
 

@@ -11,7 +11,7 @@ use crate::{
 };
 use clap::Args;
 use p2p_core::{
-    NodeId,
+    NodeId, Protocol,
     policy::{Allow, Policy},
     scope::MethodGlob,
     suggest::nearest,
@@ -105,6 +105,9 @@ pub(super) async fn run(args: &WhoArgs, session: &Session<'_>, output: &Output) 
     })?;
     if rows.is_empty() {
         output.note(&format!("The policy admits no such caller to {}.", argument(&named.glob)));
+    }
+    if matches!(named.protocol, Some(Protocol::Tcp | Protocol::Http)) && !draft.policy().default_deny {
+        output.note("The default admits nobody at a listener of this service; a rule must name the caller.");
     }
     if let Some(service) = methods::service(&named.glob).filter(|_| named.protocol.is_none()) {
         output.note(&format!("warning: no node provides {service} now"));
