@@ -133,16 +133,6 @@ def test_steady_growth_is_a_leak_despite_restarts(name, life, monkeypatch):
     assert next(levels.violations()).startswith(name)
 
 
-@pytest.mark.parametrize("count", [72, 144, 720])
-@pytest.mark.parametrize(("step", "is_leak"), [(2, False), (4, True)])
-def test_the_length_of_a_run_does_not_decide_what_leaks(count, step, is_leak, monkeypatch):
-    monkeypatch.setattr("levels.threading", MagicMock())
-    levels = Levels(MagicMock(nodes={}))
-    levels.samples["app", STARTED] = [it // 24 for it in range(count)]
-    levels.samples["app", "series"] = [it % 24 * step for it in range(count)]
-    assert (levels.growth("app", "series") > TOLERANCES["series"]) == is_leak
-
-
 @pytest.mark.parametrize("count", [0, 1, 2])
 def test_a_payment_is_taken_exactly_once(count):
     Path("web-1/api.log").write_text(f"payment {'a' * 32}\n" * count)

@@ -39,9 +39,6 @@ PERIODS = {"certificate": 50, "token signer": 50, "CA": 150}
 STARTED = "process_start_time_seconds"
 # A process with fewer samples is still warming up in its second quarter.
 SHORTEST_LIFE = 12
-# The samples of a default run. Each process adds the same series anew, with the first call of each kind, so their
-# sum over a node's processes grows with the length of a run, and counts as a rate.
-RATE_SAMPLES = 72
 
 
 def rise(samples: list[float]) -> float:
@@ -114,9 +111,7 @@ class Levels:
         lives: dict[float, list[float]] = defaultdict(list)
         for started, sample in zip(self.samples[group, STARTED], samples, strict=False):
             lives[started].append(sample)
-        rises = [rise(life) for life in lives.values() if len(life) >= SHORTEST_LIFE]
-        share = min(RATE_SAMPLES / len(samples), 1) if name == "series" else 1
-        return max(rise(samples), *rises, sum(rises) * share)
+        return max(rise(samples), sum(rise(life) for life in lives.values() if len(life) >= SHORTEST_LIFE))
 
     def violations(self) -> Iterator[str]:
         if not self.sampler.is_alive():
