@@ -78,7 +78,8 @@ pub(super) fn to_metadata(headers: &HeaderMap, allowed: &[&str]) -> HeaderMap {
         if is_option || is_hop_by_hop(text) || (is_reserved(text) && !allowed.contains(&text)) {
             continue;
         }
-        let mut value = value.clone();
+        // A clone would keep the whole read buffer alive for as long as the value is in the compression table.
+        let mut value = HeaderValue::from_bytes(value.as_bytes()).unwrap_or_else(|_| value.clone());
         // Callers share a connection's compression table (RFC 7541 § 7.1).
         value.set_sensitive(name == header::AUTHORIZATION);
         metadata.append(metadata_name(name), value);

@@ -91,3 +91,16 @@ fn a_forged_call_passes_no_rule() {
     }
     assert_eq!([received("CONNECT", &[]), received("delete", &[])], [None; 2]);
 }
+
+#[test]
+fn metadata_does_not_keep_the_read_buffer_alive() {
+    let buffer = Bytes::from(vec![b'a'; 65_536]);
+    let value = || HeaderValue::from_maybe_shared(buffer.slice(..8)).unwrap();
+    let request = Request::get("/").header("x-id", value()).body(Body::empty()).unwrap();
+    let call = to_call("shop", request).unwrap().0;
+    let response = Response::builder().header("x-id", value()).body(Body::empty()).unwrap();
+    let response = to_call_response(response, |_| HeaderMap::new());
+
+    assert_eq!([&call.headers()["x-id"], &response.headers()["x-id"]], ["aaaaaaaa"; 2]);
+    assert!(buffer.is_unique());
+}
