@@ -97,9 +97,10 @@ pub(crate) async fn run(args: &CreateArgs, session: &Session<'_>, output: &Outpu
     };
     let (created, nodes) = session.at_coordinator(output, make).await?;
     let info = created.info.unwrap_or_default();
-    output.note(&hint(&info, unix_now()));
     let holder = nodes.iter().find(|node| node.node_id == info.node_id);
-    if let Some(advice) = holder.and_then(|holder| of_holder(holder, args.replace, unix_now())) {
+    let advice = holder.and_then(|holder| of_holder(holder, args.replace, unix_now()));
+    output.note(&hint(&info, advice.is_some() && !args.replace, unix_now()));
+    if let Some(advice) = advice {
         output.note(&advice);
     }
     let body = Created { token: &created.token, info: &info };
@@ -107,7 +108,7 @@ pub(crate) async fn run(args: &CreateArgs, session: &Session<'_>, output: &Outpu
     Ok(Exit::Success)
 }
 
-fn hint(info: &JoinTokenInfo, now: i64) -> String {
+fn hint(info: &JoinTokenInfo, name_is_taken: bool, now: i64) -> String {
     let who = match (info.node_id.as_str(), info.uses) {
         ("", 1) => "one node".to_owned(),
         ("", uses) => format!("{uses} nodes"),
@@ -115,8 +116,10 @@ fn hint(info: &JoinTokenInfo, now: i64) -> String {
         (pattern, uses) if pattern.contains('*') => format!("{uses} nodes named {pattern}"),
         (node, _) => format!("node {node}"),
     };
+    let purpose =
+        if name_is_taken { format!("the token is for {who}") } else { format!("{who} can join with it") };
     format!(
-        "{who} can join with it as {}; it expires {}. On the new host, run as root: p2pctl join TOKEN\n\
+        "{purpose} as {}; it expires {}. On the new host, run as root: p2pctl join TOKEN\n\
          Without root, or for another node on this host: p2p-node --config FILE --join TOKEN (`p2pctl config init` creates FILE)\n\
          It is a secret. To revoke it: p2pctl cluster join-token revoke {}",
         info.role,
@@ -174,14 +177,15 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            hint(&info, 100),
+            hint(&info, false, 100),
             "one node can join with it as worker; it expires in 1h. On the new host, run as root: p2pctl join TOKEN\n\
              Without root, or for another node on this host: p2p-node --config FILE --join TOKEN (`p2pctl config init` creates FILE)\n\
              It is a secret. To revoke it: p2pctl cluster join-token revoke ab"
         );
         let bound = JoinTokenInfo { node_id: "w-3".into(), ..info.clone() };
-        assert!(hint(&bound, 100).starts_with("node w-3 can join"));
-        assert!(hint(&JoinTokenInfo { uses: 7, ..info }, 100).starts_with("7 nodes can join"));
+        assert!(hint(&bound, false, 100).starts_with("node w-3 can join"));
+        assert!(hint(&bound, true, 100).starts_with("the token is for node w-3 as worker;"));
+        assert!(hint(&JoinTokenInfo { uses: 7, ..info }, false, 100).starts_with("7 nodes can join"));
     }
 
     #[test]
