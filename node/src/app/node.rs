@@ -313,4 +313,31 @@ mod tests {
             node.shutdown().await;
         }
     }
+
+    #[tokio::test]
+    async fn an_interrupted_publication_does_not_undo_a_later_one() {
+        let home = tempfile::tempdir().expect("a directory");
+        let node = node(&home).await;
+        let publisher = &node.parts.publisher;
+        let mut views = publisher.gossip.view();
+        // Tokio interrupts a task after 128 operations, so each await is the last one in some round.
+        for spent in 120..=128 {
+            tokio::task::yield_now().await;
+            for _ in 0..spent {
+                tokio::task::consume_budget().await;
+            }
+            let mut earlier = Box::pin(publisher.publish());
+            assert!(futures_util::FutureExt::now_or_never(&mut earlier).is_none());
+            tokio::task::yield_now().await;
+
+            let zone = format!("zone-{spent}");
+            let later = publisher.speak_of(zone.clone(), crate::config::Labels::default());
+            tokio::try_join!(biased; later, earlier).expect("published");
+            let shown = views.wait_for(|view| view.members.values().any(|it| it.records.node.zone == zone));
+            assert!(
+                matches!(tokio::time::timeout(OWN_VIEW_TIMEOUT, shown).await, Ok(Ok(_))),
+                "{zone} was lost"
+            );
+        }
+    }
 }

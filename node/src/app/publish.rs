@@ -79,6 +79,8 @@ pub(super) struct Publisher {
     departure: watch::Sender<Option<Departure>>,
     /// Held while certificates change, so that the last publication matches the certificate in force.
     change: Mutex<()>,
+    /// Held from reading the records until gossip has them, so that older ones cannot overtake newer ones.
+    publishing: Mutex<()>,
 }
 
 impl Publisher {
@@ -123,6 +125,7 @@ impl Publisher {
             orphaned_signers: watch::Sender::default(),
             departure: watch::Sender::default(),
             change: Mutex::new(()),
+            publishing: Mutex::new(()),
         })
     }
 
@@ -142,6 +145,7 @@ impl Publisher {
     /// Publishes this node's record and services, with the identity in force. If that has expired, they are published with
     /// its successor.
     pub(super) async fn publish(&self) -> Result<(), Refusal> {
+        let _publishing = self.publishing.lock().await;
         loop {
             let identity = self.identity.current();
             match self.publish_as(&identity).await {
