@@ -54,8 +54,11 @@ impl std::fmt::Debug for Tunnel {
 
 /// A writer, and the messages that carry what is written to it.
 pub(super) fn pipe() -> (DuplexStream, Data) {
-    let (writer, reader) = tokio::io::duplex(DATA_MAX);
-    let chunks = ReaderStream::with_capacity(reader, DATA_MAX / 2);
+    let (writer, mut reader) = tokio::io::duplex(DATA_MAX);
+    // A buffer for each read, because most tunnels are idle most of the time.
+    let chunks = poll_fn(move |context| {
+        ReaderStream::with_capacity(&mut reader, DATA_MAX / 2).poll_next_unpin(context)
+    });
     (writer, until_error(chunks).map(|data| TunnelData { data }).boxed())
 }
 
@@ -117,4 +120,22 @@ pub(super) async fn open(
     // Only the ends of the tunnel know what it carries, and they close it themselves.
     let guard = connection.liveness().guard();
     Ok(holding(received(response.into_inner()), (connection, guard)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncWriteExt as _;
+
+    #[test]
+    fn an_idle_pipe_holds_no_read_buffer() {
+        let mut idle = None;
+        let held = allocation_counter::measure(|| {
+            let (writer, messages) = idle.insert(pipe());
+            writer.write_all(b"ping").now_or_never().unwrap().unwrap();
+            assert_eq!(messages.next().now_or_never().flatten().unwrap().data, "ping");
+            assert!(messages.next().now_or_never().is_none());
+        });
+        assert!(held.bytes_current < 1024, "{held:?}");
+    }
 }
