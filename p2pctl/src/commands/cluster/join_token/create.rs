@@ -98,8 +98,8 @@ pub(crate) async fn run(args: &CreateArgs, session: &Session<'_>, output: &Outpu
     let (created, nodes) = session.at_coordinator(output, make).await?;
     let info = created.info.unwrap_or_default();
     let holder = nodes.iter().find(|node| node.node_id == info.node_id);
-    let advice = holder.and_then(|holder| of_holder(holder, args.replace, unix_now()));
-    output.note(&hint(&info, advice.is_some() && !args.replace, unix_now()));
+    let advice = holder.and_then(|holder| of_holder(holder, args.role, args.replace, unix_now()));
+    output.note(&hint(&info, advice.is_some(), unix_now()));
     if let Some(advice) = advice {
         output.note(&advice);
     }
@@ -129,11 +129,15 @@ fn hint(info: &JoinTokenInfo, name_is_taken: bool, now: i64) -> String {
 }
 
 /// Advice about the present holder of the name that the token is bound to.
-fn of_holder(node: &NodeInfo, replace: bool, now: i64) -> Option<String> {
+fn of_holder(node: &NodeInfo, role: Role, replace: bool, now: i64) -> Option<String> {
     let (id, state) = (&node.node_id, node.state().word());
     let runs = matches!(node.state(), MemberState::Alive | MemberState::Suspect);
     let certified = node.cert_expires_at.as_ref().is_some_and(|end| end.seconds >= now);
     match (replace, runs) {
+        _ if role == Role::Worker && node.role == Role::Coordinator.to_string() => Some(format!(
+            "{id} is a coordinator's name, so this token will be refused. A worker needs another name; to replace the \
+             coordinator, follow \"Disaster recovery\" in docs/certificates.md"
+        )),
         (false, _) if node.evicted => Some(format!(
             "{id} is evicted, so this token will be refused. A worker needs a token with --replace, and a coordinator another name"
         )),
@@ -196,7 +200,8 @@ mod tests {
             cert_expires_at: Some(Timestamp { seconds: 100, nanos: 0 }),
             ..NodeInfo::default()
         };
-        let told = |state, replace, now| of_holder(&node(state), replace, now).unwrap_or_default();
+        let told =
+            |state, replace, now| of_holder(&node(state), Role::Worker, replace, now).unwrap_or_default();
         assert!(
             told(MemberState::Alive, false, 0)
                 .ends_with("stop that node, and create the token with --replace")
@@ -205,7 +210,12 @@ mod tests {
         assert!(told(MemberState::Down, false, 0).starts_with("w-3 is down, but its certificate"));
         assert_eq!(told(MemberState::Down, true, 0), "");
         let evicted = NodeInfo { evicted: true, ..node(MemberState::Down) };
-        assert!(of_holder(&evicted, false, 0).unwrap().starts_with("w-3 is evicted"));
+        assert!(of_holder(&evicted, Role::Worker, false, 0).unwrap().starts_with("w-3 is evicted"));
         assert_eq!(told(MemberState::Down, false, 101), "");
+        let coordinator = NodeInfo { role: "coordinator".into(), ..node(MemberState::Down) };
+        for replace in [false, true] {
+            assert!(of_holder(&coordinator, Role::Worker, replace, 0).unwrap().contains("will be refused"));
+        }
+        assert_eq!(of_holder(&coordinator, Role::Coordinator, true, 0), None);
     }
 }
