@@ -142,7 +142,9 @@ def test_join_on_a_member_does_not_ignore_what_its_token_asks_for(add_host, role
     old_key = key.read_text()
     refused = host.attempt(join)
     assert refused.returncode == 1
-    follow(host, [*re.search("Run `([^`]*)`", refused.stderr)[1].split("; "), join])
+    remove = re.search("Stop the node if it runs. Run `(rm [^`]*)`", refused.stderr)[1]
+    host.stop("node")
+    follow(host, [remove, join])
     host.start_node()
     assert key.read_text() != old_key
     wait_for(lambda: first.members()["h-1"]["state"] == "alive", "h-1 is back")

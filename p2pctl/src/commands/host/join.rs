@@ -6,6 +6,7 @@ use super::{
     options::NodeOptions,
     place::{CONFIG, Place},
     rights::Owners,
+    service::Manager,
     settings::{Draft, Settings},
     setup::{Setup, summary},
 };
@@ -204,8 +205,12 @@ fn how_to_replace(files: &IdentityFiles, place: &Place) -> String {
         return "This host has the root's key; if that has leaked, follow \"A stolen node\" in docs/security.md".to_owned();
     }
     let old: Vec<String> = old.iter().map(|file| quoted(&file.to_string_lossy())).collect();
-    let stop = if place.is_this_host() { "systemctl stop p2p-node; " } else { "" };
-    format!("Run `{stop}rm {}`, and repeat this command", old.join(" "))
+    let remove = format!("rm {}", old.join(" "));
+    if Manager::of(place) == Manager::Systemd {
+        format!("Run `systemctl stop p2p-node; {remove}`, and repeat this command")
+    } else {
+        format!("Stop the node if it runs. Run `{remove}`, and repeat this command")
+    }
 }
 
 /// Keeps the existing certificate.
