@@ -119,7 +119,8 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
         if context.has_namesake() {
             output.note(&context.not_saved());
             output.note(&format!(
-                "If the other cluster is gone, run `p2pctl context remove {}`, and repeat this command with --force.",
+                "If the other cluster is gone, run `p2pctl context remove {}`, and repeat this command with --force. That \
+                 replaces the keys of these nodes, so reload any that run.",
                 context.name
             ));
         } else {
