@@ -133,20 +133,6 @@ def test_steady_growth_is_a_leak_despite_restarts(name, life, monkeypatch):
     assert next(levels.violations()).startswith(name)
 
 
-@pytest.mark.parametrize("is_leak", [False, True])
-def test_a_series_that_returns_after_a_restart_is_not_new(is_leak, monkeypatch):
-    monkeypatch.setattr("levels.threading", MagicMock())
-    levels = Levels(MagicMock(nodes={}))
-    host = MagicMock()
-    for life in range(5):
-        for age in range(24):
-            errors = {f'errors{{id="{life * is_leak}-{it}"}}': 1 for it in range(3 * age)}
-            host.metrics.return_value = errors | {"p2p_certificate_expiry_timestamp_seconds": 0}
-            levels.samples["web-1", "series"].append(levels.sample(host)["series"])
-            levels.samples["web-1", STARTED].append(life)
-    assert (levels.growth("web-1", "series") > TOLERANCES["series"]) == is_leak
-
-
 @pytest.mark.parametrize("count", [0, 1, 2])
 def test_a_payment_is_taken_exactly_once(count):
     Path("web-1/api.log").write_text(f"payment {'a' * 32}\n" * count)

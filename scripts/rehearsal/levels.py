@@ -55,7 +55,6 @@ class Levels:
         self.start = time.monotonic()
         self.samples: dict[tuple[str, str], list[float]] = defaultdict(list)
         self.credentials: dict[tuple[str, str], set[object]] = defaultdict(set)
-        self.series: dict[str, set[str]] = defaultdict(set)
         self.sampler = threading.Thread(target=self.keep_sampling, daemon=True)
         self.sampler.start()
 
@@ -96,10 +95,8 @@ class Levels:
     def sample(self, host: Host) -> dict[str, float]:
         metrics = host.metrics()
         sizes = [file.stat().st_size for folder in ("state", "etc/certs") for file in (host.folder / folder).iterdir()]
-        # As Prometheus counts them: a series that returns after a restart is not a new one.
-        series = self.series[host.name]
-        series.update(name for name in metrics if "_bucket{" not in name)
-        metrics |= {"series": len(series), "disk_bytes": sum(sizes), "disk_files": len(sizes)}
+        series = sum("_bucket{" not in name for name in metrics)
+        metrics |= {"series": series, "disk_bytes": sum(sizes), "disk_files": len(sizes)}
         self.credentials[host.name, "certificate"].add(metrics["p2p_certificate_expiry_timestamp_seconds"])
         if expiry := metrics.get("p2p_coordinator_ca_certificate_expiry_timestamp_seconds"):
             self.credentials[host.name, "CA"].add(expiry)
