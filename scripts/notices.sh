@@ -13,8 +13,8 @@ cat <<'HEAD'
 HEAD
 RUST_LOG=error cargo bundle-licenses --format yaml
 
-# The tool reads only the top of a crate, and this one keeps its licence with its C sources.
+# The tool reads only the top of a crate, and this one has a C library of other authors.
 cargo metadata --locked --format-version 1 | grep -o '/[^"]*/libmimalloc-sys-[^"/]*' | sort -u | while read -r crate; do
     echo "mimalloc: |"
-    sed 's/^/  /' "$crate/mimalloc/LICENSE"
+    sed 's/^/  /' "$crate"/c_src/mimalloc/*/LICENSE
 done
