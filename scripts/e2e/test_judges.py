@@ -133,6 +133,30 @@ def test_steady_growth_is_a_leak_despite_restarts(name, life, monkeypatch):
     assert next(levels.violations()).startswith(name)
 
 
+@pytest.mark.parametrize(
+    ("series", "is_leak"),
+    [
+        ('duration{method="NUMBER"}', False),
+        ('duration{method="LIFE-NUMBER"}', True),
+        ('duration{method="new-NUMBER"}', True),
+        ('duration{method="0",connection="NUMBER"}', True),
+        ("duration_NUMBER", True),
+    ],
+)
+def test_only_series_of_initial_labels_may_return_after_each_restart(series, is_leak, monkeypatch):
+    monkeypatch.setattr("levels.threading", MagicMock())
+    levels = Levels(MagicMock(nodes={}))
+    host = MagicMock()
+    initial = ["p2p_certificate_expiry_timestamp_seconds", *(f'requests{{method="{it}"}}' for it in range(72))]
+    for life in range(5):
+        for age in range(24):
+            added = [series.replace("LIFE", str(life)).replace("NUMBER", str(it)) for it in range(3 * age)]
+            host.metrics.return_value = dict.fromkeys(initial + added, 0) | {STARTED: life}
+            levels.samples["web-1", "series"].append(levels.sample(host)["series"])
+            levels.samples["web-1", STARTED].append(life)
+    assert (levels.growth("web-1", "series") > TOLERANCES["series"]) == is_leak
+
+
 @pytest.mark.parametrize("count", [0, 1, 2])
 def test_a_payment_is_taken_exactly_once(count):
     Path("web-1/api.log").write_text(f"payment {'a' * 32}\n" * count)

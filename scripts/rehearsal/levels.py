@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import statistics
 import threading
 import time
@@ -46,6 +47,31 @@ def rise(samples: list[float]) -> float:
     return min(samples[-quarter:]) - statistics.median(samples[: 2 * quarter][-quarter:])
 
 
+def labels(series: str) -> set[str]:
+    return set(re.findall(r'\w+="(?:[^"\\]|\\.)*"', series))
+
+
+class Series:
+    """Counts the series of one host.
+
+    A method's histogram appears with its first call, in each process anew. Such a series counts from the start if an
+    earlier process had it and this one starts with all its label values. A value that comes later is always growth.
+    """
+
+    def __init__(self) -> None:
+        self.seen: set[str] = set()
+        self.expected: dict[float, set[str]] = {}
+
+    def count(self, metrics: dict[str, float]) -> int:
+        names = {it for it in metrics if "_bucket{" not in it}
+        started = metrics[STARTED]
+        if started not in self.expected:
+            initial = {label for it in names for label in labels(it)}
+            self.expected[started] = {it for it in self.seen if labels(it) and labels(it) <= initial}
+        self.seen |= names
+        return len(names | self.expected[started])
+
+
 class Levels:
     def __init__(self, company: Company) -> None:
         self.company = company
@@ -55,6 +81,7 @@ class Levels:
         self.start = time.monotonic()
         self.samples: dict[tuple[str, str], list[float]] = defaultdict(list)
         self.credentials: dict[tuple[str, str], set[object]] = defaultdict(set)
+        self.series: dict[str, Series] = defaultdict(Series)
         self.sampler = threading.Thread(target=self.keep_sampling, daemon=True)
         self.sampler.start()
 
@@ -95,7 +122,7 @@ class Levels:
     def sample(self, host: Host) -> dict[str, float]:
         metrics = host.metrics()
         sizes = [file.stat().st_size for folder in ("state", "etc/certs") for file in (host.folder / folder).iterdir()]
-        series = sum("_bucket{" not in name for name in metrics)
+        series = self.series[host.name].count(metrics)
         metrics |= {"series": series, "disk_bytes": sum(sizes), "disk_files": len(sizes)}
         self.credentials[host.name, "certificate"].add(metrics["p2p_certificate_expiry_timestamp_seconds"])
         if expiry := metrics.get("p2p_coordinator_ca_certificate_expiry_timestamp_seconds"):
