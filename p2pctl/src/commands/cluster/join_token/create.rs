@@ -145,6 +145,10 @@ fn of_holder(node: &NodeInfo, role: Role, replace: bool, now: i64) -> Option<Str
             "{id} is {state}: stop that node before another host joins. Otherwise, a worker is cut off, and a coordinator takes \
              the name back"
         )),
+        (false, true) if node.role == Role::Coordinator.as_str() => Some(format!(
+            "{id} is {state}, so no other host can join with that name. To replace that coordinator, follow \
+             \"Disaster recovery\" in docs/certificates.md"
+        )),
         (false, true) => Some(format!(
             "{id} is {state}, so no other host can join with that name. To hand it over, stop that node, and create the token \
              with --replace"
@@ -217,5 +221,7 @@ mod tests {
             assert!(of_holder(&coordinator, Role::Worker, replace, 0).unwrap().contains("will be refused"));
         }
         assert_eq!(of_holder(&coordinator, Role::Coordinator, true, 0), None);
+        let running = NodeInfo { role: "coordinator".into(), ..node(MemberState::Alive) };
+        assert!(of_holder(&running, Role::Coordinator, false, 0).unwrap().contains("Disaster recovery"));
     }
 }
