@@ -208,6 +208,22 @@ fn a_host_that_is_something_already_does_not_become_something_else() {
 }
 
 #[test]
+fn no_advice_deletes_the_ca_without_a_warning() {
+    let c = Host::coordinator();
+    for (flags, advice) in [
+        ("", "use the token on another host"),
+        ("--role coordinator --node c-2", "use the token on another host"),
+        ("--node c-1", "create a token for another name"),
+    ] {
+        c.token_for(&c, flags);
+        let said = c.fails("join @token --root host", 1);
+        assert!(said.contains(advice) && !said.contains("--purge"), "{said}");
+    }
+    let said = c.fails("init --root host --cluster-id other", 1);
+    assert!(said.contains("--purge") && said.contains("the cluster's CA"), "{said}");
+}
+
+#[test]
 fn a_second_coordinator_joins_with_a_ca_of_its_own() {
     let (c, mut second) = (Host::coordinator(), Host::new());
     c.token_for(&second, "--role coordinator --node c-2");

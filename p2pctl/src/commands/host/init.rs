@@ -3,6 +3,7 @@
 use super::{
     HostOptions, certificates,
     certificates::NewCluster,
+    leave::PURGE_WARNING,
     options::NodeOptions,
     place::{CERTIFICATES, CONFIG, Place},
     settings::{Draft, Settings},
@@ -119,7 +120,7 @@ fn settings(args: &InitArgs, setup: &Setup<'_>) -> Result<Settings, Failure> {
         Role::Worker | Role::Admin | Role::TokenSigner => {
             let message = format!("this host is already a worker (see {})", setup.place.at(CONFIG).display());
             Err(Failure::other(message)
-                .hint("Nothing was changed. To create a cluster here, run `p2pctl leave --purge` first"))
+                .hint(&format!("Nothing was changed. To create a cluster here, run `p2pctl leave --purge` first. {PURGE_WARNING}")))
         }
     }
 }
@@ -133,10 +134,12 @@ fn cluster(
     let known =
         identity.map(NodeIdentity::cluster_id).cloned().or_else(|| certificates::cluster_of_ca(files));
     match (known, &args.cluster_id) {
-        (Some(known), Some(asked)) if known != *asked => {
-            Err(Failure::other(format!("this host already belongs to cluster {known}, not to {asked}"))
-                .hint("Nothing was changed. `p2pctl leave --purge` removes it from there"))
-        }
+        (Some(known), Some(asked)) if known != *asked => Err(Failure::other(format!(
+            "this host already belongs to cluster {known}, not to {asked}"
+        ))
+        .hint(&format!(
+            "Nothing was changed. `p2pctl leave --purge` removes it from there. {PURGE_WARNING}"
+        ))),
         (Some(known), _) => Ok(known),
         (None, Some(asked)) => Ok(asked.clone()),
         (None, None) => Ok(DEFAULT_CLUSTER_ID.parse().expect("the default is a valid id")),

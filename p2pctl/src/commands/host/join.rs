@@ -3,6 +3,7 @@
 use super::{
     HostOptions, certificates,
     coordinator::Coordinator,
+    leave::{PURGE_WARNING, has_root_key},
     options::NodeOptions,
     place::{CONFIG, Place},
     rights::Owners,
@@ -163,7 +164,7 @@ async fn check_unneeded(
             own.cluster, token.cluster
         );
         return Err(Failure::other(message)
-            .hint("Nothing was changed. To join the other cluster, run `p2pctl leave --purge` first"));
+            .hint(&format!("Nothing was changed. To join the other cluster, run `p2pctl leave --purge` first. {PURGE_WARNING}")));
     }
     if token.role != own.role || token.node.as_ref().is_some_and(|node| *node != own.name) {
         let message = format!(
@@ -172,18 +173,24 @@ async fn check_unneeded(
             own.name,
             bearer(token)
         );
-        return Err(Failure::other(message)
-            .hint(
-            "Nothing was changed. To join as that node, run `p2pctl leave --purge` first, which also deletes this host's \
-             listeners and services. To keep its name, the token needs --replace",
-        ));
+        let purge = format!("To join as that node, run `p2pctl leave --purge` first. {PURGE_WARNING}");
+        let advice = if own.role == Role::Coordinator && token.node.as_ref() == Some(&own.name) {
+            "A worker cannot take a coordinator's name, so create a token for another name".to_owned()
+        } else if has_root_key(files) {
+            "This host has the root's key, so use the token on another host".to_owned()
+        } else if own.role == Role::Worker {
+            format!("{purge}. To keep its name, the token needs --replace")
+        } else {
+            purge
+        };
+        return Err(Failure::other(message).hint(&format!("Nothing was changed. {advice}")));
     }
     // A script that runs at each boot must not depend on the coordinator.
     let Ok(coordinator) = Coordinator::find(token, patience).await else { return Ok(()) };
     if !coordinator.would_replace(token, &own.name).await {
         let Some(why) = coordinator.revocation(files, patience).await else { return Ok(()) };
         return Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name)).hint(&format!(
-            "Nothing was changed. On a coordinator, create a token with `--node {} --replace`, and use that one. {}",
+            "Nothing was changed. On a coordinator, create a token with `--node {} --replace`, and put it into this command. {}",
             own.name,
             how_to_replace(files, place)
         )));

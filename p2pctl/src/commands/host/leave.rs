@@ -40,6 +40,10 @@ pub(crate) struct LeaveArgs {
     host: HostOptions,
 }
 
+/// Follows each advice to purge, because --yes skips the prompt that would say it.
+pub(super) const PURGE_WARNING: &str =
+    "That deletes this host's listeners, services and keys, and the cluster's CA if it is here";
+
 /// The confirmation prompt without --purge.
 const STOP: &str = "Take the node of this host out of the cluster, and disable it?";
 
@@ -125,12 +129,16 @@ fn made_by_init(place: &Place) -> IdentityFiles {
     IdentityFiles { cert, key, ca_cert, ca_key }
 }
 
+pub(super) fn has_root_key(files: &IdentityFiles) -> bool {
+    files.ca_key.exists() && !files.issuer_cert().exists()
+}
+
 /// The confirmation prompt with --purge.
 fn purge_question(place: &Place, files: &IdentityFiles) -> String {
     let [config, certificates, state] =
         [CONFIG, CERTIFICATES, STATE].map(|path| place.at(path).display().to_string());
     let mut question = String::new();
-    if files.ca_key.exists() && !files.issuer_cert().exists() {
+    if has_root_key(files) {
         let cluster =
             certificates::cluster_of_ca(files).map(|id| format!(" of cluster {id}")).unwrap_or_default();
         let backup = match backup::last(&files.ca_key) {

@@ -1,6 +1,7 @@
 //! The node's configuration: the existing file, which is never changed, or a new one from the flags.
 
 use super::{
+    leave::PURGE_WARNING,
     options::{Difference, NodeOptions},
     place::{CERTIFICATES, CONFIG, Place, STATE},
 };
@@ -62,7 +63,9 @@ impl Settings {
         let Difference { flag, key, says, fix } = difference;
         let (name, file) = (path.display(), place.config_flag());
         let advice = match key == "node_id" && place.identity(&config).cert.exists() {
-            true => "Its certificate has that name, so another takes `p2pctl leave --purge` first".to_owned(),
+            true => format!(
+                "Its certificate has that name, so another takes `p2pctl leave --purge` first. {PURGE_WARNING}"
+            ),
             false => {
                 format!("`p2pctl {fix}{file}` changes it. Apply that as it says, and run this command again")
             }
