@@ -215,6 +215,10 @@ def restart_all_at_once(company: Company, _random: Random) -> None:
         # The Redis client gives up by itself during the pause.
         return not is_resumed(company, request) or "TimeoutError" in request.error
 
+    def gave_up_connecting(request: Request) -> bool:
+        return request.kind in ("sql", "cache") and not request.provider and "Timeout" in request.error
+
+    began = time.monotonic()
     with (
         company.ledger.tolerating("all providers restart at the same time (restarts.md)", may_fail),
         company.alarms.fault(*company.providers, *company.nodes),
@@ -224,6 +228,12 @@ def restart_all_at_once(company: Company, _random: Random) -> None:
         company.settle()
     for host in company.nodes.values():
         expect(host.metrics()["p2p_tcp_restart_resets_total"], 0, f"connections that {host.name} has reset")
+    # What such a client wrote was dropped. Its node rightly reports that for 15 minutes, or until it restarts.
+    dropping = {it.host for it in company.ledger.requests if it.start > began and gave_up_connecting(it)}
+    if names := sorted(dropping & company.nodes.keys()):
+        with company.alarms.fault(*names, "db.orders", "db.cache"):
+            for name in names:
+                restart(company, company.nodes[name])
 
 
 @operation
