@@ -235,6 +235,29 @@ fn a_second_coordinator_joins_with_a_ca_of_its_own() {
 }
 
 #[test]
+fn join_learns_of_coordinators_and_evictions_at_an_address_that_no_certificate_has() {
+    let (c, mut second, mut w) = (Host::coordinator(), Host::new(), Host::new());
+    c.token_for(&second, "--role coordinator --node c-2");
+    second.works(&format!("join @token --root host --port {}", second.port));
+    second.start("c-2");
+    c.until(&c.as_admin("cluster nodes"), &["c-2", "alive"]);
+
+    let token = c.works(&c.as_admin("cluster join-token create --node w-1"));
+    let mut token: JoinToken = token.trim().parse().expect("a token");
+    token.coordinators = vec![format!("127.0.0.2:{}", c.port).parse().expect("an address")];
+    fs::write(w.path().join("token"), token.to_text()).expect("written");
+    let join = format!("join @token --root host --port {}", w.port);
+    w.works(&join);
+    let addresses = w.works("config get coordinator_addresses --file host/etc/p2p/node.yaml");
+    assert!(addresses.contains(&format!(":{}", second.port)), "{addresses}");
+
+    w.start("w-1");
+    c.until(&c.as_admin("cluster nodes"), &["w-1", "alive"]);
+    c.works(&c.as_admin("cluster evict w-1 --yes"));
+    assert!(w.fails(&join, 4).contains("w-1 was evicted"));
+}
+
+#[test]
 fn a_name_that_comes_too_late_for_the_certificate_is_told_with_the_command_that_adds_it() {
     let host = Host::new();
     let init = "init --root host --node c-1 --port 9001 --advertise 10.0.0.1 --san c-1.example";

@@ -4,12 +4,12 @@
 //! name ─► address ─► TCP ─► TLS, with a chain to a root that the token pins ─► only then the request, with the secret
 //! ```
 
-use crate::{error::Failure, files::read_pem, output::progress::waiting};
-use p2p_client::{CallError, ConnectError, ConnectOptions, Connection, ErrorKind, Identity};
+use crate::{error::Failure, output::progress::waiting};
+use p2p_client::{CallError, ConnectError, ConnectOptions, Connection, ErrorKind};
 use p2p_core::{NodeId, Role};
 use p2p_node::{
     config::{SeedAddress, SeedHost},
-    identity::{Enrolled, EnrolledError, IdentityFiles, JoinToken, Joining, PinnedCoordinator, UnixTime},
+    identity::{Enrolled, EnrolledError, JoinToken, Joining, NodeIdentity, PinnedCoordinator, UnixTime},
 };
 use p2p_proto::v1::{CheckJoinTokenRequest, NodeInfo};
 use std::{io, net::SocketAddr, time::Duration};
@@ -55,24 +55,23 @@ impl Coordinator {
         joining.install(token, key, &answer, UnixTime::now()).map_err(files)
     }
 
-    /// The members, as the node with these `files` is told them.
+    /// The members, as the node with this `identity` is told them.
     pub(super) async fn members(
         &self,
-        files: &IdentityFiles,
+        identity: &NodeIdentity,
         patience: Duration,
     ) -> anyhow::Result<Vec<NodeInfo>> {
         let mut options = ConnectOptions::new(self.address.to_string().parse().map_err(anyhow::Error::msg)?);
         options.timeout = patience;
         options.role = Some(Role::Coordinator);
-        options.ca_pem = Some(read_pem(&files.ca_cert)?);
-        options.identity =
-            Some(Identity { cert_pem: read_pem(&files.cert)?, key_pem: read_pem(&files.key)? });
+        // As between nodes, because the coordinator's certificate may lack the token's address.
+        options.tls = Some(identity.peer_client_config());
         Ok(crate::session::connect(&options).await?.list_nodes().await?)
     }
 
-    /// Why it refuses the certificate in `files`, if that was revoked. A node recovers from an expiry by itself.
-    pub(super) async fn revocation(&self, files: &IdentityFiles, patience: Duration) -> Option<String> {
-        let error = self.members(files, patience).await.err()?;
+    /// Why it refuses the certificate of `identity`, if that was revoked. A node recovers from an expiry by itself.
+    pub(super) async fn revocation(&self, identity: &NodeIdentity, patience: Duration) -> Option<String> {
+        let error = self.members(identity, patience).await.err()?;
         Some(error.to_string()).filter(|why| why.contains("revoked"))
     }
 

@@ -101,9 +101,12 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
         (None, token) => {
             let token = token?;
             let (coordinator, owners) = enrol(&token, patience, &settings, setup).await?;
-            if settings.is_new() && !setup.steps.dry_run() {
+            if settings.is_new()
+                && !setup.steps.dry_run()
+                && let Some(identity) = certificates::find(&settings, &files)?
+            {
                 let mut draft = draft(&token, setup);
-                match coordinator.members(&files, patience).await {
+                match coordinator.members(&identity, patience).await {
                     Ok(members) => {
                         add_coordinators(&mut draft.coordinator_addresses, members, &settings.config.node_id)
                     }
@@ -188,7 +191,7 @@ async fn check_unneeded(
     // A script that runs at each boot must not depend on the coordinator.
     let Ok(coordinator) = Coordinator::find(token, patience).await else { return Ok(()) };
     if !coordinator.would_replace(token, &own.name).await {
-        let Some(why) = coordinator.revocation(files, patience).await else { return Ok(()) };
+        let Some(why) = coordinator.revocation(identity, patience).await else { return Ok(()) };
         return Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name)).hint(&format!(
             "Nothing was changed. On a coordinator, create a token with `--node {} --replace`, and put it into this command. {}",
             own.name,
