@@ -255,6 +255,9 @@ fn join_learns_of_coordinators_and_evictions_at_an_address_that_no_certificate_h
     c.until(&c.as_admin("cluster nodes"), &["w-1", "alive"]);
     c.works(&c.as_admin("cluster evict w-1 --yes"));
     assert!(w.fails(&join, 4).contains("w-1 was evicted"));
+
+    drop(c);
+    assert!(w.fails(&join, 0).contains("warning: cannot check for an eviction of w-1"));
 }
 
 #[test]

@@ -70,9 +70,15 @@ impl Coordinator {
     }
 
     /// Why it refuses the certificate of `identity`, if that was revoked. A node recovers from an expiry by itself.
-    pub(super) async fn revocation(&self, identity: &NodeIdentity, patience: Duration) -> Option<String> {
-        let error = self.members(identity, patience).await.err()?;
-        Some(error.to_string()).filter(|why| why.contains("revoked"))
+    pub(super) async fn revocation(
+        &self,
+        identity: &NodeIdentity,
+        patience: Duration,
+    ) -> anyhow::Result<Option<String>> {
+        match self.members(identity, patience).await {
+            Err(error) if error.to_string().contains("revoked") => Ok(Some(error.to_string())),
+            other => other.map(|_| None),
+        }
     }
 
     /// Whether the token would replace the key of `node`; false if this coordinator cannot tell.

@@ -90,7 +90,7 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
     let (cluster, owners) = match (&identity, token) {
         (Some(identity), token) => {
             if let Ok(token) = &token {
-                check_unneeded(token, identity, &files, &setup.place, patience).await?;
+                check_unneeded(token, identity, &files, setup, patience).await?;
                 setup
                     .steps
                     .output()
@@ -157,9 +157,10 @@ async fn check_unneeded(
     token: &JoinToken,
     identity: &NodeIdentity,
     files: &IdentityFiles,
-    place: &Place,
+    setup: &Setup<'_>,
     patience: Duration,
 ) -> Result<(), Failure> {
+    let place = &setup.place;
     let own = identity.spiffe();
     if token.cluster != own.cluster {
         let message = format!(
@@ -189,9 +190,20 @@ async fn check_unneeded(
         return Err(Failure::other(message).hint(&format!("Nothing was changed. {advice}")));
     }
     // A script that runs at each boot must not depend on the coordinator.
-    let Ok(coordinator) = Coordinator::find(token, patience).await else { return Ok(()) };
+    let unchecked = |why: &str| {
+        setup.steps.output().note(&format!("warning: cannot check for an eviction of {}: {why}", own.name));
+        Ok(())
+    };
+    let coordinator = match Coordinator::find(token, patience).await {
+        Ok(coordinator) => coordinator,
+        Err(failure) => return unchecked(&failure.message),
+    };
     if !coordinator.would_replace(token, &own.name).await {
-        let Some(why) = coordinator.revocation(identity, patience).await else { return Ok(()) };
+        let why = match coordinator.revocation(identity, patience).await {
+            Ok(Some(why)) => why,
+            Ok(None) => return Ok(()),
+            Err(error) => return unchecked(&error.to_string()),
+        };
         return Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name)).hint(&format!(
             "Nothing was changed. On a coordinator, create a token with `--node {} --replace`, and put it into this command. {}",
             own.name,
