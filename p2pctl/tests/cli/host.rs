@@ -257,7 +257,9 @@ fn join_learns_of_coordinators_and_evictions_at_an_address_that_no_certificate_h
     assert!(w.fails(&join, 4).contains("w-1 was evicted"));
 
     drop(c);
-    assert!(w.fails(&join, 0).contains("warning: cannot check for an eviction of w-1"));
+    for line in [&join, "join @missing --root host"] {
+        assert!(w.fails(line, 0).contains("warning: cannot check for an eviction of w-1"));
+    }
 }
 
 #[test]

@@ -88,14 +88,13 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
 
     // 2. Its certificate.
     let (cluster, owners) = match (&identity, token) {
-        (Some(identity), token) => {
-            if let Ok(token) = &token {
-                check_unneeded(token, identity, &files, setup, patience).await?;
-                setup
-                    .steps
-                    .output()
-                    .note("The join token was not used: this host already has its certificate.");
-            }
+        (Some(identity), Err(failure)) => {
+            warn_unchecked(identity, &failure.message, setup);
+            keep(identity, &settings, setup)?
+        }
+        (Some(identity), Ok(token)) => {
+            check_unneeded(&token, identity, &files, setup, patience).await?;
+            setup.steps.output().note("The join token was not used: this host already has its certificate.");
             keep(identity, &settings, setup)?
         }
         (None, token) => {
@@ -191,7 +190,7 @@ async fn check_unneeded(
     }
     // A script that runs at each boot must not depend on the coordinator.
     let unchecked = |why: &str| {
-        setup.steps.output().note(&format!("warning: cannot check for an eviction of {}: {why}", own.name));
+        warn_unchecked(identity, why, setup);
         Ok(())
     };
     let coordinator = match Coordinator::find(token, patience).await {
@@ -216,6 +215,11 @@ async fn check_unneeded(
         "Nothing was changed, so the old key was not voided. {}",
         how_to_replace(files, place)
     )))
+}
+
+fn warn_unchecked(identity: &NodeIdentity, why: &str, setup: &Setup<'_>) {
+    let node = &identity.spiffe().name;
+    setup.steps.output().note(&format!("warning: cannot check for an eviction of {node}: {why}"));
 }
 
 fn how_to_replace(files: &IdentityFiles, place: &Place) -> String {
