@@ -229,6 +229,13 @@ impl NodeIdentity {
         self.stands_alone
     }
 
+    /// Takes over the session cache of `previous`. Otherwise each connection that outlasts a renewal would keep an old
+    /// cache alive, of over 100 KiB. rustls resumes only sessions of the same verifier and credentials.
+    pub(super) fn succeeding(mut self, previous: &NodeIdentity) -> Self {
+        Arc::make_mut(&mut self.peer_client).resumption = previous.peer_client.resumption.clone();
+        self
+    }
+
     /// Whether both have the same certificate (and so key) and trust.
     pub(super) fn is_same_as(&self, other: &NodeIdentity) -> bool {
         self.chain == other.chain && self.trust.roots() == other.trust.roots()

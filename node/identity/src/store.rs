@@ -127,7 +127,7 @@ impl IdentityStore {
         Ok(match self.fresh(now)? {
             None => Reloaded::Unchanged,
             Some(fresh) => {
-                self.current.store(Arc::new(fresh));
+                self.current.store(Arc::new(fresh.succeeding(&self.current.load())));
                 self.replaced.send_replace(());
                 Reloaded::Replaced
             }

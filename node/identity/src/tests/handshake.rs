@@ -235,6 +235,38 @@ async fn a_reload_shows_in_the_next_handshake() {
     assert!(explain::handshake(&dialled.err().unwrap()).contains("issued by another CA"));
 }
 
+#[tokio::test]
+async fn a_client_resumes_no_session_of_its_previous_identity() {
+    let ca = issuer("c");
+    let directory = tempfile::tempdir().unwrap();
+    let issue =
+        |ca: &Ca| place(directory.path(), &ca.issue(&request("spiffe://c/worker/a")).unwrap(), ca.cert_pem());
+    let store = IdentityStore::load(issue(&ca), expect("a", false), now()).unwrap();
+    let server = identity(&ca, "spiffe://c/worker/b");
+    let dial = async || shake(store.current().peer_client_config(), server.server_config()).await.0;
+    for next in [&ca, &issuer("c")] {
+        assert_eq!(dial().await.unwrap().kind, Some(HandshakeKind::Full));
+        assert_eq!(dial().await.unwrap().kind, Some(HandshakeKind::Resumed));
+        issue(next);
+        assert_eq!(store.reload(now()).unwrap(), Reloaded::Replaced);
+    }
+    assert!(explain::handshake(&dial().await.err().unwrap()).contains("issued by another CA"));
+}
+
+#[test]
+fn a_connection_that_outlasts_a_renewal_keeps_no_session_cache() {
+    let ca = issuer("c");
+    let directory = tempfile::tempdir().unwrap();
+    let issue =
+        || place(directory.path(), &ca.issue(&request("spiffe://c/worker/a")).unwrap(), ca.cert_pem());
+    let store = IdentityStore::load(issue(), expect("a", false), now()).unwrap();
+    let of_connection = store.current().peer_client_config();
+    issue();
+    assert_eq!(store.reload(now()).unwrap(), Reloaded::Replaced);
+    let freed = -allocation_counter::measure(|| drop(of_connection)).bytes_current;
+    assert!((1..16 * 1024).contains(&freed), "{freed} bytes");
+}
+
 #[test]
 fn tls_1_1_is_refused() {
     let ca = issuer("c");
