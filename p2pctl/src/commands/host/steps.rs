@@ -162,7 +162,7 @@ impl<'a> Steps<'a> {
                 return failure;
             }
             [] => "Nothing was changed".to_owned(),
-            done => format!("Done so far: {}. Run it again to continue", done.join(", ")),
+            done => format!("Done so far: {}. Fix the cause, then run it again", done.join(", ")),
         };
         // Log lines come after the sentences.
         let (sentences, log) = match failure.message.split_once('\n') {
@@ -192,7 +192,7 @@ mod tests {
         steps.changed("configuration", "written").expect("told");
         assert_eq!(
             left(&steps),
-            "it broke. Done so far: certificate, configuration. Run it again to continue\n  | why"
+            "it broke. Done so far: certificate, configuration. Fix the cause, then run it again\n  | why"
         );
     }
 }
