@@ -4,7 +4,7 @@ use super::{Node, NodeBuilder, ReloadError, error::StartError, reload::tell, sys
 use crate::{
     config::{ConfigFile, LogFormat, ReloadRequest, ReloadSource, Report},
     registry::ServiceError,
-    server::{resume::handover, stop::fdstore},
+    server::{build_runtime, resume::handover, stop::fdstore},
     telemetry::{self, LogFilter},
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -121,7 +121,7 @@ fn runtime(without_calls: bool) -> std::io::Result<Runtime> {
     if without_calls {
         builder.worker_threads(1);
     }
-    builder.enable_all().build()
+    build_runtime(builder)
 }
 
 async fn serve(

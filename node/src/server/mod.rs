@@ -26,7 +26,7 @@ mod web;
 
 pub use body::answer::AnswerBody;
 pub use body::whole::WholeBody;
-pub(crate) use connection::threads::CallThreads;
+pub(crate) use connection::threads::{CallThreads, build_runtime};
 pub use local::LocalSocket;
 pub use stack::Stack;
 #[doc(hidden)]

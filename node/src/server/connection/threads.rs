@@ -2,14 +2,22 @@
 
 use crate::shutdown::{Phase, ShutdownWatch};
 use p2p_transport::count::{CountGuard, GuardCount};
-use std::{io, thread};
+use std::{io, thread, time::Duration};
 use tokio::{
-    runtime::{Builder, Handle, RuntimeMetrics},
+    runtime::{Builder, Handle, Runtime, RuntimeMetrics},
     sync::oneshot,
 };
 
 /// More threads by default would only mean more connections to each peer and upstream.
 const DEFAULT_MAX: usize = 8;
+/// Idle blocking threads take turns, so with tokio's ten seconds, occasional work keeps them all alive. Each holds on to
+/// the memory that it has used.
+const BLOCKING_KEEP_ALIVE: Duration = Duration::from_millis(500);
+
+/// Builds a runtime of the node, for calls or for the rest.
+pub(crate) fn build_runtime(mut builder: Builder) -> io::Result<Runtime> {
+    builder.enable_all().thread_keep_alive(BLOCKING_KEEP_ALIVE).build()
+}
 
 /// The call threads of a node, of which there may be none.
 #[derive(Debug, Default)]
@@ -31,7 +39,7 @@ impl CallThreads {
         for number in 0..count {
             let ((started, handle), mut shutdown) = (oneshot::channel(), shutdown.clone());
             thread::Builder::new().name(format!("calls-{number}")).spawn(move || {
-                let runtime = match Builder::new_current_thread().enable_all().build() {
+                let runtime = match build_runtime(Builder::new_current_thread()) {
                     Ok(runtime) => runtime,
                     Err(error) => return drop(started.send(Err(error))),
                 };
@@ -64,5 +72,22 @@ impl CallThreads {
     /// The metrics of the threads' runtimes and of the current one.
     pub(crate) fn runtimes(&self) -> Vec<RuntimeMetrics> {
         self.threads.iter().map(|(thread, _)| thread.metrics()).chain([Handle::current().metrics()]).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn occasional_work_keeps_no_blocking_thread_alive() {
+        let runtime = build_runtime(Builder::new_current_thread()).unwrap();
+        let work = || runtime.block_on(runtime.spawn_blocking(|| thread::current().id())).unwrap();
+        let first = work();
+        let is_replaced = (0..30).any(|_| {
+            thread::sleep(Duration::from_secs(1));
+            work() != first
+        });
+        assert!(is_replaced);
     }
 }
