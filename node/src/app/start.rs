@@ -359,6 +359,7 @@ impl Host {
         let inherit = move |left_behind: &BTreeSet<NodeId>| runtime.block_on(heir.inherit(left_behind));
         let rotation =
             Rotation::new(rotation, identity.clone(), anchors.clone(), gossip.view(), Box::new(inherit));
+        rotation.follow(gossip.roll_call().clone());
         let remote = config.register_remote_upstreams;
         Parts {
             facts: Arc::new(NodeFacts {

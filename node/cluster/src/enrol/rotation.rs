@@ -14,10 +14,11 @@
 //! seen once are waited for during `REMEMBER_SECONDS`, even when the view has forgotten them, so that a node that
 //! returns after a week still finds its cluster; naming them explicitly skips them.
 
+use crate::gossip::RollCall;
 use p2p_auth::auth::not_coordinator;
 use p2p_core::{
     NodeId, Role,
-    gossip::{MemberView, View},
+    gossip::{MemberView, View, expected::ExpectedMembers},
 };
 use p2p_identity::{
     Anchors, IdentityStore, Reloaded, UnixTime, Usage,
@@ -34,7 +35,7 @@ use serde_json::{Map, Value};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 use tokio::sync::watch;
 
@@ -132,6 +133,7 @@ pub struct Rotation {
     identity: Arc<IdentityStore>,
     anchors: Arc<Anchors>,
     view: watch::Receiver<Arc<View>>,
+    roll_call: OnceLock<Arc<RollCall>>,
     inherit: Box<Inherit>,
     kept: Mutex<(StateFile<RotationState>, RotationState)>,
 }
@@ -175,7 +177,18 @@ impl Rotation {
         view: watch::Receiver<Arc<View>>,
         inherit: Box<Inherit>,
     ) -> Arc<Self> {
-        Arc::new(Self { identity, anchors, view, inherit, kept: Mutex::new((file.0, file.1)) })
+        let kept = Mutex::new((file.0, file.1));
+        Arc::new(Self { identity, anchors, view, roll_call: OnceLock::new(), inherit, kept })
+    }
+
+    /// Also waits for the members that `roll_call` misses: after a restart, the view may lack one that is down.
+    #[doc(hidden)]
+    pub fn follow(&self, roll_call: Arc<RollCall>) {
+        self.roll_call.get_or_init(|| roll_call);
+    }
+
+    fn absent(&self) -> ExpectedMembers {
+        self.roll_call.get().map(|roll_call| roll_call.absent()).unwrap_or_default()
     }
 
     /// Advances the rotation as far as possible without waiting for the nodes in `forced`, on a blocking thread.
@@ -226,7 +239,7 @@ impl Rotation {
         let is_known = |node: &&NodeId| {
             let waits =
                 kept.1.running.as_ref().is_some_and(|running| running.waiting_for.contains_key(*node));
-            waits || self.view.borrow().members.contains_key(*node)
+            waits || self.absent().contains_key(*node) || self.view.borrow().members.contains_key(*node)
         };
         if action == Action::Begin
             && let Some(node) = forced.iter().find(|node| !is_known(node))
@@ -341,6 +354,12 @@ impl Rotation {
 
     /// Updates the list of members to wait for: those that were seen and are not `ready`.
     fn look(&self, running: &mut Running, now: UnixTime, ready: impl Fn(&NodeId, &MemberView) -> bool) {
+        // Before the view is read, so that a member that returns meanwhile is in one of the two.
+        for (node, member) in self.absent() {
+            if running.waiting_for.len() < MAX_WAITED_FOR {
+                running.waiting_for.insert(node, member.down_since.map_or(now.as_secs(), |ms| ms / 1000));
+            }
+        }
         let view = self.view.borrow().clone();
         for (node, member) in &view.members {
             // Evicted nodes must not come back, so nobody waits for them.
