@@ -26,7 +26,7 @@ pub enum NotTheCoordinator {
     /// The chain contains no pinned root.
     #[error(
         "it shows no CA certificate that the join token pins, so it is a node of another cluster, not a coordinator, or \
-         a proxy in between"
+         a proxy in between, unless the CA was rotated after the token was created"
     )]
     Pin,
     /// The chain does not verify.

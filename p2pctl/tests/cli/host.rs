@@ -262,6 +262,72 @@ fn join_learns_of_coordinators_and_evictions_at_an_address_that_no_certificate_h
     }
 }
 
+/// A running member of the cluster of `c`, and the command with which it has joined.
+fn member(c: &Host, role: &str, name: &str) -> (Host, String) {
+    let mut host = Host::new();
+    c.token_for(&host, &format!("--role {role} --node {name}"));
+    let join = format!("join @token --root host --port {}", host.port);
+    host.works(&join);
+    host.start(name);
+    c.until(&c.as_admin("cluster nodes"), &[name, "alive"]);
+    (host, join)
+}
+
+fn rotate_ca(c: &Host, options: &str) {
+    c.works(&c.as_admin(&format!("ca rotate --yes {options}")));
+    c.works("certs issue --admin admin --out host/etc/p2p/certs --force");
+}
+
+#[test]
+fn join_finds_an_eviction_with_a_token_from_before_a_rotation() {
+    let c = Host::coordinator();
+    let (w, join) = member(&c, "worker", "w-1");
+    rotate_ca(&c, "");
+    let said = w.fails(&join, 0);
+    assert!(!said.contains("cannot check"), "{said}");
+    c.works(&c.as_admin("cluster evict w-1 --yes"));
+    assert!(w.fails(&join, 4).contains("w-1 was evicted"));
+}
+
+#[test]
+fn an_evicted_coordinator_joins_again_as_advised() {
+    let c = Host::coordinator();
+    let (mut second, join) = member(&c, "coordinator", "c-2");
+    c.works(&c.as_admin("cluster evict c-2 --yes"));
+    let said = second.fails(&join, 4);
+    assert!(said.contains("under a new name") && !said.contains("--replace"), "{said}");
+    second.kill();
+    second.works("leave --purge --yes --root host");
+    c.token_for(&second, "--role coordinator --node c-3");
+    second.works(&join);
+    second.start("c-3");
+    c.until(&c.as_admin("cluster nodes"), &["c-3", "alive"]);
+}
+
+#[test]
+fn a_rotation_waits_for_a_host_that_stayed_off_and_join_helps_one_that_was_left_behind() {
+    let mut c = Host::coordinator();
+    let (mut w, join) = member(&c, "worker", "w-1");
+    w.kill();
+    // A clean stop saves the expected members.
+    c.works("leave --yes --root host");
+    c.kill();
+    c.start("c-1");
+    let status = c.works(&c.as_admin("ca rotate --yes --no-wait"));
+    assert!(status.contains("spreading") && status.contains("w-1"), "{status}");
+
+    rotate_ca(&c, "--force w-1");
+    let said = w.fails(&join, 0);
+    assert!(said.contains("missed a rotation") && said.contains("--node w-1 --replace"), "{said}");
+    c.token_for(&w, "--node w-1 --replace");
+    for file in said.split('`').find_map(|part| part.strip_prefix("rm ")).expect(&said).split(' ') {
+        fs::remove_file(w.path().join(file)).expect("removed");
+    }
+    w.works(&join);
+    w.start("w-1");
+    c.until(&c.as_admin("cluster nodes"), &["w-1", "alive"]);
+}
+
 #[test]
 fn a_name_that_comes_too_late_for_the_certificate_is_told_with_the_command_that_adds_it() {
     let host = Host::new();

@@ -55,32 +55,6 @@ impl Coordinator {
         joining.install(token, key, &answer, UnixTime::now()).map_err(files)
     }
 
-    /// The members, as the node with this `identity` is told them.
-    pub(super) async fn members(
-        &self,
-        identity: &NodeIdentity,
-        patience: Duration,
-    ) -> anyhow::Result<Vec<NodeInfo>> {
-        let mut options = ConnectOptions::new(self.address.to_string().parse().map_err(anyhow::Error::msg)?);
-        options.timeout = patience;
-        options.role = Some(Role::Coordinator);
-        // As between nodes, because the coordinator's certificate may lack the token's address.
-        options.tls = Some(identity.peer_client_config());
-        Ok(crate::session::connect(&options).await?.list_nodes().await?)
-    }
-
-    /// Why it refuses the certificate of `identity`, if that was revoked. A node recovers from an expiry by itself.
-    pub(super) async fn revocation(
-        &self,
-        identity: &NodeIdentity,
-        patience: Duration,
-    ) -> anyhow::Result<Option<String>> {
-        match self.members(identity, patience).await {
-            Err(error) if error.to_string().contains("revoked") => Ok(Some(error.to_string())),
-            other => other.map(|_| None),
-        }
-    }
-
     /// Whether the token would replace the key of `node`; false if this coordinator cannot tell.
     pub(super) async fn would_replace(&self, token: &JoinToken, node: &NodeId) -> bool {
         let mut request = CheckJoinTokenRequest::default();
@@ -109,6 +83,47 @@ impl Coordinator {
                 .hint("node_id is set with --node, and advertise_addresses with --advertise"),
         }
     }
+}
+
+/// The members, as the coordinator at `address` tells them to the node with this `identity`.
+pub(super) async fn members(
+    address: SocketAddr,
+    identity: &NodeIdentity,
+    patience: Duration,
+) -> anyhow::Result<Vec<NodeInfo>> {
+    let mut options = ConnectOptions::new(address.to_string().parse().map_err(anyhow::Error::msg)?);
+    options.timeout = patience;
+    options.role = Some(Role::Coordinator);
+    // As between nodes, because the coordinator's certificate may lack the token's address.
+    options.tls = Some(identity.peer_client_config());
+    Ok(crate::session::connect(&options).await?.list_nodes().await?)
+}
+
+/// Why the coordinator at one of `addresses` refuses the certificate of `identity`, if that was revoked. A node recovers
+/// from an expiry by itself.
+pub(super) async fn revocation(
+    addresses: Vec<SocketAddr>,
+    identity: &NodeIdentity,
+    patience: Duration,
+) -> anyhow::Result<Option<String>> {
+    let mut first = None;
+    for address in addresses {
+        match members(address, identity, patience).await {
+            Ok(_) => return Ok(None),
+            Err(error) if error.to_string().contains("revoked") => return Ok(Some(error.to_string())),
+            Err(error) => first = first.or(Some(error)),
+        }
+    }
+    Err(first.unwrap_or_else(|| anyhow::anyhow!("the coordinator's name does not resolve")))
+}
+
+/// The addresses of those coordinators in `token` whose names resolve.
+pub(super) async fn addresses(token: &JoinToken, patience: Duration) -> Vec<SocketAddr> {
+    let mut addresses = Vec::new();
+    for seed in &token.coordinators {
+        addresses.extend(resolve(seed, patience).await.unwrap_or_default());
+    }
+    addresses
 }
 
 async fn reach(token: &JoinToken, seed: &SeedAddress, patience: Duration) -> Result<Coordinator, Failure> {

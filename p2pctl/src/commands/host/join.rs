@@ -2,7 +2,7 @@
 
 use super::{
     HostOptions, certificates,
-    coordinator::Coordinator,
+    coordinator::{self, Coordinator},
     leave::{PURGE_WARNING, has_root_key},
     options::NodeOptions,
     place::{CONFIG, Place},
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     context::Contexts,
-    error::{Failure, Outcome},
+    error::{Exit, Failure, Outcome},
     output::{
         Output, quoted,
         time::{short, unix_now},
@@ -105,7 +105,7 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
                 && let Some(identity) = certificates::find(&settings, &files)?
             {
                 let mut draft = draft(&token, setup);
-                match coordinator.members(&identity, patience).await {
+                match coordinator::members(coordinator.address, &identity, patience).await {
                     Ok(members) => {
                         add_coordinators(&mut draft.coordinator_addresses, members, &settings.config.node_id)
                     }
@@ -193,28 +193,50 @@ async fn check_unneeded(
         warn_unchecked(identity, why, setup);
         Ok(())
     };
-    let coordinator = match Coordinator::find(token, patience).await {
-        Ok(coordinator) => coordinator,
+    let addresses = match Coordinator::find(token, patience).await {
+        Ok(coordinator) if coordinator.would_replace(token, &own.name).await => {
+            let failure = Failure::other(
+                "the join token is meant to replace this node's key, but `join` replaces no file",
+            );
+            return Err(failure.hint(&format!(
+                "Nothing was changed, so the old key was not voided. {}",
+                how_to_replace(files, place)
+            )));
+        }
+        Ok(coordinator) => vec![coordinator.address],
+        // A rotation of the CA outdates the token's pins, but not the roots that this host trusts.
+        Err(failure) if failure.exit == Exit::Denied => coordinator::addresses(token, patience).await,
         Err(failure) => return unchecked(&failure.message),
     };
-    if !coordinator.would_replace(token, &own.name).await {
-        let why = match coordinator.revocation(identity, patience).await {
-            Ok(Some(why)) => why,
-            Ok(None) => return Ok(()),
-            Err(error) => return unchecked(&error.to_string()),
-        };
-        return Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name)).hint(&format!(
-            "Nothing was changed. On a coordinator, create a token with `--node {} --replace`, and put it into this command. {}",
+    let rejoin = how_to_rejoin(identity, files, place);
+    match coordinator::revocation(addresses, identity, patience).await {
+        Ok(None) => Ok(()),
+        Ok(Some(why)) => Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name))
+            .hint(&format!("Nothing was changed. {rejoin}"))),
+        Err(error) if error.to_string().contains("not issued by the CA") => unchecked(&format!(
+            "{error}. Either that is another cluster, or this host has missed a rotation of the CA and must join \
+             again. {rejoin}"
+        )),
+        Err(error) => unchecked(&error.to_string()),
+    }
+}
+
+fn how_to_rejoin(identity: &NodeIdentity, files: &IdentityFiles, place: &Place) -> String {
+    let own = identity.spiffe();
+    if has_root_key(files) {
+        "This host has the root's key, so keep its files, and see \"Disaster recovery\" in docs/certificates.md".to_owned()
+    } else if own.role == Role::Coordinator {
+        format!(
+            "A coordinator joins again under a new name, with a token created with `--role coordinator --node NAME`. \
+             Run `p2pctl leave --purge` first. {PURGE_WARNING}"
+        )
+    } else {
+        format!(
+            "On a coordinator, create a token with `--node {} --replace`, and put it into this command. {}",
             own.name,
             how_to_replace(files, place)
-        )));
+        )
     }
-    let failure =
-        Failure::other("the join token is meant to replace this node's key, but `join` replaces no file");
-    Err(failure.hint(&format!(
-        "Nothing was changed, so the old key was not voided. {}",
-        how_to_replace(files, place)
-    )))
 }
 
 fn warn_unchecked(identity: &NodeIdentity, why: &str, setup: &Setup<'_>) {

@@ -102,6 +102,14 @@ impl Host {
         self.until(&as_itself, &[name, "alive"]);
     }
 
+    /// Ends the host's node as a crash does.
+    pub fn kill(&mut self) {
+        if let Some(mut node) = self.node.take() {
+            // It may have exited already.
+            node.kill().and_then(|()| node.wait()).expect("a process of ours");
+        }
+    }
+
     /// The words of `line` preceded by the options of the host's admin; for coordinators.
     pub fn as_admin(&self, line: &str) -> String {
         let certs = "host/etc/p2p/certs";
@@ -158,9 +166,6 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        if let Some(node) = &mut self.node {
-            // It may have exited already.
-            node.kill().and_then(|()| node.wait()).expect("a process of ours");
-        }
+        self.kill();
     }
 }

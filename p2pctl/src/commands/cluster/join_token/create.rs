@@ -138,7 +138,7 @@ fn of_holder(node: &NodeInfo, role: Role, replace: bool, now: i64) -> Option<Str
             "{id} is a coordinator's name, so this token will be refused. A worker needs another name; to replace the \
              coordinator, follow \"Disaster recovery\" in docs/certificates.md"
         )),
-        (false, _) if node.evicted => Some(format!(
+        _ if node.evicted && (!replace || role == Role::Coordinator) => Some(format!(
             "{id} is evicted, so this token will be refused. A worker needs a token with --replace, and a coordinator another name"
         )),
         (true, true) => Some(format!(
@@ -215,6 +215,8 @@ mod tests {
         assert_eq!(told(MemberState::Down, true, 0), "");
         let evicted = NodeInfo { evicted: true, ..node(MemberState::Down) };
         assert!(of_holder(&evicted, Role::Worker, false, 0).unwrap().starts_with("w-3 is evicted"));
+        assert!(of_holder(&evicted, Role::Coordinator, true, 0).unwrap().starts_with("w-3 is evicted"));
+        assert_eq!(of_holder(&evicted, Role::Worker, true, 0), None);
         assert_eq!(told(MemberState::Down, false, 101), "");
         let coordinator = NodeInfo { role: "coordinator".into(), ..node(MemberState::Down) };
         for replace in [false, true] {
