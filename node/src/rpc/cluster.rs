@@ -175,40 +175,50 @@ fn problems(parts: &Parts, view: &View) -> Vec<String> {
     let members = view.members.iter().filter(|(_, member)| !member.evicted);
     let members = members.filter_map(|(node, member)| findings::of_member(node.as_str(), member.state));
     let members = members.chain(missing(parts).filter_map(|it| findings::of_member(&it.node_id, it.state())));
-    own_problems(parts, view).into_iter().chain(members.map(|found| found.summary)).collect()
+    let own = own_problems(parts, view).into_iter().map(|(what, _fix)| what);
+    own.chain(members.map(|found| found.summary)).collect()
 }
 
-/// What this node lacks.
-pub(super) fn own_problems(parts: &Parts, view: &View) -> Vec<String> {
+/// What this node lacks, each with its fix.
+pub(super) fn own_problems(parts: &Parts, view: &View) -> Vec<(String, &'static str)> {
+    const READ_LOG: &str = "`journalctl -u p2p-node -p warning` on its host has the details";
     let mut problems = Vec::new();
     if !parts.gossip.seeds().is_empty() && view.members.len() <= 1 {
-        problems.push(
+        problems.push((
             "this node has reached none of its coordinator_addresses; see its log for each address"
                 .to_owned(),
-        );
+            READ_LOG,
+        ));
     }
     if parts.revocations.is_incomplete() {
-        problems.push(
+        problems.push((
             "revocations were lost, and no other node has restored them yet: no access token is accepted here"
                 .to_owned(),
-        );
+            READ_LOG,
+        ));
     }
     if let Some(why) = parts.router.auth().cluster_policy().awaited() {
-        problems.push(format!(
-            "this node refuses calls of user services until it has the cluster's policy: {why}"
+        problems.push((
+            format!("this node refuses calls of user services until it has the cluster's policy: {why}"),
+            READ_LOG,
         ));
     }
     let own = view.members.get(&parts.facts.node).map(|own| &own.records.node);
     if own.is_some_and(|own| own.outbound_only && own.relays.is_empty()) {
-        problems.push(
+        problems.push((
             "this outbound-only node is connected to no relay, so other nodes cannot reach it".to_owned(),
-        );
+            "check that it can connect to a node with relay_enabled; if there is none, run `p2pctl config set relay_enabled \
+             true` on a coordinator, and restart that",
+        ));
     }
     if let Some(address) =
         own.and_then(|own| own.addresses.first()).filter(|_| parts.gossip.pool().is_undialable())
     {
-        problems.push(format!(
-            "other nodes cannot connect to this one at {address}; open the port, or set advertise_addresses or outbound_only"
+        problems.push((
+            format!(
+                "other nodes cannot connect to this one at {address}; open the port, or set advertise_addresses or outbound_only"
+            ),
+            "on its host, open the port, or change one of these keys with `p2pctl config set` and restart it",
         ));
     }
     problems

@@ -107,9 +107,8 @@ fn problem(
 fn own_findings(parts: &Parts) -> Vec<Finding> {
     let here = parts.facts.node.as_str();
     let view = parts.gossip.view().borrow().clone();
-    let impaired = |what| {
-        let fix = "`journalctl -u p2p-node -p warning` on its host has the details".to_owned();
-        Kind::NodeImpaired.finding(here, what, "calls that enter or end there may fail", fix)
+    let impaired = |(what, fix): (String, &str)| {
+        Kind::NodeImpaired.finding(here, what, "calls that enter or end there may fail", fix.to_owned())
     };
     let mut found: Vec<_> = cluster::own_problems(parts, &view).into_iter().map(impaired).collect();
     found.extend(crate::examine::policy::findings(parts));

@@ -7,8 +7,9 @@ use super::{
 use crate::support::{Binary, Certificates, Client, NodeConfig, TestNode, eventually, sample};
 use greeter_proto::RepeatRequest;
 use p2p_proto::v1::{
-    CreateJoinTokenRequest, EvictRequest, MemberState, TunnelData,
-    cluster_service_client::ClusterServiceClient, relay_service_client::RelayServiceClient,
+    CreateJoinTokenRequest, EvictRequest, GetStatsRequest, MemberState, TunnelData,
+    cluster_service_client::ClusterServiceClient, insight_service_client::InsightServiceClient,
+    relay_service_client::RelayServiceClient,
 };
 use rustix::process::Signal;
 use tonic::{Code, Request};
@@ -32,6 +33,17 @@ async fn awaits_relays(client: &Client, node: &str, relays: &[&str]) {
 
 async fn awaits_greeting(client: &Client) {
     eventually("a greeting", async || client.hello("you").await.map(drop).map_err(|it| it.to_string())).await;
+}
+
+async fn awaits_advice(client: &Client, problem: &str, fix: &str) {
+    eventually("the advice", async || {
+        let stats =
+            InsightServiceClient::new(client.channel.clone()).get_stats(GetStatsRequest::default()).await;
+        let found = stats.map_err(|status| status.to_string())?.into_inner().findings;
+        let given = found.iter().any(|it| it.what.contains(problem) && it.fix.contains(fix));
+        if given { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,6 +144,16 @@ async fn a_node_that_nobody_can_dial_reports_degraded() {
     client.awaits_sample("p2p_undialable", 1.0).await;
     let health = client.http(true).get(client.url("/health")).send().await.unwrap().text().await.unwrap();
     assert!(health.contains("degraded") && health.contains("outbound_only"), "{health}");
+    awaits_advice(&client, "other nodes cannot connect", "open the port").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_relay_names_the_setting_that_gives_it_one() {
+    let certificates = Certificates::new(&NODES);
+    let c1 = TestNode::start(Binary::Node, certificates.config("c1").set("relay_enabled", "false")).await;
+    let far = member(&certificates, "far", &c1, &[("outbound_only", "true")]).await;
+    let client = certificates.client(&far, "admin").await;
+    awaits_advice(&client, "connected to no relay", "`p2pctl config set relay_enabled true`").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -51,10 +51,9 @@ pub(super) fn broken(seen: &[Seen<'_>]) -> Vec<Finding> {
             .collect();
         let (relayed, silent): (Vec<_>, Vec<_>) =
             silent.into_iter().partition(|(_, leg)| !leg.via.is_empty());
-        let runs = seen.iter().any(|seen| seen.by == member)
-            || silent.iter().all(|(_, leg)| leg.state() == MemberState::Alive);
+        let examined = seen.iter().any(|seen| seen.by == member);
         let findings = [
-            unreached(member, &silent, &others, runs),
+            unreached(member, &silent, &others, examined),
             detoured(member, &relayed),
             held_for_dead(member, &held, seen),
         ];
@@ -63,40 +62,50 @@ pub(super) fn broken(seen: &[Seen<'_>]) -> Vec<Finding> {
     found.collect()
 }
 
-fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str], runs: bool) -> Option<Finding> {
+fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str], examined: bool) -> Option<Finding> {
     let (_, leg) = silent.first()?;
     let (address, reason) = (&leg.address, &leg.reason);
-    // A member that has advertised no address has none.
+    // An outbound-only member has none.
     let at = if address.is_empty() { String::new() } else { format!(" at {address}") };
     let by = names(silent);
-    let (what, why, fix) = if reach.is_empty() && runs {
+    let considered_alive = silent.iter().all(|(_, leg)| leg.state() == MemberState::Alive);
+    let (what, why) = if reach.is_empty() {
+        let state = match (examined, considered_alive) {
+            (true, _) => "it runs, but ",
+            (false, true) => "it is still considered alive, but ",
+            (false, false) => "",
+        };
         (
-            format!("it runs, but none of the examined nodes ({by}) can reach it{at}: {reason}"),
+            format!("{state}none of the examined nodes ({by}) can reach it{at}: {reason}"),
             "services that only it provides cannot be called",
-            "on its host, open the port or set advertise_addresses; behind NAT, `p2pctl config set outbound_only true`; then \
-             restart it"
-                .to_owned(),
-        )
-    } else if reach.is_empty() {
-        (
-            format!("none of the examined nodes ({by}) can reach it{at}: {reason}"),
-            "services that only it provides cannot be called",
-            format!(
-                "start it with `systemctl start p2p-node` on its host; if it is gone for good, run `p2pctl cluster forget {member}`"
-            ),
         )
     } else {
         (
             format!("{by} cannot reach it{at} ({reason}); no such problem at {}", reach.join(", ")),
             "calls from one to the other fail; and if more such connections break, each side considers the other down",
-            format!(
-                "on the host of {}, run `nc -vz {}`: check firewalls and routes between the two, or set advertise_addresses of \
-                 {member} to an address that all nodes can reach",
-                silent.first().map_or("", |(by, _)| by),
-                address.rsplit_once(':').map_or(address.clone(), |(host, port)| {
-                    format!("{} {port}", host.trim_matches(['[', ']']))
-                })
-            ),
+        )
+    };
+    let fix = if reach.is_empty() && !examined && !considered_alive {
+        format!(
+            "start it with `systemctl start p2p-node` on its host; if it is gone for good, run `p2pctl cluster forget {member}`"
+        )
+    } else if address.is_empty() {
+        format!(
+            "run `p2pctl doctor` on its host; if it is outbound-only, it needs a node with relay_enabled that {by} can connect \
+             to as well"
+        )
+    } else if reach.is_empty() {
+        "on its host, open the port or set advertise_addresses; behind NAT, `p2pctl config set outbound_only true`; then \
+         restart it"
+            .to_owned()
+    } else {
+        format!(
+            "on the host of {}, run `nc -vz {}`: check firewalls and routes between the two, or set advertise_addresses of \
+             {member} to an address that all nodes can reach",
+            silent.first().map_or("", |(by, _)| by),
+            address.rsplit_once(':').map_or(address.clone(), |(host, port)| {
+                format!("{} {port}", host.trim_matches(['[', ']']))
+            })
         )
     };
     Some(Finding { check: "unreachable_leg".into(), subject: member.to_owned(), what, why: why.into(), fix })
@@ -167,6 +176,10 @@ mod tests {
         assert!(found[0].fix.contains("on the host of c, run `nc -vz 10.0.0.7 8001`"), "{}", found[0].fix);
 
         let found = broken(&[seen("c", &c), seen("w-2", &w2)]);
+        assert!(found[0].what.starts_with("it is still considered alive, but none"), "it may just have died");
+        assert!(found[0].fix.contains("outbound_only"));
+
+        let found = broken(&[seen("c", &c), seen("w-1", &[])]);
         assert!(found[0].what.starts_with("it runs, but none") && found[0].fix.contains("outbound_only"));
 
         let down = [leg("w-1", "no answer in time", MemberState::Down)];
@@ -181,6 +194,16 @@ mod tests {
         let nowhere = [Leg { address: String::new(), ..leg("w-1", "no address", MemberState::Down) }];
         let found = broken(&[seen("c", &nowhere)]);
         assert_eq!(found[0].what, "none of the examined nodes (c) can reach it: no address");
+    }
+
+    #[test]
+    fn a_member_without_an_address_needs_a_relay_and_no_open_port() {
+        let legs = [Leg { address: String::new(), ..leg("w-1", "no relay", MemberState::Alive) }];
+        let seen = |by, legs| Seen { by, at: "10.0.0.1:8001", legs };
+        for other in [seen("w-1", &[]), seen("w-2", &[]), seen("w-2", &legs)] {
+            let fix = &broken(&[seen("c", &legs), other])[0].fix;
+            assert!(fix.contains("relay_enabled") && !fix.contains("advertise_addresses"), "{fix}");
+        }
     }
 
     #[test]
