@@ -218,7 +218,7 @@ pub(super) fn own_problems(parts: &Parts, view: &View) -> Vec<(String, &'static 
             format!(
                 "other nodes cannot connect to this one at {address}; open the port, or set advertise_addresses or outbound_only"
             ),
-            "on its host, open the port, or change one of these keys with `p2pctl config set` and restart it",
+            "on its host, open the port, or use `p2pctl config` to set one of these keys and unset the other, and restart it",
         ));
     }
     problems

@@ -95,8 +95,8 @@ fn unreached(member: &str, silent: &[(&str, &Leg)], reach: &[&str], examined: bo
              to as well"
         )
     } else if reach.is_empty() {
-        "on its host, open the port or set advertise_addresses; behind NAT, `p2pctl config set outbound_only true`; then \
-         restart it"
+        "on its host, open the port or set advertise_addresses; behind NAT, `p2pctl config unset advertise_addresses` and \
+         `p2pctl config set outbound_only true`; then restart it"
             .to_owned()
     } else {
         format!(
@@ -177,7 +177,7 @@ mod tests {
 
         let found = broken(&[seen("c", &c), seen("w-2", &w2)]);
         assert!(found[0].what.starts_with("it is still considered alive, but none"), "it may just have died");
-        assert!(found[0].fix.contains("outbound_only"));
+        assert!(found[0].fix.contains("config unset advertise_addresses"), "the two keys exclude each other");
 
         let found = broken(&[seen("c", &c), seen("w-1", &[])]);
         assert!(found[0].what.starts_with("it runs, but none") && found[0].fix.contains("outbound_only"));
