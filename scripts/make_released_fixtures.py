@@ -121,6 +121,7 @@ def register_services() -> None:
         f"shop.Search --upstream https://127.0.0.1:8006 --no-reflection {tls}",
         "db.cache --upstream tcp://127.0.0.1:6379",
         "db.orders --upstream tcp://127.0.0.1:5432 --health-url http://127.0.0.1:8008/primary",
+        f"db.standby --upstream tcp://127.0.0.1:5434 --health-url https://127.0.0.1:8009/replica {tls}",
         "db.read-only --upstream tcp://127.0.0.1:5433",
         "shop-api --protocol http --upstream http://127.0.0.1:8080 --health-url /healthz",
         "shop-files --protocol http --upstream unix:/srv/files.sock",

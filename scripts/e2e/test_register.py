@@ -1,6 +1,5 @@
 """A replica's registration: its health URL over TLS, and what registering again drops."""
 
-import json
 import re
 import shlex
 import socket
@@ -36,7 +35,7 @@ def test_registering_again_names_the_flags_that_restore_what_it_drops(register):
     assert "Secret" not in register()
 
 
-def test_an_https_health_url_is_verified_and_never_dropped_by_a_rollback(pair, register, stack, released_binaries):
+def test_an_https_health_url_is_verified_also_after_a_rollback(pair, register, stack, released_binaries):
     cluster = pair.cluster
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=cluster.certificate("ca"))
     tls.load_cert_chain(cluster.certificate("entry"), cluster.key("entry"))
@@ -70,5 +69,6 @@ def test_an_https_health_url_is_verified_and_never_dropped_by_a_rollback(pair, r
     pair.provider.stop()
     old = cluster.start("provider", released_binaries / "p2p-node")
     wait_for(old.ready, "the latest release is ready")
-    listed = json.loads(cluster.p2pctl("services", "list", "-o", "json", at=old.address))["items"]
-    assert "serving" not in [it["state"] for it in listed]
+    pair.awaits("db", "not_serving")
+    Role.status = 200
+    pair.awaits("db", "serving")

@@ -81,8 +81,6 @@ def test_a_connection_that_waits_for_its_relay_goes_to_the_next_process(new_clus
         with site.away("entry", binary):
             pass
     assert_carries(*attached)
-    if is_rollback:
-        return assert_reset(waiting)
     wait_for(lambda: read(stack.enter_context(site.server.accept()[0]), 4) == b"line", "the line arrives")
     assert site.nodes["entry"].metric(RESETS) == 0
 

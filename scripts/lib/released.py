@@ -11,7 +11,7 @@ from pathlib import Path
 
 from nodes import ROOT, Trouble
 
-COMMIT = "3cfdbcd8"
+COMMIT = "17c2f31c"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
 REQUIREMENTS = Path(ROOT, "scripts/requirements.txt")

@@ -16,8 +16,8 @@ use std::{
 use tempfile::TempDir;
 
 /// Its interface includes those of the releases before it.
-const LATEST: &str = "3cfdbcd8";
-const RELEASES: [&str; 6] = ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", LATEST];
+const LATEST: &str = "17c2f31c";
+const RELEASES: [&str; 7] = ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", LATEST];
 
 /// `first` and the releases after it.
 fn since(first: &str) -> &[&str] {
@@ -110,6 +110,9 @@ async fn state_files_and_journals_open_whole() {
                 let mut released: Value = serde_json::from_slice(&fs::read(file.path()).unwrap()).unwrap();
                 let epoch = released.as_object_mut().unwrap().remove("epoch");
                 assert!(epoch.is_none_or(|epoch| now["epoch"].as_u64() > epoch.as_u64()));
+                // The start for which the expected members hold.
+                let expected_in = released.as_object_mut().unwrap().remove("expected_in");
+                assert!(expected_in.is_none() || now["expected_in"] == now["epoch"]);
                 assert!(covers(&now, &released), "{name}: {now:#} instead of {released:#}");
             }
         }

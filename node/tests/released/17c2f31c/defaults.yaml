@@ -65,6 +65,7 @@ connection_idle_timeout: "10m"
 tls_handshake_timeout: "10s"
 http_preface_timeout: "10s"
 metrics_require_auth: false
+metrics_users: []
 cors_allowed_origins: []
 access: []
 services: []
