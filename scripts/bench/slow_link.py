@@ -2,7 +2,8 @@
 """Measures round trips beside a download on a slow line: over plain TCP, through two nodes, and through a relay.
 
 The line has 10 Mbit/s each way, a round trip of 20 ms, and a buffer of 50 ms. It is a TUN device in a network namespace
-of its own. Relayed, both nodes are behind it, so each byte crosses it twice.
+of its own. Relayed, both nodes are behind it, so each byte crosses it twice. An upload then joins the download, on the
+same connection, and the last column has the lowest rate of each direction within any 4 s.
 """
 
 import argparse
@@ -31,6 +32,9 @@ BUFFER = 0.05
 # This host, as seen across the line.
 FAR = "10.9.0.2"
 SESSIONS = 10
+BOTH_WAYS_SECONDS = 30
+# The seconds over which a rate is taken.
+SPAN = 4
 TUNSETIFF = 0x400454CA
 TUN_WITHOUT_HEADER = 0x1001
 POLICY = 'workloads: {app: {nodes: [entry]}}\naccess: [{methods: ["db/*"], allow: ["workload:app"]}]\n'
@@ -72,12 +76,23 @@ def start_line() -> None:
 
 
 class Server(socketserver.BaseRequestHandler):
+    """Echoes bytes. After a `d`, it sends without end, and counts what arrives."""
+
+    uploaded = 0
+
     def handle(self) -> None:
         with suppress(OSError):
-            while request := self.request.recv(1):
-                while request == b"d":
-                    self.request.sendall(bytes(65536))
+            while (request := self.request.recv(1)) not in (b"", b"d"):
                 self.request.sendall(request)
+            threading.Thread(target=send_forever, args=[self.request], daemon=True).start()
+            while data := self.request.recv(1 << 20):
+                Server.uploaded += len(data)
+
+
+def send_forever(connection: socket.socket) -> None:
+    with suppress(OSError):
+        while True:
+            connection.sendall(bytes(65536))
 
 
 def round_trip(session: socket.socket) -> float:
@@ -97,6 +112,28 @@ def download(connection: socket.socket, seconds: float) -> float:
     return total * 8e-6 / seconds
 
 
+def both_ways(connection: socket.socket) -> tuple[float, float]:
+    """Adds an upload to the download. Returns the lowest rate of each in Mbit/s."""
+    downloaded = 0
+
+    def keep_downloading() -> None:
+        nonlocal downloaded
+        with suppress(OSError):
+            while data := connection.recv(1 << 20):
+                downloaded += len(data)
+
+    threading.Thread(target=keep_downloading, daemon=True).start()
+    threading.Thread(target=send_forever, args=[connection], daemon=True).start()
+    samples = []
+    for _ in range(BOTH_WAYS_SECONDS + 1):
+        samples.append((time.monotonic(), downloaded, Server.uploaded))
+        time.sleep(1)
+    connection.shutdown(socket.SHUT_RDWR)
+    spans = list(zip(samples, samples[SPAN:], strict=False))
+    down, up = (min((last[way] - first[way]) * 8e-6 / (last[0] - first[0]) for first, last in spans) for way in (1, 2))
+    return down, up
+
+
 def measure(name: str, address: tuple[str, int]) -> None:
     with ExitStack() as stack, ThreadPoolExecutor(SESSIONS + 1) as pool:
         *sessions, bulk = (
@@ -108,7 +145,9 @@ def measure(name: str, address: tuple[str, int]) -> None:
         slowest = []
         while not rate.done():
             slowest.append(max(pool.map(round_trip, sessions)))
-        print(f"| {name} | {statistics.median(slowest):.2f} | {max(slowest):.2f} | {rate.result():.1f} |", flush=True)
+        down, up = both_ways(bulk)
+        round_trips = f"{statistics.median(slowest):.2f} | {max(slowest):.2f}"
+        print(f"| {name} | {round_trips} | {rate.result():.1f} | {down:.1f}, {up:.1f} |", flush=True)
 
 
 def through_nodes(folder: Path, server: int, is_relayed: bool) -> None:
@@ -148,7 +187,7 @@ def main() -> None:
     socketserver.ThreadingTCPServer.daemon_threads = True
     socketserver.ThreadingTCPServer.request_queue_size = socket.SOMAXCONN
     threading.Thread(target=socketserver.ThreadingTCPServer(("", port), Server).serve_forever, daemon=True).start()
-    print("| way | median, s | maximum, s | download, Mbit/s |\n|---|---|---|---|")
+    print("| way | median, s | maximum, s | download, Mbit/s | both ways: down, up |\n|---|---|---|---|---|")
     measure("plain TCP", (FAR, port))
     for is_relayed in False, True:
         through_nodes(folder, port, is_relayed)

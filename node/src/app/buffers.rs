@@ -1,14 +1,14 @@
 //! The memory budget for data that waits for its reader: its size, and its metrics.
 
 use crate::{config::Config, telemetry::Metrics};
-use p2p_transport::flow::Budget;
+use p2p_transport::flow::{Budget, connections_on_slow_links};
 use prometheus_client::{
     encoding::{EncodeMetric, MetricEncoder},
     metrics::MetricType,
     registry::Unit,
 };
 
-/// A gauge that is read from the budget at each scrape.
+/// A gauge that is read at each scrape.
 #[derive(Debug)]
 struct Reading(fn(&Budget) -> usize);
 
@@ -37,6 +37,11 @@ pub(super) fn start(config: &Config, metrics: &Metrics) {
         for (name, help, gauge) in gauges {
             registry.register_with_unit(name, help, Unit::Bytes, gauge);
         }
+        registry.register(
+            "stream_window_limited_connections",
+            "Connections with other nodes whose flow-control windows are limited to fit a slow link",
+            Reading(|_| connections_on_slow_links()),
+        );
     });
 }
 

@@ -16,6 +16,10 @@ pub trait Reading {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>>;
+
+    /// Learns how many bytes were written.
+    #[doc(hidden)]
+    fn wrote(&mut self, _length: usize) {}
 }
 
 pin_project_lite::pin_project! {
@@ -56,9 +60,12 @@ impl<S: AsyncRead, R: Reading> AsyncRead for Tap<S, R> {
     }
 }
 
-impl<S: AsyncWrite, R> AsyncWrite for Tap<S, R> {
+impl<S: AsyncWrite, R: Reading> AsyncWrite for Tap<S, R> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.project().stream.poll_write(context, bytes)
+        let this = self.project();
+        this.stream
+            .poll_write(context, bytes)
+            .map(|result| result.inspect(|length| this.reading.wrote(*length)))
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -74,7 +81,9 @@ impl<S: AsyncWrite, R> AsyncWrite for Tap<S, R> {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.project().stream.poll_write_vectored(context, buffers)
+        let this = self.project();
+        let written = this.stream.poll_write_vectored(context, buffers);
+        written.map(|result| result.inspect(|length| this.reading.wrote(*length)))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -2,6 +2,9 @@
 //!
 //! The two look alike while the link is full. So once pings stay slow, the window falls to almost nothing for one of them, as in
 //! BBR's ProbeRTT. That gives the unloaded round trip, and the window then follows the rate times that.
+//!
+//! Pings and window updates also wait behind what we send ourselves, which no smaller window cures. So nothing is limited while
+//! we send in bulk, and a slow ping never shrinks a window without a probe.
 
 use super::{ROUND_TRIP_EXPIRY, WINDOW_BASE, WINDOW_LONG_LINK};
 use crate::Moment;
@@ -13,6 +16,11 @@ const LIMIT_MIN: u32 = 16 << 10;
 const DELAY_MIN: Duration = Duration::from_millis(100);
 /// How long pings must be slow before the window is limited, so that a burst passes at full speed.
 const STANDING: Duration = Duration::from_secs(1);
+/// A connection sends in bulk if it writes this many bytes within [`BULK_PERIOD`], which is half a megabit a second.
+const BULK_BYTES: u64 = 16 << 10;
+const BULK_PERIOD: Duration = Duration::from_millis(250);
+/// The samples that bulk spoils: the ping that is on its way, and the next, which waits behind it.
+const SPOILED: u8 = 2;
 
 /// A ping whose sender already knew the window.
 #[derive(Clone, Copy, Debug)]
@@ -52,12 +60,33 @@ enum State {
 pub struct QueueLimit {
     state: State,
     unloaded: Duration,
+    /// The bytes that were written since `marked`.
+    sent: u64,
+    /// When `sent` last reached [`BULK_BYTES`].
+    marked: Option<Moment>,
+    /// How many of the next samples are discarded.
+    spoiled: u8,
 }
 
 impl QueueLimit {
     /// For a connection whose first round trip took `unloaded`.
     pub fn new(unloaded: Duration) -> Self {
-        Self { state: State::Unlimited(Duration::ZERO), unloaded }
+        Self { state: State::Unlimited(Duration::ZERO), unloaded, sent: 0, marked: None, spoiled: 0 }
+    }
+
+    /// Records that we have written `bytes`, and lifts the limit if that is bulk. `now` is read only if it may be.
+    pub fn sent(&mut self, bytes: u64, now: impl FnOnce() -> Moment) {
+        self.sent += bytes;
+        if self.sent < BULK_BYTES {
+            return;
+        }
+        let now = now();
+        let is_soon = self.marked.replace(now).is_some_and(|marked| now.since(marked) < BULK_PERIOD);
+        if is_soon || self.sent >= 2 * BULK_BYTES {
+            self.state = State::Unlimited(Duration::ZERO);
+            self.spoiled = SPOILED;
+        }
+        self.sent = 0;
     }
 
     /// The largest window that a stream may have.
@@ -80,6 +109,10 @@ impl QueueLimit {
 
     /// Records a sample. The connection would have the window `wanted` without this limit.
     pub fn record(&mut self, now: Moment, sample: Sample, wanted: u32) {
+        if self.spoiled > 0 {
+            self.spoiled -= 1;
+            return;
+        }
         let is_probe = matches!(self.state, State::Probing(_));
         self.unloaded = if is_probe { sample.took } else { self.unloaded.min(sample.took) };
         // A receiver returns window in steps, so less would not fill the link.
@@ -96,10 +129,12 @@ impl QueueLimit {
             State::Limited { .. } if fitting >= wanted.max(WINDOW_LONG_LINK) => {
                 State::Unlimited(Duration::ZERO)
             }
-            State::Limited { probed, .. } if is_loaded && now.since(probed) >= ROUND_TRIP_EXPIRY => {
+            State::Limited { probed, .. }
+                if is_slow || (is_loaded && now.since(probed) >= ROUND_TRIP_EXPIRY) =>
+            {
                 State::Probing(sample)
             }
-            State::Limited { window, probed } if is_slow || fitting - fitting / 5 > window => {
+            State::Limited { window, probed } if fitting - fitting / 5 > window => {
                 State::Limited { window: fitting, probed }
             }
             limited @ State::Limited { .. } => limited,
@@ -154,6 +189,53 @@ mod tests {
                 prop_assert!(slowest < STANDING);
             }
         }
+    }
+
+    proptest! {
+        #[test]
+        fn an_upload_lifts_the_limit_until_it_ends(write in 1..200_000_u64, kilobytes_a_second in 100..100_000_u64, backlog in 200..5_000_u64) {
+            let round_trip = Duration::from_millis(20);
+            let mut limit = QueueLimit::new(round_trip);
+            let mut now = Moment::default();
+            download(&mut limit, &mut now, 1.25e6, round_trip, 1.0);
+            prop_assert!(limit.window() < WINDOW_BASE);
+            let write = write.max(kilobytes_a_second);
+            let took = Duration::from_millis(backlog);
+            for _ in 0..10 {
+                for _ in 0..(backlog * kilobytes_a_second).max(2 * BULK_BYTES).div_ceil(write) {
+                    limit.sent(write, || now);
+                    now = now + Duration::from_micros(1000 * write / kilobytes_a_second);
+                }
+                limit.record(now, Sample { window: WINDOW_MAX, received: 1 << 20, took }, WINDOW_MAX);
+                prop_assert_eq!(limit.window(), u32::MAX);
+            }
+            for _ in 0..3 {
+                download(&mut limit, &mut now, 1.25e6, round_trip, 1.0);
+            }
+            prop_assert!(limit.window() < WINDOW_BASE);
+        }
+
+        #[test]
+        fn a_queue_of_others_costs_only_a_few_round_trips(megabits in 10..100_u32, queue in 150..400_u64) {
+            let rate = f64::from(megabits) * 125e3;
+            let mut limit = QueueLimit::new(Duration::from_millis(20));
+            let mut now = Moment::default();
+            download(&mut limit, &mut now, rate, Duration::from_millis(20), 1.0);
+            let (share, _) = download(&mut limit, &mut now, rate, Duration::from_millis(queue), 1.0);
+            prop_assert!(share > 0.85, "{share}");
+        }
+    }
+
+    #[test]
+    fn small_requests_leave_the_limit_in_force() {
+        let mut limit = QueueLimit::new(Duration::from_millis(20));
+        let mut now = Moment::default();
+        download(&mut limit, &mut now, 1.25e6, Duration::from_millis(20), 1.0);
+        for _ in 0..1000 {
+            now = now + Duration::from_millis(10);
+            limit.sent(500, || now);
+        }
+        assert!(limit.window() < WINDOW_BASE);
     }
 
     #[test]

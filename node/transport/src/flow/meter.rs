@@ -207,6 +207,10 @@ impl Reading for Metered {
         }
         Poll::Ready(Ok(()))
     }
+
+    fn wrote(&mut self, length: usize) {
+        self.0.written.fetch_add(length, Relaxed);
+    }
 }
 
 /// Reads `bytes` in one piece and in two, which must come to the same. For the fuzz targets.

@@ -25,6 +25,8 @@ mod tests;
 pub(crate) use budget::Loan;
 pub use budget::{Budget, Charge};
 pub use meter::{Metered, fuzz_meter};
+#[doc(hidden)]
+pub use queue::connections_on_slow_links;
 pub(crate) use receive::MERGED_BELOW;
 pub use receive::RecvBody;
 pub use send::BodySender;
@@ -75,6 +77,8 @@ pub(crate) struct Shared {
     inboxes: Mutex<BTreeMap<u32, Arc<Mutex<Inbox>>>>,
     /// The bytes that its streams hold.
     held: AtomicUsize,
+    /// The bytes that h2 has written since the connection's task last asked.
+    written: AtomicUsize,
     /// The size of headers that the other side accepts; that of nodes unless it has announced one.
     pub(crate) header_limit: AtomicUsize,
     pub(crate) resets: Mutex<RecentResets>,
@@ -191,6 +195,7 @@ impl FlowControl {
             reader: Mutex::new(Reader { meter: Meter::after(preface), early_ack }),
             inboxes: Mutex::default(),
             held: AtomicUsize::new(0),
+            written: AtomicUsize::new(0),
             header_limit: AtomicUsize::new(HEAD_TAKEN as usize),
             resets: Mutex::default(),
             going_away: OnceLock::new(),
@@ -288,6 +293,9 @@ impl FlowControl {
             self.announcement = Announcement::Acknowledged;
         }
         let began = self.began;
+        if let Some(queue) = &mut self.queue {
+            queue.sent(self.shared.written.swap(0, Relaxed), || Moment::at(began.elapsed()));
+        }
         let is_due = self.queue.as_mut().is_some_and(|queue| queue.received(arrivals.data))
             && self.settled_window().is_some();
         if self.estimator.received(arrivals.data, || Moment::at(began.elapsed())) || is_due {

@@ -1,9 +1,18 @@
 //! Takes the samples for the [`QueueLimit`] of a connection between nodes.
 
+use crate::count::{CountGuard, GuardCount};
 use p2p_core::{
     Moment,
     flow::{QueueLimit, Sample},
 };
+use std::sync::LazyLock;
+
+static LIMITED: LazyLock<GuardCount> = LazyLock::new(GuardCount::default);
+
+/// The number of this process's connections whose windows are limited to fit a slow link.
+pub fn connections_on_slow_links() -> usize {
+    LIMITED.get()
+}
 
 #[derive(Debug)]
 pub(super) struct QueueSampler {
@@ -12,16 +21,30 @@ pub(super) struct QueueSampler {
     received: u64,
     /// When the ping that is on its way was sent, and under which window.
     ping: Option<(Moment, u32)>,
+    /// Counts the connection in [`LIMITED`].
+    counted: Option<CountGuard>,
 }
 
 impl QueueSampler {
     /// For a connection that completes its first round trip `now`.
     pub(super) fn new(now: Moment) -> Self {
-        Self { limit: QueueLimit::new(now.elapsed()), received: 0, ping: None }
+        Self { limit: QueueLimit::new(now.elapsed()), received: 0, ping: None, counted: None }
     }
 
     pub(super) fn limit(&self) -> u32 {
         self.limit.window()
+    }
+
+    /// Records that the connection has written `bytes`.
+    pub(super) fn sent(&mut self, bytes: usize, now: impl FnOnce() -> Moment) {
+        self.limit.sent(bytes as u64, now);
+        self.count();
+    }
+
+    fn count(&mut self) {
+        if self.counted.is_some() != (self.limit() < u32::MAX) {
+            self.counted = self.counted.is_none().then(|| LIMITED.guard());
+        }
     }
 
     /// Records that data has arrived, and returns whether a ping is due.
@@ -40,6 +63,7 @@ impl QueueSampler {
         let received = std::mem::take(&mut self.received);
         if let Some((sent, window)) = self.ping.take() {
             self.limit.record(now, Sample { window, received, took: now.since(sent) }, wanted);
+            self.count();
         }
     }
 }
