@@ -3,7 +3,7 @@
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use rustls::{AlertDescription, ClientConfig, client::Resumption};
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
-use tokio::{io::AsyncReadExt as _, net::TcpStream};
+use tokio::io::AsyncReadExt as _;
 
 /// Timeout for all handshakes together.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ pub(super) async fn is_refused(
 
 /// In TLS 1.3, the verdict on a client's certificate arrives after the handshake.
 async fn first_byte(address: SocketAddr, config: Arc<ClientConfig>) -> io::Result<u8> {
-    let stream = TcpStream::connect(address).await?;
+    let stream = p2p_transport::connect::dial(address).await?;
     tokio_rustls::TlsConnector::from(config).connect(address.ip().into(), stream).await?.read_u8().await
 }
 

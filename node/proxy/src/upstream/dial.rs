@@ -7,7 +7,7 @@ use super::{
 use http::uri::Scheme;
 use p2p_config::{SeedHost, UpstreamAddress, hardening, service::UpstreamTarget};
 use p2p_transport::{
-    connect::{Host, HostError},
+    connect::{Host, HostError, dial, refuse_self},
     connection::Connection,
     error_chain,
     read_ahead::ReadAhead,
@@ -163,7 +163,7 @@ impl Dialler {
     }
 
     async fn connect(&self) -> Result<TcpStream, DialError> {
-        self.connect_with(TcpStream::connect).await
+        self.connect_with(dial).await
     }
 
     async fn connect_with<F>(&self, open: fn(SocketAddr) -> F) -> Result<TcpStream, DialError>
@@ -299,7 +299,7 @@ async fn half_open(address: SocketAddr) -> io::Result<TcpStream> {
         rustix::net::sockopt::set_tcp_quickack(&socket, false).ok();
         rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).ok();
     }
-    socket.connect(address).await
+    refuse_self(socket.connect(address).await?)
 }
 
 fn authority(url: &UpstreamAddress) -> String {

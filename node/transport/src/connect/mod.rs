@@ -2,6 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
+//! | `dial` | one attempt, which never connects to itself |
 //! | `staggered` | attempts at several addresses, of which the first wins |
 //! | `host` | a name, with its last known addresses |
 //! | `proxy` | an HTTP proxy |
@@ -9,11 +10,14 @@
 //!
 //! Tunnels through relays need the cluster, and are in `p2p-peer`.
 
+mod dial;
 mod host;
 mod proxy;
 mod proxy_env;
 mod staggered;
 
+#[doc(hidden)]
+pub use dial::{dial, refuse_self};
 pub use host::{Host, HostError};
 pub use proxy::{allow_proxy, connect_to_node, note_resolved};
 pub use proxy_env::ProxyEnv;

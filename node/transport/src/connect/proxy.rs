@@ -1,6 +1,6 @@
 //! The HTTP proxy that the environment names, for hosts that have no other way out.
 
-use super::{ProxyEnv, connect, first_of, proxy_env::Server, staggered::first_address};
+use super::{ProxyEnv, connect, dial, first_of, proxy_env::Server, staggered::first_address};
 use crate::lock;
 use futures_util::FutureExt as _;
 use http::StatusCode;
@@ -55,7 +55,7 @@ pub fn note_resolved(name: &str, address: SocketAddr) {
 pub async fn connect_to_node(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = match PROXY.get().and_then(Option::as_ref) {
         Some(proxy) => Box::pin(proxy.connect(address)).await?,
-        None => TcpStream::connect(address).await?,
+        None => dial(address).await?,
     };
     stream.set_nodelay(true).ok();
     Ok(stream)
@@ -79,7 +79,7 @@ impl Proxy {
 
     async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
         if self.env.exempts(&address.ip().to_string()) || lock(&self.exempt).contains(&address) {
-            return TcpStream::connect(address).await;
+            return dial(address).await;
         }
         let mut why = String::new();
         let tunnelled = async {
@@ -89,7 +89,7 @@ impl Proxy {
             why = format!("{name} does not respond");
             tunnel(&server, address).await.inspect_err(|error| why = format!("{name}: {error}"))
         };
-        let either = first_of(vec![TcpStream::connect(address).boxed(), tunnelled.boxed()], HEAD_START);
+        let either = first_of(vec![dial(address).boxed(), tunnelled.boxed()], HEAD_START);
         // A firewall that drops the direct attempt must not hide what the proxy has said.
         let connected = tokio::time::timeout(TIMEOUT, either).await.ok().and_then(Result::ok);
         connected.ok_or_else(|| io::Error::other(format!("no direct connection, and {why}")))

@@ -18,7 +18,6 @@ use std::{
     sync::{Arc, PoisonError},
     time::{Duration, Instant},
 };
-use tokio::net::TcpStream;
 
 /// How long to wait for a connection to the new node.
 const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -260,7 +259,7 @@ impl Enrolment {
     async fn dial_back(&self, address: SocketAddr) -> Result<(), Refusal> {
         let unreachable = |why: String| Refusal::Unreachable { address, why };
         let _permit = self.dial_backs.acquire().await.map_err(|_| Refusal::Interrupted)?;
-        match tokio::time::timeout(DIAL_BACK_TIMEOUT, TcpStream::connect(address)).await {
+        match tokio::time::timeout(DIAL_BACK_TIMEOUT, p2p_transport::connect::dial(address)).await {
             Ok(Ok(_stream)) => Ok(()),
             Ok(Err(error)) => Err(unreachable(error.to_string())),
             Err(_elapsed) => Err(unreachable(format!("no answer within {} s", DIAL_BACK_TIMEOUT.as_secs()))),

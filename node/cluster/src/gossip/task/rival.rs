@@ -2,8 +2,9 @@
 //! cannot tell when it stops: peers do not talk to a node that is silent.
 
 use crate::gossip::command::{Command, Commands};
+use p2p_transport::connect::dial;
 use std::{net::SocketAddr, time::Duration};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 
 /// Pause between connections to the rival.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -24,7 +25,7 @@ impl RivalProbe {
         let commands = commands.clone();
         tokio::spawn(async move {
             tokio::time::sleep(PAUSE).await;
-            let listens = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
+            let listens = matches!(timeout(CONNECT_TIMEOUT, dial(address)).await, Ok(Ok(_)));
             commands.send(Command::RivalProbed { listens }).await;
         });
     }

@@ -1,0 +1,48 @@
+//! One attempt at one address.
+//!
+//! The kernel may give an attempt at a closed port of this host that same port as its source. TCP then connects the socket to
+//! itself (RFC 9293 § 3.5, simultaneous open): it reads its own bytes, and keeps the server from its port.
+
+use std::{io, net::SocketAddr, time::Duration};
+use tokio::net::TcpStream;
+
+/// Connects to `address`.
+///
+/// # Errors
+///
+/// As [`TcpStream::connect`] and [`refuse_self`].
+#[doc(hidden)]
+pub async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
+    refuse_self(TcpStream::connect(address).await?)
+}
+
+/// Resets a `stream` that is connected to itself, so that no TIME_WAIT holds its port.
+///
+/// # Errors
+///
+/// A refusal for such a stream, since nothing listens at its address.
+#[doc(hidden)]
+pub fn refuse_self(stream: TcpStream) -> io::Result<TcpStream> {
+    // A server may have reset the connection already, which leaves it without a peer.
+    if stream.peer_addr().ok() != Some(stream.local_addr()?) {
+        return Ok(stream);
+    }
+    rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO))?;
+    Err(rustix::io::Errno::CONNREFUSED.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::TcpSocket;
+
+    #[tokio::test]
+    async fn a_connection_to_itself_is_refused_without_holding_its_port() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = socket.local_addr().unwrap();
+        let refused = refuse_self(socket.connect(address).await.unwrap()).unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+        TcpSocket::new_v4().unwrap().bind(address).unwrap();
+    }
+}
