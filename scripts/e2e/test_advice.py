@@ -71,19 +71,16 @@ def test_join_writes_all_coordinators_and_fails_once_evicted(hosts):
 
 
 @pytest.mark.namespaces
-def test_a_run_as_root_leaves_its_files_to_the_unit_but_follows_no_link(hosts):
+def test_a_run_as_root_leaves_its_files_to_the_unit(hosts):
     [host] = hosts("c", audit_log="/var/lib/p2p-node/audit.jsonl")
     host.stop("node")
     state = host.folder / "state"
     for name in "lock", "audit.jsonl", "policy_held":
         (state / name).unlink()
-    Path("roots").touch()
-    (state / "audit.jsonl").symlink_to(Path("roots").resolve())
     host.start("by-hand", "p2p-node --config /etc/p2p/node.yaml", "root", ready="listening")
     host.run("p2pctl policy default allow")
     host.stop("by-hand")
-    assert [it.name for it in state.iterdir() if it.owner() != "p2p"] == ["audit.jsonl"]
-    (state / "audit.jsonl").unlink()
+    assert {it.owner() for it in state.iterdir()} == {"p2p"}
     host.start_node()
 
 

@@ -3,6 +3,7 @@
 //! One file may hold both a key and certificates, so writing either keeps the other.
 
 use super::pem;
+use p2p_runtime::owner;
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
@@ -61,7 +62,7 @@ pub(super) fn write_all(mut files: Vec<NewFile>) -> Result<Vec<PathBuf>, WriteEr
         let is_new = !file.path.exists();
         if let Err(source) = write(file) {
             for path in created {
-                if let Err(error) = fs::remove_file(path) {
+                if let Err(error) = owner::remove_file(path) {
                     p2p_runtime::warn!(%error, path = %path.display(), "incomplete certificate file left behind");
                 }
             }
@@ -79,11 +80,11 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), WriteError> {
     let failed = |source| WriteError { path: to.to_owned(), source };
     let certificates = pem::sections(to, "CERTIFICATE");
     let moved = if certificates.is_empty() {
-        fs::rename(from, to)
+        owner::rename(from, to)
     } else {
         let both =
             |key: String| NewFile::key(to.to_owned(), format!("{}\n{certificates}", key.trim_end()), true);
-        fs::read_to_string(from).and_then(|key| write(&both(key))).and_then(|()| fs::remove_file(from))
+        fs::read_to_string(from).and_then(|key| write(&both(key))).and_then(|()| owner::remove_file(from))
     };
     moved.and_then(|()| File::open(directory_of(to))?.sync_all()).map_err(failed)
 }
@@ -96,15 +97,19 @@ fn directory_of(path: &Path) -> &Path {
 /// hard-linked instead, which fails even if the target was created a moment ago.
 fn write(file: &NewFile) -> io::Result<()> {
     let directory = directory_of(&file.path);
-    p2p_runtime::owner::create_directories(directory, 0o777)?;
+    owner::create_directories(directory, 0o777)?;
     let mut random = [0; 8];
     aws_lc_rs::rand::fill(&mut random).map_err(io::Error::other)?;
     let temporary = directory.join(format!(".tmp-{:016x}", u64::from_be_bytes(random)));
     let written = write_synced(&temporary, file).and_then(|()| {
-        if file.replace { fs::rename(&temporary, &file.path) } else { fs::hard_link(&temporary, &file.path) }
+        if file.replace {
+            owner::rename(&temporary, &file.path)
+        } else {
+            owner::hard_link(&temporary, &file.path)
+        }
     });
     if written.is_err() || !file.replace {
-        match fs::remove_file(&temporary) {
+        match owner::remove_file(&temporary) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
@@ -117,7 +122,7 @@ fn write(file: &NewFile) -> io::Result<()> {
 }
 
 fn write_synced(path: &Path, file: &NewFile) -> io::Result<()> {
-    let mut opened = p2p_runtime::owner::create_new(OpenOptions::new().write(true).mode(file.mode), path)?;
+    let mut opened = owner::create_new(OpenOptions::new().write(true).mode(file.mode), path)?;
     // The unit's umask would hide a public certificate from the programs that need it. Some file systems have no modes.
     opened.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(file.mode)).ok();
     opened.write_all(file.contents.as_bytes())?;

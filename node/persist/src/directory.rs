@@ -86,7 +86,7 @@ impl StateDirectory {
             .and_then(|()| self.sync())
             .map_err(|source| {
                 // A leftover would take up space on a disk that may be full. If this fails, the next save removes it.
-                fs::remove_file(&temporary).ok();
+                p2p_runtime::owner::remove_file(&temporary).ok();
                 PersistError::Write { path, source }
             });
         self.writes().count(written)
@@ -100,7 +100,7 @@ impl StateDirectory {
 
 /// Writes a new file, after removing any leftover of a crash at `path`, whatever its mode.
 fn write_new(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    match fs::remove_file(path) {
+    match p2p_runtime::owner::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }

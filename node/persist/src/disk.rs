@@ -4,7 +4,7 @@
 pub mod faults;
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{File, OpenOptions},
     io::{self, Seek as _, SeekFrom, Write as _},
     os::unix::fs::OpenOptionsExt as _,
     path::Path,
@@ -57,7 +57,7 @@ pub(super) fn sync_data(file: &File) -> io::Result<()> {
 pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     #[cfg(any(test, feature = "testing"))]
     faults::step()?;
-    fs::rename(from, to)
+    p2p_runtime::owner::rename(from, to)
 }
 
 /// Makes creations and renames in a directory durable.

@@ -7,7 +7,7 @@
 //! | [`telemetry`] | log output, metrics and traces |
 //! | [`log`] | the logging macros of all layers, and the throttle for repeated lines |
 //! | [`pace`] | slowed reads |
-//! | [`owner`] | who owns the files that root's node creates |
+//! | [`owner`] | what root's node does in the directories of other users |
 
 pub mod error;
 pub mod log;

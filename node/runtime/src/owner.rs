@@ -1,8 +1,15 @@
-//! Files that root's node creates belong to the owner of their directory, so that the unit's user can open them afterwards.
+//! What root's node does in the directories of other users.
+//!
+//! Files that it creates belong to the owner of their directory, so that the unit's user can open them afterwards. That owner can
+//! put links there at any moment, so it changes nothing through one. For any other process, these functions are those of `std`.
 
-use rustix::fs::{Mode, OFlags, mkdirat, openat};
+mod pinned;
+
+#[doc(hidden)]
+pub use pinned::Pinned;
+
 use std::{
-    fs::{self, DirBuilder, File, Metadata, OpenOptions},
+    fs::{self, DirBuilder, File, OpenOptions},
     io,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, fchown},
     path::Path,
@@ -13,7 +20,11 @@ static IS_ROOTS_NODE: AtomicBool = AtomicBool::new(false);
 
 /// Applies this to the process. `p2pctl` does not, since an admin's key must stay root's.
 pub fn follow_directories() {
-    IS_ROOTS_NODE.store(rustix::process::geteuid().is_root(), Ordering::Relaxed);
+    IS_ROOTS_NODE.store(cfg!(target_os = "linux") && rustix::process::geteuid().is_root(), Ordering::Relaxed);
+}
+
+fn is_roots_node() -> bool {
+    IS_ROOTS_NODE.load(Ordering::Relaxed)
 }
 
 /// Creates a file that must not exist.
@@ -22,12 +33,12 @@ pub fn follow_directories() {
 ///
 /// As [`OpenOptions::open`].
 pub fn create_new(options: &OpenOptions, path: &Path) -> io::Result<File> {
+    create_at(options, &Pinned::new(path)?)
+}
+
+fn create_at(options: &OpenOptions, path: &Pinned) -> io::Result<File> {
     let file = options.clone().create_new(true).open(path)?;
-    if IS_ROOTS_NODE.load(Ordering::Relaxed)
-        && let Ok(directory) = fs::metadata(path.with_file_name("."))
-    {
-        give(&file, &directory);
-    }
+    give(&file, path);
     Ok(file)
 }
 
@@ -38,33 +49,57 @@ pub fn create_new(options: &OpenOptions, path: &Path) -> io::Result<File> {
 /// As [`DirBuilder::create`].
 pub fn create_directories(path: &Path, mode: u32) -> io::Result<()> {
     let path = std::path::absolute(path)?;
-    if IS_ROOTS_NODE.load(Ordering::Relaxed)
-        && !path.exists()
-        && let Some((parent, name)) = path.parent().zip(path.file_name())
-    {
-        create_directories(parent, mode)?;
-        // By descriptor, since the parent's owner could put a link in its place meanwhile.
-        let parent = File::open(parent)?;
-        if mkdirat(&parent, name, Mode::from_raw_mode(mode)).is_ok() {
-            let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            give(&openat(&parent, name, flags, Mode::empty())?.into(), &parent.metadata()?);
-        }
+    if !is_roots_node() || path.exists() {
+        return DirBuilder::new().recursive(true).mode(mode).create(path);
     }
-    DirBuilder::new().recursive(true).mode(mode).create(path)
+    path.parent().map(|parent| create_directories(parent, mode)).transpose()?;
+    let pinned = Pinned::new(&path)?;
+    match DirBuilder::new().mode(mode).create(&pinned) {
+        Ok(()) => give(&pinned.open_directory()?, &pinned),
+        // Another thread was faster, or the path ends in `..`.
+        Err(_) if path.is_dir() => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
 }
 
-fn give(file: &File, directory: &Metadata) {
-    if directory.uid() != 0 {
+fn give(file: &File, path: &Pinned) {
+    if let Some(directory) = path.foreign_directory() {
         // Some file systems have no owners.
         fchown(file, Some(directory.uid()), Some(directory.gid())).ok();
     }
 }
 
-/// Opens a file, or creates it. One that exists keeps its owner: it may be a link to a file of root's.
+/// Opens a file, or creates it. One that exists keeps its owner.
 ///
 /// # Errors
 ///
-/// As [`OpenOptions::open`].
+/// As [`OpenOptions::open`]. Root's node also refuses a link that another user may have made.
 pub fn open_or_create(options: &OpenOptions, path: &Path) -> io::Result<File> {
-    create_new(options, path).or_else(|_| options.clone().create(true).open(path))
+    if !is_roots_node() {
+        return options.clone().create(true).open(path);
+    }
+    let pinned = Pinned::new(path)?.follow_roots_links()?;
+    match create_at(options, &pinned) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => pinned.open_existing(options),
+        created => created,
+    }
+}
+
+/// Renames a file, as [`fs::rename`] does.
+#[doc(hidden)]
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(Pinned::new(from)?, Pinned::new(to)?)
+}
+
+/// Gives a file a second name, as [`fs::hard_link`] does.
+#[doc(hidden)]
+pub fn hard_link(original: &Path, link: &Path) -> io::Result<()> {
+    fs::hard_link(Pinned::new(original)?, Pinned::new(link)?)
+}
+
+/// Removes a file, as [`fs::remove_file`] does.
+#[doc(hidden)]
+pub fn remove_file(path: &Path) -> io::Result<()> {
+    fs::remove_file(Pinned::new(path)?)
 }

@@ -2,7 +2,7 @@
 
 use super::error::StartError;
 use crate::{
-    config::Config,
+    config::{Config, hardening},
     identity::IdentityStore,
     server::{LocalSocket, Security},
 };
@@ -21,10 +21,19 @@ pub(super) async fn listen(address: SocketAddr) -> Result<TcpListener, StartErro
 }
 
 pub(super) fn listen_locally(path: &Path) -> Result<LocalSocket, StartError> {
-    let socket =
-        LocalSocket::bind(path).map_err(|error| StartError::Socket { path: path.to_owned(), error })?;
+    let bound = create_runtime_directory(path).and_then(|()| LocalSocket::bind(path));
+    let socket = bound.map_err(|error| StartError::Socket { path: path.to_owned(), error })?;
     tracing::info!(socket = %path.display(), "the local socket is open");
     Ok(socket)
+}
+
+/// Creates the unit's directory of `socket` for a run in a terminal, since a boot leaves none.
+fn create_runtime_directory(socket: &Path) -> io::Result<()> {
+    let Some(directory) = socket.parent().filter(|it| hardening::is_managed(it)) else { return Ok(()) };
+    p2p_runtime::owner::create_directories(directory, 0o750).map_err(|error| {
+        let why = format!("{} is missing, and this user cannot create it: {error}", directory.display());
+        io::Error::new(error.kind(), why)
+    })
 }
 
 pub(super) fn security(config: &Config, identity: &Arc<IdentityStore>, cluster: &ClusterId) -> Security {

@@ -11,6 +11,7 @@ use crate::{
 };
 use p2p_core::Role;
 use p2p_proto::v1::Finding;
+use p2p_runtime::owner;
 use rustix::{fs::StatVfsMountFlags, process::geteuid};
 use rustls_pki_types::UnixTime;
 use std::{
@@ -145,9 +146,9 @@ fn state_directory(path: &Path) -> Vec<Finding> {
 /// Creates, writes and removes a file.
 fn probe(directory: &Path) -> io::Result<()> {
     let path = directory.join(PROBE);
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+    let mut file = owner::open_or_create(OpenOptions::new().write(true).truncate(true).mode(0o600), &path)?;
     let written = file.write_all(b"examined\n").and_then(|()| file.sync_data());
-    fs::remove_file(&path).and(written)
+    owner::remove_file(&path).and(written)
 }
 
 /// Disk space available to this user, in bytes; `None` if the system does not tell.

@@ -14,6 +14,7 @@ use crate::{
     identity::IdentityStore,
 };
 use p2p_core::{NodeId, Principal, Role, SpiffeId};
+use p2p_runtime::owner::{self, Pinned};
 use std::{
     fs, io,
     net::{IpAddr, Ipv4Addr},
@@ -72,21 +73,26 @@ impl LocalSocket {
 /// the moment it is bound, and until then only the umask restricts them.
 fn bind_with_mode(path: &Path) -> io::Result<UnixListener> {
     let private = path.with_file_name(format!(".{:08x}", rand::random::<u32>()));
-    fs::DirBuilder::new().mode(0o700).create(&private)?;
-    let made = private.join("s");
-    let bound = UnixListener::bind(&made).and_then(|listener| {
-        fs::set_permissions(&made, fs::Permissions::from_mode(MODE))?;
-        fs::rename(&made, path)?;
-        Ok(listener)
+    let directory = Pinned::new(&private)?;
+    fs::DirBuilder::new().mode(0o700).create(&directory)?;
+    let bound = Pinned::new(&private.join("s")).and_then(|made| {
+        // The owner of the parent may have put a directory of its own there, in which it could swap the socket for a link.
+        if made.foreign_directory().is_some() {
+            return Err(io::Error::other(format!("{} was replaced by another user", private.display())));
+        }
+        let listener = UnixListener::bind(&made)?;
+        let moved = fs::set_permissions(&made, fs::Permissions::from_mode(MODE))
+            .and_then(|()| fs::rename(&made, Pinned::new(path)?));
+        moved.map(|()| listener).inspect_err(|_| drop(fs::remove_file(&made)))
     });
-    fs::remove_dir_all(&private)?;
-    bound
+    let removed = fs::remove_dir(&directory);
+    bound.and_then(|listener| removed.map(|()| listener))
 }
 
 impl Drop for LocalSocket {
     fn drop(&mut self) {
         if !self.is_stored
-            && let Err(error) = fs::remove_file(&self.path)
+            && let Err(error) = owner::remove_file(&self.path)
         {
             tracing::debug!(%error, path = %self.path.display(), "the local socket's file could not be removed");
         }
