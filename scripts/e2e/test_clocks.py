@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from nodes import Cluster, wait_for
+from released import run
 
 from .support.clocks import BEYOND, DAY, HOUR, SETTINGS, Campaign, Clocks, is_replaced
 
@@ -60,3 +61,29 @@ def test_nodes_recover_from_renewals_under_a_clock_that_was_ahead(new_cluster):
     campaign = start(cluster)
     jump(campaign, ["c1"], restarts=True)
     jump(campaign, ["c1", "c2", "w1"], restarts=False)
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+def test_nodes_that_boot_with_old_clocks_come_back_after_the_correction(new_cluster, restarts):
+    cluster = new_cluster("c1", "c2:coordinator", "w1", **SETTINGS)
+    # A CA that is a year old, so that it does not show the clocks to be wrong.
+    cluster.seed = "127.0.0.1:1"
+    run("rm", "-r", cluster.certificates)
+    run("faketime", "-f", "-365d", "p2pctl", "certs", "generate", "--out", cluster.certificates, "--cluster-id=bench")
+    shorten_certificates(cluster)
+    cluster.tls.load_verify_locations(cluster.certificate("ca"))
+    cluster.tls.load_cert_chain(cluster.certificate("admin"), cluster.key("admin"))
+    campaign = start(cluster)
+    worker = Path(cluster.certificate("w1"))
+    for seconds in -90 * DAY, -200 * DAY, 0:
+        before = worker.read_text()
+        boots = restarts or seconds != 0
+        for name in campaign.ports if boots else []:
+            campaign.kill(name)
+        for name in campaign.ports:
+            campaign.clocks.set(name, seconds)
+            if boots:
+                campaign.start(name)
+        wait_for(partial(is_replaced, worker, before), "a new certificate of the worker", 60, 0.2)
+    campaign.well(list(campaign.ports), "after the correction")
+    assert not list(worker.parent.glob("*.kept-*"))

@@ -22,6 +22,7 @@
 //! | [`joining`] | a join without its connection: checks, request, installation |
 //! | [`csr`] [`pinned`] [`enrolled`] | a new node's request, its TLS before it has a root, its files afterwards |
 //! | [`schedule`] [`renewed`] [`watch`] | when certificates are renewed; installing the new files; detecting changed files |
+//! | `kept` | certificates that were replaced before they were valid |
 //!
 //! Not here: admission of nodes (`enrol`), access tokens, revocations. They build on this module, which imports nothing
 //! of this crate but [`p2p_config`] and the state files of [`p2p_persist`].
@@ -53,6 +54,8 @@ mod instant;
 mod issuer_name;
 pub mod join_token;
 pub mod joining;
+#[doc(hidden)]
+pub mod kept;
 pub mod key;
 pub mod local;
 pub mod pem;

@@ -12,6 +12,7 @@ use super::{
     bundle::{Bundle, leads_to},
     certificate::PeerCertificate,
     enrolled::{Enrolled, EnrolledError, kept_key},
+    kept,
     key::NodeKey,
     local::{IdentityFiles, NodeIdentity, end_of},
     pem,
@@ -107,8 +108,11 @@ impl RenewalKey {
             return Err(EnrolledError::NoGain(certificate.not_after));
         }
         let chain_pem: String = answer.chain.iter().map(|der| pem::to_text(der)).collect();
+        kept::keep(files, present, now)?;
         write_all(vec![NewFile::certificate(files.cert.clone(), chain_pem, true)])?;
-        Ok(rename(&self.path, &files.key)?)
+        rename(&self.path, &files.key)?;
+        kept::discard_older(files, now);
+        Ok(())
     }
 }
 

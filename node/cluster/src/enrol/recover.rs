@@ -9,7 +9,9 @@ use super::renew::{Failed, How, RenewError, Renewal, Tries, answer, names, own, 
 use p2p_auth::revocation::Live;
 use p2p_config::SeedAddress;
 use p2p_core::Role;
-use p2p_identity::{Enrolled, IdentityFiles, NodeIdentity, RenewalKey, San, UnixTime, recovery_message};
+use p2p_identity::{
+    Enrolled, IdentityFiles, NodeIdentity, RenewalKey, San, UnixTime, kept, recovery_message,
+};
 use p2p_peer::{DIAL_TIMEOUT, DialError, dial};
 use p2p_proto::v1::{RecoverRequest, enrollment_service_client::EnrollmentServiceClient};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -19,8 +21,29 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The maximum pause.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Requests a new certificate to replace `expired`, from each address in turn.
+/// Requests a new certificate to replace `expired`. If that was issued under a clock that was behind, the proof is the
+/// certificate that it has replaced.
 pub(super) async fn ask(
+    expired: &Arc<NodeIdentity>,
+    files: &IdentityFiles,
+    csr: &[u8],
+    addresses: &[SocketAddr],
+) -> Result<Enrolled, RenewError> {
+    let present = expired.clone();
+    let files = files.clone();
+    if let Some(kept) =
+        tokio::task::spawn_blocking(move || kept::newer_than(&files, &present, UnixTime::now())).await?
+    {
+        match ask_with(&kept, csr, addresses).await {
+            Err(RenewError::Refused { .. }) => {}
+            result => return result,
+        }
+    }
+    ask_with(expired, csr, addresses).await
+}
+
+/// Asks each address in turn, with the key of `expired` as proof.
+async fn ask_with(
     expired: &NodeIdentity,
     csr: &[u8],
     addresses: &[SocketAddr],
@@ -91,7 +114,7 @@ pub async fn recover(recovery: Recovery) -> Result<How, RenewError> {
     let key = tokio::task::spawn_blocking(move || RenewalKey::prepare(&key_files, &node)).await??;
     let mut pause = PAUSE_MIN;
     let answer = loop {
-        match ask(&expired, key.csr(), &resolve_all(&seeds).await).await {
+        match ask(&expired, &files, key.csr(), &resolve_all(&seeds).await).await {
             Ok(answer) => break answer,
             Err(error @ (RenewError::Away { .. } | RenewError::Nobody)) => {
                 p2p_runtime::warn!(%error, pause_seconds = pause.as_secs(), "certificate not recovered yet; trying again");

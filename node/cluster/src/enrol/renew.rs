@@ -187,7 +187,7 @@ impl Renewer {
         let addresses = self.addresses().await;
         if !identity.certificate().is_in_time(UnixTime::now()) {
             let addresses: Vec<SocketAddr> = addresses.into_iter().map(|(_, address)| address).collect();
-            let answer = recover::ask(&identity, key.csr(), &addresses).await?;
+            let answer = recover::ask(&identity, self.identity.files(), key.csr(), &addresses).await?;
             return Ok(Renewal { key, answer, how: How::Recovered });
         }
         let request = RenewRequest { csr: key.csr().to_vec().into() };
