@@ -15,6 +15,7 @@ use crate::{
         audit::AuditTarget, hardening,
     },
     identity::{FileError, IdentityError, IdentityFiles, UnixTime, configured},
+    persist::MAX_FILE_LEN,
     upstream::Definition,
 };
 use p2p_identity::public::PublicFiles;
@@ -26,6 +27,9 @@ use std::{
 
 /// Values of a log's key that were hardly meant as the name of a file.
 const NOT_FILE_NAMES: [&str; 9] = ["off", "on", "no", "yes", "none", "false", "true", "stdout", "-"];
+
+/// Room for the other files of a start, and for what the stopping process adds, in bytes.
+const STATE_MARGIN: u64 = 64 * 1024;
 
 /// How the process that checks a configuration relates to the node that will use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -199,6 +203,7 @@ impl<'a> Preflight<'a> {
         self.log("audit_log", "the audit log", config.audit_log.as_ref());
         self.log("access_log", "the access log", config.access_log.as_ref());
         self.written("state_directory", "the directory", &config.state_directory, probe::directory);
+        self.room_for_state();
         if let Some(path) = &config.listen_socket {
             self.written("listen_socket", "the socket", path, probe::socket);
         }
@@ -271,6 +276,26 @@ impl<'a> Preflight<'a> {
         {
             let cause = if self.previous.is_some() { Cause::Identity } else { Cause::Host };
             self.issues.push(Issue::new("state_directory", error.to_string(), cause));
+        }
+    }
+
+    /// A start stores its epoch beside the old gossip state, while a node that runs goes on with a full disk.
+    fn room_for_state(&mut self) {
+        if !self.changed(&["state_directory"]) {
+            return;
+        }
+        let directory = &self.config.state_directory;
+        let stored =
+            directory.join(self.config.gossip_state_file.as_str()).metadata().map_or(0, |it| it.len());
+        // Other errors are those of the directory, which has a probe of its own.
+        if let Err(error) = probe::room(directory, stored.min(MAX_FILE_LEN) + STATE_MARGIN)
+            && matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        {
+            let why = format!(
+                "the disk of {} is full, so the node could not start: {error}; free some space",
+                directory.display()
+            );
+            self.issues.push(Issue::new("state_directory", why, Cause::Host));
         }
     }
 

@@ -1,9 +1,10 @@
-//! Tests whether ports and files could be opened, without creating any or disturbing a node that runs.
+//! Tests whether ports and files could be opened, without leaving any or disturbing a node that runs.
 
 use rustix::fs::{Access, access};
 use std::{
     collections::BTreeSet,
-    fs, io,
+    fs,
+    io::{self, Read as _},
     net::SocketAddr,
     os::unix::{fs::FileTypeExt as _, net::SocketAddr as UnixAddress},
     path::{Path, PathBuf},
@@ -66,6 +67,14 @@ pub(super) fn socket(path: &Path) -> io::Result<()> {
 pub(super) fn directory(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     writable_directory(path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&path))
+}
+
+/// Whether the disk of `directory` takes a new file of `length` bytes. Only a write also meets quotas and reserved blocks.
+pub(super) fn room(directory: &Path, length: u64) -> io::Result<()> {
+    let directory = std::path::absolute(directory)?;
+    let mut file = tempfile::tempfile_in(directory.ancestors().find(|it| it.exists()).unwrap_or(&directory))?;
+    io::copy(&mut io::repeat(b'-').take(length), &mut file)?;
+    file.sync_data()
 }
 
 fn writable_directory(path: &Path) -> io::Result<()> {
