@@ -149,7 +149,7 @@ settings! {
     rate_limit_rpc_burst: u32 = "20", at reload;
 
     /// Health checks per minute and client; 0 for no limit. A load balancer that checks every second needs 60
-    /// of them.
+    /// of them. Health watches of workloads and of callers with credentials do not count.
     rate_limit_health_requests: u32 = "300", at reload;
 
     /// The number of health checks that a client may make at once before the rate applies. Choose at least
@@ -394,7 +394,8 @@ settings! {
     access_log_errors_only: bool = "false", at reload;
 
     /// The log level: error, warn, info, debug or trace, or a filter such as info,p2p_node::gossip=debug
-    /// (tracing's env-filter syntax). Libraries log below info only if they are named, as in h2=debug.
+    /// (tracing's env-filter syntax). Libraries log below info only if they are named, as in h2=debug,
+    /// and rustls logs nothing unless it is.
     log_level: String = "info", at reload;
 
     /// The format of log lines: pretty for people, json for collectors.

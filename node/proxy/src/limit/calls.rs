@@ -23,8 +23,8 @@ use std::{
 
 /// When a client with too many calls should retry: about when one of them may have ended.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Maximum number of streams that watch health, in total and per client. They do not count as calls: unauthenticated clients
-/// may keep them open as long as they like, and could use up all capacity.
+/// Maximum number of streams of anonymous callers that watch health, in total and per client. They do not count as calls: such
+/// clients may keep them open as long as they like, and could use up all capacity.
 const WATCHES_MAX: usize = 1024;
 const WATCHES_PER_CLIENT: usize = 128;
 /// Admins have additional capacity, this fraction (1/n) of the usual one, so that they can evict whoever has filled the rest.
@@ -71,6 +71,8 @@ pub(super) struct Calls {
     shown: [Gauge; 2],
     calls: Count,
     watches: Count,
+    /// The watches of workloads and of callers with credentials.
+    identified_watches: Count,
     vital: Count,
     /// By the node at which they entered.
     tcp: Count,
@@ -116,10 +118,10 @@ impl Calls {
         let watching = Gauge::default();
         registry.register("health_watches", "Streams that watch health", watching.clone());
         for (name, help, limit) in [
-            ("health_watches_limit", "Maximum number of streams that watch health", WATCHES_MAX),
+            ("health_watches_limit", "Maximum number of health watches of anonymous callers", WATCHES_MAX),
             (
                 "health_watches_per_client_limit",
-                "Maximum number of streams per client that watch health",
+                "Maximum number of health watches per anonymous client",
                 WATCHES_PER_CLIENT,
             ),
             (
@@ -143,6 +145,7 @@ impl Calls {
             shown,
             calls: Count::default(),
             watches: Count::default(),
+            identified_watches: Count::default(),
             vital: Count::default(),
             tcp: Count::default(),
             tcp_clients: Count::default(),
@@ -275,6 +278,27 @@ impl Calls {
         }
     }
 
+    /// Counts a health watch of a workload, or of a caller with credentials. Each channel with `healthCheckConfig` holds one, so
+    /// there is as much room for them as for calls.
+    pub(super) fn enter_identified_watch(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
+        let all_max = self.all_max.load(Ordering::Relaxed);
+        let client_max = self.client_max.load(Ordering::Relaxed);
+        let key = self.identified_watches.enter(client, all_max, client_max).map_err(|full| match full {
+            Full::Client => self.refuse(
+                "watches",
+                Reason::TooManyCalls,
+                format!("this client has {client_max} health watches, the maximum per client (calls_per_client_max)"),
+            ),
+            Full::All => self.refuse(
+                "watches",
+                Reason::Overloaded,
+                format!("this node has {all_max} health watches, its maximum (calls_max); try another"),
+            ),
+        })?;
+        self.watching.inc();
+        Ok(Slot { calls: self.clone(), kind: Kind::IdentifiedWatch, key })
+    }
+
     fn vital(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
         match self.vital.enter(client, usize::MAX, VITAL_PER_CLIENT) {
             Ok(key) => Ok(Slot { calls: self.clone(), kind: Kind::Vital, key }),
@@ -303,6 +327,7 @@ impl Calls {
 enum Kind {
     Call,
     Watch,
+    IdentifiedWatch,
     Vital,
     Tcp { client: Key },
 }
@@ -327,6 +352,10 @@ impl Drop for Slot {
             Kind::Watch => {
                 calls.watching.dec();
                 calls.watches.leave(key);
+            }
+            Kind::IdentifiedWatch => {
+                calls.watching.dec();
+                calls.identified_watches.leave(key);
             }
             Kind::Vital => calls.vital.leave(key),
             Kind::Tcp { client } => {

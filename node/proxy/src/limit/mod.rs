@@ -182,6 +182,9 @@ const OVERRIDE: &str = "override";
 /// The same for budgets that clients share.
 const SHARED: &str = "shared";
 
+/// The method that each channel with `healthCheckConfig` calls before any other. A program may open all its channels at once.
+const HEALTH_WATCH: &str = "grpc.health.v1.Health/Watch";
+
 /// The request limits of a node.
 pub struct Limits<C: Clock = MonotonicClock> {
     budgets: ArcSwap<Budgets<C>>,
@@ -249,6 +252,9 @@ impl<C: Clock + Clone> Limits<C> {
     /// [`Reason::TooManyCalls`] at the limit of the client, [`Reason::Overloaded`] at that of this node.
     pub fn enter(&self, weight: Weight, class: RateClass, caller: &Caller) -> Result<Slot, Fault> {
         let (node, client) = (caller.connection.peer(), Client::of(caller));
+        if weight == Weight::Watch && node.is_none() && is_identified(caller) {
+            return self.calls.enter_identified_watch(client);
+        }
         let weight = match (weight, node) {
             (Weight::Client, Some(_)) => Weight::Forwarded,
             (Weight::Client, None) if client.is_stranger() => Weight::Stranger,
@@ -369,7 +375,7 @@ impl<C: Clock + Clone> Limits<C> {
         }
         if let Some(rule) = budgets.own(path, caller) {
             self.take_by(rule, Some(client))?;
-        } else {
+        } else if class != RateClass::Health || path != HEALTH_WATCH || !is_identified(caller) {
             let class = match budgets.class(class) {
                 Some(_) => class,
                 None => class.of_caller(caller),
@@ -416,6 +422,11 @@ impl<C: Clock + Clone> Limits<C> {
 /// Whether `caller` is a node of the cluster: what it forwards was charged where it entered.
 fn is_exempt(caller: &Caller) -> bool {
     caller.connection.peer().is_some()
+}
+
+/// Whether `caller` is a workload, or has credentials.
+fn is_identified(caller: &Caller) -> bool {
+    caller.principal != Principal::Anonymous || caller.workload().is_some()
 }
 
 fn limited(what: &str, key: &str, pause: Duration) -> Fault {

@@ -323,3 +323,19 @@ fn the_limits_in_force_are_shown_beside_what_they_refuse() {
     gate.reload("rate_limit_enabled: false\n");
     assert_eq!(shown("requests", "rpc"), Some(0.0));
 }
+
+#[test]
+fn health_watches_with_credentials_have_bounded_room_of_their_own() {
+    let gate = Gate::new("calls_max: 300\ncalls_per_client_max: 200");
+    let watch = |caller: &Caller| {
+        gate.ask(RateClass::Health, HEALTH_WATCH, caller).ok()?;
+        gate.limits.enter(Weight::Watch, RateClass::Health, caller).ok()
+    };
+    let fill = |caller: Caller| Vec::from_iter(std::iter::from_fn(|| watch(&caller)));
+    let held = [subject("shop"), certificate("spiffe://c/admin/ann"), stranger("192.0.2.7")].map(fill);
+    assert_eq!(held.each_ref().map(Vec::len), [200, 100, 50]);
+    assert!(gate.limits.enter(Weight::Client, RateClass::Grpc, &subject("shop")).is_ok());
+    assert_eq!(gate.pass(RateClass::Health, "grpc.health.v1.Health/Check", &subject("shop"), 60), 50);
+    drop(held);
+    assert_eq!(gate.sample("p2p_health_watches"), Some(0.0));
+}
