@@ -46,6 +46,7 @@ use connection::{
 use p2p_core::{NodeId, Principal, gossip::View};
 use p2p_transport::count::CountGuard;
 use resume::resets;
+use rustix::io::Errno;
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -249,8 +250,11 @@ impl Server {
     fn not_accepted(&self, error: &std::io::Error) {
         self.metrics.refused("accept");
         static WARNINGS: p2p_runtime::log::Throttle = p2p_runtime::log::Throttle::new();
-        if let Some(count) = WARNINGS.admit(error.raw_os_error()) {
+        let Some(count) = WARNINGS.admit(error.raw_os_error()) else { return };
+        if matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE)) {
             tracing::warn!(%error, count, "connection not accepted; is the limit of open files too low?");
+        } else {
+            tracing::warn!(%error, count, "connection not accepted");
         }
     }
 

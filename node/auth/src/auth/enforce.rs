@@ -146,7 +146,7 @@ impl Auth {
         }
         // Callers without credentials learn nothing about the policy.
         if requester.is_anonymous() {
-            return Err(policy::needs_credentials(path));
+            return Err(policy::needs_credentials(caller, path));
         }
         let hint = match (requester.uid, requester.principal, requester.workload) {
             (Some(uid), Principal::Anonymous, None) => {

@@ -61,6 +61,8 @@ pub struct Connection {
     /// Shared by its copies, and empty until a lookup has succeeded.
     user_name: Option<Arc<OnceLock<String>>>,
     pub(super) via: Option<Box<Via>>,
+    /// The header for which a request has lost the rights of its connection.
+    pub(super) page_header: Option<&'static str>,
 }
 
 /// A user of this host.
@@ -91,6 +93,7 @@ impl Connection {
             user: None,
             user_name: None,
             via: None,
+            page_header: None,
         }
     }
 
@@ -183,6 +186,13 @@ impl Connection {
     pub fn anonymous(&self) -> Self {
         let via = self.via.clone().map(|via| Box::new(Via { workload: None, ..*via }));
         Self { live: self.live.clone(), via, ..Self::new(self.address, Principal::Anonymous) }
+    }
+
+    /// [`Self::anonymous`], for a request whose `header` shows that a web page may have sent it.
+    #[doc(hidden)]
+    pub fn for_page(&self, header: &'static str) -> Self {
+        let had_rights = self.principal != Principal::Anonymous || self.is_believed_for_its_place();
+        Self { page_header: self.page_header.or(had_rights.then_some(header)), ..self.anonymous() }
     }
 
     /// Whether its opener is trusted for being on this host, not for credentials.

@@ -258,7 +258,7 @@ fn authorize_method(
             };
             Fault::new(Reason::Denied, format!("user {uid} of this host may not use {what}; {advice}"))
         }
-        Principal::Anonymous => needs_credentials(what),
+        Principal::Anonymous => needs_credentials(caller, what),
         Principal::Token(_) if !in_scope && !matches!(access, Access::Node | Access::Admin) => {
             Fault::new(Reason::Denied, format!("this token's scope does not include {path}"))
         }
@@ -272,9 +272,16 @@ fn authorize_method(
     })
 }
 
-pub(super) fn needs_credentials(what: &str) -> Fault {
-    let text =
-        format!("{what} needs a client certificate of this cluster or an access token; none was presented");
+pub(super) fn needs_credentials(caller: &Caller, what: &str) -> Fault {
+    let text = match caller.connection.page_header {
+        Some(header) => format!(
+            "{what} needs an access token, because the header `{header}` shows that a web page may have sent this request; \
+             a program keeps the rights of its connection if it does not pass on that header from a browser"
+        ),
+        None => format!(
+            "{what} needs a client certificate of this cluster or an access token; none was presented"
+        ),
+    };
     Fault::new(Reason::Unauthenticated, text)
 }
 

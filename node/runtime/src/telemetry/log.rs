@@ -108,7 +108,11 @@ const OTHER_NAMES: [(&str, &[&str]); 5] = [
 const CRATES: [&str; 9] = ["p2p", "h2", "hyper", "rustls", "tonic", "tower", "tokio", "foca", "reqwest"];
 
 /// A verbose level is meant for the node's events, not for every frame. A later directive for one of these overrides this.
-const QUIET_LIBRARIES: &str = "h2=info,hyper=info,rustls=info,tonic=info,tower=info,reqwest=info,";
+const QUIET_LIBRARIES: &str = "h2=info,hyper=info,tonic=info,tower=info,reqwest=info,";
+
+/// rustls warns of what any client can send, such as the IP address that grpc-js gives as the server name. Handshakes that fail
+/// have our own metric and log line. A filter that names rustls overrides this.
+const QUIET_RUSTLS: &str = "rustls=off,";
 
 /// `filter`, with tracing's names for its levels.
 #[doc(hidden)]
@@ -138,7 +142,7 @@ fn parse(filter: &str) -> Result<EnvFilter, String> {
         .split(',')
         .any(|word| word.parse().is_ok_and(|level: LevelFilter| level > LevelFilter::INFO));
     let quiet = if is_verbose { QUIET_LIBRARIES } else { "" };
-    EnvFilter::try_new(format!("{least}{quiet}{standard}"))
+    EnvFilter::try_new(format!("{least}{QUIET_RUSTLS}{quiet}{standard}"))
         .map_err(|error| format!("log_level {filter:?}: {error}"))
 }
 
@@ -265,5 +269,17 @@ mod tests {
         assert!(lines[0].get("trace_id").is_none());
         assert_eq!((&lines[1]["trace_id"], &lines[1]["span_id"]), (&"4bf9".into(), &"00f0".into()));
         assert_eq!(lines[1]["text"], "a \"}\" in it");
+    }
+
+    #[test]
+    fn rustls_warns_only_if_it_is_named() {
+        let warns = |filter| {
+            let subscriber = tracing_subscriber::registry().with(parse(filter).unwrap());
+            tracing::subscriber::with_default(
+                subscriber,
+                || tracing::enabled!(target: "rustls::msgs::handshake", tracing::Level::WARN),
+            )
+        };
+        assert_eq!(["info", "debug", "info,rustls=warn"].map(warns), [false, false, true]);
     }
 }

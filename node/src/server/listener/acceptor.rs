@@ -54,6 +54,8 @@ impl<F: Fn(Accepted) -> Option<Handle> + Send + Sync + 'static> Acceptor<F> {
         loop {
             match self.accept_until_moved().await {
                 Ok(next) => return next,
+                // The socket of a removed listener is shut down.
+                Err(_) if self.stopped.is_cancelled() => {}
                 Err(error) => self.server.not_accepted(&error),
             }
             tokio::time::sleep(ACCEPT_PAUSE).await;

@@ -44,7 +44,8 @@ pub(super) fn resolve<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchang
     let request = &mut exchange.request;
     let is_grpc = is_grpc(request);
     if exchange.connection.listener().is_some() && crate::server::may_come_from_a_page(request) {
-        exchange.connection = Arc::new(exchange.connection.anonymous());
+        exchange.connection =
+            Arc::new(exchange.connection.for_page(crate::server::web::page_header(request)));
     }
     exchange.mistake = namespace::enter(exchange.stack.registry(), &exchange.connection, request, is_grpc)
         .err()

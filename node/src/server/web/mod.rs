@@ -106,7 +106,7 @@ impl Stack {
         if origin::is_of_another_site(&request)
             || (!is_grpc(&request) && host::check(&connection, &request).is_err())
         {
-            connection = Arc::new(connection.anonymous());
+            connection = Arc::new(connection.for_page(page_header(&request)));
         }
         let mut response = match Dialect::of(&request).filter(|_| host::check_named(&request).is_ok()) {
             Some(dialect) => self.translate(Arc::new(dialect), connection, *request).await,
@@ -186,6 +186,12 @@ pub fn may_come_from_a_page(request: &Request<Body>) -> bool {
     request.headers().contains_key(header::ORIGIN)
         || request.headers().contains_key("sec-fetch-site")
         || may_come_from_another_site(request)
+}
+
+/// The header for which `request` counts as that of a page.
+pub(super) fn page_header(request: &Request<Body>) -> &'static str {
+    let sent = ["origin", "sec-fetch-site"].into_iter().find(|name| request.headers().contains_key(*name));
+    sent.unwrap_or(if origin::is_of_another_site(request) { "user-agent" } else { "host" })
 }
 
 pub(super) fn may_come_from_another_site(request: &Request<Body>) -> bool {
