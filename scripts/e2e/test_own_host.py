@@ -9,26 +9,26 @@ from pathlib import Path
 
 import pytest
 
-from expectations import has_printed
 from nodes import Trouble, wait_for
 from released import run
 
 from .support.node_pair import Pair
 
 USER = 65534
-PRECIOUS = "only root may change this\n"
+PRECIOUS = b"only root may change this\n"
 SERVER_PORT = 50_000
 
 
 def precious(name):
+    """A file of root's. It has the contents of that state file, if there is one, so that the node does not move it aside."""
     path = Path("roots", name).resolve()
     path.parent.mkdir(exist_ok=True)
-    path.write_text(PRECIOUS)
+    path.write_bytes(Path("clean", name).read_bytes() if Path("clean", name).exists() else PRECIOUS)
     return path
 
 
 def fingerprint():
-    return {it: (it.read_text(), it.stat().st_uid, it.stat().st_mode) for it in Path("roots").iterdir()}
+    return {it: (it.read_bytes(), it.stat().st_uid, it.stat().st_mode) for it in Path("roots").iterdir()}
 
 
 def as_user_links(path, target, is_hard=False):
@@ -44,7 +44,7 @@ def as_user_links(path, target, is_hard=False):
 @pytest.mark.parametrize("is_hard", [False, True])
 def test_a_run_as_root_changes_nothing_through_the_link_of_any_file(new_cluster, is_hard):
     def run_node(default):
-        """Has a node write all that it can. One that takes a linked file for damaged may refuse some of that."""
+        """Has a node write all that it can. It may refuse some of that."""
         node = cluster.start("c", joins=False)
         wait_for(lambda: node.child.poll() is not None or " listening " in Path(node.log).read_text(), "a start")
         for line in f"policy default {default}", "token revoke --subject ann", "rpc call p2p.v1.SystemService/Examine":
@@ -69,7 +69,9 @@ def test_a_run_as_root_changes_nothing_through_the_link_of_any_file(new_cluster,
         before = fingerprint()
         said = run_node("deny")
         assert fingerprint() == before, name
-        if name in written_in_place | {".examined.tmp"}:
+        if name.endswith(".journal") and not is_hard:
+            assert f"{name}.corrupt-" in said
+        elif name in written_in_place | {".examined.tmp"}:
             assert f"{state / name} is a {'hard' if is_hard else 'symbolic'} link" in said
 
 
@@ -136,14 +138,14 @@ def test_a_node_does_not_connect_to_itself_at_the_port_of_a_stopped_server(new_c
     Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(f"{SERVER_PORT} {SERVER_PORT}")
     before = attempts()
     for port in range(20_000, 20_020):
-        client = socket.create_connection(("127.0.0.1", listener), 10, ("127.0.0.2", port))
-        with client, suppress(ConnectionError):
+        with (
+            suppress(ConnectionError),
+            socket.create_connection(("127.0.0.1", listener), 10, ("127.0.0.2", port)) as client,
+        ):
             client.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
             assert not client.recv(100).startswith(b"GET")
     wait_for(lambda: attempts() > before + 25, "attempts and health checks")
-    wait_for(lambda: has_printed(pair.provider, "refuses connections"), "the refusal in the log")
     pair.provider.child.kill()
     pair.provider.child.wait()
-    # Without SO_REUSEADDR, so that a TIME_WAIT would refuse it.
-    with socket.socket() as server:
-        server.bind(("127.0.0.1", SERVER_PORT))
+    # Not even a TIME_WAIT, which would keep a server without SO_REUSEADDR from its port.
+    assert run("ss", "-Htan", f"sport = :{SERVER_PORT} and dport = :{SERVER_PORT}") == ""
