@@ -8,10 +8,7 @@ use std::{io, path::PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub enum PersistError {
     /// The directory could not be created or opened.
-    #[error(
-        "cannot use the state directory {}: {source}; make it writable for this user or set state_directory",
-        .directory.display()
-    )]
+    #[error("cannot use the state directory {}: {source}{}", .directory.display(), remedy(source))]
     Directory {
         /// The directory.
         directory: PathBuf,
@@ -93,4 +90,15 @@ pub enum PersistError {
         /// The file.
         path: PathBuf,
     },
+}
+
+/// What to do about `error` in the state directory. A refused link names its own remedy.
+fn remedy(error: &io::Error) -> &'static str {
+    if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+        "; free some space"
+    } else if error.kind() == io::ErrorKind::Other {
+        ""
+    } else {
+        "; make it writable for this user or set state_directory"
+    }
 }
