@@ -16,7 +16,7 @@ fn main() -> ExitCode {
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).ok();
     let arguments = Arguments::try_parse().unwrap_or_else(|error| app::redact_usage_error(error).exit());
-    let file = ConfigFile::new(arguments.config, arguments.sets);
+    let file = app::named_config_file(arguments.config, arguments.sets, arguments.join.as_ref());
     if arguments.check {
         return check(&file);
     }

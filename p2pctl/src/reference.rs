@@ -24,7 +24,7 @@ const OPENAPI: &str = include_str!("../../node/src/gateway/openapi.json");
 
 /// The sections of configuration.md, each with its keys.
 const SECTIONS: &[(&str, &str)] = &[
-    ("Identity", "node_id cluster_id coordinator_mode zone labels"),
+    ("Identity", "node_id node_id_from_certificate cluster_id coordinator_mode zone labels"),
     (
         "Network",
         "port bind_address coordinator_addresses join_token_file advertise_addresses outbound_only \

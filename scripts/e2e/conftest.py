@@ -53,6 +53,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
         "-mnamespaces",
         f"--binaries={pyfuncitem.funcargs['binaries']}",
     ]
+    if "released_binaries" in pyfuncitem.funcargs:
+        arguments.append(f"--released={pyfuncitem.funcargs['released_binaries']}")
     assert subprocess.call(namespaces.isolate(sys.executable, "-m", "pytest", *arguments)) == 0
     return True
 

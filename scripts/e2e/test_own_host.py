@@ -20,7 +20,7 @@ SERVER_PORT = 50_000
 
 
 def precious(name):
-    """A file of root's. It has the contents of that state file, if there is one, so that the node does not move it aside."""
+    """A file of root's. It has the contents of that state file, if any, so that the node does not move it aside."""
     path = Path("roots", name).resolve()
     path.parent.mkdir(exist_ok=True)
     path.write_bytes(Path("clean", name).read_bytes() if Path("clean", name).exists() else PRECIOUS)

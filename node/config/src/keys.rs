@@ -28,6 +28,10 @@ settings! {
     /// machine's address, and never give a new node the name of one that is still running.
     node_id: NodeId = "" or host_node_id, at start;
 
+    /// Whether a node without node_id takes the name in its certificate, or else the one in its join token,
+    /// before the host's name. The container image sets it, because each new container has another host name.
+    node_id_from_certificate: bool = "false", at start;
+
     /// The cluster that this node belongs to. Nodes of other clusters are refused, whatever certificate they
     /// show. Default: the cluster named in the node's certificate, or p2p-core without one. Set it only to
     /// have a wrong certificate refused at start.
@@ -52,8 +56,8 @@ settings! {
     /// {listen: "127.0.0.1:15432", service: db.orders}]. Without `service` a port speaks gRPC, Connect and gRPC-Web, in its
     /// `namespace` if it has one; it also reaches HTTP services as NAME.localhost. With `service` it carries TCP, or HTTP with
     /// `protocol: http`. `hosts` lists further names to accept in Host, and `allowed_origins` the origins of other web
-    /// pages that may use its HTTP services. The caller is the workload of the connecting Unix user.
-    /// With `workload`, all callers are that one, and the address may be another than loopback, as for containers.
+    /// pages that may use its HTTP services. The caller is the workload of the connecting Unix user, or that of a container's
+    /// bridge if the address is another than loopback, such as 0.0.0.0. With `workload`, all callers are that one.
     /// A bare port or localhost:PORT means 127.0.0.1.
     listeners: Vec<super::Listener> = "[]", at reload;
 

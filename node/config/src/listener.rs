@@ -31,7 +31,7 @@ pub struct Listener {
     pub hosts: Vec<String>,
     /// The origins of other web pages whose requests to HTTP services have the rights of their connection.
     pub allowed_origins: Vec<WebOrigin>,
-    /// The workload that all its callers are; without one, their Unix user decides.
+    /// The workload that all its callers are; without one, their Unix user or their bridge decides.
     pub workload: Option<NodeId>,
 }
 
@@ -49,24 +49,56 @@ impl Listener {
     /// Whether a process that is dialled at `upstream` would be this listener, which makes a loop.
     pub fn is(&self, upstream: &UpstreamAddress) -> bool {
         let UpstreamAddress::Tcp(url) = upstream else { return false };
+        let own = self.listen.ip().to_canonical();
+        // Whether any other address belongs to this host is checked at each dial.
         let is_host = match &url.address.host {
-            SeedHost::Ip(ip) => ip.to_canonical() == self.listen.ip().to_canonical(),
-            SeedHost::Name(_) => url.is_loopback() && self.listen.ip().is_loopback(),
+            SeedHost::Ip(ip) if own.is_unspecified() => {
+                let ip = ip.to_canonical();
+                (ip.is_loopback() || ip.is_unspecified())
+                    && self.covers(SocketAddr::new(ip, url.address.port))
+            }
+            SeedHost::Ip(ip) => ip.to_canonical() == own,
+            SeedHost::Name(_) => {
+                url.is_loopback() && (self.listen.ip().is_loopback() || own.is_unspecified())
+            }
         };
         is_host && url.address.port == self.listen.port()
+    }
+
+    /// Whether it takes the connections to `address`, an address of this host.
+    #[doc(hidden)]
+    pub fn covers(&self, address: SocketAddr) -> bool {
+        Self::address_covers(self.listen, address)
+    }
+
+    /// Whether a socket at `listen` takes the connections to `address`. The IPv6 wildcard includes IPv4.
+    #[doc(hidden)]
+    pub fn address_covers(listen: SocketAddr, address: SocketAddr) -> bool {
+        let own = listen.ip().to_canonical();
+        let is_within = own.is_unspecified() && (own.is_ipv6() || address.ip().to_canonical().is_ipv4());
+        listen == address || (is_within && listen.port() == address.port())
+    }
+
+    /// Whether it and a socket at `address` cannot both listen.
+    #[doc(hidden)]
+    pub fn overlaps(&self, address: SocketAddr) -> bool {
+        self.covers(address) || Self::address_covers(address, self.listen)
+    }
+
+    /// Whether it tells containers apart by their bridges.
+    #[doc(hidden)]
+    pub fn admits_bridges(&self) -> bool {
+        self.workload.is_none() && !self.listen.ip().to_canonical().is_loopback()
     }
 
     fn contradiction(&self) -> Option<&'static str> {
         let ip = self.listen.ip().to_canonical();
         let rules = [
             (self.listen.port() == 0, "listen needs a port"),
+            (ip.is_multicast(), "listen is an address of this host, or a wildcard"),
             (
-                ip.is_unspecified() || ip.is_multicast(),
-                "a listener has no TLS, so it takes one address of this host, never a wildcard",
-            ),
-            (
-                !ip.is_loopback() && self.workload.is_none(),
-                "beyond loopback no caller can be identified; name their workload",
+                ip.is_unspecified() && self.workload.is_some(),
+                "a listener with `workload` gives its rights to every client, so it takes one address, never a wildcard",
             ),
             (
                 self.service.as_ref().is_some_and(ServiceName::is_reserved),
@@ -183,8 +215,12 @@ impl Setting for Vec<Listener> {
     fn read(value: &Value) -> Result<Self, Wrong> {
         let all: Self = list(value, MAX_LISTENERS)?;
         for (index, Listener { listen, .. }) in all.iter().enumerate() {
-            if let Some(first) = all[..index].iter().position(|other| other.listen == *listen) {
-                return Err(Wrong::clash(value, first, index, format!("{listen} is listed twice")));
+            if let Some(first) = all[..index].iter().position(|other| other.overlaps(*listen)) {
+                let why = match all[first].listen {
+                    other if other == *listen => format!("{listen} is listed twice"),
+                    other => format!("{listen} overlaps the listener at {other}"),
+                };
+                return Err(Wrong::clash(value, first, index, why));
             }
         }
         Ok(all)
@@ -203,11 +239,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_workload_leaves_loopback_and_mistakes_name_their_cause() {
-        let fine = "listeners: [{listen: '[::1]:1', namespace: staging, service: db.a}, {listen: '172.17.0.1:1', workload: shop}]";
-        assert_eq!(read(fine).unwrap().listeners.len(), 2);
+    fn mistakes_name_their_cause() {
+        let fine = "listeners: [{listen: '[::1]:1', namespace: staging, service: db.a}, {listen: '172.17.0.1:1', workload: shop}, \
+            {listen: '10.0.0.1:1'}, {listen: '0.0.0.0:2'}, {listen: '[::1]:2'}]";
+        assert_eq!(read(fine).unwrap().listeners.len(), 5);
         for (entry, why) in [
-            ("{listen: '10.0.0.1:1'}", "name their workload"),
+            ("{listen: '224.0.0.1:1'}", "an address of this host"),
+            ("{listen: '0.0.0.0:1'}, {listen: 1}", "overlaps"),
+            ("{listen: '10.0.0.1:1', workload: a}, {listen: '[::]:1'}", "overlaps"),
+            ("{listen: '0.0.0.0:1'}]\nservices: [{name: a, upstream: 'tcp://127.0.0.9:1'}", "own listener"),
+            ("{listen: '[::]:1'}]\nservices: [{name: a, upstream: 'tcp://localhost:1'}", "own listener"),
             ("{listen: '0.0.0.0:1', workload: a}", "never a wildcard"),
             ("{listen: '[::]:1', workload: a}", "never a wildcard"),
             ("{listen: '[::ffff:0.0.0.0]:1', workload: a}", "never a wildcard"),

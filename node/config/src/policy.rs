@@ -9,8 +9,8 @@ use p2p_core::{
     MethodPath, NodeId, Scope, ServiceName,
     method::is_reserved,
     policy::{
-        Allow, Labels, MAX_DOCUMENT_BYTES, NameGlob, Policy, Providers, Route, Rule, Rules, Subset, Workload,
-        as_caller,
+        Allow, InterfaceGlob, Labels, MAX_DOCUMENT_BYTES, NameGlob, Policy, Providers, Route, Rule, Rules,
+        Subset, Workload, as_caller,
     },
     suggest::nearest,
 };
@@ -72,6 +72,8 @@ struct WorkloadEntry {
     // A bare `user:` is a slip.
     #[serde(default, deserialize_with = "not_missing")]
     user: Option<Text>,
+    #[serde(default, deserialize_with = "not_missing")]
+    interface: Option<Text>,
 }
 
 #[derive(Deserialize)]
@@ -327,13 +329,21 @@ impl Reader {
                 .push((at, format!("workloads {name} and {other} have the same user on the same nodes")));
         }
         self.document.mentions.extend(user.clone().map(|user| (at, Mention::User(user))));
-        let user = user.unwrap_or_default();
-        match name.parse() {
-            Ok(id) => {
-                drop(self.document.policy.workloads.insert(name.into(), Workload { name: id, nodes, user }))
+        let interface: Option<InterfaceGlob> = entry.interface.as_ref().and_then(|text| self.parsed(text));
+        let workload = match name.parse() {
+            Ok(name) => Workload { name, nodes, user: user.unwrap_or_default(), interface },
+            Err(why) => return self.mistakes.push((at, format!("{name:?} is no name of a workload: {why}"))),
+        };
+        if let Some((text, interface)) = entry.interface.zip(workload.interface.clone()) {
+            let mut others = self.document.policy.workloads.values();
+            if let Some(other) = others.find(|other| other.shares_bridge_with(&workload)) {
+                let why =
+                    format!("workloads {name} and {} have the same interface on the same nodes", other.name);
+                self.mistakes.push((line(&text), why));
             }
-            Err(why) => self.mistakes.push((at, format!("{name:?} is no name of a workload: {why}"))),
+            self.document.mentions.push((line(&text), Mention::Interface(interface)));
         }
+        self.document.policy.workloads.insert(name.into(), workload);
     }
 
     fn rule(&mut self, entry: &RuleEntry) {
@@ -636,5 +646,29 @@ mod tests {
         }
         assert_eq!(parse("mode: a\ndefault: b").unwrap_err().0.len(), 2);
         assert!(parse(&"#".repeat(MAX_DOCUMENT_BYTES + 1)).unwrap_err().to_string().contains("256 KiB"));
+    }
+
+    #[test]
+    fn interfaces_may_overlap_only_on_different_nodes() {
+        let both = |interface: &str, nodes: &str| {
+            let shop = "shop: {nodes: ['web-*'], interface: 'br-shop*', user: shop}";
+            review(&format!("workloads: {{{shop}, wiki: {{nodes: ['{nodes}'], interface: {interface}}}}}"))
+        };
+        for (interface, nodes) in [("br-sho", "web-1"), ("br-shop", "db-*")] {
+            assert_eq!(
+                both(interface, nodes).unwrap().policy.feature(),
+                p2p_core::policy::INTERFACES_FEATURE
+            );
+        }
+        for (interface, nodes, why) in [
+            ("br-shop-db", "web-1", "the same interface"),
+            ("br-*", "*-1", "the same interface"),
+            ("'*'", "db-1", "the name of a bridge"),
+            ("", "db-1", "a value is missing"),
+        ] {
+            let mistakes = both(interface, nodes).unwrap_err().to_string();
+            assert!(mistakes.contains(why), "{interface}: {mistakes}");
+        }
+        assert!(both("br-0123456789ab", "db-1").unwrap().warnings(None)[0].contains("bridge.name"));
     }
 }

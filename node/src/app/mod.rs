@@ -15,7 +15,7 @@
 //! | [`reload`] | applying a configuration, at start and at reloads |
 //! | `systemd` | notifications to the service manager |
 //! | `run` | a node as a process: configuration, signals, exit codes |
-//! | `arguments` | the command line of that process |
+//! | `arguments` `name` | the command line of that process; its name in a container |
 
 mod address;
 mod arguments;
@@ -24,6 +24,7 @@ pub mod builder;
 mod certificate;
 pub mod error;
 mod listen;
+mod name;
 pub mod node;
 pub mod preflight;
 mod publish;
@@ -40,6 +41,8 @@ mod upkeep;
 pub use arguments::{Arguments, redact_usage_error};
 pub use builder::NodeBuilder;
 pub use error::StartError;
+#[doc(hidden)]
+pub use name::named_config_file;
 pub use node::Node;
 pub use reload::ReloadError;
 pub use run::{EXIT_CONFIG, EXIT_FAILURE, main_with, run_with_services};

@@ -191,6 +191,7 @@ impl Publisher {
                 policy::PROVIDERS_FEATURE,
                 policy::LISTENERS_FEATURE,
                 policy::HYPHENS_FEATURE,
+                policy::INTERFACES_FEATURE,
                 policy::AWAIT_FEATURE,
                 relay::TUNNEL,
                 reauth::FEATURE,

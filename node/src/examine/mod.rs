@@ -20,10 +20,11 @@ pub(crate) mod root;
 pub use package::hidden_package;
 
 use crate::{
-    config::{Config, ReloadAnswer, Running},
+    config::{Config, Listener, ReloadAnswer, Running},
     gossip::Gossip,
     identity::{rfc3339, schedule::left},
     revocation::Revocations,
+    server::listener::lacks_address,
 };
 use p2p_core::{NodeId, Role};
 use p2p_proto::v1::{ExamineResponse, Finding};
@@ -70,6 +71,7 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
     let mut findings = on_disk.unwrap_or_default();
     findings.extend(drift.ok().and_then(|answer| drifted(&answer, running)));
     findings.extend(running.unavailable().into_iter().map(unavailable));
+    findings.extend(config.listeners.iter().filter(|it| lacks_address(it)).map(without_address));
     findings.extend(open_files(&config, running.file(), OpenFiles::now()));
     findings.extend(twin(gossip.twin_noticed(), SystemTime::now()));
     let present = gossip.pool().identity().current();
@@ -127,6 +129,21 @@ fn unavailable(error: String) -> Finding {
         "it runs without this part of its configuration",
         "on its host, fix the cause, and the node opens it by itself; or change the setting, then `p2pctl config reload`"
             .to_owned(),
+    )
+}
+
+/// A listener whose address no interface has. That is no alert, since its containers may be down on purpose.
+fn without_address(listener: &Listener) -> Finding {
+    let listen = listener.listen;
+    finding(
+        "listener_address",
+        format!("no interface has the address of its listener {listen}"),
+        "no client can reach it; Docker may have given the network another subnet, and may give this one to another project",
+        format!(
+            "start that network; or on its host, `p2pctl listeners remove --listen {listen}`, and add the listener at \
+             0.0.0.0:{}, where the policy knows containers by their bridge",
+            listen.port()
+        ),
     )
 }
 

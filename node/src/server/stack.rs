@@ -327,7 +327,7 @@ impl Stack {
         self.shutdown.clone()
     }
 
-    fn auth(&self) -> &Auth {
+    pub(super) fn auth(&self) -> &Auth {
         self.router.auth()
     }
 

@@ -12,6 +12,7 @@
 //! | [`flow`] | windows that follow the link, under one memory budget; bodies in both directions |
 //! | [`frame_head`] | the head of an HTTP/2 frame |
 //! | [`connect`] | TCP with last known addresses, and HTTP proxies |
+//! | `interfaces` | this host's interfaces and routes |
 //! | [`stream`] | the caller's half of the peer stream |
 //! | [`tcp`] [`http_call`] | a TCP connection as a call; an HTTP request as one |
 //! | [`outgoing`] [`replay`] [`resumed`] | requests that can be resent |
@@ -31,6 +32,8 @@ pub mod flow;
 pub mod frame_head;
 pub mod head;
 pub mod http_call;
+#[doc(hidden)]
+pub mod interfaces;
 pub mod lane;
 pub mod liveness;
 pub mod outgoing;

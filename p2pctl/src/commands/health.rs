@@ -22,11 +22,15 @@ use serde_json::{Map, Value};
 Examples:
   p2pctl --ca certs/ca_cert.pem health
   p2pctl --endpoint 10.0.0.7:8001 health -o json")]
-pub(crate) struct HealthArgs {}
+pub(crate) struct HealthArgs {
+    /// Ask only whether the node takes calls, as /readyz does, whatever other nodes do
+    #[arg(long)]
+    ready: bool,
+}
 
 /// Runs the verb.
-pub(crate) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
-    let answer = http::get(session, "/health").await?;
+pub(crate) async fn run(args: &HealthArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    let answer = http::get(session, if args.ready { "/readyz" } else { "/health" }).await?;
     let ready = answer.status.is_success();
     if !ready && answer.status != StatusCode::SERVICE_UNAVAILABLE {
         return Err(answer.failure("its health", session));
@@ -48,7 +52,7 @@ fn parse(body: &str) -> Option<Map<String, Value>> {
 
 fn exit(ready: bool, health: &Map<String, Value>) -> Exit {
     match (ready, health.get("status").and_then(Value::as_str)) {
-        (true, Some("healthy")) => Exit::Success,
+        (true, Some("healthy" | "ready")) => Exit::Success,
         (true, Some(_) | None) => Exit::Degraded,
         (false, _) => Exit::Failure,
     }
@@ -58,7 +62,7 @@ fn text(health: &Map<String, Value>, output: &Output) -> String {
     let mut lines = Table::lines("");
     let status = health.get("status").and_then(Value::as_str).unwrap_or_default();
     let tone = match status {
-        "healthy" => Tone::Good,
+        "healthy" | "ready" => Tone::Good,
         "degraded" => Tone::Warn,
         _ => Tone::Bad,
     };

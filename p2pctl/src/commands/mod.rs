@@ -100,7 +100,7 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
         Command::Config(command) => block_on(config::run(&command, &session, output)),
         Command::Token(command) => block_on(token::run(&command, &session, output)),
         Command::Doctor(args) => block_on(doctor::run(&args, &session, output)),
-        Command::Health(_) => block_on(health::run(&session, output)),
+        Command::Health(args) => block_on(health::run(&args, &session, output)),
         Command::Top(args) => block_on(top::run(&args, &session, output)),
         Command::Metrics(args) => block_on(metrics::run(&args, &session, output)),
     };

@@ -111,7 +111,7 @@ fn failed_and_undone_edits_leave_the_file_as_it_was() {
         (format!("add db.c --protocol tcp --listen {busy}"), 1, "Nothing was changed"),
         (format!("add db.c --protocol tcp --listen {own}"), 1, "already leads to db.a"),
         (format!("add db.c --protocol tcp --listen {dropped_in}"), 1, "b.yaml"),
-        (format!("add db.c --protocol tcp --listen 0.0.0.0:{free}"), 2, "wildcard"),
+        (format!("add db.c --protocol tcp --listen 0.0.0.0:{free} --workload a"), 2, "wildcard"),
         (format!("add db.c --listen {free}"), 3, "--protocol"),
         ("remove db.b".to_owned(), 1, "b.yaml"),
     ] {

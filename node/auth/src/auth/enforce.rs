@@ -3,12 +3,13 @@
 use super::{
     Access, Auth, Caller, Withdrawn,
     callers::Outcome,
-    listener::{command_to_allow, lines_to_allow},
+    listener::{advice_for_bridge, command_to_allow, lines_to_allow},
     policy,
 };
 use arc_swap::Guard;
+use p2p_config::Listener;
 use p2p_core::{
-    MethodPath, Principal, SpiffeId,
+    MethodPath, NodeId, Principal, SpiffeId,
     policy::{ActsAs, Allow, Decision, Gate, Policy, Requester, Route, Rule, Rules},
 };
 use p2p_runtime::error::{Fault, Reason};
@@ -63,11 +64,20 @@ impl PolicyState {
         rule.is_some_and(|rule| rule.allow.contains(&Allow::Anonymous))
     }
 
-    /// Gives a local user its workload, and the caller the identity that it has for `method`.
+    /// Whether the containers on `bridge` are a workload at this node.
+    fn names_bridge(&self, bridge: &str) -> bool {
+        matches!(self, Self::Active { policy, node } if policy.workload_behind(&node.name, bridge).is_some())
+    }
+
+    /// Gives a local user or container its workload, and the caller the identity that it has for `method`.
     pub(super) fn identify(&self, caller: &mut Caller, method: Option<&str>) {
         let Self::Active { policy, node } = self else { return };
         if let Some(user) = caller.user()
             && let Some(name) = policy.workload_of(&node.name, user.uid, caller.connection.user_name())
+        {
+            caller.act_as(&node.cluster, name);
+        } else if let Some(name) =
+            caller.bridge().and_then(|bridge| policy.workload_behind(&node.name, bridge))
         {
             caller.act_as(&node.cluster, name);
         }
@@ -184,7 +194,11 @@ impl Auth {
                 command_to_allow(caller, via, self.cluster_policy.load().policy().map(Arc::as_ref), path);
             let allow = lines_to_allow(caller, &via.node, path);
             let listener = via.listener.listen;
-            p2p_runtime::warn!(%listener, count, reason = %fault, command, allow, "refused a caller; an admin can admit it with this command");
+            if command.is_some() {
+                p2p_runtime::warn!(%listener, count, reason = %fault, command, allow, "refused a caller; an admin can admit it with this command");
+            } else {
+                p2p_runtime::warn!(%listener, count, reason = %fault, allow, "refused a caller");
+            }
         }
         if let Some(reason) = checked?
             && let Some(count) = self.callers.warnings.admit((pair, &reason))
@@ -198,6 +212,37 @@ impl Auth {
             );
         }
         Ok(())
+    }
+
+    /// Checks that the containers on `bridge` may connect to a `listener` of this `node`.
+    ///
+    /// # Errors
+    ///
+    /// Why they may not, with the remedy.
+    #[doc(hidden)]
+    pub fn admit_bridge(&self, bridge: &str, listener: &Listener, node: &NodeId) -> Result<(), String> {
+        let state = self.cluster_policy.load();
+        if state.names_bridge(bridge) {
+            return Ok(());
+        }
+        let advice = match state.awaited() {
+            Some(why) => format!("this node waits for the cluster's policy: {why}"),
+            None => advice_for_bridge(bridge, listener, node, state.policy().map(Arc::as_ref)),
+        };
+        Err(format!("no workload has the bridge {} at this node; {advice}", bridge.escape_debug()))
+    }
+
+    /// Resolves once the policy no longer names `bridge` for this node. Its containers are then strangers.
+    #[doc(hidden)]
+    pub async fn bridge_denied(&self, bridge: &str) {
+        loop {
+            // The notification counts from its creation.
+            let changed = self.policy_changed.notified();
+            if !self.cluster_policy.load().names_bridge(bridge) {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// Resolves when a new policy denies the call of `path`, a method of a user service. With `tcp`, as for TCP and HTTP, also

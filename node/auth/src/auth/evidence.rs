@@ -141,7 +141,28 @@ impl Connection {
     pub fn through(self, listener: Arc<Listener>, node: &SpiffeId) -> Self {
         let workload = listener.workload.as_ref().and_then(|name| workload_header(&node.cluster, name));
         let needs_rule = listener.service.is_some();
-        Self { via: Some(Box::new(Via { listener, node: node.name.clone(), workload, needs_rule })), ..self }
+        Self {
+            via: Some(Box::new(Via {
+                listener,
+                node: node.name.clone(),
+                workload,
+                bridge: None,
+                needs_rule,
+            })),
+            ..self
+        }
+    }
+
+    /// Marks a connection of a listener as that of a container on `bridge`.
+    #[doc(hidden)]
+    pub fn behind(self, bridge: Option<Arc<str>>) -> Self {
+        Self { via: self.via.map(|via| Box::new(Via { bridge, ..*via })), ..self }
+    }
+
+    /// The bridge of the container that has opened it.
+    #[doc(hidden)]
+    pub fn bridge(&self) -> Option<&str> {
+        self.via.as_ref()?.bridge.as_deref()
     }
 
     /// The same connection of a listener, for requests to HTTP services: only a rule admits its caller.
@@ -184,7 +205,7 @@ impl Connection {
     /// The same connection, without the rights that it has proved.
     #[doc(hidden)]
     pub fn anonymous(&self) -> Self {
-        let via = self.via.clone().map(|via| Box::new(Via { workload: None, ..*via }));
+        let via = self.via.clone().map(|via| Box::new(Via { workload: None, bridge: None, ..*via }));
         Self { live: self.live.clone(), via, ..Self::new(self.address, Principal::Anonymous) }
     }
 
@@ -199,6 +220,7 @@ impl Connection {
     pub fn is_believed_for_its_place(&self) -> bool {
         self.user.is_some()
             || self.workload().is_some()
+            || self.bridge().is_some()
             || (self.certificate.is_none() && self.principal != Principal::Anonymous)
     }
 
@@ -251,7 +273,7 @@ pub struct Caller {
     /// When the request arrived.
     pub arrived: Instant,
     shown: Option<Shown>,
-    /// The workload of a local user, or the one that a forwarding node claims. It counts for user services only.
+    /// The workload of a local user or container, or the one that a forwarding node claims. It counts for user services only.
     workload: Option<NodeId>,
     header: Option<HeaderValue>,
 }
@@ -306,6 +328,7 @@ impl Caller {
             workload: self.workload.as_ref().map(NodeId::as_str),
             uid: self.user().map(|user| user.uid),
             user_name: self.connection.user_name(),
+            bridge: self.bridge(),
             in_scope: self.token().is_some_and(|token| token.scope.matches(path)),
             subject_vouched: self.token().is_some_and(|token| token.is_vouched_for()),
             ..Requester::of(&self.principal)
@@ -348,6 +371,11 @@ impl Caller {
     /// The user of this host who calls, unless the request has a token: explicit credentials take precedence.
     pub fn user(&self) -> Option<LocalUser> {
         self.connection.user.filter(|_| self.shown.is_none())
+    }
+
+    /// The bridge of the container that calls, unless the request has a token.
+    pub(super) fn bridge(&self) -> Option<&str> {
+        self.connection.bridge().filter(|_| self.shown.is_none())
     }
 
     /// The caller, by credentials that this node has verified itself: the token, or else the connection's certificate.

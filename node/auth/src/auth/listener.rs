@@ -3,7 +3,10 @@
 use super::Caller;
 use http::{HeaderName, HeaderValue};
 use p2p_config::Listener;
-use p2p_core::{ClusterId, NodeId, Principal, policy::Policy};
+use p2p_core::{
+    ClusterId, NodeId, Principal,
+    policy::{InterfaceGlob, Policy},
+};
 use std::sync::Arc;
 
 /// Set by callers: the namespace of the method. For user services, nodes turn it into a prefix of the path.
@@ -23,6 +26,8 @@ pub(super) struct Via {
     pub(super) node: NodeId,
     /// Its workload as services see it, unless the connection has lost its rights.
     pub(super) workload: Option<HeaderValue>,
+    /// The bridge of its container, unless the connection has lost its rights.
+    pub(super) bridge: Option<Arc<str>>,
     /// Whether only callers that a rule names are admitted, as for TCP and HTTP services.
     pub(super) needs_rule: bool,
 }
@@ -58,6 +63,34 @@ pub(super) fn command_to_allow(
     Some(format!("p2pctl policy allow {target} --workload {workload} --nodes {}", via.node))
 }
 
+/// What admits the containers on `bridge`, which `policy` does not name, at a `listener` of `node`.
+pub(super) fn advice_for_bridge(
+    bridge: &str,
+    listener: &Listener,
+    node: &NodeId,
+    policy: Option<&Policy>,
+) -> String {
+    // A name that ends in a star would stand for others, too.
+    let interface = bridge.parse::<InterfaceGlob>().ok().filter(|_| is_shell_word(bridge));
+    match interface {
+        None => "a policy cannot name it, so give the bridge a name such as br-shop".to_owned(),
+        Some(interface) if interface.is_generated() => InterfaceGlob::NAME_IT.to_owned(),
+        Some(_) => {
+            // An existing workload would give the containers all its rights.
+            let is_free = |name: &&str| {
+                name.parse::<NodeId>().is_ok() && policy.is_none_or(|it| !it.workloads.contains_key(*name))
+            };
+            let workload =
+                bridge.strip_prefix("br-").into_iter().chain([bridge]).find(is_free).unwrap_or("NAME");
+            let namespace = listener.namespace.as_ref().map(|it| format!("{it}.")).unwrap_or_default();
+            let service = listener.service.as_ref().map_or("SERVICE", |it| it.as_str());
+            format!(
+                "an admin can admit it with `p2pctl policy allow {namespace}{service} --workload {workload} --interface {bridge} --nodes {node}`"
+            )
+        }
+    }
+}
+
 fn is_shell_word(text: &str) -> bool {
     !text.starts_with('-') && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte))
 }
@@ -74,6 +107,7 @@ pub(super) fn lines_to_allow(caller: &Caller, node: &NodeId, path: &str) -> Opti
     };
     let keys = match (caller.workload(), caller.user(), &caller.principal) {
         (Some(_), Some(_), _) | (_, _, Principal::Token(_)) => Some(rule(&caller.name())),
+        (Some(_), None, _) if caller.bridge().is_some() => Some(rule(&caller.name())),
         (Some(name), None, _) => Some(declared(name.as_str(), None)),
         (None, Some(user), _) => {
             let name = caller.connection.user_name().filter(|name| name.parse::<NodeId>().is_ok());

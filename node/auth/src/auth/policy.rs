@@ -275,8 +275,13 @@ fn authorize_method(
 pub(super) fn needs_credentials(caller: &Caller, what: &str) -> Fault {
     let text = match caller.connection.page_header {
         Some(header) => format!(
-            "{what} needs an access token, because the header `{header}` shows that a web page may have sent this request; \
-             a program keeps the rights of its connection if it does not pass on that header from a browser"
+            "{what} is refused, because the header `{header}` shows that a web page may have sent this request, which then \
+             counts only by its access token; a program keeps the rights of its connection if it {}",
+            if header == "host" {
+                "names this host as localhost"
+            } else {
+                "does not pass on that header from a browser"
+            }
         ),
         None => format!(
             "{what} needs a client certificate of this cluster or an access token; none was presented"

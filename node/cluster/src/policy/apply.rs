@@ -2,11 +2,11 @@
 
 use super::PolicyKeeper;
 use bytes::Bytes;
-use p2p_config::policy::{NO_RULES, review};
+use p2p_config::policy::{NO_RULES, parse, review};
 use p2p_core::{
     NodeId, Role,
     gossip::{HeldPolicy, View},
-    policy::{CONFLICT, PolicyRefusal, Revision},
+    policy::{CONFLICT, HYPHENS_FEATURE, INTERFACES_FEATURE, PolicyRefusal, Revision},
 };
 use p2p_identity::NodeIdentity;
 use p2p_proto::v1::{MemberState, PolicyContent, PolicyStamp};
@@ -85,6 +85,9 @@ impl PolicyKeeper {
                 old.join(", ")
             )));
         }
+        if feature == INTERFACES_FEATURE {
+            self.check_absent(held.as_deref()).await?;
+        }
         let content = PolicyContent {
             cluster_id: self.gossip.cluster().to_string(),
             // Above any version that only workers hold, such as one of a coordinator that has been lost.
@@ -108,10 +111,30 @@ impl PolicyKeeper {
         Ok(revision)
     }
 
+    /// Refuses the first policy with `interface` while a member is absent, since nobody knows its release.
+    async fn check_absent(&self, held: Option<&Revision>) -> Result<(), Fault> {
+        let absent: Vec<_> =
+            self.gossip.roll_call().absent().keys().take(10).map(ToString::to_string).collect();
+        if absent.is_empty() {
+            return Ok(());
+        }
+        let document = held.map(|held| held.content.document.clone()).unwrap_or_default();
+        let has_key = move || parse(&document).is_ok_and(|it| it.policy.feature() == INTERFACES_FEATURE);
+        if tokio::task::spawn_blocking(has_key).await.map_err(Fault::internal)? {
+            return Ok(());
+        }
+        let why = format!(
+            "these members have not been seen since this node started, and may be too old to enforce this policy; start them, \
+             or `p2pctl cluster forget` them: {}",
+            absent.join(", ")
+        );
+        Err(Fault::new(Reason::Precondition, why))
+    }
+
     /// The members whose release lacks `feature`. Those that are down count, since they may return.
     pub fn too_old<'a>(view: &'a View, feature: &str) -> impl Iterator<Item = &'a str> {
-        // A stopped node of 0.2.0 would refuse all calls on its return, only for a name that it cannot parse.
-        let counts_stopped = feature == p2p_core::policy::HYPHENS_FEATURE;
+        // A stopped node would refuse all calls on its return, only for a name or a key that it cannot parse.
+        let counts_stopped = [HYPHENS_FEATURE, INTERFACES_FEATURE].contains(&feature);
         let members = view.members.iter().filter(move |(_, member)| {
             !member.evicted && (counts_stopped || member.state != MemberState::Left)
         });

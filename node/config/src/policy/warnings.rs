@@ -3,7 +3,7 @@
 use super::{Document, by_line};
 use p2p_core::{
     NodeId, Protocol, Scope, ServiceName,
-    policy::{Labels, NameGlob},
+    policy::{InterfaceGlob, Labels, NameGlob},
     suggest::nearest,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +21,7 @@ pub(super) enum Mention {
     Subject(String),
     Nodes(NameGlob),
     User(String),
+    Interface(InterfaceGlob),
     Labels(Scope, Labels),
 }
 
@@ -57,6 +58,9 @@ impl Document {
                 },
                 (Mention::Services(name), _) => unknown_service(name, "", inventory),
                 (Mention::Subject(subject), _) => self.odd_subject(subject),
+                (Mention::Interface(interface), _) => {
+                    interface.is_generated().then(|| format!("{interface}: {}", InterfaceGlob::NAME_IT))
+                }
                 (Mention::Nodes(glob), Some(inventory)) => inventory.unknown_nodes(glob),
                 (Mention::User(user), Some(inventory)) => inventory.unknown_user(user),
                 (Mention::Labels(methods, labels), Some(inventory)) => {

@@ -15,6 +15,8 @@ pub struct Requester<'a> {
     pub uid: Option<u32>,
     /// That user's name.
     pub user_name: Option<&'a str>,
+    /// The bridge of a container on this host.
+    pub bridge: Option<&'a str>,
     /// The node that forwarded the call.
     pub forwarded_by: Option<&'a SpiffeId>,
     /// Whether the scope of its token includes the method.
@@ -31,6 +33,7 @@ impl<'a> Requester<'a> {
             workload: None,
             uid: None,
             user_name: None,
+            bridge: None,
             forwarded_by: None,
             in_scope: true,
             subject_vouched: true,
@@ -69,7 +72,7 @@ impl<'a> Requester<'a> {
     /// What a provider learns of it from the entry node.
     pub fn forwarded(self, entry: &'a SpiffeId) -> Self {
         let principal = if self.workload.is_some() { &Principal::Anonymous } else { self.principal };
-        Self { principal, uid: None, user_name: None, forwarded_by: Some(entry), ..self }
+        Self { principal, uid: None, user_name: None, bridge: None, forwarded_by: Some(entry), ..self }
     }
 }
 
@@ -212,6 +215,7 @@ impl Policy {
         self.workloads.get(name).is_some_and(|workload| {
             workload.runs_on(entry)
                 && requester.uid.is_none_or(|uid| workload.runs_as(uid, requester.user_name))
+                && requester.bridge.is_none_or(|bridge| workload.is_behind(bridge))
         })
     }
 }

@@ -25,6 +25,20 @@ impl NameGlob {
     pub fn covers(&self, other: &Self) -> bool {
         self.matches(&other.0)
     }
+
+    /// Whether some name matches both. If both have a star, only their ends can conflict.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let Some(((head, tail), (other_head, other_tail))) = self.ends().zip(other.ends()) else {
+            return self.covers(other) || other.covers(self);
+        };
+        (head.starts_with(other_head) || other_head.starts_with(head))
+            && (tail.ends_with(other_tail) || other_tail.ends_with(tail))
+    }
+
+    /// The text before the first star, and that after the last.
+    fn ends(&self) -> Option<(&str, &str)> {
+        Some((self.0.split_once('*')?.0, self.0.rsplit_once('*')?.1))
+    }
 }
 
 impl FromStr for NameGlob {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `mod` | workloads, rules and providers |
 //! | `gate` | the decision about a call |
-//! | `allow` `glob` `rules` | callers, names and methods as rules write them |
+//! | `allow` `glob` `interface` `rules` | callers, names, bridges and methods as rules write them |
 //! | `route` | the choice of endpoints by labels, weights and hashes |
 //! | `signed` | versions, their signatures and their order; `gossip::policy` spreads them |
 //!
@@ -13,6 +13,7 @@
 mod allow;
 mod gate;
 mod glob;
+mod interface;
 mod route;
 mod rules;
 mod signed;
@@ -22,6 +23,7 @@ mod tests;
 pub use allow::{Allow, InvalidAllow, SpiffeGlob};
 pub use gate::{ActsAs, ActsAs as Identity, Decision, Gate, Requester, Verdict, as_caller};
 pub use glob::{InvalidNameGlob, NameGlob};
+pub use interface::{InterfaceGlob, InvalidInterface};
 pub use route::{Instance, Labels, Route, Selection, Subset, Subsets};
 pub use rules::{Matches, Rules};
 pub use signed::{MAX_DOCUMENT_BYTES, PolicyRefusal, Revision};
@@ -37,6 +39,8 @@ pub const PROVIDERS_FEATURE: &str = "policy-providers";
 pub const LISTENERS_FEATURE: &str = "policy-listeners";
 /// The same for documents with a hyphen in the name of a service or method. It implies those above.
 pub const HYPHENS_FEATURE: &str = "policy-hyphens";
+/// The feature for documents in which a workload has `interface`. It implies those above.
+pub const INTERFACES_FEATURE: &str = "policy-interfaces";
 /// The feature of nodes that ask each other which version they enforce, and do not look for it in records.
 pub const AWAIT_FEATURE: &str = "policy-await";
 
@@ -62,15 +66,17 @@ pub struct Policy {
     pub routes: Rules<Route>,
 }
 
-/// The processes of one Unix user, or the callers of a listener, on some nodes.
+/// The processes of one Unix user, the containers on a bridge, or the callers of a listener, on some nodes.
 #[derive(Clone, Debug)]
 pub struct Workload {
     /// Its name, which has the form of a node id.
     pub name: NodeId,
     /// The nodes that may speak for it.
     pub nodes: Vec<NameGlob>,
-    /// The user's name or id; empty if only listeners use it.
+    /// The user's name or id; empty if it has none.
     pub user: String,
+    /// The bridges of its containers.
+    pub interface: Option<InterfaceGlob>,
 }
 
 impl Workload {
@@ -82,6 +88,25 @@ impl Workload {
     /// Its user, if that is given by name.
     pub fn user_name(&self) -> Option<&str> {
         Some(self.user.as_str()).filter(|user| !user.is_empty() && user.parse::<u32>().is_err())
+    }
+
+    /// Whether its containers are on the bridge `name`.
+    pub fn is_behind(&self, name: &str) -> bool {
+        self.interface.as_ref().is_some_and(|interface| interface.matches(name))
+    }
+
+    /// Whether a container could belong to both this workload and `other`.
+    pub fn shares_bridge_with(&self, other: &Self) -> bool {
+        self.interface
+            .as_ref()
+            .zip(other.interface.as_ref())
+            .is_some_and(|(own, theirs)| own.overlaps(theirs))
+            && self.shares_node_with(other)
+    }
+
+    /// Whether some node may speak for both this workload and `other`.
+    pub fn shares_node_with(&self, other: &Self) -> bool {
+        self.nodes.iter().any(|own| other.nodes.iter().any(|theirs| own.overlaps(theirs)))
     }
 
     /// Whether it runs as this user.
@@ -118,7 +143,9 @@ impl Policy {
     /// The feature that a node needs to read it.
     pub fn feature(&self) -> &'static str {
         let lacks_user = self.workloads.values().any(|workload| workload.user.is_empty());
-        if self.access.has_hyphens() || self.providers.has_hyphens() || self.routes.has_hyphens() {
+        if self.workloads.values().any(|workload| workload.interface.is_some()) {
+            INTERFACES_FEATURE
+        } else if self.access.has_hyphens() || self.providers.has_hyphens() || self.routes.has_hyphens() {
             HYPHENS_FEATURE
         } else if lacks_user || self.routes.entries().iter().any(Route::hashes_on_entry_node) {
             LISTENERS_FEATURE
@@ -142,6 +169,11 @@ impl Policy {
     /// The workload of a user at `node`; of several, the first by name.
     pub fn workload_of(&self, node: &NodeId, uid: u32, user: Option<&str>) -> Option<&NodeId> {
         self.workloads.values().find(|it| it.runs_as(uid, user) && it.runs_on(node)).map(|it| &it.name)
+    }
+
+    /// The workload of the containers on `bridge` at `node`.
+    pub fn workload_behind(&self, node: &NodeId, bridge: &str) -> Option<&NodeId> {
+        self.workloads.values().find(|it| it.is_behind(bridge) && it.runs_on(node)).map(|it| &it.name)
     }
 
     /// The first cluster that a rule names.

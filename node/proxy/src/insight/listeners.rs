@@ -62,10 +62,16 @@ impl Insight {
     /// Tracks a new listener at `address` until the result is dropped.
     pub fn track_listener(&self, address: SocketAddr) -> Arc<ListenerActivity> {
         let activity = Arc::default();
+        self.show_listener(address, &activity);
+        activity
+    }
+
+    /// Makes `activity` that of the listener at `address`, as long as it exists.
+    #[doc(hidden)]
+    pub fn show_listener(&self, address: SocketAddr, activity: &Arc<ListenerActivity>) {
         let mut listeners = lock(&self.listeners);
         listeners.retain(|_, activity| activity.strong_count() > 0);
-        listeners.insert(address, Arc::downgrade(&activity));
-        activity
+        listeners.insert(address, Arc::downgrade(activity));
     }
 
     /// The activity of the listener at `address`, if it is open.

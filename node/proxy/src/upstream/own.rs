@@ -3,7 +3,8 @@
 //! Each dial checks them: a listener may take over the port of a registration, and any host name may resolve to it.
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use p2p_config::UpstreamAddress;
+use p2p_config::{Listener, UpstreamAddress};
+use p2p_transport::interfaces::Interface;
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -30,12 +31,14 @@ impl OwnAddresses {
             IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
             ip @ (IpAddr::V4(_) | IpAddr::V6(_)) => ip,
         };
-        match self
-            .listeners
-            .load()
-            .iter()
-            .any(|own| own.port() == address.port() && own.ip().to_canonical() == ip)
-        {
+        let dialled = SocketAddr::new(ip, address.port());
+        let is_own = |own: &SocketAddr| match own.ip().to_canonical().is_unspecified() {
+            true => {
+                Listener::address_covers(*own, dialled) && !matches!(Interface::with_address(ip), Ok(None))
+            }
+            false => own.port() == address.port() && own.ip().to_canonical() == ip,
+        };
+        match self.listeners.load().iter().any(is_own) {
             true => Err(io::Error::other("it is this node's own listener")),
             false => Ok(()),
         }

@@ -287,13 +287,15 @@ impl<'a> Preflight<'a> {
         let directory = &self.config.state_directory;
         let stored =
             directory.join(self.config.gossip_state_file.as_str()).metadata().map_or(0, |it| it.len());
+        let needed = stored.min(MAX_FILE_LEN) + STATE_MARGIN;
         // Other errors are those of the directory, which has a probe of its own.
-        if let Err(error) = probe::room(directory, stored.min(MAX_FILE_LEN) + STATE_MARGIN)
+        if let Err(error) = probe::room(directory, needed)
             && matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
         {
             let why = format!(
-                "the disk of {} is full, so the node could not start: {error}; free some space",
-                directory.display()
+                "the disk of {} is full: a start may need {} KiB and a few inodes ({error}); free some space",
+                directory.display(),
+                needed.div_ceil(1024)
             );
             self.issues.push(Issue::new("state_directory", why, Cause::Host));
         }
@@ -312,10 +314,11 @@ impl<'a> Preflight<'a> {
     fn listeners(&mut self) {
         let config = self.config;
         let own = config.bind_address.to_canonical();
-        for (index, address) in config.listeners.iter().map(|listener| listener.listen).enumerate() {
+        for (index, listener) in config.listeners.iter().enumerate() {
+            let address = listener.listen;
             let ip = address.ip().to_canonical();
             let is_new = self.previous.is_none_or(|previous| !Part::Listener(address).is_in(previous));
-            let overlaps = ip == own || (own.is_unspecified() && (own.is_ipv6() || ip.is_ipv4()));
+            let overlaps = ip == own || listener.overlaps(SocketAddr::new(own, config.port));
             if overlaps
                 && address.port() == config.port
                 && (is_new || self.changed(&["port", "bind_address"]))

@@ -87,7 +87,7 @@ function drawListeners() {
     ["Service", ".id", (row) => [row.namespace, row.service || "*"].filter(Boolean).join(".")],
     ["Protocol", ".w2", (row) => row.protocol],
     ["Providers", ".w1", providers],
-    ["Connections", ".n.w1", (row) => (row.open ? count(row.connections) : state("down", "not open"))],
+    ["Connections", ".n.w1", (row) => (row.open && !row.lacks_address ? count(row.connections) : state("down", row.open ? "no address" : "not open"))],
     ["Last refusal", ".reason", ({ last_refusal: last }) => (last ? [ago(last.time), " ago: ", last.reason] : "–")],
   ], stats.listeners);
 }

@@ -26,6 +26,7 @@ pub(super) fn list(parts: &Parts) -> Vec<ListenerInfo> {
             namespace: listener.namespace.as_ref().map(ToString::to_string).unwrap_or_default(),
             protocol: listener.protocol.word().to_owned(),
             workload: listener.workload.as_ref().map(ToString::to_string).unwrap_or_default(),
+            lacks_address: crate::server::listener::lacks_address(listener),
             provider_count: providers.len() as u64,
             providers: providers.into_iter().take(PROVIDERS_MAX).collect(),
             ..activity.map(|activity| activity.info()).unwrap_or_default()

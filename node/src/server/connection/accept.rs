@@ -390,7 +390,10 @@ where
     let stream = Tap::through(stream, Paced::new(live.pace().clone(), server.metrics.rests.clone()));
     let stream = Waiting::on(stream, timeout, of_http1, move || speaker.speaks());
     let heads = stream.reading().heads();
-    if connection.user.is_none() && connection.listener().is_none_or(|it| it.workload.is_none()) {
+    if connection.user.is_none()
+        && connection.bridge().is_none()
+        && connection.listener().is_none_or(|it| it.workload.is_none())
+    {
         ticket.rests_on(&live);
     }
     let expiry = Expiry { connection: connection.clone(), server: server.clone() };

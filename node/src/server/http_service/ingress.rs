@@ -6,7 +6,11 @@ use crate::{
     config::Listener,
     gateway::Endpoint,
     router::ClientConnection,
-    server::{AnswerBody, Stack, connection::admission::Begun, stack::namespace},
+    server::{
+        AnswerBody, Stack,
+        connection::admission::Begun,
+        stack::{host, namespace},
+    },
 };
 use arc_swap::ArcSwap;
 use futures_util::FutureExt as _;
@@ -136,6 +140,8 @@ impl Ingress {
         let listener = self.listener.load_full();
         let initiator = guard::check(&request, &listener.hosts, &listener.allowed_origins)
             .map_err(|fault| fault.to_status())?;
+        let lan_name = host::lan_name(&self.connection, &request, &listener.hosts);
+        let initiator = if lan_name.is_some() { Initiator::ForeignPage } else { initiator };
         let origin = request.headers().get(header::ORIGIN).cloned();
         let send = |mut call: Request<Body>| {
             let connection = match initiator {
@@ -149,7 +155,10 @@ impl Ingress {
         };
         match self.adapter.exchange(service.as_str(), *request, send, AnswerBody::poll_overdue).await {
             Err(status) if initiator == Initiator::ForeignPage && status.code() == Code::Unauthenticated => {
-                let why = refusal::foreign_page(&listener, origin.as_ref());
+                let why = lan_name.map_or_else(
+                    || refusal::foreign_page(&listener, origin.as_ref()),
+                    |host| refusal::lan_name(&host),
+                );
                 if let Some(activity) = stack.insight().listener(listener.listen) {
                     activity.record_refusal(&why);
                 }

@@ -44,6 +44,14 @@ pub(super) fn foreign_page(listener: &Listener, origin: Option<&HeaderValue>) ->
     }
 }
 
+/// Why a Unix user's request for `host` is refused at a listener beyond loopback, and the remedy.
+pub(super) fn lan_name(host: &str) -> String {
+    format!(
+        "any web page could have caused a request of this host's user for {host}; use localhost or 127.0.0.1, or add that \
+         name to the listener's `hosts`"
+    )
+}
+
 pub(super) fn response(status: &Status) -> Response<Body> {
     let mut fault = Fault::from(status.clone());
     if let Some(info) = status.get_details_error_info() {

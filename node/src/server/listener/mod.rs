@@ -1,6 +1,6 @@
 //! Listeners: ports without TLS in front of the stack, for programs on this host.
 //!
-//! The kernel names the caller's user. Port forwarders run as root, so no user is an operator here, as root is on the socket.
+//! The kernel names the caller's user, or the bridge of its container. Port forwarders run as root, so no user is an operator here, as root is on the socket.
 //!
 //! | file | contents |
 //! |---|---|
@@ -11,6 +11,8 @@
 mod acceptor;
 mod interface;
 pub(crate) mod users;
+
+pub(crate) use interface::lacks_address;
 
 use super::{
     Server,
@@ -57,10 +59,20 @@ struct Port {
     current: ListenerConfig,
     /// Ends it, with its connections: their rights came from its settings.
     closed: CancellationToken,
+    /// Ends only its acceptor, when a wider listener takes over.
+    accepting: CancellationToken,
     /// Drains it ahead of the node.
     draining: CancellationToken,
     warnings: Throttle,
     activity: Arc<ListenerActivity>,
+}
+
+/// Who has connected, as the kernel has told at the accept.
+#[derive(Clone, Debug)]
+struct Origin {
+    address: IpAddr,
+    uid: Option<u32>,
+    bridge: Option<Arc<str>>,
 }
 
 /// The listeners of a node, by address.
@@ -85,9 +97,13 @@ impl Listeners {
         let open = lock(&self.0);
         let bind = |config: &Listener| match open.get(&config.listen) {
             Some((socket, ..)) => Ok((config.clone(), socket.clone())),
-            None => super::stop::fdstore::listen(config.listen)
-                .map(|socket| (config.clone(), Arc::new(socket)))
-                .map_err(|error| (config.listen, error)),
+            None => {
+                let replaced = open.iter().filter(|(address, _)| config.overlaps(**address));
+                let replaced: Vec<_> = replaced.map(|(_, (socket, ..))| &**socket).collect();
+                super::stop::fdstore::listen(config.listen, &replaced)
+                    .map(|socket| (config.clone(), Arc::new(socket)))
+                    .map_err(|error| (config.listen, error))
+            }
         };
         let mut failed = Vec::new();
         let bound = wanted.iter().filter_map(|config| bind(config).map_err(|error| failed.push(error)).ok());
@@ -106,7 +122,7 @@ impl Server {
         &self.listeners
     }
 
-    /// Replaces the listeners. Those that have not changed keep their connections.
+    /// Replaces the listeners. Those that have not changed, or were only widened, keep their connections.
     pub(crate) fn open_listeners(self: &Arc<Self>, bound: Bound) {
         let mut open = lock(&self.listeners.0);
         let mut before = std::mem::take(&mut *open);
@@ -118,11 +134,19 @@ impl Server {
             let entry = before.remove(&address).filter(|(_, port, _)| *port.config == config).unwrap_or_else(|| {
                 tracing::info!(%address, service = config.service.as_ref().map(ServiceName::as_str), "a listener is open");
                 super::stop::fdstore::store_tcp(address, &socket);
-                let closed = CancellationToken::new();
-                let activity = self.stack.insight().track_listener(address);
-                let port = Arc::new(Port::new(config, current.clone(), closed.clone(), activity));
+                let narrower = before.extract_if(.., |_, (_, port, _)| port.is_widened_by(&config)).next();
+                let (port, guard) = match narrower {
+                    Some((_, (replaced, port, guard))) => (port.hand_over(&replaced, config), guard),
+                    None => {
+                        let port = Port::new(config, current.clone());
+                        let guard = port.closed.clone().drop_guard();
+                        (port, guard)
+                    }
+                };
+                self.stack.insight().show_listener(address, &port.activity);
+                let port = Arc::new(port);
                 tokio::spawn(self.clone().accept_at(socket.clone(), port.clone()));
-                (socket, port, closed.drop_guard())
+                (socket, port, guard)
             });
             entry.1.current.store(current);
             open.insert(address, entry);
@@ -162,7 +186,7 @@ impl Server {
     async fn accept_at(self: Arc<Self>, socket: Arc<TcpListener>, port: Arc<Port>) {
         let mut node = self.stack.shutdown();
         let (signal, shutdown) = Shutdown::new();
-        let stopped = port.closed.child_token();
+        let stopped = port.accepting.clone();
         let admit = {
             let server = self.clone();
             let port = port.clone();
@@ -195,26 +219,28 @@ impl Server {
         shutdown: ShutdownWatch,
     ) -> Option<Handle> {
         let peer = accepted.peer;
-        if !port.admits(peer) {
+        let located = self.locate(port, &accepted).inspect_err(|why| port.report(why));
+        let Ok((local, bridge)) = located else {
             // A reset, like every other refusal.
             rustix::net::sockopt::set_socket_linger(&accepted.stream, Some(Duration::ZERO)).ok();
             return None;
-        }
+        };
         // At once, because a client that has closed its socket has no user any more.
-        let owner = port.config.workload.is_none().then(|| tcp::owner(peer, port.config.listen));
+        let owner = (port.config.workload.is_none() && bridge.is_none()).then(|| tcp::owner(peer, local));
         // A port check closes at once, too, but has sent nothing.
         let closed_early = matches!(owner, Some(Ok(None)))
             && rustix::io::ioctl_fionread(&accepted.stream).is_ok_and(|length| length > 0);
         let uid = owner.and_then(|owner| {
             owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?
         });
+        let origin = Origin { address: peer.ip(), uid, bridge };
         let (server, port) = (self.clone(), port.clone());
         if !port.config.protocol.carries_connections() {
             let counted = port.activity.count_connection();
             return self.spawn(peer.ip(), true, peer, move |thread, ticket| async move {
                 let _thread = thread;
                 let _counted = counted;
-                let connection = server.connection_at(&port, peer.ip(), uid).await;
+                let connection = server.connection_at(&port, &origin).await;
                 let serving = accept::serve_plain(
                     &server,
                     accepted.into_stream()?,
@@ -223,41 +249,85 @@ impl Server {
                     ticket,
                     shutdown,
                 );
-                port.closed.run_until_cancelled(serving).await.unwrap_or(Ok(()))
+                tokio::select! {
+                    biased;
+                    () = server.rights_end(&port, origin.bridge.as_deref()) => Ok(()),
+                    served = serving => served,
+                }
             });
         }
-        self.spawn_tcp(port.clone(), closed_early, move || async move {
+        self.spawn_tcp(port.clone(), origin.bridge.clone(), closed_early, move || async move {
             let socket = Socket::new(accepted.into_stream()?)?;
-            server.client_at(&port, peer.ip(), uid).await?.serve(socket).await
+            server.client_at(&port, &origin).await?.serve(socket).await
         });
         None
     }
 
+    /// The address that a client has connected to, and its bridge if it is a container; or why it is a stranger.
+    fn locate(&self, port: &Port, accepted: &Accepted) -> Result<(SocketAddr, Option<Arc<str>>), String> {
+        let peer = SocketAddr::new(accepted.peer.ip().to_canonical(), accepted.peer.port());
+        let local = match port.config.listen.ip().to_canonical().is_unspecified() {
+            true => accepted.stream.local_addr().map_err(|error| format!("{peer} is gone: {error}"))?,
+            false => port.config.listen,
+        };
+        let bridge = interface::bridge_of(&port.config, local.ip(), peer.ip())
+            .map_err(|why| format!("{peer} {why}"))?;
+        if let Some(bridge) = &bridge {
+            self.stack.auth().admit_bridge(bridge, &port.config, self.stack.registry().node())?;
+        }
+        Ok((local, bridge))
+    }
+
+    /// Resolves when the listener of a connection is closed, or its `bridge` is no workload's any more.
+    async fn rights_end(&self, port: &Port, bridge: Option<&str>) {
+        match bridge {
+            // Boxed, so that other connections do not pay for it.
+            Some(bridge) => {
+                Box::pin(port.closed.run_until_cancelled(self.stack.auth().bridge_denied(bridge)))
+                    .await
+                    .unwrap_or(())
+            }
+            None => port.closed.cancelled().await,
+        }
+    }
+
     /// Goes on with a connection of the previous process, unless its listener has changed.
     pub(super) fn resume_client(self: &Arc<Self>, parked: Waiting<handover::Client>) -> Option<()> {
-        let port = lock(&self.listeners.0).get(&parked.end.listen).map(|(_, port, _)| port.clone());
-        let port = port.filter(|port| handover::Client::settings_of(&port.config) == parked.end.settings)?;
+        let end = &parked.end;
+        let port = lock(&self.listeners.0)
+            .values()
+            .map(|(_, port, _)| port)
+            .find(|it| it.config.covers(end.listen))
+            .cloned();
+        let port = port.filter(|port| handover::Client::settings_of(&port.config) == end.settings)?;
+        let origin =
+            Origin { address: end.address, uid: end.uid, bridge: end.bridge.as_deref().map(Arc::from) };
         let server = self.clone();
-        self.spawn_tcp(port.clone(), false, move || async move {
-            server.client_at(&port, parked.end.address, parked.end.uid).await?.serve_parked(parked).await
+        self.spawn_tcp(port.clone(), origin.bridge.clone(), false, move || async move {
+            server.client_at(&port, &origin).await?.serve_parked(parked).await
         });
         Some(())
     }
 
     /// Lets a call thread `serve` a connection for a TCP service. It takes a function, because the task would hold a future twice.
     fn spawn_tcp<F: Future<Output = Result<(), Broken>> + Send>(
-        &self,
+        self: &Arc<Self>,
         port: Arc<Port>,
+        bridge: Option<Arc<str>>,
         closed_early: bool,
         serve: impl FnOnce() -> F + Send + 'static,
     ) {
         let counted = port.activity.count_connection();
         let mut shutdown = self.stack.shutdown();
         let (runtime, thread) = self.threads.assign();
+        let server = self.clone();
         let task = async move {
             let _thread = thread;
             let _counted = counted;
             tokio::select! {
+                biased;
+                () = server.rights_end(&port, bridge.as_deref()) => {}
+                () = shutdown.reached(Phase::Stopped) => {}
                 served = serve() => match served {
                     Err(broken) if broken.is_by_a_program() => {}
                     Err(Broken::Call(status)) if status.metadata().contains_key(IDLE.as_str()) => {}
@@ -275,59 +345,65 @@ impl Server {
                     }
                     Ok(()) | Err(Broken::Call(_) | Broken::Write(_)) => {}
                 },
-                () = port.closed.cancelled() => {}
-                () = shutdown.reached(Phase::Stopped) => {}
             }
         };
         self.connections.spawn_on(task, &runtime);
     }
 
-    async fn connection_at(&self, port: &Port, peer: IpAddr, uid: Option<u32>) -> Connection {
+    async fn connection_at(&self, port: &Port, origin: &Origin) -> Connection {
         let node = self.stack.gateway().pool().identity().current().spiffe().clone();
-        let connection =
-            Connection::new(peer.to_canonical(), Principal::Anonymous).through(port.config.clone(), &node);
-        match uid {
+        let connection = Connection::new(origin.address.to_canonical(), Principal::Anonymous)
+            .through(port.config.clone(), &node);
+        match origin.uid {
             Some(uid) => connection
                 .of_user(LocalUser { uid, operator: false })
                 .with_user_name(users::name_of(uid).await),
-            None => connection,
+            None => connection.behind(origin.bridge.clone()),
         }
     }
 
-    async fn client_at(&self, port: &Port, peer: IpAddr, uid: Option<u32>) -> io::Result<Client<'_>> {
+    async fn client_at(&self, port: &Port, origin: &Origin) -> io::Result<Client<'_>> {
         let service = port.config.service.as_ref().map_or("", ServiceName::as_str);
         let path: MethodPath = format!("{service}/{}", tcp::METHOD).parse().map_err(io::Error::other)?;
-        Ok(Client::new(&self.stack, Arc::new(self.connection_at(port, peer, uid).await), path))
+        Ok(Client::new(&self.stack, Arc::new(self.connection_at(port, origin).await), path))
     }
 }
 
 impl Port {
-    fn new(
-        config: Listener,
-        current: Arc<Listener>,
-        closed: CancellationToken,
-        activity: Arc<ListenerActivity>,
-    ) -> Self {
+    fn new(config: Listener, current: Arc<Listener>) -> Self {
+        let closed = CancellationToken::new();
         Self {
             config: Arc::new(config),
             current: Arc::new(current.into()),
+            accepting: closed.child_token(),
             closed,
             draining: CancellationToken::new(),
             warnings: Throttle::new(),
-            activity,
+            activity: Arc::default(),
         }
     }
 
-    fn admits(&self, peer: SocketAddr) -> bool {
-        let why = match interface::admits(self.config.listen, peer.ip()) {
-            Ok(true) => return true,
-            Ok(false) => {
-                format!("{peer} is not behind this listener's interface; each bridge needs its own listener")
-            }
-            Err(error) => format!("the route to {peer} cannot be found: {error}"),
-        };
-        self.report(&why);
-        false
+    /// Whether `config` differs only by a wildcard that includes this listener's address.
+    fn is_widened_by(&self, config: &Listener) -> bool {
+        let mut narrowed = config.clone();
+        narrowed.listen = self.config.listen;
+        config.covers(self.config.listen) && narrowed == *self.config
+    }
+
+    /// Stops accepting at `socket`, and returns the wider listener, with which the open connections will end.
+    fn hand_over(&self, socket: &TcpListener, config: Listener) -> Self {
+        self.accepting.cancel();
+        // The narrower address would get new connections as long as the service manager keeps its socket.
+        rustix::net::shutdown(socket, rustix::net::Shutdown::Both).ok();
+        Self {
+            config: Arc::new(config),
+            current: self.current.clone(),
+            closed: self.closed.clone(),
+            accepting: self.closed.child_token(),
+            draining: self.draining.clone(),
+            warnings: Throttle::new(),
+            activity: self.activity.clone(),
+        }
     }
 
     /// A client of a TCP service sees only a reset.

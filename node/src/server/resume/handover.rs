@@ -55,6 +55,8 @@ pub(crate) struct Client {
     pub(in crate::server) address: IpAddr,
     /// Its Unix user at the accept. Since then, the socket may have passed to another.
     pub(in crate::server) uid: Option<u32>,
+    /// The bridge of its container at the accept.
+    pub(in crate::server) bridge: Option<String>,
     /// This node, if no provider has accepted the connection yet.
     pub(super) provider: NodeId,
 }
@@ -75,6 +77,7 @@ impl Client {
             settings: Self::settings_of(listener),
             address: connection.address,
             uid: connection.user.map(|user| user.uid),
+            bridge: connection.bridge().map(str::to_owned),
             provider,
         }
     }
@@ -139,6 +142,8 @@ struct Record {
     instance: String,
     #[prost(uint64, tag = "16")]
     resets: u64,
+    #[prost(string, optional, tag = "17")]
+    bridge: Option<String>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -165,11 +170,12 @@ impl Record {
 
     fn of_end(end: End) -> Self {
         match end {
-            End::Client(Client { listen, settings, address, uid, provider }) => Self {
+            End::Client(Client { listen, settings, address, uid, bridge, provider }) => Self {
                 node: provider.to_string(),
                 listen: listen.to_string(),
                 settings,
                 uid,
+                bridge,
                 address: address.to_string(),
                 ..Self::default()
             },
@@ -194,6 +200,7 @@ impl Record {
             settings: self.settings.clone(),
             address: self.address.parse().ok()?,
             uid: self.uid,
+            bridge: self.bridge.clone(),
             provider: node,
         }))
     }
@@ -365,6 +372,7 @@ mod tests {
             settings: "tcp  db app".into(),
             address: "127.0.0.1".parse().unwrap(),
             uid: Some(0),
+            bridge: Some("br-shop".to_owned()),
             provider: "w2".parse().unwrap(),
         }
     }

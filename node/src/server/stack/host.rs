@@ -50,7 +50,7 @@ pub(in crate::server) fn check<T>(connection: &Connection, request: &Request<T>)
     if !connection.is_believed_for_its_place() {
         return Ok(());
     }
-    match site(request) {
+    match site(request).or_else(|| lan_name(connection, request, &[])) {
         None => Ok(()),
         Some(host) => Err(Fault::new(
             Reason::Denied,
@@ -61,24 +61,45 @@ pub(in crate::server) fn check<T>(connection: &Connection, request: &Request<T>)
     }
 }
 
+fn named<T>(request: &Request<T>) -> Option<Authority> {
+    request.uri().authority().cloned().or_else(|| request.headers().get(header::HOST).and_then(authority))
+}
+
 /// The host that `request` names, if a web site could have that name.
 pub(in crate::server) fn site<T>(request: &Request<T>) -> Option<String> {
-    let named = request
-        .uri()
-        .authority()
-        .cloned()
-        .or_else(|| request.headers().get(header::HOST).and_then(authority));
-    named.as_ref().map(Authority::host).filter(|host| may_be_of_a_site(host)).map(str::to_owned)
+    named(request).as_ref().map(Authority::host).filter(|host| may_be_of_a_site(host)).map(str::to_owned)
+}
+
+/// The host that a Unix user's `request` names at a listener beyond loopback, unless that is loopback, a local name or one of
+/// `hosts`. Browsers send no `Sec-Fetch-Site` to an address of the LAN, so any page could have caused such a request.
+pub(in crate::server) fn lan_name<T>(
+    connection: &Connection,
+    request: &Request<T>,
+    hosts: &[String],
+) -> Option<String> {
+    connection.user.and(connection.listener()).filter(|listener| listener.admits_bridges())?;
+    let named = named(request)?;
+    let host = named.host().trim_end_matches('.');
+    let is_own = address(host).is_some_and(|ip| ip.is_loopback())
+        || is_local_name(host)
+        || hosts.iter().any(|listed| listed.eq_ignore_ascii_case(host));
+    (!is_own).then(|| host.to_owned())
 }
 
 pub(in crate::server) fn may_be_of_a_site(host: &str) -> bool {
     let host = host.trim_end_matches('.');
-    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    // Containers know their host by such names.
-    let is_local = [".localhost", ".docker.internal", ".containers.internal"]
-        .iter()
-        .any(|it| host.to_ascii_lowercase().ends_with(it));
-    address.is_err() && host.contains('.') && !is_local
+    address(host).is_none() && host.contains('.') && !is_local_name(host)
+}
+
+fn address(host: &str) -> Option<IpAddr> {
+    host.trim_start_matches('[').trim_end_matches(']').parse().ok()
+}
+
+/// Whether `host` is localhost, or a name by which containers know their host.
+fn is_local_name(host: &str) -> bool {
+    let host = host.to_ascii_lowercase();
+    host == "localhost"
+        || [".localhost", ".docker.internal", ".containers.internal"].iter().any(|it| host.ends_with(it))
 }
 
 #[cfg(test)]

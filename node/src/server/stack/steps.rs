@@ -43,7 +43,10 @@ pub(super) struct Authorized<'a, 's> {
 pub(super) fn resolve<'a, 's>(exchange: &'a mut Exchange<'s>) -> &'a mut Exchange<'s> {
     let request = &mut exchange.request;
     let is_grpc = is_grpc(request);
-    if exchange.connection.listener().is_some() && crate::server::may_come_from_a_page(request) {
+    if exchange.connection.listener().is_some()
+        && (crate::server::may_come_from_a_page(request)
+            || (!is_grpc && host::lan_name(&exchange.connection, request, &[]).is_some()))
+    {
         exchange.connection =
             Arc::new(exchange.connection.for_page(crate::server::web::page_header(request)));
     }

@@ -100,11 +100,11 @@ fn close_except(wanted: &BTreeSet<String>) {
     }
 }
 
-/// The stored socket for `address`, or else a new one.
-pub(in crate::server) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+/// The stored socket for `address`, or else a new one, which may overlap those that it will replace.
+pub(in crate::server) fn listen(address: SocketAddr, replaced: &[&TcpListener]) -> io::Result<TcpListener> {
     match find(&tcp_name(address)) {
         Some(socket) => Ok(socket?.into()),
-        None => tcp::listen(address)?.into_std(),
+        None => tcp::listen_beside(address, replaced)?.into_std(),
     }
 }
 

@@ -40,6 +40,8 @@ pub use parked::{Detachable, ParkId, Parked, Resume};
 pub(crate) use provider::serve_stream;
 pub use provider::{resume, serve};
 pub use quick_ack::HttpAck;
+#[doc(hidden)]
+pub use socket::listen_beside;
 pub use socket::{Socket, listen};
 
 use crate::status;

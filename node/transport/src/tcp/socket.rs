@@ -1,7 +1,10 @@
 //! A socket that is reset unless it ends cleanly, even if this process is killed.
 
 use super::{keepalive, quick_ack::TimedAck};
-use rustix::net::{Shutdown, shutdown, sockopt::set_socket_linger};
+use rustix::net::{
+    Shutdown, shutdown,
+    sockopt::{set_socket_linger, set_socket_reuseport},
+};
 use std::{
     convert::Infallible,
     io,
@@ -32,8 +35,24 @@ const BACKLOG: u32 = 4096;
 ///
 /// The port is taken, or not permitted.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    listen_sharing(address, false)
+}
+
+/// [`listen`] at an address that overlaps those of the sockets that it will replace, which take connections until then.
+///
+/// # Errors
+///
+/// As [`listen`].
+#[doc(hidden)]
+pub fn listen_beside(address: SocketAddr, replaced: &[&std::net::TcpListener]) -> io::Result<TcpListener> {
+    replaced.iter().try_for_each(|socket| set_socket_reuseport(socket, true))?;
+    listen_sharing(address, !replaced.is_empty())
+}
+
+fn listen_sharing(address: SocketAddr, shares_port: bool) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
+    socket.set_reuseport(shares_port)?;
     if let Err(error) = socket.bind(address) {
         if error.kind() != io::ErrorKind::AddrNotAvailable || address.ip().is_loopback() {
             return Err(error);

@@ -1,11 +1,11 @@
-//! The declaration of a workload: its Unix user and its nodes.
+//! The declaration of a workload: its Unix user, its bridges and its nodes.
 
 use super::{Draft, listed, strings, workload_entry};
 use crate::yaml::render::shown;
 use anyhow::{Result, bail, ensure};
 use p2p_core::{
     NodeId,
-    policy::{Allow, NameGlob, Workload},
+    policy::{Allow, InterfaceGlob, NameGlob, Workload},
     scope::MethodGlob,
 };
 use serde_yaml::Value;
@@ -26,30 +26,58 @@ pub struct Declaration {
 impl Draft {
     /// Declares a workload that is about to be granted `methods`, or updates it.
     pub fn declare(&mut self, given: &Declaration, methods: &MethodGlob) -> Result<()> {
+        self.declare_behind(given, None, methods)
+    }
+
+    /// [`Self::declare`] with the `interface` of the workload's containers, if the command names one.
+    #[doc(hidden)]
+    pub fn declare_behind(
+        &mut self,
+        given: &Declaration,
+        interface: Option<&InterfaceGlob>,
+        methods: &MethodGlob,
+    ) -> Result<()> {
         let name = &given.name;
         let known = self.policy.workloads.get(name.as_str()).cloned();
         let workload = match &known {
-            Some(known) => self.updated(known, given)?,
+            Some(known) => self.updated(known, given, interface)?,
             None => Workload {
                 name: name.clone(),
                 nodes: given.nodes.clone(),
                 user: given.user.clone().unwrap_or_default(),
+                interface: interface.cloned(),
             },
         };
-        ensure!(!workload.nodes.is_empty(), "workload {name} is new; give its --nodes and --user");
+        ensure!(
+            !workload.nodes.is_empty(),
+            "workload {name} is new; give its --nodes, and --user or --interface"
+        );
         if !given.nodes.is_empty() {
             for node in uncovered(&workload.nodes, &given.nodes) {
                 self.warnings
                     .push(format!("this also applies to workload {name} on {node}; --replace removes that"));
             }
         }
-        if known.as_ref().is_some_and(|known| known.user == workload.user && known.nodes == workload.nodes) {
+        if known.as_ref().is_some_and(|known| {
+            known.user == workload.user
+                && known.interface == workload.interface
+                && known.nodes == workload.nodes
+        }) {
             return Ok(());
         }
         if let Some(other) = self.neighbours(&workload).find(|other| other.user == workload.user) {
             bail!(
                 "user {} on {} is already a workload; use --workload {}",
                 other.user,
+                listed(&other.nodes),
+                other.name
+            );
+        }
+        let mut others = self.policy.workloads.values().filter(|other| other.name != *name);
+        if let Some(other) = others.find(|other| other.shares_bridge_with(&workload)) {
+            bail!(
+                "interface {} on {} is already a workload; use --workload {}",
+                listed(&other.interface),
                 listed(&other.nodes),
                 other.name
             );
@@ -61,6 +89,9 @@ impl Draft {
             workloads.as_mapping().and_then(|it| it.keys().find(|key| shown(key) == name.as_str()).cloned());
         let entry = &mut workloads[key.unwrap_or_else(|| name.as_str().into())];
         entry["nodes"] = strings(&workload.nodes);
+        if let Some(interface) = interface {
+            entry["interface"] = interface.to_string().into();
+        }
         if known.map(|known| known.user).unwrap_or_default() != workload.user {
             entry["user"] = Value::from(workload.user);
         }
@@ -82,11 +113,16 @@ impl Draft {
             other.name != workload.name
                 && !other.user.is_empty()
                 && !workload.user.is_empty()
-                && other.nodes.iter().any(|node| workload.nodes.iter().any(|own| overlap(own, node)))
+                && other.shares_node_with(workload)
         })
     }
 
-    fn updated(&self, known: &Workload, given: &Declaration) -> Result<Workload> {
+    fn updated(
+        &self,
+        known: &Workload,
+        given: &Declaration,
+        interface: Option<&InterfaceGlob>,
+    ) -> Result<Workload> {
         let has_rights = !self.policy.default_deny || !self.granted(&known.name).is_empty();
         let replaces = given.replace || !has_rights;
         let user = given.user.clone().unwrap_or_else(|| known.user.clone());
@@ -96,11 +132,19 @@ impl Draft {
             known.name,
             if known.user.is_empty() { "no user".to_owned() } else { format!("the user {}", known.user) }
         );
+        let interface = interface.or(known.interface.as_ref()).cloned();
+        if let Some(earlier) = known.interface.as_ref().filter(|_| !replaces && interface != known.interface)
+        {
+            bail!(
+                "workload {} is declared with the interface {earlier}; add --replace to correct that, or choose another --workload",
+                known.name
+            );
+        }
         let nodes = match replaces && !given.nodes.is_empty() {
             true => given.nodes.clone(),
             false => known.nodes.iter().chain(uncovered(&given.nodes, &known.nodes)).cloned().collect(),
         };
-        Ok(Workload { name: known.name.clone(), nodes, user })
+        Ok(Workload { name: known.name.clone(), nodes, user, interface })
     }
 
     /// The methods whose rules admit the workload `name`, but not everybody.
@@ -123,9 +167,9 @@ impl Draft {
             self.warnings.push(format!("as workload {name}, these callers may also call {gains}"));
         }
         match workload.user.as_str() {
-            "" => self.warnings.push(format!(
+            "" if workload.interface.is_none() => self.warnings.push(format!(
                 "workload {name} has no --user, so only a listener with `--workload {name}` uses it; for a Unix user, \
-                 repeat this with --user USER --replace"
+                 repeat this with --user USER --replace, and for containers with --interface BRIDGE"
             )),
             "root" | "0" => self.warnings.push(format!(
                 "on {}, root now calls your services only as workload {name}, and no longer as the node or an admin",
@@ -138,17 +182,4 @@ impl Draft {
 
 fn uncovered<'a>(globs: &'a [NameGlob], by: &[NameGlob]) -> Vec<&'a NameGlob> {
     globs.iter().filter(|glob| !by.iter().any(|it| it.covers(glob))).collect()
-}
-
-/// Whether some name matches both. If both have a star, only their ends can conflict.
-fn overlap(left: &NameGlob, right: &NameGlob) -> bool {
-    let ends = |glob: &NameGlob| {
-        let text = glob.to_string();
-        Some((text.split_once('*')?.0.to_owned(), text.rsplit_once('*')?.1.to_owned()))
-    };
-    let Some(((head, tail), (other_head, other_tail))) = ends(left).zip(ends(right)) else {
-        return left.covers(right) || right.covers(left);
-    };
-    (head.starts_with(&other_head) || other_head.starts_with(&head))
-        && (tail.ends_with(&other_tail) || other_tail.ends_with(&tail))
 }

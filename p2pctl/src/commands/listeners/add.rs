@@ -10,6 +10,7 @@ use crate::{
 use clap::Args;
 use p2p_core::{NodeId, Protocol, ServiceName, namespace::Namespace, suggest::nearest};
 use p2p_node::config::{Listener, origin::WebOrigin};
+use p2p_transport::interfaces::Interface;
 use serde_yaml::{Mapping, Value};
 use std::{
     net::SocketAddr,
@@ -23,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// Use it on the host of a client, which then needs neither TLS nor a token. It adds the listener to the node's file, keeping
 /// comments, and reloads the node; if that fails, nothing changes. It can be repeated. For a gRPC service, or without a NAME,
-/// the port leads to all gRPC and HTTP services. `p2pctl policy allow` says who may use them.
+/// the port leads to all gRPC and HTTP services. `p2pctl policy allow` says who may use them. A wildcard widens
+/// the listener that has its port, and keeps that one's connections.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -33,7 +35,7 @@ pub(crate) struct AddArgs {
     /// The service
     #[arg(value_parser = services::name)]
     name: Option<ServiceName>,
-    /// PORT or localhost:PORT for loopback; another IP:PORT needs --workload
+    /// PORT for users of this host; 0.0.0.0:PORT also for containers whose bridge the policy names; or one IP:PORT
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     listen: SocketAddr,
     /// What the service speaks: tcp, http or grpc; needed only before it is registered
@@ -42,7 +44,7 @@ pub(crate) struct AddArgs {
     /// The namespace of the service
     #[arg(long, value_name = "NAME")]
     namespace: Option<Namespace>,
-    /// Treat every caller as this workload, whatever its Unix user, as for containers
+    /// Treat every caller as this workload, whatever its Unix user or bridge
     #[arg(long, value_name = "NAME")]
     workload: Option<NodeId>,
     /// Further name to accept in the Host header; may be repeated, and replaces the listener's earlier names
@@ -62,25 +64,28 @@ fn origin(text: &str) -> Result<WebOrigin, &'static str> {
 
 /// Runs the verb.
 pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let listen = args.listen;
+    if args.listen.ip().to_canonical().is_unspecified() && args.workload.is_some() {
+        return Err(Failure::usage("a listener with --workload gives its rights to every client, so it takes one address, never a wildcard")
+            .hint("Omit --workload, and name the containers' bridge with `p2pctl policy allow --interface`"));
+    }
     let mut edit = args.edit.open(KEY, session).await?;
-    let found = edit.config.listeners.iter().cloned().enumerate().find(|(_, it)| it.listen == listen);
+    let found = edit.config.listeners.iter().cloned().enumerate().find(|(_, it)| it.overlaps(args.listen));
     let existing = found.as_ref().map(|(_, listener)| listener);
+    existing.map_or(Ok(()), |listener| check_overlap(args, listener))?;
+    let listen = existing.filter(|it| it.covers(args.listen)).map_or(args.listen, |it| it.listen);
     let protocol = protocol(args, existing, session).await?;
     let service = args.name.as_ref().filter(|_| !protocol.is_grpc());
     let wanted = target(args.namespace.as_ref(), service);
     if let Some((index, listener)) = &found
         && target_of(listener) != wanted
     {
+        let listen = listener.listen;
         let taken = format!("{listen} already leads to {}", target_of(listener));
         return Err(match edit.config.drop_in_of(KEY, *index) {
             Some(file) => Failure::other(format!("{taken}, in {file}")).hint("Choose another port"),
             None => Failure::other(taken)
                 .hint(&format!("Choose another port, or run `p2pctl listeners remove --listen {listen}`")),
         });
-    }
-    if existing.is_none() && !listen.ip().to_canonical().is_loopback() {
-        check_exposed(args)?;
     }
     let index = found.as_ref().map_or(edit.items.len(), |(index, _)| *index);
     if existing.is_none() {
@@ -89,7 +94,8 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
     for (field, value) in changed_fields(args, service, protocol, existing) {
         edit.item_mut(index)?[field] = value;
     }
-    let next = next_command(args, existing, edit.config.node_id.as_str());
+    let workload = args.workload.as_ref().or_else(|| existing?.workload.as_ref());
+    let next = next_command(args, workload, edit.config.node_id.as_str());
     let change = edit.commit(session, output).await?;
     if existing.is_some() && args.edit.reloads() {
         check_open(listen, session).await?;
@@ -103,24 +109,46 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
         for what in existing.map(|before| replaced(args, protocol, before)).unwrap_or_default() {
             output.note(&format!("Replaced {what}."));
         }
+        exposure(listen, workload).iter().for_each(|note| output.note(note));
         output.note(&format!("Next, as an admin: {next}"));
     }
     Ok(Exit::Success)
 }
 
-/// Says in terms of flags what the configuration would refuse.
-fn check_exposed(args: &AddArgs) -> Result<(), Failure> {
-    if args.listen.ip().to_canonical().is_unspecified() {
-        return Err(Failure::usage(
-            "a listener has no TLS, so it takes one address of this host, never a wildcard",
-        )
-        .hint("Give only the port; for containers, give the address of their bridge, and --workload"));
+/// Refuses to merge two addresses if either has a workload, whose rights would reach other clients or be lost.
+fn check_overlap(args: &AddArgs, existing: &Listener) -> Result<(), Failure> {
+    let listen = existing.listen;
+    if listen == args.listen || (existing.workload.is_none() && args.workload.is_none()) {
+        return Ok(());
     }
-    if args.workload.is_none() {
-        return Err(Failure::usage("beyond loopback no caller can be identified")
-            .hint("Give only the port, or name their workload with --workload"));
+    Err(Failure::other(format!(
+        "{} overlaps the listener at {listen}, and one of them has a workload",
+        args.listen
+    ))
+    .hint(&format!("Choose another port, or run `p2pctl listeners remove --listen {listen}`")))
+}
+
+/// Whom a listener beyond loopback admits.
+fn exposure(listen: SocketAddr, workload: Option<&NodeId>) -> Vec<String> {
+    let ip = listen.ip().to_canonical();
+    if ip.is_loopback() {
+        return Vec::new();
     }
-    Ok(())
+    let Some(workload) = workload else {
+        return vec!["It admits users of this host, and containers whose bridge the policy names. Any other client is reset.".to_owned()];
+    };
+    let mut notes = vec![format!(
+        "The rights of {workload} follow the address {ip}, which Docker may hand to the next project. A listener at 0.0.0.0 \
+         without --workload knows containers by their bridge instead."
+    )];
+    if let Ok(Some(interface)) = Interface::with_address(ip)
+        && interface.has_default_route().is_ok_and(|has| has)
+    {
+        notes.push(format!(
+            "warning: the interface with {ip} has the default route, so other machines get the rights of {workload} without credentials"
+        ));
+    }
+    notes
 }
 
 async fn protocol(
@@ -169,8 +197,10 @@ fn changed_fields(
     existing: Option<&Listener>,
 ) -> Vec<(&'static str, Value)> {
     let mut fields = Vec::new();
-    if existing.is_none() {
+    if existing.is_none_or(|it| !it.covers(args.listen)) {
         fields.push(("listen", Value::from(args.listen.to_string())));
+    }
+    if existing.is_none() {
         fields.extend(args.namespace.as_ref().map(|it| ("namespace", Value::from(it.as_str()))));
         fields.extend(service.map(|it| ("service", Value::from(it.as_str()))));
     }
@@ -216,13 +246,14 @@ async fn check_open(listen: SocketAddr, session: &Session<'_>) -> Result<(), Fai
     Ok(())
 }
 
-fn next_command(args: &AddArgs, existing: Option<&Listener>, node: &str) -> String {
+fn next_command(args: &AddArgs, workload: Option<&NodeId>, node: &str) -> String {
     let service = args
         .name
         .as_ref()
         .filter(|name| name.package_pattern().is_none())
         .map_or_else(|| "SERVICE".to_owned(), |name| target(args.namespace.as_ref(), Some(name)));
-    let workload = args.workload.as_ref().or_else(|| existing?.workload.as_ref());
-    let caller = workload.map_or("NAME --user USER", NodeId::as_str);
+    let is_loopback = args.listen.ip().to_canonical().is_loopback();
+    let caller = workload
+        .map_or(if is_loopback { "NAME --user USER" } else { "NAME --interface BRIDGE" }, NodeId::as_str);
     format!("p2pctl policy allow {} --workload {caller} --nodes {node}", quoted(&service))
 }

@@ -43,6 +43,10 @@ pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
         }
         table
     })?;
+    for listener in stats.listeners.iter().filter(|listener| listener.lacks_address) {
+        let listen = printable(&listener.listen);
+        output.note(&format!("warning: no interface has the address of {listen}, so no client can reach it"));
+    }
     if stats.listeners.is_empty() {
         output.note("This node has no listeners. Add one: p2pctl listeners add NAME --listen PORT");
     }
@@ -63,7 +67,11 @@ fn row(listener: &ListenerInfo, providers_shown: usize) -> [String; 6] {
         format!("{}{dot}{service}", listener.namespace),
         listener.protocol.clone(),
         providers,
-        if listener.open { listener.connections.to_string() } else { "not open".to_owned() },
+        match (listener.open, listener.lacks_address) {
+            (false, _) => "not open".to_owned(),
+            (true, true) => "no address".to_owned(),
+            (true, false) => listener.connections.to_string(),
+        },
         refusal
             .map(|it| format!("{}: {}", relative(it.time.as_ref(), unix_now()), it.reason))
             .unwrap_or_default(),

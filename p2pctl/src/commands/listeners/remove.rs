@@ -42,7 +42,7 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
     for (index, listener) in listeners.iter().enumerate().rev() {
         let is_shared = listener.service.is_none() && listener.namespace == args.namespace;
         let has_name = name.as_ref().is_none_or(|name| *name == target_of(listener));
-        if args.listen.map_or(has_name, |listen| listen == listener.listen && (has_name || is_shared)) {
+        if args.listen.map_or(has_name, |listen| listener.covers(listen) && (has_name || is_shared)) {
             edit.item_mut(index)?;
             edit.check_unshared(listener.listen)?;
             edit.items.remove(index);

@@ -13,7 +13,7 @@ use crate::{
 use clap::Args;
 use p2p_core::{
     NodeId, Protocol,
-    policy::{Allow, NameGlob},
+    policy::{Allow, InterfaceGlob, NameGlob},
     scope::MethodGlob,
 };
 use p2pctl_edit::policy::{Declaration, Draft, Methods, Others, argument, listed, workload_entry};
@@ -42,13 +42,16 @@ pub(crate) struct AllowArgs {
     /// Another entry of `allow` to add, such as node, admin, token or a subject; may be repeated
     #[arg(long = "caller", value_name = "CALLER")]
     callers: Vec<Allow>,
-    /// Their Unix user or uid; omit it for a listener with `workload`
+    /// Their Unix user or uid; omit it for containers, or a listener with `workload`
     #[arg(long, requires = "workload")]
     user: Option<String>,
+    /// The bridge of their containers, such as br-shop; it may end in *
+    #[arg(long, value_name = "BRIDGE", requires = "workload")]
+    interface: Option<InterfaceGlob>,
     /// Their nodes, where * is any text; required for a new workload
     #[arg(long, value_delimiter = ',', num_args = 1.., requires = "workload")]
     nodes: Vec<NameGlob>,
-    /// Correct the workload: --user and --nodes replace its earlier ones, for all its services
+    /// Correct the workload: --user, --interface and --nodes replace its earlier ones, for all its services
     #[arg(long, requires = "workload")]
     replace: bool,
     /// grpc, http or tcp; by default as registered
@@ -71,7 +74,7 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
     let named = Methods { glob: args.service.clone(), protocol: args.protocol };
     let edit = async |draft: &mut Draft, outdated: &[String]| {
         if let Some(declaration) = &declaration {
-            draft.declare(declaration, &args.service).map_err(refused)?;
+            draft.declare_behind(declaration, args.interface.as_ref(), &args.service).map_err(refused)?;
         }
         let is_redeclared = draft.is_changed();
         args.callers.iter().try_for_each(|caller| check_caller(draft, caller))?;
@@ -100,8 +103,12 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
     output.note(&other_callers(&draft, &named, &callers));
     if !args.edit.note_next_step(output) && args.workload.is_some() {
         let service = methods::service(&args.service).unwrap_or_else(|| "SERVICE".to_owned());
+        let has_containers = |name: &NodeId| {
+            draft.policy().workloads.get(name.as_str()).is_some_and(|it| it.interface.is_some())
+        };
+        let address = if args.workload.iter().any(has_containers) { "0.0.0.0:PORT" } else { "PORT" };
         output.note(&format!(
-            "Next: connect to the listener on the workload's nodes. To add one: p2pctl listeners add {service} --listen PORT"
+            "Next: connect to the listener on the workload's nodes. To add one: p2pctl listeners add {service} --listen {address}"
         ));
     }
     Ok(exit)

@@ -131,12 +131,18 @@ fn parts(draft: &Draft, named: &Methods, services: &[ServiceInfo]) -> Vec<Method
 fn origin(policy: &Policy, admission: &Admission<'_>) -> String {
     if let Some(workload) = admission.caller.workload().and_then(|name| policy.workloads.get(name)) {
         let nodes = listed(&workload.nodes);
-        return match (workload.user.as_str(), admission.at_listener) {
-            ("", true) => format!("its listeners on {nodes}"),
-            ("", false) => format!("its listeners on {nodes}, by gRPC only"),
-            (user, true) => format!("user {user} on {nodes}: listeners, socket"),
-            (user, false) => format!("user {user} on {nodes}: socket, no TCP or HTTP listener"),
+        let containers = workload.interface.as_ref().map(|interface| match admission.at_listener {
+            true => format!("interface {interface} on {nodes}"),
+            false => format!("interface {interface} on {nodes}, by gRPC only"),
+        });
+        let others = match (workload.user.as_str(), admission.at_listener) {
+            ("", _) if containers.is_some() => None,
+            ("", true) => Some(format!("its listeners on {nodes}")),
+            ("", false) => Some(format!("its listeners on {nodes}, by gRPC only")),
+            (user, true) => Some(format!("user {user} on {nodes}: listeners, socket")),
+            (user, false) => Some(format!("user {user} on {nodes}: socket, no TCP or HTTP listener")),
         };
+        return others.into_iter().chain(containers).collect::<Vec<_>>().join("; ");
     }
     let has_certificate = matches!(admission.caller, Allow::Admin | Allow::Node | Allow::Certificate(_));
     let Some(rule) = admission.rule.filter(|rule| has_certificate && !rule.allow.contains(&Allow::Anonymous))

@@ -1,0 +1,80 @@
+//! The names of bridges, by which the policy knows containers.
+
+use std::{fmt, str::FromStr};
+
+/// The longest name of an interface in Linux.
+const NAME_MAX: usize = 15;
+
+/// Why a text is no [`InterfaceGlob`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "expected the name of a bridge, such as br-shop: up to {NAME_MAX} letters, digits, '-', '_' and '.', and perhaps a * at the end"
+)]
+pub struct InvalidInterface;
+
+/// The name of an interface, or the start of such names followed by `*`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InterfaceGlob(Box<str>);
+
+impl InterfaceGlob {
+    /// The advice for a bridge whose name [is generated](Self::is_generated).
+    pub const NAME_IT: &str = "Docker makes up this name anew at each `compose up`; name the bridge with the network's \
+        option com.docker.network.bridge.name";
+
+    /// Whether it matches the interface `name`.
+    pub fn matches(&self, name: &str) -> bool {
+        self.0.strip_suffix('*').map_or(*self.0 == *name, |prefix| name.starts_with(prefix))
+    }
+
+    /// Whether some name matches both.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.matches(other.0.trim_end_matches('*')) || other.matches(self.0.trim_end_matches('*'))
+    }
+
+    /// Whether Docker has made up this name, as it does anew at each `compose up`.
+    pub fn is_generated(&self) -> bool {
+        self.0
+            .strip_prefix("br-")
+            .is_some_and(|id| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit()))
+    }
+}
+
+impl FromStr for InterfaceGlob {
+    type Err = InvalidInterface;
+    fn from_str(text: &str) -> Result<Self, InvalidInterface> {
+        let literal = text.strip_suffix('*').unwrap_or(text);
+        let is_name = (1..=NAME_MAX).contains(&literal.len())
+            && !literal.starts_with('-')
+            && literal.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        is_name.then(|| Self(text.into())).ok_or(InvalidInterface)
+    }
+}
+
+impl fmt::Display for InterfaceGlob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn two_overlap_exactly_if_some_name_matches_both(one in "[ab]{1,3}\\*?", other in "[ab]{1,3}\\*?") {
+            let globs: [InterfaceGlob; 2] = [one, other].map(|text| text.parse().unwrap());
+            let name = |bits: u8| (0..bits.ilog2()).map(|at| if bits >> at & 1 == 0 { 'a' } else { 'b' }).collect::<String>();
+            let is_shared = (2..32).map(name).any(|name| globs.iter().all(|glob| glob.matches(&name)));
+            prop_assert_eq!(globs[0].overlaps(&globs[1]), is_shared);
+        }
+    }
+
+    #[test]
+    fn a_star_needs_a_literal_prefix() {
+        for wrong in ["", "*", "*shop", "br-*-a", "br-**", "br shop", "br;x", "-br", "br-0123456789abc"] {
+            assert_eq!(wrong.parse::<InterfaceGlob>(), Err(InvalidInterface), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! The name of a node that has `node_id_from_certificate`.
+
+use crate::{
+    config::{Config, ConfigFile, GivenBy, keys},
+    enrol::JoinSource,
+    identity::{PeerCertificate, pem},
+};
+use p2p_core::NodeId;
+use std::path::PathBuf;
+
+/// The configuration at `path`, with the name in the node's certificate or else in its token, if it asks for that. Whatever
+/// cannot be read is left to the start, which reports it. Blocks.
+pub fn named_config_file(path: PathBuf, mut sets: Vec<String>, join: Option<&JoinSource>) -> ConfigFile {
+    let config = ConfigFile::new(&path, sets.clone()).load().ok().filter(is_nameless);
+    // Quoted, because YAML reads some names as numbers.
+    sets.extend(config.and_then(|config| name(&config, join)).map(|name| format!("node_id=\"{name}\"")));
+    ConfigFile::new(path, sets)
+}
+
+fn is_nameless(config: &Config) -> bool {
+    config.node_id_from_certificate
+        && keys().iter().any(|key| key.name == "node_id" && config.given_by(key) == GivenBy::default())
+}
+
+fn name(config: &Config, join: Option<&JoinSource>) -> Option<NodeId> {
+    if let Ok(text) = std::fs::read(&config.ssl_cert_file) {
+        return Some(PeerCertificate::parse(&pem::certificates(&text).ok()?[0]).ok()?.spiffe.name);
+    }
+    let source = join.cloned().or_else(|| config.join_token_file.clone().map(JoinSource::File));
+    // Standard input can be read only once.
+    source.filter(|source| !matches!(source, JoinSource::Stdin))?.read().ok()?.node
+}

@@ -1,0 +1,398 @@
+"""Containers are workloads by their bridge. Plain bridges stand for Docker's; check_containers.sh runs the real one."""
+
+import ctypes
+import json
+import os
+import signal
+import socket
+import socketserver
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection, HTTPException
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import grpc
+import pytest
+
+import namespaces
+from nodes import ROOT, Trouble, program, wait_for
+from released import run
+from service_manager import ServiceManager
+
+TCP, HTTP, GRPC = 15432, 18080, 18000
+# As host-gateway is: on no project's own bridge.
+HOST, HOST6 = "172.17.0.1", "fd00:17::1"
+SERVICES = ["db", "api", "shop.Who"]
+LISTENERS = [
+    {"listen": f"[::]:{TCP}", "service": "db"},
+    {"listen": f"[::]:{HTTP}", "service": "api", "protocol": "http", "hosts": ["shop.lan"]},
+    {"listen": f"[::]:{GRPC}"},
+]
+NOBODY = [None, None, None]
+
+
+@contextmanager
+def inside(machine):
+    """Sockets that this thread creates meanwhile belong to that machine."""
+    setns = ctypes.CDLL(None).setns
+    with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{machine}" if machine else home.name) as there:
+        assert setns(there.fileno(), 0) == 0
+        try:
+            yield
+        finally:
+            setns(home.fileno(), 0)
+
+
+def connect(machine, address, port):
+    with inside(machine):
+        return socket.create_connection((address, port), 10)
+
+
+def network(bridge, number, kind="bridge"):
+    """Adds the interface `bridge`, and behind it a machine of the same name."""
+    run("ip", "netns", "add", bridge)
+    port = f"v{number}" if kind == "bridge" else bridge
+    run("ip", *f"link add {port} up type veth peer name eth0 netns {bridge}".split())
+    if kind == "bridge":
+        run("sh", "-ec", f"ip link add {bridge} up type bridge; ip link set {port} master {bridge}")
+    for prefix, last in ([], 1), (["ip", "netns", "exec", bridge], 2):
+        device = "eth0" if prefix else bridge
+        addresses = f"172.{number}.0.{last}/24", f"fd00:{number}::{last}/64 nodad", f"fe80::{last}/64 nodad"
+        run(*prefix, "sh", "-ec", "; ".join(f"ip address add {it} dev {device}" for it in addresses))
+    namespaces.on(bridge, "ip link set eth0 up", f"ip route add default via 172.{number}.0.1")
+    namespaces.on(bridge, f"ip route add default via fd00:{number}::1")
+
+
+def remove_network(bridge, number):
+    run("sh", "-ec", f"ip link delete {bridge}; ip link delete v{number}; ip netns delete {bridge}")
+
+
+def echoes(connection):
+    with suppress(OSError):
+        connection.sendall(b"ping")
+        return connection.recv(4) == b"ping"
+    return False
+
+
+def request(connection, path="/", verb="GET", **headers):
+    """The status and the workload that the server has seen, or None if the connection ends without a response."""
+    client = HTTPConnection("host.docker.internal")
+    client.sock = connection
+    with suppress(OSError, HTTPException):
+        client.request(
+            verb, path, b"" if verb == "POST" else None, {k.replace("_", "-"): v for k, v in headers.items()}
+        )
+        response = client.getresponse()
+        return response.status, response.read().decode().rpartition("/workload/")[2]
+    return None
+
+
+def ask(machine, address, port, *arguments, **headers):
+    with suppress(ConnectionResetError), connect(machine, address, port) as connection:
+        return request(connection, *arguments, **headers)
+    return None
+
+
+def call(machine, address, **headers):
+    """Calls the gRPC service by Connect, on a socket of this thread."""
+    return ask(machine, address, GRPC, "/shop.Who/Ask", "POST", content_type="application/proto", **headers)
+
+
+def reach(machine, address=HOST, **headers):
+    """What `machine` gets at each kind of listener."""
+    try:
+        with connect(machine, address, TCP) as connection:
+            tcp = echoes(connection) or None
+    except ConnectionResetError:
+        tcp = None
+    return [tcp, ask(machine, address, HTTP, **headers), call(machine, address, **headers)]
+
+
+def as_workload(name):
+    return [True, (200, name), (200, name)]
+
+
+class Web(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self):
+        caller = self.headers.get("p2p-principal", "").encode()
+        self.send_response_only(200)
+        self.send_header("content-length", str(len(caller)))
+        self.end_headers()
+        self.wfile.write(caller)
+
+
+class Echo(socketserver.BaseRequestHandler):
+    def handle(self):
+        with suppress(OSError):
+            while data := self.request.recv(100):
+                self.request.sendall(data)
+
+
+class Site:
+    """The host `web` with its listeners, and the coordinator `c` with a server of each protocol."""
+
+    def __init__(self, new_cluster, stack, listeners=LISTENERS):
+        namespaces.create_bridge()
+        network("docker0", 17)
+        socketserver.ThreadingTCPServer.daemon_threads = True
+        for server in socketserver.ThreadingTCPServer(("", 7000), Echo), ThreadingHTTPServer(("", 7001), Web):
+            threading.Thread(target=server.serve_forever, daemon=True).start()
+        who = grpc.unary_unary_rpc_method_handler(
+            lambda _, it: dict(it.invocation_metadata())["p2p-principal"].encode()
+        )
+        self.server = grpc.server(
+            ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("shop.Who", {"Ask": who})]
+        )
+        self.server.add_insecure_port("127.0.0.1:7002")
+        self.server.start()
+        self.cluster = new_cluster("c", "web", "old")
+        services = [
+            {"name": "db", "upstream": "tcp://127.0.0.1:7000"},
+            {"name": "api", "upstream": "http://127.0.0.1:7001", "protocol": "http"},
+            {"name": "shop.Who", "upstream": "http://127.0.0.1:7002"},
+        ]
+        self.coordinator = self.cluster.start("c", settings={"services": services})
+        wait_for(self.coordinator.ready, "the coordinator is ready")
+        self.manager = stack.enter_context(closing(ServiceManager()))
+        settings = {"listeners": listeners, "register_remote_upstreams": True}
+        self.web = self.cluster.start("web", settings=settings, before=self.manager.environment)
+        wait_for(
+            lambda: self.web.ready() and self.at_web("services list").stdout.count(" serving") == 3, "the services"
+        )
+        self.cluster.p2pctl("policy", "default", "deny")
+
+    def at_web(self, line):
+        command = ["p2pctl", "--endpoint", self.web.address, *self.cluster.tls_arguments("admin"), *line.split()]
+        return subprocess.run(command, capture_output=True, text=True)
+
+    def allow(self, workload, *flags, nodes="web"):
+        for service in SERVICES:
+            self.cluster.p2pctl("policy", "allow", service, f"--workload={workload}", f"--nodes={nodes}", *flags)
+
+    def last_refusal(self):
+        return json.loads(self.at_web("listeners list -o json").stdout)["items"][0]["last_refusal"]["reason"]
+
+
+@pytest.fixture
+def site(new_cluster, stack):
+    return lambda *arguments: Site(new_cluster, stack, *arguments)
+
+
+@pytest.mark.namespaces
+def test_each_project_is_its_own_workload_whatever_its_subnet(site):
+    site = site()
+    site.allow("shop", "--interface=br-shop*")
+    site.allow("wiki", "--interface=br-wiki", "--user=0")
+    for names in ["br-shop", "br-wiki", "br-shop-db"], ["br-wiki", "br-shop-db", "br-shop"]:
+        for number, name in enumerate(names, 18):
+            network(name, number)
+        for address in HOST, HOST6:
+            assert [reach(it, address) for it in names] == [as_workload(it.split("-")[1]) for it in names]
+        for number, name in enumerate(names, 18):
+            remove_network(name, number)
+    assert reach(None, "127.0.0.1") == reach(None, HOST) == as_workload("wiki")
+    who = site.cluster.p2pctl("policy", "who", "db")
+    assert "interface br-shop* on web" in who and "user 0 on web: listeners, socket; interface br-wiki on web" in who
+
+
+@pytest.mark.namespaces
+def test_a_stranger_is_reset_even_with_a_token_and_an_open_rule(site):
+    site = site([*LISTENERS, {"listen": "172.18.0.1:15433", "service": "db"}])
+    site.allow("all", "--interface=br-*")
+    site.allow("elsewhere", "--interface=docker0", nodes="c")
+    for service in SERVICES:
+        site.cluster.p2pctl("policy", "allow", service, "--caller=anonymous", "--caller=token")
+    token = site.cluster.p2pctl("token", "issue", "--subject=ann", "--scope=*")
+
+    def assert_reset(machine, address, why):
+        assert reach(machine, address) == reach(machine, address, authorization=f"Bearer {token}") == NOBODY
+        assert ask(machine, address, GRPC, "/livez") is None
+        assert why in site.last_refusal()
+
+    assert_reset("docker0", HOST, "`p2pctl policy allow db --workload docker0 --interface docker0 --nodes web`")
+    network("br-veth", 21, kind="veth")
+    assert_reset("br-veth", HOST, "neither on this host nor on one of its bridges")
+    network("br-shop", 18)
+    assert reach("br-shop") == as_workload("all")
+    assert_reset("br-shop", "fe80::1%eth0", "link-local")
+
+    # A machine that a container routes for.
+    namespaces.on(
+        "br-shop", "ip address add 192.168.7.7/32 dev eth0", f"ip route add {HOST} via 172.18.0.1 src 192.168.7.7"
+    )
+    run("ip", "route", "add", "192.168.7.0/24", "via", "172.18.0.2")
+    assert_reset("br-shop", HOST, "neither on this host nor on one of its bridges")
+    namespaces.on("br-shop", f"ip route delete {HOST}")
+
+    network("br-lan", 19)
+    assert echoes(connect("br-shop", "172.18.0.1", 15433))
+    with suppress(ConnectionResetError):
+        assert not echoes(connect("br-lan", "172.18.0.1", 15433))
+    run("ip", "route", "add", "default", "via", "172.21.0.2")
+    run("ip", "route", "add", "default", "via", "fd00:21::2")
+    for route in "via 172.19.0.2", "via fd00:19::2", "nexthop via 172.21.0.2 nexthop via 172.19.0.2":
+        assert reach("br-lan") == as_workload("all")
+        run("ip", "route", "add", "default", "metric", "2000", *route.split())
+        assert_reset("br-lan", HOST, "has a default route")
+        run("ip", "route", "delete", "default", "metric", "2000", *route.split())
+    assert reach("br-shop") == as_workload("all")
+
+
+@pytest.mark.namespaces
+def test_the_advice_for_a_refused_bridge_admits_it(site):
+    site = site()
+    network("br-0123456789ab", 18)
+    assert reach("br-0123456789ab") == NOBODY
+    assert "com.docker.network.bridge.name" in site.last_refusal() and "policy allow" not in site.last_refusal()
+    network("br-shop", 19)
+    assert reach("br-shop") == NOBODY
+    wait_for(lambda: "--interface br-shop" in Path(site.web.log).read_text(), "the advice in the log")
+    site.cluster.p2pctl(*site.last_refusal().split("`")[1].split()[1:])
+    assert [it if it is True else it[0] for it in reach("br-shop")] == [True, 403, 403]
+
+
+@pytest.mark.namespaces
+def test_a_web_page_gets_no_rights_of_a_container_or_a_user(site):
+    site = site()
+    site.allow("shop", "--interface=br-shop", "--user=0")
+    network("br-shop", 18)
+    for machine in "br-shop", None:
+        for headers in {"origin": "https://evil.example"}, {"sec_fetch_site": "cross-site"}, {"host": "evil.example"}:
+            assert [it[0] for it in reach(machine, **headers)[1:]] == [403, 401], (machine, headers)
+    assert reach("br-shop", host=HOST) == as_workload("shop")
+    for host in HOST, "0.0.0.0", "[fd00:17::1]", "web":
+        assert [it[0] for it in reach(None, host=host)[1:]] == [403, 401], host
+    for host in "localhost", "127.0.0.1", "[::1]", "host.containers.internal":
+        assert reach(None, host=host) == as_workload("shop"), host
+    assert ask(None, HOST, HTTP, host="shop.lan") == (200, "shop")
+
+
+@pytest.mark.namespaces
+def test_connections_of_a_bridge_last_exactly_as_long_as_its_rights(site):
+    site = site()
+    site.allow("shop", "--interface=br-shop")
+    network("br-shop", 18)
+    session = connect("br-shop", HOST, TCP)
+    assert echoes(session)
+    site.at_web("config reload").check_returncode()
+    site.manager.restart(site.web)
+    assert echoes(session)
+
+    kept_alive = connect("br-shop", HOST, GRPC)
+    assert request(kept_alive, "/livez")[0] == 200
+    site.cluster.p2pctl("policy", "allow", "db", "--workload=shop", "--interface=br-other", "--replace")
+    for connection in session, kept_alive:
+        with suppress(ConnectionResetError):
+            assert connection.recv(1) == b""
+    site.cluster.p2pctl("policy", "rollback")
+    session = connect("br-shop", HOST, TCP)
+    assert echoes(session)
+
+    # The workload loses its bridge while the node is away.
+    site.web.forget_connection()
+    site.manager.stop_for_restart(site.web)
+    with suppress(Trouble):
+        site.cluster.p2pctl("policy", "rollback")
+    assert "br-other" in site.cluster.p2pctl("policy", "get")
+    site.manager.start_again(site.web)
+    wait_for(site.web.ready, "the node is ready")
+    assert not echoes(session)
+
+
+@pytest.mark.namespaces
+def test_widening_a_listener_keeps_its_connections_until_it_is_removed(site):
+    site = site([{"listen": TCP, "service": "db"}])
+    site.allow("shop", "--interface=br-shop", "--user=0")
+    network("br-shop", 18)
+    session = connect(None, "127.0.0.1", TCP)
+    assert echoes(session)
+    for listen, word in (f"0.0.0.0:{TCP}", "changed"), (TCP, "unchanged"):
+        said = site.at_web(f"listeners add db --listen {listen} --file web.yaml")
+        assert said.stdout.startswith(f"{word}: 0.0.0.0:{TCP} leads to db"), said
+    assert echoes(session) and echoes(connect("br-shop", HOST, TCP)) and echoes(connect(None, "127.0.0.1", TCP))
+    with pytest.raises(OSError, match="in use"):
+        socket.create_server(("127.0.0.1", TCP))
+    site.manager.restart(site.web)
+    assert echoes(session)
+    site.at_web(f"listeners remove --listen {TCP} --file web.yaml").check_returncode()
+    assert not echoes(session)
+
+
+@pytest.mark.namespaces
+def test_a_node_does_not_dial_its_wildcard_listener_at_any_address(site):
+    site = site()
+    said = site.at_web(f"services register loop --upstream tcp://{HOST}:{TCP}")
+    assert "this node's own listener" in said.stderr
+
+
+@pytest.mark.namespaces
+def test_a_listener_with_a_workload_is_reported_where_its_address_misleads(site):
+    def add(address):
+        return site.at_web(f"listeners add db --listen {address}:{TCP} --workload shop --file web.yaml").stderr
+
+    def is_reported():
+        found = ["172.18.0.1" in site.at_web("doctor").stdout, "no address" in site.at_web("listeners list").stdout]
+        assert found[0] == found[1]
+        return found[0]
+
+    site = site([])
+    network("br-shop", 18)
+    network("eth1", 19, kind="veth")
+    run("ip", "route", "add", "default", "via", "172.19.0.2")
+    said = add("172.18.0.1")
+    assert "follow the address" in said and "default route" not in said and "default route" in add("172.19.0.1")
+    assert "never a wildcard" in add("0.0.0.0")
+    assert not is_reported()
+    remove_network("br-shop", 18)
+    assert is_reported()
+    assert site.at_web("health").returncode == 0
+
+
+@pytest.mark.namespaces
+def test_the_first_interface_waits_for_members_that_could_not_read_it(site, released_binaries):
+    def refusal():
+        with pytest.raises(Trouble) as refused:
+            site.allow("shop", "--interface=br-shop")
+        return str(refused.value)
+
+    site = site()
+    old = site.cluster.start("old", program(released_binaries, "p2p-node"))
+    wait_for(lambda: old.ready() and site.coordinator.states().get("old") == "alive", "the old node is a member")
+    assert refusal().endswith("evict them: old")
+    old.stop()
+    wait_for(lambda: site.coordinator.states()["old"] == "left", "it has stopped")
+    assert refusal().endswith("evict them: old")
+
+
+def test_the_file_of_the_image_needs_only_a_token_and_a_volume(new_cluster, binaries):
+    def start_container(*sets):
+        text = Path(ROOT, "config/container.yaml").read_text()
+        Path("container.yaml").write_text(text.replace("/var/lib/p2p-node", "volume"))
+        sets = "state_directory=volume", "listen_socket=node.sock", "join_token_file=token", "outbound_only=true", *sets
+        command = [binaries / "p2p-node", "--config=container.yaml", "--set=port=0", "--set=bind_address=127.0.0.1"]
+        return cluster.run("container", [*command, *(f"--set={it}" for it in sets)])
+
+    def health():
+        command = ["p2pctl", "--endpoint", f"unix:{os.path.abspath('node.sock')}", "health", "--ready"]
+        return subprocess.run(command, capture_output=True, text=True)
+
+    cluster = new_cluster("c")
+    coordinator = cluster.start("c")
+    wait_for(coordinator.ready, "the coordinator is ready")
+    cluster.p2pctl("policy", "default", "deny")
+    Path("token").write_text(cluster.p2pctl("cluster", "join-token", "create", "--node=007"))
+    lost = start_container("coordinator_addresses=[127.0.0.1:1]")
+    wait_for(lambda: lost.alive() and "waiting for the policy" in health().stdout, "a node without its cluster")
+    assert health().returncode == 1
+    lost.stop()
+    Path("token").unlink()
+    for _ in range(2):
+        node = start_container()
+        wait_for(lambda node=node: node.alive() and health().returncode == 0, "the container is healthy")
+        wait_for(lambda: coordinator.states().get("007") == "alive", "it is a member")
+        node.stop(signal.SIGTERM)
