@@ -20,18 +20,20 @@ RUN apt-get update \
     && install -d -o p2p -g p2p -m 0700 /var/lib/p2p-node /etc/p2p/certs /run/p2p
 COPY --from=build /usr/local/bin/p2p-node /usr/local/bin/p2pctl /usr/local/bin/
 COPY --from=build /src/LICENSE /src/THIRD-PARTY-LICENSES.yaml /usr/share/doc/p2p-node/
-COPY config/coordinator.yaml config/worker.yaml /etc/p2p/
+COPY config/container.yaml config/coordinator.yaml config/worker.yaml /etc/p2p/
+# The entry point tells by this copy whether a container has mounted a worker.yaml of its own.
+COPY config/worker.yaml deploy/entrypoint.sh /usr/share/p2p-node/
 USER p2p
 WORKDIR /etc/p2p
 # Relative paths start at /etc/p2p; state belongs on a volume. Over the socket, p2pctl needs no certificates in here.
 ENV P2PNODE_STATE_DIRECTORY=/var/lib/p2p-node \
     P2PNODE_LISTEN_SOCKET=/run/p2p/node.sock
 VOLUME /var/lib/p2p-node
-EXPOSE 8001
+# The port of coordinator.yaml, and that of a worker.
+EXPOSE 8001 8002
 STOPSIGNAL SIGTERM
-# Healthy while this node accepts calls. Exit code 6 means that it does, but something else is wrong in its cluster, such as
-# another node that is down. The start period is long because joining with a token retries for a while.
+# Healthy while this node takes calls, whatever other nodes do. The start period is long because joining with a token retries.
 HEALTHCHECK --interval=10s --timeout=6s --start-period=180s \
-    CMD p2pctl --endpoint unix:/run/p2p/node.sock health || [ $? = 6 ]
-ENTRYPOINT ["p2p-node"]
-CMD ["--config", "/etc/p2p/worker.yaml"]
+    CMD ["p2pctl", "--endpoint", "unix:/run/p2p/node.sock", "health", "--ready"]
+ENTRYPOINT ["/usr/share/p2p-node/entrypoint.sh"]
+CMD ["--config", "/etc/p2p/container.yaml"]

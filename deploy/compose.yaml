@@ -8,8 +8,9 @@
 # a token with which two nodes can join, and one with which Prometheus reads the list of nodes.
 
 x-node: &node
-  build: { context: .., dockerfile: deploy/Dockerfile }
+  # The service `certs` builds it. Several services that export one tag would collide.
   image: p2p-core
+  pull_policy: never
   restart: on-failure
   # A stop takes up to 27 s with the default shutdown_grace.
   stop_grace_period: 30s
@@ -18,14 +19,12 @@ x-worker: &worker
   P2PNODE_PORT: "8001"
   P2PNODE_COORDINATOR_ADDRESSES: '["coordinator-1:8001"]'
   P2PNODE_JOIN_TOKEN_FILE: /etc/p2p/tokens/join
-  # On the volume, so that the certificate outlives the container and can be renewed.
-  P2PNODE_SSL_CERT_FILE: /var/lib/p2p-node/node_cert.pem
-  P2PNODE_SSL_KEY_FILE: /var/lib/p2p-node/node_key.pem
 
 services:
   # Creates the CA and the coordinator's certificate, once.
   certs:
     <<: *node
+    build: { context: .., dockerfile: deploy/Dockerfile }
     restart: "no"
     entrypoint: ["/bin/sh", "-c"]
     command:
