@@ -1,218 +1,198 @@
 #!/bin/sh
-# Runs the files in deploy/ for Docker and Kubernetes with the binaries in target/dist (scripts/build_release.sh). Docker builds
-# the image from the Dockerfile. Compose starts a coordinator, two workers and Prometheus as compose.yaml says, stops them,
-# removes them, and starts them again. A Kubernetes cluster of one host, made for this, runs the commands in the comment of
-# p2p-core.yaml, and then restarts all pods. Exits with 1 if something is wrong, and leaves nothing running.
+# Runs the image, deploy/compose.yaml and docs/containers.md with a real Docker and Podman, and the package in target/dist
+# (scripts/build_release.sh). Two Compose projects and a rootless Podman container on web-1 must each reach their own PostgreSQL,
+# HTTP and gRPC services on c-1, and no others: with swapped subnets, after a reboot, and across a restart of the node. Exits with
+# 1 if something is wrong, and leaves nothing running.
 #
-# No image registry is needed: Debian's image is made with debootstrap (once, in target/containers). In the image with Rust,
-# `cargo` only copies the binaries. Prometheus is Debian's. Grafana is left out.
-#
-# Everything, Docker included, runs in namespaces of its own, without a network. Needs Linux, root, and programs from Debian and
-# conda-forge; if one is missing, it says which and exits with 0:
-#   apt-get install docker.io containernetworking-plugins debootstrap curl openssl iproute2
-#   micromamba create --prefix DIR --channel conda-forge docker-compose kubernetes-server kubernetes-client etcd coredns
-#   PATH=DIR/bin:$PATH scripts/check_containers.sh
+# Needs root, and the programs of scripts/check_hosts.sh. The hosts are Debian 13 under systemd-nspawn, in a network of their own.
+# The first run downloads them into target/containers; no image registry is needed.
 set -eu
 cd "$(dirname "$0")/.."
-programs="docker dockerd containerd debootstrap curl openssl ip docker-compose
-    kube-apiserver kube-controller-manager kube-scheduler kubelet kubectl etcd coredns"
 target=$(mkdir -p "${CARGO_TARGET_DIR:-target}/containers" && cd "${CARGO_TARGET_DIR:-target}" && pwd)
-debian=$(sed -n 's/^FROM \(debian:.*\)/\1/p' deploy/Dockerfile)
-
-# outside: prepares what needs a network, then runs this script again in namespaces of its own.
-outside() {
-    for program in $programs; do
-        command -v "$program" >/dev/null || { echo "$program is not installed; --help says where to get it" >&2; exit 1; }
-    done
-    [ "$(id -u)" = 0 ] || { echo "only root can run this" >&2; exit 1; }
-
-    base=$target/containers/debian
-    if ! [ -e "$base.tar" ]; then
-        echo "==> Debian"
-        suite=$(echo "$debian" | sed 's/^debian:\(.*\)-slim$/\1/')
-        rm -rf "$base"
-        debootstrap --variant=minbase --include=ca-certificates "$suite" "$base" >"$base.log" 2>&1 ||
-            { tail -n 20 "$base.log" >&2; exit 1; }
-        rm -rf "$base"/var/cache/apt/* "$base"/var/lib/apt/lists/*
-        tar --create --file "$base.tar.part" --directory "$base" . && mv "$base.tar.part" "$base.tar"
-        rm -rf "$base"
-    fi
-    # shellcheck source=scripts/lib/programs.sh
-    . scripts/lib/programs.sh
-    prometheus=$(prometheus_program prometheus "$target/containers")
-
-    work=$(mktemp -d)
-    trap clean EXIT
-    trap 'exit 130' INT TERM
-    timeout --foreground --kill-after=10 900 unshare --mount --net --ipc --pid --fork --kill-child --mount-proc \
-        "$0" --inside "$work" "$prometheus"
-}
-
-# shellcheck disable=SC2317  # called by the trap
-clean() {
-    rm -rf "$work"
-    # No namespace removes control groups. Those that somebody else uses stay.
-    find /sys/fs/cgroup -depth -type d \( -path '*/docker*' -o -path '*/k8s.io*' \) -exec rmdir {} \; 2>/dev/null || true
-}
-
-# await TEXT COMMAND...: repeats the command until its output contains TEXT, for about a minute.
-await() {
-    text=$1 tries=0
-    shift
-    until "$@" 2>&1 | tr -s ' ' | grep -q -- "$text"; do
-        tries=$((tries + 1))
-        if [ $tries -gt 120 ]; then
-            echo "no \"$text\" from: $*" >&2
-            "$@" >&2 || true
-            exit 1
-        fi
-        sleep 0.5
-    done
-}
-
-# quietly COMMAND...: runs a command, and prints its output only if it fails.
-quietly() { "$@" >"$work/output" 2>&1 || { cat "$work/output" >&2; exit 1; }; }
-
-start_docker() {
-    export DOCKER_HOST=unix:///run/docker.sock
-    dockerd --host "$DOCKER_HOST" --data-root "$work/docker" --exec-opt native.cgroupdriver=cgroupfs >"$work/dockerd.log" 2>&1 &
-    await 'Server Version' docker info
-}
-
-# image NAME SCRIPT [CHANGE]: makes an image from Debian's with a script that runs in it as root, and sees $work/files.
-image() {
-    quietly docker run --name made --network none --volume "$work/files:/files:ro" "$debian" sh -ec "$2"
-    quietly docker commit --change "${3:-CMD []}" made "$1"
-    quietly docker rm made
-}
-
-# images: builds p2p-core, after making the images that would come from a registry.
-images() {
-    quietly docker import "$target/containers/debian.tar" "$debian"
-    mkdir "$work/files"
-    tar --extract --gzip --file "$target"/dist/p2p-core-*.tar.gz --directory "$work/files" --strip-components 1
-    # shellcheck disable=SC2016  # no variables here
-    image "$(sed -n 's/^FROM \(rust:[^ ]*\) .*/\1/p' deploy/Dockerfile)" 'cp -r /files/bin /ready
-        printf "#!/bin/sh\nmkdir -p target/release && cp /ready/* target/release/\n" >/usr/local/bin/cargo
-        chmod +x /usr/local/bin/cargo'
-    if [ -n "$prometheus" ]; then
-        cp "$prometheus" "$work/files/prometheus"
-        image "$(sed -n 's/^ *image: \(prom.*\)/\1/p' deploy/compose.yaml)" \
-            'cp /files/prometheus /bin/; install -d -o nobody /prometheus' 'USER nobody'
-    fi
-    # The first container of each pod in Kubernetes, which only holds its namespaces.
-    image pause:1 true 'ENTRYPOINT ["/bin/sleep", "infinity"]'
-    DOCKER_BUILDKIT=1 quietly docker build --network host --file deploy/Dockerfile --tag p2p-core .
-}
-
-compose() { docker-compose --file deploy/compose.yaml "$@"; }
-# up: starts the services, and waits until all nodes see each other.
-up() {
-    # shellcheck disable=SC2086  # several services
-    quietly compose up --no-build --detach --wait --wait-timeout 180 $services
-    for node in coordinator-1 worker-1 worker-2; do
-        await "^$node .* alive" compose exec -T worker-2 p2pctl cluster nodes
-    done
-}
-certificate() { compose exec -T worker-1 cat /var/lib/p2p-node/node_cert.pem; }
-
-check_compose() {
-    services="coordinator-1 worker-1 worker-2 ${prometheus:+prometheus}"
-    echo "==> up"
-    up
-    compose exec -T coordinator-1 p2pctl cluster nodes
-    for node in coordinator-1 worker-1 worker-2; do
-        [ "$(compose exec -T $node stat --format %u:%g /proc/1)" = 10001:10001 ] || { echo "$node: wrong user" >&2; exit 1; }
-    done
-    quietly curl --silent --show-error --fail --insecure https://127.0.0.1:8001/readyz
-    if [ -n "$prometheus" ]; then
-        await '"3"' curl --silent --get --data-urlencode 'query=sum(up{job="p2p"})' http://127.0.0.1:9090/api/v1/query
-    fi
-    before=$(certificate)
-
-    echo "==> stop"
-    quietly compose stop
-    for node in coordinator-1 worker-1 worker-2; do
-        code=$(docker inspect --format '{{.State.ExitCode}}' "deploy-$node-1")
-        [ "$code" = 0 ] || { compose logs $node >&2; echo "$node: exit code $code" >&2; exit 1; }
-    done
-
-    echo "==> down, and up again"
-    quietly compose down
-    up
-    [ "$(certificate)" = "$before" ] || { echo "worker-1 has lost its certificate" >&2; exit 1; }
-    quietly compose down --volumes
-}
-
-# rollout NAME: waits until the pods of a StatefulSet are ready.
-rollout() {
-    kubectl rollout status --timeout 120s "statefulset/$1" >/dev/null || { kubectl get pods,events >&2; exit 1; }
-}
-
-# alive: waits until each pod is ready, and its node alive at the pod's address.
-alive() {
-    rollout p2p-coordinator
-    rollout p2p-worker
-    for node in p2p-coordinator-0 p2p-worker-0 p2p-worker-1 p2p-worker-2; do
-        await "^$node .* alive 10\.79\.2\." kubectl exec p2p-worker-0 -- p2pctl cluster nodes
-    done
-    kubectl exec p2p-worker-0 -- p2pctl cluster nodes
-}
-
-check_kubernetes() {
-    # shellcheck source=scripts/lib/kubernetes.sh
-    . scripts/lib/kubernetes.sh
-    name=$(sed -n 's/^# .*#image: \([^#]*\)#.*/\1/p' deploy/kubernetes/p2p-core.yaml)
-    docker tag p2p-core "$name"
-    start_kubernetes "$work/kubernetes" "$name"
-    # The strictest of Kubernetes' standards for pods.
-    quietly kubectl label namespace default pod-security.kubernetes.io/enforce=restricted
-    for number in 1 2 3 4; do quietly make_volume "$number"; done
-
-    echo "==> the commands in p2p-core.yaml"
-    sed -n '/^# Once/q; s/^#   //p' deploy/kubernetes/p2p-core.yaml >"$work/first"
-    sed -n '/^# Once/,$s/^#   //p' deploy/kubernetes/p2p-core.yaml >"$work/second"
-    mkdir "$work/shop"
-    ln -s "$PWD/deploy" "$work/shop/deploy"
-    (cd "$work/shop" && env PATH="$work/files/bin:$PATH" sh -ex "$work/first")
-    rollout p2p-coordinator
-    (cd "$work/shop" && sh -ex "$work/second")
-    alive
-
-    echo "==> clients"
-    # Whichever pod a client is sent to must have a certificate with the name of the Service.
-    addresses=$(kubectl get endpointslices --selector kubernetes.io/service-name=p2p \
-        --output 'jsonpath={.items[*].endpoints[*].addresses[*]}')
-    [ -n "$addresses" ] || { echo "the Service p2p has no pods" >&2; exit 1; }
-    for address in $addresses; do
-        quietly curl --silent --show-error --fail --cacert "$work/shop/certs/ca_cert.pem" \
-            --resolve "p2p.default.svc:8001:$address" https://p2p.default.svc:8001/readyz
-    done
-
-    echo "==> restart"
-    # The token is used up: only with their state can the workers come back.
-    quietly kubectl rollout restart statefulset/p2p-coordinator statefulset/p2p-worker
-    alive
-    quietly kubectl delete --filename deploy/kubernetes/p2p-core.yaml
-    quietly kubectl wait --for=delete pod --selector app=p2p --timeout 60s
-}
-
+base=$target/containers/host
 case ${1:-} in
-    "") outside ;;
-    --inside)
-        work=$2 prometheus=$3
-        # Debian's `docker` brings BuildKit; others may lack it.
-        export HOME="$work" PATH="/usr/bin:$PATH"
-        # What is here belongs to the host.
-        mount -t tmpfs none /run
-        ip link set lo up
-        echo "==> images"
-        start_docker
-        images
-        check_compose
-        check_kubernetes
-        echo "everything works"
+    "")
+        # shellcheck source=scripts/lib/images.sh
+        . scripts/lib/images.sh
+        debian_tree "$base" trixie systemd systemd-sysv dbus dbus-user-session libpam-systemd ca-certificates iptables \
+            nftables iproute2 procps curl docker.io docker-cli docker-buildx docker-compose podman passt uidmap postgresql \
+            python3-grpcio
+        debian_tree "$target/containers/app" trixie postgresql-client python3-grpcio
+        prepare_images
+        exec unshare --net --mount scripts/check_containers.sh --enclosed "$prometheus"
         ;;
-    -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p}' "$0" ;;
+    --enclosed) prometheus=$2 ;;
+    -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p}' "$0"; exit 0 ;;
     *) echo "unknown argument $1; try --help" >&2; exit 2 ;;
 esac
+
+# shellcheck source=scripts/lib/machines.sh
+. scripts/lib/machines.sh
+# Debian 13 needs version 2 of control groups, and Docker a group that no other host shares.
+umount --recursive /sys/fs/cgroup
+mount -t cgroup2 none /sys/fs/cgroup
+cgroups=/sys/fs/cgroup/p2p-check-$$
+trap 'stop; find "$cgroups" -depth -type d -delete' EXIT
+nspawn=nspawn_with_containers
+# shellcheck disable=SC2317  # called by boot
+nspawn_with_containers() {
+    mkdir -p "$cgroups"
+    echo 0 >"$(mktemp -d "$cgroups/XXXX")/cgroup.procs"
+    SYSTEMD_NSPAWN_API_VFS_WRITABLE=network SYSTEMD_SECCOMP=0 exec systemd-nspawn \
+        --bind-ro="$PWD:/src" --bind-ro="$target:/target" --bind=/proc:/run/host/proc --bind=/sys:/run/host/sys "$@"
+}
+
+# block FILE: prints the block of the page that has this file name.
+block() { awk -v name="$1" '/^```/ { is_inside = $2 == name; next } is_inside' docs/containers.md; }
+# project NAME ARGUMENT...: runs Compose on web-1.
+project() {
+    folder=$1
+    shift
+    on web-1 docker compose --progress quiet --project-directory "/root/$folder" "$@"
+}
+# rootless ARGUMENT...: runs Podman on web-1 as the user `report`.
+rootless() { on web-1 systemd-run --machine=report@ --user --quiet --pipe --wait podman "$@"; }
+sql() { on c-1 runuser -u postgres -- psql --quiet --tuples-only --no-align --command "$1"; }
+# expect WHAT FOUND WANTED
+expect() { [ "$2" = "$3" ] || { printf '%s:\n%s\ninstead of:\n%s\n' "$1" "$2" "$3" >&2; exit 1; }; }
+
+each_reaches_only_its_own() {
+    for name in shop wiki; do
+        expect "$name reaches" "$(project $name exec -T app /app reach host.docker.internal)" "$name: tcp http grpc"
+    done
+    # A machine with version 1 of control groups has no controller to spare for a limit.
+    found=$(rootless run --rm --pids-limit 0 shop-app /app reach host.containers.internal)
+    expect "Podman reaches" "$found" "report: tcp http grpc"
+    expect "docker0 reaches" "$(on web-1 docker run --rm shop-app /app reach 172.17.0.1)" ""
+}
+subnet() { on web-1 ip -oneline -4 address show "$1" | awk '{print $4}'; }
+
+make c-1 1
+make web-1 2
+on_web=$work/web-1/root
+# As udev does on a real host, for rootless Podman.
+echo "z /dev/net/tun 0666" >"$work/web-1/etc/tmpfiles.d/tun.conf"
+boot c-1
+boot web-1
+cp "$work/c-1.pid" "$work/db-1.pid"
+echo "==> the image and compose.yaml"
+on web-1 /src/scripts/lib/check_compose.sh /target "${prometheus:+/target/containers/prometheus/usr/bin/prometheus}"
+
+echo "==> a cluster with servers"
+install_package c-1
+install_package web-1
+on c-1 p2pctl init --cluster-id shop >/dev/null
+on c-1 p2pctl cluster join-token create --node web-1 | on web-1 p2pctl join - >/dev/null
+on c-1 sed -i 's/scram-sha-256/trust/' /etc/postgresql/17/main/pg_hba.conf
+on c-1 systemctl reload postgresql
+sql "create user shop superuser"
+sql "create table writes (what text)"
+on c-1 systemd-run --quiet python3 /src/scripts/samples/container_app.py serve
+on c-1 p2pctl services register db.orders --upstream tcp://127.0.0.1:5432 --lease 0
+
+echo "==> the page"
+install scripts/samples/container_app.py "$work/app"
+tar --create --directory "$target/containers/app" . --directory "$work" app >"$on_web/app.tar"
+on web-1 docker import --change 'CMD ["/app", "idle"]' app.tar shop-app >/dev/null
+on web-1 docker import --change 'CMD ["/app", "serve"]' app.tar shop-api >/dev/null
+mkdir "$on_web/shop" "$on_web/wiki" "$on_web/api" "$on_web/jobs"
+block shop/compose.yaml >"$on_web/shop/compose.yaml"
+block shop/compose.yaml | sed 's/br-shop/br-wiki/' >"$on_web/wiki/compose.yaml"
+block api/compose.yaml >"$on_web/api/compose.yaml"
+block jobs/compose.yaml >"$on_web/jobs/compose.yaml"
+on web-1 useradd --create-home report
+on web-1 systemd-run --quiet --wait loginctl enable-linger report
+follow docs/containers.md#a-client docs/containers.md#rootless-podman
+project shop up --detach
+# shellcheck disable=SC2016  # the container's variable
+expect "the page's client" "$(project shop exec -T app sh -c 'psql "$DATABASE_URL" -Atc "select 7"')" 7
+rootless import - shop-app <"$on_web/app.tar" >/dev/null 2>&1
+
+echo "==> each project reaches only its own services"
+on web-1 p2pctl listeners add --listen 0.0.0.0:8000 >/dev/null 2>&1
+port=0
+for name in shop wiki report; do
+    port=$((port + 1))
+    caller="--interface br-$name"
+    [ $name != report ] || caller="--user report"
+    on c-1 sh -ec "
+        p2pctl services register db.$name --upstream tcp://127.0.0.1:5432
+        p2pctl services register $name-web --upstream http://127.0.0.1:8080 --protocol http
+        p2pctl services register $name.Who --upstream http://127.0.0.1:50051 --no-reflection
+        for service in db.$name $name-web $name.Who; do
+            p2pctl policy allow \$service --workload $name $caller --nodes 'web-*'
+        done" >/dev/null 2>&1
+    on web-1 p2pctl listeners add db.$name --listen 0.0.0.0:1543$((port + 2)) >/dev/null 2>&1
+    on web-1 p2pctl listeners add $name-web --listen 0.0.0.0:1808$port >/dev/null 2>&1
+done
+project wiki up --detach
+each_reaches_only_its_own
+expect "a neighbour reaches" "$(on c-1 python3 /src/scripts/samples/container_app.py reach 10.0.0.2)" ""
+
+echo "==> with swapped subnets"
+for order in "shop wiki" "wiki shop"; do
+    before=$(subnet br-shop)
+    project shop down
+    project wiki down
+    # Docker then deals its subnets from the start.
+    on web-1 systemctl restart docker
+    for name in $order; do project "$name" up --detach; done
+done
+expect "the subnet of wiki" "$(subnet br-wiki)" "$before"
+each_reaches_only_its_own
+
+echo "==> a restart of the node during a transaction"
+# shellcheck disable=SC2016  # the container's variable
+{
+    echo "begin; insert into writes values ('transaction');"
+    await c-1 1 runuser -u postgres -- psql -Atc "select count(*) from pg_stat_activity where state = 'idle in transaction'"
+    on web-1 systemctl restart p2p-node </dev/null
+    echo "commit;"
+} | project shop exec -T app sh -c 'psql "$DATABASE_URL" --quiet --set ON_ERROR_STOP=1'
+expect "the transaction" "$(sql "select count(*) from writes where what = 'transaction'")" 1
+
+echo "==> a reboot"
+sql "delete from writes"
+kill "$(cat "$work/web-1.pid")"
+wait "$(cat "$work/web-1.pid")"
+expect "the last write" "$(sql "select what from writes")" stop
+boot web-1
+await c-1 start runuser -u postgres -- psql -Atc "select what from writes"
+each_reaches_only_its_own
+
+echo "==> a mounted /run/p2p"
+on web-1 docker run --detach --name tools --user root --volume /run/p2p:/run/p2p --entrypoint sleep p2p-core infinity >/dev/null
+on web-1 systemctl stop p2p-node
+on web-1 systemctl start p2p-node
+on web-1 docker exec tools p2pctl health --ready
+on web-1 docker rm --force tools >/dev/null
+
+echo "==> replicas of a server"
+project api up --detach
+follow docs/containers.md#a-server
+on c-1 p2pctl policy allow shop-api --workload local --user root --nodes c-1 >/dev/null 2>&1
+on c-1 p2pctl listeners add shop-api --listen 18080 >/dev/null 2>&1
+await c-1 '^3$' sh -c 'curl --silent "http://127.0.0.1:18080/name?[1-30]" | sort -u | wc -l'
+
+echo "==> a node as a sidecar, twice"
+follow docs/containers.md#a-node-as-a-sidecar
+for _ in first second; do
+    project jobs up --detach --wait
+    expect "the sidecar's client" "$(project jobs exec -T app psql -h 127.0.0.1 -p 15432 -U shop postgres -Atc 'select 7')" 7
+    project jobs down
+done
+
+echo "==> a container that was set up for worker.yaml"
+on c-1 p2pctl cluster join-token create --node worker >"$on_web/token" 2>/dev/null
+worker() {
+    on web-1 docker run --detach --name worker --network host --volume certs:/etc/p2p/certs --volume /root/token:/token \
+        --env P2PNODE_JOIN_TOKEN_FILE=/token --env 'P2PNODE_COORDINATOR_ADDRESSES=["10.0.0.1:8001"]' p2p-core "$@" >/dev/null
+    await c-1 'worker worker alive 10.0.0.2:8002' p2pctl cluster nodes
+    on web-1 docker exec worker cat /etc/p2p/certs/worker_cert.pem
+    on web-1 sh -c 'docker stop worker && docker rm worker' >/dev/null
+    await c-1 'worker worker left' p2pctl cluster nodes
+}
+before=$(worker --config /etc/p2p/worker.yaml)
+after=$(worker)
+expect "its certificate" "$after" "$before"
+echo "everything works"

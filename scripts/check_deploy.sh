@@ -4,7 +4,7 @@
 # directories. The binaries must run, accept the example configuration, and come with manual pages and completions. All YAML must
 # parse. hadolint must accept the Dockerfile, Docker Compose its file, and the schema of Kubernetes' API the manifests. Prints the
 # exposure score that systemd-analyze gives the unit. check_systemd.py and check_hosts.sh test the rest with systemd, and
-# scripts/check_containers.sh with Docker and Kubernetes.
+# check_containers.sh and check_kubernetes.sh with Docker and Kubernetes.
 #
 # Needs dpkg-deb, systemd-analyze, systemd-sysusers, systemd-tmpfiles (Debian: systemd) and python3 with venv. The first run puts
 # missing tools for Docker and Kubernetes into target/interop: docker-compose from conda-forge if micromamba is installed, and

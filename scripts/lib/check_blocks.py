@@ -10,10 +10,10 @@ from pages import anchor, special, steps
 
 # The calls that run each kind of block.
 CALLS = {
-    None: ("scripts/check_docs.sh", "follow"),
-    "clone": ("scripts/check_docs.sh", "--only clone"),
-    "install": ("scripts/check_docs.sh", "--only install"),
-    "host": ("scripts/check_hosts.sh", "follow"),
+    None: (["scripts/check_docs.sh"], "follow"),
+    "clone": (["scripts/check_docs.sh"], "--only clone"),
+    "install": (["scripts/check_docs.sh"], "--only install"),
+    "host": (["scripts/check_hosts.sh", "scripts/check_containers.sh"], "follow"),
 }
 
 
@@ -31,9 +31,9 @@ def findings(page):
         if step["language"] == "":
             yield f'{page}, "{heading}": a block does not say what it is (sh, text, console, log, diagram, ...)'
         elif step["language"] in ("sh", "console") and special(step) != "skip":
-            script, call = CALLS[special(step)]
-            if not {page, f"{page}#{anchor(heading)}"}.intersection(followed(script, call)):
-                yield f'{page}, "{heading}": {script} does not run a block of this section'
+            scripts, call = CALLS[special(step)]
+            if not any({page, f"{page}#{anchor(heading)}"}.intersection(followed(it, call)) for it in scripts):
+                yield f'{page}, "{heading}": {" or ".join(scripts)} does not run a block of this section'
 
 
 def main():

@@ -1,0 +1,50 @@
+#!/bin/sh
+# check_compose.sh TARGET PROMETHEUS: runs deploy/compose.yaml, without Grafana, on a host of scripts/check_containers.sh. Compose
+# builds the image, starts a coordinator, two workers and Prometheus, stops them, removes them, and starts them again.
+set -eu
+cd "$(dirname "$0")/../.."
+target=$1 prometheus=$2 work=$(mktemp -d)
+# shellcheck source=scripts/lib/images.sh
+. scripts/lib/images.sh
+
+compose() { docker compose --file deploy/compose.yaml "$@"; }
+# up [OPTION]: starts the services, and waits until all nodes see each other.
+up() {
+    # shellcheck disable=SC2086  # several services
+    quietly compose up "$@" --detach --wait --wait-timeout 180 $services
+    for node in coordinator-1 worker-1 worker-2; do
+        await "^$node .* alive" compose exec -T worker-2 p2pctl cluster nodes
+    done
+}
+certificate() { compose exec -T worker-1 cat /var/lib/p2p-node/node_cert.pem; }
+
+check_compose() {
+    services="coordinator-1 worker-1 worker-2 ${prometheus:+prometheus}"
+    echo "==> up"
+    up --build
+    compose exec -T coordinator-1 p2pctl cluster nodes
+    for node in coordinator-1 worker-1 worker-2; do
+        [ "$(compose exec -T $node stat --format %u:%g /proc/1)" = 10001:10001 ] || { echo "$node: wrong user" >&2; exit 1; }
+    done
+    quietly curl --silent --show-error --fail --insecure https://127.0.0.1:8001/readyz
+    if [ -n "$prometheus" ]; then
+        await '"3"' curl --silent --get --data-urlencode 'query=sum(up{job="p2p"})' http://127.0.0.1:9090/api/v1/query
+    fi
+    before=$(certificate)
+
+    echo "==> stop"
+    quietly compose stop
+    for node in coordinator-1 worker-1 worker-2; do
+        code=$(docker inspect --format '{{.State.ExitCode}}' "deploy-$node-1")
+        [ "$code" = 0 ] || { compose logs $node >&2; echo "$node: exit code $code" >&2; exit 1; }
+    done
+
+    echo "==> down, and up again"
+    quietly compose down
+    up
+    [ "$(certificate)" = "$before" ] || { echo "worker-1 has lost its certificate" >&2; exit 1; }
+    quietly compose down --volumes
+}
+
+images
+check_compose
