@@ -78,15 +78,9 @@ impl PolicyKeeper {
         let parsed = tokio::task::spawn_blocking(parse).await.map_err(Fault::internal)?;
         let (feature, document) =
             parsed.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
-        let old: Vec<_> = Self::too_old(&view, feature).take(10).collect();
-        if !old.is_empty() {
-            return Err(refused(format!(
-                "these members are too old to enforce this policy; upgrade or evict them: {}",
-                old.join(", ")
-            )));
-        }
-        if feature == INTERFACES_FEATURE {
-            self.check_absent(held.as_deref()).await?;
+        // A member that cannot read the policy in force either must not keep an admin from taking access away.
+        if feature != INTERFACES_FEATURE || !has_interfaces(held.as_deref()).await? {
+            self.check_members(&view, feature)?;
         }
         let content = PolicyContent {
             cluster_id: self.gossip.cluster().to_string(),
@@ -111,23 +105,25 @@ impl PolicyKeeper {
         Ok(revision)
     }
 
-    /// Refuses the first policy with `interface` while a member is absent, since nobody knows its release.
-    async fn check_absent(&self, held: Option<&Revision>) -> Result<(), Fault> {
+    /// Refuses a policy that needs `feature` while a member lacks it. Nobody knows the release of an absent member.
+    fn check_members(&self, view: &View, feature: &str) -> Result<(), Fault> {
+        let old: Vec<_> = Self::too_old(view, feature).take(10).collect();
         let absent: Vec<_> =
             self.gossip.roll_call().absent().keys().take(10).map(ToString::to_string).collect();
-        if absent.is_empty() {
+        let why = if !old.is_empty() {
+            format!(
+                "these members are too old to enforce this policy; upgrade or evict them: {}",
+                old.join(", ")
+            )
+        } else if feature == INTERFACES_FEATURE && !absent.is_empty() {
+            format!(
+                "these members have not been seen since this node started, and may be too old to enforce this policy; start \
+                 them, or `p2pctl cluster forget` them: {}",
+                absent.join(", ")
+            )
+        } else {
             return Ok(());
-        }
-        let document = held.map(|held| held.content.document.clone()).unwrap_or_default();
-        let has_key = move || parse(&document).is_ok_and(|it| it.policy.feature() == INTERFACES_FEATURE);
-        if tokio::task::spawn_blocking(has_key).await.map_err(Fault::internal)? {
-            return Ok(());
-        }
-        let why = format!(
-            "these members have not been seen since this node started, and may be too old to enforce this policy; start them, \
-             or `p2pctl cluster forget` them: {}",
-            absent.join(", ")
-        );
+        };
         Err(Fault::new(Reason::Precondition, why))
     }
 
@@ -180,6 +176,13 @@ impl PolicyKeeper {
         revision
             .verify(self.gossip.cluster(), unix_ms(), &self.keyring, |node| self.revocations.is_evicted(node))
     }
+}
+
+/// Whether a workload of the `held` policy has `interface`.
+async fn has_interfaces(held: Option<&Revision>) -> Result<bool, Fault> {
+    let document = held.map(|held| held.content.document.clone()).unwrap_or_default();
+    let has_key = move || parse(&document).is_ok_and(|it| it.policy.feature() == INTERFACES_FEATURE);
+    tokio::task::spawn_blocking(has_key).await.map_err(Fault::internal)
 }
 
 /// The highest version that members in some roles say they enforce.
