@@ -319,7 +319,9 @@ def test_widening_a_listener_keeps_its_connections_until_it_is_removed(site):
         socket.create_server(("127.0.0.1", TCP))
     site.manager.restart(site.web)
     assert echoes(session)
-    site.at_web(f"listeners remove --listen {TCP} --file web.yaml").check_returncode()
+    refused = site.at_web(f"listeners remove --listen {TCP} --file web.yaml")
+    assert refused.returncode == 1 and f"--listen 0.0.0.0:{TCP}" in refused.stderr and echoes(session)
+    site.at_web(f"listeners remove --listen 0.0.0.0:{TCP} --file web.yaml").check_returncode()
     assert not echoes(session)
 
 
@@ -367,6 +369,20 @@ def test_the_first_interface_waits_for_members_that_could_not_read_it(site, rele
     old.stop()
     wait_for(lambda: site.coordinator.states()["old"] == "left", "it has stopped")
     assert refusal().endswith("evict them: old")
+
+
+@pytest.mark.namespaces
+def test_an_old_member_that_joins_later_keeps_no_access_from_being_taken_away(site, released_binaries):
+    site = site()
+    site.allow("shop", "--interface=br-shop")
+    network("br-shop", 18)
+    old = site.cluster.start("old", program(released_binaries, "p2p-node"))
+    wait_for(lambda: site.coordinator.states().get("old") == "alive", "the old node is a member")
+    old.stop()
+    session = connect("br-shop", HOST, TCP)
+    assert echoes(session)
+    site.cluster.p2pctl("policy", "disallow", "db", "--workload=shop")
+    assert not echoes(session)
 
 
 def test_the_file_of_the_image_needs_only_a_token_and_a_volume(new_cluster, binaries):

@@ -216,6 +216,13 @@ impl Connection {
         Self { page_header: self.page_header.or(had_rights.then_some(header)), ..self.anonymous() }
     }
 
+    /// Whether it comes from an address of this host other than loopback, and the kernel has named no user.
+    pub(super) fn has_hidden_user(&self) -> bool {
+        self.listener().is_some_and(|listener| listener.admits_bridges())
+            && !self.address.is_loopback()
+            && !self.is_believed_for_its_place()
+    }
+
     /// Whether its opener is trusted for being on this host, not for credentials.
     pub fn is_believed_for_its_place(&self) -> bool {
         self.user.is_some()

@@ -283,6 +283,10 @@ pub(super) fn needs_credentials(caller: &Caller, what: &str) -> Fault {
                 "does not pass on that header from a browser"
             }
         ),
+        None if caller.connection.has_hidden_user() => format!(
+            "{what} needs an access token, because the caller's Unix user is not known; Docker hides a user of this host who \
+             connects to a bridge's address, so connect to 127.0.0.1"
+        ),
         None => format!(
             "{what} needs a client certificate of this cluster or an access token; none was presented"
         ),

@@ -109,6 +109,12 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
         for what in existing.map(|before| replaced(args, protocol, before)).unwrap_or_default() {
             output.note(&format!("Replaced {what}."));
         }
+        if listen != args.listen {
+            output.note(&format!(
+                "It includes {}. To narrow it, first run `p2pctl listeners remove --listen {listen}`.",
+                args.listen
+            ));
+        }
         exposure(listen, workload).iter().for_each(|note| output.note(note));
         output.note(&format!("Next, as an admin: {next}"));
     }

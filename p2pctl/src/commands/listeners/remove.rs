@@ -42,12 +42,16 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
     for (index, listener) in listeners.iter().enumerate().rev() {
         let is_shared = listener.service.is_none() && listener.namespace == args.namespace;
         let has_name = name.as_ref().is_none_or(|name| *name == target_of(listener));
-        if args.listen.map_or(has_name, |listen| listener.covers(listen) && (has_name || is_shared)) {
+        if args.listen.map_or(has_name, |listen| listen == listener.listen && (has_name || is_shared)) {
             edit.item_mut(index)?;
             edit.check_unshared(listener.listen)?;
             edit.items.remove(index);
         } else if is_shared && args.listen.is_none() {
             shared = Some(listener.listen);
+        } else if let Some(listen) = args.listen.filter(|it| has_name && listener.covers(*it)) {
+            let wider = listener.listen;
+            return Err(Failure::other(format!("{listen} is only a part of the listener at {wider}"))
+                .hint(&format!("To close all of it, pass --listen {wider}")));
         }
     }
     if let (Some(name), Some(listen), false) = (&name, shared, args.edit.no_reload) {
