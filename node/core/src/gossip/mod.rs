@@ -236,7 +236,12 @@ impl Engine {
         }
         let proven = |node: &NodeId| cx.store.get(node).is_some();
         match message {
-            Kind::Membership(packet) => cx.membership.receive(now, unix_ms, peer, &packet, proven)?,
+            Kind::Membership(packet) => {
+                let members = &self.roster.view().members;
+                let is_departing =
+                    |node: &NodeId| members.get(node).is_some_and(|it| it.state == MemberState::Left);
+                cx.membership.receive_with_departures(now, unix_ms, peer, &packet, proven, is_departing)?;
+            }
             Kind::MemberList(part) => cx.membership.take_list(now, unix_ms, peer, &part, proven)?,
             Kind::Accusation(accusation) => accusation::receive(cx, now, peer, &accusation)?,
             Kind::States(states) => self.receive_states(now, unix_ms, peer, states)?,

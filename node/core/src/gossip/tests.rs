@@ -91,10 +91,23 @@ fn a_leaving_node_is_seen_as_left_and_stays_so() {
 }
 
 #[test]
-fn a_departure_alone_is_seen_as_down_at_once() {
+fn an_announced_departure_ends_the_probes_at_once() {
+    let mut net = Net::joined(16, 2);
+    net.with(3, |engine, now, unix_ms| engine.announce_leaving(now, unix_ms).expect("good"));
+    net.run(secs(1));
+    net.with(3, |engine, now, _| engine.leave(now));
+    let is_ended =
+        |net: &mut Net, index| net.with(index, |engine, _, _| !engine.cx.membership.is_active(&node("n3")));
+    net.run(secs(1));
+    assert!((0..16).all(|index| is_ended(&mut net, index)));
+}
+
+/// Those who hear of it from others give the member time to refute.
+#[test]
+fn a_departure_alone_is_seen_as_down_soon() {
     let mut net = Net::joined(16, 2);
     net.with(3, |engine, now, _| engine.leave(now));
-    net.until(secs(2), "leave", |net| net.all_see(&node("n3"), MemberState::Down));
+    net.until(secs(5), "leave", |net| net.all_see(&node("n3"), MemberState::Down));
     net.run(secs(60));
     assert!(net.all_see(&node("n3"), MemberState::Down), "and it does not come back");
 }

@@ -18,6 +18,8 @@
 //! - **Members that it gives up while it hears from nobody are not gossiped as down**, and the verdict is dropped with the
 //!   first message that arrives. The node was cut off itself, and its return would otherwise have living members declared
 //!   down.
+//! - **Another node's verdict waits until its member has had time to refute here.** It may come from beyond a partition.
+//! - **News for an earlier life of this process counts.** Two members that renew at once would otherwise ignore each other.
 //! - **A suspect that talks is told that it is suspected**, so that it can refute. foca tells it only while the news is
 //!   fresh, which may be over after an interruption of a few seconds.
 //! - **Later lives of this very node never reach foca**, which would declare them down in answer: two holders of one id
@@ -323,11 +325,26 @@ impl Membership {
         packet: &[u8],
         proven: impl Fn(&NodeId) -> bool,
     ) -> Result<(), PacketError> {
+        self.receive_with_departures(now, unix_ms, peer, packet, proven, |_| false)
+    }
+
+    /// [`Self::receive`] for a caller that knows who `is_departing`, and so needs no time to refute its end.
+    pub(crate) fn receive_with_departures(
+        &mut self,
+        now: Moment,
+        unix_ms: u64,
+        peer: &NodeId,
+        packet: &[u8],
+        proven: impl Fn(&NodeId) -> bool,
+        is_departing: impl Fn(&NodeId) -> bool,
+    ) -> Result<(), PacketError> {
         if self.is_silent(now) {
             return Ok(());
         }
         let arrival = Arrival { now, unix_ms, peer, proven: &proven };
-        let read = Packet::read(packet)?;
+        let mut read = Packet::read(packet)?;
+        let readdressed = receive::readdress(&mut read, self.own())?;
+        let packet = readdressed.as_deref().unwrap_or(packet);
         let Header { src, message, .. } = read.header.clone();
         arrival.check_source(&src, &self.swim.mirror)?;
         self.hear(now, peer);
@@ -348,11 +365,23 @@ impl Membership {
         let refuted = read.members.iter().filter_map(|update| receive::refutation(update, &self.swim.mirror));
         let refuted: Vec<_> = refuted.take(CONTRADICTIONS).collect();
         let news = receive::news(&read, &self.swim);
-        let taken = arrival.filter_packet(read, packet, may_renew, &mut self.swim, &mut self.strangers)?;
+        let is_early = |update: &&Member<LifeId>| {
+            let life = update.id();
+            receive::is_verdict(update, &self.swim.mirror)
+                && life.node != *peer
+                && !is_departing(&life.node)
+                && !self.suspicions.of(life).is_some_and(|suspicion| suspicion.has_run_out_elsewhere(now))
+        };
+        let deferred: Vec<_> = read.members.iter().filter(is_early).cloned().collect();
+        let taken =
+            arrival.filter_packet(read, packet, &deferred, may_renew, &mut self.swim, &mut self.strangers)?;
         let result = self.swim.receive(&taken);
         self.drain(now);
         if !news.is_empty() {
             self.compare(now, &Cause::Packet(peer.clone()), |tag| news.contains(&tag));
+        }
+        for verdict in deferred {
+            self.defer(now, peer, verdict);
         }
         if !refuted.is_empty() {
             self.tell(&src, refuted);
@@ -552,6 +581,23 @@ impl Membership {
         self.decide(now, suspect, &Cause::Own(reason), true);
     }
 
+    /// Holds back the `verdict` of `peer`. Its member is asked, and refutes it for all by a renewal.
+    fn defer(&mut self, now: Moment, peer: &NodeId, verdict: Member<LifeId>) {
+        let known = self.swim.mirror.active(&verdict.id().node).filter(|known| known.id() == verdict.id());
+        let Some(known) = known.cloned() else { return };
+        let life = known.id();
+        if known.state() == State::Alive {
+            let suspect = Member::new(life.clone(), known.incarnation(), State::Suspect);
+            self.decide(now, suspect, &Cause::Packet(peer.clone()), false);
+        }
+        if self.suspicions.defer(now, &life.node, peer) {
+            self.tell(life, vec![verdict]);
+            // Only an announcement is answered by a later life, too.
+            self.swim.announce(life.clone());
+            self.drain(now);
+        }
+    }
+
     /// Applies this node's own verdict on a member, and gossips it if `is_told`.
     fn decide(&mut self, now: Moment, member: Member<LifeId>, cause: &Cause, is_told: bool) {
         let tag = member.id().addr();
@@ -571,7 +617,8 @@ impl Membership {
             let accusers = suspicion.accusers.len();
             let reason = Reason::RanOut { after: now.since(suspicion.since), accusers };
             let is_told = self.isolation.give_up(&suspicion.identity, suspicion.since);
-            self.decide(now, suspicion.update(State::Down), &Cause::Own(reason), is_told);
+            let cause = suspicion.verdict.clone().map_or(Cause::Own(reason), |(by, _)| Cause::Packet(by));
+            self.decide(now, suspicion.update(State::Down), &cause, is_told);
         }
     }
 

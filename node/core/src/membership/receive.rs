@@ -8,7 +8,7 @@ use crate::{
     time::Moment,
 };
 use bytes::Bytes;
-use foca::{Identity as _, Member, State};
+use foca::{Identity as _, Member, Message, State};
 use std::collections::BTreeSet;
 
 /// Why a packet was refused. Nothing has changed, except as noted.
@@ -71,11 +71,12 @@ impl Arrival<'_> {
         Ok(())
     }
 
-    /// The `packet` that was read from `bytes`, with only the updates that foca may see.
+    /// The `packet` that was read from `bytes`, with only the updates that foca may see, and without the `deferred` ones.
     pub(super) fn filter_packet(
         &self,
         packet: Packet,
         bytes: &[u8],
+        deferred: &[Member<LifeId>],
         may_renew: bool,
         swim: &mut Swim,
         strangers: &mut Strangers,
@@ -93,7 +94,7 @@ impl Arrival<'_> {
             }
             if swim.mirror.get(&id.node).is_some() {
                 // Most updates are already known, and foca would scan its members for each.
-                return swim.mirror.is_news(member);
+                return swim.mirror.is_news(member) && !deferred.contains(member);
             }
             let is_met = id.node == *self.peer || (self.proven)(&id.node);
             if !is_met && strangers.keep(self.now, self.peer, member, true) {
@@ -138,6 +139,24 @@ pub(super) fn news(packet: &Packet, swim: &Swim) -> BTreeSet<u64> {
     let source = Member::new(packet.header.src.clone(), packet.header.src_incarnation, State::Alive);
     let told = packet.members.iter().chain([&source]).filter(|update| update.id().node != swim.own().node);
     told.filter(|update| swim.mirror.is_news(update)).map(|update| update.id().addr()).collect()
+}
+
+/// Addresses `packet` to `own` if it has news for a life that this process has since renewed. Returns its new encoding.
+pub(super) fn readdress(packet: &mut Packet, own: &LifeId) -> Result<Option<Bytes>, CodecError> {
+    let to = &packet.header.dst;
+    let is_renewed = to.generation < own.generation
+        && (&to.node, to.epoch, to.instance) == (&own.node, own.epoch, own.instance);
+    if !is_renewed || !matches!(packet.header.message, Message::Gossip | Message::Feed) {
+        return Ok(None);
+    }
+    packet.header.dst = own.clone();
+    packet.write().map(Some)
+}
+
+/// Whether `update` declares a life down that is active here.
+pub(super) fn is_verdict(update: &Member<LifeId>, mirror: &Mirror) -> bool {
+    update.state() == State::Down
+        && mirror.active(&update.id().node).is_some_and(|known| known.id() == update.id())
 }
 
 /// The newer state of a member if `update` is a suspicion that it has refuted. A sender that still holds this suspicion

@@ -62,6 +62,11 @@ impl Patience {
         self.accusers
     }
 
+    /// The time that every suspect has, whatever others say.
+    pub(super) fn least(&self) -> Duration {
+        self.confirmed
+    }
+
     /// The time for this many accusers. It falls from `refused` to `confirmed` with the logarithm of the confirmations, as
     /// in Lifeguard, so the first ones count most.
     pub(super) fn of(&self, accusers: usize) -> Duration {

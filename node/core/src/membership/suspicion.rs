@@ -37,6 +37,8 @@ pub(super) struct Suspicion {
     witnessed: Option<Moment>,
     /// When it was asked once more because this node hears nobody.
     asked_last: Option<Moment>,
+    /// Who has told of a verdict before the suspect had time to refute here, and when. The suspect was asked then.
+    pub(super) verdict: Option<(NodeId, Moment)>,
     patience: Patience,
     /// Time during which this node did not run, and so could not hear a refutation.
     slept: Duration,
@@ -53,6 +55,10 @@ impl Suspicion {
             // A witness decides sooner. Of many nodes, some always miss a refutation, and one verdict holds for all.
             None => self.since + 2 * time,
         };
+        let end = self.verdict.as_ref().map_or(end, |(_, asked)| {
+            let since = if self.accusers.is_empty() { self.since.max(*asked) } else { self.since };
+            end.min(since + self.patience.least())
+        });
         let gained = if self.accusers.is_empty() { self.gained } else { Duration::ZERO };
         let answer_due = self.asked_last.map(|at| at + PROBE_RTT).unwrap_or_default();
         self.accused_at.max(answer_due).max(end + self.slept + gained)
@@ -62,6 +68,15 @@ impl Suspicion {
     pub(super) fn is_asked(&self, now: Moment) -> bool {
         let is_overdue = now >= self.since + self.patience.of(0) + self.slept + self.gained + ASKING;
         self.accusers.is_empty() && (self.witnessed.is_some() || is_overdue)
+    }
+
+    /// Whether it has lasted about as long here as it must have at a node that declares its member down.
+    pub(super) fn has_run_out_elsewhere(&self, now: Moment) -> bool {
+        let time = match self.accusers.is_empty() {
+            true => self.patience.of(0) - ASKING + self.gained,
+            false => self.patience.least(),
+        };
+        now >= self.since + time + self.slept
     }
 
     /// The update that says that its member is in `state`.
@@ -155,6 +170,14 @@ impl Suspicions {
         }
     }
 
+    /// Records that `by` tells of a verdict on `node`. Returns whether the suspect must be asked: the verdict is new, and the
+    /// suspect has refused nobody.
+    pub(super) fn defer(&mut self, now: Moment, node: &NodeId, by: &NodeId) -> bool {
+        let Some(suspicion) = self.0.get_mut(node).filter(|it| it.verdict.is_none()) else { return false };
+        suspicion.verdict = Some((by.clone(), now));
+        suspicion.accusers.is_empty()
+    }
+
     /// Records that `life` has answered a probe, however late. It is busy rather than gone, so its time starts again.
     pub(super) fn answered(&mut self, now: Moment, life: &LifeId) {
         if let Some(suspicion) = self.0.get_mut(&life.node).filter(|known| known.identity == *life) {
@@ -197,6 +220,7 @@ impl Suspicions {
             accused_at: now,
             witnessed: None,
             asked_last: None,
+            verdict: None,
             patience: patience(count + 1),
             slept: Duration::ZERO,
             gained: Duration::ZERO,

@@ -121,7 +121,8 @@ fn a_full_member_list_takes_no_strangers_but_still_hears_its_members() {
     n0.receive(now, START_MS, &n1, &first, anybody).expect("there is room");
     let rest = from_n1(&n0, &[&many[2..], &[Member::new(life("n2", 0, 1002), 0, State::Down)]].concat());
     n0.receive(now, START_MS, &n1, &rest, anybody).expect("taken without the strangers");
-    assert_eq!((n0.lives().count(), n0.active_count()), (3, 2), "n2 is down, nobody was added");
+    assert_eq!(n0.get(&node("n2")).map(|(_, liveness)| liveness), Some(Liveness::Suspect));
+    assert_eq!(n0.lives().count(), 3, "nobody was added");
     let stranger = packet(life("n9", 0, 1009), &n0, Message::Announce, &[]);
     let error = n0.receive(now, START_MS, &node("n9"), &stranger, anybody).expect_err("no room");
     assert_eq!(error.to_string(), "membership packet refused: the member list is full");
@@ -273,6 +274,11 @@ fn who_lists_a_life_that_has_ended_is_told_so() {
     assert_eq!(to, *n0.own());
     assert!(n0.is_active(&node("n2")));
     n0.receive(now, START_MS, &node("n1"), &told, anybody).expect("taken");
+    let asked: Vec<_> = std::iter::from_fn(|| n0.next_packet()).map(|(to, _)| to.node.clone()).collect();
+    assert!(n0.is_active(&node("n2")) && asked.contains(&node("n2")), "n2 may refute first");
+    while let Some(due) = n0.next_deadline().filter(|due| *due <= now + Duration::from_secs(2)) {
+        n0.tick(due);
+    }
     assert!(!n0.is_active(&node("n2")));
     assert_eq!(n0.roll(), n1.roll());
 }
