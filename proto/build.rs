@@ -135,6 +135,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "#[serde(skip_serializing_if = \"std::ops::Not::not\")]",
         )
         .field_attribute("p2p.v1.WhyResponse.via", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
+        .field_attribute(
+            "p2p.v1.NodeInfo.local_address",
+            "#[serde(skip_serializing_if = \"String::is_empty\")]",
+        )
+        .field_attribute(
+            "p2p.v1.WhyResponse.local_address",
+            "#[serde(skip_serializing_if = \"String::is_empty\")]",
+        )
         .type_attribute("p2p.v1.ListenerInfo", json)
         .type_attribute("p2p.v1.ListenerRefusal", json)
         .field_attribute("p2p.v1.ListenerRefusal.time", "#[serde(with = \"crate::json::timestamp\")]")

@@ -5,6 +5,8 @@
               ├── a bridge ────┤
     b ── NAT ─┘                └─ r1, r2: the relays; edge: a host that may connect only to an HTTP proxy
 
+The LAN of a also has desk, vault, whose firewall admits no neighbour, and attic, which runs the last release.
+
 Prints how long calls are interrupted by each fault. Runs in namespaces of its own.
 Needs unshare, iproute2 and nftables, and installs grpcio in the target directory.
 """
@@ -21,8 +23,10 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "lib"))
@@ -34,10 +38,12 @@ from expectations import has_printed
 from namespaces import drop, on
 from nodes import ROOT, Process, Trouble, binaries, main_with, wait_for
 from released import run
+from service_manager import ServiceManager
 
 LIB = Path(ROOT, "scripts/lib")
 SAMPLES = Path(ROOT, "scripts/samples")
 PUBLIC = {"hub": 1, "r1": 2, "r2": 3, "shop": 4, "old": 5, "edge": 6, "proxy": 7, "nat-a": 11, "nat-b": 12}
+OFFICE = {"desk": 3, "vault": 4, "attic": 5}
 STOCK = {"name": "shop.Stock", "upstream": "http://127.0.0.1:50051", "proto": [str(LIB / "stock.proto")]}
 ECHO = {"name": proxy_pairs.SERVICE, "upstream": "http://127.0.0.1:50052", "health": "tcp", "reflection": False}
 # A call that takes longer counts as interrupted.
@@ -54,6 +60,9 @@ def build_network() -> None:
         namespaces.add_host(host, address(host))
     for host in "a", "b":
         namespaces.add_host_behind(f"nat-{host}", host)
+    for host, number in OFFICE.items():
+        namespaces.add_host_behind("nat-a", host, number)
+    drop("vault", "wall", f"ip saddr {namespaces.LAN}.0/24")
 
 
 def start(host: str, name: str, *command: str | Path) -> Process:
@@ -124,7 +133,7 @@ def succeeds(client: Any, provider: str, timeout: float = SLOW) -> bool:
 
     try:
         # Larger than a packet.
-        client.Get(Item(name="tea" * 2000), timeout=timeout, metadata=[("p2p-target-node", provider)])
+        client.Get(Item(name="tea" * 2000), timeout=timeout, metadata=[("p2p-target-node", provider)] * bool(provider))
     except grpc.RpcError:
         return False
     return True
@@ -189,14 +198,14 @@ def measure_detour(client: Any, match: str, cause: str) -> float:
     return seconds
 
 
-def check_proxy() -> None:
+def check_proxy(nodes: dict[str, Process]) -> None:
     proxy = start("proxy", "proxy", sys.executable, SAMPLES / "connect_proxy.py", "3128", "ada:s3cret")
     wait_for(lambda: has_printed(proxy, "ready"), "the proxy listens")
     drop("edge", "cut", f"oifname eth0 ip daddr != {address('proxy')}", hook="output")
     start("edge", "edge.stock", sys.executable, SAMPLES / "stock_server.py", "50051")
     join("edge", [f"HTTPS_PROXY=http://ada:s3cret@{address('proxy')}:3128"], services=[STOCK])
     # As systemd would start it.
-    start_node("edge", variables=shlex.split(Path("edge.root/etc/p2p/environment").read_text()))
+    nodes["edge"] = start_node("edge", variables=shlex.split(Path("edge.root/etc/p2p/environment").read_text()))
     for caller, provider in ("edge", "b"), ("hub", "edge"):
         check_streams(stub(caller), provider)
 
@@ -223,6 +232,105 @@ def measure_faults(nodes: dict[str, Process]) -> dict[str, float]:
     table["it drops packets above 1,400 bytes"] = measure_detour(public, "ip length > 1400", "MTU")
     table["the address of a provider changes"] = interruption(public, "shop", partial(readdress, "shop", 24))
     return table
+
+
+def uplink_bytes() -> int:
+    counters = json.loads(run("ip", "-netns", "nat-a", "-json", "-stats", "link", "show", "eth0"))[0]["stats64"]
+    return int(counters["rx"]["bytes"] + counters["tx"]["bytes"])
+
+
+def in_background(*actions: Callable[[], object]) -> list[Future[object]]:
+    pool = ThreadPoolExecutor(len(actions))
+    return [pool.submit(action) for action in actions]
+
+
+def restart(nodes: dict[str, Process], host: str) -> None:
+    nodes[host].stop()
+    nodes[host] = start_node(host)
+
+
+def verdicts(nodes: dict[str, Process], hosts: Sequence[str]) -> list[str]:
+    """The times that one of `hosts` has declared another of them down, since its start."""
+    pattern = rf'member=(?:{"|".join(hosts)}) .*to="down"'
+    logs = {host: Path(nodes[host].log).read_text()[nodes[host].log_start :] for host in hosts}
+    return [f"{host}: {it}" for host, log in logs.items() for it in re.findall(pattern, log)]
+
+
+def check_office_paths(nodes: dict[str, Process], old: Path | None) -> str:
+    """Returns the share of the bytes between a and desk that takes the uplink."""
+    from stock_pb2 import Item
+
+    relayed = ["b", "vault", *(["attic"] if old else [])]
+    for host in "desk", *relayed[1:]:
+        start(host, f"{host}.stock", sys.executable, SAMPLES / "stock_server.py", "50051")
+        join(host, services=[STOCK])
+        nodes[host] = start_node(host, old / "p2p-node" if old and host == "attic" else "p2p-node")
+    # desk finds a at the address of b.
+    for host in "a", *relayed:
+        check_streams(stub(host), "desk")
+    for host in relayed:
+        check_streams(stub("desk"), host)
+    wait_for(lambda: f"{namespaces.LAN}.3:8001 direct" in ctl("a", "cluster", "nodes"), "a reaches desk directly")
+    if direct := [host for host in relayed if not members("desk")[host].get("via")]:
+        raise Trouble(f"desk does not show a relay for {direct}")
+    if complaints := re.findall(r".* (?:WARN|ERROR) (?!p2p_node::auth).*", Path("desk.log").read_text()):
+        raise Trouble(f"desk complains: {complaints}")
+    before = uplink_bytes()
+    for _ in range(20):
+        stub("a").Get(Item(name="x" * 2_000_000), timeout=30, metadata=[("p2p-target-node", "desk")])
+    share = (uplink_bytes() - before) / 80e6
+    if share > 0.01:
+        raise Trouble(f"{share:.1%} of the bytes between a and desk take the uplink")
+    return f"{share:.2%}"
+
+
+def check_lost_uplink(nodes: dict[str, Process]) -> None:
+    """For long enough that both sides declare each other down."""
+    from stock_pb2 import Item
+
+    def fails_no_call(client: Any, provider: str, what: str, fault: Callable[[], object], calm: float) -> None:
+        if interruption(client, provider, fault, calm, timeout=30) > 0:
+            raise Trouble(f"a call to {provider} has failed when {what}")
+
+    client = stub("a")
+    requests: SimpleQueue[Any] = SimpleQueue()
+    stream = client.Trade(iter(requests.get, None), timeout=120, metadata=[("p2p-target-node", "desk")])
+    cut = partial(drop, "nat-a", "cut", "iifname eth0", "oifname eth0", hook="forward")
+    earlier = verdicts(nodes, ["a", "desk"]) + verdicts(nodes, ["hub", "r1", "r2", "shop", "b"])
+    for what, fault in ("the uplink fails", cut), ("the uplink stays away", lambda: None):
+        requests.put(Item(amount=1))
+        fails_no_call(client, "desk", what, fault, 25)
+        next(stream)
+    requests.put(None)
+    fails_no_call(client, "desk", "it restarts", lambda: in_background(partial(restart, nodes, "desk")), 10)
+    [in_cloud] = in_background(partial(fails_no_call, stub("hub"), "shop", "the office returns", lambda: None, 20))
+    fails_no_call(client, "desk", "the uplink returns", partial(on, "nat-a", "nft delete table ip cut"), 20)
+    in_cloud.result()
+    wait_for(lambda: {members("a")[host]["state"] for host in ("hub", "b")} == {"alive"}, "the return", 60, 0.3)
+    check_streams(stub("hub"), "desk")
+    if (found := verdicts(nodes, ["a", "desk"]) + verdicts(nodes, ["hub", "r1", "r2", "shop", "b"])) != earlier:
+        raise Trouble(f"running nodes were declared down on their own side of the uplink: {found}")
+
+
+def measure_parallel_restart(nodes: dict[str, Process]) -> float:
+    """Only b provides the service. A service manager keeps the socket of a, so its client waits."""
+
+    def restart_client() -> None:
+        manager.stop_for_restart(nodes["a"])
+        manager.start_again(nodes["a"])
+
+    for host in nodes.keys() - {"a", "b", "hub", "r1", "r2"}:
+        nodes[host].stop()
+    with closing(ServiceManager()) as manager:
+        nodes["a"].stop()
+        nodes["a"] = start_node("a", variables=manager.environment)
+        awaits_relays()
+        others = [partial(restart, nodes, host) for host in ("hub", "r1", "r2", "b")]
+        restarts: list[Future[object]] = []
+        seconds = interruption(stub("a"), "", lambda: restarts.extend(in_background(restart_client, *others)), 8, 30)
+        for done in restarts:
+            done.result()
+    return seconds
 
 
 def measure_throughput(echo: Path) -> str:
@@ -280,10 +388,14 @@ def isolated(arguments: argparse.Namespace) -> None:
     throughput = measure_throughput(arguments.binaries / "p2p-echo") if arguments.throughput else None
     table = {row: f"{seconds:.1f} s" for row, seconds in measure_faults(nodes).items()}
     check_streams(stub("a"), "b")
-    check_proxy()
+    check_proxy(nodes)
     if arguments.released:
         check_released()
+    share = check_office_paths(nodes, arguments.released)
+    check_lost_uplink(nodes)
+    table["all nodes restart at once"] = f"{measure_parallel_restart(nodes):.1f} s"
     print("| fault | calls resume after |\n|---|---|", *(f"| {row} | {it} |" for row, it in table.items()), sep="\n")
+    print(f"\nbytes within an office that take its uplink: {share}")
     if throughput:
         print(f"\nrelayed / direct throughput: {throughput}")
 

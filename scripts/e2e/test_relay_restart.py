@@ -61,6 +61,31 @@ def test_the_last_request_of_the_only_relay_reaches_its_database(new_cluster, st
         assert_carries(*connection)
 
 
+def test_an_outbound_only_node_that_leaves_hears_that_its_relay_is_back(new_cluster, stack):
+    class Web(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.send_response_only(204)
+            self.end_headers()
+
+    site = Site(new_cluster, stack, is_relayed=True)
+    upstream = f"http://127.0.0.1:{serve(stack, ThreadingHTTPServer, Web)}"
+    site.p2pctl("provider", "services", "register", "web", "--protocol=http", "--upstream", upstream)
+    site.apply(ACCESS.replace('"db/*"', '"db/*", "web/*"'))
+    port = free_ports(1)[0]
+    listeners = [{"listen": port, "service": "web", "protocol": "http"}]
+    site.configure("entry", outbound_only=True, advertise_addresses=[], listeners=listeners)
+    site.restart("entry")
+    entry = site.nodes["entry"]
+    wait_for(lambda: entry.ready() and "web" in site.p2pctl("entry", "services", "list"), "the service")
+    with ThreadPoolExecutor() as pool, closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as client:
+        with site.away("hub"):
+            restart = pool.submit(site.restart, "entry")
+            wait_for(lambda: has_printed(entry, 'member=entry from="alive" to="left"'), "the leave")
+            client.request("POST", "/")
+        assert client.getresponse().status == 204
+        restart.result()
+
+
 def test_a_slow_reader_detaches_once_while_a_restart_waits(new_cluster, stack):
     site = Site(new_cluster, stack, access_log="access.log")
     transfers = [stalled(site, is_upload) for is_upload in (True, False)]

@@ -13,8 +13,8 @@ def test_calls_avoid_silent_links_frozen_hosts_and_hung_services(script, binarie
     script("chaos.py", "table", "--binaries", binaries)
 
 
-def test_hosts_behind_nat_are_reached_through_relays(script, binaries):
-    script("check_nat.py", "--binaries", binaries)
+def test_hosts_behind_nat_are_reached_through_relays(script, binaries, released_binaries):
+    script("check_nat.py", "--binaries", binaries, "--released", released_binaries)
 
 
 def test_the_rehearsal_of_a_year_has_no_violation(script, binaries):

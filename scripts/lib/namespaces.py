@@ -12,6 +12,7 @@ from released import run
 
 INSIDE = "OWN_NAMESPACES"
 SUBNET = "10.99.0"
+LAN = "192.168.1"
 # What is not part of a known connection is dropped without a word.
 MASQUERADE = """table ip router {
     chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade random; }
@@ -95,11 +96,13 @@ def drop(host: str, table: str, *matches: str, hook: str = "input") -> None:
     on(host, *(f"nft add rule ip {table} {hook} {match} drop" for match in matches))
 
 
-def add_host_behind(router: str, host: str) -> None:
-    """Makes the host `router` a NAT, with a new host behind it."""
+def add_host_behind(router: str, host: str, number: int = 2) -> None:
+    """Adds a host to the LAN of `router`, which the first one makes a NAT. All such LANs have the same addresses."""
+    if number == 2:
+        on(router, "ip link add lan up address 02:00:00:00:00:02 type bridge", f"ip addr add {LAN}.1/24 dev lan")
+        run("ip", "netns", "exec", router, "nft", MASQUERADE)
+        on(router, "sysctl -q net.ipv4.ip_forward=1 net.netfilter.nf_conntrack_tcp_loose=0")
     run("ip", "netns", "add", host)
-    on(router, f"ip link add lan up type veth peer name eth0 netns {host}", "ip addr add 192.168.1.1/24 dev lan")
-    run("ip", "netns", "exec", router, "nft", MASQUERADE)
-    on(router, "sysctl -q net.ipv4.ip_forward=1 net.netfilter.nf_conntrack_tcp_loose=0")
-    on(host, "ip link set lo up", "ip addr add 192.168.1.2/24 dev eth0", "ip link set eth0 up")
-    on(host, "ip route add default via 192.168.1.1")
+    on(router, f"ip link add lan{number} up master lan type veth peer name eth0 netns {host}")
+    on(host, "ip link set lo up", f"ip addr add {LAN}.{number}/24 dev eth0", "ip link set eth0 up")
+    on(host, f"ip route add default via {LAN}.1")

@@ -46,13 +46,16 @@ def prepare_hosts(binaries: Path) -> None:
 
 
 class Host:
-    def __init__(self, name: str, number: int, behind_nat: bool = False) -> None:
+    def __init__(self, name: str, number: int, behind_nat: bool = False, beside: "Host | None" = None) -> None:
         self.name = name
         self.address = f"{namespaces.SUBNET}.{number}"
-        self.behind_nat = behind_nat
+        self.behind_nat = behind_nat or beside is not None
         self.folder = Path(name).resolve()
         self.processes: dict[str, Process] = {}
-        namespaces.add_host(f"nat-{name}" if behind_nat else name, self.address)
+        if beside:
+            namespaces.add_host_behind(f"nat-{beside.name}", name, number)
+        else:
+            namespaces.add_host(f"nat-{name}" if behind_nat else name, self.address)
         if behind_nat:
             namespaces.add_host_behind(f"nat-{name}", name)
         run("mkdir", "-p", *(self.folder / own for own in FOLDERS))

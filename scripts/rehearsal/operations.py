@@ -429,3 +429,34 @@ def short_outage(company: Company, random: Random) -> None:
         host.go_offline(OUTAGE)
         company.settle()
     detour.close()
+
+
+@operation
+def cut_uplink_of_office(company: Company, _random: Random) -> None:
+    """A new host shares the NAT of the one with Redis. Its clients of Redis must not notice."""
+    [server] = company.providers["db.cache"]
+    number = next(company.numbers)
+    host = Host(f"web-{number}", number, beside=server)
+    company.join(host, company.root)
+    company.settle()
+    company.start_clients(host, "shop", ["cache:steady", "cache:brief"])
+    company.settle()
+    # Certificates are short here, and cannot be renewed meanwhile.
+    wait_for(
+        lambda: all(it.certificate_expiry() - time.time() > 2 * OUTAGE for it in (host, server)),
+        "both have certificates that outlast the outage",
+        CERTIFICATE_TTL,
+        pause=1,
+    )
+    with (
+        company.ledger.tolerating("the uplink is down", lambda it: it.host != host.name),
+        company.alarms.fault(host.name, server.name, *company.providers),
+    ):
+        server.go_offline(OUTAGE)
+        company.settle()
+        # What was opened through a relay ends late, after TCP's backoff.
+        time.sleep(OUTAGE)
+    company.stop_clients(host, "shop")
+    del company.nodes[host.name]
+    host.run("p2pctl leave --yes")
+    host.power_off()

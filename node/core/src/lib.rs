@@ -22,7 +22,7 @@
 //! | [`instance`] | what health checks mean for the calls and streams of an instance |
 //! | [`pump`] | one end of a call that carries a TCP connection, and how it detaches for a restart |
 //! | [`stop`] | which calls a stopping node waits for |
-//! | `relay` | choice of relays |
+//! | `relay` `lan` | choice of relays; who is tried without one |
 //! | [`calls`] | bookkeeping for a peer stream: calls in flight and their credit |
 //! | `flow` | the windows of connections, and their limit under a memory budget |
 //! | [`redact`] | text without its keys and passwords |
@@ -39,6 +39,8 @@ pub mod gossip;
 pub mod grant;
 pub mod id;
 pub mod instance;
+#[doc(hidden)]
+pub mod lan;
 pub mod membership;
 pub mod method;
 #[doc(hidden)]

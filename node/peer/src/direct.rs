@@ -95,7 +95,7 @@ impl DirectDialler {
 }
 
 /// Sends a large message each way. Probes, and even a resumed handshake, fit through a path that drops full packets.
-async fn prove_path(connection: PeerConnection) -> PeerConnection {
+pub(crate) async fn prove_path(connection: PeerConnection) -> PeerConnection {
     let request = EchoRequest { message: "x".repeat(PROOF_BYTES) };
     // An error is a response, too, or the end of the connection, which its first user will see.
     drop(SystemServiceClient::new(connection.channel()).echo(request).await);

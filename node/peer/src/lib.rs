@@ -211,12 +211,17 @@ impl PeerPool {
                 self.handshake(address, &Class::Calls, dial::connect(address).await?).await
             })
             .await?;
+        Ok(self.adopt(dialled))
+    }
+
+    /// Adds a connection to the pool. Returns the one that the pool uses.
+    fn adopt(&self, dialled: PeerConnection) -> PeerConnection {
         if dialled.node == self.own_node() {
-            return Ok(dialled);
+            return dialled;
         }
-        let slot = self.slots.for_calls(&(dialled.node.clone(), address));
+        let slot = self.slots.for_calls(&(dialled.node.clone(), dialled.address));
         slot.insert(dialled.clone());
-        Ok(slot.peek(PeerConnection::clone).unwrap_or(dialled))
+        slot.peek(PeerConnection::clone).unwrap_or(dialled)
     }
 
     /// Drops every connection; those in use close when their calls end.

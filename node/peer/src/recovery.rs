@@ -90,6 +90,7 @@ impl PeerPool {
         self.streams.close_earlier(&before, view);
         self.direct.follow(view);
         self.relays.paths.follow(self, view);
+        self.relays.lan.follow(self, &before, view);
         self.departures.follow(view);
         self.check_all(|(node, address)| {
             let (Some(known), Some(member)) = (before.members.get(node), view.members.get(node)) else {
@@ -161,7 +162,10 @@ impl PeerPool {
             // Our own connection is the fallback of an accepted stream, so both must be found dead at the same time.
             match self.slots.existing(&place) {
                 Some(own) => self.check(&own),
-                None if stream.0.lane != Lane::current() => self.dial_own(&place),
+                // The peer may have needed a relay where this node needs none.
+                None if stream.0.lane != Lane::current() || self.relays.lan.has_reached(node) => {
+                    self.dial_own(&place)
+                }
                 None => {}
             }
             let shared = Arc::downgrade(&stream.0);

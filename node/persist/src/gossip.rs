@@ -6,6 +6,7 @@ use arc_swap::ArcSwap;
 use p2p_core::{Epoch, NodeId, gossip::expected::ExpectedMembers};
 use serde::{Deserialize, Serialize};
 use std::{
+    collections::BTreeMap,
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
@@ -17,6 +18,9 @@ struct GossipState {
     epoch: Epoch,
     #[serde(default)]
     members: Vec<KnownMember>,
+    /// Where outbound-only members were reached. Older releases would dial these in `members`, and accuse whoever refuses.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    local_addresses: BTreeMap<NodeId, SocketAddr>,
     #[serde(default)]
     expected: ExpectedMembers,
     /// Differs from `epoch` if an older release has run since, which keeps `expected` without updating it.
@@ -100,9 +104,16 @@ impl GossipFile {
         }
         let current = stored.as_ref().filter(|state| state.expected_in == last);
         let expected = current.map(|state| state.expected.clone()).unwrap_or_default();
-        let members = stored.map(|state| state.members).unwrap_or_default();
-        let state =
-            GossipState { node_id: node_id.clone(), epoch, members, expected, expected_in: Some(epoch) };
+        let (members, local_addresses) =
+            stored.map(|state| (state.members, state.local_addresses)).unwrap_or_default();
+        let state = GossipState {
+            node_id: node_id.clone(),
+            epoch,
+            members,
+            local_addresses,
+            expected,
+            expected_in: Some(epoch),
+        };
         file.save(&state)?;
         Ok(Self { file, state: ArcSwap::from_pointee(state), change: Mutex::new(()), moved_aside })
     }
@@ -155,6 +166,18 @@ impl GossipFile {
     /// If saving fails; the previous members are kept.
     pub fn remember(&self, members: Vec<KnownMember>) -> Result<bool, PersistError> {
         self.replace(|state| state.members = members)
+    }
+
+    /// The local addresses of outbound-only members that were last stored.
+    #[doc(hidden)]
+    pub fn local_addresses(&self) -> BTreeMap<NodeId, SocketAddr> {
+        self.state.load().local_addresses.clone()
+    }
+
+    /// [`Self::remember`] for those.
+    #[doc(hidden)]
+    pub fn remember_local(&self, addresses: BTreeMap<NodeId, SocketAddr>) -> Result<bool, PersistError> {
+        self.replace(|state| state.local_addresses = addresses)
     }
 
     /// The expected members that were last stored.

@@ -1,12 +1,17 @@
-//! How other nodes reach this one, kept up to date: its relays if it is outbound-only, otherwise its address.
+//! How other nodes reach this one, kept up to date: its relays and its local address if it is outbound-only, otherwise its
+//! address.
 
 use super::publish::Publisher;
 use crate::{
     config::{Config, advertise},
     gossip::Gossip,
 };
-use p2p_core::relay::OUTBOUND_ONLY;
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use p2p_core::{gossip::View, lan, relay::OUTBOUND_ONLY};
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::sleep;
 
 /// Pause between looks at the host's routes. Nothing is sent.
@@ -24,12 +29,20 @@ pub(super) async fn stay_reachable(
     let pool = gossip.pool().clone();
     if config.outbound_only {
         let mut homes = pool.relays().homes();
-        let publish = async {
+        let publish_relays = async {
             while homes.changed().await.is_ok() {
                 publish(&publisher).await;
             }
         };
-        tokio::join!(pool.clone().keep_relays(), publish);
+        let publish_address = async {
+            loop {
+                sleep(LOOK_PAUSE).await;
+                if follow_local_address(listening, &publisher) {
+                    publish(&publisher).await;
+                }
+            }
+        };
+        tokio::join!(pool.clone().keep_relays(), publish_relays, publish_address);
     } else if config.advertise_addresses.is_empty() && listening.ip().is_unspecified() {
         let on_one_host = advertise::is_on_one_host(&config.coordinator_addresses);
         loop {
@@ -51,6 +64,27 @@ pub(super) async fn stay_reachable(
     }
 }
 
+/// Updates the local address of an outbound-only node, which stays while there is no route. Returns whether it has changed.
+pub(super) fn follow_local_address(listening: SocketAddr, publisher: &Publisher) -> bool {
+    let current = publisher.local_address.borrow().map_or(Ipv4Addr::LOCALHOST.into(), |it| it.ip());
+    let ip = match listening.ip().is_unspecified() {
+        true => {
+            advertise::successor(current, listening, &others(&publisher.gossip.view().borrow(), publisher))
+        }
+        false => Some(listening.ip()),
+    };
+    let address = ip.map(|ip| SocketAddr::new(ip, listening.port())).filter(|it| lan::is_usable(*it));
+    address.is_some() && publisher.local_address.send_replace(address) != address
+}
+
+/// The addresses of a few other members.
+fn others(view: &View, publisher: &Publisher) -> Vec<SocketAddr> {
+    let own = publisher.identity.current().spiffe().name.clone();
+    let others =
+        view.members.iter().filter(|(node, _)| **node != own).filter_map(|(_, member)| member.address);
+    others.filter(|address| *address != OUTBOUND_ONLY).take(MEMBERS).collect()
+}
+
 async fn publish(publisher: &Publisher) {
     if let Err(refusal) = publisher.publish().await {
         tracing::error!(error = %refusal, "how to reach this node could not be published");
@@ -64,13 +98,9 @@ async fn next_address(
     publisher: &Publisher,
     gossip: &Gossip,
 ) -> SocketAddr {
-    let own = publisher.identity.current().spiffe().name.clone();
     loop {
         sleep(LOOK_PAUSE).await;
-        let view = gossip.view().borrow().clone();
-        let others =
-            view.members.iter().filter(|(node, _)| **node != own).filter_map(|(_, member)| member.address);
-        let others: Vec<_> = others.filter(|address| *address != OUTBOUND_ONLY).take(MEMBERS).collect();
+        let others = others(&gossip.view().borrow(), publisher);
         let current = publisher.advertised().unwrap_or(listening).ip();
         // Until a member is known, the route to the seeds is the best guess.
         let is_guess_good =

@@ -253,16 +253,19 @@ async fn one_ended(tasks: &mut FuturesUnordered<JoinHandle<()>>) {
 /// Keeps the registry's endpoints, and the connections to them, in sync with the cluster.
 async fn follow_cluster(registry: Arc<Registry>, pool: Arc<PeerPool>, mut view: watch::Receiver<Arc<View>>) {
     let (mut unreachable, mut detours) = (pool.unreachable(), pool.relays().detours());
+    let mut on_lan = pool.relays().on_lan();
     loop {
         let now = view.borrow_and_update().clone();
         pool.follow(&now);
         let nodes = unreachable.borrow_and_update().clone();
         registry.set_detoured(detours.borrow_and_update().keys().cloned().collect());
+        registry.set_on_lan(on_lan.borrow_and_update().keys().cloned().collect());
         registry.update_with_unreachable(now, nodes);
         let changed = tokio::select! {
             changed = view.changed() => changed,
             changed = unreachable.changed() => changed,
             changed = detours.changed() => changed,
+            changed = on_lan.changed() => changed,
         };
         if changed.is_err() {
             return;

@@ -70,6 +70,8 @@ pub(super) struct Publisher {
     pub(super) gossip: Gossip,
     registry: Arc<Registry>,
     advertised: std::sync::Mutex<Vec<SocketAddr>>,
+    /// Where the nodes on its LAN reach an outbound-only node.
+    pub(super) local_address: watch::Sender<Option<SocketAddr>>,
     relay_enabled: bool,
     /// The node's zone and labels.
     spoken_of: std::sync::Mutex<(String, Labels)>,
@@ -118,6 +120,7 @@ impl Publisher {
             gossip: shared.gossip.clone(),
             registry: shared.router.registry().clone(),
             advertised: advertised.to_vec().into(),
+            local_address: watch::Sender::default(),
             relay_enabled: config.relay_enabled,
             spoken_of: (config.zone.clone(), config.labels.clone()).into(),
             policy,
@@ -207,6 +210,7 @@ impl Publisher {
             .map(str::to_owned)
             .collect(),
             outbound_only,
+            local_address: self.local_address.borrow().map(|it| it.to_string()).unwrap_or_default(),
             relays: self.gossip.pool().relays().homes().borrow().iter().map(ToString::to_string).collect(),
             policy: self.policy.borrow().enforced.clone(),
         };

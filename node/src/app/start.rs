@@ -440,6 +440,9 @@ impl Host {
         let standing = membership.policy.standing();
         let publisher =
             Publisher::new(config, identity, anchors, &shared, &self.advertised, standing, metrics);
+        if config.outbound_only {
+            super::address::follow_local_address(self.listening, &publisher);
+        }
         let reloadable = LiveParts {
             shared: shared.clone(),
             joined_at: self.joined_at.clone(),
@@ -457,7 +460,10 @@ impl Host {
         let server_task = tokio::spawn(server.clone().run(ports.listener, ports.local, ports.watch));
         let renewal = (!self.is_alone).then(|| self.renewal(&shared, &publisher));
         let ca_keeper = self.ca_keeper(&shared.gossip);
-        let memory = || Memory::new(membership.file.clone(), self.id.name.clone(), shared.gossip.view());
+        let memory = || {
+            Memory::new(membership.file.clone(), self.id.name.clone(), shared.gossip.view())
+                .with_lan(self.pool.relays().on_lan())
+        };
         let parts = NodeParts {
             memory: (!self.is_alone).then(memory),
             shared,

@@ -73,10 +73,11 @@ pub fn nodes(view: &View) -> Vec<NodeInfo> {
 /// [`nodes`], with the relays through which this node reaches them, and with the [`missing`] ones.
 pub(crate) fn members(parts: &Parts) -> Vec<NodeInfo> {
     let view = parts.gossip.view().borrow().clone();
-    let shown = view
-        .members
-        .iter()
-        .map(|(node, member)| NodeInfo { via: via(parts, node, member), ..node_info(node, member) });
+    let shown = view.members.iter().map(|(node, member)| NodeInfo {
+        via: via(parts, node, member),
+        local_address: local_address(parts, node, member),
+        ..node_info(node, member)
+    });
     let mut members: Vec<_> = shown.chain(missing(parts)).collect();
     members.sort_by(|one, other| one.node_id.cmp(&other.node_id));
     members
@@ -108,8 +109,17 @@ pub(super) fn missing(parts: &Parts) -> impl Iterator<Item = NodeInfo> {
 
 /// The relays through which this node reaches a member.
 pub(super) fn via(parts: &Parts, node: &NodeId, member: &MemberView) -> Vec<String> {
+    if !local_address(parts, node, member).is_empty() {
+        return Vec::new();
+    }
     let detour = parts.gossip.pool().relays().detours().borrow().get(node).map(ToString::to_string);
     detour.map_or_else(|| relays(member), |relay| vec![relay])
+}
+
+/// Where this node reaches an outbound-only member directly; empty if it does not.
+pub(super) fn local_address(parts: &Parts, node: &NodeId, member: &MemberView) -> String {
+    let address = parts.gossip.pool().relays().on_lan().borrow().get(node).map(ToString::to_string);
+    address.filter(|_| member.may_serve()).unwrap_or_default()
 }
 
 /// Those that an outbound-only member lists. It may list anything.
@@ -138,6 +148,7 @@ fn node_info(node: &NodeId, member: &MemberView) -> NodeInfo {
         evicted: member.evicted,
         outbound_only: record.outbound_only,
         via: relays(member),
+        local_address: String::new(),
         grant: member.records.signer.grant.as_ref().map_or_else(|| vec!["*".to_owned()], Grant::globs),
         service_states: idle
             .map(|(name, service)| (name.to_string(), service.state().word().to_owned()))
@@ -206,8 +217,8 @@ pub(super) fn own_problems(parts: &Parts, view: &View) -> Vec<(String, &'static 
     let own = view.members.get(&parts.facts.node).map(|own| &own.records.node);
     if own.is_some_and(|own| own.outbound_only && own.relays.is_empty()) {
         problems.push((
-            "this outbound-only node is connected to no relay, so other nodes cannot reach it".to_owned(),
-            "check that it can connect to a node with relay_enabled; if there is none, run `p2pctl config set relay_enabled \
+            "this outbound-only node is connected to no relay, so nodes beyond its LAN cannot reach it".to_owned(),
+            "check its uplink, and that it can connect to a node with relay_enabled; if there is none, run `p2pctl config set relay_enabled \
              true` on a coordinator, and restart that",
         ));
     }

@@ -43,6 +43,9 @@ pub(super) async fn why(parts: &Parts, name: &str) -> Result<WhyResponse, Fault>
         evicted: member.is_some_and(|member| member.evicted),
         outbound_only: member.is_some_and(|member| member.records.node.outbound_only),
         via: member.map(|member| super::cluster::via(parts, &node, member)).unwrap_or_default(),
+        local_address: member
+            .map(|member| super::cluster::local_address(parts, &node, member))
+            .unwrap_or_default(),
         seen_by: parts.facts.node.to_string(),
         evidence: evidence.iter().map(|evidence| message(evidence)).collect(),
     })

@@ -1,5 +1,6 @@
 //! Asks the kernel about this host's interfaces and routes (see rtnetlink(7)).
 
+use p2p_core::lan::Distance;
 use std::{
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -17,9 +18,10 @@ const RTA_VIA: u16 = 18;
 const IFLA_IFNAME: u16 = 3;
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_INFO_KIND: u16 = 1;
-/// The lengths of `rtmsg` and `ifinfomsg`, and the offset of `rtm_type`.
+/// The lengths of `rtmsg` and `ifinfomsg`, and the offsets of `rtm_dst_len` and `rtm_type`.
 const RTMSG: usize = 12;
 const IFINFOMSG: usize = 16;
+const RTM_DST_LEN: usize = 1;
 const RTM_TYPE: usize = 7;
 
 /// Addresses that no network has (RFC 7600, RFC 3849), so that only a default route leads there.
@@ -41,6 +43,8 @@ pub struct Route {
     pub has_gateway: bool,
     /// Where it leaves this host.
     pub interface: Interface,
+    /// The length of its prefix, in bits.
+    prefix: u8,
 }
 
 /// What an interface is.
@@ -71,6 +75,7 @@ impl Route {
             is_local: response[RTM_TYPE] == RTN_LOCAL,
             has_gateway: find(attributes, RTA_GATEWAY).or(find(attributes, RTA_VIA)).is_some(),
             interface: Interface(u32::from_ne_bytes(*interface)),
+            prefix: response[RTM_DST_LEN],
         })
     }
 }
@@ -122,6 +127,15 @@ impl Interface {
             is_bridge: find(attributes, IFLA_LINKINFO).and_then(|info| find(info, IFLA_INFO_KIND))
                 == Some(b"bridge\0"),
         })
+    }
+}
+
+/// How far `ip` is from this host. A default route is no subnet, even without a gateway, as over PPP.
+pub fn distance(ip: IpAddr) -> Distance {
+    match Route::find(ip, RTM_F_FIB_MATCH, &[]) {
+        Ok(route) if route.is_local => Distance::Own,
+        Ok(route) if !route.has_gateway && route.prefix > 0 => Distance::OnLink,
+        Ok(_) | Err(_) => Distance::Routed,
     }
 }
 

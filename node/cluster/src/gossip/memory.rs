@@ -8,6 +8,7 @@ use p2p_proto::v1::MemberState;
 use rand::seq::SliceRandom as _;
 use std::{
     collections::{BTreeMap, HashSet},
+    net::SocketAddr,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -22,24 +23,37 @@ const NEWS_PAUSE: Duration = Duration::from_secs(1);
 /// How long the address of a forgotten member is kept.
 const FORGOTTEN_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
+type LocalAddresses = BTreeMap<NodeId, SocketAddr>;
+
 /// Saves the members of a cluster to disk.
 #[derive(Clone, Debug)]
 pub struct Memory {
     file: Arc<GossipFile>,
     own: NodeId,
     view: watch::Receiver<Arc<View>>,
+    on_lan: watch::Receiver<LocalAddresses>,
 }
 
 impl Memory {
     /// Saves the members of `view` except `own` to `file`.
     pub fn new(file: Arc<GossipFile>, own: NodeId, view: watch::Receiver<Arc<View>>) -> Self {
-        Self { file, own, view }
+        Self { file, own, view, on_lan: watch::Sender::default().subscribe() }
+    }
+
+    /// Also saves where outbound-only members are reached `on_lan`, so that they find each other without an uplink.
+    #[doc(hidden)]
+    pub fn with_lan(self, on_lan: watch::Receiver<LocalAddresses>) -> Self {
+        Self { on_lan, ..self }
     }
 
     /// Saves the members at the interval `every` if they have changed, and soon after meeting a new one. Never returns.
     pub async fn keep(self, every: Duration) {
         loop {
-            tokio::time::timeout(every, self.new_member()).await.ok();
+            tokio::select! {
+                () = tokio::time::sleep(every) => {}
+                () = self.new_member() => {}
+                true = self.new_on_lan() => {}
+            }
             self.save().await;
         }
     }
@@ -64,6 +78,15 @@ impl Memory {
         }
     }
 
+    /// Waits until a member is reached at a local address that is not saved. Returns `false` if none will be.
+    async fn new_on_lan(&self) -> bool {
+        tokio::time::sleep(NEWS_PAUSE).await;
+        let saved = self.file.local_addresses();
+        let has_news =
+            |reached: &LocalAddresses| reached.iter().any(|(node, address)| saved.get(node) != Some(address));
+        self.on_lan.clone().wait_for(has_news).await.is_ok()
+    }
+
     /// Saves the members now. A failure is only logged: the next save tries again, and the node still has its seeds.
     pub async fn save(&self) {
         let unix_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
@@ -71,7 +94,11 @@ impl Memory {
             return;
         };
         let file = self.file.clone();
-        let saved = tokio::task::spawn_blocking(move || file.remember(members)).await;
+        let mut on_lan = still_on_lan(&self.view.borrow(), file.local_addresses());
+        on_lan.extend(self.on_lan.borrow().clone());
+        let saved =
+            tokio::task::spawn_blocking(move || Ok(file.remember(members)? | file.remember_local(on_lan)?))
+                .await;
         if let Some(error) = failure(saved) {
             p2p_runtime::error!(error, "the members could not be saved; trying again");
         }
@@ -84,6 +111,17 @@ pub(super) fn failure(saved: Result<Result<bool, PersistError>, tokio::task::Joi
         Ok(Err(error)) => Some(error.to_string()),
         Err(error) => Some(error.to_string()),
     }
+}
+
+/// Those of the `saved` addresses that `view` does not contradict. Without an uplink, it may lack members.
+fn still_on_lan(view: &View, mut saved: LocalAddresses) -> LocalAddresses {
+    let has_uplink =
+        view.members.values().any(|member| member.serves() && !member.records.node.outbound_only);
+    saved.retain(|node, address| {
+        let member = view.members.get(node);
+        member.map_or(!has_uplink, |it| !it.evicted && it.records.node.local_address == address.to_string())
+    });
+    saved
 }
 
 /// The members worth dialling later, given those saved `before`. `None` while no other member is alive: the view then says

@@ -27,6 +27,7 @@ use links::Links;
 use p2p_core::{
     Epoch, NodeId,
     gossip::{Effect, Engine, EngineConfig, FrameError},
+    relay::OUTBOUND_ONLY,
 };
 use p2p_identity::Anchors;
 use p2p_peer::{PeerConnection, PeerPool};
@@ -223,7 +224,10 @@ impl Task {
                 answer(done, engine.publish(now, unix_ms(), *records));
             }
             Command::AnnounceLeaving { done } => {
-                self.stop_dialling();
+                // Nobody could tell an outbound-only node that the provider or relay of a held call is back.
+                if engine.own().address != OUTBOUND_ONLY {
+                    self.stop_dialling();
+                }
                 answer(done, self.engine.announce_leaving(now, unix_ms()));
             }
             Command::Revoke { what, done } => self.enforcer.revoke(engine, what, done),
@@ -292,6 +296,7 @@ impl Task {
         self.enforcer.give_receipts();
         self.enforcer.make_good(&self.engine);
         self.links.close_idle();
+        self.links.prefer_lan(&self.engine);
         if let Some(address) = self.engine.rival(self.clock.now()) {
             self.rival.start(address, &self.commands);
         }

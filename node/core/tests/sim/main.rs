@@ -23,6 +23,7 @@ mod links;
 mod queue;
 mod relays;
 mod revoked;
+mod sites;
 mod snapshot;
 mod tail;
 mod view;

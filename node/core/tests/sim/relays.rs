@@ -1,12 +1,13 @@
-//! Outbound-only nodes. One can be dialled only through a relay that the dialler's view lists and that it is connected to; the
-//! connection ends with that relay.
+//! Outbound-only nodes. One can be dialled only through a relay that the dialler's view lists and that it is connected to, or
+//! from its own site. A connection through a relay ends with it.
 
 use crate::{converges, secs, view::number, world::World};
 use p2p_core::{
     Moment,
+    lan::{self, Distance},
     relay::{self, Homes},
 };
-use p2p_proto::v1::NodeRecord;
+use p2p_proto::v1::{MemberState, NodeRecord};
 use rand::{SeedableRng as _, rngs::StdRng};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,7 +17,7 @@ const STEP: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub struct Relays {
     /// Processes with lower numbers are relays, the others outbound-only.
-    reachable: Option<usize>,
+    pub reachable: Option<usize>,
     homes: BTreeMap<usize, (Homes, Vec<usize>)>,
     /// Both ends of each tunnel, by relay.
     tunnels: BTreeMap<usize, Vec<(usize, usize)>>,
@@ -29,6 +30,10 @@ impl Relays {
         let Some(reachable) = self.reachable else { return };
         record.outbound_only = index >= reachable;
         record.features = if record.outbound_only { Vec::new() } else { vec![relay::RELAY.to_owned()] };
+        if record.outbound_only {
+            // All sites use the same subnet.
+            record.local_address = format!("192.168.1.{}:8001", index % 250 + 1);
+        }
         let connected = self.homes.get(&index).into_iter().flat_map(|(_, connected)| connected);
         record.relays = connected.map(|relay| format!("n{relay}")).collect();
     }
@@ -42,6 +47,12 @@ impl World {
         }
         let [own, target] = [from, to].map(|index| self.processes[index].node.clone());
         let (view, mut rng) = (self.view_of(from), StdRng::from_rng(self.rng()));
+        let records = view.members.get(&own).zip(view.members.get(&target));
+        let tried = records
+            .and_then(|(own, it)| lan::address(&own.records.node, &it.records.node, |_| Distance::OnLink));
+        if tried.is_some() && self.share_office(from, to) {
+            return true;
+        }
         let listed = relay::towards(&view, &own, &target, |_| true, &mut rng);
         let is_home = |relay: &usize| {
             self.relays.homes.get(&to).is_some_and(|(_, connected)| connected.contains(relay))
@@ -51,20 +62,44 @@ impl World {
         true
     }
 
+    /// Site 0 is no office: each of its outbound-only nodes has a NAT of its own.
+    fn share_office(&self, one: usize, other: usize) -> bool {
+        self.processes[one].site != 0 && self.processes[one].site == self.processes[other].site
+    }
+
+    /// A member of its office that the node does not see alive, as it would find one among its saved addresses.
+    pub(super) fn saved_neighbour(&self, index: usize) -> Option<usize> {
+        self.relays.reachable?;
+        (0..self.processes.len()).find(|other| {
+            self.share_office(index, *other)
+                && *other != index
+                && self.state(index, *other) != Some(MemberState::Alive)
+        })
+    }
+
+    /// Ends the sessions of an outbound-only node with its relays.
+    pub fn lose_relays(&mut self, index: usize) {
+        self.relays.homes.remove(&index);
+        self.publish(index, 0);
+    }
+
     fn view_of(&mut self, index: usize) -> std::sync::Arc<p2p_core::gossip::View> {
         self.processes[index].engine.view().clone()
     }
 
     /// Runs for `time`, while outbound-only nodes keep their relays.
-    fn run_with_relays(&mut self, time: Duration) {
+    pub fn run_with_relays(&mut self, time: Duration) {
         let (end, mut rng) = (self.now + time, StdRng::from_rng(self.rng()));
         while self.now < end {
             for index in self.relays.reachable.expect("a cluster with relays")..self.processes.len() {
                 let (now, view) = (self.now, self.view_of(index));
+                let island = self.processes[index].island;
                 let (homes, connected) = self.relays.homes.entry(index).or_default();
                 let before = connected.len();
                 while let Some(relay) = homes.next(now, &view, &self.processes[index].node, &mut rng) {
-                    if self.processes[number(&relay)].running {
+                    if self.processes[number(&relay)].running
+                        && self.processes[number(&relay)].island == island
+                    {
                         connected.push(number(&relay));
                         self.relays.connects.push(now);
                     } else {

@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 pub struct Tally {
     /// Members shown as down although they were running, reachable and not stalled.
     pub false_downs: u64,
+    /// Those of them that are at the same site as the node that shows them.
+    pub false_downs_at_site: u64,
     /// Members shown as down during a stall, although they were running and reachable.
     pub stalled_downs: u64,
     /// Identities renewed because others had declared them down.
@@ -104,6 +106,7 @@ impl World {
                 let lives = other.running && other.island == own.island;
                 let stalled = other.stalled > self.now;
                 self.tally.false_downs += u64::from(lives && !stalled);
+                self.tally.false_downs_at_site += u64::from(lives && !stalled && other.site == own.site);
                 self.tally.stalled_downs += u64::from(lives && stalled);
             }
             Event::Renewed => self.tally.renewals += 1,

@@ -35,6 +35,8 @@ pub struct Process {
     pub refuses: bool,
     /// Processes on different islands cannot reach each other.
     pub island: u8,
+    /// Processes of one site share a network.
+    pub site: u8,
     /// The time until which it does nothing. Inputs wait until then.
     pub stalled: Moment,
     /// The error of its wall clock, in ms.
@@ -163,6 +165,7 @@ impl World {
             running: true,
             refuses: true,
             island: 0,
+            site: 0,
             stalled: Moment::default(),
             clock: 0,
             sent: Traffic::default(),
@@ -378,9 +381,12 @@ impl World {
         if index != 0 && self.can_reach(index, 0) && self.listeners.contains_key(&seed) {
             self.dial(index, 0);
         }
+        if let Some(saved) = self.saved_neighbour(index).filter(|saved| self.can_reach(index, *saved)) {
+            self.dial(index, saved);
+        }
     }
 
-    fn can_reach(&self, from: usize, to: usize) -> bool {
+    pub(super) fn can_reach(&self, from: usize, to: usize) -> bool {
         let (from, to) = (&self.processes[from], &self.processes[to]);
         from.running && to.running && from.island == to.island
     }

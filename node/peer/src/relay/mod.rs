@@ -11,6 +11,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `path` | the dialler: direct or through which relay, and the return to the direct path |
+//! | `lan` | the direct path to outbound-only members on this node's own network |
 //! | `forward` | the relay, and the delivery of tunnels to this node's server |
 //! | `home` | the outbound-only node; the check that any other can be dialled |
 //! | `release` | when the tunnels through a relay that has left must end |
@@ -18,6 +19,7 @@
 
 mod forward;
 mod home;
+mod lan;
 mod path;
 mod release;
 mod tunnel;
@@ -26,7 +28,7 @@ pub use forward::{TUNNEL_ID, TUNNEL_TCP, TUNNEL_TO};
 pub use path::DetourCause;
 pub use tunnel::{DATA_MAX, Data, Tunnel, received};
 
-use crate::{Class, PeerPool};
+use crate::{Class, DialError, PeerConnection, PeerPool};
 use futures_util::stream::BoxStream;
 use p2p_core::{Epoch, NodeId};
 use p2p_proto::v1::IncomingTunnel;
@@ -34,7 +36,8 @@ use p2p_runtime::{shutdown::ShutdownWatch, telemetry::Metrics};
 use p2p_transport::{count::GuardCount, lock};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    net::SocketAddr,
+    sync::{Arc, atomic::AtomicUsize},
 };
 use tokio::sync::{broadcast, mpsc, watch};
 use tonic::Status;
@@ -43,6 +46,7 @@ use tonic::Status;
 #[derive(Debug)]
 pub struct Relays {
     pub(crate) paths: path::PathFinder,
+    pub(crate) lan: lan::LanPaths,
     pub(crate) reachability: home::Reachability,
     forwarder: Arc<forward::Forwarder>,
     /// Names members whose streams should move to a new connection.
@@ -57,6 +61,7 @@ impl Relays {
     pub(crate) fn new(metrics: &Metrics) -> Self {
         metrics.register(|registry| Self {
             paths: path::PathFinder::register(registry),
+            lan: lan::LanPaths::default(),
             reachability: home::Reachability::register(registry),
             forwarder: forward::Forwarder::register(registry),
             relink: broadcast::Sender::new(1024),
@@ -68,6 +73,11 @@ impl Relays {
     /// The members that are reached through a relay although they are not outbound-only, with that relay.
     pub fn detours(&self) -> watch::Receiver<BTreeMap<NodeId, NodeId>> {
         self.paths.detours()
+    }
+
+    /// The outbound-only members that are reached without a relay, with their local addresses.
+    pub fn on_lan(&self) -> watch::Receiver<BTreeMap<NodeId, SocketAddr>> {
+        self.lan.reached()
     }
 
     /// Why the detour to `node` began.
@@ -150,6 +160,19 @@ impl PeerPool {
     /// Becomes a relay of the member `node`, until this node drains or `node` asks again.
     pub fn listener(&self, node: &NodeId, shutdown: ShutdownWatch) -> BoxStream<'static, IncomingTunnel> {
         self.relays.forwarder.listener(node, shutdown)
+    }
+
+    /// Whether the outbound-only `node` is reached without a relay. If that is not known, it is tried in the background.
+    pub fn look_on_lan(self: &Arc<Self>, node: &NodeId) -> bool {
+        self.relays.lan.look_for(self, node);
+        self.relays.lan.has_reached(node)
+    }
+
+    /// [`Self::get_any`] for an outbound-only `node` whose records may not be here, at its last local `address`.
+    pub async fn get_on_lan(&self, node: &NodeId, address: SocketAddr) -> Result<PeerConnection, DialError> {
+        let connected = AtomicUsize::new(0);
+        Ok(self
+            .adopt(self.checked(address, lan::dial(self, node, address, &Class::Calls, &connected)).await?))
     }
 
     /// Keeps this outbound-only node connected to its relays.

@@ -1,7 +1,9 @@
 //! The dialler's part: the direct path if it works, otherwise a relay.
 
 use super::{
-    Data, TUNNEL_TO, Tunnel, lock,
+    Data, TUNNEL_TO, Tunnel,
+    lan::Target,
+    lock,
     tunnel::{self, holding, pipe},
 };
 use crate::{Class, DialError, Paths, PeerConnection, PeerPool, PeerSlot, Place, recovery::RELAY_PAUSE};
@@ -116,7 +118,7 @@ impl PathFinder {
         async move {
             let (node, address) = (&place.0, place.1);
             if address == OUTBOUND_ONLY {
-                return self.relayed(pool, place, class).await;
+                return self.reach_outbound_only(pool, place, class).await;
             }
             let may_relay = paths == Paths::Any;
             let is_detoured = may_relay && self.detours.borrow().contains_key(node);
@@ -124,18 +126,9 @@ impl PathFinder {
             let is_connected = || connected.load(Relaxed) > 0;
             let relayed = async {
                 if !is_detoured {
-                    sleep(HEAD_START).await;
-                    if is_connected() {
-                        sleep(HANDSHAKE_HEAD_START).await;
-                    }
+                    head_start(&connected).await;
                 }
-                loop {
-                    match self.relayed(pool, place, class).await {
-                        // A firewall lets the direct dial wait for seconds, in which the relay may return.
-                        Err(_) if self.awaits_relay(pool, place) => sleep(RELAY_PAUSE).await,
-                        result => return result,
-                    }
-                }
+                self.relayed_after_restart(pool, place, class).await
             };
             let direct = async {
                 sleep(if is_detoured { HEAD_START } else { Duration::ZERO }).await;
@@ -163,6 +156,55 @@ impl PathFinder {
             Ok(relayed)
         }
         .boxed()
+    }
+
+    /// Connects on this node's own network if the member may be there, and otherwise through a relay.
+    async fn reach_outbound_only(
+        &self,
+        pool: &Arc<PeerPool>,
+        place: &Place,
+        class: &Class,
+    ) -> Result<PeerConnection, DialError> {
+        let lan = &pool.relays.lan;
+        let Some(target) = Target::of(pool, &place.0) else { return self.relayed(pool, place, class).await };
+        let connected = AtomicUsize::new(0);
+        let beside = async {
+            head_start(&connected).await;
+            self.relayed_after_restart(pool, place, class).await
+        };
+        let dialled = match lan.has_failed(&target) {
+            true => self.relayed(pool, place, class).await,
+            false => tokio::select! {
+                biased;
+                direct = target.dial(pool, class, &connected) => match direct {
+                    Ok(direct) => Ok(direct),
+                    Err(_) => self.relayed(pool, place, class).await,
+                },
+                Ok(relayed) = beside => Ok(relayed),
+            },
+        };
+        match &dialled {
+            Ok(connection) if connection.via().is_none() => lan.succeeded(pool, &target),
+            // A member that no relay reaches either may be restarting, and its address is still good.
+            Err(_) if lan.has_reached(&place.0) => {}
+            Ok(_) | Err(_) => lan.failed(pool, target),
+        }
+        dialled
+    }
+
+    /// [`Self::relayed`] beside a direct dial. A firewall lets that wait for seconds, in which a restarting relay may return.
+    async fn relayed_after_restart(
+        &self,
+        pool: &Arc<PeerPool>,
+        place: &Place,
+        class: &Class,
+    ) -> Result<PeerConnection, DialError> {
+        loop {
+            match self.relayed(pool, place, class).await {
+                Err(_) if self.awaits_relay(pool, place) => sleep(RELAY_PAUSE).await,
+                result => return result,
+            }
+        }
     }
 
     /// Whether `error` suggests a broken path rather than a stopped process.
@@ -336,6 +378,14 @@ impl PathFinder {
             }
             true
         });
+    }
+}
+
+/// Waits as long as a direct dial has before relays are tried. `connected` counts its attempts that got past TCP.
+async fn head_start(connected: &AtomicUsize) {
+    sleep(HEAD_START).await;
+    if connected.load(Relaxed) > 0 {
+        sleep(HANDSHAKE_HEAD_START).await;
     }
 }
 

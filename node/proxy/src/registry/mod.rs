@@ -78,6 +78,7 @@ pub struct Registry {
     /// The members that do not respond to this node.
     unreachable: ArcSwap<BTreeSet<NodeId>>,
     detoured: ArcSwap<BTreeSet<NodeId>>,
+    on_lan: ArcSwap<BTreeSet<NodeId>>,
     /// The cluster's policy, for its `providers`.
     policy: ArcSwapOption<Policy>,
     remembered: ArcSwap<known::Remembered>,
@@ -100,6 +101,7 @@ impl Registry {
             members: ArcSwap::default(),
             unreachable: ArcSwap::default(),
             detoured: ArcSwap::default(),
+            on_lan: ArcSwap::default(),
             policy: ArcSwapOption::empty(),
             remembered: ArcSwap::default(),
             held_calls: GuardCount::default(),
@@ -277,6 +279,12 @@ impl Registry {
         self.detoured.store(Arc::new(nodes));
     }
 
+    /// The same for those that are reached directly although they are.
+    #[doc(hidden)]
+    pub fn set_on_lan(&self, nodes: BTreeSet<NodeId>) {
+        self.on_lan.store(Arc::new(nodes));
+    }
+
     /// Ignores the providers that `policy` does not permit.
     #[doc(hidden)]
     pub fn set_policy(&self, policy: Option<Arc<Policy>>) {
@@ -299,6 +307,7 @@ impl Registry {
             policy: self.policy.load_full(),
             unreachable: self.unreachable.load_full(),
             detoured: self.detoured.load_full(),
+            on_lan: self.on_lan.load_full(),
         };
         upkeep.update(&self.node, inputs, &self.metrics, |table| self.table.store(table));
         self.updated.send_replace(());

@@ -526,7 +526,7 @@ impl Table {
     fn describe_endpoints(
         &self,
         serving: &[&Remote<'_>],
-        Inputs { unreachable, detoured, view, .. }: &Inputs,
+        Inputs { unreachable, detoured, on_lan, view, .. }: &Inputs,
     ) {
         let instances = |remote: &Remote<'_>| {
             let all = remote.record.instances.iter();
@@ -538,7 +538,8 @@ impl Table {
             let most = providers.iter().map(|remote| instances(remote)).max().unwrap_or(1);
             for remote @ Remote { node, member, record, .. } in providers {
                 let endpoint = &endpoints[*node];
-                let relayed = member.records.node.outbound_only || detoured.contains(node);
+                let relayed =
+                    (member.records.node.outbound_only && !on_lan.contains(node)) || detoured.contains(node);
                 endpoint.relayed.store(relayed, std::sync::atomic::Ordering::Relaxed);
                 endpoint.state.set_stopping(member.records.node.stopping);
                 endpoint.set_instances(instances(remote), most);

@@ -30,6 +30,8 @@ pub(super) struct Inputs {
     pub(super) unreachable: Arc<BTreeSet<NodeId>>,
     /// The members that are reached through a relay although they are not outbound-only.
     pub(super) detoured: Arc<BTreeSet<NodeId>>,
+    /// The outbound-only members that are reached directly.
+    pub(super) on_lan: Arc<BTreeSet<NodeId>>,
 }
 
 impl Inputs {
@@ -122,7 +124,8 @@ impl Upkeep {
             }
         }
         let reached = before.unreachable.symmetric_difference(&now.unreachable);
-        for node in reached.chain(before.detoured.symmetric_difference(&now.detoured)) {
+        let detoured = before.detoured.symmetric_difference(&now.detoured);
+        for node in reached.chain(detoured).chain(before.on_lan.symmetric_difference(&now.on_lan)) {
             let member = now.view.members.get(node);
             scope.names.extend(member.into_iter().flat_map(|member| member.records.services.keys().cloned()));
         }

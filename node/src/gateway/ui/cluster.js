@@ -59,7 +59,7 @@ function chosen() {
 
 const name = (node) => el("button.link", { "data-node": node.node_id }, node.node_id);
 
-const path = (node) => (node.via ? `via ${node.via.join(", ")}` : node.outbound_only ? "no relay" : "direct");
+const path = (node) => (node.via ? `via ${node.via.join(", ")}` : node.outbound_only && !node.local_address ? "no relay" : "direct");
 
 function left(node) {
   const many = days(node);

@@ -127,6 +127,7 @@ fn addresses(node: &NodeInfo, detail: Detail) -> String {
         Detail::Wide => node.addresses.join(","),
     };
     match (node.via.is_empty(), node.outbound_only) {
+        (true, true) if !node.local_address.is_empty() => format!("{} direct", node.local_address),
         (true, true) => "no relay".to_owned(),
         (true, false) => addresses,
         (false, _) => format!("{addresses} via {}", node.via.join(",")).trim_start().to_owned(),

@@ -60,6 +60,9 @@ fn text(why: &WhyResponse, output: &Output, now: i64) -> String {
     let summary = format!("{}: {state} since {since} ({ago}), according to {}\n", why.node_id, why.seen_by);
     let path = match (why.via.join(", ").as_str(), why.outbound_only) {
         ("", false) => String::new(),
+        ("", true) if !why.local_address.is_empty() => {
+            format!("It is outbound-only, and reached directly at {}.\n", why.local_address)
+        }
         ("", true) => "It is outbound-only, and connected to no relay.\n".to_owned(),
         (via, true) => format!("It is outbound-only, and reached via {via}.\n"),
         (via, false) => format!("There is no direct connection to it; it is reached via {via}.\n"),

@@ -14,6 +14,7 @@ use p2p_auth::revocation::Live;
 use p2p_core::{
     Moment, NodeId,
     gossip::{Engine, Peer},
+    relay::OUTBOUND_ONLY,
 };
 use p2p_peer::{DialError, PeerPool};
 use p2p_proto::v1::gossip_message::Kind;
@@ -32,6 +33,8 @@ const LINKS_PER_PEER: usize = 3;
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// Pause between checks for idle streams.
 const IDLE_PAUSE: Duration = Duration::from_secs(15);
+/// Pause between searches for outbound-only peers on this node's own network.
+const LAN_PAUSE: Duration = Duration::from_secs(1);
 
 /// The streams with one peer.
 struct PeerLinks {
@@ -53,6 +56,7 @@ pub(super) struct Links {
     /// Peers already reported as not gossiping with this node, until they do. No more than there are members.
     estranged: HashSet<NodeId>,
     idle_at: Instant,
+    lan_at: Instant,
     is_leaving: bool,
     peers_max: usize,
     compression: Option<usize>,
@@ -75,6 +79,7 @@ impl Links {
             dialling: HashMap::new(),
             estranged: HashSet::new(),
             idle_at: Instant::now(),
+            lan_at: Instant::now(),
             is_leaving: false,
             peers_max: setup.links_max,
             compression: setup.compression,
@@ -194,6 +199,28 @@ impl Links {
         self.open.retain(|_, entry| !entry.links.is_empty());
     }
 
+    /// Opens a direct stream to outbound-only peers on this node's own network. The one that such a peer has opened may lead
+    /// through a relay, and end with the uplink.
+    pub(super) fn prefer_lan(&mut self, engine: &Engine) {
+        let now = Instant::now();
+        if now < self.lan_at || self.is_leaving {
+            return;
+        }
+        self.lan_at = now + LAN_PAUSE;
+        let is_due = |(node, entry): &(&NodeId, &PeerLinks)| {
+            // Or else the two ends would keep an idle stream open for each other.
+            now.duration_since(entry.last_used) < IDLE_PAUSE
+                && entry.links.iter().all(|link| link.peer.identity.address == OUTBOUND_ONLY)
+                && engine.members().get(*node).is_some_and(|member| member.serves())
+                && self.pool.look_on_lan(node)
+                && !entry.links.iter().any(|link| link.dialled && link.via.is_none())
+        };
+        let due: Vec<_> = self.open.iter().filter(is_due).map(|(node, _)| node.clone()).collect();
+        for node in due {
+            self.dial(engine, node, OUTBOUND_ONLY);
+        }
+    }
+
     pub(super) fn unlinked(&mut self, engine: &Engine, peer: &NodeId, id: u64, broke: bool) {
         let Some(entry) = self.open.get_mut(peer) else { return };
         entry.links.retain(|link| link.id != id);
@@ -304,7 +331,7 @@ impl Links {
                         p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not available");
                     }
                     DialFailure::Link(error) if self.estranged.insert(node.clone()) => {
-                        p2p_runtime::warn!(peer.id = %node, %error, "the peer answers but does not gossip with this node");
+                        p2p_runtime::warn!(peer.id = %node, %error, "no gossip stream with the peer could be opened");
                     }
                     DialFailure::Link(_) | DialFailure::Dial(_) => {
                         p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not reached");

@@ -9,14 +9,14 @@ use crate::seed::resolve;
 use futures_util::{StreamExt as _, stream};
 use p2p_config::SeedAddress;
 use p2p_core::{
-    Role,
+    NodeId, Role,
     gossip::{Engine, MemberView, View},
 };
 use p2p_peer::PeerPool;
 use p2p_persist::GossipFile;
 use p2p_proto::v1::MemberState;
 use p2p_runtime::unix_ms;
-use rand::seq::IndexedRandom as _;
+use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use std::{
     collections::HashSet,
     net::SocketAddr,
@@ -42,6 +42,8 @@ enum Place {
         first: bool,
     },
     Remembered(SocketAddr),
+    /// An outbound-only member that was reached on this node's own network.
+    OnLan(NodeId, SocketAddr),
 }
 
 /// One round of dials.
@@ -147,9 +149,12 @@ impl Seeds {
         let remembered = [recent, forgotten]
             .map(|members| lost(members.iter().map(|member| member.address), &reached, alone))
             .concat();
+        let on_lan = self.file.local_addresses().into_iter().filter(|_| self.may_have_peers);
+        let on_lan = on_lan.filter(|(node, _)| engine.members().get(node).filter(live).is_none());
+        let on_lan = on_lan.sample(&mut rand::rng(), if alone { REMEMBERED } else { 1 });
         if self.is_dialling
             || self.is_leaving
-            || (self.addresses.borrow().is_empty() && remembered.is_empty())
+            || (self.addresses.borrow().is_empty() && remembered.is_empty() && on_lan.is_empty())
         {
             return;
         }
@@ -162,6 +167,8 @@ impl Seeds {
             let first = !is_planned && self.complaints.insert(seed.to_string());
             places.push(Place::Seed { seed, first });
         }
+        // Before addresses that may be silent for want of an uplink.
+        places.extend(on_lan.into_iter().map(|(node, address)| Place::OnLan(node, address)));
         places.extend(remembered.into_iter().map(Place::Remembered));
         let round = Round { pool: self.pool.clone(), commands: self.commands.clone(), reached };
         tokio::spawn(async move {
@@ -180,15 +187,20 @@ impl Seeds {
         }
         self.redial_at = now + REDIAL_PAUSE;
         let live = engine.members().iter().filter(|(_, member)| member.serves());
+        let own = &engine.own().node;
+        let is_leaving = engine.members().get(own).is_some_and(|member| !member.serves());
         if self.is_coordinator_absent()
-            && live.take(REDIALLING_MEMBERS).any(|(node, _)| *node == engine.own().node)
+            && (is_leaving || live.take(REDIALLING_MEMBERS).any(|(node, _)| node == own))
         {
             self.dial(engine);
         }
     }
 
     fn is_coordinator_absent(&self) -> bool {
-        self.coordinators.borrow().members.values().any(|it| !it.may_serve() && !it.evicted)
+        let known = self.coordinators.borrow();
+        // An office that has restarted without its uplink knows none.
+        (self.may_have_peers && known.members.is_empty())
+            || known.members.values().any(|it| !it.may_serve() && !it.evicted)
     }
 }
 
@@ -221,6 +233,14 @@ impl Round {
                     p2p_runtime::debug!(peer.address = %address, %error, "no answer at a member's earlier address");
                 }
             }
+            Place::OnLan(node, address) => match self.pool.get_on_lan(&node, address).await {
+                Ok(connection) => {
+                    self.commands.send(Command::SeedAnswered(connection)).await;
+                }
+                Err(error) => {
+                    p2p_runtime::debug!(peer.id = %node, %error, "no answer at a member's local address")
+                }
+            },
         }
     }
 

@@ -1,0 +1,189 @@
+//! The direct path to outbound-only members on this node's own network. `p2p_core::lan` chooses them.
+//!
+//! Another office may use the same addresses, so a failure here is no evidence against a member, and no fault.
+
+use super::{lock, path::retire};
+use crate::{Class, DIAL_TIMEOUT, DialError, PeerConnection, PeerPool, direct::prove_path};
+use p2p_core::{Epoch, NodeId, gossip::View, lan, relay::OUTBOUND_ONLY};
+use p2p_transport::{connect, interfaces};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+/// The pause after a failed attempt. It doubles, up to [`RETRY_MAX`].
+const RETRY: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// One start of a member, at its local address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Target {
+    node: NodeId,
+    epoch: Epoch,
+    address: SocketAddr,
+}
+
+impl Target {
+    /// `None` unless `node` may be on this node's network.
+    pub(super) fn of(pool: &PeerPool, node: &NodeId) -> Option<Self> {
+        let view = pool.view.borrow().clone();
+        let member = view.members.get(node).filter(|member| !member.evicted)?;
+        let own = view.members.get(&pool.own_node())?;
+        let address = lan::address(&own.records.node, &member.records.node, interfaces::distance)?;
+        Some(Self { node: node.clone(), epoch: member.epoch, address })
+    }
+
+    /// Connects to it. `connected` counts whether that got past TCP.
+    pub(super) async fn dial(
+        &self,
+        pool: &PeerPool,
+        class: &Class,
+        connected: &AtomicUsize,
+    ) -> Result<PeerConnection, DialError> {
+        let connection = dial(pool, &self.node, self.address, class, connected).await?;
+        let is_in_doubt = pool.unreachable.borrow().contains(&self.node);
+        Ok(if is_in_doubt { prove_path(connection).await } else { connection })
+    }
+}
+
+/// A target that is tried in the background.
+#[derive(Debug)]
+struct Probed {
+    target: Target,
+    /// Whether dials go straight to a relay meanwhile.
+    has_failed: bool,
+}
+
+/// What this node has found at the local addresses of others.
+#[derive(Debug, Default)]
+pub(crate) struct LanPaths {
+    reached: watch::Sender<BTreeMap<NodeId, SocketAddr>>,
+    probed: Mutex<BTreeMap<NodeId, Probed>>,
+}
+
+impl LanPaths {
+    pub(super) fn reached(&self) -> watch::Receiver<BTreeMap<NodeId, SocketAddr>> {
+        self.reached.subscribe()
+    }
+
+    pub(crate) fn has_reached(&self, node: &NodeId) -> bool {
+        self.reached.borrow().contains_key(node)
+    }
+
+    pub(super) fn has_failed(&self, target: &Target) -> bool {
+        lock(&self.probed).get(&target.node).is_some_and(|it| it.has_failed && it.target == *target)
+    }
+
+    /// Records that `target` has responded, and has new calls leave the relays.
+    pub(super) fn succeeded(&self, pool: &PeerPool, Target { node, address, .. }: &Target) {
+        lock(&self.probed).remove(node);
+        if self.reached.send_if_modified(|reached| reached.insert(node.clone(), *address) != Some(*address)) {
+            p2p_runtime::info!(peer.id = %node, peer.address = %address, "reaching the outbound-only peer directly");
+            retire(pool, |place, slot| place.0 == *node && slot.has(|open| open.via().is_some()));
+        }
+    }
+
+    /// Records that `target` needs a relay.
+    pub(super) fn failed(&self, pool: &Arc<PeerPool>, target: Target) {
+        if self.reached.send_if_modified(|reached| reached.remove(&target.node).is_some()) {
+            p2p_runtime::info!(peer.id = %target.node, "reaching the outbound-only peer through a relay again");
+        }
+        self.probe(pool, target, true);
+    }
+
+    /// Tries the local address of `node` in the background, unless the result is known.
+    pub(super) fn look_for(&self, pool: &Arc<PeerPool>, node: &NodeId) {
+        if !self.has_reached(node)
+            && let Some(target) = Target::of(pool, node)
+        {
+            self.probe(pool, target, false);
+        }
+    }
+
+    fn probe(&self, pool: &Arc<PeerPool>, target: Target, has_failed: bool) {
+        let mut probed = lock(&self.probed);
+        if let Some(known) = probed.get_mut(&target.node).filter(|known| known.target == target) {
+            known.has_failed |= has_failed;
+            return;
+        }
+        probed.insert(target.node.clone(), Probed { target: target.clone(), has_failed });
+        tokio::spawn(keep_trying(
+            Arc::downgrade(pool),
+            target,
+            if has_failed { RETRY } else { Duration::ZERO },
+        ));
+    }
+
+    /// Forgets members that are gone or have moved, and tries the new address of those that are relayed.
+    pub(crate) fn follow(&self, pool: &Arc<PeerPool>, before: &View, view: &View) {
+        for change in view.changes(before) {
+            let [old, new] =
+                [change.before, change.now].map(|member| Some(&member?.records.node.local_address));
+            if old == new || (old.is_none_or(String::is_empty) && new.is_none_or(String::is_empty)) {
+                continue;
+            }
+            self.reached.send_if_modified(|reached| reached.remove(change.node).is_some());
+            if !pool.slots.matching(|key, _| key.place.0 == *change.node).is_empty() {
+                self.look_for(pool, change.node);
+            }
+        }
+    }
+}
+
+/// Tries `target` until it responds, or its member has restarted, moved or gone.
+async fn keep_trying(pool: Weak<PeerPool>, target: Target, mut pause: Duration) {
+    loop {
+        sleep(pause).await;
+        let Some(pool) = pool.upgrade() else { return };
+        let lan = &pool.relays.lan;
+        let is_current = Target::of(&pool, &target.node).as_ref() == Some(&target);
+        {
+            let mut probed = lock(&lan.probed);
+            if probed.get(&target.node).is_none_or(|it| it.target != target) {
+                return;
+            }
+            if !is_current {
+                probed.remove(&target.node);
+                return;
+            }
+        }
+        let attempt = async {
+            let dialled =
+                dial(&pool, &target.node, target.address, &Class::Calls, &AtomicUsize::new(0)).await;
+            Some(prove_path(dialled.ok()?).await)
+        };
+        if let Ok(Some(_)) = timeout(DIAL_TIMEOUT, attempt).await {
+            return lan.succeeded(&pool, &target);
+        }
+        // A dial may have reached it meanwhile.
+        if let Some(probed) = lock(&lan.probed).get_mut(&target.node).filter(|it| it.target == target) {
+            probed.has_failed = true;
+        }
+        pause = (2 * pause).clamp(RETRY, RETRY_MAX);
+    }
+}
+
+/// Connects to `node` at its local `address`, never through an HTTP proxy. The connection is known by the address of all
+/// outbound-only nodes.
+pub(super) async fn dial(
+    pool: &PeerPool,
+    node: &NodeId,
+    address: SocketAddr,
+    class: &Class,
+    connected: &AtomicUsize,
+) -> Result<PeerConnection, DialError> {
+    // Never `Refused`, which would accuse the member.
+    let tcp = connect::dial(address).await.map_err(|error| DialError::Network { address, error })?;
+    tcp.set_nodelay(true).ok();
+    connected.fetch_add(1, Relaxed);
+    pool.handshake(OUTBOUND_ONLY, class, tcp).await?.expect(node)
+}
