@@ -94,7 +94,7 @@ impl LanPaths {
 
     /// Records that `target` needs a relay.
     pub(super) fn failed(&self, pool: &Arc<PeerPool>, target: Target) {
-        if self.reached.send_if_modified(|reached| reached.remove(&target.node).is_some()) {
+        if self.forget(&target.node) {
             p2p_runtime::info!(peer.id = %target.node, "reaching the outbound-only peer through a relay again");
         }
         self.probe(pool, target, true);
@@ -102,11 +102,17 @@ impl LanPaths {
 
     /// Tries the local address of `node` in the background, unless the result is known.
     pub(super) fn look_for(&self, pool: &Arc<PeerPool>, node: &NodeId) {
-        if !self.has_reached(node)
-            && let Some(target) = Target::of(pool, node)
-        {
-            self.probe(pool, target, false);
+        match Target::of(pool, node) {
+            Some(_) if self.has_reached(node) => {}
+            Some(target) => self.probe(pool, target, false),
+            // This host may have left that network or zone.
+            None => _ = self.forget(node),
         }
+    }
+
+    /// Returns whether `node` was reached until now.
+    pub(super) fn forget(&self, node: &NodeId) -> bool {
+        self.reached.send_if_modified(|reached| reached.remove(node).is_some())
     }
 
     fn probe(&self, pool: &Arc<PeerPool>, target: Target, has_failed: bool) {
@@ -131,7 +137,7 @@ impl LanPaths {
             if old == new || (old.is_none_or(String::is_empty) && new.is_none_or(String::is_empty)) {
                 continue;
             }
-            self.reached.send_if_modified(|reached| reached.remove(change.node).is_some());
+            self.forget(change.node);
             if !pool.slots.matching(|key, _| key.place.0 == *change.node).is_empty() {
                 self.look_for(pool, change.node);
             }

@@ -166,7 +166,10 @@ impl PathFinder {
         class: &Class,
     ) -> Result<PeerConnection, DialError> {
         let lan = &pool.relays.lan;
-        let Some(target) = Target::of(pool, &place.0) else { return self.relayed(pool, place, class).await };
+        let Some(target) = Target::of(pool, &place.0) else {
+            lan.forget(&place.0);
+            return self.relayed(pool, place, class).await;
+        };
         let connected = AtomicUsize::new(0);
         let beside = async {
             head_start(&connected).await;
