@@ -331,7 +331,7 @@ impl Links {
                         p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not available");
                     }
                     DialFailure::Link(error) if self.estranged.insert(node.clone()) => {
-                        p2p_runtime::warn!(peer.id = %node, %error, "no gossip stream with the peer could be opened");
+                        p2p_runtime::warn!(peer.id = %node, %error, "the peer does not gossip with this node");
                     }
                     DialFailure::Link(_) | DialFailure::Dial(_) => {
                         p2p_runtime::debug!(peer.id = %node, error = %failure, "peer not reached");
