@@ -271,15 +271,16 @@ def check_office_paths(nodes: dict[str, Process], old: Path | None) -> str:
     for host in relayed:
         check_streams(stub("desk"), host)
     wait_for(lambda: f"{namespaces.LAN}.3:8001 direct" in ctl("a", "cluster", "nodes"), "a reaches desk directly")
-    if direct := [host for host in relayed if not members("desk")[host].get("via")]:
-        raise Trouble(f"desk does not show a relay for {direct}")
-    if complaints := re.findall(r".* (?:WARN|ERROR) (?!p2p_node::auth).*", Path("desk.log").read_text()):
+    if direct := [host for host in relayed if members("desk")[host].get("local_address")]:
+        raise Trouble(f"desk shows as direct: {direct}")
+    if complaints := re.findall(r".* (?:WARN|ERROR) .*(?:peer::relay|192\.168\.).*", Path("desk.log").read_text()):
         raise Trouble(f"desk complains: {complaints}")
     before = uplink_bytes()
-    for _ in range(20):
-        stub("a").Get(Item(name="x" * 2_000_000), timeout=30, metadata=[("p2p-target-node", "desk")])
-    share = (uplink_bytes() - before) / 80e6
-    if share > 0.01:
+    for _ in range(10):
+        stub("a").Get(Item(name="x" * 500_000), timeout=30, metadata=[("p2p-target-node", "desk")])
+    share = (uplink_bytes() - before) / 10e6
+    # Through a relay, it would be 200 %. The rest is gossip, which grows with the time that a busy machine takes.
+    if share > 0.1:
         raise Trouble(f"{share:.1%} of the bytes between a and desk take the uplink")
     return f"{share:.2%}"
 

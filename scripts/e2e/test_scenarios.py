@@ -18,4 +18,5 @@ def test_hosts_behind_nat_are_reached_through_relays(script, binaries, released_
 
 
 def test_the_rehearsal_of_a_year_has_no_violation(script, binaries):
-    script("rehearsal/rehearse.py", "--binaries", binaries)
+    """Beside the other checks, two cores do not carry an office of unoptimized nodes. release-check runs that, too."""
+    script("rehearsal/rehearse.py", "--binaries", binaries, "--without", "cut_uplink_of_office")

@@ -67,7 +67,8 @@ def rehearse(arguments: argparse.Namespace) -> int:
         company = Company(ledger)
         company.set_up()
         levels = Levels(company)
-        operate(company, arguments.only, Random(arguments.seed), 60 * arguments.minutes)
+        names = [name for name in arguments.only if name not in arguments.without]
+        operate(company, names, Random(arguments.seed), 60 * arguments.minutes)
         violations = [*levels.violations(), *company.alarms.violations(), *leaks.violations(company)]
         print(*levels.summary(), sep="\n")
     except (Trouble, OSError) as trouble:
@@ -89,6 +90,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--only", nargs="+", choices=OPERATIONS, default=list(OPERATIONS), metavar="OPERATION")
+    parser.add_argument("--without", nargs="+", choices=OPERATIONS, default=[], metavar="OPERATION")
     parser.add_argument("--keep", action="store_true", help="keep the logs even if it passes")
     arguments = parser.parse_args()
     if namespaces.is_inside():

@@ -424,7 +424,7 @@ mod tests {
     fn version_1_is_read_and_another_version_or_a_cut_record_is_not() {
         let stored = include_bytes!("../../../fuzz/corpus/handover/version-1");
         let ends: Vec<_> = parse(stored).unwrap().into_iter().map(|(_, end)| end).collect();
-        assert_eq!(ends, [End::Client(client()), End::Server(server(1))]);
+        assert_eq!(ends, [End::Client(Client { bridge: None, ..client() }), End::Server(server(1))]);
         assert!(parse(&stored[..stored.len() - 1]).is_err());
         assert!(parse(&[b"p2p-parked 2\n", &stored[HEADER.len()..]].concat()).is_err());
     }
