@@ -104,10 +104,10 @@ fn an_announced_departure_ends_the_probes_at_once() {
 
 /// Those who hear of it from others give the member time to refute.
 #[test]
-fn a_departure_alone_is_seen_as_down_soon() {
+fn a_departure_alone_is_seen_as_down_like_a_silent_host() {
     let mut net = Net::joined(16, 2);
     net.with(3, |engine, now, _| engine.leave(now));
-    net.until(secs(5), "leave", |net| net.all_see(&node("n3"), MemberState::Down));
+    net.until(secs(12), "leave", |net| net.all_see(&node("n3"), MemberState::Down));
     net.run(secs(60));
     assert!(net.all_see(&node("n3"), MemberState::Down), "and it does not come back");
 }

@@ -56,8 +56,9 @@ impl Suspicion {
             None => self.since + 2 * time,
         };
         let end = self.verdict.as_ref().map_or(end, |(_, asked)| {
-            let since = if self.accusers.is_empty() { self.since.max(*asked) } else { self.since };
-            end.min(since + self.patience.least())
+            let answer_due =
+                if self.accusers.is_empty() { *asked + self.patience.least() } else { self.since };
+            end.min(answer_due.max(self.since + self.hearing()))
         });
         let gained = if self.accusers.is_empty() { self.gained } else { Duration::ZERO };
         let answer_due = self.asked_last.map(|at| at + PROBE_RTT).unwrap_or_default();
@@ -70,13 +71,15 @@ impl Suspicion {
         self.accusers.is_empty() && (self.witnessed.is_some() || is_overdue)
     }
 
-    /// Whether it has lasted about as long here as it must have at a node that declares its member down.
+    /// About how long it must have lasted at a node that declares its member down.
+    fn hearing(&self) -> Duration {
+        if self.accusers.is_empty() { self.patience.of(0) - ASKING } else { self.patience.least() }
+    }
+
+    /// Whether it has lasted that long here.
     pub(super) fn has_run_out_elsewhere(&self, now: Moment) -> bool {
-        let time = match self.accusers.is_empty() {
-            true => self.patience.of(0) - ASKING + self.gained,
-            false => self.patience.least(),
-        };
-        now >= self.since + time + self.slept
+        let gained = if self.accusers.is_empty() { self.gained } else { Duration::ZERO };
+        now >= self.since + self.hearing() + self.slept + gained
     }
 
     /// The update that says that its member is in `state`.

@@ -276,7 +276,7 @@ fn who_lists_a_life_that_has_ended_is_told_so() {
     n0.receive(now, START_MS, &node("n1"), &told, anybody).expect("taken");
     let asked: Vec<_> = std::iter::from_fn(|| n0.next_packet()).map(|(to, _)| to.node.clone()).collect();
     assert!(n0.is_active(&node("n2")) && asked.contains(&node("n2")), "n2 may refute first");
-    while let Some(due) = n0.next_deadline().filter(|due| *due <= now + Duration::from_secs(2)) {
+    while let Some(due) = n0.next_deadline().filter(|due| *due <= now + Duration::from_secs(6)) {
         n0.tick(due);
     }
     assert!(!n0.is_active(&node("n2")));
