@@ -117,7 +117,7 @@ impl Interface {
     ///
     /// # Errors
     ///
-    /// It is gone, or the system cannot tell.
+    /// The interface is gone, or the system cannot tell.
     pub fn link(self) -> io::Result<Link> {
         let response = query(RTM_GETLINK, &[&[0; 4][..], &self.0.to_ne_bytes(), &[0; 8]].concat())?;
         let attributes = response.get(IFINFOMSG..).unwrap_or_default();

@@ -113,7 +113,7 @@ pub(super) fn failure(saved: Result<Result<bool, PersistError>, tokio::task::Joi
     }
 }
 
-/// Those of the `saved` addresses that `view` does not contradict. Without an uplink, it may lack members.
+/// The `saved` addresses that `view` does not contradict. Without an uplink, the view may lack members.
 fn still_on_lan(view: &View, mut saved: LocalAddresses) -> LocalAddresses {
     let has_uplink =
         view.members.values().any(|member| member.serves() && !member.records.node.outbound_only);

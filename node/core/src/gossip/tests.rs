@@ -102,7 +102,7 @@ fn an_announced_departure_ends_the_probes_at_once() {
     assert!((0..16).all(|index| is_ended(&mut net, index)));
 }
 
-/// Those who hear of it from others give the member time to refute.
+/// Nodes that hear of a departure from others give the member time to refute.
 #[test]
 fn a_departure_alone_is_seen_as_down_like_a_silent_host() {
     let mut net = Net::joined(16, 2);

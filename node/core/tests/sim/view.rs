@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 pub struct Tally {
     /// Members shown as down although they were running, reachable and not stalled.
     pub false_downs: u64,
-    /// Those of them that are at the same site as the node that shows them.
+    /// The false downs whose member is at the same site as the node that shows it.
     pub false_downs_at_site: u64,
     /// Members shown as down during a stall, although they were running and reachable.
     pub stalled_downs: u64,

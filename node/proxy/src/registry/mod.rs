@@ -279,7 +279,7 @@ impl Registry {
         self.detoured.store(Arc::new(nodes));
     }
 
-    /// The same for those that are reached directly although they are.
+    /// Marks the endpoints of outbound-only members that are reached directly. Takes effect with the next update.
     #[doc(hidden)]
     pub fn set_on_lan(&self, nodes: BTreeSet<NodeId>) {
         self.on_lan.store(Arc::new(nodes));
