@@ -214,7 +214,7 @@ def test_a_stranger_is_reset_even_with_a_token_and_an_open_rule(site):
         assert ask(machine, address, GRPC, "/livez") is None
         assert why in site.last_refusal()
 
-    assert_reset("docker0", HOST, "`p2pctl policy allow db --workload docker0 --interface docker0 --nodes web`")
+    assert_reset("docker0", HOST, "give the project a network with a named bridge")
     network("br-veth", 21, kind="veth")
     assert_reset("br-veth", HOST, "neither on this host nor on one of its bridges")
     network("br-shop", 18)

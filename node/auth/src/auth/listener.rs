@@ -74,7 +74,7 @@ pub(super) fn advice_for_bridge(
     let interface = bridge.parse::<InterfaceGlob>().ok().filter(|_| is_shell_word(bridge));
     match interface {
         None => "a policy cannot name it, so give the bridge a name such as br-shop".to_owned(),
-        Some(interface) if interface.is_generated() => InterfaceGlob::NAME_IT.to_owned(),
+        Some(interface) if let Some(why) = interface.objection() => why.to_owned(),
         Some(_) => {
             // An existing workload would give the containers all its rights.
             let is_free = |name: &&str| {
@@ -85,7 +85,8 @@ pub(super) fn advice_for_bridge(
             let namespace = listener.namespace.as_ref().map(|it| format!("{it}.")).unwrap_or_default();
             let service = listener.service.as_ref().map_or("SERVICE", |it| it.as_str());
             format!(
-                "an admin can admit it with `p2pctl policy allow {namespace}{service} --workload {workload} --interface {bridge} --nodes {node}`"
+                "if only one project uses it, an admin can admit it with `p2pctl policy allow {namespace}{service} --workload \
+                 {workload} --interface {bridge} --nodes {node}`; to correct a workload instead, name that and add --replace"
             )
         }
     }

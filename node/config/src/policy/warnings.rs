@@ -59,7 +59,7 @@ impl Document {
                 (Mention::Services(name), _) => unknown_service(name, "", inventory),
                 (Mention::Subject(subject), _) => self.odd_subject(subject),
                 (Mention::Interface(interface), _) => {
-                    interface.is_generated().then(|| format!("{interface}: {}", InterfaceGlob::NAME_IT))
+                    interface.objection().map(|why| format!("{interface}: {why}"))
                 }
                 (Mention::Nodes(glob), Some(inventory)) => inventory.unknown_nodes(glob),
                 (Mention::User(user), Some(inventory)) => inventory.unknown_user(user),

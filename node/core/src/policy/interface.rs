@@ -4,6 +4,8 @@ use std::{fmt, str::FromStr};
 
 /// The longest name of an interface in Linux.
 const NAME_MAX: usize = 15;
+/// The bridges of the default networks of Docker and Podman.
+const DEFAULT_BRIDGES: [&str; 2] = ["docker0", "podman0"];
 
 /// Why a text is no [`InterfaceGlob`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -17,10 +19,6 @@ pub struct InvalidInterface;
 pub struct InterfaceGlob(Box<str>);
 
 impl InterfaceGlob {
-    /// The advice for a bridge whose name [is generated](Self::is_generated).
-    pub const NAME_IT: &str = "Docker makes up this name anew at each `compose up`; name the bridge with the network's \
-        option com.docker.network.bridge.name";
-
     /// Whether it matches the interface `name`.
     pub fn matches(&self, name: &str) -> bool {
         self.0.strip_suffix('*').map_or(*self.0 == *name, |prefix| name.starts_with(prefix))
@@ -31,11 +29,27 @@ impl InterfaceGlob {
         self.matches(other.0.trim_end_matches('*')) || other.matches(self.0.trim_end_matches('*'))
     }
 
-    /// Whether Docker has made up this name, as it does anew at each `compose up`.
-    pub fn is_generated(&self) -> bool {
-        self.0
-            .strip_prefix("br-")
-            .is_some_and(|id| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit()))
+    /// Why it does not stand for the containers of one project, with the remedy; `None` if it may.
+    pub fn objection(&self) -> Option<&'static str> {
+        let is_id = |id: &str| id.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
+        let matches_generated =
+            |start: &str| "br-".starts_with(start) || start.strip_prefix("br-").is_some_and(is_id);
+        if self.0.strip_prefix("br-").is_some_and(|id| id.len() == 12 && is_id(id)) {
+            Some(
+                "Docker makes up this name anew at each `compose up`; name the bridge with the network's option \
+                 com.docker.network.bridge.name, and run `compose down` before the next `up`",
+            )
+        } else if self.0.strip_suffix('*').is_some_and(matches_generated) {
+            Some(
+                "this also matches names that Docker makes up for other projects; end the name with a hyphen, as in br-db-*",
+            )
+        } else if DEFAULT_BRIDGES.iter().any(|name| self.matches(name)) {
+            Some(
+                "all containers without a network of their own share this bridge; give the project a network with a named bridge",
+            )
+        } else {
+            None
+        }
     }
 }
 
@@ -68,6 +82,17 @@ mod tests {
             let name = |bits: u8| (0..bits.ilog2()).map(|at| if bits >> at & 1 == 0 { 'a' } else { 'b' }).collect::<String>();
             let is_shared = (2..32).map(name).any(|name| globs.iter().all(|glob| glob.matches(&name)));
             prop_assert_eq!(globs[0].overlaps(&globs[1]), is_shared);
+        }
+    }
+
+    #[test]
+    fn only_names_that_other_projects_may_get_are_objected_to() {
+        let objection = |text: &str| text.parse::<InterfaceGlob>().unwrap().objection();
+        for shared in ["br-0123456789ab", "br-db*", "br-*", "b*", "docker0", "podman*"] {
+            assert!(objection(shared).is_some(), "{shared}");
+        }
+        for own in ["br-db", "br-db-*", "br-shop*", "podman1"] {
+            assert_eq!(objection(own), None, "{own}");
         }
     }
 

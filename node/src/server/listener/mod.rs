@@ -1,6 +1,7 @@
 //! Listeners: ports without TLS in front of the stack, for programs on this host.
 //!
-//! The kernel names the caller's user, or the bridge of its container. Port forwarders run as root, so no user is an operator here, as root is on the socket.
+//! The kernel names the caller's user, or the bridge of its container. Port forwarders run as root, so no user is an operator
+//! here, as root is on the socket.
 //!
 //! | file | contents |
 //! |---|---|
@@ -227,8 +228,9 @@ impl Server {
         };
         // At once, because a client that has closed its socket has no user any more.
         let owner = (port.config.workload.is_none() && bridge.is_none()).then(|| tcp::owner(peer, local));
-        // A port check closes at once, too, but has sent nothing.
+        // A port check closes at once, too, but has sent nothing. At other addresses, masquerading may hide an open socket.
         let closed_early = matches!(owner, Some(Ok(None)))
+            && peer.ip().to_canonical().is_loopback()
             && rustix::io::ioctl_fionread(&accepted.stream).is_ok_and(|length| length > 0);
         let uid = owner.and_then(|owner| {
             owner.inspect_err(|error| port.report(&format!("its user cannot be found: {error}"))).ok()?

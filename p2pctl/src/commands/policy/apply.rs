@@ -133,6 +133,9 @@ pub(super) fn report(
     if after.missing.is_empty() {
         return Ok(Exit::Success);
     }
-    output.note(&format!("These nodes get it as soon as they can be reached: {}", after.missing.join(", ")));
+    output.note(&format!(
+        "These nodes get it as soon as they can be reached, and can read it: {}",
+        after.missing.join(", ")
+    ));
     Ok(Exit::Degraded)
 }
