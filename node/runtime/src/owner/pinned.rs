@@ -162,7 +162,7 @@ impl Handle {
     fn refusal(&self, what: &str) -> io::Error {
         let name = self.name.display();
         io::Error::other(format!(
-            "{name} is {what}, and root writes nothing through it; remove the link, or run the node as that user"
+            "{name} is {what}, and root writes nothing through it; run the node as that user, or replace the link with a copy"
         ))
     }
 }
