@@ -129,6 +129,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "p2p.v1.NodeInfo.outbound_only",
             "#[serde(skip_serializing_if = \"std::ops::Not::not\")]",
         )
+        .field_attribute(
+            "p2p.v1.NodeInfo.ephemeral",
+            "#[serde(skip_serializing_if = \"std::ops::Not::not\")]",
+        )
+        .field_attribute(
+            "p2p.v1.NodeInfo.absent_at",
+            "#[serde(with = \"crate::json::timestamp\", skip_serializing_if = \"Option::is_none\")]",
+        )
         .field_attribute("p2p.v1.NodeInfo.via", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
         .field_attribute(
             "p2p.v1.WhyResponse.outbound_only",

@@ -87,6 +87,15 @@ groups:
           action: Run `p2pctl doctor`, and compare `p2pctl policy history` with what you have applied.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2ppolicyproblem
 
+      # The finding itself waits for member_absent_after.
+      - alert: P2pNodeAbsent
+        expr: max by (cluster_id) (p2p_findings{kind="node_absent"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: A node of {{ $labels.cluster_id }} has stopped, and has not returned
+          action: Run `p2pctl doctor` to see which. Start it, or retire it with `p2pctl cluster forget`. Workers that come and go need the key `ephemeral`.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodeabsent
+
       - alert: P2pNodeImpaired
         expr: max by (cluster_id) (p2p_findings{kind="node_impaired"}) > 0
         for: 5m
@@ -144,7 +153,7 @@ groups:
           action: Run `p2pctl cluster why {{ $labels.node_id }}` on another node, and `systemctl status p2p-node` on its host. If it is gone for good, run `p2pctl cluster forget {{ $labels.node_id }}`.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodedown
 
-      # A node that left gracefully, or has been down for a day, is no longer a target; the second operand makes a cluster without
+      # A node that has stopped in order, or was retired, is no longer a target; the second operand makes a cluster without
       # any coordinator target count as 0. Silence this alert for a cluster that is meant to have no coordinator, or of which this
       # Prometheus scrapes only workers.
       - alert: P2pNoCoordinator

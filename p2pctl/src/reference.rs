@@ -24,7 +24,7 @@ const OPENAPI: &str = include_str!("../../node/src/gateway/openapi.json");
 
 /// The sections of configuration.md, each with its keys.
 const SECTIONS: &[(&str, &str)] = &[
-    ("Identity", "node_id node_id_from_certificate cluster_id coordinator_mode zone labels"),
+    ("Identity", "node_id node_id_from_certificate cluster_id coordinator_mode ephemeral zone labels"),
     (
         "Network",
         "port bind_address coordinator_addresses join_token_file advertise_addresses outbound_only \
@@ -41,7 +41,7 @@ const SECTIONS: &[(&str, &str)] = &[
     (
         "Gossip",
         "gossip_interval_current gossip_interval_min gossip_interval_max gossip_compression_enabled \
-         gossip_compression_threshold",
+         gossip_compression_threshold member_absent_after",
     ),
     (
         "Rate limits",

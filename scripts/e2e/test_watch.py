@@ -115,36 +115,6 @@ def test_the_page_marks_a_denied_caller(pair, stack):
         assert "denied" in browser.run("return document.querySelector('#graph .denial').textContent")
 
 
-def test_after_a_power_cut_only_the_host_that_never_left_is_down(new_cluster, stack):
-    server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-    services = [{"name": "orders", "upstream": f"tcp://127.0.0.1:{server.getsockname()[1]}"}]
-    cluster = new_cluster("c", "away", "retired", "db")
-    first, away, retired = map(cluster.start, ["c", "away", "retired"])
-    db = cluster.start("db", settings={"services": services, "outbound_only": True, "advertise_addresses": []})
-    await_alive([first, away, retired, db])
-    away.stop()
-    retired.stop()
-
-    def saved():
-        with open("c/gossip_state.json") as file:
-            return list(json.load(file)["expected"])
-
-    wait_for(lambda: saved() == ["db"], "the leave is on disk")
-    for node in first, db:
-        node.stop(signal.SIGKILL)
-    nodes = [cluster.start("c", port=first.port, joins=False), cluster.start("away")]
-    await_alive(nodes)
-    assert findings(nodes[0]) == set()
-    for node in nodes:
-        await_findings(node, ("no_provider", "orders"), ("node_down", "db"))
-        assert node.states() == {"away": "alive", "c": "alive", "db": "down"}
-        assert '"node_id":"db"' in node.get("/prometheus/targets")[1]
-    assert "before this node's start" in cluster.p2pctl("cluster", "why", "db")
-    cluster.p2pctl("cluster", "forget", "db")
-    for node in nodes:
-        await_findings(node)
-
-
 def test_doctor_examines_a_node_at_an_address_that_its_certificate_lacks(new_cluster):
     cluster = new_cluster("c", "moved")
     first = cluster.start("c")

@@ -24,6 +24,8 @@ const CALL_THREADS_MAX: u32 = 24;
 
 /// Shortest lifetime of an enrolled certificate: it leaves time for a renewal and a few retries.
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
+/// Shortest `member_absent_after`: a restart must fit into it.
+const MIN_ABSENCE: Duration = Duration::from_secs(10);
 /// Lifetimes of a token signer. Revocations are kept for as long as the tokens of the longest one last.
 const SIGNER_TTL: RangeInclusive<Duration> = Duration::from_secs(30)..=Duration::from_hours(90 * 24);
 const MAX_COORDINATOR_CA_TTL: Duration = Duration::from_hours(365 * 24);
@@ -54,9 +56,16 @@ pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError
     if let Some(threads) = parsed.call_threads.flatten().filter(|threads| *threads > CALL_THREADS_MAX) {
         check.refuse(&["call_threads"], format!("found {threads}, expected at most {CALL_THREADS_MAX}"));
     }
-    if parsed.enrolled_certificate_ttl.is_some_and(|ttl| ttl < MIN_CERTIFICATE_TTL) {
-        let least = format_duration(MIN_CERTIFICATE_TTL);
-        check.refuse(&["enrolled_certificate_ttl"], format!("expected a duration of at least {least}"));
+    for (key, time, least) in [
+        ("enrolled_certificate_ttl", parsed.enrolled_certificate_ttl, MIN_CERTIFICATE_TTL),
+        ("member_absent_after", parsed.member_absent_after, MIN_ABSENCE),
+    ] {
+        if time.is_some_and(|time| time < least) {
+            check.refuse(&[key], format!("expected a duration of at least {}", format_duration(least)));
+        }
+    }
+    if parsed.ephemeral == Some(Some(true)) && parsed.coordinator_mode == Some(true) {
+        check.refuse(&["ephemeral"], "only a worker can be ephemeral".to_owned());
     }
     let signer_ttl = parsed.token_signer_ttl.filter(|ttl| SIGNER_TTL.contains(ttl));
     // A CA is renewed with a third of its lifetime left, into which a new signer must still fit.

@@ -66,6 +66,15 @@ settings! {
     /// the cluster keeps serving, but those tasks, changes of the policy and renewals of certificates wait.
     coordinator_mode: bool = "false", at start;
 
+    /// Whether this worker comes and goes, as in autoscaling, so that nobody misses it once it has stopped.
+    /// Default: true if it has joined with a token that has a name pattern. Any other member is expected
+    /// until `p2pctl leave` or `p2pctl cluster forget` retires it.
+    ephemeral: Option<bool> = "", at reload;
+
+    /// How long a member may stay away after an orderly stop before this node reports it, at least 10s. Choose
+    /// more than your longest reboot takes, and set it on all nodes: each one judges for itself.
+    member_absent_after: Duration = "10m", at reload;
+
     /// The addresses of any nodes of the cluster, as "IP:port" (an IPv6 address in brackets) or "host:port".
     /// Two or three that are rarely down are best. Names are resolved again at each attempt. The first node
     /// needs none until there is a second coordinator. At most 64. A second coordinator also needs a

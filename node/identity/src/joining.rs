@@ -128,6 +128,13 @@ impl Joining {
         }
     }
 
+    /// Whether the `response` makes this node ephemeral. An older coordinator does not say, which matters only if the token may
+    /// have a name pattern.
+    #[doc(hidden)]
+    pub fn is_ephemeral(token: &JoinToken, response: &EnrollResponse) -> Option<bool> {
+        response.ephemeral.or((token.node.is_some() || token.role != Role::Worker).then_some(false))
+    }
+
     /// Checks the answer and writes the node's certificate, key and CA certificate. Blocks on the disk.
     ///
     /// # Errors

@@ -21,11 +21,18 @@ struct GossipState {
     /// Where outbound-only members were reached. Older releases would dial these in `members`, and accuse whoever refuses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     local_addresses: BTreeMap<NodeId, SocketAddr>,
+    /// The expected members that have not stopped.
     #[serde(default)]
     expected: ExpectedMembers,
     /// Differs from `epoch` if an older release has run since, which keeps `expected` without updating it.
     #[serde(default)]
     expected_in: Option<Epoch>,
+    /// The expected members that have stopped. 0.6.0 would show them as down if they were in `expected`.
+    #[serde(default)]
+    stopped: ExpectedMembers,
+    /// What `expected_in` is for `expected`.
+    #[serde(default)]
+    stopped_in: Option<Epoch>,
 }
 
 /// The last known address of a member. Whether it is alive is for the node at that address to tell.
@@ -104,6 +111,8 @@ impl GossipFile {
         }
         let current = stored.as_ref().filter(|state| state.expected_in == last);
         let expected = current.map(|state| state.expected.clone()).unwrap_or_default();
+        let current = stored.as_ref().filter(|state| state.stopped_in == last);
+        let stopped = current.map(|state| state.stopped.clone()).unwrap_or_default();
         let (members, local_addresses) =
             stored.map(|state| (state.members, state.local_addresses)).unwrap_or_default();
         let state = GossipState {
@@ -113,6 +122,8 @@ impl GossipFile {
             local_addresses,
             expected,
             expected_in: Some(epoch),
+            stopped,
+            stopped_in: Some(epoch),
         };
         file.save(&state)?;
         Ok(Self { file, state: ArcSwap::from_pointee(state), change: Mutex::new(()), moved_aside })
@@ -182,7 +193,8 @@ impl GossipFile {
 
     /// The expected members that were last stored.
     pub fn expected(&self) -> ExpectedMembers {
-        self.state.load().expected.clone()
+        let state = self.state.load();
+        state.expected.clone().into_iter().chain(state.stopped.clone()).collect()
     }
 
     /// [`Self::remember`] for the expected members. It calls `list` in its turn, so that no older list overwrites a newer one.
@@ -191,7 +203,9 @@ impl GossipFile {
     ///
     /// If saving fails; the previous list is kept.
     pub fn expect(&self, list: impl FnOnce() -> ExpectedMembers) -> Result<bool, PersistError> {
-        self.replace(|state| state.expected = list())
+        self.replace(|state| {
+            (state.stopped, state.expected) = list().into_iter().partition(|(_, member)| member.has_stopped);
+        })
     }
 
     /// Applies `change` to a copy of the state and saves it if it differs. The new state is adopted once it is durable.
@@ -202,6 +216,7 @@ impl GossipFile {
         let mut changed = GossipState::clone(&state);
         change(&mut changed);
         changed.expected_in = Some(changed.epoch);
+        changed.stopped_in = Some(changed.epoch);
         if changed == *state {
             return Ok(false);
         }

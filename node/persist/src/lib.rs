@@ -7,6 +7,7 @@
 //! | [`journal`] | [`Journal`]: records appended durably between two saves of a state file |
 //! | `disk` | the operations that change the disk, each of which tests can make fail |
 //! | `names` | files that follow a change of their configured name |
+//! | `marks` | empty files that say how a node belongs to its cluster |
 //! | `writes` | metrics |
 //! | [`gossip`] | [`GossipFile`]: the epoch, which rises at each start, and the last addresses of members |
 //!
@@ -43,6 +44,8 @@ mod error;
 pub mod file;
 pub mod gossip;
 pub mod journal;
+#[doc(hidden)]
+pub mod marks;
 mod names;
 #[cfg(test)]
 mod tests;

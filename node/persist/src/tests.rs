@@ -340,7 +340,7 @@ fn the_epoch_is_on_disk_before_it_is_used() {
     };
     assert_eq!(
         stored(),
-        serde_json::json!({"version": 1, "node_id": "n", "epoch": 1_000, "members": [], "expected": {}, "expected_in": 1_000})
+        serde_json::json!({"version": 1, "node_id": "n", "epoch": 1_000, "members": [], "expected": {}, "expected_in": 1_000, "stopped": {}, "stopped_in": 1_000})
     );
     epoch.raise(Epoch(2_000)).unwrap();
     assert_eq!((epoch.epoch(), &stored()["epoch"]), (Epoch(2_000), &2_000.into()));

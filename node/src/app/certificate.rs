@@ -3,7 +3,7 @@
 use super::error::StartError;
 use crate::{
     config::{Config, advertise},
-    enrol::{JoinError, JoinSource, Recovery, RenewalMetrics, TokenStore, join, recover},
+    enrol::{JoinError, JoinSource, Recovery, RenewalMetrics, TokenStore, join::join_with_state, recover},
     identity::{
         BootstrapPolicy, Created, Expected, IdentityError, IdentityFiles, IdentityStore, Joining,
         NodeIdentity, San, UnixTime, configured, enrolled, ensure,
@@ -129,7 +129,7 @@ async fn enrol(
     // a restart.
     tokens.remember_coordinators(&token.coordinators)?;
     loop {
-        match join(&token, joining.clone()).await {
+        match join_with_state(&token, joining.clone(), Some(config.state_directory.clone())).await {
             Err(JoinError::Refused { message, .. })
                 if joining.try_next_address(&message, &mut advertised) => {}
             joined => return Ok(joined?),

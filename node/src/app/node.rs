@@ -90,6 +90,9 @@ impl Node {
             public.map(|files| tokio::spawn(upkeep::watch_public(files, publisher.identity.clone()))),
         );
         background.extend(renewing);
+        if parts.shared.facts.role == Role::Coordinator {
+            background.push(tokio::spawn(gossip.clone().sign_retirements()));
+        }
         let autosave = parts.live.config().state_autosave_interval;
         let memory = parts.memory.clone();
         background.extend(memory.map(|memory| tokio::spawn(memory.keep(autosave))));
@@ -235,6 +238,7 @@ impl Node {
     pub async fn shutdown(self) {
         let stop = Stop::new(&self.parts);
         stop.save_members().await;
+        stop.heed_retirement().await;
         stop.finish().await;
         let tunnel_ends = stop.leave().await;
         stop.cut_over(self.server_task, tunnel_ends).await;

@@ -73,6 +73,10 @@ pub(super) struct Publisher {
     /// Where the nodes on its LAN reach an outbound-only node.
     pub(super) local_address: watch::Sender<Option<SocketAddr>>,
     relay_enabled: bool,
+    /// Whether the node is ephemeral, if it knows.
+    pub(super) ephemeral: watch::Sender<Option<bool>>,
+    /// Whether its stop is its retirement.
+    pub(super) is_retiring: watch::Sender<bool>,
     /// The node's zone and labels.
     spoken_of: std::sync::Mutex<(String, Labels)>,
     policy: watch::Receiver<Standing>,
@@ -122,6 +126,8 @@ impl Publisher {
             advertised: advertised.to_vec().into(),
             local_address: watch::Sender::default(),
             relay_enabled: config.relay_enabled,
+            ephemeral: watch::Sender::default(),
+            is_retiring: watch::Sender::default(),
             spoken_of: (config.zone.clone(), config.labels.clone()).into(),
             policy,
             expiry,
@@ -184,6 +190,8 @@ impl Publisher {
             labels: labels.as_map().clone(),
             stopping: departure.is_some(),
             leaving: exits_within.is_some(),
+            ephemeral: *self.ephemeral.borrow(),
+            retired: exits_within.is_some() && *self.is_retiring.borrow(),
             exits_within_ms: exits_within.map_or(0, |it| it.as_millis().try_into().unwrap_or(u32::MAX)),
             detaching: matches!(departure, Some(Departure::Leaving { detaching: true, .. })),
             token_signers: signers.collect(),

@@ -98,6 +98,8 @@ struct Labels {
 pub(super) struct LiveParts {
     pub(super) shared: Parts,
     pub(super) joined_at: Vec<crate::config::SeedAddress>,
+    /// Whether its join has made the node ephemeral, if the coordinator could tell.
+    pub(super) joined_ephemeral: Option<bool>,
     pub(super) stack: Arc<Stack>,
     pub(super) server: Arc<Server>,
     pub(super) publisher: Arc<Publisher>,
@@ -317,6 +319,8 @@ impl Live {
         if before.coordinator_addresses != config.coordinator_addresses {
             parts.publisher.gossip.set_seeds(super::state::seeds(&config, &parts.joined_at)).await;
         }
+        parts.shared.gossip.roll_call().set_absent_after(config.member_absent_after);
+        parts.publisher.ephemeral.send_replace(config.ephemeral.or(parts.joined_ephemeral));
         parts.shared.limits.reconfigure(&config);
         parts.server.limit_to((&config).into());
         parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
@@ -329,10 +333,12 @@ impl Live {
         parts.shared.upstreams.allow_remote(config.register_remote_upstreams);
         parts.shared.router.auth().reconfigure(config.access, config.trusted_proxies);
         let other_services = parts.shared.upstreams.reconfigure(prepared.definitions()).await;
-        if (before.zone != config.zone || before.labels != config.labels)
+        if (before.zone != config.zone
+            || before.labels != config.labels
+            || before.ephemeral != config.ephemeral)
             && let Err(refusal) = parts.publisher.speak_of(config.zone, config.labels).await
         {
-            tracing::error!(error = %refusal, "the new zone and labels could not be published");
+            tracing::error!(error = %refusal, "the node's new settings could not be published");
         }
         other_services
     }

@@ -24,7 +24,7 @@ use crate::{
     identity::{Anchors, AnchorsFile, IdentityFiles, IdentityStore, UnixTime, configured},
     limit::Limits,
     peer::{self, PeerPool},
-    persist::{GossipFile, StateDirectory, Writes},
+    persist::{GossipFile, StateDirectory, Writes, marks},
     registry::{LocalService, Registry},
     revocation::{Keeper, KeeperEnd, Kept, Revocations},
     router::Router,
@@ -443,7 +443,10 @@ impl Host {
         if config.outbound_only {
             super::address::follow_local_address(self.listening, &publisher);
         }
+        let state_directory = config.state_directory.clone();
         let reloadable = LiveParts {
+            joined_ephemeral: tokio::task::spawn_blocking(move || marks::is_ephemeral(&state_directory))
+                .await?,
             shared: shared.clone(),
             joined_at: self.joined_at.clone(),
             stack: stack.clone(),

@@ -3,6 +3,7 @@
 use super::{node::NodeParts, publish::Departure, ready::until, tunnel_ends::TunnelEnds};
 use crate::{
     peer::PeerPool,
+    persist::marks,
     rpc::Parts,
     server::{
         resume::DETACH_TIMEOUT,
@@ -68,6 +69,16 @@ impl<'a> Stop<'a> {
     pub(super) async fn save_members(&self) {
         if let Some(memory) = &self.node.memory {
             memory.save().await;
+        }
+    }
+
+    /// Makes this stop the node's retirement if `p2pctl leave` has asked for that.
+    pub(super) async fn heed_retirement(&self) {
+        let directory = self.node.live.config().state_directory;
+        // `p2pctl leave` reports a request that is still there.
+        if let Ok(Ok(true)) = tokio::task::spawn_blocking(move || marks::take_retirement(&directory)).await {
+            tracing::info!("retiring: the other nodes will not expect this one back");
+            self.node.publisher.is_retiring.send_replace(true);
         }
     }
 

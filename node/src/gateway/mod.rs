@@ -185,8 +185,9 @@ impl Gateway {
                 packed(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::PrometheusTargets => {
-                let mut nodes = cluster::nodes(&self.parts.gossip.view().borrow());
-                nodes.extend(cluster::absent(&self.parts));
+                let nodes: Vec<_> = self.parts.gossip.roll_call().with(|roll, view| {
+                    cluster::nodes(view).into_iter().chain(cluster::absent(roll, view)).collect()
+                });
                 let groups = targets::groups(self.parts.gossip.cluster(), &nodes);
                 Ok(json_answer(StatusCode::OK, &groups))
             }

@@ -3,7 +3,11 @@
 use super::{Parts, caller, events, evict, note};
 use p2p_core::{
     NodeId, Role,
-    gossip::{MemberView, View, expected::ExpectedMember},
+    gossip::{
+        MemberView, View,
+        expected::ExpectedMember,
+        roll::{self, Roll},
+    },
     grant::Grant,
     stats::findings,
 };
@@ -15,7 +19,7 @@ use p2p_proto::{
         WhyResponse, cluster_service_server::ClusterService,
     },
 };
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::SystemTime};
 use tonic::{Request, Response, Status};
 
 #[derive(Debug)]
@@ -72,39 +76,57 @@ pub fn nodes(view: &View) -> Vec<NodeInfo> {
 
 /// [`nodes`], with the relays through which this node reaches them, and with the [`missing`] ones.
 pub(crate) fn members(parts: &Parts) -> Vec<NodeInfo> {
-    let view = parts.gossip.view().borrow().clone();
-    let shown = view.members.iter().map(|(node, member)| NodeInfo {
+    parts.gossip.roll_call().with(|roll, view| listed(parts, roll, view, |_| true))
+}
+
+/// Those of the [`members`] that `view` lacks, or that are `wanted`.
+pub(super) fn listed(
+    parts: &Parts,
+    roll: &Roll,
+    view: &View,
+    wanted: impl Fn(&MemberView) -> bool,
+) -> Vec<NodeInfo> {
+    let shown = view.members.iter().filter(|(_, member)| wanted(member)).map(|(node, member)| NodeInfo {
         via: via(parts, node, member),
         local_address: local_address(parts, node, member),
+        absent_at: roll.absent_at(node).map(timestamp_ms),
         ..node_info(node, member)
     });
-    let mut members: Vec<_> = shown.chain(missing(parts)).collect();
+    let missing = absent(roll, view).filter(|member| member.last_change.is_some());
+    let mut members: Vec<_> = shown.chain(missing).collect();
     members.sort_by(|one, other| one.node_id.cmp(&other.node_id));
     members
 }
 
-/// The members from before this node's start of which it has not heard since. Some may still be booting.
-pub(crate) fn absent(parts: &Parts) -> impl Iterator<Item = NodeInfo> {
-    parts.gossip.roll_call().absent().into_iter().map(|(node, member)| {
-        let ExpectedMember { epoch, role, zone, address, services, down_since, .. } = member;
+/// The expected members of which this node has no records. Those without `last_change` may still be booting.
+pub(crate) fn absent<'a>(roll: &'a Roll, view: &'a View) -> impl Iterator<Item = NodeInfo> {
+    roll.absent(view).map(|(node, member)| {
+        let ExpectedMember { epoch, role, zone, address, services, down_since, withdrawn, .. } =
+            member.clone();
         NodeInfo {
             node_id: node.to_string(),
             role,
-            state: MemberState::Down.into(),
+            state: if member.has_stopped { MemberState::Left } else { MemberState::Down }.into(),
             outbound_only: address.is_none(),
             addresses: Vec::from_iter(address),
             zone,
             epoch: epoch.0,
             services,
+            service_states: withdrawn,
             last_change: down_since.map(timestamp_ms),
+            absent_at: roll.absent_at(node).map(timestamp_ms),
             ..NodeInfo::default()
         }
     })
 }
 
-/// The [`absent`] members that count as down.
-pub(super) fn missing(parts: &Parts) -> impl Iterator<Item = NodeInfo> {
-    absent(parts).filter(|member| member.last_change.is_some())
+/// The [`absent`] members that count as down or left.
+pub(super) fn missing(parts: &Parts) -> Vec<NodeInfo> {
+    parts.gossip.roll_call().with(|roll, view| listed(parts, roll, view, |_| false))
+}
+
+pub(super) fn unix_seconds() -> i64 {
+    Timestamp::from(SystemTime::now()).seconds
 }
 
 /// The relays through which this node reaches a member.
@@ -149,6 +171,8 @@ fn node_info(node: &NodeId, member: &MemberView) -> NodeInfo {
         outbound_only: record.outbound_only,
         via: relays(member),
         local_address: String::new(),
+        ephemeral: roll::is_ephemeral(member),
+        absent_at: None,
         grant: member.records.signer.grant.as_ref().map_or_else(|| vec!["*".to_owned()], Grant::globs),
         service_states: idle
             .map(|(name, service)| (name.to_string(), service.state().word().to_owned()))
@@ -165,29 +189,29 @@ pub(super) fn timestamp_ms(unix_ms: u64) -> Timestamp {
 /// The state of the cluster in numbers, and its problems.
 pub fn status(parts: &Parts) -> ClusterStatus {
     let view = parts.gossip.view().borrow().clone();
-    let count = |state| u32::try_from(view.count(state)).unwrap_or(u32::MAX);
+    let unwell = parts
+        .gossip
+        .roll_call()
+        .with(|roll, view| listed(parts, roll, view, |it| it.state != MemberState::Alive));
+    let count =
+        |state| u32::try_from(unwell.iter().filter(|it| it.state() == state).count()).unwrap_or(u32::MAX);
+    let own = own_problems(parts, &view).into_iter().map(|(what, _fix)| what);
     let alive = view.members.values().filter(|member| member.state == MemberState::Alive);
     let coordinators = alive.clone().filter(|member| member.role() == Role::Coordinator).count();
     let services: BTreeSet<_> = alive.flat_map(|member| member.records.services.keys()).collect();
     ClusterStatus {
         cluster_id: parts.gossip.cluster().to_string(),
         node_id: parts.facts.node.to_string(),
-        alive: count(MemberState::Alive),
+        alive: u32::try_from(view.count(MemberState::Alive)).unwrap_or(u32::MAX),
         suspect: count(MemberState::Suspect),
-        down: u32::try_from(view.count(MemberState::Down) + missing(parts).count()).unwrap_or(u32::MAX),
+        down: count(MemberState::Down),
         left: count(MemberState::Left),
         coordinators: u32::try_from(coordinators).unwrap_or(u32::MAX),
         services: u32::try_from(services.len()).unwrap_or(u32::MAX),
-        problems: problems(parts, &view),
+        problems: own
+            .chain(findings::of_members(&unwell, unix_seconds()).map(|found| found.summary))
+            .collect(),
     }
-}
-
-fn problems(parts: &Parts, view: &View) -> Vec<String> {
-    let members = view.members.iter().filter(|(_, member)| !member.evicted);
-    let members = members.filter_map(|(node, member)| findings::of_member(node.as_str(), member.state));
-    let members = members.chain(missing(parts).filter_map(|it| findings::of_member(&it.node_id, it.state())));
-    let own = own_problems(parts, view).into_iter().map(|(what, _fix)| what);
-    own.chain(members.map(|found| found.summary)).collect()
 }
 
 /// What this node lacks, each with its fix.

@@ -48,7 +48,11 @@ impl EnrollmentService for Enrollment {
             ca_csr: message.ca_csr.into(),
         };
         let by = token.map(|id| format!("join token {id}"));
-        answer(self.0.enrol(request).await, note, by)
+        let mut response = answer(self.0.enrol(request).await, note, by)?;
+        if let Some(token) = token {
+            response.get_mut().ephemeral = self.0.admits_ephemeral(token).await;
+        }
+        Ok(response)
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<EnrollResponse>, Status> {
@@ -186,6 +190,7 @@ fn answer(
         certificate_chain: bytes(enrolled.chain),
         roots: bytes(enrolled.roots),
         ca_certificate_chain: bytes(enrolled.ca_chain),
+        ephemeral: None,
     }))
 }
 

@@ -20,7 +20,7 @@ pub(super) async fn why(parts: &Parts, name: &str) -> Result<WhyResponse, Fault>
     let node: NodeId = name.parse().map_err(|error| {
         Fault::new(Reason::InvalidArgument, format!("{name:?} is not a node id: {error}"))
     })?;
-    if let Some(missing) = super::cluster::missing(parts).find(|member| member.node_id == name) {
+    if let Some(missing) = super::cluster::missing(parts).into_iter().find(|member| member.node_id == name) {
         return Ok(why_missing(parts, missing));
     }
     let evidence = parts.gossip.why(node.clone()).await;
@@ -55,12 +55,18 @@ fn why_missing(
     parts: &Parts,
     NodeInfo { node_id, state, last_change, outbound_only, .. }: NodeInfo,
 ) -> WhyResponse {
+    let reason = match state == i32::from(MemberState::Left) {
+        true => "it has stopped in order, and has not been heard of since",
+        false => {
+            "it was a member before this node's start, or is down for over a day, and has not been heard of since"
+        }
+    };
     let evidence = vec![Evidence {
         at: last_change,
         node_id: node_id.clone(),
         to: state,
         kind: "absent".to_owned(),
-        reason: "it was a member before this node's start, and has not been heard of since".to_owned(),
+        reason: reason.to_owned(),
         ..Evidence::default()
     }];
     let seen_by = parts.facts.node.to_string();

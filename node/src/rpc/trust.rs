@@ -4,6 +4,7 @@ use super::note;
 use super::{
     Parts, caller, coordinator_only,
     evict::{dependants, meant, names, node_id},
+    members,
 };
 use crate::{
     auth::check_acts_for_admins,
@@ -14,19 +15,23 @@ use crate::{
 use futures_util::future::try_join_all;
 use p2p_cluster::policy::PolicyKeeper;
 use p2p_core::{
-    NodeId, Principal,
+    Epoch, NodeId, Principal,
     revocation::{MAX_ENTRIES, Notice},
 };
 use p2p_proto::v1::{
-    ForgetNodeRequest, ForgetNodeResponse, GetNewestCertificateRequest, GetNewestCertificateResponse,
-    KeepBansRequest, KeepBansResponse, MemberState, Revocation, RevokeAdminRequest, RevokeAdminResponse,
-    revocation::What, trust_service_server::TrustService,
+    FindUnexpectedRequest, ForgetNodeRequest, ForgetNodeResponse, GetNewestCertificateRequest,
+    GetNewestCertificateResponse, KeepBansRequest, KeepBansResponse, MemberState, Revocation,
+    RevokeAdminRequest, RevokeAdminResponse, insight_service_client::InsightServiceClient, revocation::What,
+    trust_service_server::TrustService,
 };
 use std::{
     collections::BTreeSet,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use tonic::{Request, Response, Status};
+
+/// How long members have to say what they know of one that is to be forgotten.
+const ASK_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug)]
 pub(super) struct Trust(pub(super) Parts);
@@ -84,12 +89,6 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
         return Err(Fault::new(Reason::Precondition, message));
     }
     let member = view.members.get(&node);
-    let of_absent = parts.gossip.roll_call().absent().get(&node).map(|it| it.epoch);
-    let Some(epoch) = member.map(|it| it.epoch).or(of_absent).or_else(|| parts.enrolment.last_epoch(&node))
-    else {
-        let hint = meant(&node, view.members.keys());
-        return Err(Fault::new(Reason::NotFound, format!("no node {node} is known here{hint}")));
-    };
     if let Some(member) = member.filter(|it| !matches!(it.state, MemberState::Down | MemberState::Left)) {
         let message = format!(
             "{node} is {}; only a member that is down or has left can be forgotten",
@@ -97,7 +96,16 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
         );
         return Err(Fault::new(Reason::Precondition, message));
     }
-    let (receipt, too_old) = announce(parts, Notice::Forget(node.clone(), epoch)).await?;
+    let listed = parts.gossip.roll_call().with(|roll, view| roll.last_epoch(view, &node));
+    let elsewhere = last_epoch_elsewhere(parts, &node).await;
+    let known = member.map(|it| it.epoch).or(listed).or_else(|| parts.enrolment.last_epoch(&node));
+    let Some(epoch) = known.or(elsewhere) else {
+        let absent = parts.gossip.roll_call().absent();
+        let hint = meant(&node, view.members.keys().chain(absent.keys()));
+        return Err(Fault::new(Reason::NotFound, format!("no node {node} is known here{hint}")));
+    };
+    let retire = Notice::Retire(node.clone(), listed.max(elsewhere).map_or(epoch, |last| last.max(epoch)));
+    let (receipt, too_old) = announce(parts, &[Notice::Forget(node.clone(), epoch), retire]).await?;
     tracing::info!(member = %node, %by, "node forgotten");
     let too_old = too_old.into_iter().filter(|old| old != node.as_str()).collect();
     Ok(ForgetNodeResponse {
@@ -106,6 +114,23 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
         missing: names(&receipt.missing),
         too_old,
     })
+}
+
+/// The highest epoch of `node` that a live member knows. This coordinator may have missed its last start, or all of them.
+async fn last_epoch_elsewhere(parts: &Parts, node: &NodeId) -> Option<Epoch> {
+    let view = parts.gossip.view().borrow().clone();
+    let live = view.members.iter().filter(|(other, member)| member.serves() && **other != parts.facts.node);
+    let ask = |_: &NodeId, connection| async {
+        let mut request = FindUnexpectedRequest::default();
+        request.node_ids = vec![node.to_string()];
+        InsightServiceClient::new(connection).find_unexpected(request).await
+    };
+    let responses =
+        members::ask(parts, live.map(|(other, _)| other.clone()).collect(), ASK_TIMEOUT, ask).await;
+    let epochs =
+        responses.into_iter().filter_map(|(_, response)| response.ok()?.epochs.remove(node.as_str()));
+    // A running member could not refute a retirement that is too far ahead.
+    epochs.map(Epoch).filter(|epoch| !epoch.is_too_far_ahead(p2p_runtime::unix_ms())).max()
 }
 
 async fn keep_bans(parts: &Parts, coordinator: &str, dry_run: bool) -> Result<KeepBansResponse, Fault> {
@@ -146,7 +171,7 @@ async fn revoke_admin(parts: &Parts, name: &str, by: &Principal) -> Result<Revok
         return Err(Fault::new(Reason::Precondition, message));
     }
     let before = UnixTime::now().as_secs() + 1;
-    let (receipt, too_old) = announce(parts, Notice::RevokeAdmin(name.clone(), before)).await?;
+    let (receipt, too_old) = announce(parts, &[Notice::RevokeAdmin(name.clone(), before)]).await?;
     tracing::info!(admin = %name, %by, enforced = receipt.enforced, nodes = receipt.nodes, "admin revoked");
     // Certificates are dated in seconds, and one that is issued after the response must be valid.
     let rest = (UNIX_EPOCH + Duration::from_secs(before)).duration_since(SystemTime::now());
@@ -160,11 +185,13 @@ async fn revoke_admin(parts: &Parts, name: &str, by: &Principal) -> Result<Revok
     })
 }
 
-/// Signs `notice` and sends it to every live member. Also returns the members that only store it.
-async fn announce(parts: &Parts, notice: Notice) -> Result<(Receipt, Vec<String>), Fault> {
+/// Signs `notices` and sends them to every live member. Also returns the members that only store them.
+async fn announce(parts: &Parts, notices: &[Notice]) -> Result<(Receipt, Vec<String>), Fault> {
     // What earlier revocations have closed is not this one's doing.
     parts.gossip.closed_here().await?;
-    let segments = parts.gossip.revoke(Revoke::Entry(notice.entry(UnixTime::now().as_secs()))).await?;
+    let sign = |notice: &Notice| parts.gossip.revoke(Revoke::Entry(notice.entry(UnixTime::now().as_secs())));
+    let mut segments = try_join_all(notices.iter().map(sign)).await?.concat();
+    segments.dedup();
     let closed = parts.gossip.closed_here().await?;
     let view = parts.gossip.view().borrow().clone();
     let mut receipt = parts.gossip.enforce_everywhere(&segments, &BTreeSet::new(), closed).await;

@@ -35,6 +35,8 @@ struct Tables {
     join_tokens: BTreeMap<String, u64>,
     /// The same for the starts of members that an admin has declared gone.
     forgotten: BTreeMap<(NodeId, Epoch), u64>,
+    /// The highest epoch up to which each member is retired.
+    retired: BTreeMap<NodeId, Epoch>,
     subjects: HashMap<Box<str>, Subject>,
     banned: BTreeSet<NodeId>,
 }
@@ -46,6 +48,11 @@ impl Tables {
                 let until = match Notice::of(entry) {
                     Some(Notice::Forget(node, epoch)) => {
                         self.forgotten.entry((node, epoch)).or_insert(entry.expires_at)
+                    }
+                    Some(Notice::Retire(node, epoch)) => {
+                        let highest = self.retired.entry(node).or_insert(epoch);
+                        *highest = epoch.max(*highest);
+                        return;
                     }
                     // Whether an admin is revoked depends on the signer.
                     Some(_) => return,
@@ -204,6 +211,12 @@ impl Revocations {
     /// Whether an admin has declared this start of the node gone.
     pub fn is_forgotten(&self, node: &NodeId, epoch: Epoch) -> bool {
         self.read().forgotten.contains_key(&(node.clone(), epoch))
+    }
+
+    /// Whether a coordinator has retired this start of the node, or a later one.
+    #[doc(hidden)]
+    pub fn is_retired(&self, node: &NodeId, epoch: Epoch) -> bool {
+        self.read().retired.get(node).is_some_and(|highest| epoch <= *highest)
     }
 
     /// Lists the revocations for display: at most `limit` tokens by id, at most `limit` subjects, and every evicted node.

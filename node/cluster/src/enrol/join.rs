@@ -4,11 +4,12 @@ use super::source::SourceError;
 use crate::seed::resolve;
 use p2p_auth::revocation::Live;
 use p2p_identity::{
-    Enrolled, EnrolledError, JoinToken, Joining, NotTheCoordinator, PinnedCoordinator, UnfitToken, UnixTime,
+    EnrolledError, JoinToken, Joining, NotTheCoordinator, PinnedCoordinator, UnfitToken, UnixTime, WriteError,
 };
 use p2p_peer::{DIAL_TIMEOUT, DialError, dial};
-use p2p_proto::v1::{EnrollRequest, enrollment_service_client::EnrollmentServiceClient};
-use std::{net::SocketAddr, time::Duration};
+use p2p_persist::marks;
+use p2p_proto::v1::{EnrollRequest, EnrollResponse, enrollment_service_client::EnrollmentServiceClient};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
@@ -82,21 +83,42 @@ enum Failed {
 ///
 /// Every error says what to do; no certificate file was changed.
 pub async fn join(token: &JoinToken, joining: Joining) -> Result<(), JoinError> {
+    join_with_state(token, joining, None).await
+}
+
+/// [`join`], which also marks in the `state` directory whether the node is ephemeral.
+///
+/// # Errors
+///
+/// As [`join`].
+#[doc(hidden)]
+pub async fn join_with_state(
+    token: &JoinToken,
+    joining: Joining,
+    state: Option<PathBuf>,
+) -> Result<(), JoinError> {
     joining.check(token, UnixTime::now())?;
     let (preparing, redeemed) = (joining.clone(), token.clone());
     let key = tokio::task::spawn_blocking(move || preparing.prepare(&redeemed)).await??;
     p2p_runtime::info!(cluster = %token.cluster, token.id = %token.id, node = %joining.node, "joining with a token");
     let request = joining.request(token, &key);
-    let enrolled = ask(token, &request).await?;
+    let response = ask(token, &request).await?;
+    let ephemeral = Joining::is_ephemeral(token, &response);
     let (token, node) = (token.clone(), joining.node.clone());
-    let install = move || joining.install(&token, key, &enrolled, UnixTime::now());
+    let install = move || {
+        // Before the certificate, with which the node would not join again.
+        if let Some(path) = state {
+            marks::set_ephemeral(&path, ephemeral).map_err(|source| WriteError { path, source })?;
+        }
+        joining.install(&token, key, &response.into(), UnixTime::now())
+    };
     tokio::task::spawn_blocking(install).await??;
-    p2p_runtime::info!(%node, "joined; certificate, key and CA certificate are written");
+    p2p_runtime::info!(%node, ephemeral, "joined; certificate, key and CA certificate are written");
     Ok(())
 }
 
 /// Sends the request to the token's coordinators in turn until one accepts.
-async fn ask(token: &JoinToken, request: &EnrollRequest) -> Result<Enrolled, JoinError> {
+async fn ask(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollResponse, JoinError> {
     let give_up = Instant::now() + DEADLINE;
     let mut pause = PAUSE_MIN;
     loop {
@@ -123,7 +145,7 @@ enum Round {
     Over(JoinError),
 }
 
-async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<Enrolled, Round> {
+async fn ask_each(token: &JoinToken, request: &EnrollRequest) -> Result<EnrollResponse, Round> {
     let mut last = ("no coordinator's host name could be resolved".to_owned(), Duration::ZERO);
     let (mut untrusted, mut others) = (None, token.coordinators.is_empty());
     for seed in &token.coordinators {
@@ -158,7 +180,7 @@ async fn ask_one(
     token: &JoinToken,
     address: SocketAddr,
     request: &EnrollRequest,
-) -> Result<Enrolled, Failed> {
+) -> Result<EnrollResponse, Failed> {
     let later = |why: String| Failed::Later(why, None);
     let verifier = PinnedCoordinator::new(token);
     let config = verifier.client_config().map_err(|error| Failed::Never(error.to_string()))?;
@@ -171,11 +193,10 @@ async fn ask_one(
     };
     let mut client = EnrollmentServiceClient::new(connection.channel());
     let call = client.enroll(request.clone());
-    let answer = match tokio::time::timeout(CALL_TIMEOUT, call).await {
-        Ok(answer) => answer.map_err(|status| failed(&status))?.into_inner(),
-        Err(_elapsed) => return Err(later(format!("{address} did not answer in time"))),
-    };
-    Ok(answer.into())
+    match tokio::time::timeout(CALL_TIMEOUT, call).await {
+        Ok(answer) => Ok(answer.map_err(|status| failed(&status))?.into_inner()),
+        Err(_elapsed) => Err(later(format!("{address} did not answer in time"))),
+    }
 }
 
 /// Decides whether another attempt may succeed after this status. Repeating is safe: the same key gets the same certificate.

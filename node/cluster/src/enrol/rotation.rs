@@ -12,13 +12,13 @@
 //! Each call advances the rotation as far as possible and returns the members that it waits for. Progress is stored on
 //! disk (`ca_rotation.json`), so a call that was interrupted can be repeated, even after a restart. Members that were
 //! seen once are waited for during `REMEMBER_SECONDS`, even when the view has forgotten them, so that a node that
-//! returns after a week still finds its cluster; naming them explicitly skips them.
+//! returns after a week still finds its cluster; naming them explicitly skips them, and so does a retirement or eviction.
 
 use crate::gossip::RollCall;
 use p2p_auth::auth::not_coordinator;
 use p2p_core::{
-    NodeId, Role,
-    gossip::{MemberView, View, expected::ExpectedMembers},
+    Epoch, NodeId, Role,
+    gossip::{MemberView, View, expected::ExpectedMembers, roll},
 };
 use p2p_identity::{
     Anchors, IdentityStore, Reloaded, UnixTime, Usage,
@@ -27,7 +27,7 @@ use p2p_identity::{
     rotation::{self as files, StepError},
 };
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
-use p2p_proto::v1::{MemberState, RotateCaStatus, RotationStep};
+use p2p_proto::v1::{RotateCaStatus, RotationStep};
 use p2p_runtime::error::{Fault, Reason};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -60,7 +60,7 @@ struct Running {
     serial: u64,
     old_root: String,
     new_root: String,
-    /// The members that are not ready for the next step, and when each was last seen, in Unix seconds.
+    /// The members that are not ready for the next step, each with the start of its [`REMEMBER_SECONDS`], in Unix seconds.
     waiting_for: BTreeMap<NodeId, u64>,
     /// When this step began, in Unix seconds; 0 if a release before 0.5.0 began it.
     #[serde(default)]
@@ -191,6 +191,10 @@ impl Rotation {
         self.roll_call.get().map(|roll_call| roll_call.absent()).unwrap_or_default()
     }
 
+    fn is_dismissed(&self, node: &NodeId, epoch: Epoch) -> bool {
+        self.roll_call.get().is_some_and(|roll_call| roll_call.is_dismissed(node, epoch))
+    }
+
     /// Advances the rotation as far as possible without waiting for the nodes in `forced`, on a blocking thread.
     ///
     /// # Errors
@@ -239,7 +243,10 @@ impl Rotation {
         let is_known = |node: &&NodeId| {
             let waits =
                 kept.1.running.as_ref().is_some_and(|running| running.waiting_for.contains_key(*node));
-            waits || self.absent().contains_key(*node) || self.view.borrow().members.contains_key(*node)
+            waits
+                || self.is_dismissed(node, Epoch(0))
+                || self.absent().contains_key(*node)
+                || self.view.borrow().members.contains_key(*node)
         };
         if action == Action::Begin
             && let Some(node) = forced.iter().find(|node| !is_known(node))
@@ -354,25 +361,33 @@ impl Rotation {
 
     /// Updates the list of members to wait for: those that were seen and are not `ready`.
     fn look(&self, running: &mut Running, now: UnixTime, ready: impl Fn(&NodeId, &MemberView) -> bool) {
+        // A member that has returned since its retirement is added again below.
+        running.waiting_for.retain(|node, _| !self.is_dismissed(node, Epoch(0)));
         // Before the view is read, so that a member that returns meanwhile is in one of the two.
         for (node, member) in self.absent() {
             if running.waiting_for.len() < MAX_WAITED_FOR {
                 running.waiting_for.insert(node, member.down_since.map_or(now.as_secs(), |ms| ms / 1000));
             }
         }
+        let absent_after = self
+            .roll_call
+            .get()
+            .map_or(REMEMBER_SECONDS, |it| it.with(|roll, _| roll.absent_after.as_secs()));
         let view = self.view.borrow().clone();
         for (node, member) in &view.members {
-            // Evicted nodes must not come back, so nobody waits for them.
-            if member.evicted || ready(node, member) {
+            let is_gone = roll::is_gone(member);
+            let is_retired = roll::has_retired(member) || (is_gone && self.is_dismissed(node, member.epoch));
+            if member.evicted || is_retired || ready(node, member) {
                 running.waiting_for.remove(node);
             } else if running.waiting_for.len() < MAX_WAITED_FOR {
-                let seen = match member.state {
-                    MemberState::Alive | MemberState::Suspect => now.as_secs(),
-                    MemberState::Down | MemberState::Left | MemberState::Unspecified => {
-                        member.since_unix_ms / 1000
-                    }
+                let seen = if is_gone { member.since_unix_ms / 1000 } else { now.as_secs() };
+                // The time of an ephemeral member is backdated, so that it ends after `member_absent_after`.
+                let early = if roll::is_ephemeral(member) {
+                    REMEMBER_SECONDS.saturating_sub(absent_after)
+                } else {
+                    0
                 };
-                running.waiting_for.insert(node.clone(), seen);
+                running.waiting_for.insert(node.clone(), seen.saturating_sub(early));
             }
         }
         running.waiting_for.retain(|_, seen| seen.saturating_add(REMEMBER_SECONDS) >= now.as_secs());
@@ -385,10 +400,13 @@ impl Rotation {
             Some(Step::Reissuing) => RotationStep::Reissuing,
         };
         let waiting = running.map(|running| &running.waiting_for).into_iter().flatten();
-        let waiting = waiting.filter(|(node, _)| !forced.contains(*node));
+        let waiting = waiting.map(|(node, _)| node).filter(|node| !forced.contains(*node));
+        let view = self.view.borrow().clone();
+        let away = waiting.clone().filter(|node| view.members.get(*node).is_none_or(|it| roll::is_gone(it)));
         RotateCaStatus {
             step: step.into(),
-            waiting_for: waiting.map(|(node, _)| node.to_string()).collect(),
+            waiting_for: waiting.map(ToString::to_string).collect(),
+            away: away.map(ToString::to_string).collect(),
             serial: self.anchors.serial(),
         }
     }

@@ -25,6 +25,9 @@ pub(super) struct Sighting {
     pub(super) addresses: Vec<SocketAddr>,
     /// The last start that published it here.
     pub(super) epoch: Option<Epoch>,
+    /// Whether that start has announced its stop.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_left: bool,
 }
 
 fn parsed<T: FromStr>(texts: &[String]) -> impl Iterator<Item = T> {
@@ -41,6 +44,7 @@ impl Sighting {
             vouchers: certificate.vouchers.clone(),
             addresses: parsed(addresses).collect(),
             epoch: None,
+            has_left: false,
         }
     }
 
@@ -53,6 +57,7 @@ impl Sighting {
             vouchers: parsed(&report.vouchers).chain([coordinator.clone()]).collect(),
             addresses: parsed(&report.addresses).collect(),
             epoch: None,
+            has_left: false,
         })
     }
 

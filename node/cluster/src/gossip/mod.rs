@@ -12,6 +12,7 @@
 //! | `inbox` `outbox` | receive limits, per peer and in total; the bounded send queue of each peer |
 //! | `frame` | encoding and decoding of messages, with compression for peers that support it |
 //! | `memory` `roll_call` | what the next start knows of members: where to dial, and whom to expect |
+//! | `retire` | signing the retirements that members announce |
 //! | `keyring` | signing and verifying for the engine, with this node's identity |
 //! | `events` `metrics` `zones` | logging, metrics, and metrics by zone |
 //!
@@ -34,6 +35,7 @@ mod memory;
 mod metrics;
 mod outbox;
 mod receipt;
+mod retire;
 mod revoke;
 mod roll_call;
 mod setup;

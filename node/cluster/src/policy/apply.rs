@@ -105,11 +105,12 @@ impl PolicyKeeper {
         Ok(revision)
     }
 
-    /// Refuses a policy that needs `feature` while a member lacks it. Nobody knows the release of an absent member.
+    /// Refuses a policy that needs `feature` while a member lacks it. An absent member may, unless it has said that it is
+    /// permanent, which came with the same release as interfaces.
     fn check_members(&self, view: &View, feature: &str) -> Result<(), Fault> {
         let old: Vec<_> = Self::too_old(view, feature).take(10).collect();
-        let absent: Vec<_> =
-            self.gossip.roll_call().absent().keys().take(10).map(ToString::to_string).collect();
+        let absent = self.gossip.roll_call().absent().into_iter().filter(|(_, member)| !member.is_permanent);
+        let absent: Vec<_> = absent.take(10).map(|(node, _)| node.to_string()).collect();
         let why = if !old.is_empty() {
             format!(
                 "these members are too old to enforce this policy; upgrade or evict them: {}",

@@ -12,6 +12,8 @@ pub(super) struct Evictions {
     bans: Bans,
     /// The starts of members that are not expected back, with the expiry of their notices.
     forgotten: BTreeMap<(NodeId, Epoch), u64>,
+    /// The highest epoch up to which each member is retired.
+    retired: BTreeMap<NodeId, Epoch>,
     changed: BTreeSet<NodeId>,
 }
 
@@ -28,6 +30,10 @@ impl Evictions {
             } else if let Some(Notice::Forget(node, epoch)) = Notice::of(entry) {
                 let expires_at = self.forgotten.entry((node.clone(), epoch)).or_default();
                 *expires_at = entry.expires_at.max(*expires_at);
+                self.changed.insert(node);
+            } else if let Some(Notice::Retire(node, epoch)) = Notice::of(entry) {
+                let highest = self.retired.entry(node.clone()).or_insert(epoch);
+                *highest = epoch.max(*highest);
                 self.changed.insert(node);
             }
         }
@@ -47,6 +53,11 @@ impl Evictions {
 
     pub(super) fn is_forgotten(&self, node: &NodeId, epoch: Epoch) -> bool {
         self.forgotten.contains_key(&(node.clone(), epoch))
+    }
+
+    /// The epoch up to which `node` is retired, if that includes `epoch`.
+    pub(super) fn retirement(&self, node: &NodeId, epoch: Epoch) -> Option<Epoch> {
+        self.retired.get(node).copied().filter(|highest| epoch <= *highest)
     }
 
     /// Drops the notice about a member that is back, so that its next failure is news.

@@ -5,6 +5,8 @@
 //! for a while, and the one that is behind keeps quiet, so that the cluster stays calm. A mere claim is believed once per
 //! [`CLAIM_PAUSE`] and is no reason to keep quiet; otherwise a liar could silence anybody. In a real conflict, the other
 //! process's records arrive within that time.
+//!
+//! A node that was retired while it was only cut off takes a higher epoch, too, so that others expect it again.
 
 use super::{Effect, Event, context::Context, own::OwnState};
 use crate::{
@@ -74,7 +76,9 @@ impl Defence {
         self.told = self.told.filter(plausible);
         let proved = self.proved_life(cx, own).filter(plausible);
         let claimed = self.claimed_life(cx).filter(plausible).filter(|_| now >= self.believes_at);
-        let Some(known) = proved.max(claimed) else { return false };
+        let retired = cx.evictions.retirement(cx.node(), cx.membership.own().epoch);
+        let retired = retired.filter(plausible).filter(|_| !own.records().node.leaving);
+        let Some(known) = proved.max(claimed).max(retired) else { return false };
         if now < self.quiet_until {
             cx.membership.hold(self.quiet_until);
             return false;
@@ -83,6 +87,10 @@ impl Defence {
         let life = Life { epoch, generation: 0, ..Life::clone(cx.membership.own()) };
         cx.membership.supersede(now, life.into());
         cx.output.act(Effect::PersistEpoch(epoch));
+        // A retirement is no conflict.
+        if proved.or(claimed).is_none() {
+            return true;
+        }
         cx.output.note(Event::EpochRaised { to: epoch });
         if proved.is_some() {
             self.count_conflict(cx, now);

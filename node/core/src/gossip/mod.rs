@@ -20,7 +20,7 @@
 //! | `discovery` `neighbours` | when to dial the seeds, and who receives news and probes |
 //! | `dissemination` | which states are accepted, pushed, offered and requested |
 //! | `anti_entropy` `members` `missing` | how records and member lists are compared, and gaps are filled |
-//! | [`expected`] | the members that a node misses after its restart |
+//! | [`expected`] `roll` `retirement` | what is saved of a member, which ones a node expects, and when a coordinator retires one |
 //! | `roster` `gone` `evidence` | what the [`View`] shows of a member, why, and for how long |
 //! | `revoke` `ban` | how revocations are signed, spread and dropped, and who is evicted |
 //! | `policy` | which version of the policy this node holds |
@@ -48,7 +48,11 @@ mod own;
 mod pace;
 mod patience;
 mod policy;
+#[doc(hidden)]
+pub mod retirement;
 mod revoke;
+#[doc(hidden)]
+pub mod roll;
 mod roster;
 mod shape;
 mod states;

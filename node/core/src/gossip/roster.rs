@@ -176,7 +176,8 @@ impl Roster {
         // A notice hides no member that this node hears from.
         let is_forgotten = !evicted
             && matches!(state, MemberState::Down | MemberState::Left)
-            && cx.evictions.is_forgotten(node, epoch);
+            && (cx.evictions.is_forgotten(node, epoch)
+                || (state == MemberState::Down && cx.evictions.retirement(node, epoch).is_some()));
         let state = if is_forgotten { MemberState::Left } else { state };
         let records = match is_forgotten {
             true => Arc::new(RecordView { services: BTreeMap::new(), ..RecordView::clone(&records) }),

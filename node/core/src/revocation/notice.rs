@@ -16,6 +16,9 @@ pub enum Notice {
     Forget(NodeId, Epoch),
     /// `admin NAME TIME`: the admin's certificates that were issued before this Unix time are void.
     RevokeAdmin(NodeId, u64),
+    /// `retire NODE EPOCH`: nobody expects the member until it has a higher epoch. It never expires, and frees no name.
+    #[doc(hidden)]
+    Retire(NodeId, Epoch),
 }
 
 impl Notice {
@@ -32,6 +35,7 @@ impl Notice {
         match kind {
             "forget" => Some(Self::Forget(name, Epoch(number))),
             "admin" => Some(Self::RevokeAdmin(name, number)),
+            "retire" => Some(Self::Retire(name, Epoch(number))),
             _ => None,
         }
     }
@@ -43,6 +47,7 @@ impl Notice {
                 (format!("forget {node} {epoch}"), unix_s + FORGOTTEN_FOR.as_secs())
             }
             Self::RevokeAdmin(name, before) => (format!("admin {name} {before}"), 0),
+            Self::Retire(node, Epoch(epoch)) => (format!("retire {node} {epoch}"), 0),
         };
         Revocation { expires_at, what: Some(What::Token(id)) }
     }
@@ -56,7 +61,11 @@ mod tests {
     #[test]
     fn the_longest_notices_are_token_ids_and_read_back() {
         let name: NodeId = "w".repeat(63).parse().unwrap();
-        for notice in [Notice::Forget(name.clone(), Epoch(u64::MAX)), Notice::RevokeAdmin(name, u64::MAX)] {
+        for notice in [
+            Notice::Forget(name.clone(), Epoch(u64::MAX)),
+            Notice::Retire(name.clone(), Epoch(u64::MAX)),
+            Notice::RevokeAdmin(name, u64::MAX),
+        ] {
             let entry = notice.entry(1);
             assert!(matches!(&entry.what, Some(What::Token(id)) if id.len() <= MAX_TOKEN_ID_BYTES));
             assert_eq!(Notice::of(&entry), Some(notice));

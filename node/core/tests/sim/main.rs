@@ -20,6 +20,7 @@ mod chaos;
 mod figures;
 mod keyring;
 mod links;
+mod members;
 mod queue;
 mod relays;
 mod revoked;

@@ -365,7 +365,9 @@ impl World {
             let own = process.engine.members().get(&process.node);
             let epoch = process.engine.own().epoch;
             assert!(
-                own.is_some_and(|own| own.state == MemberState::Alive && own.epoch == epoch),
+                own.is_some_and(
+                    |own| (own.state == MemberState::Alive || own.records.node.leaving) && own.epoch == epoch
+                ),
                 "n{index} sees itself as {own:?}"
             );
         }

@@ -44,8 +44,13 @@ impl InsightService for Insights {
         &self,
         request: Request<FindUnexpectedRequest>,
     ) -> Result<Response<FindUnexpectedResponse>, Status> {
-        let node_ids = self.0.gossip.roll_call().unexpected(request.into_inner().node_ids);
-        Ok(Response::new(FindUnexpectedResponse { node_ids }))
+        let roll_call = self.0.gossip.roll_call();
+        let names = request.into_inner().node_ids;
+        let epochs = roll_call.with(|roll, view| {
+            let known = |name: &String| Some((name.clone(), roll.last_epoch(view, &name.parse().ok()?)?.0));
+            names.iter().filter_map(known).collect()
+        });
+        Ok(Response::new(FindUnexpectedResponse { node_ids: roll_call.unexpected(names), epochs }))
     }
 
     type TapStream = Responses;

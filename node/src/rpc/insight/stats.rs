@@ -1,7 +1,11 @@
 //! Gathers the statistics and findings of all members.
 
 use super::why;
-use crate::rpc::{Parts, cluster, members, services};
+use crate::rpc::{
+    Parts,
+    cluster::{self, unix_seconds},
+    members, services,
+};
 use p2p_core::{
     NodeId,
     stats::{
@@ -15,7 +19,7 @@ use p2p_proto::v1::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 /// How long members have to respond.
@@ -37,23 +41,23 @@ fn row_of(service: &ServiceInfo, provider: &ServiceProvider) -> StatsRow {
     StatsRow { service: service.name.clone(), by: "instance".to_owned(), name, ..StatsRow::default() }
 }
 
-fn unix_seconds() -> i64 {
-    p2p_proto::Timestamp::from(SystemTime::now()).seconds
-}
-
-/// The members, whose services count as serving while they get calls as a last resort.
+/// The members, whose services count as serving while they get calls as a last resort. Those that have left have only the
+/// services that miss them.
 fn members_as_routed(parts: &Parts) -> Vec<NodeInfo> {
-    let view = parts.gossip.view().borrow().clone();
-    let mut members = cluster::members(parts);
-    for member in members.iter_mut().filter(|it| !it.service_states.is_empty()) {
-        let Some(known) = member.node_id.parse::<NodeId>().ok().and_then(|it| view.members.get(&it)) else {
-            continue;
-        };
-        for (name, _) in known.records.services.iter().filter(|(_, record)| record.unresponsive) {
-            member.service_states.remove(name.as_str());
+    parts.gossip.roll_call().with(|roll, view| {
+        let mut members = cluster::listed(parts, roll, view, |_| true);
+        for member in &mut members {
+            let Ok(node) = member.node_id.parse::<NodeId>() else { continue };
+            if member.state() == MemberState::Left {
+                member.services.retain(|service| roll.misses(&node, service));
+            }
+            let records = view.members.get(&node).into_iter().flat_map(|known| &known.records.services);
+            for (name, _) in records.filter(|(_, record)| record.unresponsive) {
+                member.service_states.remove(name.as_str());
+            }
         }
-    }
-    members
+        members
+    })
 }
 
 /// The upstream behind `provider`, if it is at this node and meant to serve.

@@ -24,8 +24,8 @@ const LOOK: Duration = Duration::from_secs(1);
 ///
 /// Use it before the root expires, or if its key may have leaked, at the coordinator that holds the key. First every member
 /// trusts both roots, then each gets a certificate below the new one, then the old root is dropped. If interrupted, run it
-/// again: it resumes where it stopped. It waits for members that are offline, except those named with --force, which may have
-/// to join again. Back up the new CA afterwards.
+/// again: it resumes where it stopped. It waits for members that are offline, except retired ones and those named with
+/// --force, which may have to join again. Back up the new CA afterwards.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -53,6 +53,8 @@ pub(crate) struct RotateArgs {
 struct Shown<'a> {
     step: &'a str,
     waiting_for: &'a [String],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    away: &'a [String],
     bundle_serial: u64,
 }
 
@@ -125,8 +127,15 @@ fn progress(status: &RotateCaStatus) -> String {
     };
     match status.waiting_for.is_empty() {
         true => what.to_owned(),
-        false => format!("{what}; waiting for {}", status.waiting_for.join(", ")),
+        false => format!("{what}; waiting for {}", names(status)),
     }
+}
+
+/// The nodes that the rotation waits for.
+fn names(status: &RotateCaStatus) -> String {
+    let name =
+        |node: &String| if status.away.contains(node) { format!("{node} (away)") } else { node.clone() };
+    status.waiting_for.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
 /// What it waits for, briefly: the progress line must not wrap, and the names are above it.
@@ -139,8 +148,12 @@ fn awaited(status: &RotateCaStatus) -> String {
 }
 
 fn show(status: &RotateCaStatus, output: &Output) -> Outcome {
-    let shown =
-        Shown { step: word(status.step()), waiting_for: &status.waiting_for, bundle_serial: status.serial };
+    let shown = Shown {
+        step: word(status.step()),
+        waiting_for: &status.waiting_for,
+        away: &status.away,
+        bundle_serial: status.serial,
+    };
     if status.step() == RotationStep::Done {
         output.note(
             "The old root is dropped. Back up the new CA (p2pctl ca backup --ca-dir DIR --out FILE), give clients the new \
@@ -155,7 +168,7 @@ fn show(status: &RotateCaStatus, output: &Output) -> Outcome {
         let tone = if status.waiting_for.is_empty() { Tone::Good } else { Tone::Warn };
         let mut lines = Table::lines("");
         lines.row(vec!["step".into(), Cell::new(shown.step, tone)]);
-        lines.row(vec!["waiting for".into(), status.waiting_for.join(", ").into()]);
+        lines.row(vec!["waiting for".into(), names(status).into()]);
         lines.row(vec!["bundle serial".into(), status.serial.to_string().into()]);
         output.render(&lines)
     })?;
@@ -179,10 +192,11 @@ mod tests {
             step: step.into(),
             waiting_for: nodes.iter().map(ToString::to_string).collect(),
             serial: 1,
+            away: vec!["w-2".to_owned()],
         };
         assert_eq!(
             progress(&status(RotationStep::Spreading, &["w-1", "w-2"])),
-            "Distributing the new root; waiting for w-1, w-2"
+            "Distributing the new root; waiting for w-1, w-2 (away)"
         );
         assert_eq!(
             progress(&status(RotationStep::Reissuing, &["w-1"])),

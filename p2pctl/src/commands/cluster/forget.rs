@@ -10,10 +10,11 @@ use clap::Args;
 use p2p_client::Connection;
 use serde::Serialize;
 
-/// Declares that a member which is down is gone for good, without banning it
+/// Retires a member that is down or stopped, without banning it
 ///
-/// Use it when a host has vanished, as spot hosts do. The member is shown as left and raises no alarm, and a new host may join
-/// under a worker's name at once. Until one does, the old host may return. If its key may be in other hands, use `cluster evict`.
+/// Use it when a host is gone for good, and `p2pctl leave` was not run there. The member raises no alarm any more, no rotation
+/// of the CA waits for it, and a new host may join under a worker's name at once. Until one does, the old host may return.
+/// If its key may be in other hands, use `cluster evict`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

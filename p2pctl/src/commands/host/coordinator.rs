@@ -9,7 +9,7 @@ use p2p_client::{CallError, ConnectError, ConnectOptions, Connection, ErrorKind}
 use p2p_core::{NodeId, Role};
 use p2p_node::{
     config::{SeedAddress, SeedHost},
-    identity::{Enrolled, EnrolledError, JoinToken, Joining, NodeIdentity, PinnedCoordinator, UnixTime},
+    identity::{EnrolledError, JoinToken, Joining, NodeIdentity, PinnedCoordinator, UnixTime},
 };
 use p2p_proto::v1::{CheckJoinTokenRequest, NodeInfo};
 use std::{io, net::SocketAddr, time::Duration};
@@ -36,23 +36,28 @@ impl Coordinator {
         Err(first.unwrap_or_else(|| Failure::usage("the join token names no coordinator")))
     }
 
-    /// Redeems the token, and writes the node's certificate, key and CA certificate to their files.
+    /// Redeems the token, and writes the node's certificate, key and CA certificate to their files. Before that, `mark` gets
+    /// whether the node is ephemeral, which is also returned.
     pub(super) async fn enrol(
         &self,
         token: &JoinToken,
         joining: &mut Joining,
         mut other_addresses: impl Iterator<Item = SocketAddr>,
-    ) -> Result<(), Failure> {
+        mark: impl FnOnce(Option<bool>) -> Result<(), Failure>,
+    ) -> Result<Option<bool>, Failure> {
         let files = |error: EnrolledError| Failure::other(error.to_string());
         let key = joining.prepare(token).map_err(files)?;
-        let answer: Enrolled = loop {
+        let answer = loop {
             let answer = self.connection.enroll(joining.request(token, &key));
             match waiting("waiting for the certificate", answer).await {
                 Err(error) if joining.try_next_address(&error.to_string(), &mut other_addresses) => {}
-                answer => break answer.map_err(|error| self.refused(&error))?.into(),
+                answer => break answer.map_err(|error| self.refused(&error))?,
             }
         };
-        joining.install(token, key, &answer, UnixTime::now()).map_err(files)
+        let is_ephemeral = Joining::is_ephemeral(token, &answer);
+        mark(is_ephemeral)?;
+        joining.install(token, key, &answer.into(), UnixTime::now()).map_err(files)?;
+        Ok(is_ephemeral)
     }
 
     /// Whether the token would replace the key of `node`; false if this coordinator cannot tell.

@@ -5,7 +5,7 @@ use super::{
     coordinator::{self, Coordinator},
     leave::{PURGE_WARNING, has_root_key},
     options::NodeOptions,
-    place::{CONFIG, Place},
+    place::{CONFIG, Place, STATE},
     rights::Owners,
     service::Manager,
     settings::{Draft, Settings},
@@ -25,6 +25,7 @@ use p2p_core::{ClusterId, NodeId, Role};
 use p2p_node::{
     config::advertise,
     identity::{IdentityFiles, JoinToken, Joining, NodeIdentity, San, UnixTime, files::node_sans},
+    persist::marks,
 };
 use p2p_proto::v1::{MemberState, NodeInfo};
 use std::time::Duration;
@@ -299,14 +300,34 @@ async fn enrol(
     };
     setup.steps.checked("address", reached)?;
     let owners = setup.directories()?;
+    let mut membership = None;
     if !setup.steps.dry_run() {
-        coordinator.enrol(token, &mut joining, advertised.into_iter().skip(1)).await?;
+        let state = setup.place.at(STATE);
+        let mark = |is_ephemeral| {
+            let made = marks::set_ephemeral(&state, is_ephemeral)
+                .map_err(|error| Failure::other(format!("cannot write in {}: {error}", state.display())))?;
+            made.map_or(Ok(()), |path| owners.owned(None).file(&path))
+        };
+        let is_ephemeral =
+            coordinator.enrol(token, &mut joining, advertised.into_iter().skip(1), mark).await?;
         certificates::give(&joining.files, owners)?;
+        membership = Some(described_membership(settings.config.ephemeral.or(is_ephemeral)));
     }
     drop(listening);
     let made = format!("{} {} of cluster {}", token.role, joining.node, token.cluster);
     setup.steps.changed("certificate", made)?;
+    membership.map_or(Ok(()), |words| setup.steps.checked("membership", words))?;
     Ok((coordinator, owners))
+}
+
+fn described_membership(is_ephemeral: Option<bool>) -> &'static str {
+    match is_ephemeral {
+        Some(true) => "ephemeral: nobody misses it once it has stopped",
+        Some(false) => "permanent: the others expect it until `p2pctl leave`",
+        None => {
+            "the coordinator is too old to say whether it is ephemeral; set `ephemeral` in its configuration"
+        }
+    }
 }
 
 /// Adds the other coordinators, so that the node `own` also finds its cluster without that of the token.

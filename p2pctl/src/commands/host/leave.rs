@@ -15,13 +15,16 @@ use crate::{
     output::{Output, confirm},
 };
 use clap::Args;
-use p2p_node::identity::{IdentityFiles, backup};
+use p2p_node::{
+    identity::{IdentityFiles, backup},
+    persist::marks,
+};
 use std::{fs, path::PathBuf};
 
 /// Retires the node of this host: it leaves the cluster, and is not started again
 ///
-/// Use it before you decommission a host, or move it to another cluster. Calls in flight finish, and the other nodes show
-/// the node as left. Its configuration, certificates and state are kept, so that `systemctl enable --now p2p-node` brings it
+/// Use it before you decommission a host, or move it to another cluster. Calls in flight finish, and the other nodes no
+/// longer expect it. Its configuration, certificates and state are kept, so that `systemctl enable --now p2p-node` brings it
 /// back, unless you pass --purge. A second run changes nothing.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -78,17 +81,8 @@ async fn retire(args: &LeaveArgs, place: &Place, steps: &mut Steps<'_>) -> Outco
         steps.settled("unit", enabled, format!("{UNIT}: disabled"))?;
     }
     let by_systemd = manager == Manager::Systemd;
-    let active = by_systemd && service::is_up(place).await?;
-    // Even if it was not running a moment ago: systemd restarts a failed unit.
-    if by_systemd && !steps.dry_run() {
-        service::stop(place).await?;
-    }
-    // The node may also run without the unit.
-    let process = Process::find(place)?;
-    let runs = active || process.is_some();
-    if let Some(process) = process.filter(|_| !steps.dry_run()) {
-        process.leave().await?;
-    }
+    let runs = (by_systemd && service::is_up(place).await?) || Process::find(place)?.is_some();
+    let has_told = steps.dry_run() || stop_for_good(place, by_systemd).await?;
     steps.settled("node", runs, if runs { "out of the cluster, and stopped" } else { "not running" })?;
 
     // 2. The files.
@@ -99,15 +93,46 @@ async fn retire(args: &LeaveArgs, place: &Place, steps: &mut Steps<'_>) -> Outco
         steps.unchanged("files", format!("{} are kept; --purge deletes them", paths.join(" and ")))?;
     }
     let name = &node.node_id;
-    let state =
-        if name.is_empty() { "this host has no node".to_owned() } else { format!("{name} is retired") };
+    let state = match (name.is_empty(), has_told) {
+        (true, _) => "this host has no node".to_owned(),
+        (false, true) => format!("{name} is retired"),
+        (false, false) => format!("{name} is stopped"),
+    };
     let outcome = steps.finish(&node, &state);
+    if !has_told && !name.is_empty() {
+        steps.output().note(&format!(
+            "The node {}, so this run has not told the cluster. Unless an earlier one has, run \
+             `p2pctl cluster forget {name}` as an admin; until then, the other nodes miss it.",
+            if runs { "was still starting, or is older than 0.7.0" } else { "was not running" }
+        ));
+    }
     if args.purge && steps.any_changed() && !steps.dry_run() && node.role == "worker" {
         steps.output().note(&format!(
             "To reuse its name, create a join token with `p2pctl cluster join-token create --node {name} --replace`."
         ));
     }
     outcome
+}
+
+/// Stops the node. Returns whether it has taken the request to announce its retirement.
+async fn stop_for_good(place: &Place, by_systemd: bool) -> Result<bool, Failure> {
+    let state = place.at(STATE);
+    // A full disk must not keep the node from stopping.
+    let is_asked = Process::find(place)?.is_some() && marks::request_retirement(&state).is_ok();
+    let stopped = async {
+        // Even if it was not running a moment ago: systemd restarts a failed unit.
+        if by_systemd {
+            service::stop(place).await?;
+        }
+        // The node may also run without the unit.
+        match Process::find(place)? {
+            Some(process) => process.leave().await,
+            None => Ok(()),
+        }
+    };
+    let stopped = stopped.await;
+    let has_told = is_asked && matches!(marks::take_retirement(&state), Ok(false));
+    stopped.map(|()| has_told)
 }
 
 /// The identity of the node, as far as its files show it.

@@ -90,6 +90,13 @@ impl Enrolment {
         result.map(|(enrolled, _)| enrolled)
     }
 
+    /// Whether the workers that join with the token `id` are ephemeral; `None` if it is not known.
+    #[doc(hidden)]
+    pub async fn admits_ephemeral(self: &Arc<Self>, id: TokenId) -> Option<bool> {
+        let this = self.clone();
+        blocking(move || Some(this.store().find(&id)?.node_pattern.is_some())).await.ok()?
+    }
+
     /// Tells the bearer of a token whether it would replace the key of a node.
     ///
     /// # Errors

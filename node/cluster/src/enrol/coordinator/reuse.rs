@@ -48,6 +48,7 @@ pub(super) fn check_reusable(
     match member {
         _ if is_forgotten(enrolment, node, &view) => {}
         Some(member) => check_departed(&view, node, member, now).map_err(|why| taken(&why))?,
+        None if enrolment.workers.sighting(node).is_some_and(|seen| seen.has_left) => {}
         None if enrolment.replication.is_cut_off_from(node, &view) => return Err(taken(CUT_OFF)),
         // After a power failure, the holder may only be the last host to boot.
         None if enrolment.replication.was_member_within(node, RESERVED_FOR) => {

@@ -54,8 +54,11 @@ impl Workers {
             if change.before.is_none_or(|before| !Arc::ptr_eq(&before.records, &member.records))
                 && let Ok(certificate) = PeerCertificate::parse_chain(&record.certificate_chain)
             {
-                let seen =
-                    Sighting { epoch: Some(member.epoch), ..Sighting::of(&certificate, &record.addresses) };
+                let seen = Sighting {
+                    epoch: Some(member.epoch),
+                    has_left: record.leaving,
+                    ..Sighting::of(&certificate, &record.addresses)
+                };
                 observed.is_unsaved |= observed.sightings.note(change.node, seen, self.identity.bans());
             }
         }

@@ -12,7 +12,7 @@ use p2p_identity::{
     authority::issuer_cert_path, generate,
 };
 use p2p_peer::PeerPool;
-use p2p_proto::v1::NodeRecord;
+use p2p_proto::v1::{MemberState, NodeRecord};
 use p2p_runtime::telemetry::{Format, Metrics};
 use std::{path::Path, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Members that are down, and services and listeners without a provider.
+//! Members that are down or absent, and services and listeners without a provider.
 
 use super::{Kind, quoted};
 use crate::{ServiceName, suggest::nearest};
@@ -37,12 +37,33 @@ pub fn of_member(node: &str, state: MemberState) -> Option<Finding> {
     ))
 }
 
+/// The findings about those of `members` that are suspect, down or absent.
+pub fn of_members(members: &[NodeInfo], unix_seconds: i64) -> impl Iterator<Item = Finding> {
+    members.iter().filter(|member| !member.evicted).filter_map(move |member| {
+        let is_absent = member.absent_at.is_some_and(|at| at.seconds <= unix_seconds);
+        if is_absent { Some(absent(member)) } else { of_member(&member.node_id, member.state()) }
+    })
+}
+
+fn absent(NodeInfo { node_id, .. }: &NodeInfo) -> Finding {
+    Kind::NodeAbsent.finding(
+        node_id,
+        "it has stopped, and has not returned".to_owned(),
+        "its services get no calls, and a rotation of the CA waits for it",
+        format!(
+            "start its node; if it is gone for good, `p2pctl cluster forget {node_id}`; workers that come and go need \
+             `ephemeral: true` in their configuration"
+        ),
+    )
+}
+
 /// What a member that publishes a service does for it.
 #[derive(Clone, Copy, PartialEq)]
 enum Provision {
     /// It serves, or will after its restart.
     Serving,
     Withdrawn,
+    /// It has left, and may not be expected back.
     Left,
     Broken(&'static str),
 }
@@ -51,8 +72,9 @@ fn provision(member: &NodeInfo, service: &str, unix_seconds: i64) -> Provision {
     let is_fresh =
         member.last_change.is_some_and(|at| unix_seconds.saturating_sub(at.seconds) < RESTART_SECONDS);
     match (member.state(), member.service_states.get(service)) {
-        (_, Some(state)) if is_withdrawn(state) && is_running(member) => Provision::Withdrawn,
+        (_, Some(state)) if is_withdrawn(state) => Provision::Withdrawn,
         (MemberState::Left, _) if is_fresh => Provision::Serving,
+        (MemberState::Left, _) if member.absent_at.is_some() => Provision::Broken("has stopped"),
         (MemberState::Left, _) => Provision::Left,
         (MemberState::Down | MemberState::Unspecified, _) => Provision::Broken("is down"),
         (MemberState::Alive | MemberState::Suspect, Some(_)) => Provision::Broken("fails the health check"),

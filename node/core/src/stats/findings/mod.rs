@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `mod` | the kinds, their severity, and the list |
 //! | `calls` | what the statistics of calls show |
-//! | `members` | members that are down, and services and listeners without a provider |
+//! | `members` | members that are down or absent, and services and listeners without a provider |
 
 mod calls;
 mod members;
@@ -12,6 +12,8 @@ mod members;
 mod tests;
 
 pub use calls::{admitted_in, of_calls};
+#[doc(hidden)]
+pub use members::of_members;
 pub use members::{has_provider, of_dropped_data, of_listener, of_member};
 
 use crate::ServiceName;
@@ -50,6 +52,8 @@ pub enum Kind {
     CallerSlow,
     /// A member is down, and has neither left nor been evicted.
     NodeDown,
+    /// A member has stopped, and has neither returned nor been retired.
+    NodeAbsent,
     /// A member misses probes.
     NodeSuspect,
     /// A node lacks something that it needs, such as a relay.
@@ -76,6 +80,7 @@ impl Kind {
         Self::InstanceSlow,
         Self::CallerSlow,
         Self::NodeDown,
+        Self::NodeAbsent,
         Self::NodeSuspect,
         Self::NodeImpaired,
         Self::ListenerWithoutService,
@@ -97,6 +102,7 @@ impl Kind {
             Self::InstanceSlow => "instance_slow",
             Self::CallerSlow => "caller_slow",
             Self::NodeDown => "node_down",
+            Self::NodeAbsent => "node_absent",
             Self::NodeSuspect => "node_suspect",
             Self::NodeImpaired => "node_impaired",
             Self::ListenerWithoutService => "listener_without_service",
@@ -204,8 +210,7 @@ pub fn of_cluster(
     findings.extend(of_calls(rows, members));
     let mut findings = one_per_cause(findings);
     findings.extend(calls::all_denied(rows, admitted));
-    findings
-        .extend(members.iter().filter(|it| !it.evicted).filter_map(|it| of_member(&it.node_id, it.state())));
+    findings.extend(of_members(members, unix_seconds));
     findings.extend(reported);
     findings.sort_by_cached_key(|it| (Kind::named(&it.check), it.subject.clone()));
     findings.truncate(FINDINGS_MAX);

@@ -124,6 +124,17 @@ fn a_service_lacks_a_provider_unless_that_is_planned() {
 }
 
 #[test]
+fn a_stopped_member_is_absent_once_its_time_is_over() {
+    let absent_at = Some(Timestamp { seconds: 600, nanos: 0 });
+    let stopped = |state| NodeInfo { absent_at, ..host(MemberState::Left, state) };
+    let drained = host(MemberState::Alive, Some("draining"));
+    assert_eq!(kinds(&[stopped(None), drained], &[], 20), ["no_provider"]);
+    assert_eq!(kinds(&[stopped(Some("draining"))], &[], 599), NONE);
+    assert_eq!(kinds(&[stopped(Some("draining"))], &[], 600), ["node_absent"]);
+    assert_eq!(kinds(&[host(MemberState::Down, Some("disabled"))], &[], 600), ["node_down"]);
+}
+
+#[test]
 fn a_member_reports_only_a_few_warnings_about_itself() {
     let claim = |kind: Kind, subject| Finding {
         service: "\"} 1".to_owned(),

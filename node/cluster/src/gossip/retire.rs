@@ -1,0 +1,38 @@
+//! Signs the retirements that members announce, at a coordinator.
+
+use super::{Gossip, Revoke};
+use p2p_core::{Moment, gossip::retirement::Retirements};
+use p2p_identity::UnixTime;
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, timeout};
+
+/// The least and the longest pause between two searches of the view.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+impl Gossip {
+    /// Signs the retirement of each member that `p2pctl leave` has stopped. Never returns.
+    #[doc(hidden)]
+    pub async fn sign_retirements(self) {
+        let started = Instant::now();
+        let mut views = self.view();
+        let mut retirements = Retirements::default();
+        loop {
+            let due = retirements.due(
+                Moment::at(started.elapsed()),
+                &views.borrow_and_update().clone(),
+                |node, epoch| self.roll_call.is_dismissed(node, epoch),
+            );
+            for notice in due {
+                match self.revoke(Revoke::Entry(notice.entry(UnixTime::now().as_secs()))).await {
+                    Ok(_) => p2p_runtime::info!(?notice, "a member's retirement is signed"),
+                    Err(error) => {
+                        p2p_runtime::warn!(?notice, %error, "a member's retirement could not be signed")
+                    }
+                }
+            }
+            sleep(PAUSE_MIN).await;
+            timeout(PAUSE_MAX, views.changed()).await.ok();
+        }
+    }
+}

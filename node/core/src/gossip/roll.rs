@@ -1,0 +1,201 @@
+//! The members that a node expects: each from when it first sees it until that is retired or evicted.
+//!
+//! An ephemeral member is never expected. One of an older release can say neither that it is ephemeral nor that it retires, so it
+//! is expected only for a day after its end, and its stop is no finding.
+
+use super::{
+    MemberView, View,
+    expected::{ExpectedMember, ExpectedMembers},
+    gone::PURGE_AFTER,
+};
+use crate::{Epoch, NodeId, ServiceName};
+use p2p_proto::v1::{MemberState, ServiceState};
+use std::{collections::BTreeMap, time::Duration};
+
+/// The maximum number of members in the list.
+const MEMBERS_MAX: usize = 4096;
+/// The number of service names that its members share equally.
+const SERVICES_MAX: usize = 65_536;
+
+/// The expected members of one node.
+#[derive(Clone, Debug)]
+pub struct Roll {
+    members: ExpectedMembers,
+    /// `member_absent_after`.
+    pub absent_after: Duration,
+    /// For each member that has just retired, the services whose last instance it had.
+    last_instances: BTreeMap<NodeId, Vec<ServiceName>>,
+    /// Whether `members` has changed since the caller cleared this.
+    pub is_unsaved: bool,
+}
+
+impl Roll {
+    /// The roll of a start at `unix_ms`. A stopped member that was not overdue gets its time anew: all hosts may have been off.
+    pub fn new(mut saved: ExpectedMembers, unix_ms: u64) -> Self {
+        for member in saved.values_mut().filter(|member| member.has_stopped && !member.is_overdue) {
+            member.down_since = Some(unix_ms);
+        }
+        Self {
+            members: saved,
+            absent_after: Duration::MAX,
+            last_instances: BTreeMap::new(),
+            is_unsaved: true,
+        }
+    }
+
+    /// Takes over what `view` shows. `is_dismissed` says whether a coordinator has retired or evicted a start of a member.
+    pub fn follow(&mut self, view: &View, unix_ms: u64, is_dismissed: impl Fn(&NodeId, Epoch) -> bool) {
+        let share = SERVICES_MAX / view.members.len().max(self.members.len()).max(1);
+        for (node, member) in &view.members {
+            let known = self.members.get(node);
+            if is_gone(member) && known.is_some_and(|known| known.epoch > member.epoch) {
+                // A peer has passed on the records of an earlier start.
+                continue;
+            }
+            let is_over = is_gone(member) && (has_retired(member) || is_dismissed(node, member.epoch));
+            if is_over || member.evicted || is_ephemeral(member) {
+                self.remove(view, node, member);
+                continue;
+            }
+            let entry = entry(member, known, share);
+            if known != Some(&entry) {
+                self.is_unsaved = true;
+                self.members.insert(node.clone(), entry);
+            }
+        }
+        self.last_instances.retain(|node, _| view.members.get(node).is_some_and(|it| has_retired(it)));
+        self.age(view, unix_ms, is_dismissed);
+    }
+
+    fn remove(&mut self, view: &View, node: &NodeId, member: &MemberView) {
+        if self.members.remove(node).is_none() {
+            return;
+        }
+        self.is_unsaved = true;
+        let is_provided = |name: &ServiceName| {
+            view.members.values().any(|other| other.may_serve() && other.records.services.contains_key(name))
+        };
+        if has_retired(member) {
+            let last = member.records.services.keys().filter(|name| !is_provided(name));
+            self.last_instances.insert(node.clone(), last.cloned().collect());
+        }
+    }
+
+    /// Marks the members that are overdue, and drops those that are no longer expected.
+    fn age(&mut self, view: &View, unix_ms: u64, is_dismissed: impl Fn(&NodeId, Epoch) -> bool) {
+        let before = self.members.len();
+        self.members.retain(|node, member| {
+            let gone_for =
+                Duration::from_millis(unix_ms.saturating_sub(member.down_since.unwrap_or(unix_ms)));
+            let is_overdue = member.has_stopped && gone_for >= self.absent_after;
+            self.is_unsaved |= std::mem::replace(&mut member.is_overdue, is_overdue) != is_overdue;
+            let has_expired = !member.is_permanent && gone_for > PURGE_AFTER;
+            view.members.contains_key(node) || !(has_expired || is_dismissed(node, member.epoch))
+        });
+        if let Some(surplus @ 1..) = self.members.len().checked_sub(MEMBERS_MAX) {
+            let mut oldest: Vec<_> = self
+                .members
+                .iter()
+                .map(|(node, it)| (it.down_since.unwrap_or(u64::MAX), node.clone()))
+                .collect();
+            oldest.sort_unstable();
+            oldest.iter().take(surplus).for_each(|(_, node)| drop(self.members.remove(node)));
+        }
+        self.is_unsaved |= self.members.len() != before;
+    }
+
+    /// Declares the members down that were running before this start, and of which it `is_unheard`. Returns them.
+    pub fn give_up(&mut self, is_unheard: impl Fn(&NodeId) -> bool, unix_ms: u64) -> Vec<NodeId> {
+        let mut down = Vec::new();
+        for (node, member) in &mut self.members {
+            if member.down_since.is_none() && is_unheard(node) {
+                member.down_since = Some(unix_ms);
+                self.is_unsaved = true;
+                down.push(node.clone());
+            }
+        }
+        down
+    }
+
+    /// The entry of `node`, if it is expected.
+    pub fn get(&self, node: &NodeId) -> Option<&ExpectedMember> {
+        self.members.get(node)
+    }
+
+    /// The highest epoch of `node` in this list or in `view`.
+    pub fn last_epoch(&self, view: &View, node: &NodeId) -> Option<Epoch> {
+        self.get(node).map(|it| it.epoch).max(view.members.get(node).map(|it| it.epoch))
+    }
+
+    /// The expected members that `view` lacks. Those without `down_since` may still be booting.
+    pub fn absent<'a>(&'a self, view: &'a View) -> impl Iterator<Item = (&'a NodeId, &'a ExpectedMember)> {
+        self.members.iter().filter(|(node, _)| !view.members.contains_key(*node))
+    }
+
+    /// If `node` has stopped and is expected back: from when its absence is a finding, in Unix ms.
+    pub fn absent_at(&self, node: &NodeId) -> Option<u64> {
+        let since = self.get(node).filter(|member| member.has_stopped && member.is_permanent)?.down_since?;
+        Some(since.saturating_add(self.absent_after.as_millis().try_into().unwrap_or(u64::MAX)))
+    }
+
+    /// Whether `service` lacks its instance at `node`, which has left: the node is expected back, or has retired with the last one.
+    pub fn misses(&self, node: &NodeId, service: &str) -> bool {
+        self.members.contains_key(node)
+            || self.last_instances.get(node).is_some_and(|last| last.iter().any(|it| it.as_str() == service))
+    }
+
+    /// Whether `node` should be running, which is what 0.6.0 asks its witnesses.
+    pub fn expects_running(&self, view: &View, node: &NodeId) -> bool {
+        match view.members.get(node) {
+            Some(member) => !member.evicted && member.state != MemberState::Left,
+            None => self.get(node).is_some_and(|member| !member.has_stopped),
+        }
+    }
+
+    /// The list for the next start of the node `own`.
+    pub fn to_save(&self, own: &NodeId) -> ExpectedMembers {
+        let mut members = self.members.clone();
+        members.remove(own);
+        members
+    }
+}
+
+/// Whether `member` is down or has left.
+pub fn is_gone(member: &MemberView) -> bool {
+    matches!(member.state, MemberState::Down | MemberState::Left)
+}
+
+/// Whether `member` says that nobody need miss it.
+pub fn is_ephemeral(member: &MemberView) -> bool {
+    member.records.node.ephemeral == Some(true)
+}
+
+/// Whether `member` has said in its last record that it is not coming back.
+pub fn has_retired(member: &MemberView) -> bool {
+    member.state == MemberState::Left && member.records.node.retired
+}
+
+fn entry(member: &MemberView, known: Option<&ExpectedMember>, services_max: usize) -> ExpectedMember {
+    let record = &member.records.node;
+    let services = member.records.services.iter().take(services_max);
+    let withdrawn = services
+        .clone()
+        .filter(|(_, it)| matches!(it.state(), ServiceState::Draining | ServiceState::Disabled));
+    // The view counts from this node's start at the earliest.
+    let ended = known.filter(|known| known.epoch == member.epoch).and_then(|known| known.down_since);
+    ExpectedMember {
+        epoch: member.epoch,
+        role: member.role().to_string(),
+        zone: record.zone.clone(),
+        address: record.addresses.first().cloned(),
+        services: services.map(|(name, _)| name.to_string()).collect(),
+        down_since: is_gone(member).then(|| ended.unwrap_or(member.since_unix_ms)),
+        is_permanent: record.ephemeral == Some(false),
+        has_stopped: member.state == MemberState::Left,
+        is_overdue: known.is_some_and(|known| known.is_overdue),
+        withdrawn: withdrawn.map(|(name, it)| (name.to_string(), it.state().word().to_owned())).collect(),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -1,0 +1,85 @@
+//! Empty files in a state directory that say how its node belongs to the cluster. `p2pctl` makes them, too, without the
+//! directory's lock.
+
+use p2p_runtime::owner;
+use std::{
+    fs::{File, OpenOptions},
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+};
+
+/// The marks of a join, each with whether it has made the node ephemeral. A node without one is permanent.
+const JOINED: [(&str, Option<bool>); 2] = [("joined_ephemeral", Some(true)), ("joined_undeclared", None)];
+/// Asks the node to retire at its next stop.
+const RETIRE: &str = "retire";
+
+/// Whether its join has made the node ephemeral. `None` if the coordinator was too old to say.
+pub fn is_ephemeral(directory: &Path) -> Option<bool> {
+    JOINED.iter().find(|(name, _)| directory.join(name).exists()).map_or(Some(false), |(_, value)| *value)
+}
+
+/// Durably sets what [`is_ephemeral`] returns. Returns the mark, if that takes one.
+///
+/// # Errors
+///
+/// The directory cannot be written.
+pub fn set_ephemeral(directory: &Path, is_ephemeral: Option<bool>) -> io::Result<Option<PathBuf>> {
+    let mut made = None;
+    for (name, value) in JOINED {
+        let path = directory.join(name);
+        remove(&path)?;
+        if value == is_ephemeral {
+            create(&path)?;
+            made = Some(path);
+        }
+    }
+    File::open(directory)?.sync_all()?;
+    Ok(made)
+}
+
+/// Asks the node to retire at its next stop.
+///
+/// # Errors
+///
+/// The directory cannot be written.
+pub fn request_retirement(directory: &Path) -> io::Result<()> {
+    let path = directory.join(RETIRE);
+    remove(&path)?;
+    create(&path)
+}
+
+/// Removes that request. Returns whether there was one.
+///
+/// # Errors
+///
+/// The directory cannot be written.
+pub fn take_retirement(directory: &Path) -> io::Result<bool> {
+    remove(&directory.join(RETIRE))
+}
+
+fn create(path: &Path) -> io::Result<()> {
+    owner::create_new(OpenOptions::new().write(true), path).map(drop)
+}
+
+/// Returns whether the file existed.
+fn remove(path: &Path) -> io::Result<bool> {
+    match owner::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        removed => removed.map(|()| true),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_join_counts() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(is_ephemeral(directory.path()), Some(false));
+        for value in [Some(true), Some(true), None, Some(false), None, Some(true), Some(false)] {
+            set_ephemeral(directory.path(), value).unwrap();
+            assert_eq!(is_ephemeral(directory.path()), value);
+        }
+    }
+}

@@ -1,0 +1,197 @@
+"""Who belongs to the cluster: a permanent member until it is retired, and an ephemeral one while it runs."""
+
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from nodes import Trouble, free_ports, program, wait_for
+
+from .test_watch import await_alive, await_findings, findings
+
+STATE = "var/lib/p2p-node"
+
+
+@pytest.fixture
+def offering(stack):
+    """Returns the settings of a node that provides a TCP service of that name."""
+    port = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024)).getsockname()[1]
+    return lambda name: {"services": [{"name": name, "upstream": f"tcp://127.0.0.1:{port}"}]}
+
+
+def saved(name):
+    """The members that a node expects, with whether they have stopped."""
+    state = json.loads(Path(name, "gossip_state.json").read_text())
+    return dict.fromkeys(state["expected"], False) | dict.fromkeys(state.get("stopped", []), True)
+
+
+def member(node, name):
+    return next((it for it in json.loads(node.get("/cluster/nodes")[1])["items"] if it["node_id"] == name), {})
+
+
+def power_cut(*nodes):
+    """Freezes all first, so that none sees another's end."""
+    for node in nodes:
+        node.child.send_signal(signal.SIGSTOP)
+    for node in nodes:
+        node.stop(signal.SIGKILL)
+
+
+def restart(cluster, coordinator, binary=None):
+    node = cluster.start(coordinator.name, binary, port=coordinator.port, joins=False)
+    wait_for(node.ready, "the coordinator is back", pause=0.2)
+    return node
+
+
+def join(cluster, folder, token, **settings):
+    """Starts a new host with the name web-1."""
+    os.makedirs(folder, exist_ok=True)
+    Path(folder, "token").write_text(token)
+    files = {"ssl_cert_file": "cert", "ssl_key_file": "key", "ssl_ca_cert_file": "ca", "join_token_file": "token"}
+    paths = {key: os.path.abspath(f"{folder}/{name}") for key, name in (files | {"state_directory": "state"}).items()}
+    node = cluster.start("web-1", settings=paths | settings)
+    wait_for(node.ready, "it has joined", 60, pause=0.2)
+    return node
+
+
+def test_a_stopped_host_is_missed_until_it_is_retired_or_evicted(new_cluster, offering):
+    cluster = new_cluster("c", "w", "db", "batch", "spot", member_absent_after="10s")
+    listening = {"listeners": [{"listen": free_ports(1)[0], "service": "orders"}]}
+    first, worker = cluster.start("c"), cluster.start("w", settings=listening)
+    db, batch = cluster.start("db", settings=offering("orders")), cluster.start("batch", settings=offering("jobs"))
+    spot = cluster.start("spot", settings=offering("render") | {"ephemeral": True})
+    await_alive([first, worker, db, batch, spot])
+    cluster.p2pctl("services", "drain", "jobs", at=batch.address)
+    for node in spot, batch, db:
+        node.stop()
+    wanted = ("no_provider", "orders"), ("node_absent", "db"), ("node_absent", "batch")
+    await_findings(first, *wanted)
+    assert json.loads(cluster.p2pctl("ca", "rotate", "--yes", "--no-wait", "-o", "json"))["away"] == ["batch", "db"]
+
+    power_cut(first, worker)
+    nodes = [restart(cluster, first), cluster.start("w", settings=listening)]
+    await_alive(nodes)
+    for node in nodes:
+        await_findings(node, *wanted)
+        assert node.states() == {"c": "alive", "w": "alive", "db": "left", "batch": "left"}
+        assert json.loads(node.get("/health")[1])["status"] == "degraded"
+        assert '"node_id":"db"' not in node.get("/prometheus/targets")[1]
+    assert "batch (away), db (away)" in cluster.p2pctl("ca", "rotate", "--status")
+
+    cluster.p2pctl("cluster", "evict", "batch", "--yes")
+    cluster.p2pctl("cluster", "forget", "db")
+    assert "away" not in cluster.p2pctl("ca", "rotate", "--status")
+    await_findings(nodes[0], ("listener_without_service", "w"))
+
+
+def test_after_a_power_cut_only_the_host_that_has_not_retired_is_down(new_cluster, offering):
+    cluster = new_cluster("c", "away", "retired", "db")
+    first, away = map(cluster.start, ["c", "away"])
+    retired = cluster.start("retired", settings={"state_directory": os.path.abspath(f"host/{STATE}")})
+    db = cluster.start("db", settings=offering("orders") | {"outbound_only": True, "advertise_addresses": []})
+    await_alive([first, away, retired, db])
+    away.stop()
+    assert saved("away") == {"c": False, "db": False, "retired": False}
+    subprocess.run(["p2pctl", "leave", "--yes", "--root=host"], check=True)
+    wait_for(lambda: "retirement is signed" in Path(first.log).read_text(), "the coordinator signs")
+    wait_for(lambda: saved("c") == {"away": True, "db": False}, "the list is on disk")
+
+    power_cut(first, db)
+    nodes = [restart(cluster, first), cluster.start("away")]
+    await_alive(nodes)
+    assert findings(nodes[1]) == set()
+    for node in nodes:
+        await_findings(node, ("no_provider", "orders"), ("node_down", "db"))
+        assert node.states() == {"away": "alive", "c": "alive", "db": "down"}
+        assert '"node_id":"db"' in node.get("/prometheus/targets")[1]
+    assert "before this node's start" in cluster.p2pctl("cluster", "why", "db")
+    cluster.p2pctl("cluster", "forget", "db")
+    for node in nodes:
+        await_findings(node)
+
+
+def test_a_coordinator_forgets_a_host_that_only_others_know(new_cluster):
+    cluster = new_cluster("c", "w", "gone")
+    first, worker, gone = nodes = list(map(cluster.start, ["c", "w", "gone"]))
+    await_alive(nodes)
+    gone.stop()
+    wait_for(lambda: saved("w") == {"c": False, "gone": True}, "the stop is on disk")
+    power_cut(first, worker)
+    shutil.rmtree("c")
+    first, worker = nodes = [restart(cluster, first), cluster.start("w")]
+    await_alive(nodes)
+    assert [it.states().get("gone") for it in nodes] == [None, "left"]
+    with pytest.raises(Trouble, match="exited with 3"):
+        cluster.p2pctl("cluster", "forget", "goen")
+    cluster.p2pctl("cluster", "forget", "gone")
+    assert "gone" not in worker.states()
+
+
+def test_a_token_with_a_pattern_makes_a_worker_ephemeral(new_cluster, binaries):
+    cluster = new_cluster("c")
+    first = cluster.start("c")
+    wait_for(first.ready, "a start", pause=0.2)
+    token = cluster.p2pctl("cluster", "join-token", "create", "--node=web-*", "--uses=9")
+    join(cluster, "one", token).stop()
+    worker = join(cluster, "one", token)
+    wait_for(lambda: member(first, "web-1").get("state") == "alive", "it is back")
+    assert member(first, "web-1")["ephemeral"]
+    assert saved("c") == {}
+
+    cluster.p2pctl("config", "set", "ephemeral", "false", "--file=web-1.yaml", "--reload", at=worker.address)
+    wait_for(lambda: saved("c") == {"web-1": False}, "it is expected")
+
+    os.makedirs("host/usr/bin")
+    os.mkdir("host/etc")
+    Path("host/etc/passwd").write_text(f"p2p:x:{os.geteuid()}:{os.getegid()}::/{STATE}:/bin/false\n")
+    os.symlink(program(binaries, "p2p-node"), "host/usr/bin/p2p-node")
+    command = ["p2pctl", "join", token, "--root=host", "--node=web-2", f"--port={free_ports(1)[0]}"]
+    assert "ephemeral: nobody misses it" in subprocess.check_output(command, text=True)
+    assert os.listdir(f"host/{STATE}") == ["joined_ephemeral"]
+
+
+def test_the_name_of_a_worker_that_has_left_is_free_after_a_restart(new_cluster):
+    cluster = new_cluster("c", "w")
+    first, other = nodes = list(map(cluster.start, ["c", "w"]))
+    await_alive(nodes)
+    token = cluster.p2pctl("cluster", "join-token", "create", "--node=web-*", "--uses=9")
+    worker = join(cluster, "one", token)
+    await_alive([*nodes, worker])
+    worker.stop()
+    wait_for(lambda: "has_left" in Path("c/identity_state.json").read_text(), "the stop is on disk")
+    power_cut(first, other)
+    nodes = [restart(cluster, first), cluster.start("w")]
+    await_alive([*nodes, join(cluster, "two", token)])
+
+
+def test_the_latest_release_takes_over_the_list_and_hands_it_back(new_cluster, released_binaries):
+    old = program(released_binaries, "p2p-node")
+    cluster = new_cluster("c", "stopped", "crashed")
+    first, stopped, crashed = nodes = list(map(cluster.start, ["c", "stopped", "crashed"]))
+    await_alive(nodes)
+    stopped.stop()
+    crashed.stop(signal.SIGKILL)
+    wait_for(lambda: first.states()["crashed"] == "down", "the crash is seen")
+    first.stop()
+
+    first = restart(cluster, first, old)
+    assert first.states() == {"c": "alive", "crashed": "down"}
+    first.stop()
+    # The stopped host may have retired meanwhile, which that release would not have noted.
+    assert restart(cluster, first).states() == {"c": "alive", "crashed": "down"}
+
+
+def test_a_worker_that_joins_at_the_latest_release_is_not_missed(new_cluster, released_binaries):
+    cluster = new_cluster("c", "w")
+    nodes = [cluster.start("c", program(released_binaries, "p2p-node")), cluster.start("w")]
+    await_alive(nodes)
+    worker = join(cluster, "one", cluster.p2pctl("cluster", "join-token", "create", "--node=web-*"))
+    await_alive([*nodes, worker])
+    worker.stop()
+    wait_for(lambda: member(nodes[1], "web-1")["state"] == "left", "the stop is seen")
+    assert {"absent_at", "ephemeral"}.isdisjoint(member(nodes[1], "web-1"))
