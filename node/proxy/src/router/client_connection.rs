@@ -67,7 +67,7 @@ impl Drop for ClientConnection {
         for Keeper { endpoint, reads_closed } in lock(&self.keepers).drain(..) {
             match endpoint.upstream() {
                 Some(upstream) => upstream.close_connections(self.router.registry.node(), &[self.id]),
-                None => self.router.queue_notice(endpoint, self.id, reads_closed),
+                None => self.router.close_notices.queue(endpoint, self.id, reads_closed),
             }
         }
     }

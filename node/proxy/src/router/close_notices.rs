@@ -1,10 +1,13 @@
 //! Tells providers which client connections have closed: with the next request, or else by a call of its own. A lost notice only
 //! leaves a server connection open until its idle timeout.
 
-use super::Router;
-use crate::{registry::Endpoint, upstream::CLOSED_CONNECTIONS};
+use crate::{
+    registry::{Endpoint, Registry},
+    upstream::CLOSED_CONNECTIONS,
+};
 use http::HeaderMap;
 use p2p_core::NodeId;
+use p2p_peer::PeerPool;
 use p2p_proto::v1::{CloseConnectionsRequest, upstream_service_client::UpstreamServiceClient};
 use p2p_transport::lock;
 use std::{
@@ -16,17 +19,22 @@ use tokio::{runtime::Handle, task::AbortHandle};
 
 /// How long a notice waits for a request. A server that takes one connection at a time may be waiting, too.
 const DELAY: Duration = Duration::from_millis(2);
-/// By then, the idle timeout has done the work of the notice.
+/// The timeout of a notice's call. By then, the idle timeout has done its work.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of ids in a call, and in the headers of a request.
 const IDS_MAX: usize = 4096;
 const IDS_PER_REQUEST: usize = 8;
 
-/// What each provider has yet to be told.
-pub(super) type CloseNotices = Mutex<HashMap<NodeId, Notice>>;
+/// The notices that providers have yet to get.
+#[derive(Debug)]
+pub(super) struct CloseNotices {
+    registry: Arc<Registry>,
+    pool: Arc<PeerPool>,
+    pending: Mutex<HashMap<NodeId, Notice>>,
+}
 
 #[derive(Debug)]
-pub(super) struct Notice {
+struct Notice {
     ids: Vec<u64>,
     /// Whether the provider would find the ids in a request.
     may_ride: bool,
@@ -34,25 +42,30 @@ pub(super) struct Notice {
     timer: AbortHandle,
 }
 
-impl Router {
-    pub(super) fn queue_notice(self: &Arc<Self>, provider: Arc<Endpoint>, id: u64, may_ride: bool) {
+impl CloseNotices {
+    pub(super) fn new(registry: Arc<Registry>, pool: Arc<PeerPool>) -> Arc<Self> {
+        Arc::new(Self { registry, pool, pending: Mutex::default() })
+    }
+
+    /// Queues the notice for `provider` that the client connection `id` has closed.
+    pub(super) fn queue(self: &Arc<Self>, provider: Arc<Endpoint>, id: u64, may_ride: bool) {
         let Ok(runtime) = Handle::try_current() else { return };
         if !self.registry.table().nodes.contains_key(&provider.node) {
             return;
         }
-        match lock(&self.close_notices).entry(provider.node.clone()) {
+        match lock(&self.pending).entry(provider.node.clone()) {
             Entry::Occupied(notice) if notice.get().ids.len() >= IDS_MAX => {}
             Entry::Occupied(notice) => notice.into_mut().ids.push(id),
             Entry::Vacant(entry) => {
-                let timer = runtime.spawn(self.clone().send_notice(provider)).abort_handle();
+                let timer = runtime.spawn(self.clone().send(provider)).abort_handle();
                 entry.insert(Notice { ids: vec![id], may_ride, timer });
             }
         }
     }
 
-    async fn send_notice(self: Arc<Self>, provider: Arc<Endpoint>) {
+    async fn send(self: Arc<Self>, provider: Arc<Endpoint>) {
         tokio::time::sleep(DELAY).await;
-        let Some(notice) = lock(&self.close_notices).remove(&provider.node) else { return };
+        let Some(notice) = lock(&self.pending).remove(&provider.node) else { return };
         let mut request = CloseConnectionsRequest::default();
         request.client_connections = notice.ids;
         let send = async {
@@ -64,8 +77,8 @@ impl Router {
     }
 
     /// Adds what `provider` has yet to be told to the `metadata` of an HTTP request for it.
-    pub(super) fn attach_notice(&self, provider: &NodeId, metadata: &mut HeaderMap) {
-        let mut notices = lock(&self.close_notices);
+    pub(super) fn attach(&self, provider: &NodeId, metadata: &mut HeaderMap) {
+        let mut notices = lock(&self.pending);
         let Some(notice) = notices.get_mut(provider).filter(|notice| notice.may_ride) else { return };
         for id in notice.ids.drain(..notice.ids.len().min(IDS_PER_REQUEST)) {
             metadata.append(CLOSED_CONNECTIONS, id.into());
@@ -77,7 +90,7 @@ impl Router {
     }
 
     /// Closes the server connections that the `metadata` of a request from `entry_node` names.
-    pub(super) fn read_notice(&self, entry_node: &NodeId, metadata: &HeaderMap) {
+    pub(super) fn read(&self, entry_node: &NodeId, metadata: &HeaderMap) {
         let values = metadata.get_all(CLOSED_CONNECTIONS).into_iter().take(IDS_PER_REQUEST);
         let ids: Vec<u64> = values.filter_map(|id| id.to_str().ok()?.parse().ok()).collect();
         if ids.is_empty() {

@@ -1,28 +1,47 @@
 //! Schemas of services on other nodes: fetched from a provider, verified against the digest in its signed record, and cached.
 
-use super::{Router, within};
-use crate::registry::{Endpoint, Method};
+use super::within;
+use crate::registry::{Endpoint, Method, Registry};
 use bytes::Bytes;
 use p2p_core::balancer::Condition;
+use p2p_peer::PeerPool;
 use p2p_proto::v1::{GetDescriptorsRequest, registry_service_client::RegistryServiceClient};
-use p2p_runtime::error::{Fault, Reason};
-use p2p_schema::{MAX_DESCRIPTOR_BYTES, Schema};
+use p2p_runtime::{
+    error::{Fault, Reason},
+    telemetry::Metrics,
+};
+use p2p_schema::{MAX_DESCRIPTOR_BYTES, Schema, cache::Verdict, sha256};
+use prometheus_client::metrics::counter::Counter;
 use std::{sync::Arc, time::Duration};
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 
 /// Timeout for fetching descriptors from other nodes, over all providers asked.
-pub(super) const DESCRIPTOR_TIMEOUT: Duration = Duration::from_secs(5);
+const DESCRIPTOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for each provider.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of providers asked for the same descriptors.
 const PROVIDERS_ASKED: usize = 3;
 /// The maximum number of concurrent fetches.
-pub(super) const FETCHES_MAX: usize = 8;
+const FETCHES_MAX: usize = 8;
 
-impl Router {
-    /// The schema of a method's service: this node's if the method is served here, otherwise the one with the digest that most
-    /// providers publish, from the cache or a provider. Another release of the service may have more methods than this node's.
-    pub async fn schema(&self, method: &Method) -> Result<Arc<Schema>, Fault> {
+/// Finds the schemas of services.
+#[derive(Debug)]
+pub(super) struct Descriptors {
+    registry: Arc<Registry>,
+    pool: Arc<PeerPool>,
+    fetches: Semaphore,
+    refused: Counter,
+}
+
+impl Descriptors {
+    pub(super) fn new(registry: Arc<Registry>, pool: Arc<PeerPool>, metrics: &Metrics) -> Self {
+        let refused = Counter::default();
+        let help = "Descriptors of other nodes that are unusable or do not match the published digest";
+        metrics.register(|metrics| metrics.register("descriptors_refused", help, refused.clone()));
+        Self { registry, pool, fetches: Semaphore::new(FETCHES_MAX), refused }
+    }
+
+    pub(super) async fn schema(&self, method: &Method) -> Result<Arc<Schema>, Fault> {
         let service = method.info.path.service();
         if let Some(local) = self.registry.local().get(service)
             && (local.name.is_reserved()
@@ -35,7 +54,7 @@ impl Router {
             return known;
         }
         let fetched = async {
-            let _turn = self.generic.fetches.acquire().await.map_err(Fault::internal)?;
+            let _turn = self.fetches.acquire().await.map_err(Fault::internal)?;
             // It may have been fetched while waiting for a turn.
             match self.known_schema(service, &digest) {
                 Some(known) => known,
@@ -72,11 +91,7 @@ impl Router {
     }
 
     /// The cached result for `digest`, if it was fetched before.
-    pub(super) fn known_schema(
-        &self,
-        service: &str,
-        digest: &[u8; 32],
-    ) -> Option<Result<Arc<Schema>, Fault>> {
+    fn known_schema(&self, service: &str, digest: &[u8; 32]) -> Option<Result<Arc<Schema>, Fault>> {
         let verdict = self.registry.schemas().get(digest)?;
         Some(verdict.map_err(|why| unusable(service, &why)))
     }
@@ -101,7 +116,7 @@ impl Router {
                     continue;
                 }
             };
-            let Some(verdict) = self.generic.judge(digest, encoded) else {
+            let Some(verdict) = judge(digest, encoded, &self.refused) else {
                 let node = &provider.node;
                 last = Fault::new(
                     Reason::ProviderGarbled,
@@ -139,4 +154,44 @@ impl Router {
 
 fn unusable(service: &str, why: &str) -> Fault {
     Fault::new(Reason::ProviderGarbled, format!("the descriptors of {service} cannot be used: {why}"))
+}
+
+/// Parses the descriptors that a provider sent for `digest`, and counts them if they are `refused`. Returns `None` if they do
+/// not match the digest.
+fn judge(digest: [u8; 32], encoded: Bytes, refused: &Counter) -> Option<Verdict> {
+    if sha256(&encoded) != digest {
+        refused.inc();
+        return None;
+    }
+    Some(Schema::decode(encoded).map(Arc::new).map_err(|error| {
+        refused.inc();
+        Arc::from(error.to_string())
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prost::Message as _;
+    use prost_types::{FileDescriptorProto, FileDescriptorSet};
+
+    #[test]
+    fn descriptors_are_believed_by_their_digest_and_only_if_they_can_be_used() {
+        let refused = Counter::default();
+        let good = Bytes::from_static(p2p_proto::DESCRIPTORS);
+        assert!(judge(sha256(&good), good.clone(), &refused).is_some_and(|verdict| verdict.is_ok()));
+        assert_eq!(refused.get(), 0);
+        assert!(judge([0; 32], good, &refused).is_none(), "not those published");
+        // The digest is right, but the set would overflow the stack of the descriptor library.
+        let circle = FileDescriptorProto {
+            name: Some("a.proto".to_owned()),
+            dependency: vec!["a.proto".to_owned()],
+            public_dependency: vec![0],
+            ..FileDescriptorProto::default()
+        };
+        let bomb: Bytes = FileDescriptorSet { file: vec![circle] }.encode_to_vec().into();
+        let why = judge(sha256(&bomb), bomb, &refused).expect("those published").expect_err("unusable");
+        assert!(why.contains("imports itself"), "{why}");
+        assert_eq!(refused.get(), 2);
+    }
 }

@@ -1,12 +1,9 @@
 //! Metrics of generic calls, and the limit on concurrent broadcasts.
 
-use super::descriptors::FETCHES_MAX;
-use bytes::Bytes;
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::Metrics,
 };
-use p2p_schema::{Schema, cache::Verdict, sha256};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric as _},
@@ -32,11 +29,9 @@ struct ResultLabels {
 #[derive(Debug)]
 pub(super) struct Generic {
     broadcasts: Arc<Semaphore>,
-    pub(super) fetches: Semaphore,
     faults: Family<FaultLabels, Counter>,
     answered: Counter,
     failed: Counter,
-    unusable: Counter,
     conflicts: Counter,
 }
 
@@ -46,11 +41,9 @@ impl Generic {
         let of = |result| results.get_or_create_owned(&ResultLabels { result });
         let generic = Self {
             broadcasts: Arc::new(Semaphore::new(BROADCASTS_MAX)),
-            fetches: Semaphore::new(FETCHES_MAX),
             faults: Family::default(),
             answered: of("ok"),
             failed: of("error"),
-            unusable: Counter::default(),
             conflicts: Counter::default(),
         };
         for reason in Reason::ALL {
@@ -61,11 +54,6 @@ impl Generic {
             registry.register("generic_call_faults", "Generic calls that did not reach their method", faults);
             registry.register("broadcast_results", "Results of broadcasts, one per node", results);
             registry.register_collector(Box::new(UnderWay(generic.broadcasts.clone())));
-            registry.register(
-                "descriptors_refused",
-                "Descriptors of other nodes that are unusable or do not match the published digest",
-                generic.unusable.clone(),
-            );
             registry.register(
                 "descriptor_conflicts",
                 "Files served by reflection of which other providers publish a different version",
@@ -80,8 +68,16 @@ impl Generic {
         self.faults.get_or_create(&FaultLabels { reason: fault.reason.row().word }).inc();
     }
 
+    pub(super) fn count_conflict(&self) {
+        self.conflicts.inc();
+    }
+
+    pub(super) fn count_result(&self, ok: bool) {
+        if ok { &self.answered } else { &self.failed }.inc();
+    }
+
     /// Reserves room for a broadcast until the permit is dropped.
-    fn begin(&self) -> Result<OwnedSemaphorePermit, Fault> {
+    pub(super) fn begin(&self) -> Result<OwnedSemaphorePermit, Fault> {
         self.broadcasts.clone().try_acquire_owned().map_err(|_| {
             let mut fault = Fault::new(
                 Reason::RateLimited,
@@ -93,19 +89,6 @@ impl Generic {
             self.count(&fault);
             fault
         })
-    }
-
-    /// Parses the descriptors that a provider sent for `digest`. Returns `None` if they do not match it.
-    pub(super) fn judge(&self, digest: [u8; 32], encoded: Bytes) -> Option<Verdict> {
-        if sha256(&encoded) != digest {
-            self.unusable.inc();
-            return None;
-        }
-        let schema = Schema::decode(encoded).map(Arc::new);
-        Some(schema.map_err(|error| {
-            self.unusable.inc();
-            Arc::from(error.to_string())
-        }))
     }
 }
 
@@ -127,52 +110,9 @@ impl Collector for UnderWay {
     }
 }
 
-impl super::Router {
-    /// Reserves room for a broadcast until the permit is dropped.
-    pub fn begin_broadcast(&self) -> Result<OwnedSemaphorePermit, Fault> {
-        self.generic.begin()
-    }
-
-    /// Counts a file served by reflection of which other providers publish a different version.
-    pub fn count_conflict(&self) {
-        self.generic.conflicts.inc();
-    }
-
-    /// Counts one node's result of a broadcast.
-    pub fn count_result(&self, ok: bool) {
-        if ok {
-            self.generic.answered.inc()
-        } else {
-            self.generic.failed.inc()
-        };
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use prost::Message as _;
-    use prost_types::{FileDescriptorProto, FileDescriptorSet};
-
-    #[test]
-    fn descriptors_are_believed_by_their_digest_and_only_if_they_can_be_used() {
-        let generic = Generic::new(&Metrics::default());
-        let good = Bytes::from_static(p2p_proto::DESCRIPTORS);
-        assert!(generic.judge(sha256(&good), good.clone()).is_some_and(|verdict| verdict.is_ok()));
-        assert_eq!(generic.unusable.get(), 0);
-        assert!(generic.judge([0; 32], good).is_none(), "not those published");
-        // The digest is right, but the set would overflow the stack of the descriptor library.
-        let circle = FileDescriptorProto {
-            name: Some("a.proto".to_owned()),
-            dependency: vec!["a.proto".to_owned()],
-            public_dependency: vec![0],
-            ..FileDescriptorProto::default()
-        };
-        let bomb: Bytes = FileDescriptorSet { file: vec![circle] }.encode_to_vec().into();
-        let why = generic.judge(sha256(&bomb), bomb).expect("those published").expect_err("unusable");
-        assert!(why.contains("imports itself"), "{why}");
-        assert_eq!(generic.unusable.get(), 2);
-    }
 
     #[test]
     fn broadcasts_beyond_the_limit_are_refused_with_a_pause_until_one_ends() {

@@ -6,7 +6,8 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `mod` `endpoints` | the endpoints that may serve a call; their order for the balancer |
+//! | `mod` | the [`Router`], which finds the endpoints of a call and leaves all else to the parts below |
+//! | `endpoints` | the endpoints of a call, in their order for the balancer |
 //! | `steer` `explain` | those among them that a route of the policy selects; why |
 //! | `retry` `hedge` | the retry loop, which asks the balancer for each attempt's endpoint; attempts beside one that has stalled |
 //! | `resend` | the request, kept for further attempts |
@@ -22,22 +23,27 @@
 use crate::{
     insight::{Insight, Trail},
     registry::{Endpoint, LocalHandler, Method, Registry},
+    upstream::{Seat, TcpInstance},
 };
 use futures_util::{FutureExt as _, future::Either};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use p2p_auth::auth::{Auth, Caller, SERVED_BY, TARGET_NODE};
-use p2p_core::{Moment, NodeId, retry::RetryBudget, suggest};
+use p2p_core::{
+    MethodPath, Moment, NodeId, method::StreamingKind, policy::Route, retry::RetryBudget, suggest,
+};
 use p2p_peer::PeerPool;
+use p2p_proto::v1::ExplainedEndpoint;
 use p2p_runtime::{
     error::{Fault, Reason},
     telemetry::{code_word, trace::Tracer},
 };
+use p2p_schema::Schema;
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
-use tokio::time::Instant;
-use tonic::body::Body;
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
+use tonic::{Status, body::Body};
 
 mod attempt;
 mod buffer;
@@ -63,12 +69,19 @@ mod timeout;
 mod transport;
 mod unary;
 
+use close_notices::CloseNotices;
 use deadline::timed_out;
+use descriptors::Descriptors;
 use endpoints::Endpoints;
 use generic::Generic;
 use metrics::RouterMetrics;
-use p2p_transport::head::{self, HEAD_MAX};
+use p2p_transport::{
+    head::{self, HEAD_MAX},
+    tcp::Parked,
+};
 use retry::Call;
+use steer::Steering;
+use timeout::Deadlines;
 
 pub(crate) use forwarded::request_cut_off;
 pub(crate) use outcome::{AttemptError, CUT};
@@ -89,14 +102,15 @@ pub struct Router {
     auth: Arc<Auth>,
     tracer: Tracer,
     entry_node: HeaderValue,
-    /// In nanoseconds.
-    default_timeout: AtomicU64,
     max_message_bytes: usize,
     metrics: RouterMetrics,
     retries: Mutex<RetryBudget>,
     started: Instant,
     generic: Generic,
-    close_notices: close_notices::CloseNotices,
+    deadlines: Deadlines,
+    steering: Steering,
+    descriptors: Descriptors,
+    close_notices: Arc<CloseNotices>,
     insight: Arc<Insight>,
 }
 
@@ -114,23 +128,24 @@ impl Router {
     ) -> Self {
         let entry_node =
             HeaderValue::from_str(registry.node().as_str()).unwrap_or(HeaderValue::from_static("node"));
-        let router = Self {
-            metrics: RouterMetrics::new(&registry, max_message_bytes, metrics),
+        let own_metrics = RouterMetrics::new(&registry, max_message_bytes, metrics);
+        Self {
+            deadlines: Deadlines::new(auth.clone(), default_timeout, own_metrics.time_limit.clone()),
+            steering: Steering::new(registry.clone(), auth.clone()),
+            descriptors: Descriptors::new(registry.clone(), pool.clone(), metrics),
+            close_notices: CloseNotices::new(registry.clone(), pool.clone()),
             insight: Arc::new(Insight::new(registry.node().clone(), metrics)),
+            generic: Generic::new(metrics),
+            metrics: own_metrics,
             registry,
             pool,
             auth,
             tracer,
             entry_node,
-            default_timeout: AtomicU64::default(),
             max_message_bytes,
             retries: Mutex::default(),
             started: Instant::now(),
-            generic: Generic::new(metrics),
-            close_notices: Mutex::default(),
-        };
-        router.set_default_timeout(default_timeout);
-        router
+        }
     }
 
     /// The registry.
@@ -187,7 +202,13 @@ impl Router {
             // A caller that names a node has overruled the route.
             if route.steers() && target.is_none() && forwarded == drawn.is_some() {
                 let entry_node = caller.forwarded_by.as_ref().unwrap_or(here);
-                plan = Some(self.plan(route, method, drawn.as_ref(), entry_node, request.headers_mut())?);
+                plan = Some(self.steering.plan(
+                    route,
+                    method,
+                    drawn.as_ref(),
+                    entry_node,
+                    request.headers_mut(),
+                )?);
             }
         }
         // A service inside this node cannot fail apart from it, so there is nothing to balance or to keep for a retry.
@@ -234,10 +255,7 @@ impl Router {
     /// The refusal of a forwarded call, which its entry node sends elsewhere.
     #[doc(hidden)]
     pub fn not_provided(&self, method: &str) -> Fault {
-        Fault::new(
-            Reason::NotProvided,
-            format!("{} does not provide {method} (any more)", self.registry.node()),
-        )
+        not_provided(self.registry.node(), method)
     }
 
     /// Marks the response of a service at this node. Refusing oversized headers here gives a precise error and harms no other call.
@@ -283,6 +301,184 @@ impl Router {
     fn now(&self) -> Moment {
         Moment::at(self.started.elapsed())
     }
+}
+
+/// Deadlines and routes.
+impl Router {
+    /// The time limit of unary calls that carry no deadline; zero for none.
+    pub fn default_timeout(&self) -> Duration {
+        self.deadlines.default_timeout()
+    }
+
+    #[doc(hidden)]
+    pub fn set_default_timeout(&self, timeout: Duration) {
+        self.deadlines.set_default_timeout(timeout);
+    }
+
+    /// How long the node waits for a request that it answers itself. Never unlimited, or clients could hold it up.
+    #[doc(hidden)]
+    pub fn own_timeout(&self) -> Duration {
+        self.deadlines.own_timeout()
+    }
+
+    /// The deadline of a call that arrives now: its own, or the default if it is unary and carries none. A malformed deadline
+    /// counts as none.
+    pub fn deadline(&self, method: &Method, headers: &HeaderMap) -> Option<Instant> {
+        self.deadlines.of(method.info.streaming, method, headers).0
+    }
+
+    /// [`Self::deadline`] for a call of the kind `streaming`, with its source.
+    #[doc(hidden)]
+    pub fn deadline_as(
+        &self,
+        streaming: StreamingKind,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> (Option<Instant>, DeadlineSource) {
+        self.deadlines.of(streaming, method, headers)
+    }
+
+    /// Whether `method` has an instance to which its route lets calls go.
+    pub fn can_route(&self, method: &Method) -> bool {
+        self.steering.can_route(method)
+    }
+
+    /// Waits while `method` [cannot be routed](Self::can_route) because a node may be restarting, and returns it once it can.
+    pub async fn await_restart(&self, method: &Method) -> Option<Arc<Method>> {
+        self.registry.await_restart_until(method, |found| self.can_route(found)).await
+    }
+
+    /// What a TCP connection calls in place of a `method` that has no provider for it: the instances whose port was closed.
+    pub fn at_closed_ports(&self, method: &Method, is_forwarded: bool) -> Option<Arc<Method>> {
+        self.steering.at_closed_ports(method, is_forwarded)
+    }
+
+    /// Whether some calls can go to this node alone, and all of those are TCP connections.
+    #[doc(hidden)]
+    pub fn is_needed_only_for_tcp(&self) -> bool {
+        self.steering.is_needed_only_for_tcp()
+    }
+
+    /// Each instance that publishes the service of `path`, with why calls that enter here go there or not.
+    #[doc(hidden)]
+    pub fn explain(&self, path: &MethodPath, route: Option<&Route>) -> Vec<ExplainedEndpoint> {
+        explain::explain(&self.registry, path, route)
+    }
+}
+
+/// TCP connections that outlast a restart.
+impl Router {
+    /// Counts a parked connection at `instance`; `None` if that was removed.
+    pub fn seat(&self, instance: &TcpInstance) -> Option<Seat> {
+        resume::seat(&self.registry, instance)
+    }
+
+    /// Joins `request` to the `parked` socket of `instance`, even if that is drained.
+    ///
+    /// # Errors
+    ///
+    /// The instance was removed or fenced, or the socket is broken.
+    pub fn resume_here(
+        &self,
+        method: &Method,
+        instance: &TcpInstance,
+        parked: (Parked, Seat),
+        request: Box<Request<Body>>,
+    ) -> Result<Response<Body>, Fault> {
+        resume::here(self, method, instance, parked, request)
+    }
+
+    /// Sends `request` to `provider`, whatever the state of the service there.
+    ///
+    /// # Errors
+    ///
+    /// It is not alive, or cannot be reached.
+    pub async fn resume_at(
+        &self,
+        provider: &NodeId,
+        method: &Method,
+        caller: &Arc<Caller>,
+        request: Box<Request<Body>>,
+    ) -> Result<Response<Body>, Fault> {
+        resume::at(self, provider, method, caller, request).await
+    }
+}
+
+/// Schemas, and the generic calls that this node makes for callers without stubs.
+impl Router {
+    /// The schema of a method's service: this node's if the method is served here, otherwise the one with the digest that most
+    /// providers publish, from the cache or a provider. Another release of the service may have more methods than this node's.
+    pub async fn schema(&self, method: &Method) -> Result<Arc<Schema>, Fault> {
+        self.descriptors.schema(method).await
+    }
+
+    /// The method with its descriptors, which translate between its messages and JSON.
+    pub async fn json_method(&self, method: &Method) -> Result<JsonMethod, Fault> {
+        let path = &method.info.path;
+        let undescribed = || Fault::new(Reason::NotFound, format!("the descriptors do not describe {path}"));
+        self.schema(method).await?.method(path).map(JsonMethod).ok_or_else(undescribed)
+    }
+
+    /// Checks that `caller` may call `method`, and that the method supports generic calls.
+    pub fn check_generic(&self, method: &Method, caller: &Caller) -> Result<(), Fault> {
+        unary::check(&self.auth, method, caller)
+    }
+
+    /// The configured limit on answers to generic calls.
+    pub fn answer_limit(&self) -> AnswerLimit {
+        AnswerLimit { bytes: self.max_message_bytes, name: "rpc_max_message_bytes" }
+    }
+
+    /// Makes a call with an encoded message, if the caller is allowed to.
+    ///
+    /// # Errors
+    ///
+    /// If the call did not reach its method. Errors of the method itself are part of the answer.
+    pub async fn call(&self, call: UnaryCall<'_>, message: &[u8]) -> Result<Answer, Fault> {
+        let provided = call.admit(self).await?;
+        let call = UnaryCall { method: provided.as_deref().unwrap_or(call.method), ..call };
+        call.send(self, message).await.inspect_err(|fault| self.generic.count(fault))
+    }
+
+    /// Makes a call with a proto3 JSON message and returns the answer as JSON.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::call`], and when the JSON does not fit the method's message.
+    pub async fn call_json(
+        &self,
+        call: UnaryCall<'_>,
+        json: &str,
+    ) -> Result<(NodeId, Result<String, Status>), Fault> {
+        // Admitted first, so that no schemas are fetched for a caller without access.
+        let provided = call.admit(self).await?;
+        let call = UnaryCall { method: provided.as_deref().unwrap_or(call.method), ..call };
+        call.send_json(self, json).await.inspect_err(|fault| self.generic.count(fault))
+    }
+
+    /// Makes a call that has passed [`Self::check_generic`].
+    pub async fn send(&self, call: UnaryCall<'_>, message: &[u8]) -> Result<Answer, Fault> {
+        call.send(self, message).await
+    }
+
+    /// Reserves room for a broadcast until the permit is dropped.
+    pub fn begin_broadcast(&self) -> Result<OwnedSemaphorePermit, Fault> {
+        self.generic.begin()
+    }
+
+    /// Counts a file served by reflection of which other providers publish a different version.
+    pub fn count_conflict(&self) {
+        self.generic.count_conflict();
+    }
+
+    /// Counts one node's result of a broadcast.
+    pub fn count_result(&self, ok: bool) {
+        self.generic.count_result(ok);
+    }
+}
+
+fn not_provided(node: &NodeId, method: &str) -> Fault {
+    Fault::new(Reason::NotProvided, format!("{node} does not provide {method} (any more)"))
 }
 
 /// Removes and returns the node by which the caller wants to be served.

@@ -4,7 +4,7 @@ use super::{Router, attempt::Attempt, endpoints::Endpoints, retry::Call};
 use crate::{
     endpoint::Transport,
     insight::{INSTANCE, Trail},
-    registry::{Endpoint, Method},
+    registry::{Endpoint, Method, Registry},
     upstream::{Seat, TcpInstance, Upstream},
 };
 use http::{Request, Response};
@@ -19,68 +19,56 @@ use tonic::body::Body;
 #[derive(Clone, Debug)]
 pub struct ViaRelay(pub NodeId);
 
-impl Router {
-    fn endpoint_of(&self, instance: &TcpInstance) -> Option<Arc<Endpoint>> {
-        let local = self.registry.local();
-        let mut endpoints = local.get(instance.service.as_str())?.processes.iter().map(|it| &it.endpoint);
-        let is_it = |upstream: &Upstream| {
-            upstream.protocol().carries_connections() && upstream.as_tcp_instance() == *instance
-        };
-        endpoints.find(|endpoint| endpoint.upstream().is_some_and(is_it)).cloned()
-    }
+fn endpoint_of(registry: &Registry, instance: &TcpInstance) -> Option<Arc<Endpoint>> {
+    let local = registry.local();
+    let mut endpoints = local.get(instance.service.as_str())?.processes.iter().map(|it| &it.endpoint);
+    let is_it = |upstream: &Upstream| {
+        upstream.protocol().carries_connections() && upstream.as_tcp_instance() == *instance
+    };
+    endpoints.find(|endpoint| endpoint.upstream().is_some_and(is_it)).cloned()
+}
 
-    /// Counts a parked connection at `instance`; `None` if that was removed.
-    pub fn seat(&self, instance: &TcpInstance) -> Option<Seat> {
-        match &self.endpoint_of(instance)?.transport {
-            Transport::Upstream(upstream) => Some(upstream.seat()),
-            Transport::Handler(_) | Transport::Peer => None,
-        }
+pub(super) fn seat(registry: &Registry, instance: &TcpInstance) -> Option<Seat> {
+    match &endpoint_of(registry, instance)?.transport {
+        Transport::Upstream(upstream) => Some(upstream.seat()),
+        Transport::Handler(_) | Transport::Peer => None,
     }
+}
 
-    /// Joins `request` to the `parked` socket of `instance`, even if that is drained.
-    ///
-    /// # Errors
-    ///
-    /// The instance was removed or fenced, or the socket is broken.
-    pub fn resume_here(
-        &self,
-        method: &Method,
-        instance: &TcpInstance,
-        (parked, seat): (Parked, Seat),
-        mut request: Box<Request<Body>>,
-    ) -> Result<Response<Body>, Fault> {
-        let removed = || Fault::new(Reason::NotFound, "the instance of this connection was removed");
-        let endpoint = self.endpoint_of(instance).ok_or_else(removed)?;
-        let name = endpoint.upstream().and_then(|upstream| upstream.instance());
-        if let Some(trail) = request.extensions_mut().remove::<Arc<Trail>>() {
-            trail.attempt(self.registry.node(), name);
-        }
-        let response = seat.resume(parked, request.into_body())?;
-        let tracked = Attempt::start(&endpoint, method, Some(0)).track(Ok(response));
-        let mut response = self.served_here(tracked.or_else(|error| error.result)?);
-        response.headers_mut().extend(name.map(|name| (INSTANCE, name.clone())));
-        Ok(response)
+/// [`Router::resume_here`]
+pub(super) fn here(
+    router: &Router,
+    method: &Method,
+    instance: &TcpInstance,
+    (parked, seat): (Parked, Seat),
+    mut request: Box<Request<Body>>,
+) -> Result<Response<Body>, Fault> {
+    let removed = || Fault::new(Reason::NotFound, "the instance of this connection was removed");
+    let endpoint = endpoint_of(&router.registry, instance).ok_or_else(removed)?;
+    let name = endpoint.upstream().and_then(|upstream| upstream.instance());
+    if let Some(trail) = request.extensions_mut().remove::<Arc<Trail>>() {
+        trail.attempt(router.registry.node(), name);
     }
+    let response = seat.resume(parked, request.into_body())?;
+    let tracked = Attempt::start(&endpoint, method, Some(0)).track(Ok(response));
+    let mut response = router.served_here(tracked.or_else(|error| error.result)?);
+    response.headers_mut().extend(name.map(|name| (INSTANCE, name.clone())));
+    Ok(response)
+}
 
-    /// Sends `request` to `provider`, whatever the state of the service there.
-    ///
-    /// # Errors
-    ///
-    /// It is not alive, or cannot be reached.
-    pub async fn resume_at(
-        &self,
-        provider: &NodeId,
-        method: &Method,
-        caller: &Arc<Caller>,
-        request: Box<Request<Body>>,
-    ) -> Result<Response<Body>, Fault> {
-        let serving = method.providers.iter().find(|endpoint| endpoint.node == *provider).cloned();
-        let endpoint = serving.or_else(|| self.registry.table().nodes.get(provider).cloned());
-        let endpoint =
-            endpoint.ok_or_else(|| Fault::new(Reason::NoProvider, format!("{provider} is not back yet")))?;
-        let endpoints = Endpoints::only(&endpoint);
-        let call =
-            Call { router: self, method, caller, deadline: None, endpoints, idempotent: false, key: Some(0) };
-        Ok(call.run(request).await?.0)
-    }
+/// [`Router::resume_at`]
+pub(super) async fn at(
+    router: &Router,
+    provider: &NodeId,
+    method: &Method,
+    caller: &Arc<Caller>,
+    request: Box<Request<Body>>,
+) -> Result<Response<Body>, Fault> {
+    let serving = method.providers.iter().find(|endpoint| endpoint.node == *provider).cloned();
+    let endpoint = serving.or_else(|| router.registry.table().nodes.get(provider).cloned());
+    let endpoint =
+        endpoint.ok_or_else(|| Fault::new(Reason::NoProvider, format!("{provider} is not back yet")))?;
+    let endpoints = Endpoints::only(&endpoint);
+    let call = Call { router, method, caller, deadline: None, endpoints, idempotent: false, key: Some(0) };
+    Ok(call.run(request).await?.0)
 }

@@ -67,7 +67,7 @@ impl Call<'_> {
         let mut observer = Observer::take_from(self, &mut request);
         let carries_http = method.protocol().rules().carries_http;
         if let Some(entry_node) = self.caller.forwarded_by.as_ref().filter(|_| carries_http) {
-            router.read_notice(entry_node, request.headers());
+            router.close_notices.read(entry_node, request.headers());
         }
         let ahead = match method.info.streaming {
             StreamingKind::Unary | StreamingKind::Server => Ahead::ToItsEnd,
@@ -95,7 +95,7 @@ impl Call<'_> {
                 observer.attempt(endpoints.get(endpoint));
                 let mut copy = request.take(attempts.processed());
                 if carries_http && endpoint >= endpoints.local.len() {
-                    router.attach_notice(&endpoints.get(endpoint).node, copy.headers_mut());
+                    router.close_notices.attach(&endpoints.get(endpoint).node, copy.headers_mut());
                 }
                 if can_hedge && method.protocol().rules().hedges_silent_server {
                     self.share_hedges(&mut attempts, endpoint, copy.headers_mut());

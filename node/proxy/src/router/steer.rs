@@ -3,11 +3,12 @@
 //! The entry node chooses among the instances of all nodes, and the provider among its own by the same function.
 
 use super::{
-    Router,
     endpoints::{Endpoints, Rank},
+    not_provided,
 };
-use crate::registry::{Endpoint, LocalServices, Method};
+use crate::registry::{Endpoint, LocalServices, Method, Registry};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use p2p_auth::auth::Auth;
 use p2p_core::{
     NodeId,
     balancer::Rotation,
@@ -272,7 +273,18 @@ impl<'a> Instances<'a> {
     }
 }
 
-impl Router {
+/// Applies the routes of the policy in force to the methods of a registry.
+#[derive(Clone, Debug)]
+pub(super) struct Steering {
+    registry: Arc<Registry>,
+    auth: Arc<Auth>,
+}
+
+impl Steering {
+    pub(super) fn new(registry: Arc<Registry>, auth: Arc<Auth>) -> Self {
+        Self { registry, auth }
+    }
+
     fn layout(&self, route: &Route, method: &Method, forwarded: bool) -> Arc<Layout> {
         let mut layouts = lock(&method.layouts.0);
         let known = layouts.iter().find(|it| it.forwarded == forwarded && it.split == route.split).cloned();
@@ -289,21 +301,14 @@ impl Router {
         layout
     }
 
-    /// Whether `method` has an instance to which its route lets calls go.
-    pub fn can_route(&self, method: &Method) -> bool {
+    pub(super) fn can_route(&self, method: &Method) -> bool {
         let policy = self.auth.cluster_policy();
         let split = policy.route(method.access, method.info.path.as_str()).filter(|it| !it.split.is_empty());
         method.is_provided()
             && split.is_none_or(|route| !self.layout(route, method, false).subsets.eligible.is_empty())
     }
 
-    /// Waits while `method` [cannot be routed](Self::can_route) because a node may be restarting, and returns it once it can.
-    pub async fn await_restart(&self, method: &Method) -> Option<Arc<Method>> {
-        self.registry.await_restart_until(method, |found| self.can_route(found)).await
-    }
-
-    /// What a TCP connection calls in place of a `method` that has no provider for it: the instances whose port was closed.
-    pub fn at_closed_ports(&self, method: &Method, is_forwarded: bool) -> Option<Arc<Method>> {
+    pub(super) fn at_closed_ports(&self, method: &Method, is_forwarded: bool) -> Option<Arc<Method>> {
         let is_served =
             |method: &Method| if is_forwarded { method.is_here() } else { self.can_route(method) };
         if is_served(method) {
@@ -313,9 +318,7 @@ impl Router {
         self.registry.find(method.info.path.as_wire())?.at_closed_ports().filter(is_served).map(Arc::new)
     }
 
-    /// Whether some calls can go to this node alone, and all of those are TCP connections.
-    #[doc(hidden)]
-    pub fn is_needed_only_for_tcp(&self) -> bool {
+    pub(super) fn is_needed_only_for_tcp(&self) -> bool {
         let table = self.registry.table();
         let mut needed = table.served_here().filter(|method| !self.can_route_elsewhere(method)).peekable();
         needed.peek().is_some() && needed.all(|method| method.protocol().carries_connections())
@@ -375,7 +378,7 @@ impl Router {
         let Some(subset) = route.draw(&layout.subsets, healthy, key, drawn, &mut rand::rng()) else {
             let path = &method.info.path;
             return Err(match (drawn, layout.places.is_empty()) {
-                (Some(_), _) => self.not_provided(path.as_str()),
+                (Some(_), _) => not_provided(self.registry.node(), path.as_str()),
                 (None, true) => self.registry.no_provider(path),
                 (None, false) => Fault::new(
                     Reason::NoProvider,
@@ -389,7 +392,7 @@ impl Router {
         let confined = drawn
             .is_some_and(|drawn| drawn < route.split.len() && self.is_elsewhere(route, method, drawn, now));
         if confined && drawn != Some(subset) {
-            return Err(self.not_provided(method.info.path.as_str()));
+            return Err(not_provided(self.registry.node(), method.info.path.as_str()));
         }
         let ranking = layout.ranking(method, subset, confined).clone();
         let names = |at: usize| [layout.names[at].0.as_str(), &layout.names[at].1];

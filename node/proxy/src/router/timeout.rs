@@ -1,11 +1,19 @@
 //! The limits that nodes put on calls without a deadline and on idle streams, and the setting behind each.
 
-use super::{GRPC_TIMEOUT, Router, grpc_timeout};
+use super::{GRPC_TIMEOUT, grpc_timeout};
 use crate::registry::Method;
 use http::HeaderMap;
+use p2p_auth::auth::Auth;
 use p2p_core::method::StreamingKind;
 use p2p_runtime::error::{Fault, Reason};
-use std::{sync::atomic::Ordering, time::Duration};
+use prometheus_client::metrics::gauge::Gauge;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Bounds the node's own waits if `rpc_default_timeout` is 0.
@@ -45,33 +53,38 @@ impl DeadlineSource {
     }
 }
 
-impl Router {
-    /// The time limit of unary calls that carry no deadline; zero for none.
-    pub fn default_timeout(&self) -> Duration {
+/// Chooses the deadline of each call.
+#[derive(Debug)]
+pub(super) struct Deadlines {
+    auth: Arc<Auth>,
+    /// `rpc_default_timeout`, in nanoseconds.
+    default_timeout: AtomicU64,
+    /// The metric of that setting.
+    shown: Gauge<f64, AtomicU64>,
+}
+
+impl Deadlines {
+    pub(super) fn new(auth: Arc<Auth>, default_timeout: Duration, shown: Gauge<f64, AtomicU64>) -> Self {
+        let deadlines = Self { auth, default_timeout: AtomicU64::default(), shown };
+        deadlines.set_default_timeout(default_timeout);
+        deadlines
+    }
+
+    pub(super) fn default_timeout(&self) -> Duration {
         Duration::from_nanos(self.default_timeout.load(Ordering::Relaxed))
     }
 
-    #[doc(hidden)]
-    pub fn set_default_timeout(&self, timeout: Duration) {
+    pub(super) fn set_default_timeout(&self, timeout: Duration) {
         self.default_timeout.store(u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
-        self.metrics.time_limit.set(timeout.as_secs_f64());
+        self.shown.set(timeout.as_secs_f64());
     }
 
-    /// How long the node waits for a request that it answers itself. Never unlimited, or clients could hold it up.
-    #[doc(hidden)]
-    pub fn own_timeout(&self) -> Duration {
+    pub(super) fn own_timeout(&self) -> Duration {
         Some(self.default_timeout()).filter(|timeout| !timeout.is_zero()).unwrap_or(OWN_TIMEOUT)
     }
 
-    /// The deadline of a call that arrives now: its own, or the default if it is unary and carries none. A malformed deadline
-    /// counts as none.
-    pub fn deadline(&self, method: &Method, headers: &HeaderMap) -> Option<Instant> {
-        self.deadline_as(method.info.streaming, method, headers).0
-    }
-
-    /// [`Self::deadline`] for a call of the kind `streaming`, with its source.
-    #[doc(hidden)]
-    pub fn deadline_as(
+    /// The deadline of a call of the kind `streaming` that arrives now, with its source.
+    pub(super) fn of(
         &self,
         streaming: StreamingKind,
         method: &Method,

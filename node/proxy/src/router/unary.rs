@@ -16,7 +16,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use p2p_auth::{
     audit::Note,
-    auth::{CALL_ID, Caller, TARGET_NODE},
+    auth::{Auth, CALL_ID, Caller, TARGET_NODE},
 };
 use p2p_core::{MethodPath, NodeId, method::StreamingKind};
 use p2p_runtime::{
@@ -108,7 +108,7 @@ pub struct UnaryCall<'a> {
 
 /// A method whose messages travel as JSON.
 #[derive(Clone, Debug)]
-pub struct JsonMethod(MethodDescriptor);
+pub struct JsonMethod(pub(super) MethodDescriptor);
 
 /// The largest answer accepted, both encoded and as JSON.
 #[derive(Clone, Copy, Debug)]
@@ -138,111 +138,58 @@ impl JsonMethod {
     }
 }
 
-impl Router {
-    /// Checks that `caller` may call `method`, and that the method supports generic calls.
-    pub fn check_generic(&self, method: &Method, caller: &Caller) -> Result<(), Fault> {
-        refuse_asserted(caller)?;
-        let path = &method.info.path;
-        self.auth.authorize(caller, method.access, path.as_str(), path.as_str())?;
-        refuse_itself(path)?;
-        if method.is_described() && method.info.streaming != StreamingKind::Unary {
-            let kind = method.info.streaming.word();
-            return Err(Fault::new(
-                Reason::InvalidArgument,
-                format!(
-                    "{path} is {kind}; generic calls are unary. Use `p2pctl rpc call` or generated stubs"
-                ),
-            ));
-        }
-        Ok(())
+/// Checks that `caller` may call `method`, and that the method supports generic calls.
+pub(super) fn check(auth: &Auth, method: &Method, caller: &Caller) -> Result<(), Fault> {
+    refuse_asserted(caller)?;
+    let path = &method.info.path;
+    auth.authorize(caller, method.access, path.as_str(), path.as_str())?;
+    refuse_itself(path)?;
+    if method.is_described() && method.info.streaming != StreamingKind::Unary {
+        let kind = method.info.streaming.word();
+        return Err(Fault::new(
+            Reason::InvalidArgument,
+            format!("{path} is {kind}; generic calls are unary. Use `p2pctl rpc call` or generated stubs"),
+        ));
     }
+    Ok(())
+}
 
-    /// The method with its descriptors, which translate between its messages and JSON.
-    pub async fn json_method(&self, method: &Method) -> Result<JsonMethod, Fault> {
-        let path = &method.info.path;
-        let schema = self.schema(method).await?;
-        let descriptor = schema
-            .method(path)
-            .ok_or_else(|| Fault::new(Reason::NotFound, format!("the descriptors do not describe {path}")))?;
-        Ok(JsonMethod(descriptor))
-    }
-
-    /// The configured limit on answers to generic calls.
-    pub fn answer_limit(&self) -> AnswerLimit {
-        AnswerLimit { bytes: self.max_message_bytes, name: "rpc_max_message_bytes" }
-    }
-
-    /// Makes a call with an encoded message, if the caller is allowed to.
-    ///
-    /// # Errors
-    ///
-    /// If the call did not reach its method. Errors of the method itself are part of the answer.
-    pub async fn call(&self, call: UnaryCall<'_>, message: &[u8]) -> Result<Answer, Fault> {
-        self.check_generic(call.method, call.caller)?;
-        let provided = self.await_provider(&call).await?;
-        let call = UnaryCall { method: provided.as_deref().unwrap_or(call.method), ..call };
-        self.send(call, message).await.inspect_err(|fault| self.generic.count(fault))
-    }
-
-    /// Makes a call with a proto3 JSON message and returns the answer as JSON.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::call`], and when the JSON does not fit the method's message.
-    pub async fn call_json(
-        &self,
-        call: UnaryCall<'_>,
-        json: &str,
-    ) -> Result<(NodeId, Result<String, Status>), Fault> {
-        // Checked first, so that no schemas are fetched for a caller without access.
-        self.check_generic(call.method, call.caller)?;
-        let provided = self.await_provider(&call).await?;
-        let call = UnaryCall { method: provided.as_deref().unwrap_or(call.method), ..call };
-        // A provider with other descriptors might interpret the message differently.
-        let method = match call.target {
-            Target::Any => call.method.described(),
-            Target::Node(node) => call.method.described_by(node),
-            Target::Provider(provider) => call.method.described_by(&provider.node),
-        };
-        let call = UnaryCall { method, ..call };
-        let called = async {
-            let method = within(call.deadline, self.json_method(call.method)).await??;
-            let answer = self.send(call, &method.encode(json)?).await?;
-            let result = match answer.result {
-                Ok(bytes) => Ok(method.decode(bytes, call.limit)?),
-                Err(status) => Err(status),
-            };
-            Ok((answer.node, result))
-        };
-        called.await.inspect_err(|fault| self.generic.count(fault))
-    }
-
-    /// The method after the restart of its only provider, if the call has to wait for that.
-    async fn await_provider(&self, call: &UnaryCall<'_>) -> Result<Option<Arc<Method>>, Fault> {
-        if self.can_route(call.method) {
+impl UnaryCall<'_> {
+    /// Checks the call, and returns its method anew if the call had to wait for a provider.
+    pub(super) async fn admit(self, router: &Router) -> Result<Option<Arc<Method>>, Fault> {
+        check(&router.auth, self.method, self.caller)?;
+        if router.can_route(self.method) {
             return Ok(None);
         }
-        within(call.deadline, Box::pin(self.await_restart(call.method))).await
+        within(self.deadline, Box::pin(router.await_restart(self.method))).await
     }
 
-    async fn route_to(
-        &self,
-        node: &NodeId,
-        method: &Method,
-        caller: &Arc<Caller>,
-        deadline: Option<Instant>,
-        mut request: Box<Request<Body>>,
-    ) -> Result<(http::Response<Body>, NodeId), Fault> {
-        let value = HeaderValue::from_str(node.as_str()).map_err(Fault::internal)?;
-        request.headers_mut().insert(TARGET_NODE, value);
-        self.route(method, caller, deadline, request).await
+    /// Sends the call with a message in proto3 JSON, and returns the response as JSON.
+    pub(super) async fn send_json(
+        self,
+        router: &Router,
+        json: &str,
+    ) -> Result<(NodeId, Result<String, Status>), Fault> {
+        // A provider with other descriptors might interpret the message differently.
+        let method = match self.target {
+            Target::Any => self.method.described(),
+            Target::Node(node) => self.method.described_by(node),
+            Target::Provider(provider) => self.method.described_by(&provider.node),
+        };
+        let codec = within(self.deadline, router.json_method(method)).await??;
+        let answer = UnaryCall { method, ..self }.send(router, &codec.encode(json)?).await?;
+        let result = match answer.result {
+            Ok(bytes) => Ok(codec.decode(bytes, self.limit)?),
+            Err(status) => Err(status),
+        };
+        Ok((answer.node, result))
     }
 
-    /// Makes a call that has passed [`Self::check_generic`].
-    pub async fn send(&self, call: UnaryCall<'_>, message: &[u8]) -> Result<Answer, Fault> {
-        let call_id = call.inherited.call_id.as_ref();
-        let tracked = self.insight.track(&call.method.info.path, StreamingKind::Unary, call_id);
-        let answer = self.send_tracked(call, message, tracked.as_ref()).await;
+    /// Sends the call with an encoded message, and counts it in the statistics.
+    pub(super) async fn send(self, router: &Router, message: &[u8]) -> Result<Answer, Fault> {
+        let call_id = self.inherited.call_id.as_ref();
+        let tracked = router.insight.track(&self.method.info.path, StreamingKind::Unary, call_id);
+        let answer = self.send_tracked(router, message, tracked.as_ref()).await;
         if let Some((tracked, fault)) = tracked.as_ref().zip(answer.as_ref().err()) {
             tracked.fail(fault);
         }
@@ -250,16 +197,16 @@ impl Router {
     }
 
     async fn send_tracked(
-        &self,
-        call: UnaryCall<'_>,
+        self,
+        router: &Router,
         message: &[u8],
         tracked: Option<&Tracked>,
     ) -> Result<Answer, Fault> {
-        let UnaryCall { method, caller, target, deadline, limit, inherited, note } = call;
-        let caller = &self.auth.on_behalf_of(caller, method.access, method.info.path.as_str());
+        let UnaryCall { method, caller, target, deadline, limit, inherited, note } = self;
+        let caller = &router.auth.on_behalf_of(caller, method.access, method.info.path.as_str());
         let mut request = Box::new(Request::new(Body::new(Full::new(framed(message)?))));
         if let Some(tracked) = tracked {
-            tracked.by(call.caller);
+            tracked.by(self.caller);
             tracked.follow(&mut request, deadline);
         }
         if let Some(note) = note {
@@ -273,9 +220,9 @@ impl Router {
         headers.insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("gzip,deflate"));
         inherited.write(headers);
         let (response, node) = match target {
-            Target::Provider(provider) if provider.node != *self.registry.node() => {
+            Target::Provider(provider) if provider.node != *router.registry.node() => {
                 let call = Call {
-                    router: self,
+                    router,
                     method,
                     caller,
                     deadline,
@@ -285,13 +232,21 @@ impl Router {
                 };
                 within(deadline, Box::pin(call.run(request))).await??
             }
-            Target::Any => self.route(method, caller, deadline, request).await?,
-            Target::Provider(here) => self.route_to(&here.node, method, caller, deadline, request).await?,
-            Target::Node(node) => self.route_to(node, method, caller, deadline, request).await?,
+            Target::Any => router.route(method, caller, deadline, request).await?,
+            Target::Provider(here) => {
+                router.route(method, caller, deadline, only_at(&here.node, request)?).await?
+            }
+            Target::Node(node) => router.route(method, caller, deadline, only_at(node, request)?).await?,
         };
         let result = within(deadline, read_answer(response, limit, tracked)).await??;
         Ok(Answer { node, result })
     }
+}
+
+/// Lets only `node` serve `request`.
+fn only_at(node: &NodeId, mut request: Box<Request<Body>>) -> Result<Box<Request<Body>>, Fault> {
+    request.headers_mut().insert(TARGET_NODE, HeaderValue::from_str(node.as_str()).map_err(Fault::internal)?);
+    Ok(request)
 }
 
 async fn read_answer(
