@@ -1,6 +1,6 @@
 //! Hedging: a further attempt beside those that have stalled. [`Attempts::hedge`] decides; this says which have.
 
-use super::{retry::Call, transport::SentOver};
+use super::{outcome::Outcome, retry::Call, running::Running};
 use http::{HeaderMap, HeaderName};
 use p2p_core::balancer::{Attempts, Condition, Progress, RetryReason};
 use std::time::Duration;
@@ -20,20 +20,17 @@ impl Call<'_> {
     }
 
     /// A healthy endpoint, if most `running` attempts have stalled. Those that were sent go on, so a false alarm fails no call.
-    pub(super) fn hedge<F>(
+    pub(super) fn hedge<F: Future<Output = Outcome>>(
         &self,
         attempts: &mut Attempts,
-        running: &mut [Option<F>],
-        sent: &[SentOver],
+        running: &mut Running<F>,
         waited: Duration,
     ) -> Option<usize> {
         let (mut pending, mut reason, mut may_be_busy) = (Vec::new(), RetryReason::NotSent, false);
         let overdue = self.method.protocol().rules().hedges_silent_server
             && self.method.balancer().is_worth_hedging(waited);
-        for (number, &endpoint) in
-            attempts.tried().iter().enumerate().filter(|(number, _)| running[*number].is_some())
-        {
-            let connection = sent[number].get();
+        for attempt in running.all() {
+            let (endpoint, connection) = (attempt.endpoint, attempt.sent.get());
             if connection.is_some() {
                 reason = RetryReason::Stalled;
             }
@@ -63,11 +60,7 @@ impl Call<'_> {
         }
         *attempts = hedged;
         if reason == RetryReason::NotSent {
-            for (number, attempt) in running.iter_mut().enumerate() {
-                if attempt.take().is_some() {
-                    attempts.reclaim_hedges(number);
-                }
-            }
+            running.cancel().for_each(|number| attempts.reclaim_hedges(number));
         }
         self.count_retry(next, reason);
         Some(next)

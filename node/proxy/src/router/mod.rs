@@ -10,7 +10,7 @@
 //! | `endpoints` | the endpoints of a call, in their order for the balancer |
 //! | `steer` `explain` | those among them that a route of the policy selects; why |
 //! | `retry` `hedge` | the retry loop, which asks the balancer for each attempt's endpoint; attempts beside one that has stalled |
-//! | `resend` | the request, kept for further attempts |
+//! | `running` `resend` | the attempts in progress; the request, kept for further attempts |
 //! | `resume` | calls that resume a TCP connection at the one endpoint that has it |
 //! | `transport` `outcome` | one attempt at one endpoint; how it ended |
 //! | `attempt` `forwarded` `buffer` | its record for load balancing; the response's way back; buffering of responses |
@@ -64,6 +64,7 @@ mod outcome;
 mod resend;
 mod resume;
 mod retry;
+mod running;
 mod steer;
 mod timeout;
 mod transport;

@@ -1,5 +1,5 @@
-//! The retry loop. `outcome` says why an attempt has failed, and [`Attempts`] whether another follows. This waits for
-//! responses, and enforces the budget and the deadline.
+//! The retry loop, which enforces the budget and the deadline. `running` waits for the attempts, `outcome` says why one has
+//! failed, and [`Attempts`] whether another follows.
 //!
 //! | the previous attempt | next attempt | takes from the budget |
 //! |---|---|---|
@@ -16,28 +16,26 @@ use super::{
     endpoints::Endpoints,
     late,
     observer::Observer,
-    outcome::{AttemptError, Outcome},
     resend::Resendable,
+    running::{Event, Failed, HEDGE_INTERVAL, Responded, Running},
     timed_out,
-    transport::SentOver,
 };
 use crate::registry::Method;
-use futures_util::FutureExt as _;
 use http::{Request, Response};
 use p2p_auth::auth::Caller;
 use p2p_core::{
     NodeId,
-    balancer::{ATTEMPTS_MAX, Attempts, RetryReason},
+    balancer::{Attempts, RetryReason},
     method::StreamingKind,
 };
 use p2p_runtime::error::Fault;
-use p2p_transport::outgoing::{Ahead, Outgoing};
-use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
-use tokio::time::{Instant, sleep, timeout};
+use p2p_transport::{
+    connection::OutboundRequest,
+    outgoing::{Ahead, Outgoing},
+};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout};
 use tonic::body::Body;
-
-/// How often a waiting call that could move checks whether it should.
-const HEDGE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What all attempts of a call share.
 #[derive(Clone, Copy, Debug)]
@@ -60,9 +58,8 @@ impl Call<'_> {
         mut request: Box<Request<Body>>,
     ) -> Result<(Response<Body>, NodeId), Fault> {
         let Self { router, method, endpoints, .. } = self;
-        let no_provider = || router.registry.no_provider(&method.info.path);
         if endpoints.local.is_empty() && endpoints.remote.is_empty() {
-            return Err(no_provider());
+            return Err(router.registry.no_provider(&method.info.path));
         }
         let mut observer = Observer::take_from(self, &mut request);
         let carries_http = method.protocol().rules().carries_http;
@@ -82,55 +79,42 @@ impl Call<'_> {
         let can_hedge = self.idempotent && request.is_complete();
 
         let mut attempts = Attempts::new(endpoints.tiers(), self.idempotent);
-        let sent: [SentOver; ATTEMPTS_MAX] = Default::default();
-        let mut running = [const { None }; ATTEMPTS_MAX];
-        let mut failure = Failure::default();
+        let (mut running, mut failure) = (Running::new(), Failure { began, reported: None });
         let first =
             endpoints.pick(method, self.deadline.map(Instant::into_std), || router.registry.has_zone());
         let mut next = first.map(|endpoint| attempts.first_at(endpoint));
         observer.worked_since(began.into_std());
         let (response, endpoint) = loop {
-            let latest = attempts.tried().len().saturating_sub(1);
             if let Some(endpoint) = next.take() {
                 observer.attempt(endpoints.get(endpoint));
-                let mut copy = request.take(attempts.processed());
-                if carries_http && endpoint >= endpoints.local.len() {
-                    router.close_notices.attach(&endpoints.get(endpoint).node, copy.headers_mut());
-                }
-                if can_hedge && method.protocol().rules().hedges_silent_server {
-                    self.share_hedges(&mut attempts, endpoint, copy.headers_mut());
-                }
-                running[latest] = Some(Box::pin(self.attempt(endpoint, copy, &sent[latest])));
-            } else if running.iter().all(Option::is_none) {
-                let (error, endpoint) = failure.0.ok_or_else(no_provider)?;
-                if method.tries_closed_ports && self.is_entry() && !error.reason.is_possibly_processed() {
-                    return Err(no_provider());
-                }
-                break (error.result?, endpoint);
+                let copy = self.request_for(endpoint, &mut request, &mut attempts);
+                running
+                    .start(attempts.tried().len() - 1, endpoint, |sent| self.attempt(endpoint, copy, sent));
+            } else if running.all().is_empty() {
+                break self.give_up(failure.reported)?;
             }
-            let may_move = || can_hedge || sent[latest].get().is_none();
-            match first_ready(&mut running, may_move).await {
-                Some((number, Ok(response))) => break (response, attempts.tried()[number]),
-                Some((number, Err(error))) => {
-                    let reason = error.reason;
-                    failure.record(error, number, &mut attempts, began);
-                    next = request.rewind().then(|| self.retry(&mut attempts, number, reason)).flatten();
+            match running.next(can_hedge).await {
+                Event::Responded(responded) => break responded,
+                // A hedge goes on beside the slow attempts.
+                Event::Slow => {
+                    let waited = if can_hedge { began.elapsed() } else { Duration::ZERO };
+                    next = self.hedge(&mut attempts, &mut running, waited).filter(|_| request.rewind());
+                }
+                // A retry takes the place of the failed attempt.
+                Event::Failed(failed) => {
+                    let (endpoint, reason) = (failed.endpoint, failed.error.reason);
+                    failure.record(failed, &mut attempts);
+                    next = request.rewind().then(|| self.retry(&mut attempts, endpoint, reason)).flatten();
                     let Some(next) = next else { continue };
+                    // A pushback delays the retry, and a hedge may respond meanwhile.
                     if let RetryReason::Pushback(pause) = reason {
-                        let failed = |number, error| failure.record(error, number, &mut attempts, began);
-                        let earlier = Box::pin(timeout(pause, first_response(&mut running, failed))).await;
-                        if let Ok((number, response)) = earlier {
-                            break (response, attempts.tried()[number]);
+                        let hedged = running.first_response(|failed| failure.record(failed, &mut attempts));
+                        if let Ok(responded) = Box::pin(timeout(pause, hedged)).await {
+                            break responded;
                         }
                     }
                     self.count_retry(next, reason);
                 }
-                None if may_move() => {
-                    let waited = if can_hedge { began.elapsed() } else { Duration::ZERO };
-                    next =
-                        self.hedge(&mut attempts, &mut running, &sent, waited).filter(|_| request.rewind());
-                }
-                None => {}
             }
         };
         observer.responded(endpoints.get(endpoint), response.headers());
@@ -146,10 +130,39 @@ impl Call<'_> {
         self.caller.forwarded_by.is_none()
     }
 
-    /// The endpoint to try after the attempt with this `number`, if the budget and the deadline allow it.
-    fn retry(&self, attempts: &mut Attempts, number: usize, reason: RetryReason) -> Option<usize> {
+    /// The copy of `request` for an attempt at `endpoint`.
+    fn request_for(
+        &self,
+        endpoint: usize,
+        request: &mut Resendable,
+        attempts: &mut Attempts,
+    ) -> OutboundRequest {
+        let rules = self.method.protocol().rules();
+        let mut copy = request.take(attempts.processed());
+        if rules.carries_http && endpoint >= self.endpoints.local.len() {
+            self.router.close_notices.attach(&self.endpoints.get(endpoint).node, copy.headers_mut());
+        }
+        if self.idempotent && request.is_complete() && rules.hedges_silent_server {
+            self.share_hedges(attempts, endpoint, copy.headers_mut());
+        }
+        copy
+    }
+
+    /// What the caller gets when no attempt is left: the response or the fault of the `reported` one.
+    fn give_up(&self, reported: Option<Failed>) -> Result<Responded, Fault> {
+        // That a port is still closed is no news.
+        let is_no_news = |failed: &Failed| {
+            self.method.tries_closed_ports && self.is_entry() && !failed.error.reason.is_possibly_processed()
+        };
+        match reported.filter(|failed| !is_no_news(failed)) {
+            Some(Failed { error, endpoint, .. }) => Ok((error.result?, endpoint)),
+            None => Err(self.router.registry.no_provider(&self.method.info.path)),
+        }
+    }
+
+    /// The endpoint to try after an attempt at the endpoint `failed`, if the budget and the deadline allow it.
+    fn retry(&self, attempts: &mut Attempts, failed: usize, reason: RetryReason) -> Option<usize> {
         let router = self.router;
-        let failed = attempts.tried()[number];
         let pause = if let RetryReason::Pushback(pause) = reason { pause } else { Duration::ZERO };
         let late = self.deadline.is_some_and(|deadline| Instant::now() + pause >= deadline);
         if late || (reason.is_possibly_processed() && !self.is_entry()) {
@@ -171,55 +184,23 @@ impl Call<'_> {
     }
 }
 
-/// The error that the caller gets if no attempt succeeds, and its endpoint.
-#[derive(Default)]
-struct Failure(Option<(Box<AttemptError>, usize)>);
+/// The failed attempts of a call.
+struct Failure {
+    began: Instant,
+    /// The attempt whose error the caller gets if none succeeds.
+    reported: Option<Failed>,
+}
 
 impl Failure {
-    /// Records the end of the attempt with this `number`, of a call that `began` then.
-    fn record(&mut self, error: Box<AttemptError>, number: usize, attempts: &mut Attempts, began: Instant) {
-        if error.is_cut_by_server() {
+    fn record(&mut self, failed: Failed, attempts: &mut Attempts) {
+        if failed.error.is_cut_by_server() {
             attempts.count_cut();
         }
-        if !error.reason.is_possibly_processed() || began.elapsed() < HEDGE_INTERVAL {
-            attempts.reclaim_hedges(number);
+        if !failed.error.reason.is_possibly_processed() || self.began.elapsed() < HEDGE_INTERVAL {
+            attempts.reclaim_hedges(failed.number);
         }
-        if self.0.as_ref().is_none_or(|(earlier, _)| error.supersedes(earlier)) {
-            self.0 = Some((error, attempts.tried()[number]));
-        }
-    }
-}
-
-/// The first final response of the `running` attempts, with its index. It never resolves if all have `failed`.
-async fn first_response(
-    running: &mut [Option<impl Future<Output = Outcome> + Unpin>],
-    mut failed: impl FnMut(usize, Box<AttemptError>),
-) -> (usize, Response<Body>) {
-    loop {
-        match first_ready(running, || false).await {
-            Some((number, Ok(response))) => return (number, response),
-            Some((number, Err(error))) => failed(number, error),
-            None => {}
+        if self.reported.as_ref().is_none_or(|earlier| failed.error.supersedes(&earlier.error)) {
+            self.reported = Some(failed);
         }
     }
-}
-
-/// Waits for one of the `running` attempts and removes it. Returns its index and output, or `None` after [`HEDGE_INTERVAL`] if
-/// the call `may_move`.
-fn first_ready<F: Future + Unpin>(
-    running: &mut [Option<F>],
-    may_move: impl Fn() -> bool,
-) -> impl Future<Output = Option<(usize, F::Output)>> {
-    let mut review = None;
-    poll_fn(move |context| {
-        for (index, attempt) in running.iter_mut().enumerate() {
-            if let Some(Poll::Ready(output)) = attempt.as_mut().map(|future| future.poll_unpin(context)) {
-                *attempt = None;
-                return Poll::Ready(Some((index, output)));
-            }
-        }
-        // Asked after the first poll, by which most attempts are sent and need no timer.
-        let timer = review.get_or_insert_with(|| may_move().then(|| Box::pin(sleep(HEDGE_INTERVAL))));
-        timer.as_mut().map_or(Poll::Pending, |timer| timer.poll_unpin(context).map(|()| None))
-    })
 }

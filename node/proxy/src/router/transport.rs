@@ -56,8 +56,9 @@ impl Call<'_> {
         &self,
         index: usize,
         mut request: OutboundRequest,
-        sent: &SentOver,
+        sent: Arc<SentOver>,
     ) -> Outcome {
+        let sent = &*sent;
         let (endpoint, unary) =
             (self.endpoints.get(index), self.method.info.streaming == StreamingKind::Unary);
         let span = self.span(endpoint, request.headers_mut());
