@@ -2,24 +2,28 @@
 
 use super::{
     Definition, Settings, UpstreamId,
-    channel::{self, Channel},
+    channel::Channel,
     health,
-    hosted::{FirstLook, Hosted, Upstreams, offer},
+    hosted::{FirstLook, Hosted, offer},
+    hosting::Hosting,
     learn::learn,
+    listing,
     problem::Problem,
     state::{Stored, state_of},
     watch::log_problem,
 };
 use futures_util::future::join_all;
 use p2p_config::service::MAX_SERVICES;
+use p2p_core::ServiceName;
 use p2p_proto::v1::ServiceState;
+use p2p_runtime::error::Fault;
+use p2p_transport::lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    path::PathBuf,
-    sync::{Arc, PoisonError, atomic::Ordering},
+    sync::{Arc, Mutex},
     time::Duration,
 };
+use tokio::task::JoinSet;
 
 /// An upstream that should run.
 struct Wanted {
@@ -29,52 +33,76 @@ struct Wanted {
     asked: ServiceState,
 }
 
-impl Upstreams {
-    /// Sets whether registrations may name other hosts. If not, existing registrations that do are no longer served.
-    pub fn allow_remote(&self, allow: bool) {
-        self.allow_remote.store(allow, Ordering::Relaxed);
+/// Keeps the running upstreams in step with the configuration.
+#[derive(Debug)]
+pub(super) struct Configured {
+    pub(super) hosting: Arc<Hosting>,
+    /// The entries in force. They change only with the store locked.
+    definitions: Mutex<Arc<[Definition]>>,
+    /// The tasks that follow the entries without a name.
+    listings: Mutex<JoinSet<()>>,
+}
+
+impl Configured {
+    pub(super) fn new(hosting: Arc<Hosting>) -> Arc<Self> {
+        Arc::new(Self { hosting, definitions: Mutex::default(), listings: Mutex::default() })
     }
 
-    /// Sets the node's open listeners and its socket, at which no upstream is dialled.
-    pub fn set_own_addresses(&self, listeners: Vec<SocketAddr>, socket: Option<PathBuf>) {
-        self.own.set(listeners, socket);
+    /// Stops following the entries without a name.
+    pub(super) fn close(&self) {
+        lock(&self.listings).abort_all();
     }
 
-    /// Whether the first check of every upstream has ended.
-    pub fn are_checked(&self) -> bool {
-        self.services().values().all(|hosted| !matches!(hosted.problem, Some(Problem::Starting)))
-    }
-
-    /// By how many services the limit would be exceeded with these in the configuration.
-    #[doc(hidden)]
-    pub fn excess_with(&self, configured: &[Definition]) -> usize {
+    pub(super) fn excess_with(&self, configured: &[Definition]) -> usize {
         let named: BTreeSet<_> = configured.iter().filter_map(|it| it.id(it.name.as_ref()?)).collect();
-        let services = self.services();
+        let services = self.hosting.services();
         let beside =
             services.iter().filter(|(id, hosted)| hosted.registered.is_some() && !named.contains(id));
         (beside.count() + configured.len()).saturating_sub(MAX_SERVICES)
     }
 
-    /// Starts the configured and the registered upstreams: all of them at the start, later only those that have changed.
-    /// Returns whether anything has changed. Unchanged upstreams and calls in flight are not affected.
-    #[doc(hidden)]
-    pub async fn reconfigure(self: &Arc<Self>, configured: Vec<Definition>) -> bool {
-        let mut in_force = self.change.lock().await;
-        self.follow_listings(&configured);
-        *in_force = configured;
-        self.reconcile(&in_force).await
+    pub(super) async fn replace(self: &Arc<Self>, configured: Vec<Definition>) -> bool {
+        let _turn = self.hosting.store.lock().await;
+        let unnamed = configured.iter().filter(|entry| entry.name.is_none());
+        *lock(&self.listings) =
+            unnamed.map(|entry| listing::follow(self.clone(), entry.settings.clone())).collect();
+        *lock(&self.definitions) = configured.clone().into();
+        self.reconcile(&configured).await
     }
 
-    /// Makes the running upstreams match `configured` and the file, with `change` locked.
-    pub(super) async fn reconcile(self: &Arc<Self>, configured: &[Definition]) -> bool {
-        let mut wanted = wanted(configured, &self.stored());
+    /// Starts and stops upstreams for the `names` that the process with these `settings` lists.
+    pub(super) async fn note_listing(
+        self: &Arc<Self>,
+        settings: &Settings,
+        names: &[ServiceName],
+    ) -> Result<(), Fault> {
+        let (this, address) = (self.clone(), settings.address.to_string());
+        let names: Vec<String> = names.iter().map(ToString::to_string).collect();
+        let commit = tokio::spawn(async move {
+            let store = &this.hosting.store;
+            let _turn = store.lock().await;
+            if store.stored().listed.get(&address) != Some(&names) {
+                let configured = lock(&this.definitions).clone();
+                let unnamed = configured.iter().filter(|entry| entry.name.is_none());
+                let current = unnamed.map(|entry| entry.settings.address.to_string()).collect();
+                store.remember_listing(address, names, current).await?;
+                this.reconcile(&configured).await;
+            }
+            Ok(())
+        });
+        commit.await.map_err(Fault::internal)?
+    }
+
+    /// Makes the running upstreams match `configured` and the file, with the store locked.
+    async fn reconcile(&self, configured: &[Definition]) -> bool {
+        let mut wanted = wanted(configured, &self.hosting.store.stored());
         let gone: Vec<UpstreamId> = {
-            let services = self.services();
+            let services = self.hosting.services();
             let ids = services.iter().filter(|(_, hosted)| hosted.registered.is_none());
             ids.map(|(id, _)| id).filter(|id| !wanted.contains_key(*id)).cloned().collect()
         };
         wanted.retain(|id, wanted| {
-            self.services().get(id).is_none_or(|hosted| {
+            self.hosting.services().get(id).is_none_or(|hosted| {
                 hosted.upstream.settings != wanted.settings
                     || hosted.registered.is_some() != wanted.registered.is_some()
             })
@@ -83,30 +111,30 @@ impl Upstreams {
         // First the new ones, so that a renamed instance leaves no gap.
         join_all(wanted.into_iter().map(|(id, wanted)| self.run(id, wanted))).await;
         for id in &gone {
-            self.remove(id);
+            self.hosting.remove(id);
             p2p_runtime::info!(service = %id, "service removed: it is no longer in the configuration");
         }
         changed
     }
 
-    /// The contents of the file. Never blocks while `change` is locked: whoever changes the file holds that.
-    pub(super) fn stored(&self) -> Stored {
-        self.file.lock().unwrap_or_else(PoisonError::into_inner).stored.clone()
-    }
-
     /// Starts an upstream. One that replaces or joins another of its name is checked first, so that no call is lost if it is
     /// serving. If it is not, its predecessor goes all the same: the old methods must not be provided in its name.
-    async fn run(self: &Arc<Self>, id: UpstreamId, wanted: Wanted) {
+    async fn run(&self, id: UpstreamId, wanted: Wanted) {
         let Wanted { settings, registered, asked } = wanted;
-        let channel = match channel::open(&settings, &self.own) {
+        let channel = match self.hosting.open(&settings) {
             Ok(channel) => channel,
             Err(problem) => {
-                self.remove(&id);
+                self.hosting.remove(&id);
                 return p2p_runtime::error!(service = %id, %problem, "upstream not started");
             }
         };
         let mut seen = None;
-        if self.services().iter().any(|(known, hosted)| known.name == id.name && hosted.learned.is_some()) {
+        if self
+            .hosting
+            .services()
+            .iter()
+            .any(|(known, hosted)| known.name == id.name && hosted.learned.is_some())
+        {
             match self.first_look(&id, &settings, &channel, registered.is_some()).await {
                 Ok(found) => seen = Some(found),
                 Err(problem) => {
@@ -115,9 +143,12 @@ impl Upstreams {
             }
         }
         let has_failed = matches!(seen, Some((_, Err(_))));
-        self.insert(Hosted::new(self.upstream(id.clone(), settings, channel), registered, asked), seen);
+        self.hosting.insert(
+            Hosted::new(self.hosting.upstream(id.clone(), settings, channel), registered, asked),
+            seen,
+        );
         // Its later checks log only changes.
-        if has_failed && let Some(hosted) = self.services().get(&id) {
+        if has_failed && let Some(hosted) = self.hosting.services().get(&id) {
             log_problem(hosted, asked != ServiceState::Serving);
         }
     }
@@ -130,9 +161,9 @@ impl Upstreams {
         channel: &Channel,
         registered: bool,
     ) -> Result<FirstLook, Problem> {
-        self.granted(id, settings, registered)?;
-        let learned = self.within_bounds(id, settings, learn(&id.name, settings, channel).await?);
-        self.fits(&self.services(), &[offer(id, settings, Some(&learned))])?;
+        self.hosting.admission.granted(id, settings, registered)?;
+        let learned = self.hosting.within_bounds(id, settings, learn(&id.name, settings, channel).await?);
+        self.hosting.admission.fits(&self.hosting.services(), &[offer(id, settings, Some(&learned))])?;
         Ok((learned, health::check(&id.name, settings, channel).await))
     }
 }

@@ -33,6 +33,7 @@
 //! The node passes bodies on as bytes. Descriptors from an upstream are accepted only within the limits in `descriptors`. If a
 //! process gives invalid answers, its callers get a precise status, and nobody else is affected.
 
+mod admission;
 mod call;
 mod channel;
 mod client_certificate;
@@ -44,6 +45,7 @@ mod dropped;
 pub(crate) mod hang_up;
 mod health;
 mod hosted;
+mod hosting;
 mod http_client;
 mod http_socket;
 mod imports;
@@ -73,10 +75,151 @@ pub use client_certificate::ClientCertificateFiles;
 pub use definition::LoadError;
 #[doc(hidden)]
 pub use definition::{Definition, Settings, UpstreamId};
-pub use hosted::Upstreams;
 pub(crate) use http_client::{CLIENT_CONNECTION, CLOSED_CONNECTIONS, KEEPS_CONNECTION, READS_CLOSED};
 #[doc(hidden)]
 pub use orders::{Registered, Selector};
 pub use problem::Problem;
 pub use spec::{Registration, Spec};
 pub use state::ServiceFile;
+
+use crate::registry::Registry;
+use admission::Admission;
+use configured::Configured;
+use hosting::Hosting;
+use orders::Orders;
+use p2p_core::{NodeId, ServiceName};
+use p2p_identity::IdentityStore;
+use p2p_proto::v1::{ServiceState, UpstreamInfo};
+use p2p_runtime::{
+    error::Fault,
+    telemetry::{Metrics, trace::Tracer},
+};
+use state::Store;
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+
+/// The upstreams of a node.
+#[derive(Debug)]
+pub struct Upstreams {
+    hosting: Arc<Hosting>,
+    configured: Arc<Configured>,
+    orders: Orders,
+}
+
+impl Upstreams {
+    /// Creates it without upstreams. `allow_remote` allows registrations to name other hosts.
+    pub fn new(
+        registry: Arc<Registry>,
+        identity: Arc<IdentityStore>,
+        file: ServiceFile,
+        allow_remote: bool,
+        _tracer: Tracer,
+        metrics: &Metrics,
+    ) -> Arc<Self> {
+        let admission = Admission::new(registry.clone(), identity, allow_remote);
+        let hosting = Hosting::new(registry, admission, Store::new(file), metrics);
+        Arc::new(Self {
+            configured: Configured::new(hosting.clone()),
+            orders: Orders::new(hosting.clone()),
+            hosting,
+        })
+    }
+
+    /// Sets whether registrations may name other hosts. If not, existing registrations that do are no longer served.
+    pub fn allow_remote(&self, allow: bool) {
+        self.hosting.admission.allow_remote(allow);
+    }
+
+    /// Sets the node's open listeners and its socket, at which no upstream is dialled.
+    pub fn set_own_addresses(&self, listeners: Vec<SocketAddr>, socket: Option<PathBuf>) {
+        self.hosting.own.set(listeners, socket);
+    }
+
+    /// By how many services the limit would be exceeded with these in the configuration.
+    #[doc(hidden)]
+    pub fn excess_with(&self, configured: &[Definition]) -> usize {
+        self.configured.excess_with(configured)
+    }
+
+    /// Starts the configured and the registered upstreams: all of them at the start, later only those that have changed.
+    /// Returns whether anything has changed. Unchanged upstreams and calls in flight are not affected.
+    #[doc(hidden)]
+    pub async fn reconfigure(&self, configured: Vec<Definition>) -> bool {
+        self.configured.replace(configured).await
+    }
+
+    /// Discovers an upstream's methods, saves the registration to disk, and starts serving it. An instance that was drained or
+    /// disabled before stays so. The registration ends once the process has not responded for `lease`.
+    ///
+    /// # Errors
+    ///
+    /// If the upstream is not allowed or unusable, or cannot be saved. Nothing has changed in that case.
+    #[doc(hidden)]
+    pub async fn add(
+        &self,
+        definition: Definition,
+        by: String,
+        lease: Option<Duration>,
+    ) -> Result<Registered, Fault> {
+        self.orders.add(definition, by, lease).await
+    }
+
+    /// Removes registrations. Returns the number of calls still in flight, which finish.
+    ///
+    /// # Errors
+    ///
+    /// If there is none, or the change cannot be saved.
+    #[doc(hidden)]
+    pub async fn delete(&self, selector: Selector) -> Result<u32, Fault> {
+        self.orders.delete(selector).await
+    }
+
+    /// Enables, drains or disables upstreams. The state survives restarts. One that comes back gets calls once a new check passes.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such upstream, or the change cannot be saved.
+    #[doc(hidden)]
+    pub async fn change_state(&self, selector: Selector, state: ServiceState) -> Result<(), Fault> {
+        self.orders.change_state(selector, state).await
+    }
+
+    /// Ends the open streams of upstreams with UNAVAILABLE, and returns their number.
+    ///
+    /// # Errors
+    ///
+    /// There is no such upstream.
+    #[doc(hidden)]
+    pub fn end_streams(&self, selector: &Selector) -> Result<usize, Fault> {
+        self.orders.end_streams(selector)
+    }
+
+    /// Each upstream with its state, once for every name under which it is published.
+    #[doc(hidden)]
+    pub fn list(&self) -> Vec<(ServiceName, UpstreamInfo)> {
+        self.hosting.list()
+    }
+
+    /// The upstreams that are not served because they conflict with another service, each with the reason.
+    pub fn conflicts(&self) -> Vec<(ServiceName, String)> {
+        self.hosting.conflicts()
+    }
+
+    /// Whether the first check of every upstream has ended.
+    pub fn are_checked(&self) -> bool {
+        self.hosting.services().values().all(|hosted| !matches!(hosted.problem, Some(Problem::Starting)))
+    }
+
+    /// Closes the idle connections to HTTP servers of the client connections with these `ids` at `entry_node`.
+    pub fn close_connections(&self, entry_node: &NodeId, ids: &[u64]) {
+        self.hosting
+            .services()
+            .values()
+            .for_each(|hosted| hosted.upstream.close_connections(entry_node, ids));
+    }
+
+    /// Stops watching the upstreams. Calls in flight continue.
+    pub fn close(&self) {
+        self.configured.close();
+        self.hosting.close();
+    }
+}

@@ -7,7 +7,8 @@ use super::{
     channel::{self, Channel},
     dropped::Flags,
     health::{self, Failure},
-    hosted::{Hosted, Upstreams, offer},
+    hosted::{Hosted, offer},
+    hosting::Hosting,
     learn::{Learned, learn, list},
     problem::Problem,
     state::{Stored, StoredRegistration, state_of},
@@ -17,11 +18,7 @@ use p2p_config::{HealthCheck, InstanceName, service::MAX_SERVICES};
 use p2p_core::{ServiceName, suggest};
 use p2p_proto::v1::{ServiceState, UpstreamInfo};
 use p2p_runtime::error::{Fault, Reason};
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// The maximum number of nodes that a warning names.
 const NAMED_MAX: usize = 5;
@@ -58,16 +55,19 @@ struct Candidate {
     health: Result<(), Failure>,
 }
 
-impl Upstreams {
-    /// Discovers an upstream's methods, saves the registration to disk, and starts serving it. An instance that was drained or
-    /// disabled before stays so. The registration ends once the process has not responded for `lease`.
-    ///
-    /// # Errors
-    ///
-    /// If the upstream is not allowed or unusable, or cannot be saved. Nothing has changed in that case.
-    #[doc(hidden)]
-    pub async fn add(
-        self: &Arc<Self>,
+/// Carries out the commands of admins.
+#[derive(Clone, Debug)]
+pub(super) struct Orders {
+    hosting: Arc<Hosting>,
+}
+
+impl Orders {
+    pub(super) fn new(hosting: Arc<Hosting>) -> Self {
+        Self { hosting }
+    }
+
+    pub(super) async fn add(
+        &self,
         definition: Definition,
         by: String,
         lease: Option<Duration>,
@@ -75,9 +75,9 @@ impl Upstreams {
         let mut registered = Registered::default();
         let mut candidates = Vec::new();
         for id in self.ids_of(&definition, &mut registered.warnings).await? {
-            registered
-                .warnings
-                .extend(self.registry.objection(id.name.as_str()).map(|why| format!("this node is {why}")));
+            registered.warnings.extend(
+                self.hosting.registry.objection(id.name.as_str()).map(|why| format!("this node is {why}")),
+            );
             let examined = self.examine(&id, &definition.settings).await;
             let candidate =
                 examined.map_err(|problem| self.refusal(Some(&id), &definition.settings, &problem))?;
@@ -100,33 +100,38 @@ impl Upstreams {
 
         let (this, settings) = (self.clone(), definition.settings);
         let commit = tokio::spawn(async move {
-            let _change = this.change.lock().await;
+            let _change = this.hosting.store.lock().await;
             // Checked again, since others may have registered in the meantime.
             let ids: Vec<_> = candidates.iter().map(|candidate| candidate.id.clone()).collect();
             ids.iter().try_for_each(|id| this.may_register(id, &settings))?;
             this.has_room(&ids)?;
             let offers: Vec<_> =
                 candidates.iter().map(|it| offer(&it.id, &settings, Some(&it.learned))).collect();
-            let clash = offers.iter().find_map(|offer| this.registry.possible_clash(offer));
+            let clash = offers.iter().find_map(|offer| this.hosting.registry.possible_clash(offer));
             clash
-                .map_or_else(|| this.fits(&this.services(), &offers), |why| Err(Problem::Conflict(why)))
+                .map_or_else(
+                    || this.hosting.admission.fits(&this.hosting.services(), &offers),
+                    |why| Err(Problem::Conflict(why)),
+                )
                 .map_err(|problem| this.refusal(ids.first(), &settings, &problem))?;
             let stored = StoredRegistration::new(&settings, by.clone(), lease);
-            this.save(move |kept| {
-                for id in ids {
-                    kept.services.entry(id.to_string()).or_default().registration = Some(stored.clone());
-                }
-            })
-            .await?;
-            let states = this.stored().services;
+            this.hosting
+                .store
+                .save(move |kept| {
+                    for id in ids {
+                        kept.services.entry(id.to_string()).or_default().registration = Some(stored.clone());
+                    }
+                })
+                .await?;
+            let states = this.hosting.store.stored().services;
             for Candidate { id, channel, learned, health } in candidates {
                 p2p_runtime::info!(service = %id, upstream = %settings.target(), "service registered");
                 let asked =
                     states.get(&id.to_string()).map_or(ServiceState::Serving, |it| state_of(&it.state));
                 registered.names.push(id.name.clone());
-                let upstream = this.upstream(id, settings.clone(), channel);
+                let upstream = this.hosting.upstream(id, settings.clone(), channel);
                 let hosted = Hosted::new(upstream, Some((by.clone(), lease)), asked);
-                let before = this.insert(hosted, Some((learned, health)));
+                let before = this.hosting.insert(hosted, Some((learned, health)));
                 registered.changed |=
                     before.as_ref().is_none_or(|it| it.upstream.settings != settings || it.lease() != lease);
                 let flags = Flags::of(&settings, lease);
@@ -155,8 +160,11 @@ impl Upstreams {
         let names = match &definition.name {
             Some(name) => vec![name.clone()],
             None => {
-                self.may_dial(settings).map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
-                let listed = async { list(settings, &channel::open(settings, &self.own)?).await };
+                self.hosting
+                    .admission
+                    .may_dial(settings)
+                    .map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
+                let listed = async { list(settings, &self.hosting.open(settings)?).await };
                 listed.await.map_err(|problem| self.refusal(None, settings, &problem))?
             }
         };
@@ -179,12 +187,14 @@ impl Upstreams {
 
     /// Says which other nodes provide one of the names already: it may be another deployment of the same software.
     fn shared_with(&self, candidates: &[Candidate]) -> Option<String> {
-        let view = self.registry.cluster();
+        let view = self.hosting.registry.cluster();
         let described =
             candidates.iter().flat_map(|it| it.learned.services.iter().map(|service| &service.name));
         candidates.iter().map(|it| &it.id.name).chain(described).find_map(|name| {
             let others = view.members.iter().filter(|(node, member)| {
-                *node != self.registry.node() && !member.evicted && member.records.services.contains_key(name)
+                *node != self.hosting.registry.node()
+                    && !member.evicted
+                    && member.records.services.contains_key(name)
             });
             let nodes: Vec<&str> = others.map(|(node, _)| node.as_str()).take(NAMED_MAX).collect();
             let text =
@@ -194,20 +204,22 @@ impl Upstreams {
     }
 
     async fn examine(&self, id: &UpstreamId, settings: &Settings) -> Result<Candidate, Problem> {
-        let channel = channel::open(settings, &self.own)?;
+        let channel = self.hosting.open(settings)?;
         let works_elsewhere =
             |known: &Hosted| known.problem.is_none() && known.upstream.settings.address != settings.address;
         // A mistyped address must not replace one that works.
-        if settings.health != HealthCheck::None && self.services().get(id).is_some_and(works_elsewhere) {
+        if settings.health != HealthCheck::None
+            && self.hosting.services().get(id).is_some_and(works_elsewhere)
+        {
             channel::probe(&channel, settings.protocol()).await?;
         }
-        let learned = self.within_bounds(id, settings, learn(&id.name, settings, &channel).await?);
+        let learned = self.hosting.within_bounds(id, settings, learn(&id.name, settings, &channel).await?);
         let health = health::check(&id.name, settings, &channel).await;
         Ok(Candidate { id: id.clone(), channel, learned, health })
     }
 
     fn refusal(&self, id: Option<&UpstreamId>, settings: &Settings, problem: &Problem) -> Fault {
-        self.metrics.refused(problem.word());
+        self.hosting.metrics.refused(problem.word());
         let what = id.map_or_else(|| "the process".to_owned(), ToString::to_string);
         Fault::new(
             Reason::Precondition,
@@ -216,16 +228,18 @@ impl Upstreams {
     }
 
     fn may_register(&self, id: &UpstreamId, settings: &Settings) -> Result<(), Fault> {
-        self.granted(id, settings, true)
+        self.hosting
+            .admission
+            .granted(id, settings, true)
             .map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
-        if let Some(Cause::Ignored(line)) = self.registry.objection(id.name.as_str()) {
-            let (node, name) = (self.registry.node(), &id.name);
+        if let Some(Cause::Ignored(line)) = self.hosting.registry.objection(id.name.as_str()) {
+            let (node, name) = (self.hosting.registry.node(), &id.name);
             let why = format!(
                 "{node} may not provide {name}: `providers` in line {line} of the policy does not list it"
             );
             return Err(Fault::new(Reason::Denied, why));
         }
-        if self.services().get(id).is_some_and(|known| known.registered.is_none()) {
+        if self.hosting.services().get(id).is_some_and(|known| known.registered.is_none()) {
             let why = format!("{id} is in the configuration of this node (services:); change it there");
             return Err(Fault::new(Reason::Precondition, why));
         }
@@ -233,7 +247,7 @@ impl Upstreams {
     }
 
     fn has_room(&self, ids: &[UpstreamId]) -> Result<(), Fault> {
-        let services = self.services();
+        let services = self.hosting.services();
         let count = services.len();
         if count + ids.iter().filter(|id| !services.contains_key(id)).count() > MAX_SERVICES {
             let why = format!(
@@ -244,21 +258,17 @@ impl Upstreams {
         Ok(())
     }
 
-    /// Removes registrations. Returns the number of calls still in flight, which finish.
-    ///
-    /// # Errors
-    ///
-    /// If there is none, or the change cannot be saved.
-    #[doc(hidden)]
-    pub async fn delete(self: &Arc<Self>, selector: Selector) -> Result<u32, Fault> {
+    pub(super) async fn delete(&self, selector: Selector) -> Result<u32, Fault> {
         let this = self.clone();
         let commit = tokio::spawn(async move {
-            let _change = this.change.lock().await;
+            let _change = this.hosting.store.lock().await;
             let mut ids = this.select(&selector)?;
-            let stored = this.stored().services;
+            let stored = this.hosting.store.stored().services;
             let is_stored =
                 ids.iter().filter_map(|id| stored.get(&id.to_string())).any(|it| it.registration.is_some());
-            ids.retain(|id| this.services().get(id).is_some_and(|hosted| hosted.registered.is_some()));
+            ids.retain(|id| {
+                this.hosting.services().get(id).is_some_and(|hosted| hosted.registered.is_some())
+            });
             if ids.is_empty() {
                 let name = &selector.name;
                 let advice = if is_stored {
@@ -270,65 +280,31 @@ impl Upstreams {
                 let why = format!("{name} is in the configuration of this node (services:); {advice}");
                 return Err(Fault::new(Reason::Precondition, why));
             }
-            this.forget(&ids, Stored::remove).await
+            this.hosting.forget(&ids, Stored::remove).await
         });
         commit.await.map_err(Fault::internal)?
     }
 
-    /// Removes the registration of an upstream whose lease has expired, unless another one has replaced it since.
-    pub(super) async fn end_lease(self: &Arc<Self>, upstream: &Arc<Upstream>) -> Result<(), Fault> {
-        let (this, upstream) = (self.clone(), upstream.clone());
-        let commit = tokio::spawn(async move {
-            let _change = this.change.lock().await;
-            let present = this.services().get(&upstream.id).map(|hosted| hosted.upstream.clone());
-            if present.is_some_and(|present| Arc::ptr_eq(&present, &upstream)) {
-                this.forget(std::slice::from_ref(&upstream.id), Stored::end_registration).await?;
-            }
-            Ok(())
-        });
-        commit.await.map_err(Fault::internal)?
-    }
-
-    /// Removes registrations, with `change` locked. `on_disk` does so in the file.
-    async fn forget(&self, ids: &[UpstreamId], on_disk: fn(&mut Stored, &str)) -> Result<u32, Fault> {
-        let keys: Vec<String> = ids.iter().map(ToString::to_string).collect();
-        self.save(move |stored| keys.iter().for_each(|key| on_disk(stored, key))).await?;
-        let mut in_flight = 0;
-        for id in ids {
-            in_flight += self.remove(id).map_or(0, |hosted| hosted.upstream.in_flight());
-            p2p_runtime::info!(service = %id, "service deregistered");
-        }
-        Ok(in_flight)
-    }
-
-    /// Enables, drains or disables upstreams. The state survives restarts. One that comes back gets calls once a new check passes.
-    ///
-    /// # Errors
-    ///
-    /// If there is no such upstream, or the change cannot be saved.
-    #[doc(hidden)]
-    pub async fn change_state(
-        self: &Arc<Self>,
-        selector: Selector,
-        state: ServiceState,
-    ) -> Result<(), Fault> {
+    pub(super) async fn change_state(&self, selector: Selector, state: ServiceState) -> Result<(), Fault> {
         let this = self.clone();
         let commit = tokio::spawn(async move {
-            let _change = this.change.lock().await;
+            let _change = this.hosting.store.lock().await;
             let ids = this.select(&selector)?;
             let keys: Vec<String> = ids.iter().map(ToString::to_string).collect();
-            this.save(move |stored| {
-                for key in keys {
-                    let service = stored.services.entry(key.clone()).or_default();
-                    service.state = state.word().to_owned();
-                    // A configured service that is serving needs no entry, unless it overrides a registration.
-                    if state == ServiceState::Serving && service.registration.is_none() {
-                        stored.services.remove(&key);
+            this.hosting
+                .store
+                .save(move |stored| {
+                    for key in keys {
+                        let service = stored.services.entry(key.clone()).or_default();
+                        service.state = state.word().to_owned();
+                        // A configured service that is serving needs no entry, unless it overrides a registration.
+                        if state == ServiceState::Serving && service.registration.is_none() {
+                            stored.services.remove(&key);
+                        }
                     }
-                }
-            })
-            .await?;
-            let mut services = this.services();
+                })
+                .await?;
+            let mut services = this.hosting.services();
             for id in &ids {
                 let Some(hosted) = services.get_mut(id) else { continue };
                 if state == ServiceState::Serving {
@@ -336,29 +312,23 @@ impl Upstreams {
                         hosted.expect_new_process();
                     }
                     hosted.checked = None;
-                    this.start_checks(hosted);
+                    this.hosting.start_checks(hosted);
                 }
                 hosted.asked = state;
-                this.show(&mut services, id);
+                this.hosting.show(&mut services, id);
                 p2p_runtime::info!(service = %id, state = state.word(), "service state changed");
             }
             Ok::<_, Fault>(ids)
         });
         let ids = commit.await.map_err(Fault::internal)??;
         if state == ServiceState::Serving {
-            tokio::time::timeout(CHECK_WAIT, self.until_checked(&ids)).await.ok();
+            tokio::time::timeout(CHECK_WAIT, self.hosting.until_checked(&ids)).await.ok();
         }
         Ok(())
     }
 
-    /// Ends the open streams of upstreams with UNAVAILABLE, and returns their number.
-    ///
-    /// # Errors
-    ///
-    /// There is no such upstream.
-    #[doc(hidden)]
-    pub fn end_streams(&self, selector: &Selector) -> Result<usize, Fault> {
-        let (ids, services) = (self.select(selector)?, self.services());
+    pub(super) fn end_streams(&self, selector: &Selector) -> Result<usize, Fault> {
+        let (ids, services) = (self.select(selector)?, self.hosting.services());
         Ok(ids
             .iter()
             .filter_map(|id| services.get(id))
@@ -368,7 +338,7 @@ impl Upstreams {
 
     /// The upstreams that `selector` names; at least one.
     fn select(&self, Selector { name, instance }: &Selector) -> Result<Vec<UpstreamId>, Fault> {
-        let services = self.services();
+        let services = self.hosting.services();
         let named = || services.keys().filter(|id| id.name == *name);
         let ids: Vec<_> =
             named().filter(|id| instance.as_ref().is_none_or(|it| *it == id.instance)).cloned().collect();
@@ -390,17 +360,6 @@ impl Upstreams {
         };
         Err(Fault::new(Reason::NotFound, why))
     }
-
-    pub(super) async fn save(&self, change: impl FnOnce(&mut Stored) + Send + 'static) -> Result<(), Fault> {
-        let file = self.file.clone();
-        let saved = tokio::task::spawn_blocking(move || {
-            file.lock().unwrap_or_else(PoisonError::into_inner).change(change)
-        });
-        let kept = |error: &dyn std::fmt::Display| {
-            Fault::new(Reason::Precondition, format!("nothing was changed; it could not be saved: {error}"))
-        };
-        saved.await.map_err(Fault::internal)?.map_err(|error| kept(&error))
-    }
 }
 
 #[cfg(test)]
@@ -408,7 +367,7 @@ pub(super) mod tests {
     use super::*;
     use crate::{
         registry::{Registry, Timeouts},
-        upstream::{ServiceFile, state::StoredService},
+        upstream::{ServiceFile, Upstreams, state::StoredService},
     };
     use p2p_config::{HealthCheck, Labels, service::HEALTH_INTERVAL};
     use p2p_core::Role;
@@ -417,7 +376,7 @@ pub(super) mod tests {
     use p2p_runtime::telemetry::{Metrics, trace::Tracer};
 
     /// The upstreams of a node `c`, without any yet.
-    pub(in crate::upstream) fn upstreams(home: &std::path::Path) -> Arc<Upstreams> {
+    pub(in crate::upstream) fn upstreams(home: &std::path::Path) -> Arc<Hosting> {
         let request = GenerateRequest {
             out: home.to_path_buf(),
             cluster_id: Some("shop".parse().unwrap()),
@@ -442,7 +401,7 @@ pub(super) mod tests {
         let file = ServiceFile::load(&directory, &"service_state.json".parse().unwrap()).unwrap();
         let metrics = Metrics::default();
         let registry = Arc::new(Registry::new("c".parse().unwrap(), &metrics));
-        Upstreams::new(registry, identity, file, false, Tracer::default(), &metrics)
+        Upstreams::new(registry, identity, file, false, Tracer::default(), &metrics).hosting.clone()
     }
 
     /// A service without a running process and without a health check.
@@ -470,7 +429,7 @@ pub(super) mod tests {
     }
 
     /// Hosts [`stock`] as registered by `registered_by`, or as configured.
-    fn run(upstreams: &Arc<Upstreams>, registered_by: Option<&str>) -> Arc<Upstream> {
+    fn run(upstreams: &Arc<Hosting>, registered_by: Option<&str>) -> Arc<Upstream> {
         let channel = channel::open(&stock(), &Arc::default()).unwrap();
         let upstream = upstreams.upstream(UpstreamId::parse("shop.Stock").unwrap(), stock(), channel);
         let registered = registered_by.map(|by| (by.to_owned(), None));
@@ -484,14 +443,18 @@ pub(super) mod tests {
         let upstreams = upstreams(home.path());
         let registration = StoredRegistration::new(&stock(), "admin".to_owned(), None);
         let service = StoredService { registration: Some(registration), ..StoredService::default() };
-        upstreams.save(|kept| drop(kept.services.insert("shop.Stock".to_owned(), service))).await.unwrap();
+        upstreams
+            .store
+            .save(|kept| drop(kept.services.insert("shop.Stock".to_owned(), service)))
+            .await
+            .unwrap();
         let upstream = run(&upstreams, None);
         for state in [ServiceState::Draining, ServiceState::Serving] {
-            upstreams
+            Orders::new(upstreams.clone())
                 .change_state(Selector { name: upstream.id.name.clone(), instance: None }, state)
                 .await
                 .expect("set");
-            let kept = upstreams.file.lock().unwrap().stored.services["shop.Stock"].clone();
+            let kept = upstreams.store.stored().services["shop.Stock"].clone();
             assert_eq!(kept.state, state.word());
             assert!(kept.registration.is_some(), "{state:?}");
         }

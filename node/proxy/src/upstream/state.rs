@@ -1,4 +1,4 @@
-//! The persistent state of upstreams: registrations, and which services are drained or disabled. Every call blocks on the disk.
+//! The persistent state of upstreams: registrations, and which services are drained or disabled.
 
 use super::{
     ClientCertificateFiles,
@@ -14,9 +14,16 @@ use p2p_config::{
 };
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::ServiceState;
+use p2p_runtime::error::{Fault, Reason};
+use p2p_transport::lock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
+use std::{
+    collections::BTreeMap,
+    num::NonZeroU32,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 /// The contents of the file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -170,11 +177,11 @@ pub(super) fn state_of(word: &str) -> ServiceState {
         .unwrap_or(ServiceState::Serving)
 }
 
-/// The file and its contents.
+/// The file and its contents. Every method blocks on the disk.
 #[derive(Debug)]
 pub struct ServiceFile {
     file: StateFile<Stored>,
-    pub(super) stored: Stored,
+    stored: Stored,
 }
 
 impl ServiceFile {
@@ -201,7 +208,7 @@ impl ServiceFile {
 
     /// Keeps the `names` that the process at `address` lists, and forgets processes that are not `configured`. They count even
     /// if the file cannot be written, since they can be listed again.
-    pub(super) fn remember_listing(
+    fn remember_listing(
         &mut self,
         address: String,
         names: Vec<String>,
@@ -213,11 +220,60 @@ impl ServiceFile {
     }
 
     /// Applies `change` durably. If the file cannot be written, nothing changes.
-    pub(super) fn change(&mut self, change: impl FnOnce(&mut Stored)) -> Result<(), PersistError> {
+    fn change(&mut self, change: impl FnOnce(&mut Stored)) -> Result<(), PersistError> {
         let mut changed = self.stored.clone();
         change(&mut changed);
         self.file.save(&changed)?;
         self.stored = changed;
+        Ok(())
+    }
+}
+
+/// Lets async tasks change the file, one after the other.
+#[derive(Debug)]
+pub(super) struct Store {
+    /// Locked for long only by the blocking thread of a change.
+    file: Arc<Mutex<ServiceFile>>,
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Store {
+    pub(super) fn new(file: ServiceFile) -> Self {
+        Self { file: Arc::new(Mutex::new(file)), turn: tokio::sync::Mutex::default() }
+    }
+
+    /// Waits for the turn to change the configuration, a registration or a state, so that disk and memory agree.
+    pub(super) async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.turn.lock().await
+    }
+
+    /// The contents of the file. Never blocks a task that holds the [lock](Self::lock).
+    pub(super) fn stored(&self) -> Stored {
+        lock(&self.file).stored.clone()
+    }
+
+    /// Applies `change` durably, or not at all.
+    pub(super) async fn save(&self, change: impl FnOnce(&mut Stored) + Send + 'static) -> Result<(), Fault> {
+        let file = self.file.clone();
+        let saved = tokio::task::spawn_blocking(move || lock(&file).change(change)).await;
+        saved.map_err(Fault::internal)?.map_err(|error| {
+            Fault::new(Reason::Precondition, format!("nothing was changed; it could not be saved: {error}"))
+        })
+    }
+
+    /// Runs [`ServiceFile::remember_listing`], and logs its error.
+    pub(super) async fn remember_listing(
+        &self,
+        address: String,
+        names: Vec<String>,
+        configured: Vec<String>,
+    ) -> Result<(), Fault> {
+        let file = self.file.clone();
+        let saved =
+            tokio::task::spawn_blocking(move || lock(&file).remember_listing(address, names, &configured));
+        if let Err(error) = saved.await.map_err(Fault::internal)? {
+            p2p_runtime::warn!(%error, "the services that an upstream lists could not be saved");
+        }
         Ok(())
     }
 }

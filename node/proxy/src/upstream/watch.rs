@@ -2,8 +2,10 @@
 
 use super::{
     call::Upstream,
+    channel,
     health::{self, Failure},
-    hosted::{Hosted, Hosting, Upstreams, offer},
+    hosted::{Hosted, offer},
+    hosting::{HostedById, Hosting},
     learn::{Learned, learn},
     problem::Problem,
 };
@@ -26,31 +28,39 @@ const LEAST: Duration = Duration::from_millis(100);
 /// The number of consecutive failures after which a host name is looked up again, although its connections are open.
 const FAILURES_PER_LOOKUP: u32 = 5;
 
-impl Upstreams {
-    /// Watches `upstream` until it is replaced or its lease expires. Restarts after a panic.
-    pub(super) async fn keep_watching(self: Arc<Self>, upstream: Arc<Upstream>) {
-        while AssertUnwindSafe(beside(self.publish_silence(&upstream), self.watch(&upstream)))
-            .catch_unwind()
-            .await
-            .is_err()
-        {
+/// Watches one definition of an upstream.
+pub(super) struct Watch {
+    hosting: Arc<Hosting>,
+    upstream: Arc<Upstream>,
+}
+
+impl Watch {
+    pub(super) fn new(hosting: Arc<Hosting>, upstream: Arc<Upstream>) -> Self {
+        Self { hosting, upstream }
+    }
+
+    /// Runs until the upstream is replaced or its lease expires. Restarts after a panic.
+    pub(super) async fn run(self) {
+        while AssertUnwindSafe(beside(self.publish_silence(), self.watch())).catch_unwind().await.is_err() {
             tokio::time::sleep(RETRY).await;
         }
     }
 
     /// Tells the cluster at once when the process stops or resumes responding.
-    async fn publish_silence(&self, upstream: &Upstream) {
+    async fn publish_silence(&self) {
+        let Self { hosting, upstream } = self;
         let mut silence = upstream.channel.connector().silence();
         silence.mark_changed();
         while silence.changed().await.is_ok() {
-            self.show(&mut self.services(), &upstream.id);
+            hosting.show(&mut hosting.services(), &upstream.id);
         }
     }
 
-    async fn watch(self: &Arc<Self>, upstream: &Arc<Upstream>) {
+    async fn watch(&self) {
+        let Self { hosting, upstream } = self;
         let mut doubts = 0;
         loop {
-            let seen = self.look(upstream).await;
+            let seen = self.look().await;
             doubts = if seen.is_ok() { 0 } else { doubts + 1 };
             if let Err(Failure { problem, .. }) = &seen {
                 upstream.metrics.check_failed(problem.word());
@@ -61,16 +71,16 @@ impl Upstreams {
             }
             let mut not_serving = None;
             if let Ok(learned) = &seen {
-                self.restore_if_reachable(upstream).await;
-                not_serving = self.check_services(upstream, learned.as_ref()).await;
+                self.restore_if_reachable().await;
+                not_serving = self.check_services(learned.as_ref()).await;
             }
             let silent = seen.as_ref().is_err_and(|failure| failure.silent);
-            let Some(pause) = self.note(upstream, seen, not_serving) else {
+            let Some(pause) = self.note(seen, not_serving) else {
                 return;
             };
-            if self.lease_has_expired(upstream, silent).await {
+            if self.lease_has_expired(silent).await {
                 p2p_runtime::warn!(service = %upstream.name(), "lease expired: the process has not responded for that long");
-                let Err(fault) = self.end_lease(upstream).await else { return };
+                let Err(fault) = hosting.end_lease(upstream).await else { return };
                 p2p_runtime::error!(service = %upstream.name(), %fault, "cannot remove a service with an expired lease");
                 tokio::time::sleep(RETRY).await;
             }
@@ -82,13 +92,10 @@ impl Upstreams {
     }
 
     /// The services of a pattern that say NOT_SERVING; `None` for other upstreams. `learned` is newer than what is published.
-    async fn check_services(
-        &self,
-        upstream: &Upstream,
-        learned: Option<&Learned>,
-    ) -> Option<BTreeSet<ServiceName>> {
+    async fn check_services(&self, learned: Option<&Learned>) -> Option<BTreeSet<ServiceName>> {
+        let Self { hosting, upstream } = self;
         upstream.id.name.package_pattern()?;
-        let (services, before) = current(&mut self.services(), upstream).and_then(|hosted| {
+        let (services, before) = current(&mut hosting.services(), upstream).and_then(|hosted| {
             Some((learned.or(hosted.learned.as_ref())?.services.clone(), hosted.not_serving.clone()))
         })?;
         let names = services.iter().map(|service| &service.name);
@@ -96,33 +103,36 @@ impl Upstreams {
     }
 
     /// Ends an ejection for failed connections. The check alone may not have used the port that calls use.
-    async fn restore_if_reachable(&self, upstream: &Arc<Upstream>) {
-        let shown =
-            current(&mut self.services(), upstream).and_then(|it| Some(it.shown.as_ref()?.endpoint.clone()));
+    async fn restore_if_reachable(&self) {
+        let Self { hosting, upstream } = self;
+        let shown = current(&mut hosting.services(), upstream)
+            .and_then(|it| Some(it.shown.as_ref()?.endpoint.clone()));
         let Some(endpoint) = shown.filter(|it| it.ejection() == Some(Ejection::Unreachable)) else { return };
-        if super::channel::probe(&upstream.channel, upstream.protocol()).await.is_ok() {
+        if channel::probe(&upstream.channel, upstream.protocol()).await.is_ok() {
             endpoint.reached();
         }
     }
 
-    async fn lease_has_expired(&self, upstream: &Arc<Upstream>, mut silent: bool) -> bool {
+    async fn lease_has_expired(&self, mut silent: bool) -> bool {
+        let Self { hosting, upstream } = self;
         let has_lease =
-            current(&mut self.services(), upstream).is_some_and(|hosted| hosted.lease().is_some());
+            current(&mut hosting.services(), upstream).is_some_and(|hosted| hosted.lease().is_some());
         // The URL may belong to another program, such as Patroni, which the process can outlive.
         if has_lease && silent && upstream.settings.health_url.is_some() {
             silent = upstream.channel.connector().knock().await.is_err();
         }
-        current(&mut self.services(), upstream).is_some_and(|hosted| hosted.update_lease(silent))
+        current(&mut hosting.services(), upstream).is_some_and(|hosted| hosted.update_lease(silent))
     }
 
     /// A single check: whether the upstream is allowed, whether it is healthy, and which methods it has.
-    async fn look(&self, upstream: &Upstream) -> Result<Option<Learned>, Failure> {
-        let (registered, serves, known) = match self.services().get(upstream.name()) {
+    async fn look(&self) -> Result<Option<Learned>, Failure> {
+        let Self { hosting, upstream } = self;
+        let (registered, serves, known) = match hosting.services().get(upstream.name()) {
             Some(hosted) => (hosted.registered.is_some(), hosted.problem.is_none(), hosted.learned.clone()),
             None => return Ok(None),
         };
-        let Upstream { id, settings, channel, .. } = upstream;
-        self.granted(id, settings, registered)?;
+        let Upstream { id, settings, channel, .. } = &**upstream;
+        hosting.admission.granted(id, settings, registered)?;
         channel.close_spare();
         health::check(&id.name, settings, channel).await?;
         // Another release of the process may answer over a new connection.
@@ -130,7 +140,7 @@ impl Upstreams {
             !settings.is_reflected() || (known.asked == channel.oldest() && !known.is_due(Instant::now()))
         };
         if let Some(known) = known.as_ref().filter(is_current) {
-            self.agrees(&offer(id, settings, Some(known)))?;
+            hosting.admission.agrees(&offer(id, settings, Some(known)))?;
             return Ok(None);
         }
         let mut learned = match learn(&id.name, settings, channel).await {
@@ -143,7 +153,7 @@ impl Upstreams {
             Err(problem) if settings.health_url.is_some() => {
                 return Err(Failure { check: Check::Unavailable, ..problem.into() });
             }
-            learned => self.within_bounds(id, settings, learned?),
+            learned => hosting.within_bounds(id, settings, learned?),
         };
         if let Some(problem) = &learned.failure {
             upstream.metrics.check_failed(problem.word());
@@ -156,18 +166,18 @@ impl Upstreams {
                 learned.services = known.services;
             }
         }
-        self.fits(&self.services(), &[offer(id, settings, Some(&learned))])?;
+        hosting.admission.fits(&hosting.services(), &[offer(id, settings, Some(&learned))])?;
         Ok(Some(learned))
     }
 
     /// Publishes the result of a check. Returns the pause until the next; `None` if the upstream is gone.
     fn note(
         &self,
-        upstream: &Upstream,
         seen: Result<Option<Learned>, Failure>,
         not_serving: Option<BTreeSet<ServiceName>>,
     ) -> Option<Duration> {
-        let mut services = self.services();
+        let Self { hosting, upstream } = self;
+        let mut services = hosting.services();
         let hosted = current(&mut services, upstream)?;
         if let Some(not_serving) = not_serving {
             for service in not_serving.difference(&hosted.not_serving) {
@@ -195,8 +205,8 @@ impl Upstreams {
             (Some(_), _) if has_changed => log_problem(hosted, is_planned),
             (None, true) | (Some(_), _) => {}
         }
-        self.show(&mut services, &upstream.id);
-        self.check_ended.notify_waiters();
+        hosting.show(&mut services, &upstream.id);
+        hosting.check_ended.notify_waiters();
         let interval = upstream.settings.health_interval;
         Some(if healthy { interval } else { interval.min(RETRY) })
     }
@@ -214,7 +224,7 @@ pub(super) fn log_problem(hosted: &Hosted, is_planned: bool) {
 }
 
 /// The state of `upstream`, unless another task watches it by now: an aborted one runs until it next yields.
-fn current<'a>(services: &'a mut Hosting, upstream: &Upstream) -> Option<&'a mut Hosted> {
+fn current<'a>(services: &'a mut HostedById, upstream: &Upstream) -> Option<&'a mut Hosted> {
     let hosted = services.get_mut(upstream.name())?;
     (hosted.task.as_ref()?.id() == tokio::task::id()).then_some(hosted)
 }
@@ -223,7 +233,7 @@ fn current<'a>(services: &'a mut Hosting, upstream: &Upstream) -> Option<&'a mut
 fn follow_host_name(upstream: &Upstream) {
     if matches!(&upstream.settings.address, UpstreamAddress::Tcp(url) if matches!(url.address.host, SeedHost::Name(_)))
     {
-        super::channel::reconnect(&upstream.channel);
+        channel::reconnect(&upstream.channel);
     }
 }
 
@@ -237,7 +247,7 @@ async fn asked(upstream: &Upstream) {
 mod tests {
     use super::*;
     use crate::upstream::{
-        Settings, UpstreamId, channel,
+        Settings, UpstreamId,
         orders::tests::{stock, upstreams},
     };
 
@@ -257,11 +267,12 @@ mod tests {
         serving.learned = Some(known);
         serving.record(Ok(()));
         upstreams.services().insert(upstream.name().clone(), serving);
-        assert!(matches!(upstreams.look(&upstream).await, Ok(None)));
+        let watch = Watch::new(upstreams.clone(), upstream.clone());
+        assert!(matches!(watch.look().await, Ok(None)));
 
         // A process that comes back may be another release.
         upstreams.services().get_mut(upstream.name()).unwrap().problem = Some(Problem::Starting);
-        assert!(matches!(upstreams.look(&upstream).await, Err(Failure { problem: Problem::Dial(_), .. })));
+        assert!(matches!(watch.look().await, Err(Failure { problem: Problem::Dial(_), .. })));
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,0 +1,89 @@
+//! Which upstreams this node may host: by its certificate, its configuration, and the services that the cluster has already.
+
+use super::{Settings, UpstreamId, hosting::HostedById, problem::Problem, records};
+use crate::registry::{Offer, Registry};
+use p2p_config::service::HealthUrl;
+use p2p_core::grant::Grant;
+use p2p_identity::IdentityStore;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+/// The rules that an upstream must meet.
+#[derive(Debug)]
+pub(super) struct Admission {
+    registry: Arc<Registry>,
+    identity: Arc<IdentityStore>,
+    /// Whether registrations may name other hosts.
+    allow_remote: AtomicBool,
+}
+
+impl Admission {
+    pub(super) fn new(registry: Arc<Registry>, identity: Arc<IdentityStore>, allow_remote: bool) -> Self {
+        Self { registry, identity, allow_remote: allow_remote.into() }
+    }
+
+    pub(super) fn allow_remote(&self, allow: bool) {
+        self.allow_remote.store(allow, Ordering::Relaxed);
+    }
+
+    /// Whether this node may provide a service through an upstream.
+    pub(super) fn granted(
+        &self,
+        id: &UpstreamId,
+        settings: &Settings,
+        registered: bool,
+    ) -> Result<(), Problem> {
+        let name = &id.name;
+        if name.is_reserved() {
+            let why =
+                format!("{name} is reserved: the package p2p, health and reflection are the node's own");
+            return Err(Problem::NotGranted(why));
+        }
+        let identity = self.identity.current();
+        let certificate = identity.certificate();
+        if !certificate.may_provide(name) {
+            let granted = certificate.grant.as_ref().map(Grant::globs).unwrap_or_default().join(", ");
+            return Err(Problem::NotGranted(format!(
+                "the certificate of this node grants {granted}, but not {name}; a join token with --allow-service grants others"
+            )));
+        }
+        if registered { self.may_dial(settings) } else { Ok(()) }
+    }
+
+    /// Whether a registration may name this address.
+    pub(super) fn may_dial(&self, settings: &Settings) -> Result<(), Problem> {
+        let health_url =
+            settings.health_url.as_ref().filter(|url| !url.server.is_loopback()).map(HealthUrl::redacted);
+        let remote = (!settings.address.is_local()).then(|| settings.target().to_string()).or(health_url);
+        let Some(remote) = remote.filter(|_| !self.allow_remote.load(Ordering::Relaxed)) else {
+            return Ok(());
+        };
+        Err(Problem::NotGranted(format!(
+            "{remote} is not on loopback; let the server listen on 127.0.0.1, or allow other addresses on this host with \
+             `p2pctl config set register_remote_upstreams true --reload`"
+        )))
+    }
+
+    /// Whether `offers` can be published together with the other `services`.
+    pub(super) fn fits(&self, services: &HostedById, offers: &[Offer]) -> Result<(), Problem> {
+        offers.iter().try_for_each(|offer| self.agrees(offer))?;
+        let is_replaced = |known: &Offer| {
+            offers.iter().any(|new| (&new.name, &new.instance) == (&known.name, &known.instance))
+        };
+        let others = services.values().filter_map(|hosted| Some(&hosted.shown.as_ref()?.offer));
+        records::check(others.filter(|known| !is_replaced(known)).chain(offers))
+    }
+
+    /// Whether `offer` agrees with the services of the cluster.
+    pub(super) fn agrees(&self, offer: &Offer) -> Result<(), Problem> {
+        if self.registry.local().get(&offer.name).is_some_and(|service| !service.upstream) {
+            return Err(Problem::Conflict(format!("this node implements {} itself", offer.name)));
+        }
+        let conflict = offer.described.iter().find_map(|service| self.registry.conflict(&service.methods));
+        conflict
+            .or_else(|| self.registry.clash(offer))
+            .map_or(Ok(()), |conflict| Err(Problem::Conflict(conflict)))
+    }
+}

@@ -1,0 +1,269 @@
+//! All upstreams of a node, and their entries in the registry.
+
+use super::{
+    Settings, UpstreamId,
+    admission::Admission,
+    call::Upstream,
+    channel::{self, Channel},
+    hosted::{FirstLook, Hosted, offer},
+    learn::Learned,
+    metrics::UpstreamMetrics,
+    own::OwnAddresses,
+    problem::Problem,
+    state::{Store, Stored},
+    traffic::TrafficById,
+    watch::Watch,
+};
+use crate::{
+    endpoint::Transport,
+    registry::{Process, Registry},
+};
+use p2p_core::{ServiceName, balancer::Condition, instance::Check};
+use p2p_proto::v1::{Coverage, UpstreamInfo};
+use p2p_runtime::{error::Fault, telemetry::Metrics};
+use p2p_transport::lock;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
+};
+use tokio::sync::Notify;
+
+/// The upstreams of a node, by id.
+pub(super) type HostedById = BTreeMap<UpstreamId, Hosted>;
+
+/// Holds the upstreams of a node, and publishes their states.
+#[derive(Debug)]
+pub(super) struct Hosting {
+    pub(super) registry: Arc<Registry>,
+    pub(super) admission: Admission,
+    pub(super) store: Store,
+    pub(super) own: Arc<OwnAddresses>,
+    pub(super) metrics: UpstreamMetrics,
+    pub(super) check_ended: Notify,
+    services: Mutex<HostedById>,
+    traffic: TrafficById,
+}
+
+impl Hosting {
+    pub(super) fn new(
+        registry: Arc<Registry>,
+        admission: Admission,
+        store: Store,
+        metrics: &Metrics,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            registry,
+            admission,
+            store,
+            own: Arc::default(),
+            metrics: metrics.register(UpstreamMetrics::register),
+            check_ended: Notify::new(),
+            services: Mutex::default(),
+            traffic: TrafficById::default(),
+        })
+    }
+
+    /// Creates the pool of connections to an upstream. Dials nothing yet.
+    pub(super) fn open(&self, settings: &Settings) -> Result<Channel, Problem> {
+        channel::open(settings, &self.own)
+    }
+
+    /// Stops watching the upstreams. Calls in flight continue.
+    pub(super) fn close(&self) {
+        for task in self.services().values().filter_map(|hosted| hosted.task.as_ref()) {
+            task.abort();
+        }
+    }
+
+    pub(super) fn services(&self) -> MutexGuard<'_, HostedById> {
+        lock(&self.services)
+    }
+
+    pub(super) fn list(&self) -> Vec<(ServiceName, UpstreamInfo)> {
+        let mut all = Vec::new();
+        for (id, hosted) in self.services().iter() {
+            let offer = offer(id, &hosted.upstream.settings, hosted.learned.as_ref());
+            all.extend(offer.names().map(|name| (name.clone(), hosted.info_of(name))));
+        }
+        all
+    }
+
+    pub(super) fn conflicts(&self) -> Vec<(ServiceName, String)> {
+        let conflict = |(id, hosted): (&UpstreamId, &Hosted)| {
+            let Some(Problem::Conflict(why)) = &hosted.problem else { return None };
+            Some((id.name.clone(), why.clone()))
+        };
+        self.services().iter().filter_map(conflict).collect()
+    }
+
+    /// A definition of the instance `id`, which shares the open calls of earlier ones.
+    pub(super) fn upstream(&self, id: UpstreamId, settings: Settings, channel: Channel) -> Arc<Upstream> {
+        let traffic = self.traffic.of(&id);
+        Upstream::new(id, settings, channel, traffic, &self.metrics)
+    }
+
+    /// Resolves once these upstreams have been checked, whatever the result. The caller bounds the wait.
+    pub(super) async fn until_checked(&self, ids: &[UpstreamId]) {
+        loop {
+            let changed = self.check_ended.notified();
+            if self.services().iter().all(|(id, hosted)| hosted.checked.is_some() || !ids.contains(id)) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Starts the checks of an upstream anew. One that is under way no longer counts.
+    pub(super) fn start_checks(self: &Arc<Self>, hosted: &mut Hosted) {
+        let task = tokio::spawn(Watch::new(self.clone(), hosted.upstream.clone()).run());
+        if let Some(before) = hosted.task.replace(task.abort_handle()) {
+            before.abort();
+        }
+    }
+
+    /// Adds an upstream and starts watching it. Returns the one with the same id that it replaces.
+    pub(super) fn insert(self: &Arc<Self>, mut hosted: Hosted, first: Option<FirstLook>) -> Option<Hosted> {
+        let id = hosted.upstream.id.clone();
+        let mut services = self.services();
+        let mut before = services.remove(&id);
+        if let Some((learned, result)) = first {
+            hosted.learned = Some(learned);
+            if let Some(before) = &before {
+                hosted.inherit(before);
+            }
+            // Its task checks again at once, and one moment of silence must not count twice.
+            let is_missed = result.as_ref().is_err_and(|failure| failure.check == Check::NoResult);
+            if !is_missed || hosted.problem.is_some() {
+                hosted.record(result);
+            }
+        }
+        hosted.upstream.metrics.set_healthy(hosted.problem.is_none());
+        hosted.task = before.as_mut().and_then(|before| before.task.take());
+        self.start_checks(&mut hosted);
+        services.insert(id.clone(), hosted);
+        self.update(&mut services, &id);
+        self.publish(&services);
+        before
+    }
+
+    /// Removes an upstream and its metrics; calls in flight finish.
+    pub(super) fn remove(&self, id: &UpstreamId) -> Option<Hosted> {
+        let mut services = self.services();
+        let removed = services.remove(id);
+        self.publish(&services);
+        if let Some(task) = removed.as_ref().and_then(|removed| removed.task.as_ref()) {
+            task.abort();
+        }
+        self.metrics.forget(id);
+        removed
+    }
+
+    /// Updates the registry with the state of an upstream.
+    pub(super) fn show(&self, services: &mut HostedById, id: &UpstreamId) {
+        if self.update(services, id) {
+            self.publish(services);
+        }
+    }
+
+    fn publish(&self, services: &HostedById) {
+        self.registry
+            .host_processes(&services.values().filter_map(|hosted| hosted.shown.clone()).collect::<Vec<_>>());
+    }
+
+    /// Renews the entry of an upstream for the registry. Returns whether it has changed.
+    fn update(&self, services: &mut HostedById, id: &UpstreamId) -> bool {
+        let Some(hosted) = services.get(id) else { return false };
+        let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_last_resort());
+        let is_barred = hosted.problem.is_some() && upstream.settings.health_url.is_some() && !unresponsive;
+        upstream.traffic.barred.store(is_barred, Ordering::SeqCst);
+        let ends_streams = upstream.protocol().rules().obeys_health_url;
+        upstream.traffic.set_fenced(ends_streams && hosted.is_fenced());
+        let port_closed = hosted.has_closed_port();
+        let is_current = |shown: &Arc<Process>| {
+            let same_schema =
+                hosted.learned.as_ref().is_none_or(|it| Arc::ptr_eq(&it.services, &shown.offer.described));
+            (shown.state, shown.unresponsive) == (state, unresponsive)
+                && shown.port_closed == port_closed
+                && same_schema
+                && shown.not_serving == hosted.not_serving
+                && shown.ejection == shown.endpoint.ejection()
+        };
+        if hosted.shown.as_ref().is_some_and(is_current) {
+            return false;
+        }
+        let offer = offer(id, &upstream.settings, hosted.learned.as_ref());
+        // Its name is published before its methods are known, so that callers get UNAVAILABLE instead of UNIMPLEMENTED.
+        let is_allowed =
+            || self.admission.granted(id, &upstream.settings, hosted.registered.is_some()).is_ok();
+        let takes_back_port = !port_closed && hosted.shown.as_ref().is_some_and(|shown| shown.port_closed);
+        if hosted.learned.is_none()
+            && !takes_back_port
+            && !(is_allowed() && self.admission.fits(services, std::slice::from_ref(&offer)).is_ok())
+        {
+            return false;
+        }
+        // A process that comes back starts with a clean record.
+        let running =
+            hosted.shown.as_ref().filter(|shown| shown.takes_calls()).map(|shown| shown.endpoint.clone());
+        let endpoint = running
+            .unwrap_or_else(|| self.registry.endpoint(&id.name, Transport::Upstream(upstream.clone())));
+        let coverage = if offer.described.is_empty() { Coverage::All } else { Coverage::Unlisted };
+        let process = Process {
+            offer,
+            state,
+            unresponsive,
+            port_closed,
+            not_serving: hosted.not_serving.clone(),
+            ejection: endpoint.ejection(),
+            coverage,
+            endpoint,
+            handler: upstream.handler(),
+        };
+        if process.takes_calls() {
+            let condition = if unresponsive { Condition::Unresponsive } else { Condition::Responsive };
+            process.endpoint.set_condition(condition, false);
+        }
+        services.entry(id.clone()).and_modify(|hosted| hosted.shown = Some(Arc::new(process)));
+        true
+    }
+
+    /// `learned`, or else no schema, if the records of this node have no room for what reflection has delivered.
+    pub(super) fn within_bounds(&self, id: &UpstreamId, settings: &Settings, learned: Learned) -> Learned {
+        match self.admission.fits(&self.services(), &[offer(id, settings, Some(&learned))]) {
+            Err(problem @ Problem::Bounds(_)) if settings.is_reflected() => {
+                Learned { services: Arc::default(), failure: Some(problem), ..learned }
+            }
+            Ok(()) | Err(_) => learned,
+        }
+    }
+
+    /// Removes the registration of an upstream whose lease has expired, unless another one has replaced it since.
+    pub(super) async fn end_lease(self: &Arc<Self>, upstream: &Arc<Upstream>) -> Result<(), Fault> {
+        let (this, upstream) = (self.clone(), upstream.clone());
+        let commit = tokio::spawn(async move {
+            let _change = this.store.lock().await;
+            let present = this.services().get(&upstream.id).map(|hosted| hosted.upstream.clone());
+            if present.is_some_and(|present| Arc::ptr_eq(&present, &upstream)) {
+                this.forget(std::slice::from_ref(&upstream.id), Stored::end_registration).await?;
+            }
+            Ok(())
+        });
+        commit.await.map_err(Fault::internal)?
+    }
+
+    /// Removes registrations, with the store locked. `on_disk` does so in the file.
+    pub(super) async fn forget(
+        &self,
+        ids: &[UpstreamId],
+        on_disk: fn(&mut Stored, &str),
+    ) -> Result<u32, Fault> {
+        let keys: Vec<String> = ids.iter().map(ToString::to_string).collect();
+        self.store.save(move |stored| keys.iter().for_each(|key| on_disk(stored, key))).await?;
+        let mut in_flight = 0;
+        for id in ids {
+            in_flight += self.remove(id).map_or(0, |hosted| hosted.upstream.in_flight());
+            p2p_runtime::info!(service = %id, "service deregistered");
+        }
+        Ok(in_flight)
+    }
+}
