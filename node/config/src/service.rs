@@ -7,14 +7,18 @@
 //!   - {name: shop.Search, upstream: "https://search.internal:8443", tls_ca: search_ca.pem, max_concurrent: 64}
 //! ```
 
+mod entry;
+
+pub use entry::UpstreamConfig;
+#[doc(hidden)]
+pub use entry::{SWITCHES, Switch};
+
 use super::{
     address::{InvalidAddress, SeedAddress, SeedHost},
     name::Labels,
-    setting::{Setting, Wrong, list, show_fields, show_list, text},
+    setting::{Setting, Wrong, list, show_list, text},
 };
-use p2p_core::{
-    Protocol, ServiceName, method::is_hyphenated, namespace::Namespace, redact::Redacted, suggest::nearest,
-};
+use p2p_core::{Protocol, ServiceName, method::is_hyphenated, redact::Redacted, suggest::nearest};
 use serde_yaml::{Mapping, Value};
 use std::{
     collections::BTreeMap,
@@ -396,58 +400,6 @@ pub struct ServiceConfig {
     pub labels: Labels,
 }
 
-/// An entry of `services:`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct UpstreamConfig {
-    /// A service or package pattern; `None` for each service that the descriptors or reflection list.
-    pub name: Option<ServiceName>,
-    /// Which of the service's processes on this host it is.
-    pub instance: InstanceName,
-    /// The namespace that keeps it apart from services of the same name.
-    pub namespace: Option<Namespace>,
-    /// Where the process listens.
-    pub upstream: UpstreamAddress,
-    /// Whether that was given as `tcp://`: it speaks any protocol but gRPC.
-    pub tcp: bool,
-    /// What it speaks.
-    pub protocol: Protocol,
-    /// Replaces the check that `health` names. If it fails, the process gets no call at all, and its gRPC and TCP streams end.
-    pub health_url: Option<HealthUrl>,
-    /// A file with its `FileDescriptorSet`.
-    pub descriptors: Option<PathBuf>,
-    /// Its .proto files, in place of `descriptors`.
-    pub proto: Vec<PathBuf>,
-    /// The directories in which their imports are searched.
-    pub import_paths: Vec<PathBuf>,
-    /// Whether its reflection is used if there are no descriptors.
-    pub reflection: bool,
-    /// How its health is checked.
-    pub health: HealthCheck,
-    /// The interval of the checks.
-    pub health_interval: Duration,
-    /// Maximum number of concurrent calls.
-    pub max_concurrent: Option<NonZeroU32>,
-    /// A file with the CA certificates that an https upstream is verified against.
-    pub tls_ca: Option<PathBuf>,
-    /// A file with the client certificate for an https upstream that demands one.
-    pub tls_cert: Option<PathBuf>,
-    /// A file with its private key.
-    pub tls_key: Option<PathBuf>,
-    /// The labels published with the service.
-    pub labels: Labels,
-    /// Whether the clients of one caller at one entry node share connections to its HTTP server.
-    pub share_connections: bool,
-    /// Whether an HTTP request is refused if its body begins with a request line.
-    pub check_bodies: bool,
-    /// Whether it fails its health check on purpose while another instance is the active one.
-    pub standby: bool,
-    /// Replaces `rpc_default_timeout`; zero for no limit.
-    pub timeout: Option<Duration>,
-    /// Replaces `rpc_stream_idle_timeout`; zero for no limit.
-    pub stream_idle_timeout: Option<Duration>,
-}
-
 impl UpstreamConfig {
     fn as_service(&self) -> Option<ServiceConfig> {
         let Self {
@@ -488,11 +440,6 @@ impl UpstreamConfig {
                 self.health_url.is_some() && self.health != HealthCheck::Auto,
                 "give either health or health_url",
             ),
-            (
-                self.share_connections && self.protocol != Protocol::Http,
-                "share_connections is for `protocol: http`",
-            ),
-            (!self.check_bodies && self.protocol != Protocol::Http, "check_bodies is for `protocol: http`"),
             (has_proto && has_descriptors, "give either descriptors or proto"),
             (!has_proto && !self.import_paths.is_empty(), "import_paths is for proto"),
             (
@@ -503,6 +450,7 @@ impl UpstreamConfig {
         let uses_grpc = has_proto || has_descriptors || self.health == HealthCheck::Grpc;
         protocol_conflict(self.protocol, self.name.as_ref(), uses_grpc, self.health_url.as_ref())
             .or_else(|| rules.into_iter().find_map(|(broken, why)| broken.then_some(why)))
+            .or_else(|| self.misplaced_switch())
     }
 }
 
@@ -510,28 +458,13 @@ impl From<ServiceConfig> for UpstreamConfig {
     fn from(service: ServiceConfig) -> Self {
         Self {
             name: Some(service.name),
-            instance: InstanceName::default(),
-            namespace: None,
-            upstream: UpstreamAddress::Tcp(service.upstream),
-            tcp: false,
-            protocol: Protocol::Grpc,
-            health_url: None,
-            share_connections: false,
-            check_bodies: true,
-            standby: false,
             descriptors: service.descriptors,
-            proto: Vec::new(),
-            import_paths: Vec::new(),
-            reflection: true,
             health: service.health,
             health_interval: service.health_interval,
             max_concurrent: service.max_concurrent,
             tls_ca: service.tls_ca,
-            tls_cert: None,
-            tls_key: None,
             labels: service.labels,
-            timeout: None,
-            stream_idle_timeout: None,
+            ..Self::at(UpstreamAddress::Tcp(service.upstream), Protocol::Grpc)
         }
     }
 }
@@ -563,98 +496,6 @@ impl fmt::Display for Services {
     }
 }
 
-const FIELDS: [&str; 22] = [
-    "name",
-    "instance",
-    "namespace",
-    "upstream",
-    "protocol",
-    "descriptors",
-    "proto",
-    "import_paths",
-    "reflection",
-    "health",
-    "health_url",
-    "health_interval",
-    "max_concurrent",
-    "share_connections",
-    "check_bodies",
-    "standby",
-    "tls_ca",
-    "tls_cert",
-    "tls_key",
-    "labels",
-    "timeout",
-    "stream_idle_timeout",
-];
-/// Maximum number of .proto files, and of import paths, in an entry.
-const MAX_PATHS: usize = 256;
-
-impl Setting for UpstreamConfig {
-    const EXPECTED: &'static str =
-        "a mapping such as {name: shop.Orders, upstream: \"http://127.0.0.1:50051\"}";
-    fn read(value: &Value) -> Result<Self, Wrong> {
-        let mapping = known_fields(value, "a service", &FIELDS)?;
-        let upstream = parsed(mapping.get("upstream"))?;
-        let target: UpstreamTarget = upstream.ok_or_else(|| Wrong::because(value, "upstream is missing"))?;
-        let entry = Self {
-            name: mapping.get("name").map(service_name).transpose()?,
-            instance: parsed(mapping.get("instance"))?.unwrap_or_default(),
-            namespace: parsed(mapping.get("namespace"))?,
-            protocol: target
-                .protocol(parsed(mapping.get("protocol"))?)
-                .map_err(|why| Wrong::because(value, why))?,
-            upstream: target.address,
-            tcp: target.tcp,
-            health_url: parsed(mapping.get("health_url"))?,
-            descriptors: field(mapping.get("descriptors"))?,
-            proto: paths(mapping.get("proto"))?,
-            import_paths: paths(mapping.get("import_paths"))?,
-            reflection: field(mapping.get("reflection"))?.unwrap_or(true),
-            health: parsed(mapping.get("health"))?.unwrap_or_default(),
-            health_interval: field(mapping.get("health_interval"))?.unwrap_or(HEALTH_INTERVAL),
-            max_concurrent: field(mapping.get("max_concurrent"))?,
-            share_connections: field(mapping.get("share_connections"))?.unwrap_or_default(),
-            check_bodies: field(mapping.get("check_bodies"))?.unwrap_or(true),
-            standby: field(mapping.get("standby"))?.unwrap_or_default(),
-            tls_ca: field(mapping.get("tls_ca"))?,
-            tls_cert: field(mapping.get("tls_cert"))?,
-            tls_key: field(mapping.get("tls_key"))?,
-            labels: field(mapping.get("labels"))?.unwrap_or_default(),
-            timeout: field(mapping.get("timeout"))?,
-            stream_idle_timeout: field(mapping.get("stream_idle_timeout"))?,
-        };
-        entry.contradiction().map_or(Ok(entry), |why| Err(Wrong::because(value, why)))
-    }
-    fn show(&self) -> Value {
-        let paths = |paths: &[PathBuf]| if paths.is_empty() { Value::Null } else { show_list(paths) };
-        show_fields([
-            ("name", self.name.as_ref().map(ToString::to_string).show()),
-            ("instance", Some(self.instance.0.clone()).filter(|name| !name.is_empty()).show()),
-            ("namespace", self.namespace.as_ref().map(ToString::to_string).show()),
-            ("upstream", UpstreamTarget { address: self.upstream.clone(), tcp: self.tcp }.to_string().into()),
-            ("protocol", show_protocol(self.protocol)),
-            ("descriptors", self.descriptors.show()),
-            ("proto", paths(&self.proto)),
-            ("import_paths", paths(&self.import_paths)),
-            ("reflection", (!self.reflection).then_some(false).show()),
-            ("health", Value::from(self.health.word())),
-            ("health_url", self.health_url.as_ref().map(ToString::to_string).show()),
-            ("health_interval", self.health_interval.show()),
-            ("max_concurrent", self.max_concurrent.show()),
-            ("share_connections", self.share_connections.then_some(true).show()),
-            ("check_bodies", (!self.check_bodies).then_some(false).show()),
-            ("standby", self.standby.then_some(true).show()),
-            ("tls_ca", self.tls_ca.show()),
-            ("tls_cert", self.tls_cert.show()),
-            ("tls_key", self.tls_key.show()),
-            ("labels", self.labels.show()),
-            ("timeout", self.timeout.show()),
-            ("stream_idle_timeout", self.stream_idle_timeout.show()),
-        ])
-    }
-}
-
 /// Only HTTP is shown: the other fields imply the rest.
 pub(super) fn show_protocol(protocol: Protocol) -> Value {
     if protocol == Protocol::Http { protocol.word().into() } else { Value::Null }
@@ -676,34 +517,8 @@ pub(super) fn known_fields<'a>(value: &'a Value, what: &str, fields: &[&str]) ->
     Ok(mapping)
 }
 
-fn service_name(value: &Value) -> Result<ServiceName, Wrong> {
-    match ServiceName::or_pattern(text(value)?) {
-        Ok(name) if name.is_reserved() => {
-            Err(Wrong::because(value, "the package p2p, health and reflection are the node's own"))
-        }
-        Ok(name) => Ok(name),
-        Err(_) => Err(Wrong::because(
-            value,
-            "a name is package.Service or package.*, as in shop.Orders; for HTTP and TCP also one like shop-api",
-        )),
-    }
-}
-
-fn field<T: Setting>(value: Option<&Value>) -> Result<Option<T>, Wrong> {
-    value.map(T::read).transpose()
-}
-
 pub(super) fn parsed<T: FromStr<Err: fmt::Display>>(value: Option<&Value>) -> Result<Option<T>, Wrong> {
     value.map(|value| text(value)?.parse().map_err(|why| Wrong::because(value, why))).transpose()
-}
-
-/// One path, or a list of them.
-fn paths(value: Option<&Value>) -> Result<Vec<PathBuf>, Wrong> {
-    match value {
-        Some(value) if value.is_sequence() => list(value, MAX_PATHS),
-        Some(Value::Null) => Ok(Vec::new()),
-        value => Ok(field(value)?.into_iter().collect()),
-    }
 }
 
 impl Setting for Services {

@@ -277,7 +277,7 @@ pub(super) fn show_list<T: Setting>(items: &[T]) -> Value {
 }
 
 /// A mapping of the fields that are not null, in order.
-pub(super) fn show_fields<const N: usize>(fields: [(&str, Value); N]) -> Value {
+pub(super) fn show_fields<'a>(fields: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
     let given = fields.into_iter().filter(|(_, value)| !value.is_null());
     Value::Mapping(given.map(|(name, value)| (name.into(), value)).collect())
 }

@@ -3,7 +3,7 @@
 use super::Parts;
 use crate::{
     config::{
-        HealthCheck, InstanceName, Labels,
+        HealthCheck, InstanceName, Labels, UpstreamConfig,
         service::HEALTH_INTERVAL,
         service::{HEALTH_INTERVALS, UpstreamTarget, protocol_conflict},
     },
@@ -167,15 +167,17 @@ pub(super) async fn register(
     }
     if !tls_cert_file.is_empty() || !tls_key_file.is_empty() {
         let files = ClientCertificateFiles { cert: tls_cert_file.into(), key: tls_key_file.into() };
-        definition.settings.client_certificate = Some(usable(files, &definition.settings).await?);
+        let ClientCertificateFiles { cert, key } = usable(files, settings).await?;
+        (settings.tls_cert, settings.tls_key) = (Some(cert), Some(key));
     }
     if lease > MAX_LEASE {
         return Err(invalid("a lease is at most 36500d; 0 means for ever"));
     }
-    if parts.running.in_force().listen_socket.is_some_and(|own| definition.settings.address.is_socket(&own)) {
+    if parts.running.in_force().listen_socket.is_some_and(|own| definition.settings.upstream.is_socket(&own))
+    {
         return Err(invalid("that is this node's own listen_socket; name the socket of the service"));
     }
-    if parts.running.in_force().listeners.iter().any(|own| own.is(&definition.settings.address)) {
+    if parts.running.in_force().listeners.iter().any(|own| own.is(&definition.settings.upstream)) {
         return Err(invalid("that is one of this node's own listeners; name the port of the service"));
     }
     let registered =
@@ -223,26 +225,14 @@ fn definition(request: RegisterServiceRequest) -> Result<Definition, Fault> {
         return Err(invalid("the health interval is 100ms to 1h"));
     }
     let some = |bytes: bytes::Bytes| Some(bytes).filter(|bytes| !bytes.is_empty());
-    let ca_pem = some(request.ca_pem);
-    let settings = Settings {
-        address,
-        protocol,
-        namespace: None,
-        health_url: None,
-        share_connections: false,
-        check_bodies: true,
-        standby: false,
-        descriptors: some(request.file_descriptor_set),
-        reflection: !request.no_reflection,
-        health,
-        health_interval,
-        max_concurrent: NonZeroU32::new(request.max_concurrent),
-        ca_pem,
-        ca_file: None,
-        client_certificate: None,
-        labels: Labels::try_from(request.labels).map_err(invalid)?,
-        timeouts: Timeouts::from_millis(request.timeout_ms, request.stream_idle_timeout_ms),
-    };
+    let mut entry = UpstreamConfig::at(address, protocol);
+    entry.reflection = !request.no_reflection;
+    (entry.health, entry.health_interval) = (health, health_interval);
+    entry.max_concurrent = NonZeroU32::new(request.max_concurrent);
+    entry.labels = Labels::try_from(request.labels).map_err(invalid)?;
+    let timeouts = Timeouts::from_millis(request.timeout_ms, request.stream_idle_timeout_ms);
+    (entry.timeout, entry.stream_idle_timeout) = (timeouts.call, timeouts.stream_idle);
+    let settings = Settings::new(entry, some(request.file_descriptor_set), some(request.ca_pem));
     Ok(Definition { name, instance: instance.unwrap_or_default(), settings })
 }
 

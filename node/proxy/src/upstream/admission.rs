@@ -56,7 +56,7 @@ impl Admission {
     pub(super) fn may_dial(&self, settings: &Settings) -> Result<(), Problem> {
         let health_url =
             settings.health_url.as_ref().filter(|url| !url.server.is_loopback()).map(HealthUrl::redacted);
-        let remote = (!settings.address.is_local()).then(|| settings.target().to_string()).or(health_url);
+        let remote = (!settings.upstream.is_local()).then(|| settings.target().to_string()).or(health_url);
         let Some(remote) = remote.filter(|_| !self.allow_remote.load(Ordering::Relaxed)) else {
             return Ok(());
         };

@@ -168,7 +168,7 @@ impl Upstream {
 
     /// Adds the address of the process to the span of an attempt.
     pub(crate) fn describe(&self, span: Span) -> Span {
-        let address = match &self.settings.address {
+        let address = match &self.settings.upstream {
             UpstreamAddress::Tcp(url) => &url.address,
             UpstreamAddress::Unix(path) => return span.with("server.address", path.display().to_string()),
         };

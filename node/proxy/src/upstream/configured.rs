@@ -76,7 +76,7 @@ impl Configured {
         settings: &Settings,
         names: &[ServiceName],
     ) -> Result<(), Fault> {
-        let (this, address) = (self.clone(), settings.address.to_string());
+        let (this, address) = (self.clone(), settings.upstream.to_string());
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
         let commit = tokio::spawn(async move {
             let store = &this.hosting.store;
@@ -84,7 +84,7 @@ impl Configured {
             if store.stored().listed.get(&address) != Some(&names) {
                 let configured = lock(&this.definitions).clone();
                 let unnamed = configured.iter().filter(|entry| entry.name.is_none());
-                let current = unnamed.map(|entry| entry.settings.address.to_string()).collect();
+                let current = unnamed.map(|entry| entry.settings.upstream.to_string()).collect();
                 store.remember_listing(address, names, current).await?;
                 this.reconcile(&configured).await;
             }
@@ -138,7 +138,7 @@ impl Configured {
             match self.first_look(&id, &settings, &channel, registered.is_some()).await {
                 Ok(found) => seen = Some(found),
                 Err(problem) => {
-                    p2p_runtime::warn!(service = %id, upstream = %settings.address, %problem, "the new upstream is not serving yet");
+                    p2p_runtime::warn!(service = %id, upstream = %settings.upstream, %problem, "the new upstream is not serving yet");
                 }
             }
         }
@@ -175,7 +175,7 @@ fn wanted(configured: &[Definition], stored: &Stored) -> BTreeMap<UpstreamId, Wa
         .iter()
         .filter_map(|entry| Some((entry.id(entry.name.as_ref()?)?, entry.settings.clone(), None)));
     let listed = configured.iter().filter(|entry| entry.name.is_none()).flat_map(|entry| {
-        let names = stored.listed.get(&entry.settings.address.to_string()).into_iter().flatten();
+        let names = stored.listed.get(&entry.settings.upstream.to_string()).into_iter().flatten();
         names.filter_map(|name| Some((entry.id(&name.parse().ok()?)?, entry.settings.clone(), None)))
     });
     let registered = stored.services.iter().filter_map(|(key, service)| {
@@ -193,8 +193,8 @@ fn wanted(configured: &[Definition], stored: &Stored) -> BTreeMap<UpstreamId, Wa
         if let Some(first) = wanted.get(&id) {
             if registered.is_some() {
                 p2p_runtime::warn!(service = %id, "a registered service is also in the configuration, which takes precedence");
-            } else if first.settings.address != settings.address {
-                p2p_runtime::warn!(service = %id, upstream = %settings.address, "another process provides this service already; give each its own instance");
+            } else if first.settings.upstream != settings.upstream {
+                p2p_runtime::warn!(service = %id, upstream = %settings.upstream, "another process provides this service already; give each its own instance");
             }
         } else if wanted.len() >= MAX_SERVICES {
             p2p_runtime::error!(service = %id, most = MAX_SERVICES, "too many upstream services; not starting this one");

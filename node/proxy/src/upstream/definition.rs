@@ -5,20 +5,16 @@ use super::{
 };
 use crate::registry::Timeouts;
 use bytes::Bytes;
-use p2p_config::{
-    HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig, hardening,
-    service::{HealthUrl, UpstreamTarget},
-};
-use p2p_core::{Protocol, ServiceName, namespace::Namespace};
+use p2p_config::{InstanceName, UpstreamConfig, hardening, service::UpstreamTarget};
+use p2p_core::{Protocol, ServiceName};
 use p2p_schema::compile::compile;
 use std::{
     fmt,
     fs::File,
     io::{self, Read as _},
-    num::NonZeroU32,
+    ops::{Deref, DerefMut},
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 /// The maximum size of a file of CA certificates, in bytes.
@@ -83,43 +79,29 @@ pub struct Definition {
     pub settings: Settings,
 }
 
-/// The settings of an upstream.
+/// The settings of an upstream: those of an entry of `services:`, with the contents of the files that it names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Where it listens.
-    pub address: UpstreamAddress,
-    /// What it speaks.
-    pub protocol: Protocol,
-    /// The prefix of its services' names in the cluster.
-    pub namespace: Option<Namespace>,
-    /// Replaces the check that `health` names.
-    pub health_url: Option<HealthUrl>,
+    entry: UpstreamConfig,
     /// Its `FileDescriptorSet`.
     pub descriptors: Option<Bytes>,
-    /// Whether its reflection is used if there are no descriptors.
-    pub reflection: bool,
-    /// The kind of health check.
-    pub health: HealthCheck,
-    /// Pause between checks.
-    pub health_interval: Duration,
-    /// The maximum number of concurrent calls.
-    pub max_concurrent: Option<NonZeroU32>,
-    /// Whether the clients of one caller at one entry node share connections to its HTTP server.
-    pub share_connections: bool,
-    /// Whether an HTTP request is refused if its body begins with a request line.
-    pub check_bodies: bool,
-    /// Whether it fails its health check on purpose while another instance is the active one.
-    pub standby: bool,
-    /// The CA certificates against which its certificate is verified, as PEM.
+    /// The CA certificates against which its certificate is verified, as PEM. If they came from `tls_ca`, that file is read
+    /// again for each connection.
     pub ca_pem: Option<Bytes>,
-    /// The file on this host that they came from, which is read again for each connection.
-    pub ca_file: Option<PathBuf>,
-    /// What this node presents if it demands a certificate.
-    pub client_certificate: Option<ClientCertificateFiles>,
-    /// The labels published with the service.
-    pub labels: Labels,
-    /// The timeouts published with the service.
-    pub timeouts: Timeouts,
+}
+
+impl Deref for Settings {
+    type Target = UpstreamConfig;
+
+    fn deref(&self) -> &UpstreamConfig {
+        &self.entry
+    }
+}
+
+impl DerefMut for Settings {
+    fn deref_mut(&mut self) -> &mut UpstreamConfig {
+        &mut self.entry
+    }
 }
 
 impl Definition {
@@ -151,33 +133,14 @@ impl Definition {
                 Some(compiled.map_err(|error| unusable(Problem::Descriptors(error.to_string())))?.into())
             }
         };
-        let settings = Settings {
-            address: config.upstream.clone(),
-            protocol: if config.tcp { Protocol::Tcp } else { config.protocol },
-            namespace: config.namespace.clone(),
-            health_url: config.health_url.clone(),
+        let ca_pem = config.tls_ca.as_deref().map(|path| read(path, MAX_CA_BYTES)).transpose()?;
+        let settings = Settings::new(
+            config.clone(),
             descriptors,
-            reflection: config.reflection,
-            health: config.health,
-            health_interval: config.health_interval,
-            max_concurrent: config.max_concurrent,
-            share_connections: config.share_connections,
-            check_bodies: config.check_bodies,
-            standby: config.standby,
-            ca_pem: config
-                .tls_ca
-                .as_deref()
-                .map(|path| read(path, MAX_CA_BYTES))
-                .transpose()?
-                .map(|pem| p2p_runtime::text::decode(&pem).into()),
-            ca_file: config.tls_ca.clone(),
-            client_certificate: (config.tls_cert.clone().zip(config.tls_key.clone()))
-                .map(|(cert, key)| ClientCertificateFiles { cert, key }),
-            labels: config.labels.clone(),
-            timeouts: Timeouts { call: config.timeout, stream_idle: config.stream_idle_timeout },
-        };
+            ca_pem.map(|pem| p2p_runtime::text::decode(&pem).into()),
+        );
         Trust::of(&settings).map_err(unusable)?;
-        if let Some(Err(why)) = settings.client_certificate.as_ref().map(ClientCertificateFiles::read) {
+        if let Some(Err(why)) = settings.client_certificate().as_ref().map(ClientCertificateFiles::read) {
             return Err(unusable(Arc::new(DialError::Tls { url: settings.target(), why }).into()));
         }
         if let Some(name) = &config.name {
@@ -193,13 +156,33 @@ impl Definition {
 }
 
 impl Settings {
+    /// Keeps of `entry` what says how the process is reached and checked, so that a change of the rest does not replace it.
+    pub fn new(mut entry: UpstreamConfig, descriptors: Option<Bytes>, ca_pem: Option<Bytes>) -> Self {
+        (entry.name, entry.instance) = Default::default();
+        (entry.descriptors, entry.proto, entry.import_paths) = Default::default();
+        if entry.tcp {
+            entry.protocol = Protocol::Tcp;
+        }
+        Self { entry, descriptors, ca_pem }
+    }
+
+    /// What this node presents if the process demands a certificate.
+    pub fn client_certificate(&self) -> Option<ClientCertificateFiles> {
+        Some(ClientCertificateFiles { cert: self.tls_cert.clone()?, key: self.tls_key.clone()? })
+    }
+
+    /// The timeouts published with the service.
+    pub(super) fn timeouts(&self) -> Timeouts {
+        Timeouts { call: self.timeout, stream_idle: self.stream_idle_timeout }
+    }
+
     pub(super) fn protocol(&self) -> Protocol {
         self.protocol
     }
 
     /// Whether the process or its `health_url` is reached over TLS.
     pub fn uses_tls(&self) -> bool {
-        self.address.is_tls() || self.health_url.as_ref().is_some_and(|url| url.server.tls)
+        self.upstream.is_tls() || self.health_url.as_ref().is_some_and(|url| url.server.tls)
     }
 
     /// Whether it must get no call unless its check passes.
@@ -214,7 +197,7 @@ impl Settings {
 
     /// Its address as users write it.
     pub(super) fn target(&self) -> UpstreamTarget {
-        UpstreamTarget { address: self.address.clone(), tcp: self.protocol == Protocol::Tcp }
+        UpstreamTarget { address: self.upstream.clone(), tcp: self.protocol == Protocol::Tcp }
     }
 
     /// The name in the cluster of a service that the process knows as `name`.

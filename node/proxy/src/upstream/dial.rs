@@ -122,7 +122,7 @@ impl Dialler {
             host: Host::new(authority(&url.address)),
             tls: Trust::of(settings)?.filter(|_| url.address.is_tls()),
             url,
-            certificate: ClientCertificate::new(settings.client_certificate.clone()),
+            certificate: ClientCertificate::new(settings.client_certificate()),
             own: Arc::default(),
         })
     }

@@ -21,7 +21,7 @@ impl Flags {
             let hidden = if url.redacted() == url.to_string() { "" } else { " with its query" };
             format!("--health-url {}{hidden}", quoted(&url.redacted()))
         });
-        let certificate = settings.client_certificate.as_ref();
+        let certificate = settings.client_certificate();
         let flags = [
             ("the health URL", health_url),
             (
@@ -40,8 +40,8 @@ impl Flags {
                 time("health-interval", Some(settings.health_interval).filter(|it| *it != HEALTH_INTERVAL)),
             ),
             ("the limit of calls", settings.max_concurrent.map(|limit| format!("--max-concurrent {limit}"))),
-            ("the call timeout", time("call-timeout", settings.timeouts.call)),
-            ("the idle timeout", time("stream-idle-timeout", settings.timeouts.stream_idle)),
+            ("the call timeout", time("call-timeout", settings.timeouts().call)),
+            ("the idle timeout", time("stream-idle-timeout", settings.timeouts().stream_idle)),
             (
                 "the schema",
                 settings.descriptors.as_ref().map(|_| "--proto or --descriptors with its file".to_owned()),

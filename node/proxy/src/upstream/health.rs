@@ -74,7 +74,7 @@ impl From<Problem> for Failure {
 pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Failure> {
     if let Some((url, dialler)) = &channel.connector().health_url {
         let timeout = |_elapsed| Err(Problem::Timeout("its health_url").into());
-        return tokio::time::timeout(CHECK_TIMEOUT, get(url, dialler, &settings.address))
+        return tokio::time::timeout(CHECK_TIMEOUT, get(url, dialler, &settings.upstream))
             .await
             .unwrap_or_else(timeout);
     }

@@ -72,10 +72,10 @@ pub(super) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
         // Connection pools keep connections idle for hours, and so do WebSockets.
         timeouts: Timeouts {
             stream_idle: settings
-                .timeouts
+                .timeouts()
                 .stream_idle
                 .or((!settings.protocol().is_grpc()).then_some(Duration::ZERO)),
-            ..settings.timeouts
+            ..settings.timeouts()
         },
         namespaced: settings.namespace.is_some(),
         described: match learned {
@@ -155,12 +155,12 @@ impl Hosted {
     pub(super) fn inherit(&mut self, before: &Self) {
         let old = &before.upstream.settings;
         let new = &self.upstream.settings;
-        if old.address == new.address
+        if old.upstream == new.upstream
             && old.protocol() == new.protocol()
             && old.health == new.health
             && old.health_url == new.health_url
             && old.ca_pem == new.ca_pem
-            && old.client_certificate == new.client_certificate
+            && old.client_certificate() == new.client_certificate()
         {
             self.health = before.health;
             self.starting_since = before.starting_since;

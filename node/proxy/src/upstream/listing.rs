@@ -27,7 +27,7 @@ pub(super) async fn follow(configured: Arc<Configured>, settings: Settings) {
         };
         let problem = look.await.err();
         if let Some(problem) = problem.as_ref().filter(|_| problem != failure) {
-            p2p_runtime::warn!(upstream = %settings.address, %problem, "cannot list the services of an upstream");
+            p2p_runtime::warn!(upstream = %settings.upstream, %problem, "cannot list the services of an upstream");
         }
         failure = problem;
         let interval = settings.health_interval;

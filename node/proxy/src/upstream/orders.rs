@@ -206,7 +206,7 @@ impl Orders {
     async fn examine(&self, id: &UpstreamId, settings: &Settings) -> Result<Candidate, Problem> {
         let channel = self.hosting.open(settings)?;
         let works_elsewhere =
-            |known: &Hosted| known.problem.is_none() && known.upstream.settings.address != settings.address;
+            |known: &Hosted| known.problem.is_none() && known.upstream.settings.upstream != settings.upstream;
         // A mistyped address must not replace one that works.
         if settings.health != HealthCheck::None
             && self.hosting.services().get(id).is_some_and(works_elsewhere)
@@ -366,10 +366,10 @@ impl Orders {
 pub(super) mod tests {
     use super::*;
     use crate::{
-        registry::{Registry, Timeouts},
+        registry::Registry,
         upstream::{ServiceFile, Upstreams, state::StoredService},
     };
-    use p2p_config::{HealthCheck, Labels, service::HEALTH_INTERVAL};
+    use p2p_config::UpstreamConfig;
     use p2p_core::Role;
     use p2p_identity::{Expected, GenerateRequest, IdentityFiles, IdentityStore, UnixTime, generate};
     use p2p_persist::StateDirectory;
@@ -406,26 +406,10 @@ pub(super) mod tests {
 
     /// A service without a running process and without a health check.
     pub(in crate::upstream) fn stock() -> Settings {
-        Settings {
-            protocol: p2p_core::Protocol::Grpc,
-            namespace: None,
-            health_url: None,
-            share_connections: false,
-            check_bodies: true,
-            standby: false,
-            reflection: true,
-            timeouts: Timeouts::default(),
-            // Nobody listens on the discard port.
-            address: "http://127.0.0.1:9".parse().unwrap(),
-            descriptors: None,
-            health: HealthCheck::None,
-            health_interval: HEALTH_INTERVAL,
-            max_concurrent: None,
-            ca_pem: None,
-            ca_file: None,
-            client_certificate: None,
-            labels: Labels::default(),
-        }
+        // Nobody listens on the discard port.
+        let mut entry = UpstreamConfig::at("http://127.0.0.1:9".parse().unwrap(), p2p_core::Protocol::Grpc);
+        entry.health = HealthCheck::None;
+        Settings::new(entry, None, None)
     }
 
     /// Hosts [`stock`] as registered by `registered_by`, or as configured.

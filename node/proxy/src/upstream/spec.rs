@@ -1,9 +1,10 @@
 //! The released API, for upstreams with one service name on a TCP port. It only translates.
 
 use super::{Definition, LoadError, Selector, Settings, Upstreams};
-use crate::registry::Timeouts;
 use bytes::Bytes;
-use p2p_config::{HealthCheck, InstanceName, Labels, ServiceConfig, UpstreamAddress, UpstreamUrl};
+use p2p_config::{
+    HealthCheck, InstanceName, Labels, ServiceConfig, UpstreamAddress, UpstreamConfig, UpstreamUrl,
+};
 use p2p_core::ServiceName;
 use p2p_proto::v1::{ServiceState, UpstreamInfo};
 use p2p_runtime::error::Fault;
@@ -48,25 +49,10 @@ impl Spec {
 impl From<Spec> for Definition {
     fn from(spec: Spec) -> Self {
         let Spec { name, url, descriptors, health, health_interval, max_concurrent, ca_pem, labels } = spec;
-        let settings = Settings {
-            address: UpstreamAddress::Tcp(url),
-            protocol: p2p_core::Protocol::Grpc,
-            namespace: None,
-            health_url: None,
-            share_connections: false,
-            check_bodies: true,
-            standby: false,
-            descriptors,
-            reflection: true,
-            health,
-            health_interval,
-            max_concurrent,
-            ca_pem,
-            ca_file: None,
-            client_certificate: None,
-            labels,
-            timeouts: Timeouts::default(),
-        };
+        let mut entry = UpstreamConfig::at(UpstreamAddress::Tcp(url), p2p_core::Protocol::Grpc);
+        (entry.health, entry.health_interval) = (health, health_interval);
+        (entry.max_concurrent, entry.labels) = (max_concurrent, labels);
+        let settings = Settings::new(entry, descriptors, ca_pem);
         Self { name: Some(name), instance: InstanceName::default(), settings }
     }
 }

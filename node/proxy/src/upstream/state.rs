@@ -9,7 +9,7 @@ use crate::registry::Timeouts;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use p2p_config::{
-    FileName, HealthCheck, Labels,
+    FileName, HealthCheck, Labels, UpstreamConfig,
     service::{HEALTH_INTERVAL, HEALTH_INTERVALS, UpstreamTarget},
 };
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
@@ -108,7 +108,7 @@ const RESTRICTED: &str = "restricted:";
 impl StoredRegistration {
     pub(super) fn new(spec: &Settings, registered_by: String, lease: Option<Duration>) -> Self {
         let base64 = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| STANDARD.encode(bytes));
-        let (timeout_ms, stream_idle_timeout_ms) = spec.timeouts.to_millis();
+        let (timeout_ms, stream_idle_timeout_ms) = spec.timeouts().to_millis();
         let is_restricted = spec.namespace.is_some() || spec.health_url.is_some();
         Self {
             upstream: format!(
@@ -125,7 +125,7 @@ impl StoredRegistration {
             max_concurrent: spec.max_concurrent.map_or(0, NonZeroU32::get),
             descriptors: base64(&spec.descriptors).unwrap_or_default(),
             ca_pem: base64(&spec.ca_pem).unwrap_or_default(),
-            client_certificate: spec.client_certificate.clone(),
+            client_certificate: spec.client_certificate(),
             labels: spec.labels.as_map().clone(),
             no_reflection: !spec.reflection,
             timeout_ms,
@@ -147,25 +147,18 @@ impl StoredRegistration {
         let interval = Duration::from_millis(self.health_interval_ms);
         let (address, protocol) =
             UpstreamTarget::decode(self.upstream.strip_prefix(RESTRICTED).unwrap_or(&self.upstream)).ok()?;
-        Some(Settings {
-            address,
-            protocol,
-            namespace: self.namespace.as_deref().map(str::parse).transpose().ok()?,
-            share_connections: false,
-            check_bodies: true,
-            standby: false,
-            health_url: self.health_url.as_deref().map(str::parse).transpose().ok()?,
-            reflection: !self.no_reflection,
-            timeouts: Timeouts::from_millis(self.timeout_ms, self.stream_idle_timeout_ms),
-            descriptors: bytes(&self.descriptors, MAX_BYTES)?,
-            health: self.health.parse().unwrap_or(HealthCheck::Auto),
-            health_interval: if HEALTH_INTERVALS.contains(&interval) { interval } else { HEALTH_INTERVAL },
-            max_concurrent: NonZeroU32::new(self.max_concurrent),
-            ca_pem: bytes(&self.ca_pem, MAX_CA_BYTES)?,
-            ca_file: None,
-            client_certificate: self.client_certificate.clone(),
-            labels: Labels::try_from(self.labels.clone()).ok()?,
-        })
+        let mut entry = UpstreamConfig::at(address, protocol);
+        entry.namespace = self.namespace.as_deref().map(str::parse).transpose().ok()?;
+        entry.health_url = self.health_url.as_deref().map(str::parse).transpose().ok()?;
+        entry.reflection = !self.no_reflection;
+        let timeouts = Timeouts::from_millis(self.timeout_ms, self.stream_idle_timeout_ms);
+        (entry.timeout, entry.stream_idle_timeout) = (timeouts.call, timeouts.stream_idle);
+        entry.health = self.health.parse().unwrap_or(HealthCheck::Auto);
+        entry.health_interval = if HEALTH_INTERVALS.contains(&interval) { interval } else { HEALTH_INTERVAL };
+        entry.max_concurrent = NonZeroU32::new(self.max_concurrent);
+        (entry.tls_cert, entry.tls_key) = self.client_certificate.clone().map(|it| (it.cert, it.key)).unzip();
+        entry.labels = Labels::try_from(self.labels.clone()).ok()?;
+        Some(Settings::new(entry, bytes(&self.descriptors, MAX_BYTES)?, bytes(&self.ca_pem, MAX_CA_BYTES)?))
     }
 }
 
@@ -284,26 +277,16 @@ mod tests {
     use std::fs;
 
     fn spec() -> Settings {
-        Settings {
-            protocol: p2p_core::Protocol::Grpc,
-            namespace: None,
-            share_connections: false,
-            check_bodies: true,
-            standby: false,
-            health_url: Some("http://localhost:8008/up?key=k".parse().expect("a URL")),
-            reflection: false,
-            timeouts: Timeouts::from_millis(Some(0), Some(9)),
-            address: "https://localhost:8443".parse().expect("a URL"),
-            descriptors: Some(Bytes::from_static(b"\x0a\x00")),
-            health: HealthCheck::Tcp,
-            health_interval: Duration::from_millis(250),
-            max_concurrent: NonZeroU32::new(7),
-            ca_pem: Some(Bytes::from_static(b"pem")),
-            ca_file: None,
-            client_certificate: Some(ClientCertificateFiles { cert: "/c.pem".into(), key: "/k.pem".into() }),
-            labels: Labels::try_from(BTreeMap::from([("tier".to_owned(), "gold".to_owned())]))
-                .expect("labels"),
-        }
+        let mut entry =
+            UpstreamConfig::at("https://localhost:8443".parse().unwrap(), p2p_core::Protocol::Grpc);
+        entry.health_url = "http://localhost:8008/up?key=k".parse().ok();
+        entry.reflection = false;
+        (entry.timeout, entry.stream_idle_timeout) = (Some(Duration::ZERO), Some(Duration::from_millis(9)));
+        (entry.health, entry.health_interval) = (HealthCheck::Tcp, Duration::from_millis(250));
+        entry.max_concurrent = NonZeroU32::new(7);
+        (entry.tls_cert, entry.tls_key) = (Some("/c.pem".into()), Some("/k.pem".into()));
+        entry.labels = Labels::try_from(BTreeMap::from([("tier".to_owned(), "gold".to_owned())])).unwrap();
+        Settings::new(entry, Some(Bytes::from_static(b"\x0a\x00")), Some(Bytes::from_static(b"pem")))
     }
 
     fn file(directory: &StateDirectory) -> ServiceFile {
@@ -353,7 +336,8 @@ mod tests {
 
     #[test]
     fn a_namespace_reads_back_but_is_unreadable_for_releases_that_would_ignore_it() {
-        let spec = Settings { namespace: "staging".parse().ok(), health_url: None, ..spec() };
+        let mut spec = spec();
+        (spec.namespace, spec.health_url) = ("staging".parse().ok(), None);
         let registration = StoredRegistration::new(&spec, String::new(), None);
         assert!(registration.upstream.parse::<p2p_config::UpstreamAddress>().is_err());
         assert_eq!(format!("{:?}", registration.settings()), format!("{:?}", Some(spec)));

@@ -30,7 +30,7 @@ impl Trust {
             return Ok(None);
         }
         let config = client_config(settings.ca_pem.as_deref().unwrap_or_default())?;
-        Ok(Some(Self { file: settings.ca_file.clone(), last: Mutex::new(config) }))
+        Ok(Some(Self { file: settings.tls_ca.clone(), last: Mutex::new(config) }))
     }
 
     /// The configuration for the next handshake, as the file is now.

@@ -231,7 +231,7 @@ fn current<'a>(services: &'a mut HostedById, upstream: &Upstream) -> Option<&'a 
 
 /// Makes the next request dial, since the name may lead to a successor by now. Calls in flight finish.
 fn follow_host_name(upstream: &Upstream) {
-    if matches!(&upstream.settings.address, UpstreamAddress::Tcp(url) if matches!(url.address.host, SeedHost::Name(_)))
+    if matches!(&upstream.settings.upstream, UpstreamAddress::Tcp(url) if matches!(url.address.host, SeedHost::Name(_)))
     {
         channel::reconnect(&upstream.channel);
     }
@@ -247,7 +247,7 @@ async fn asked(upstream: &Upstream) {
 mod tests {
     use super::*;
     use crate::upstream::{
-        Settings, UpstreamId,
+        UpstreamId,
         orders::tests::{stock, upstreams},
     };
 
@@ -257,8 +257,8 @@ mod tests {
         let upstreams = upstreams(home.path());
         // The kernel accepts the connection, but nobody answers.
         let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
-        let spec = Settings { address, ..stock() };
+        let mut spec = stock();
+        spec.upstream = format!("http://{}", busy.local_addr().unwrap()).parse().unwrap();
         let channel = channel::open(&spec, &Arc::default()).unwrap();
         let upstream = upstreams.upstream(UpstreamId::parse("shop.Stock").unwrap(), spec, channel);
         // Learned over a connection that no longer exists.

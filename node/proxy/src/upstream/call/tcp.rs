@@ -32,7 +32,7 @@ impl Upstream {
         TcpInstance {
             service: self.id.name.to_string(),
             name: self.id.instance.as_str().to_owned(),
-            address: self.settings.address.to_string(),
+            address: self.settings.upstream.to_string(),
         }
     }
 

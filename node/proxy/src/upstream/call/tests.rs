@@ -3,7 +3,6 @@ use http::Request;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use p2p_config::{HealthCheck, Labels, service::HEALTH_INTERVAL};
 use p2p_runtime::telemetry::{Format, Metrics};
 use std::convert::Infallible;
 use tokio::{net::TcpListener, sync::oneshot};
@@ -55,25 +54,9 @@ async fn process() -> Settings {
         // How the connection ends does not matter here.
         builder.serve_connection(TokioIo::new(tcp), service).await.ok();
     });
-    Settings {
-        protocol: p2p_core::Protocol::Grpc,
-        namespace: None,
-        health_url: None,
-        share_connections: false,
-        check_bodies: true,
-        standby: false,
-        reflection: true,
-        timeouts: crate::registry::Timeouts::default(),
-        address: format!("http://{address}").parse().expect("a URL"),
-        descriptors: None,
-        health: HealthCheck::None,
-        health_interval: HEALTH_INTERVAL,
-        max_concurrent: None,
-        ca_pem: None,
-        ca_file: None,
-        client_certificate: None,
-        labels: Labels::default(),
-    }
+    let mut settings = crate::upstream::orders::tests::stock();
+    settings.upstream = format!("http://{address}").parse().expect("a URL");
+    settings
 }
 
 /// A call with an empty request, which is cut off when the sender is dropped.

@@ -1,0 +1,250 @@
+//! The table of a service's settings. It yields the type of an entry of `services:`, its keys, defaults, reading and showing.
+//!
+//! A row under `switches` is all that a new on/off setting needs: `p2pctl services register`, its request and the stored
+//! registration carry those by name. The other rows have fields of their own there, which were released.
+
+use super::{
+    HEALTH_INTERVAL, HealthCheck, HealthUrl, InstanceName, UpstreamAddress, UpstreamTarget, known_fields,
+    parsed, show_protocol,
+};
+use crate::{
+    name::Labels,
+    setting::{Setting, Wrong, list, show_fields, show_list, text},
+};
+use p2p_core::{Protocol, ServiceName, namespace::Namespace};
+use serde_yaml::Value;
+use std::{collections::BTreeMap, fmt, num::NonZeroU32, path::PathBuf, str::FromStr, time::Duration};
+
+/// Maximum number of .proto files, and of import paths, in an entry.
+const MAX_PATHS: usize = 256;
+
+/// An on/off setting of a service.
+#[derive(Debug)]
+pub struct Switch {
+    /// Its key in `services:`.
+    pub key: &'static str,
+    /// Its value if nobody sets it.
+    pub default: bool,
+    /// The flag of `p2pctl services register` that gives it the other value.
+    pub flag: &'static str,
+    /// The help of that flag.
+    pub help: &'static str,
+}
+
+macro_rules! settings {
+    (
+        $($(#[$doc:meta])+ $key:ident: $type:ty = $default:expr, $read:expr, $show:expr;)+
+        @switches
+        $($(#[$about:meta])+ $switch:ident = $is_on:literal, http_only: $http_only:literal, $flag:literal, $help:literal;)+
+    ) => {
+        /// An entry of `services:`.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub struct UpstreamConfig {
+            /// Where the process listens.
+            pub upstream: UpstreamAddress,
+            /// Whether that was given as `tcp://`: it speaks any protocol but gRPC.
+            pub tcp: bool,
+            /// What it speaks.
+            pub protocol: Protocol,
+            $($(#[$doc])+ pub $key: $type,)+
+            $($(#[$about])+ pub $switch: bool,)+
+        }
+
+        const KEYS: &[&str] = &["upstream", "protocol", $(stringify!($key),)+ $(stringify!($switch),)+];
+
+        /// The on/off settings that travel by name.
+        pub const SWITCHES: &[Switch] =
+            &[$(Switch { key: stringify!($switch), default: $is_on, flag: $flag, help: $help },)+];
+
+        impl UpstreamConfig {
+            /// An entry for the process at `upstream`, with the defaults of all other settings.
+            #[doc(hidden)]
+            pub fn at(upstream: UpstreamAddress, protocol: Protocol) -> Self {
+                Self { upstream, tcp: protocol == Protocol::Tcp, protocol, $($key: $default,)+ $($switch: $is_on,)+ }
+            }
+
+            fn read_settings(&mut self, entry: &Value) -> Result<(), Wrong> {
+                $(if let Some(value) = entry.get(stringify!($key)) {
+                    self.$key = $read(value)?;
+                })+
+                $(if let Some(value) = entry.get(stringify!($switch)) {
+                    self.$switch = bool::read(value)?;
+                })+
+                Ok(())
+            }
+
+            /// The keys and values for [`Setting::show`]. Those that are null are left out.
+            fn show_settings(&self) -> impl Iterator<Item = (&'static str, Value)> {
+                let switches = self.changed_switches().map(|switch| (switch.key, Value::Bool(!switch.default)));
+                [$((stringify!($key), $show(&self.$key)),)+].into_iter().chain(switches)
+            }
+
+            /// The switches that do not have their default.
+            #[doc(hidden)]
+            pub fn changed_switches(&self) -> impl Iterator<Item = &'static Switch> + use<> {
+                let values = SWITCHES.iter().zip([$(self.$switch,)+]);
+                values.filter(|(switch, value)| switch.default != *value).map(|(switch, _)| switch)
+            }
+
+            fn switch_mut(&mut self, key: &str) -> Option<&mut bool> {
+                match key {
+                    $(stringify!($switch) => Some(&mut self.$switch),)+
+                    _ => None,
+                }
+            }
+
+            /// The mistake if a switch is set that means nothing for the protocol.
+            pub(super) fn misplaced_switch(&self) -> Option<&'static str> {
+                let rules = [$((
+                    $http_only && self.$switch != $is_on,
+                    concat!(stringify!($switch), " is for `protocol: http`"),
+                ),)+];
+                rules.into_iter().find_map(|(is_set, why)| (is_set && self.protocol != Protocol::Http).then_some(why))
+            }
+        }
+    };
+}
+
+settings! {
+    /// A service or package pattern; `None` for each service that the descriptors or reflection list.
+    name: Option<ServiceName> = None, service_name, show_text;
+    /// Which of the service's processes on this host it is.
+    instance: InstanceName = InstanceName::default(), from_text, show_instance;
+    /// The namespace that keeps it apart from services of the same name.
+    namespace: Option<Namespace> = None, some_text, show_text;
+    /// A file with its `FileDescriptorSet`.
+    descriptors: Option<PathBuf> = None, some, Setting::show;
+    /// Its .proto files, in place of `descriptors`.
+    proto: Vec<PathBuf> = Vec::new(), paths, show_paths;
+    /// The directories in which their imports are searched.
+    import_paths: Vec<PathBuf> = Vec::new(), paths, show_paths;
+    /// Whether its reflection is used if there are no descriptors.
+    reflection: bool = true, Setting::read, show_if_off;
+    /// How its health is checked.
+    health: HealthCheck = HealthCheck::Auto, from_text, show_health;
+    /// Replaces the check that `health` names. If it fails, the process gets no call at all, and its gRPC and TCP streams end.
+    health_url: Option<HealthUrl> = None, some_text, show_text;
+    /// The interval of the checks.
+    health_interval: Duration = HEALTH_INTERVAL, Setting::read, Setting::show;
+    /// Maximum number of concurrent calls.
+    max_concurrent: Option<NonZeroU32> = None, some, Setting::show;
+    /// A file with the CA certificates that an https upstream is verified against.
+    tls_ca: Option<PathBuf> = None, some, Setting::show;
+    /// A file with the client certificate for an https upstream that demands one.
+    tls_cert: Option<PathBuf> = None, some, Setting::show;
+    /// A file with its private key.
+    tls_key: Option<PathBuf> = None, some, Setting::show;
+    /// The labels published with the service.
+    labels: Labels = Labels::default(), Setting::read, Setting::show;
+    /// Replaces `rpc_default_timeout`; zero for no limit.
+    timeout: Option<Duration> = None, some, Setting::show;
+    /// Replaces `rpc_stream_idle_timeout`; zero for no limit.
+    stream_idle_timeout: Option<Duration> = None, some, Setting::show;
+
+    @switches
+    /// Whether the clients of one caller at one entry node share connections to its HTTP server.
+    share_connections = false, http_only: true, "share-connections",
+        "Let the clients of one caller at one node share connections to an HTTP server";
+    /// Whether an HTTP request is refused if its body begins with a request line.
+    check_bodies = true, http_only: true, "no-check-bodies",
+        "Pass on HTTP bodies that begin like a request, for a server that stores files";
+    /// Whether it fails its health check on purpose while another instance is the active one.
+    standby = false, http_only: false, "standby",
+        "The process fails its health check on purpose while another instance is the active one";
+}
+
+impl UpstreamConfig {
+    /// Sets switches by their keys.
+    ///
+    /// # Errors
+    ///
+    /// One is unknown to this release, or not for the protocol.
+    #[doc(hidden)]
+    pub fn set_switches(&mut self, switches: &BTreeMap<String, bool>) -> Result<(), String> {
+        for (key, value) in switches {
+            let unknown = || format!("this node does not know the setting {key:?}; upgrade it");
+            *self.switch_mut(key).ok_or_else(unknown)? = *value;
+        }
+        self.misplaced_switch().map_or(Ok(()), |why| Err(why.to_owned()))
+    }
+}
+
+impl Setting for UpstreamConfig {
+    const EXPECTED: &'static str =
+        "a mapping such as {name: shop.Orders, upstream: \"http://127.0.0.1:50051\"}";
+
+    fn read(value: &Value) -> Result<Self, Wrong> {
+        let mapping = known_fields(value, "a service", KEYS)?;
+        let upstream = parsed(mapping.get("upstream"))?;
+        let target: UpstreamTarget = upstream.ok_or_else(|| Wrong::because(value, "upstream is missing"))?;
+        let protocol =
+            target.protocol(parsed(mapping.get("protocol"))?).map_err(|why| Wrong::because(value, why))?;
+        let mut entry = Self::at(target.address, protocol);
+        entry.read_settings(value)?;
+        entry.contradiction().map_or(Ok(entry), |why| Err(Wrong::because(value, why)))
+    }
+
+    fn show(&self) -> Value {
+        let target = UpstreamTarget { address: self.upstream.clone(), tcp: self.tcp };
+        let place = [("upstream", target.to_string().into()), ("protocol", show_protocol(self.protocol))];
+        let mut fields: Vec<_> = self.show_settings().collect();
+        // After the name, the instance and the namespace.
+        fields.splice(3..3, place);
+        show_fields(fields)
+    }
+}
+
+fn some<T: Setting>(value: &Value) -> Result<Option<T>, Wrong> {
+    T::read(value).map(Some)
+}
+
+fn from_text<T: FromStr<Err: fmt::Display>>(value: &Value) -> Result<T, Wrong> {
+    text(value)?.parse().map_err(|why| Wrong::because(value, why))
+}
+
+fn some_text<T: FromStr<Err: fmt::Display>>(value: &Value) -> Result<Option<T>, Wrong> {
+    from_text(value).map(Some)
+}
+
+fn service_name(value: &Value) -> Result<Option<ServiceName>, Wrong> {
+    match ServiceName::or_pattern(text(value)?) {
+        Ok(name) if name.is_reserved() => {
+            Err(Wrong::because(value, "the package p2p, health and reflection are the node's own"))
+        }
+        Ok(name) => Ok(Some(name)),
+        Err(_) => Err(Wrong::because(
+            value,
+            "a name is package.Service or package.*, as in shop.Orders; for HTTP and TCP also one like shop-api",
+        )),
+    }
+}
+
+/// Reads one path, or a list of them.
+fn paths(value: &Value) -> Result<Vec<PathBuf>, Wrong> {
+    if value.is_sequence() {
+        list(value, MAX_PATHS)
+    } else {
+        Option::<PathBuf>::read(value).map(Vec::from_iter)
+    }
+}
+
+fn show_text(value: &Option<impl ToString>) -> Value {
+    value.as_ref().map(ToString::to_string).show()
+}
+
+fn show_instance(instance: &InstanceName) -> Value {
+    show_text(&Some(instance.as_str()).filter(|name| !name.is_empty()))
+}
+
+fn show_paths(paths: &[PathBuf]) -> Value {
+    if paths.is_empty() { Value::Null } else { show_list(paths) }
+}
+
+fn show_if_off(is_on: &bool) -> Value {
+    (!is_on).then_some(false).show()
+}
+
+fn show_health(health: &HealthCheck) -> Value {
+    health.word().into()
+}
