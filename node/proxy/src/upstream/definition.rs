@@ -1,7 +1,10 @@
 //! The definition of an upstream, configured or registered.
 
 use super::{
-    ClientCertificateFiles, descriptors::MAX_BYTES, dial::DialError, problem::Problem, trust::Trust,
+    ClientCertificateFiles,
+    connection::{dial::DialError, trust::Trust},
+    problem::Problem,
+    schema::descriptors::MAX_BYTES,
 };
 use crate::registry::Timeouts;
 use bytes::Bytes;

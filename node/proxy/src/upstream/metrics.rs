@@ -1,6 +1,6 @@
 //! Metrics of upstreams. Labels are bounded: services are those of this node, reasons a closed set.
 
-use super::{UpstreamId, dial::DialError, problem::Problem};
+use super::{UpstreamId, connection::dial::DialError, problem::Problem};
 use p2p_config::service::MAX_SERVICES;
 use p2p_core::outcome::CallOutcome;
 use p2p_runtime::telemetry::code_word;

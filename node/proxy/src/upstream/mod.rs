@@ -1,28 +1,15 @@
 //! Upstreams: processes behind this node, in any language, that provide services through it.
 //!
-//! | file | what it holds |
+//! | file or folder | what it holds |
 //! |---|---|
-//! | `definition` | an upstream, configured or registered |
-//! | `spec` | the released API, as adapters |
-//! | `channel` | its pool of connections, and who is blamed for their silence |
-//! | `http_client` `http_socket` | the pool of an HTTP service; its sockets |
-//! | `dial` `trust` `pinned` `client_certificate` | connecting: TCP, TLS and HTTP/2; whom this node trusts, and what it presents if asked |
-//! | `own` | the node's own addresses, which it never dials |
-//! | `preface` | detection of the protocol by the first bytes received |
-//! | `call` `status` | a call to the process; its status if the process sent none |
-//! | `traffic` | the open calls of an instance, which outlive its definitions |
-//! | `learn` `reflection` | discovery of its methods, from descriptors or by reflection; the client of reflection |
-//! | `descriptors` `imports` | validation of descriptors; repair of their imports |
-//! | `health` | health checks; `p2p_core::instance` decides what they mean |
-//! | `hang_up` | TCP connections that the server ends at once |
-//! | `problem` | everything that can be wrong with it, with labels for metrics |
-//! | `configured` | upstreams in the configuration: starting them, and applying a reload |
-//! | `listing` | entries of the configuration without a name, which stand for all services of their process |
-//! | `records` | whether other nodes will accept what they publish |
-//! | `hosted` | all upstreams of the node, and their states |
-//! | `orders` `dropped` | commands of admins: register, deregister, set the state; what registering again loses |
-//! | `watch` | the task of each upstream: discovers methods, checks health, updates the registry |
-//! | `state` | what survives a restart |
+//! | `mod` `spec` | [`Upstreams`], which leaves all work to the parts below; its deprecated methods, as adapters |
+//! | `definition` `state` | an upstream, configured or registered; what of it survives a restart |
+//! | `change/` | what adds and removes upstreams: the configuration, and commands of admins |
+//! | `hosting/` | all upstreams of the node, their health checks, and their entries in the registry |
+//! | `schema/` | discovery and validation of an upstream's methods |
+//! | `connection/` | the connections to it |
+//! | `call/` | a call to it |
+//! | `problem` `metrics` | everything that can be wrong with it; what is counted |
 //!
 //! ```text
 //! configuration ┐                         ┌─ learn ─ check ─┐ (watch, one task for each)
@@ -30,63 +17,41 @@
 //!                       └ service_state.json
 //! ```
 //!
-//! The node passes bodies on as bytes. Descriptors from an upstream are accepted only within the limits in `descriptors`. If a
-//! process gives invalid answers, its callers get a precise status, and nobody else is affected.
+//! The node passes bodies on as bytes. If a process gives invalid responses, its callers get a precise status, and nobody else
+//! is affected.
 
-mod admission;
 mod call;
-mod channel;
-mod client_certificate;
-mod configured;
+mod change;
+mod connection;
 mod definition;
-mod descriptors;
-mod dial;
-mod dropped;
-pub(crate) mod hang_up;
-mod health;
-mod hosted;
 mod hosting;
-mod http_client;
-mod http_socket;
-mod imports;
-mod learn;
-mod listing;
 mod metrics;
-mod orders;
-mod own;
-mod pinned;
-mod preface;
 mod problem;
-mod records;
-mod reflection;
+mod schema;
 mod spec;
 mod state;
-mod status;
-mod traffic;
-mod trust;
-mod watch;
 
 #[doc(hidden)]
 pub use call::StreamEnd;
-pub(crate) use call::Upstream;
 pub use call::{Seat, TcpInstance};
+pub(crate) use call::{Upstream, hang_up};
 #[doc(hidden)]
-pub use client_certificate::ClientCertificateFiles;
+pub use change::orders::{Registered, Selector};
+#[doc(hidden)]
+pub use connection::client_certificate::ClientCertificateFiles;
+pub(crate) use connection::http_client::{
+    CLIENT_CONNECTION, CLOSED_CONNECTIONS, KEEPS_CONNECTION, READS_CLOSED,
+};
 pub use definition::LoadError;
 #[doc(hidden)]
 pub use definition::{Definition, Settings, UpstreamId};
-pub(crate) use http_client::{CLIENT_CONNECTION, CLOSED_CONNECTIONS, KEEPS_CONNECTION, READS_CLOSED};
-#[doc(hidden)]
-pub use orders::{Registered, Selector};
 pub use problem::Problem;
 pub use spec::{Registration, Spec};
 pub use state::ServiceFile;
 
 use crate::registry::Registry;
-use admission::Admission;
-use configured::Configured;
-use hosting::Hosting;
-use orders::Orders;
+use change::{configured::Configured, orders::Orders};
+use hosting::{Hosting, admission::Admission};
 use p2p_core::{NodeId, ServiceName};
 use p2p_identity::IdentityStore;
 use p2p_proto::v1::{ServiceState, UpstreamInfo};

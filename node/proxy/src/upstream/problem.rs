@@ -1,6 +1,6 @@
 //! Everything that can be wrong with an upstream.
 
-use super::dial::DialError;
+use super::connection::dial::DialError;
 use p2p_schema::SchemaError;
 use std::sync::Arc;
 

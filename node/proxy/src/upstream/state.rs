@@ -3,7 +3,7 @@
 use super::{
     ClientCertificateFiles,
     definition::{MAX_CA_BYTES, Settings},
-    descriptors::MAX_BYTES,
+    schema::descriptors::MAX_BYTES,
 };
 use crate::registry::Timeouts;
 use base64::{Engine as _, engine::general_purpose::STANDARD};

@@ -6,7 +6,7 @@ use super::{
     expect::Expectation,
     upload::{Upload, UploadEnd},
 };
-use crate::upstream::http_client::ServerConnection;
+use crate::upstream::connection::http_client::ServerConnection;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;

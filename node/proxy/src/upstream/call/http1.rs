@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     router::AttemptError,
-    upstream::http_client::{KEEPS_CONNECTION, Owner, READS_CLOSED, SendError},
+    upstream::connection::http_client::{KEEPS_CONNECTION, Owner, READS_CLOSED, SendError},
 };
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;

@@ -1,7 +1,7 @@
 //! The connections of a TCP service: new ones, and those that go on after a restart.
 
-use super::{StreamEnd, Upstream, UpstreamCall};
-use crate::{router::AttemptError, upstream::hang_up};
+use super::{StreamEnd, Upstream, UpstreamCall, hang_up};
+use crate::router::AttemptError;
 use http::Response;
 use p2p_core::balancer::RetryReason;
 use p2p_runtime::error::{Fault, Reason};

@@ -54,7 +54,7 @@ async fn process() -> Settings {
         // How the connection ends does not matter here.
         builder.serve_connection(TokioIo::new(tcp), service).await.ok();
     });
-    let mut settings = crate::upstream::orders::tests::stock();
+    let mut settings = crate::upstream::change::orders::tests::stock();
     settings.upstream = format!("http://{address}").parse().expect("a URL");
     settings
 }
@@ -75,7 +75,7 @@ fn request(method: &str) -> (oneshot::Sender<()>, Box<Request<Body>>) {
 #[tokio::test]
 async fn a_request_that_breaks_off_is_not_laid_to_the_process() {
     let (spec, metrics) = (process().await, Metrics::default());
-    let channel = crate::upstream::channel::open(&spec, &Arc::default()).expect("without TLS");
+    let channel = crate::upstream::connection::channel::open(&spec, &Arc::default()).expect("without TLS");
     let upstreams = metrics.register(UpstreamMetrics::register);
     let upstream = Upstream::new(
         UpstreamId::parse("shop.Stock").expect("a name"),

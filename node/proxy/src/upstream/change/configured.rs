@@ -1,16 +1,17 @@
 //! Upstreams from the configuration, at the start and at each reload.
 
-use super::{
+use super::listing;
+use crate::upstream::{
     Definition, Settings, UpstreamId,
-    channel::Channel,
-    health,
-    hosted::{FirstLook, Hosted, offer},
-    hosting::Hosting,
-    learn::learn,
-    listing,
+    connection::channel::Channel,
+    hosting::{
+        Hosting, health,
+        hosted::{FirstLook, Hosted, offer},
+        watch::log_problem,
+    },
     problem::Problem,
+    schema::learn::learn,
     state::{Stored, state_of},
-    watch::log_problem,
 };
 use futures_util::future::join_all;
 use p2p_config::service::MAX_SERVICES;
@@ -35,8 +36,8 @@ struct Wanted {
 
 /// Keeps the running upstreams in step with the configuration.
 #[derive(Debug)]
-pub(super) struct Configured {
-    pub(super) hosting: Arc<Hosting>,
+pub(crate) struct Configured {
+    pub(crate) hosting: Arc<Hosting>,
     /// The entries in force. They change only with the store locked.
     definitions: Mutex<Arc<[Definition]>>,
     /// The tasks that follow the entries without a name.
@@ -44,16 +45,16 @@ pub(super) struct Configured {
 }
 
 impl Configured {
-    pub(super) fn new(hosting: Arc<Hosting>) -> Arc<Self> {
+    pub(crate) fn new(hosting: Arc<Hosting>) -> Arc<Self> {
         Arc::new(Self { hosting, definitions: Mutex::default(), listings: Mutex::default() })
     }
 
     /// Stops following the entries without a name.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         lock(&self.listings).abort_all();
     }
 
-    pub(super) fn excess_with(&self, configured: &[Definition]) -> usize {
+    pub(crate) fn excess_with(&self, configured: &[Definition]) -> usize {
         let named: BTreeSet<_> = configured.iter().filter_map(|it| it.id(it.name.as_ref()?)).collect();
         let services = self.hosting.services();
         let beside =
@@ -61,7 +62,7 @@ impl Configured {
         (beside.count() + configured.len()).saturating_sub(MAX_SERVICES)
     }
 
-    pub(super) async fn replace(self: &Arc<Self>, configured: Vec<Definition>) -> bool {
+    pub(crate) async fn replace(self: &Arc<Self>, configured: Vec<Definition>) -> bool {
         let _turn = self.hosting.store.lock().await;
         let unnamed = configured.iter().filter(|entry| entry.name.is_none());
         *lock(&self.listings) =
@@ -71,7 +72,7 @@ impl Configured {
     }
 
     /// Starts and stops upstreams for the `names` that the process with these `settings` lists.
-    pub(super) async fn note_listing(
+    pub(crate) async fn note_listing(
         self: &Arc<Self>,
         settings: &Settings,
         names: &[ServiceName],

@@ -1,12 +1,11 @@
 //! The pool of connections to an upstream.
 
 use super::{
-    Settings,
     dial::{DialError, Dialler},
     http_client::HttpClient,
     own::OwnAddresses,
-    problem::Problem,
 };
+use crate::upstream::{Settings, problem::Problem};
 use p2p_config::{
     UpstreamAddress,
     service::{HealthUrl, UpstreamTarget},
@@ -34,10 +33,10 @@ const SECOND_OPINION: Duration = Duration::from_millis(200);
 /// How long a probe waits for the server to close its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
-pub(super) type Channel = Arc<Pool<UpstreamConnector>>;
+pub(crate) type Channel = Arc<Pool<UpstreamConnector>>;
 
 /// The channel to the process of `settings`, without any connection yet.
-pub(super) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Channel, Problem> {
+pub(crate) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Channel, Problem> {
     let probed = settings.health != p2p_config::HealthCheck::None;
     let dialler = Arc::new(Dialler::new(settings, own.clone())?);
     let health_url = settings.health_url.clone().map(|url| {
@@ -57,12 +56,12 @@ pub(super) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Chann
 }
 
 #[derive(Debug)]
-pub(super) struct UpstreamConnector {
+pub(crate) struct UpstreamConnector {
     dialler: Arc<Dialler>,
     /// Has the connections of an HTTP service.
-    pub(super) http: HttpClient,
+    pub(crate) http: HttpClient,
     /// Its dialler keeps the last known addresses, so that an outage of DNS fails no check.
-    pub(super) health_url: Option<(HealthUrl, Arc<Dialler>)>,
+    pub(crate) health_url: Option<(HealthUrl, Arc<Dialler>)>,
     /// Whether the process may be sent probes.
     probed: bool,
     /// The number of silent connections for which no replacement responds, either.
@@ -70,7 +69,7 @@ pub(super) struct UpstreamConnector {
 }
 
 /// Checks that the port which calls use accepts connections.
-pub(super) async fn probe(channel: &Channel, protocol: Protocol) -> Result<(), Problem> {
+pub(crate) async fn probe(channel: &Channel, protocol: Protocol) -> Result<(), Problem> {
     match protocol.is_grpc() {
         true => drop(channel.get(()).await?),
         // Only a handshake shows a wrong CA or an expired certificate.
@@ -89,29 +88,29 @@ pub(super) async fn probe(channel: &Channel, protocol: Protocol) -> Result<(), P
 }
 
 /// Makes the next calls dial. Those in flight finish.
-pub(super) fn reconnect(channel: &Channel) {
+pub(crate) fn reconnect(channel: &Channel) {
     channel.retain(|_| false);
     channel.connector().http.clear();
 }
 
 impl UpstreamConnector {
     /// The URL of the process.
-    pub(super) fn url(&self) -> &UpstreamTarget {
+    pub(crate) fn url(&self) -> &UpstreamTarget {
         &self.dialler.url
     }
 
     /// Above zero while the process does not respond.
-    pub(super) fn silence(&self) -> watch::Receiver<usize> {
+    pub(crate) fn silence(&self) -> watch::Receiver<usize> {
         self.silent.subscribe()
     }
 
     /// Opens a connection for a TCP service.
-    pub(super) async fn dial_tcp(&self) -> Result<TcpStream, DialError> {
+    pub(crate) async fn dial_tcp(&self) -> Result<TcpStream, DialError> {
         self.dialler.dial_tcp().await
     }
 
     /// Tests whether the process accepts connections, by opening and closing one.
-    pub(super) async fn knock(&self) -> Result<(), Arc<DialError>> {
+    pub(crate) async fn knock(&self) -> Result<(), Arc<DialError>> {
         self.dialler.knock().await.map_err(Arc::new)
     }
 }

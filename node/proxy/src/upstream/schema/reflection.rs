@@ -1,10 +1,12 @@
 //! The client of gRPC reflection: v1, with a fallback to v1alpha.
 
 use super::{
-    channel::Channel,
     descriptors::{Files, MAX_BYTES},
-    health::{broken, short},
     imports::well_known,
+};
+use crate::upstream::{
+    connection::channel::Channel,
+    hosting::health::{broken, short},
     problem::Problem,
 };
 use p2p_core::ServiceName;
@@ -17,12 +19,12 @@ use tonic::{Code, codec::CompressionEncoding};
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The services that the upstream lists.
-pub(super) async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
+pub(crate) async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
     either_version(v1::list(channel), v1alpha::list(channel)).await
 }
 
 /// The file of `service` with its imports; `None` if the upstream denies that name.
-pub(super) async fn files(service: &ServiceName, channel: &Channel) -> Result<Option<Files>, Problem> {
+pub(crate) async fn files(service: &ServiceName, channel: &Channel) -> Result<Option<Files>, Problem> {
     either_version(v1::reflect(service, channel), v1alpha::reflect(service, channel)).await
 }
 
@@ -140,7 +142,7 @@ macro_rules! reflection {
                 }
             }
 
-            pub(super) async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
+            pub(crate) async fn list(channel: &Channel) -> Result<Vec<String>, Problem> {
                 let first = Ask::ListServices(String::new());
                 let Some(mut talk) = Conversation::begin(channel, first).await? else {
                     return Ok(Vec::new());
@@ -151,7 +153,7 @@ macro_rules! reflection {
                 Ok(list.service.into_iter().map(|service| service.name).collect())
             }
 
-            pub(super) async fn reflect(
+            pub(crate) async fn reflect(
                 service: &ServiceName,
                 channel: &Channel,
             ) -> Result<Option<Files>, Problem> {

@@ -4,7 +4,7 @@ use http::StatusCode;
 use tonic::Code;
 
 /// By the HTTP status (gRPC, "HTTP to gRPC Status Code Mapping").
-pub(super) fn of_http(status: StatusCode) -> Code {
+pub(crate) fn of_http(status: StatusCode) -> Code {
     match status.as_u16() {
         400 => Code::Internal,
         401 => Code::Unauthenticated,
@@ -16,7 +16,7 @@ pub(super) fn of_http(status: StatusCode) -> Code {
 }
 
 /// By the code of RST_STREAM (gRPC over HTTP/2, "Errors").
-pub(super) fn of_reset(reason: h2::Reason) -> Code {
+pub(crate) fn of_reset(reason: h2::Reason) -> Code {
     match reason {
         h2::Reason::REFUSED_STREAM => Code::Unavailable,
         h2::Reason::CANCEL => Code::Cancelled,

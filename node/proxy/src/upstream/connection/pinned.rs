@@ -15,10 +15,10 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::Arc;
 
 #[derive(Debug)]
-pub(super) struct PinnedOrIssued {
-    pub(super) pinned: Vec<CertificateDer<'static>>,
+pub(crate) struct PinnedOrIssued {
+    pub(crate) pinned: Vec<CertificateDer<'static>>,
     /// Verifies all other certificates, and the server's proof that it has the key.
-    pub(super) issued: Arc<WebPkiServerVerifier>,
+    pub(crate) issued: Arc<WebPkiServerVerifier>,
 }
 
 fn check_dates_and_name(der: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<(), Error> {
@@ -117,7 +117,7 @@ mod tests {
         year: u64,
     ) -> bool {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(((year - 1970) * 365 + 180) * 86_400));
-        let verifier = crate::upstream::trust::verifier(vec![pinned.clone()]).unwrap();
+        let verifier = crate::upstream::connection::trust::verifier(vec![pinned.clone()]).unwrap();
         verifier.verify_server_cert(presented, &[], &host.try_into().unwrap(), &[], now).is_ok()
     }
 

@@ -2,14 +2,15 @@
 //!
 //! The names are kept on disk, so that they are known, and UNAVAILABLE, if the node starts before the process.
 
-use super::{Settings, configured::Configured, learn::list, problem::Problem};
+use super::configured::Configured;
+use crate::upstream::{Settings, problem::Problem, schema::learn::list};
 use std::{sync::Arc, time::Duration};
 
 /// Pause between attempts to list the services, unless the health interval is shorter.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Lists the services once for each connection, because another release may answer over a new one.
-pub(super) async fn follow(configured: Arc<Configured>, settings: Settings) {
+pub(crate) async fn follow(configured: Arc<Configured>, settings: Settings) {
     // The settings were checked when they were loaded.
     let Ok(channel) = configured.hosting.open(&settings) else { return };
     let (mut listed_over, mut failure) = (None, None);

@@ -1,19 +1,22 @@
 //! Commands of admins: register, deregister, set the state. Each is written to disk before it takes effect, and completes even if
 //! its caller disconnects, so that disk and memory agree.
 
-use super::{
-    Definition, Settings, UpstreamId,
-    call::Upstream,
-    channel::{self, Channel},
-    dropped::Flags,
-    health::{self, Failure},
-    hosted::{Hosted, offer},
-    hosting::Hosting,
-    learn::{Learned, learn, list},
-    problem::Problem,
-    state::{Stored, StoredRegistration, state_of},
+use super::dropped::Flags;
+use crate::{
+    registry::Cause,
+    upstream::{
+        Definition, Settings, UpstreamId,
+        connection::channel::{self, Channel},
+        hosting::{
+            Hosting,
+            health::{self, Failure},
+            hosted::{Hosted, offer},
+        },
+        problem::Problem,
+        schema::learn::{Learned, learn, list},
+        state::{Stored, StoredRegistration, state_of},
+    },
 };
-use crate::registry::Cause;
 use p2p_config::{HealthCheck, InstanceName, service::MAX_SERVICES};
 use p2p_core::{ServiceName, suggest};
 use p2p_proto::v1::{ServiceState, UpstreamInfo};
@@ -57,16 +60,16 @@ struct Candidate {
 
 /// Carries out the commands of admins.
 #[derive(Clone, Debug)]
-pub(super) struct Orders {
+pub(crate) struct Orders {
     hosting: Arc<Hosting>,
 }
 
 impl Orders {
-    pub(super) fn new(hosting: Arc<Hosting>) -> Self {
+    pub(crate) fn new(hosting: Arc<Hosting>) -> Self {
         Self { hosting }
     }
 
-    pub(super) async fn add(
+    pub(crate) async fn add(
         &self,
         definition: Definition,
         by: String,
@@ -258,7 +261,7 @@ impl Orders {
         Ok(())
     }
 
-    pub(super) async fn delete(&self, selector: Selector) -> Result<u32, Fault> {
+    pub(crate) async fn delete(&self, selector: Selector) -> Result<u32, Fault> {
         let this = self.clone();
         let commit = tokio::spawn(async move {
             let _change = this.hosting.store.lock().await;
@@ -285,7 +288,7 @@ impl Orders {
         commit.await.map_err(Fault::internal)?
     }
 
-    pub(super) async fn change_state(&self, selector: Selector, state: ServiceState) -> Result<(), Fault> {
+    pub(crate) async fn change_state(&self, selector: Selector, state: ServiceState) -> Result<(), Fault> {
         let this = self.clone();
         let commit = tokio::spawn(async move {
             let _change = this.hosting.store.lock().await;
@@ -327,7 +330,7 @@ impl Orders {
         Ok(())
     }
 
-    pub(super) fn end_streams(&self, selector: &Selector) -> Result<usize, Fault> {
+    pub(crate) fn end_streams(&self, selector: &Selector) -> Result<usize, Fault> {
         let (ids, services) = (self.select(selector)?, self.hosting.services());
         Ok(ids
             .iter()
@@ -363,11 +366,11 @@ impl Orders {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::{
         registry::Registry,
-        upstream::{ServiceFile, Upstreams, state::StoredService},
+        upstream::{ServiceFile, Upstreams, call::Upstream, state::StoredService},
     };
     use p2p_config::UpstreamConfig;
     use p2p_core::Role;

@@ -4,14 +4,13 @@
 //! upstream to be another server refuses it.
 
 use super::{
-    Settings,
-    channel::Channel,
     descriptors::{self, Files},
-    health::short,
-    problem::Problem,
     reflection,
 };
-use crate::registry::Described;
+use crate::{
+    registry::Described,
+    upstream::{Settings, connection::channel::Channel, hosting::health::short, problem::Problem},
+};
 use p2p_config::service::MAX_SERVICES;
 use p2p_core::{MethodPath, ServiceName, method::MethodInfo, suggest};
 use p2p_schema::Schema;
@@ -29,26 +28,26 @@ const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// What is known of an upstream's schema.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Learned {
+pub(crate) struct Learned {
     /// Empty if it has none.
-    pub(super) services: Arc<[Described]>,
+    pub(crate) services: Arc<[Described]>,
     /// When the connection used for this was opened. Another process may answer over a later connection.
-    pub(super) asked: Option<Instant>,
+    pub(crate) asked: Option<Instant>,
     /// Why reflection has not delivered the schema, or not all of it.
-    pub(super) failure: Option<Problem>,
+    pub(crate) failure: Option<Problem>,
     /// The first and the latest time in a row at which it was too busy to respond.
-    pub(super) busy: Option<Range<Instant>>,
+    pub(crate) busy: Option<Range<Instant>>,
 }
 
 impl Learned {
     /// Whether a busy process should be asked again. The pauses double, since each request may take one of its workers.
-    pub(super) fn is_due(&self, now: Instant) -> bool {
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
         self.busy.as_ref().is_some_and(|busy| now >= busy.end + (busy.end - busy.start).min(PAUSE_MAX))
     }
 }
 
 /// Discovers the methods of the services that `name` stands for.
-pub(super) async fn learn(
+pub(crate) async fn learn(
     name: &ServiceName,
     settings: &Settings,
     channel: &Channel,
@@ -81,7 +80,7 @@ pub(super) async fn learn(
 }
 
 /// What a TCP service offers before its first check. The connections that it already has need that method to resume.
-pub(super) fn unchecked(name: &ServiceName, settings: &Settings) -> Option<Described> {
+pub(crate) fn unchecked(name: &ServiceName, settings: &Settings) -> Option<Described> {
     let methods =
         settings.protocol().fixed_methods().filter(|_| settings.protocol().carries_connections())?;
     in_namespace(fixed(&settings.own_name(name), settings, methods).ok()?, settings).ok()
@@ -110,7 +109,7 @@ fn in_namespace(mut service: Described, settings: &Settings) -> Result<Described
 }
 
 /// The user services that the descriptors or the reflection of an upstream list; at least one.
-pub(super) async fn list(settings: &Settings, channel: &Channel) -> Result<Vec<ServiceName>, Problem> {
+pub(crate) async fn list(settings: &Settings, channel: &Channel) -> Result<Vec<ServiceName>, Problem> {
     let names = match &settings.descriptors {
         Some(encoded) => services_in(&*build(Files::of_set(encoded)?, Files::schema).await?),
         None => reflection::list(channel).await?,

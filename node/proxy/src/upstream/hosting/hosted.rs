@@ -1,15 +1,16 @@
 //! One upstream of this node: what an admin has asked for, what its checks have found, and what follows from both.
 
-use super::{
-    Settings, UpstreamId,
-    call::Upstream,
-    channel,
-    dial::DialError,
-    health::{self, Failure},
-    learn::{self, Learned},
-    problem::Problem,
+use super::health::{self, Failure};
+use crate::{
+    registry::{Offer, Process, Timeouts},
+    upstream::{
+        Settings, UpstreamId,
+        call::Upstream,
+        connection::{channel, dial::DialError},
+        problem::Problem,
+        schema::learn::{self, Learned},
+    },
 };
-use crate::registry::{Offer, Process, Timeouts};
 use p2p_config::service::HealthUrl;
 use p2p_core::{
     Protocol, ServiceName,
@@ -31,39 +32,39 @@ use tokio::{task::AbortHandle, time::Instant};
 const START_GRACE: Duration = Duration::from_secs(60);
 
 /// The methods and the health of an upstream, as found before it is hosted.
-pub(super) type FirstLook = (Learned, Result<(), Failure>);
+pub(crate) type FirstLook = (Learned, Result<(), Failure>);
 
 /// An upstream and its state.
 #[derive(Debug)]
-pub(super) struct Hosted {
-    pub(super) upstream: Arc<Upstream>,
+pub(crate) struct Hosted {
+    pub(crate) upstream: Arc<Upstream>,
     /// Who registered it, and its lease; `None` if it is configured.
-    pub(super) registered: Option<(String, Option<Duration>)>,
+    pub(crate) registered: Option<(String, Option<Duration>)>,
     /// The state requested by an admin: serving, draining or disabled.
-    pub(super) asked: ServiceState,
-    pub(super) learned: Option<Learned>,
+    pub(crate) asked: ServiceState,
+    pub(crate) learned: Option<Learned>,
     health: Health,
     /// When it was enabled, until it passes a check.
     starting_since: Option<Instant>,
     /// When its last check ended; `None` if none has since it was added or enabled.
-    pub(super) checked: Option<Instant>,
+    pub(crate) checked: Option<Instant>,
     /// Why it is not healthy; `None` if it is.
-    pub(super) problem: Option<Problem>,
+    pub(crate) problem: Option<Problem>,
     /// Whether that problem is a response which may be on purpose.
     has_declined: bool,
     /// The services of its pattern that say NOT_SERVING, while the process serves.
-    pub(super) not_serving: BTreeSet<ServiceName>,
+    pub(crate) not_serving: BTreeSet<ServiceName>,
     /// When its lease began to run.
-    pub(super) renewed: (Instant, SystemTime),
+    pub(crate) renewed: (Instant, SystemTime),
     /// Whether its last check got no response.
-    pub(super) silent: bool,
+    pub(crate) silent: bool,
     /// Its entry in the registry.
-    pub(super) shown: Option<Arc<Process>>,
-    pub(super) task: Option<AbortHandle>,
+    pub(crate) shown: Option<Arc<Process>>,
+    pub(crate) task: Option<AbortHandle>,
 }
 
 /// What an upstream would publish, with or without what was `learned` of it.
-pub(super) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learned>) -> Offer {
+pub(crate) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learned>) -> Offer {
     Offer {
         name: id.name.clone(),
         instance: id.instance.clone(),
@@ -86,7 +87,7 @@ pub(super) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
 }
 
 impl Hosted {
-    pub(super) fn new(
+    pub(crate) fn new(
         upstream: Arc<Upstream>,
         registered: Option<(String, Option<Duration>)>,
         asked: ServiceState,
@@ -109,13 +110,13 @@ impl Hosted {
         }
     }
 
-    pub(super) fn lease(&self) -> Option<Duration> {
+    pub(crate) fn lease(&self) -> Option<Duration> {
         self.registered.as_ref().and_then(|(_, lease)| *lease)
     }
 
     /// Records whether a check got no response, and returns whether the lease has expired. It runs from the first such check,
     /// because the one before may be longer ago than the whole lease.
-    pub(super) fn update_lease(&mut self, silent: bool) -> bool {
+    pub(crate) fn update_lease(&mut self, silent: bool) -> bool {
         if !(silent && self.silent) {
             self.renewed = (Instant::now(), SystemTime::now());
         }
@@ -124,7 +125,7 @@ impl Hosted {
     }
 
     /// The state to publish.
-    pub(super) fn state(&self) -> ServiceState {
+    pub(crate) fn state(&self) -> ServiceState {
         match (self.asked, &self.problem) {
             (ServiceState::Serving, Some(_)) => ServiceState::NotServing,
             (asked, _) => asked,
@@ -132,7 +133,7 @@ impl Hosted {
     }
 
     /// Records the result of a check.
-    pub(super) fn record(&mut self, result: Result<(), Failure>) {
+    pub(crate) fn record(&mut self, result: Result<(), Failure>) {
         let settings = &self.upstream.settings;
         let rules = Rules { interval: settings.health_interval, fences: settings.is_fenced_by_check() };
         let check = result.as_ref().map_or_else(|failure| failure.check, |()| Check::Passed);
@@ -152,7 +153,7 @@ impl Hosted {
     }
 
     /// Takes over the health of the definition `before`, if both check the same process in the same way.
-    pub(super) fn inherit(&mut self, before: &Self) {
+    pub(crate) fn inherit(&mut self, before: &Self) {
         let old = &before.upstream.settings;
         let new = &self.upstream.settings;
         if old.upstream == new.upstream
@@ -172,7 +173,7 @@ impl Hosted {
     }
 
     /// Forgets what was known of the process, because another may have taken its place.
-    pub(super) fn expect_new_process(&mut self) {
+    pub(crate) fn expect_new_process(&mut self) {
         self.health = Health::default();
         self.starting_since = Some(Instant::now());
         self.problem = Some(Problem::Starting);
@@ -184,7 +185,7 @@ impl Hosted {
 
     /// Whether it gets the calls that no other instance can take: timeouts may mean that it is busy, and a check or two may
     /// fail by chance.
-    pub(super) fn is_last_resort(&self) -> bool {
+    pub(crate) fn is_last_resort(&self) -> bool {
         let settings = &self.upstream.settings;
         let is_in_doubt = match self.health.state() {
             State::Up => *self.upstream.channel.connector().silence().borrow() > 0,
@@ -204,7 +205,7 @@ impl Hosted {
     }
 
     /// Whether its health URL has fenced it off.
-    pub(super) fn is_fenced(&self) -> bool {
+    pub(crate) fn is_fenced(&self) -> bool {
         self.health.state() == State::Fenced
     }
 
@@ -213,7 +214,7 @@ impl Hosted {
     }
 
     /// Whether it is a TCP server that would serve if its port were open.
-    pub(super) fn has_closed_port(&self) -> bool {
+    pub(crate) fn has_closed_port(&self) -> bool {
         let settings = &self.upstream.settings;
         self.is_refusing()
             && self.asked == ServiceState::Serving
@@ -223,13 +224,13 @@ impl Hosted {
     }
 
     /// Whether it fails its check on purpose. Broken web servers respond with 503, too, so only the operator can say that of them.
-    pub(super) fn is_standby(&self) -> bool {
+    pub(crate) fn is_standby(&self) -> bool {
         let settings = &self.upstream.settings;
         (settings.standby || settings.protocol() == Protocol::Tcp) && self.has_declined
     }
 
     /// [`Self::info`] for one of the services that it provides.
-    pub(super) fn info_of(&self, service: &ServiceName) -> UpstreamInfo {
+    pub(crate) fn info_of(&self, service: &ServiceName) -> UpstreamInfo {
         let info = self.info();
         if !info.healthy || !self.not_serving.contains(service) {
             return info;
@@ -244,7 +245,7 @@ impl Hosted {
         }
     }
 
-    pub(super) fn info(&self) -> UpstreamInfo {
+    pub(crate) fn info(&self) -> UpstreamInfo {
         let (id, spec) = (&self.upstream.id, &self.upstream.settings);
         let expires = self.lease().and_then(|lease| self.renewed.1.checked_add(lease));
         UpstreamInfo {

@@ -1,7 +1,9 @@
 //! The size of the records that upstreams add to this node's state. Beyond the limits, other nodes would refuse all of it.
 
-use super::{descriptors::METHOD_BYTES, problem::Problem};
-use crate::registry::Offer;
+use crate::{
+    registry::Offer,
+    upstream::{problem::Problem, schema::descriptors::METHOD_BYTES},
+};
 use p2p_core::record::{MAX_METHODS, MAX_OWNER_BYTES, MAX_RECORD_BYTES, MAX_RECORDS};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +16,7 @@ const RECORD_BYTES: usize = 160;
 const ENTRY_BYTES: usize = 16;
 
 /// Checks that the records fit, whichever of the processes are serving.
-pub(super) fn check<'a>(offers: impl Iterator<Item = &'a Offer>) -> Result<(), Problem> {
+pub(crate) fn check<'a>(offers: impl Iterator<Item = &'a Offer>) -> Result<(), Problem> {
     let mut records = BTreeMap::<&str, (BTreeSet<&str>, usize)>::new();
     for offer in offers {
         let labels: usize =

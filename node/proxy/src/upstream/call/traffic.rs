@@ -1,7 +1,6 @@
 //! The open calls of an instance. All its definitions share them, so that none is orphaned when one replaces another.
 
-use super::UpstreamId;
-use crate::endpoint::moment;
+use crate::{endpoint::moment, upstream::UpstreamId};
 use p2p_core::{Moment, stats::hang::Unanswered};
 use p2p_transport::{count::GuardCount, lock};
 use std::{
@@ -18,34 +17,34 @@ use tokio::{sync::watch, time::Instant};
 const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(super) struct Traffic {
-    pub(super) in_flight: AtomicU32,
+pub(crate) struct Traffic {
+    pub(crate) in_flight: AtomicU32,
     /// Whether it may get no call at all, whatever other nodes still believe.
-    pub(super) barred: AtomicBool,
+    pub(crate) barred: AtomicBool,
     /// The TCP connections on which it has sent bytes, and which it has not closed.
-    pub(super) responding: GuardCount,
-    pub(super) responses: Responses,
+    pub(crate) responding: GuardCount,
+    pub(crate) responses: Responses,
     fenced: AtomicBool,
     end_streams: watch::Sender<()>,
 }
 
 impl Traffic {
     /// Ends the open streams, and returns how many there are.
-    pub(super) fn end_streams(&self) -> usize {
+    pub(crate) fn end_streams(&self) -> usize {
         let open = self.end_streams.receiver_count();
         self.end_streams.send_replace(());
         open
     }
 
     /// Fencing ends the open streams, and those that are just opening.
-    pub(super) fn set_fenced(&self, fenced: bool) {
+    pub(crate) fn set_fenced(&self, fenced: bool) {
         if !self.fenced.swap(fenced, Ordering::SeqCst) && fenced {
             self.end_streams();
         }
     }
 
     /// Resolves when a drain ends a request that is sent now, and has no response by then.
-    pub(super) async fn request_end(&self) {
+    pub(crate) async fn request_end(&self) {
         let earliest = Instant::now() + RESPONSE_GRACE;
         let mut signal = self.end_streams.subscribe();
         while signal.changed().await.is_ok() && self.fenced.load(Ordering::SeqCst) {}
@@ -54,7 +53,7 @@ impl Traffic {
     }
 
     /// Resolves when a stream that opens now must end, with whether the instance is fenced rather than drained.
-    pub(super) fn stream_end(self: Arc<Self>) -> impl Future<Output = bool> {
+    pub(crate) fn stream_end(self: Arc<Self>) -> impl Future<Output = bool> {
         let mut signal = self.end_streams.subscribe();
         async move {
             if !self.fenced.load(Ordering::SeqCst) {
@@ -72,7 +71,7 @@ fn now() -> Moment {
 
 /// Whether the HTTP requests of an instance get responses.
 #[derive(Debug)]
-pub(super) struct Responses(Mutex<Unanswered>);
+pub(crate) struct Responses(Mutex<Unanswered>);
 
 impl Default for Responses {
     fn default() -> Self {
@@ -82,25 +81,25 @@ impl Default for Responses {
 
 impl Responses {
     /// Counts a request as abandoned if the result is dropped before its end.
-    pub(super) fn await_one(&self) -> AwaitedResponse<'_> {
+    pub(crate) fn await_one(&self) -> AwaitedResponse<'_> {
         AwaitedResponse(Some(self))
     }
 
     /// Starts anew, after a response or for a new process.
-    pub(super) fn reset(&self) {
+    pub(crate) fn reset(&self) {
         *lock(&self.0) = Unanswered::since(now());
     }
 
-    pub(super) fn have_ceased(&self) -> bool {
+    pub(crate) fn have_ceased(&self) -> bool {
         lock(&self.0).hangs(now())
     }
 }
 
-pub(super) struct AwaitedResponse<'a>(Option<&'a Responses>);
+pub(crate) struct AwaitedResponse<'a>(Option<&'a Responses>);
 
 impl AwaitedResponse<'_> {
     /// The wait has ended while the caller was still there.
-    pub(super) fn end(mut self) {
+    pub(crate) fn end(mut self) {
         self.0 = None;
     }
 }
@@ -115,10 +114,10 @@ impl Drop for AwaitedResponse<'_> {
 
 /// The traffic of each instance that is defined or still has calls.
 #[derive(Debug, Default)]
-pub(super) struct TrafficById(Mutex<BTreeMap<UpstreamId, Weak<Traffic>>>);
+pub(crate) struct TrafficById(Mutex<BTreeMap<UpstreamId, Weak<Traffic>>>);
 
 impl TrafficById {
-    pub(super) fn of(&self, id: &UpstreamId) -> Arc<Traffic> {
+    pub(crate) fn of(&self, id: &UpstreamId) -> Arc<Traffic> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, traffic| traffic.strong_count() > 0);
         let traffic = all.get(id).and_then(Weak::upgrade).unwrap_or_default();

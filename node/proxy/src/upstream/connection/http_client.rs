@@ -48,7 +48,7 @@ enum Client {
 
 /// Whose requests a connection carries.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Owner {
+pub(crate) struct Owner {
     client: Client,
     entry_node: Option<HeaderValue>,
     caller: Option<HeaderValue>,
@@ -56,7 +56,7 @@ pub(super) struct Owner {
 
 impl Owner {
     /// The owner of a call with `metadata`, in which this node has identified the caller.
-    pub(super) fn of(metadata: &HeaderMap, shares_connections: bool) -> Self {
+    pub(crate) fn of(metadata: &HeaderMap, shares_connections: bool) -> Self {
         let id = metadata.get(CLIENT_CONNECTION).filter(|_| !shares_connections);
         let id = id.and_then(|id| id.to_str().ok()?.parse().ok());
         Self {
@@ -69,7 +69,7 @@ impl Owner {
 
 /// Why a request has no response.
 #[derive(Debug)]
-pub(super) enum SendError {
+pub(crate) enum SendError {
     Dial(DialError),
     /// A new connection closed at once, as that of a port forwarder whose process is gone.
     Unsent(hyper::Error),
@@ -79,7 +79,7 @@ pub(super) enum SendError {
 
 /// A connection outside the pool. If this is dropped, it closes after its current request.
 #[derive(Debug)]
-pub(super) struct ServerConnection {
+pub(crate) struct ServerConnection {
     sender: SendRequest<Body>,
     owner: Owner,
     generation: u64,
@@ -108,12 +108,12 @@ impl ServerConnection {
     }
 
     /// Says that the client sends no more requests on its own connection.
-    pub(super) fn client_is_done(&mut self) {
+    pub(crate) fn client_is_done(&mut self) {
         self.is_spent = self.is_private();
     }
 
     /// Whether it stays open until the entry node says that its client has closed.
-    pub(super) fn awaits_notice(&self) -> bool {
+    pub(crate) fn awaits_notice(&self) -> bool {
         self.is_private() && !self.is_spent
     }
 
@@ -160,18 +160,18 @@ impl Pool {
 }
 
 #[derive(Debug)]
-pub(super) struct HttpClient {
+pub(crate) struct HttpClient {
     dialler: Arc<Dialler>,
     pool: Arc<Mutex<Pool>>,
 }
 
 impl HttpClient {
-    pub(super) fn new(dialler: Arc<Dialler>) -> Self {
+    pub(crate) fn new(dialler: Arc<Dialler>) -> Self {
         Self { dialler, pool: Arc::default() }
     }
 
     /// An idle connection of `owner` for a request with `headers`, or a new one.
-    pub(super) async fn checkout(
+    pub(crate) async fn checkout(
         &self,
         owner: Owner,
         headers: &HeaderMap,
@@ -185,7 +185,7 @@ impl HttpClient {
     }
 
     /// Sends `request` over `connection`, or over another if that was idle and has expired or closed.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         mut connection: ServerConnection,
         mut request: Request<Body>,
@@ -215,7 +215,7 @@ impl HttpClient {
     }
 
     /// Makes the next request of `owner` dial.
-    pub(super) fn close_idle(&self, owner: &Owner) {
+    pub(crate) fn close_idle(&self, owner: &Owner) {
         while self.take_idle(owner).is_some() {}
     }
 
@@ -249,7 +249,7 @@ impl HttpClient {
     }
 
     /// Takes back a connection whose request and response are both complete.
-    pub(super) fn release(&self, connection: ServerConnection) {
+    pub(crate) fn release(&self, connection: ServerConnection) {
         let mut pool = lock(&self.pool);
         if connection.is_spent || connection.generation != pool.generation || pool.count >= IDLE_MAX {
             return;
@@ -263,7 +263,7 @@ impl HttpClient {
     }
 
     /// Closes the idle connections of the client connections with these `ids` at `entry_node`.
-    pub(super) fn close(&self, entry_node: &[u8], ids: &[u64]) {
+    pub(crate) fn close(&self, entry_node: &[u8], ids: &[u64]) {
         let mut pool = lock(&self.pool);
         let is_of_node = |owner: &Owner| owner.entry_node.as_ref().is_some_and(|node| node == entry_node);
         for id in ids {
@@ -272,7 +272,7 @@ impl HttpClient {
     }
 
     /// Makes the next requests dial. Those in flight finish.
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         let mut pool = lock(&self.pool);
         pool.idle.clear();
         pool.count = 0;
@@ -295,7 +295,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_its_owner_gets_a_connection_and_only_its_entry_node_closes_it() {
         let client = HttpClient::new(Arc::new(
-            Dialler::new(&crate::upstream::orders::tests::stock(), Arc::default()).unwrap(),
+            Dialler::new(&crate::upstream::change::orders::tests::stock(), Arc::default()).unwrap(),
         ));
         for id in ["1", "2", "none"] {
             let (sender, _) = Builder::new().handshake(TokioIo::new(tokio::io::empty())).await.unwrap();

@@ -1,9 +1,7 @@
 //! Connecting to a process: DNS, TCP or a Unix socket, TLS, and the start of HTTP/2.
 
-use super::{
-    Settings, client_certificate::ClientCertificate, own::OwnAddresses, preface::Looking, problem::Problem,
-    trust::Trust,
-};
+use super::{client_certificate::ClientCertificate, own::OwnAddresses, preface::Looking, trust::Trust};
+use crate::upstream::{Settings, problem::Problem};
 use http::uri::Scheme;
 use p2p_config::{SeedHost, UpstreamAddress, hardening, service::UpstreamTarget};
 use p2p_transport::{
@@ -28,7 +26,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to a process: TCP, with or without TLS, or a Unix socket.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
     fn tcp(&self) -> Option<&TcpStream>;
 }
 
@@ -82,7 +80,7 @@ pub enum DialError {
 
 impl DialError {
     /// All words, so that every series exists from the start.
-    pub(super) const WORDS: [&str; 5] = ["refused", "timeout", "name", "network", "tls"];
+    pub(crate) const WORDS: [&str; 5] = ["refused", "timeout", "name", "network", "tls"];
 
     /// The label for metrics, one of `WORDS`.
     pub fn word(&self) -> &'static str {
@@ -95,16 +93,16 @@ impl DialError {
         }
     }
 
-    pub(super) fn is_timeout(&self) -> bool {
+    pub(crate) fn is_timeout(&self) -> bool {
         matches!(self, Self::Timeout(_))
     }
 }
 
 /// Opens connections to one process.
 #[derive(Debug)]
-pub(super) struct Dialler {
+pub(crate) struct Dialler {
     /// The URL at which it listens.
-    pub(super) url: UpstreamTarget,
+    pub(crate) url: UpstreamTarget,
     host: Host,
     tls: Option<Trust>,
     certificate: ClientCertificate,
@@ -112,12 +110,12 @@ pub(super) struct Dialler {
 }
 
 impl Dialler {
-    pub(super) fn new(settings: &Settings, own: Arc<OwnAddresses>) -> Result<Self, Problem> {
+    pub(crate) fn new(settings: &Settings, own: Arc<OwnAddresses>) -> Result<Self, Problem> {
         Ok(Self { own, ..Self::at(settings.target(), settings)? })
     }
 
     /// Dials `url`. If that is https, it uses the CA and the client certificate of `settings`.
-    pub(super) fn at(url: UpstreamTarget, settings: &Settings) -> Result<Self, Problem> {
+    pub(crate) fn at(url: UpstreamTarget, settings: &Settings) -> Result<Self, Problem> {
         Ok(Self {
             host: Host::new(authority(&url.address)),
             tls: Trust::of(settings)?.filter(|_| url.address.is_tls()),
@@ -128,12 +126,12 @@ impl Dialler {
     }
 
     /// Opens a connection.
-    pub(super) async fn dial(&self) -> Result<Connection, DialError> {
+    pub(crate) async fn dial(&self) -> Result<Connection, DialError> {
         self.in_time(self.open()).await
     }
 
     /// Tests whether the process accepts connections, by opening and closing one.
-    pub(super) async fn knock(&self) -> Result<(), DialError> {
+    pub(crate) async fn knock(&self) -> Result<(), DialError> {
         match &self.url.address {
             UpstreamAddress::Tcp(_) => self.in_time(self.connect_with(half_open)).await.map(drop),
             UpstreamAddress::Unix(path) => self.in_time(self.connect_unix(path)).await.map(drop),
@@ -141,19 +139,19 @@ impl Dialler {
     }
 
     /// Opens a connection for a TCP service.
-    pub(super) async fn dial_tcp(&self) -> Result<TcpStream, DialError> {
+    pub(crate) async fn dial_tcp(&self) -> Result<TcpStream, DialError> {
         let timeout = |_elapsed| Err(DialError::Timeout(self.url.clone()));
         tokio::time::timeout(TCP_TIMEOUT, self.connect()).await.unwrap_or_else(timeout)
     }
 
     /// Opens a connection for HTTP/1.1.
-    pub(super) async fn dial_http(&self) -> Result<Box<dyn Stream>, DialError> {
+    pub(crate) async fn dial_http(&self) -> Result<Box<dyn Stream>, DialError> {
         let timeout = |_elapsed| Err(DialError::Timeout(self.url.clone()));
         tokio::time::timeout(TCP_TIMEOUT, self.open_http()).await.unwrap_or_else(timeout)
     }
 
     /// The host and port of the process, as a `Host` header has them.
-    pub(super) fn authority(&self) -> String {
+    pub(crate) fn authority(&self) -> String {
         authority(&self.url.address)
     }
 
@@ -332,7 +330,7 @@ mod tests {
             return p2p_testkit::skip("no IPv6 on loopback");
         };
         let url = format!("http://localhost:{}", address.port()).parse().expect("a URL");
-        Dialler::at(url, &crate::upstream::orders::tests::stock())
+        Dialler::at(url, &crate::upstream::change::orders::tests::stock())
             .unwrap()
             .knock()
             .await

@@ -1,9 +1,9 @@
 //! The CA certificates against which an upstream is verified.
 
-use super::{
+use super::pinned::PinnedOrIssued;
+use crate::upstream::{
     Settings,
     definition::{MAX_CA_BYTES, read_bounded},
-    pinned::PinnedOrIssued,
     problem::Problem,
 };
 use p2p_identity::tls::provider;
@@ -17,7 +17,7 @@ use std::{
 
 /// `tls_ca`.
 #[derive(Debug)]
-pub(super) struct Trust {
+pub(crate) struct Trust {
     file: Option<PathBuf>,
     /// Stands in while the file is unusable, as in the middle of its replacement.
     last: Mutex<ClientConfig>,
@@ -25,7 +25,7 @@ pub(super) struct Trust {
 
 impl Trust {
     /// `None` for an upstream without TLS.
-    pub(super) fn of(settings: &Settings) -> Result<Option<Self>, Problem> {
+    pub(crate) fn of(settings: &Settings) -> Result<Option<Self>, Problem> {
         if !settings.uses_tls() {
             return Ok(None);
         }
@@ -34,7 +34,7 @@ impl Trust {
     }
 
     /// The configuration for the next handshake, as the file is now.
-    pub(super) async fn config(&self) -> ClientConfig {
+    pub(crate) async fn config(&self) -> ClientConfig {
         if let Some(file) = &self.file {
             match read(file.clone()).await {
                 Ok(config) => *lock(&self.last) = config,
@@ -69,7 +69,7 @@ fn client_config(pem: &[u8]) -> Result<ClientConfig, Problem> {
 }
 
 /// Trusts `certificates`, and those that they have issued.
-pub(super) fn verifier(certificates: Vec<CertificateDer<'static>>) -> Result<PinnedOrIssued, String> {
+pub(crate) fn verifier(certificates: Vec<CertificateDer<'static>>) -> Result<PinnedOrIssued, String> {
     if certificates.is_empty() {
         return Err("no certificate in it".to_owned());
     }

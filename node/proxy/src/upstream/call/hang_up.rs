@@ -20,7 +20,7 @@ const FAILED: &str = "failed";
 const AT_ONCE: Duration = Duration::from_secs(1);
 
 /// Marks the `response` of a connection that was just opened, if its server hangs up.
-pub(super) fn mark(response: Body, socket: Socket, traffic: Arc<Traffic>) -> Body {
+pub(crate) fn mark(response: Body, socket: Socket, traffic: Arc<Traffic>) -> Body {
     let opened = Instant::now();
     // Such a server lives. PostgreSQL hangs up on each request to cancel the query of another connection.
     let serves_others = traffic.responding.get() > 0;

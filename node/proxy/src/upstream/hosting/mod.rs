@@ -1,23 +1,36 @@
 //! All upstreams of a node, and their entries in the registry.
+//!
+//! | file | what it holds |
+//! |---|---|
+//! | `hosted` | one upstream and its state |
+//! | `admission` `records` | whether this node may host it; whether other nodes will accept what it publishes |
+//! | `watch` | its task, which discovers its methods, checks its health, and updates the registry |
+//! | `health` | the health checks; `p2p_core::instance` decides what they mean |
+
+pub(super) mod admission;
+pub(super) mod health;
+pub(super) mod hosted;
+mod records;
+pub(super) mod watch;
 
 use super::{
     Settings, UpstreamId,
-    admission::Admission,
-    call::Upstream,
-    channel::{self, Channel},
-    hosted::{FirstLook, Hosted, offer},
-    learn::Learned,
+    call::{Upstream, traffic::TrafficById},
+    connection::{
+        channel::{self, Channel},
+        own::OwnAddresses,
+    },
     metrics::UpstreamMetrics,
-    own::OwnAddresses,
     problem::Problem,
+    schema::learn::Learned,
     state::{Store, Stored},
-    traffic::TrafficById,
-    watch::Watch,
 };
 use crate::{
     endpoint::Transport,
     registry::{Process, Registry},
 };
+use admission::Admission;
+use hosted::{FirstLook, Hosted, offer};
 use p2p_core::{ServiceName, balancer::Condition, instance::Check};
 use p2p_proto::v1::{Coverage, UpstreamInfo};
 use p2p_runtime::{error::Fault, telemetry::Metrics};
@@ -27,6 +40,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
 };
 use tokio::sync::Notify;
+use watch::Watch;
 
 /// The upstreams of a node, by id.
 pub(super) type HostedById = BTreeMap<UpstreamId, Hosted>;

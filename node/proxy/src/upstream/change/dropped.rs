@@ -1,6 +1,6 @@
 //! The settings that a registration loses when another, which omits them, replaces it.
 
-use super::Settings;
+use crate::upstream::Settings;
 use p2p_config::{HealthCheck, format_duration, service::HEALTH_INTERVAL};
 use p2p_core::{Protocol, stats::findings::quoted};
 use std::{path::Path, time::Duration};
@@ -10,10 +10,10 @@ const LEASE_DEFAULT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The settings of a registration that are not defaults: the name of each, and the flags that set it.
 #[derive(Debug)]
-pub(super) struct Flags(Vec<(String, String)>);
+pub(crate) struct Flags(Vec<(String, String)>);
 
 impl Flags {
-    pub(super) fn of(settings: &Settings, lease: Option<Duration>) -> Self {
+    pub(crate) fn of(settings: &Settings, lease: Option<Duration>) -> Self {
         let time = |flag: &str, time: Option<Duration>| Some(format!("--{flag} {}", format_duration(time?)));
         let path = |path: &Path| quoted(&path.to_string_lossy());
         let health_url = settings.health_url.as_ref().map(|url| {
@@ -67,7 +67,7 @@ impl Flags {
     }
 
     /// A warning for each setting that `next` lacks. One that it changes was meant to change.
-    pub(super) fn dropped_by(self, next: &Self) -> impl Iterator<Item = String> {
+    pub(crate) fn dropped_by(self, next: &Self) -> impl Iterator<Item = String> {
         let dropped = self.0.into_iter().filter(|(name, _)| next.0.iter().all(|(kept, _)| kept != name));
         dropped.map(|(name, flag)| format!("this drops {name}; to restore it, register again and add {flag}"))
     }

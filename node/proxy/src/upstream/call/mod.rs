@@ -1,20 +1,28 @@
 //! Passes calls to an upstream, and its responses back. Bodies are passed on as bytes, never decoded; the only check is that the
 //! answer is gRPC at all.
+//!
+//! | file | what it holds |
+//! |---|---|
+//! | `mod` `status` | a gRPC call; its status if the process sent none |
+//! | `http1` `exchange` `expect` `upload` | an HTTP request; its end; `Expect: 100-continue`; its body |
+//! | `tcp` `hang_up` | a TCP connection; one that the server ends at once |
+//! | `traffic` | the open calls of an instance, which outlive its definitions |
 
 mod exchange;
 mod expect;
+pub(crate) mod hang_up;
 mod http1;
+mod status;
 mod tcp;
+pub(super) mod traffic;
 mod upload;
 
 pub use tcp::{Seat, TcpInstance};
 
 use super::{
     Settings, UpstreamId,
-    channel::Channel,
+    connection::channel::Channel,
     metrics::{ServiceMetrics, UpstreamMetrics},
-    status,
-    traffic::Traffic,
 };
 use crate::{
     registry::{Handler, Refused},
@@ -49,6 +57,7 @@ use std::{
 };
 use tokio::sync::Notify;
 use tonic::{Code, Status, body::Body};
+use traffic::Traffic;
 
 /// The prefix of headers that only nodes may set.
 const OURS: &str = "p2p-";

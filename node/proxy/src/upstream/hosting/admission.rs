@@ -1,7 +1,10 @@
 //! Which upstreams this node may host: by its certificate, its configuration, and the services that the cluster has already.
 
-use super::{Settings, UpstreamId, hosting::HostedById, problem::Problem, records};
-use crate::registry::{Offer, Registry};
+use super::{HostedById, records};
+use crate::{
+    registry::{Offer, Registry},
+    upstream::{Settings, UpstreamId, problem::Problem},
+};
 use p2p_config::service::HealthUrl;
 use p2p_core::grant::Grant;
 use p2p_identity::IdentityStore;
@@ -12,7 +15,7 @@ use std::sync::{
 
 /// The rules that an upstream must meet.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     registry: Arc<Registry>,
     identity: Arc<IdentityStore>,
     /// Whether registrations may name other hosts.
@@ -20,16 +23,16 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    pub(super) fn new(registry: Arc<Registry>, identity: Arc<IdentityStore>, allow_remote: bool) -> Self {
+    pub(crate) fn new(registry: Arc<Registry>, identity: Arc<IdentityStore>, allow_remote: bool) -> Self {
         Self { registry, identity, allow_remote: allow_remote.into() }
     }
 
-    pub(super) fn allow_remote(&self, allow: bool) {
+    pub(crate) fn allow_remote(&self, allow: bool) {
         self.allow_remote.store(allow, Ordering::Relaxed);
     }
 
     /// Whether this node may provide a service through an upstream.
-    pub(super) fn granted(
+    pub(crate) fn granted(
         &self,
         id: &UpstreamId,
         settings: &Settings,
@@ -53,7 +56,7 @@ impl Admission {
     }
 
     /// Whether a registration may name this address.
-    pub(super) fn may_dial(&self, settings: &Settings) -> Result<(), Problem> {
+    pub(crate) fn may_dial(&self, settings: &Settings) -> Result<(), Problem> {
         let health_url =
             settings.health_url.as_ref().filter(|url| !url.server.is_loopback()).map(HealthUrl::redacted);
         let remote = (!settings.upstream.is_local()).then(|| settings.target().to_string()).or(health_url);
@@ -67,7 +70,7 @@ impl Admission {
     }
 
     /// Whether `offers` can be published together with the other `services`.
-    pub(super) fn fits(&self, services: &HostedById, offers: &[Offer]) -> Result<(), Problem> {
+    pub(crate) fn fits(&self, services: &HostedById, offers: &[Offer]) -> Result<(), Problem> {
         offers.iter().try_for_each(|offer| self.agrees(offer))?;
         let is_replaced = |known: &Offer| {
             offers.iter().any(|new| (&new.name, &new.instance) == (&known.name, &known.instance))
@@ -77,7 +80,7 @@ impl Admission {
     }
 
     /// Whether `offer` agrees with the services of the cluster.
-    pub(super) fn agrees(&self, offer: &Offer) -> Result<(), Problem> {
+    pub(crate) fn agrees(&self, offer: &Offer) -> Result<(), Problem> {
         if self.registry.local().get(&offer.name).is_some_and(|service| !service.upstream) {
             return Err(Problem::Conflict(format!("this node implements {} itself", offer.name)));
         }

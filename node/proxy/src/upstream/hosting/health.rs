@@ -1,9 +1,11 @@
 //! Health checks of upstreams.
 
-use super::{
+use crate::upstream::{
     Settings,
-    channel::{Channel, probe},
-    dial::{DialError, Dialler, Stream},
+    connection::{
+        channel::{Channel, probe},
+        dial::{DialError, Dialler, Stream},
+    },
     problem::Problem,
 };
 use http::{Request, header};
@@ -32,14 +34,14 @@ const ANSWER_MAX: usize = 4096;
 
 /// A failed check.
 #[derive(Debug)]
-pub(super) struct Failure {
-    pub(super) problem: Problem,
+pub(crate) struct Failure {
+    pub(crate) problem: Problem,
     /// Whether no response came. Only that uses up a lease.
-    pub(super) silent: bool,
-    pub(super) check: Check,
+    pub(crate) silent: bool,
+    pub(crate) check: Check,
     /// Whether the server may have declined on purpose, as with NOT_SERVING, Patroni's 503 or Vault's 429. A 404 suggests a
     /// wrong URL, and a 500 a fault.
-    pub(super) has_declined: bool,
+    pub(crate) has_declined: bool,
 }
 
 impl From<Problem> for Failure {
@@ -71,7 +73,7 @@ impl From<Problem> for Failure {
 }
 
 /// Performs a single health check of the configured kind.
-pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Failure> {
+pub(crate) async fn check(name: &ServiceName, settings: &Settings, channel: &Channel) -> Result<(), Failure> {
     if let Some((url, dialler)) = &channel.connector().health_url {
         let timeout = |_elapsed| Err(Problem::Timeout("its health_url").into());
         return tokio::time::timeout(CHECK_TIMEOUT, get(url, dialler, &settings.upstream))
@@ -105,7 +107,7 @@ pub(super) async fn check(name: &ServiceName, settings: &Settings, channel: &Cha
 }
 
 /// Those of the `services` of a pattern that say NOT_SERVING. One that does not respond stays as it was `before`.
-pub(super) async fn not_serving(
+pub(crate) async fn not_serving(
     services: impl Iterator<Item = &ServiceName>,
     before: &BTreeSet<ServiceName>,
     settings: &Settings,
@@ -132,7 +134,7 @@ pub(super) async fn not_serving(
 }
 
 /// The problem of a server that responds with NOT_SERVING, or another `status` but SERVING.
-pub(super) fn reported(status: ServingStatus) -> Problem {
+pub(crate) fn reported(status: ServingStatus) -> Problem {
     Problem::Unhealthy(status.as_str_name().to_owned())
 }
 
@@ -246,7 +248,7 @@ async fn ask_for(service: &str, channel: &Channel) -> Result<Result<(), Failure>
 }
 
 /// The problem behind a status that was created locally because the connection broke.
-pub(super) fn broken(status: &tonic::Status) -> Option<Problem> {
+pub(crate) fn broken(status: &tonic::Status) -> Option<Problem> {
     let error = std::error::Error::source(status)?;
     // Some servers reset a stream at its deadline.
     if error.downcast_ref::<h2::Error>().is_some_and(|error| error.reason() == Some(h2::Reason::CANCEL)) {
@@ -256,6 +258,6 @@ pub(super) fn broken(status: &tonic::Status) -> Option<Problem> {
 }
 
 /// Shortens a message of a process to fit on a line, without control characters.
-pub(super) fn short(text: &str) -> String {
+pub(crate) fn short(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(200).collect()
 }

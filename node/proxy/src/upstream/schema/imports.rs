@@ -13,15 +13,15 @@ use std::{
 };
 
 /// A file with its original bytes.
-pub(super) type File = (FileDescriptorProto, Bytes);
+pub(crate) type File = (FileDescriptorProto, Bytes);
 
 /// The encoded file `name`, if it is one of Protobuf's own.
-pub(super) fn well_known(name: &str) -> Option<Bytes> {
+pub(crate) fn well_known(name: &str) -> Option<Bytes> {
     DescriptorPool::global().get_file_by_name(name).map(|file| file.encode_to_vec().into())
 }
 
 /// `files`, in which each imports what it uses, and without imitations of the well-known files. Those are left to the caller.
-pub(super) fn declare<'a>(files: impl Iterator<Item = &'a File>) -> Vec<Bytes> {
+pub(crate) fn declare<'a>(files: impl Iterator<Item = &'a File>) -> Vec<Bytes> {
     let is_imitation = |file: &FileDescriptorProto| {
         file.package() == "google.protobuf" && !file.name().starts_with("google/protobuf/")
     };

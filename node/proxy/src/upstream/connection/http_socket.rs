@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Reports that the server has closed only after all its bytes are read. It may have rejected an upload, as with 413, and hyper
 /// drops that response at a failed write.
-pub(super) struct ServerSocket {
+pub(crate) struct ServerSocket {
     stream: Box<dyn Stream>,
     keepalive: Option<Keepalive>,
     ack: HttpAck,
@@ -25,7 +25,7 @@ pub(super) struct ServerSocket {
 }
 
 impl ServerSocket {
-    pub(super) fn new(stream: Box<dyn Stream>) -> Self {
+    pub(crate) fn new(stream: Box<dyn Stream>) -> Self {
         Self {
             keepalive: stream.tcp().map(Keepalive::new),
             stream,

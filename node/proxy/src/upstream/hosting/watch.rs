@@ -1,13 +1,15 @@
 //! The task of an upstream: discovers its methods, checks its health, and updates the registry.
 
 use super::{
-    call::Upstream,
-    channel,
+    HostedById, Hosting,
     health::{self, Failure},
     hosted::{Hosted, offer},
-    hosting::{HostedById, Hosting},
-    learn::{Learned, learn},
+};
+use crate::upstream::{
+    call::Upstream,
+    connection::channel,
     problem::Problem,
+    schema::learn::{Learned, learn},
 };
 use futures_util::FutureExt as _;
 use p2p_config::{SeedHost, UpstreamAddress};
@@ -29,18 +31,18 @@ const LEAST: Duration = Duration::from_millis(100);
 const FAILURES_PER_LOOKUP: u32 = 5;
 
 /// Watches one definition of an upstream.
-pub(super) struct Watch {
+pub(crate) struct Watch {
     hosting: Arc<Hosting>,
     upstream: Arc<Upstream>,
 }
 
 impl Watch {
-    pub(super) fn new(hosting: Arc<Hosting>, upstream: Arc<Upstream>) -> Self {
+    pub(crate) fn new(hosting: Arc<Hosting>, upstream: Arc<Upstream>) -> Self {
         Self { hosting, upstream }
     }
 
     /// Runs until the upstream is replaced or its lease expires. Restarts after a panic.
-    pub(super) async fn run(self) {
+    pub(crate) async fn run(self) {
         while AssertUnwindSafe(beside(self.publish_silence(), self.watch())).catch_unwind().await.is_err() {
             tokio::time::sleep(RETRY).await;
         }
@@ -213,7 +215,7 @@ impl Watch {
 }
 
 /// Logs why an upstream is not serving, if it is not.
-pub(super) fn log_problem(hosted: &Hosted, is_planned: bool) {
+pub(crate) fn log_problem(hosted: &Hosted, is_planned: bool) {
     let Some(problem) = &hosted.problem else { return };
     let service = hosted.upstream.name();
     if is_planned || hosted.is_standby() {
@@ -248,7 +250,7 @@ mod tests {
     use super::*;
     use crate::upstream::{
         UpstreamId,
-        orders::tests::{stock, upstreams},
+        change::orders::tests::{stock, upstreams},
     };
 
     #[tokio::test(start_paused = true)]

@@ -4,10 +4,8 @@
 //! descriptors from other nodes (`schema/descriptors.rs`). The limits here are lower, because every node must accept what this
 //! one publishes.
 
-use super::{
-    imports::{self, File},
-    problem::Problem,
-};
+use super::imports::{self, File};
+use crate::upstream::problem::Problem;
 use bytes::Bytes;
 use p2p_core::{
     ServiceName,
@@ -23,19 +21,19 @@ use prost_types::FileDescriptorProto;
 use std::collections::BTreeMap;
 
 /// The maximum size of all descriptors of a service, in bytes.
-pub(super) const MAX_BYTES: usize = 1024 * 1024;
+pub(crate) const MAX_BYTES: usize = 1024 * 1024;
 /// The maximum number of files.
-pub(super) const MAX_FILES: usize = 256;
+pub(crate) const MAX_FILES: usize = 256;
 /// The maximum total of messages, fields, enum values and methods.
 const MAX_ELEMENTS: usize = 32_768;
 /// Bytes in a record besides its methods: name, state, digest.
 const RECORD_BYTES: usize = 1024;
 /// Bytes per method in a record besides its name.
-pub(super) const METHOD_BYTES: usize = 16;
+pub(crate) const METHOD_BYTES: usize = 16;
 
 /// Files by name, each with its original bytes, within the limits.
 #[derive(Debug, Default)]
-pub(super) struct Files {
+pub(crate) struct Files {
     files: BTreeMap<String, File>,
     bytes: usize,
     elements: usize,
@@ -43,7 +41,7 @@ pub(super) struct Files {
 
 impl Files {
     /// The files of an encoded `FileDescriptorSet`.
-    pub(super) fn of_set(encoded: &Bytes) -> Result<Self, Problem> {
+    pub(crate) fn of_set(encoded: &Bytes) -> Result<Self, Problem> {
         if encoded.len() > MAX_BYTES {
             return Err(too_large());
         }
@@ -55,7 +53,7 @@ impl Files {
     }
 
     /// Adds an encoded file, unless there is already one of that name.
-    pub(super) fn add(&mut self, encoded: Bytes) -> Result<(), Problem> {
+    pub(crate) fn add(&mut self, encoded: Bytes) -> Result<(), Problem> {
         self.bytes = self.bytes.saturating_add(encoded.len());
         if self.bytes > MAX_BYTES {
             return Err(too_large());
@@ -75,18 +73,18 @@ impl Files {
         Ok(())
     }
 
-    pub(super) fn contains(&self, name: &str) -> bool {
+    pub(crate) fn contains(&self, name: &str) -> bool {
         self.files.contains_key(name)
     }
 
     /// An import that is still missing.
-    pub(super) fn missing(&self) -> Option<&str> {
+    pub(crate) fn missing(&self) -> Option<&str> {
         let imports = self.files.values().flat_map(|(file, _)| &file.dependency);
         imports.map(String::as_str).find(|name| !self.files.contains_key(*name))
     }
 
     /// The schema of files from reflection, whose imports may need repair.
-    pub(super) fn reflected_schema(&self) -> Result<Schema, Problem> {
+    pub(crate) fn reflected_schema(&self) -> Result<Schema, Problem> {
         self.schema().or_else(|problem| self.with_imports().and_then(|it| it.schema()).map_err(|_| problem))
     }
 
@@ -100,7 +98,7 @@ impl Files {
     }
 
     /// The schema that they make.
-    pub(super) fn schema(&self) -> Result<Schema, Problem> {
+    pub(crate) fn schema(&self) -> Result<Schema, Problem> {
         if let Some(missing) = self.missing() {
             let shown: String = missing.chars().take(256).collect();
             return Err(Problem::Descriptors(format!(
@@ -115,7 +113,7 @@ impl Files {
 }
 
 /// The methods of `service`, if they fit into a record.
-pub(super) fn methods(schema: &Schema, service: &ServiceName) -> Result<Vec<MethodInfo>, Problem> {
+pub(crate) fn methods(schema: &Schema, service: &ServiceName) -> Result<Vec<MethodInfo>, Problem> {
     let methods = schema.methods(service)?;
     let record: usize = methods.iter().map(|method| method.path.method().len() + METHOD_BYTES).sum();
     if methods.len() > MAX_METHODS || record + RECORD_BYTES > MAX_RECORD_BYTES {

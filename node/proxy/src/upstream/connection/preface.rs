@@ -17,14 +17,14 @@ use tokio::{
 type Word = Result<(), &'static str>;
 
 /// Inspects the first bytes of a stream.
-pub(super) struct Looking {
+pub(crate) struct Looking {
     seen: Vec<u8>,
     told: Option<oneshot::Sender<Word>>,
 }
 
 impl Looking {
     /// Wraps the stream. The receiver gets the result, or is closed if the stream ends first.
-    pub(super) fn at<S>(stream: S) -> (Tap<S, Self>, oneshot::Receiver<Word>) {
+    pub(crate) fn at<S>(stream: S) -> (Tap<S, Self>, oneshot::Receiver<Word>) {
         let (told, word) = oneshot::channel();
         (Tap::through(stream, Self { seen: Vec::new(), told: Some(told) }), word)
     }

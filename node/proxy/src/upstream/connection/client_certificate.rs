@@ -34,19 +34,19 @@ impl ClientCertificateFiles {
 
 /// The client certificate of one upstream, if it has any.
 #[derive(Debug, Default)]
-pub(super) struct ClientCertificate {
+pub(crate) struct ClientCertificate {
     files: Option<ClientCertificateFiles>,
     /// Stands in while the files are unusable, as between the renewal of one and that of the other.
     last: Mutex<Option<Arc<CertifiedKey>>>,
 }
 
 impl ClientCertificate {
-    pub(super) fn new(files: Option<ClientCertificateFiles>) -> Self {
+    pub(crate) fn new(files: Option<ClientCertificateFiles>) -> Self {
         Self { files, last: Mutex::default() }
     }
 
     /// What to present in the next handshake, as the files are now.
-    pub(super) async fn offer(&self) -> Result<Arc<Offer>, String> {
+    pub(crate) async fn offer(&self) -> Result<Arc<Offer>, String> {
         let Some(files) = self.files.clone() else { return Ok(Arc::default()) };
         let read =
             tokio::task::spawn_blocking(move || files.read()).await.map_err(|error| error.to_string())?;
@@ -64,14 +64,14 @@ impl ClientCertificate {
 
 /// The client's part of one handshake.
 #[derive(Debug, Default)]
-pub(super) struct Offer {
+pub(crate) struct Offer {
     key: Option<Arc<CertifiedKey>>,
     demanded: AtomicBool,
 }
 
 impl Offer {
     /// Why the connection has probably failed. With TLS 1.3, a refused client only sees it close.
-    pub(super) fn refusal(&self) -> Option<&'static str> {
+    pub(crate) fn refusal(&self) -> Option<&'static str> {
         self.demanded.load(Relaxed).then_some(match self.key {
             Some(_) => "the process did not accept the client certificate in tls_cert",
             None => {

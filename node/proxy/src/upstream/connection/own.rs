@@ -13,18 +13,18 @@ use std::{
 };
 
 #[derive(Debug, Default)]
-pub(super) struct OwnAddresses {
+pub(crate) struct OwnAddresses {
     listeners: ArcSwap<Vec<SocketAddr>>,
     socket: ArcSwapOption<PathBuf>,
 }
 
 impl OwnAddresses {
-    pub(super) fn set(&self, listeners: Vec<SocketAddr>, socket: Option<PathBuf>) {
+    pub(crate) fn set(&self, listeners: Vec<SocketAddr>, socket: Option<PathBuf>) {
         self.listeners.store(Arc::new(listeners));
         self.socket.store(socket.map(Arc::new));
     }
 
-    pub(super) fn check_port(&self, address: SocketAddr) -> io::Result<()> {
+    pub(crate) fn check_port(&self, address: SocketAddr) -> io::Result<()> {
         // A connection to the wildcard address goes to loopback.
         let ip = match address.ip().to_canonical() {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
@@ -44,7 +44,7 @@ impl OwnAddresses {
         }
     }
 
-    pub(super) fn check_socket(&self, address: &UpstreamAddress) -> io::Result<()> {
+    pub(crate) fn check_socket(&self, address: &UpstreamAddress) -> io::Result<()> {
         match self.socket.load().as_deref().is_some_and(|own| address.is_socket(own)) {
             true => Err(io::Error::other("it is this node's own listen_socket")),
             false => Ok(()),

@@ -1,0 +1,12 @@
+//! What adds, replaces and removes upstreams.
+//!
+//! | file | what it holds |
+//! |---|---|
+//! | `configured` | the configuration, at the start and at a reload |
+//! | `listing` | its entries without a name, which stand for all services of their process |
+//! | `orders` `dropped` | commands of admins: register, deregister, set the state; what registering again loses |
+
+pub(super) mod configured;
+mod dropped;
+mod listing;
+pub(super) mod orders;

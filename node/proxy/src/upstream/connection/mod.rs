@@ -1,0 +1,20 @@
+//! The connections of this node to an upstream.
+//!
+//! | file | what it holds |
+//! |---|---|
+//! | `channel` | the pool of an upstream, and who is blamed for its silence |
+//! | `http_client` `http_socket` | the pool of an HTTP service; its sockets |
+//! | `dial` | connecting: TCP, TLS and HTTP/2 |
+//! | `trust` `pinned` `client_certificate` | whom this node trusts, and what it presents if asked |
+//! | `own` | the node's own addresses, which it never dials |
+//! | `preface` | detection of the protocol by the first bytes received |
+
+pub(super) mod channel;
+pub(super) mod client_certificate;
+pub(super) mod dial;
+pub(super) mod http_client;
+mod http_socket;
+pub(super) mod own;
+mod pinned;
+pub(super) mod preface;
+pub(super) mod trust;
