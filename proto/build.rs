@@ -40,6 +40,7 @@ const EXTENSIBLE: &[&str] = &[
     "GetStatsRequest",
     "KeepBansRequest",
     "RegisterUpstreamRequest",
+    "RegisterWithSettingsRequest",
     "ReleaseTunnelsRequest",
     "RevokeAdminRequest",
     "TapRequest",

@@ -15,8 +15,9 @@ use p2p_proto::v1::{
     ControlServiceRequest, ControlServiceResponse, DeregisterServiceRequest, DeregisterServiceResponse,
     EndStreamsRequest, EndStreamsResponse, GetDescriptorsRequest, GetDescriptorsResponse, ListMethodsRequest,
     ListMethodsResponse, ListServicesRequest, ListServicesResponse, RegisterServiceRequest,
-    RegisterServiceResponse, RegisterUpstreamRequest, SetServiceStateRequest, SetServiceStateResponse,
-    registry_service_client::RegistryServiceClient, registry_service_server::RegistryService,
+    RegisterServiceResponse, RegisterUpstreamRequest, RegisterWithSettingsRequest, SetServiceStateRequest,
+    SetServiceStateResponse, registry_service_client::RegistryServiceClient,
+    registry_service_server::RegistryService,
 };
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -80,7 +81,7 @@ impl RegistryService for Methods {
         note(request.extensions(), || format!("service {}", request.get_ref().name));
         let mut upstream = RegisterUpstreamRequest::default();
         upstream.service = Some(request.into_inner());
-        let registered = services::register(&self.0, upstream, by).await;
+        let registered = services::register(&self.0, upstream, Default::default(), by).await;
         registered.map(Response::new).map_err(|fault| fault.to_status())
     }
 
@@ -88,8 +89,20 @@ impl RegistryService for Methods {
         &self,
         request: Request<RegisterUpstreamRequest>,
     ) -> Result<Response<RegisterServiceResponse>, Status> {
-        let (_, extensions, request) = request.into_parts();
-        let caller = caller(&extensions)?;
+        let with_settings = request.map(|upstream| {
+            let mut request = RegisterWithSettingsRequest::default();
+            request.upstream = Some(upstream);
+            request
+        });
+        self.register_with_settings(with_settings).await
+    }
+
+    async fn register_with_settings(
+        &self,
+        request: Request<RegisterWithSettingsRequest>,
+    ) -> Result<Response<RegisterServiceResponse>, Status> {
+        let (_, extensions, RegisterWithSettingsRequest { upstream, switches, .. }) = request.into_parts();
+        let (request, caller) = (upstream.unwrap_or_default(), caller(&extensions)?);
         let by = caller.principal.to_string();
         let name = request.service.as_ref().map_or("", |service| &service.name);
         let prefix =
@@ -98,7 +111,7 @@ impl RegistryService for Methods {
         if !request.tls_cert_file.is_empty() || !request.tls_key_file.is_empty() {
             self.0.router.auth().authorize_upstream_key(&caller).map_err(|fault| fault.to_status())?;
         }
-        let registered = services::register(&self.0, request, by).await;
+        let registered = services::register(&self.0, request, switches, by).await;
         registered.map(Response::new).map_err(|fault| fault.to_status())
     }
 

@@ -138,6 +138,7 @@ fn selector(text: &str) -> Result<Selector, Fault> {
 pub(super) async fn register(
     parts: &Parts,
     request: RegisterUpstreamRequest,
+    switches: BTreeMap<String, bool>,
     by: String,
 ) -> Result<RegisterServiceResponse, Fault> {
     let RegisterUpstreamRequest { service, tls_cert_file, tls_key_file, namespace, health_url, .. } = request;
@@ -145,6 +146,7 @@ pub(super) async fn register(
     let lease = Duration::from_secs(service.lease_seconds);
     let mut definition = definition(service)?;
     let settings = &mut definition.settings;
+    settings.set_switches(&switches).map_err(invalid)?;
     settings.namespace = (!namespace.is_empty()).then(|| namespace.parse()).transpose().map_err(invalid)?;
     settings.health_url =
         (!health_url.is_empty()).then(|| health_url.parse()).transpose().map_err(invalid)?;

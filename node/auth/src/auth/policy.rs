@@ -143,6 +143,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.RegistryService/ListServices", Access::Member),
     ("p2p.v1.RegistryService/RegisterService", Access::Admin),
     ("p2p.v1.RegistryService/RegisterUpstream", Access::Admin),
+    ("p2p.v1.RegistryService/RegisterWithSettings", Access::Admin),
     ("p2p.v1.RegistryService/SetServiceState", Access::Admin),
     ("p2p.v1.RelayService/*", Access::Node),
     ("p2p.v1.RpcService/Broadcast", Access::Member),
@@ -167,6 +168,7 @@ const TABLE: &[(&str, Access)] = &[
 
 const REGISTER_SERVICE: &str = "p2p.v1.RegistryService/RegisterService";
 const REGISTER_UPSTREAM: &str = "p2p.v1.RegistryService/RegisterUpstream";
+const REGISTER_WITH_SETTINGS: &str = "p2p.v1.RegistryService/RegisterWithSettings";
 
 /// What the operator of a node may do there besides [`LOCAL_ACTS`]. No `access` rule can list users for these.
 const OPERATOR_ACTS: [&str; 2] = [REGISTER_UPSTREAM, "p2p.v1.RegistryService/EndStreams"];
@@ -191,15 +193,16 @@ pub(super) fn authorize(
     path: &str,
     what: &str,
 ) -> Result<(), Fault> {
+    // A rule for an older method covers one that only adds options, unless an earlier rule names the newer one.
+    let is_covered = |newer: &str, older: &str| {
+        let first = rules.iter().find(|rule| rule.methods.matches(newer) || rule.methods.matches(older));
+        first.is_none_or(|rule| rule.methods.matches(older))
+    };
+    let is_upstream = path == REGISTER_WITH_SETTINGS && is_covered(path, REGISTER_UPSTREAM);
+    let path = if is_upstream { REGISTER_UPSTREAM } else { path };
     authorize_method(rules, caller, access, path, what).or_else(|fault| {
-        // `RegisterUpstream` only adds options, and its handler guards the harmful one. So a rule for `RegisterService` covers
-        // it, unless an earlier rule names it.
-        let is_covered = path == REGISTER_UPSTREAM
-            && rules
-                .iter()
-                .find(|rule| rule.methods.matches(path) || rule.methods.matches(REGISTER_SERVICE))
-                .is_none_or(|rule| rule.methods.matches(REGISTER_SERVICE));
-        if is_covered {
+        // The handler guards the one harmful option, a client certificate.
+        if path == REGISTER_UPSTREAM && is_covered(path, REGISTER_SERVICE) {
             authorize_method(rules, caller, access, REGISTER_SERVICE, REGISTER_SERVICE)
         } else {
             Err(fault)

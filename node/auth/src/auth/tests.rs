@@ -287,11 +287,13 @@ fn users_of_this_host_are_known_by_their_number() {
     let rule = "{methods: [p2p.v1.RegistryService/RegisterService], allow: ['uid:1000']}";
     let reserved = format!("{{methods: [{with_options}], allow: [admin]}}");
     let deploy = Gate::with_rules(&format!("[{rule}, {reserved}]"));
-    deploy.may(&listed, with_options).expect("listed");
-    assert!(deploy.may(&other, with_options).is_err());
+    for method in [with_options, "p2p.v1.RegistryService/RegisterWithSettings"] {
+        deploy.may(&listed, method).expect("listed");
+        assert!(deploy.may(&other, method).is_err());
+        assert!(Gate::with_rules(&format!("[{reserved}, {rule}]")).may(&listed, method).is_err());
+    }
     let fault = policy::authorize_upstream_key(&deploy.rules, &listed).expect_err("a key");
     assert!(fault.message.ends_with("only root and admins may"), "{fault}");
-    assert!(Gate::with_rules(&format!("[{reserved}, {rule}]")).may(&listed, with_options).is_err());
 
     // Whoever operates a worker may change that node, but does not count as the node itself.
     let operator = local(Some(WORKER), 0, true);

@@ -5,7 +5,8 @@ use crate::CallError;
 use p2p_proto::v1::{
     ControlServiceRequest, ControlServiceResponse, DeregisterServiceRequest, EndStreamsRequest,
     ListServicesRequest, RegisterServiceRequest, RegisterServiceResponse, RegisterUpstreamRequest,
-    ServiceInfo, ServiceState, SetServiceStateRequest, registry_service_client::RegistryServiceClient,
+    RegisterWithSettingsRequest, ServiceInfo, ServiceState, SetServiceStateRequest,
+    registry_service_client::RegistryServiceClient,
 };
 use tonic::{Request, Status};
 
@@ -61,6 +62,17 @@ impl Connection {
     ) -> Result<RegisterServiceResponse, CallError> {
         let response =
             RegistryServiceClient::new(self.channel()).register_upstream(self.request(request)).await;
+        self.answer(response).await
+    }
+
+    /// [`Self::register_upstream`] with settings by name, which nodes before 0.7.0 refuse.
+    #[doc(hidden)]
+    pub async fn register_with_settings(
+        &self,
+        request: RegisterWithSettingsRequest,
+    ) -> Result<RegisterServiceResponse, CallError> {
+        let response =
+            RegistryServiceClient::new(self.channel()).register_with_settings(self.request(request)).await;
         self.answer(response).await
     }
 

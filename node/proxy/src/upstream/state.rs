@@ -98,6 +98,9 @@ pub(super) struct StoredRegistration {
     namespace: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     health_url: Option<String>,
+    /// The switches that do not have their default.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    switches: BTreeMap<String, bool>,
     #[serde(flatten)]
     unknown: Map<String, Value>,
 }
@@ -130,6 +133,10 @@ impl StoredRegistration {
             no_reflection: !spec.reflection,
             timeout_ms,
             stream_idle_timeout_ms,
+            switches: spec
+                .changed_switches()
+                .map(|switch| (switch.key.to_owned(), !switch.default))
+                .collect(),
             unknown: Map::new(),
         }
     }
@@ -158,6 +165,7 @@ impl StoredRegistration {
         entry.max_concurrent = NonZeroU32::new(self.max_concurrent);
         (entry.tls_cert, entry.tls_key) = self.client_certificate.clone().map(|it| (it.cert, it.key)).unzip();
         entry.labels = Labels::try_from(self.labels.clone()).ok()?;
+        entry.set_switches(&self.switches).ok()?;
         Some(Settings::new(entry, bytes(&self.descriptors, MAX_BYTES)?, bytes(&self.ca_pem, MAX_CA_BYTES)?))
     }
 }
@@ -280,7 +288,7 @@ mod tests {
         let mut entry =
             UpstreamConfig::at("https://localhost:8443".parse().unwrap(), p2p_core::Protocol::Grpc);
         entry.health_url = "http://localhost:8008/up?key=k".parse().ok();
-        entry.reflection = false;
+        (entry.reflection, entry.standby) = (false, true);
         (entry.timeout, entry.stream_idle_timeout) = (Some(Duration::ZERO), Some(Duration::from_millis(9)));
         (entry.health, entry.health_interval) = (HealthCheck::Tcp, Duration::from_millis(250));
         entry.max_concurrent = NonZeroU32::new(7);

@@ -87,9 +87,10 @@ fn problem(
     };
     match own {
         Some(upstream) if (upstream.standby || upstream.starting) && has_provider() => None,
-        Some(upstream) if upstream.declines && !upstream.standby => {
-            Some((FAILING, format!("{} (a standby needs `standby: true` in `services`)", upstream.problem)))
-        }
+        Some(upstream) if upstream.declines && !upstream.standby => Some((
+            FAILING,
+            format!("{} (a standby needs `standby: true` in `services`, or --standby)", upstream.problem),
+        )),
         Some(upstream) if !upstream.healthy => Some((FAILING, upstream.problem.clone())),
         Some(upstream) if upstream.hangs => {
             Some((FAILING, "it responds to no request, and its callers give up".to_owned()))

@@ -20,7 +20,7 @@ const LINE_MAX: usize = 64 * 1024;
 const VERB_MAX: usize = 64;
 const VERSION: &[u8] = b"HTTP/";
 const REFUSAL: &str = "the body begins with an HTTP request line, which a server could take for a second request; if the \
-    server discards the bodies that it does not read, list the service in its node's configuration with `check_bodies: false`; \
+    server discards the bodies that it does not read, give the service `check_bodies: false` (--no-check-bodies); \
     otherwise send this body with Transfer-Encoding: chunked";
 /// How long the head of a request waits for the start of its body. The client may be waiting for a response first.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);

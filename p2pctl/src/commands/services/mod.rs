@@ -6,6 +6,7 @@ pub(crate) mod list;
 pub(crate) mod register;
 pub(crate) mod state;
 pub(crate) mod stats;
+mod switches;
 
 use crate::{error::Outcome, output::Output, session::Session};
 use clap::{Args, Subcommand};

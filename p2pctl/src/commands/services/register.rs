@@ -1,6 +1,6 @@
 //! `p2pctl services register`
 
-use super::{list, upstreams, with_instance};
+use super::{list, switches::Switches, upstreams, with_instance};
 use crate::{
     commands::labels,
     error::{Exit, Failure, Outcome},
@@ -19,8 +19,8 @@ use p2p_node::{
     schema::compile::compile,
 };
 use p2p_proto::v1::{
-    Idempotency, MethodInfo, RegisterServiceRequest, RegisterUpstreamRequest, ServiceInfo, ServiceState,
-    StreamingKind, UpstreamInfo,
+    Idempotency, MethodInfo, RegisterServiceRequest, RegisterUpstreamRequest, RegisterWithSettingsRequest,
+    ServiceInfo, ServiceState, StreamingKind, UpstreamInfo,
 };
 use std::{
     fs::File,
@@ -118,6 +118,8 @@ pub(crate) struct RegisterArgs {
     /// Label to publish with the service, as shown by `services list -o wide`; may be repeated
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = labels::pair)]
     labels: Vec<(String, String)>,
+    #[command(flatten)]
+    switches: Switches,
 }
 
 /// Runs the verb.
@@ -129,8 +131,13 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     extended.tls_key_file = args.tls_key.as_deref().map(absolute).transpose()?.unwrap_or_default();
     extended.namespace = args.namespace.as_ref().map(ToString::to_string).unwrap_or_default();
     extended.health_url = args.health_url.as_ref().map(ToString::to_string).unwrap_or_default();
-    // Older nodes know only the first method.
-    let response = if extended == RegisterUpstreamRequest::default() {
+    // The oldest method that has all options, since older nodes refuse the newer ones.
+    let response = if !args.switches.0.is_empty() {
+        extended.service = Some(request);
+        let mut request = RegisterWithSettingsRequest::default();
+        (request.upstream, request.switches) = (Some(extended), args.switches.0.clone());
+        session.answer(connection.register_with_settings(request)).await
+    } else if extended == RegisterUpstreamRequest::default() {
         session.answer(connection.register_services(request)).await
     } else {
         extended.service = Some(request);

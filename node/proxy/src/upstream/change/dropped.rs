@@ -57,11 +57,15 @@ impl Flags {
             settings.labels.as_map().iter().map(|(name, value)| {
                 (format!("the label {name}"), format!("--label {name}={}", quoted(value)))
             });
+        let switches = settings
+            .changed_switches()
+            .map(|it| (format!("the setting {}", it.key), format!("--{}", it.flag)));
         Self(
             flags
                 .into_iter()
                 .filter_map(|(name, flag)| Some((name.to_owned(), flag?)))
                 .chain(labels)
+                .chain(switches)
                 .collect(),
         )
     }
