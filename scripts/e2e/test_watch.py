@@ -74,7 +74,9 @@ def test_a_hung_http_server_is_a_finding_until_it_responds(pair, stack):
 
     server = serve(stack, ThreadingHTTPServer, Hanging)
     stack.callback(done.set)
-    ports = [pair.offer("checked", server, "http", "--health-url=/"), pair.offer("plain", server, "http")]
+    ports = [pair.offer("checked", server, "http", "--health-url=/")]
+    ports += [pair.offer(name, server, "http") for name in ("plain", "polled")]
+    pair.route({"methods": ["polled/GET"], "long_poll": True})
 
     def give_up():
         for port in ports:
@@ -82,8 +84,10 @@ def test_a_hung_http_server_is_a_finding_until_it_responds(pair, stack):
                 get(port, "/poll", timeout=0.5)
         return findings(pair.entry)
 
-    assert wait_for(give_up, "there is a finding", 2 * PATIENCE) == {("service_hung", "plain")}
-    assert get(ports[1], "/") == 204
+    hung = {("service_hung", "checked"), ("service_hung", "plain")}
+    wait_for(lambda: give_up() >= hung, "both hangs are findings", 2 * PATIENCE)
+    assert [give_up() for _ in range(3)] == [hung] * 3
+    assert [get(port, "/") for port in ports[:2]] == [204, 204]
     assert findings(pair.entry) == set()
 
 

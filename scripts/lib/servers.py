@@ -125,17 +125,22 @@ def install_postgresql() -> None:
     install_from_conda("postgresql", "initdb")
 
 
-def start_postgresql(cluster: Cluster, stack: ExitStack, tls: bool = False) -> int:
-    """Returns the port of a server that trusts the user `shop`."""
+def create_postgresql(cluster: Cluster, port: str, tls: bool = False) -> list[str | Path]:
+    """Creates a database that trusts the user `shop`, and returns the command of its server."""
     install_postgresql()
     data = Path(cluster.directory, "postgresql")
-    port: int = free_ports(1)[0]
     released.run(*AS_NOBODY, "initdb", "--no-sync", "--auth=trust", "--username=shop", "--locale=C", "-EUTF8", data)
-    options = ["-D", data, "-p", str(port), "-h", "127.0.0.1", "-k", "", "-F"]
+    command: list[str | Path] = [*AS_NOBODY, "postgres", "-D", data, "-p", port, "-h", "127.0.0.1", "-k", "", "-F"]
     if tls:
         self_sign(data / "server")
-        options.append("--ssl=on")
-    server = cluster.run("postgresql", [*AS_NOBODY, "postgres", *options])
+        command.append("--ssl=on")
+    return command
+
+
+def start_postgresql(cluster: Cluster, stack: ExitStack, tls: bool = False) -> int:
+    """Returns the port of a server that trusts the user `shop`."""
+    port: int = free_ports(1)[0]
+    server = cluster.run("postgresql", create_postgresql(cluster, str(port), tls))
     # A kill would leave its shared memory behind.
     stack.callback(server.stop, signal.SIGINT)
     wait_for(lambda: has_printed(server, "ready to accept connections"), "PostgreSQL is ready")

@@ -100,6 +100,11 @@ struct RouteEntry {
     timeout: Option<Text>,
     idempotent: Option<bool>,
     hash_on: Option<Text>,
+    // A bare key is a slip, and older nodes could not read it.
+    #[serde(default, deserialize_with = "not_missing")]
+    queue_timeout: Option<Text>,
+    #[serde(default, deserialize_with = "not_missing")]
+    long_poll: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -162,6 +167,8 @@ pub struct Document {
     has_keys: bool,
     shadowed: Vec<(u64, String)>,
     mentions: Vec<(u64, Mention)>,
+    /// The methods of each route.
+    routed: Vec<Scope>,
 }
 
 fn read(text: &str) -> Result<(Document, Vec<TestEntry>), Mistakes> {
@@ -429,6 +436,8 @@ impl Reader {
                     .ok_or("expected a metadata key of your own, such as x-user-id, or p2p-entry-node"),
             )
         });
+        let queue_timeout =
+            entry.queue_timeout.and_then(|text| self.checked(&text, parse_duration(&text.value)));
         if let Some(methods) = self.methods(&entry.methods) {
             self.document
                 .shadowed
@@ -437,10 +446,10 @@ impl Reader {
             self.document
                 .mentions
                 .extend(labels.map(|labels| (at, Mention::Labels(methods.clone(), labels))));
-            self.document
-                .policy
-                .routes
-                .push(&methods, Route { line: at, split, timeout, idempotent: entry.idempotent, hash_on });
+            let RouteEntry { idempotent, long_poll, .. } = entry;
+            let route = Route { line: at, split, timeout, idempotent, hash_on, queue_timeout, long_poll };
+            self.document.policy.routes.push(&methods, route);
+            self.document.routed.push(methods);
         }
     }
 
@@ -550,6 +559,33 @@ mod tests {
     }
 
     #[test]
+    fn a_route_that_drops_keys_of_a_wider_one_is_warned_of() {
+        let warnings = |narrow: &str| {
+            let wide = "{methods: ['*'], queue_timeout: 20s, idempotent: true}";
+            check(&format!("routes:\n- {{methods: [a.B/Poll], {narrow}}}\n- {{methods: [c.*], timeout: 1s, idempotent: no, queue_timeout: 0}}\n- {wide}")).unwrap()
+        };
+        assert_eq!(
+            warnings("long_poll: true"),
+            [
+                "line 2: a.B/Poll loses idempotent and queue_timeout of the route in line 4, because only the first matching route \
+              counts; set that here, too"
+            ]
+        );
+        assert!(warnings("queue_timeout: 0, idempotent: false").is_empty());
+    }
+
+    #[test]
+    fn a_route_that_waits_needs_members_that_can_read_it() {
+        for key in ["queue_timeout: 20s", "queue_timeout: 0", "long_poll: false"] {
+            let policy = review(&format!("routes: [{{methods: [a.*], {key}}}]")).unwrap().policy;
+            assert_eq!(policy.feature(), p2p_core::policy::V0_7_FEATURE, "{key}");
+        }
+        for key in ["queue_timeout: soon", "queue_timeout: ", "long_poll: ", "long_poll: 20s"] {
+            assert!(review(&format!("routes: [{{methods: [a.*], {key}}}]")).is_err(), "{key}");
+        }
+    }
+
+    #[test]
     fn the_first_entry_of_providers_decides_and_tests_assert_it() {
         let providers = "providers:\n- {services: [shop.Payments], nodes: [pay-*]}\n- {services: [shop.*], nodes: [web]}\n";
         for (node, service, expect) in [
@@ -655,10 +691,7 @@ mod tests {
             review(&format!("workloads: {{{shop}, wiki: {{nodes: ['{nodes}'], interface: {interface}}}}}"))
         };
         for (interface, nodes) in [("br-sho", "web-1"), ("br-shop", "db-*")] {
-            assert_eq!(
-                both(interface, nodes).unwrap().policy.feature(),
-                p2p_core::policy::INTERFACES_FEATURE
-            );
+            assert_eq!(both(interface, nodes).unwrap().policy.feature(), p2p_core::policy::V0_7_FEATURE);
         }
         for (interface, nodes, why) in [
             ("br-shop-db", "web-1", "the same interface"),

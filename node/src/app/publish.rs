@@ -202,7 +202,7 @@ impl Publisher {
                 policy::PROVIDERS_FEATURE,
                 policy::LISTENERS_FEATURE,
                 policy::HYPHENS_FEATURE,
-                policy::INTERFACES_FEATURE,
+                policy::V0_7_FEATURE,
                 policy::AWAIT_FEATURE,
                 relay::TUNNEL,
                 reauth::FEATURE,

@@ -6,6 +6,7 @@
 //! | `exchange` `traced` | a request on its way through them; the same within a span |
 //! | `kind` `namespace` `host` | the class of a request; its namespace; checks of the host that it names |
 //! | `http_only` | what only requests to HTTP services need |
+//! | `unlisted` | the wait of a call whose method no provider has listed yet |
 //! | `faults` | the metrics of failed requests |
 
 mod deadline;
@@ -18,6 +19,7 @@ mod layer;
 pub(crate) mod namespace;
 mod steps;
 mod traced;
+mod unlisted;
 
 use super::{
     body::{answer::AnswerBody, messages::WholeMessages},
@@ -39,7 +41,7 @@ use crate::{
     telemetry::Metrics,
 };
 use deadline::Deadline;
-use exchange::{Exchange, Target};
+use exchange::{Authenticated, Exchange, Target};
 use faults::Faults;
 use futures_util::{FutureExt as _, future::Either};
 use http::{Request, Response};
@@ -75,6 +77,15 @@ fn run_layers(
         .map_request(steps::find_resumable)
         // The client's own budget, then shared ones.
         .layer(RateLimitLayer(&exchange.stack.limits))
+        .service_fn(run_inner_layers)
+        .call(exchange)
+}
+
+/// The rest of the layers. A call that has waited for its method to be listed passes them again.
+fn run_inner_layers(
+    request: Authenticated<'_, '_>,
+) -> impl Future<Output = Result<Response<AnswerBody>, Fault>> + Send {
+    ServiceBuilder::new()
         // The size of the headers, and the number of calls in flight.
         .layer(step(steps::admit))
         // Administrative acts are logged, whether they are allowed or not.
@@ -83,9 +94,9 @@ fn run_layers(
         .layer(step(steps::authorize))
         // The deadline; also a revoked token, a new policy, an idle stream, shutdown.
         .layer_fn(Deadline)
-        // Retry → balance → endpoint; or the HTTP gateway.
+        // Queue → retry → balance → endpoint; or the HTTP gateway.
         .service_fn(route)
-        .call(exchange)
+        .call(request)
 }
 
 fn is_forwarded_user_call(exchange: &Exchange<'_>) -> bool {
@@ -107,7 +118,7 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
             if caller.forwarded_by.is_none()
                 && !is_claim
                 && !stack.router.can_route(method)
-                && let Some(provided) = Box::pin(stack.router.await_restart(method)).await
+                && let Some(provided) = Box::pin(stack.router.await_provider(method, &caller)).await?
             {
                 *method = provided;
             }
@@ -209,6 +220,7 @@ impl Stack {
             );
         });
         let faults = metrics.register(Faults::register);
+        router.open_queue(limits.clone());
         Self {
             parking: Parking::new(router.clone(), limits.clone(), shutdown.clone(), metrics),
             router,

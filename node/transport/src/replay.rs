@@ -1,6 +1,9 @@
 //! A request that can be sent again after a peer refused it unprocessed, even if a part of the body was already sent.
 
-use crate::lock;
+use crate::{
+    flow::{Budget, Charge},
+    lock,
+};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Uri};
 use http_body::{Body as HttpBody, Frame};
@@ -67,6 +70,13 @@ impl Replay {
         *request.uri_mut() = self.uri.clone();
         *request.headers_mut() = self.headers.clone();
         Some(request)
+    }
+
+    /// Counts the kept bytes in the memory budget, for a request that waits. Returns `None` if they do not fit.
+    #[doc(hidden)]
+    pub fn charge(&self) -> Option<Charge> {
+        let mut charge = Budget::global().charge(0);
+        charge.try_set(lock(&self.source).bytes).then_some(charge)
     }
 
     fn body(&self, reader: usize) -> Body {

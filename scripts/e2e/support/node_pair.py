@@ -4,6 +4,7 @@ import copy
 import json
 import os
 import signal
+from pathlib import Path
 
 from nodes import Cluster, Node, free_ports, wait_for
 
@@ -41,6 +42,13 @@ class Pair:
         workload = "--workload=app", f"--user={os.geteuid()}", f"--nodes={self.entry.name}"
         self.cluster.p2pctl("policy", "allow", name, *workload)
         return self.listen(name)
+
+    def route(self, *routes: dict[str, object]) -> None:
+        """Replaces the routes of the policy in force."""
+        document = self.cluster.p2pctl("policy", "get").partition("\nroutes:")[0]
+        path = Path(self.cluster.directory, "policy.yaml")
+        path.write_text(f"{document}\nroutes: {json.dumps(routes)}\n")
+        self.cluster.p2pctl("policy", "apply", str(path))
 
     def listen(self, *arguments: str) -> int:
         """Opens a listener at the entry node, and returns its port."""

@@ -6,7 +6,7 @@ use p2p_config::policy::{NO_RULES, parse, review};
 use p2p_core::{
     NodeId, Role,
     gossip::{HeldPolicy, View},
-    policy::{CONFLICT, HYPHENS_FEATURE, INTERFACES_FEATURE, PolicyRefusal, Revision},
+    policy::{CONFLICT, HYPHENS_FEATURE, PolicyRefusal, Revision, V0_7_FEATURE},
 };
 use p2p_identity::NodeIdentity;
 use p2p_proto::v1::{MemberState, PolicyContent, PolicyStamp};
@@ -79,7 +79,7 @@ impl PolicyKeeper {
         let (feature, document) =
             parsed.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
         // A member that cannot read the policy in force either must not keep an admin from taking access away.
-        if feature != INTERFACES_FEATURE || !has_interfaces(held.as_deref()).await? {
+        if feature != V0_7_FEATURE || !needs_0_7(held.as_deref()).await? {
             self.check_members(&view, feature)?;
         }
         let content = PolicyContent {
@@ -106,7 +106,7 @@ impl PolicyKeeper {
     }
 
     /// Refuses a policy that needs `feature` while a member lacks it. An absent member may, unless it has said that it is
-    /// permanent, which came with the same release as interfaces.
+    /// permanent, which came with 0.7.0.
     fn check_members(&self, view: &View, feature: &str) -> Result<(), Fault> {
         let old: Vec<_> = Self::too_old(view, feature).take(10).collect();
         let absent = self.gossip.roll_call().absent().into_iter().filter(|(_, member)| !member.is_permanent);
@@ -116,7 +116,7 @@ impl PolicyKeeper {
                 "these members are too old to enforce this policy; upgrade or evict them: {}",
                 old.join(", ")
             )
-        } else if feature == INTERFACES_FEATURE && !absent.is_empty() {
+        } else if feature == V0_7_FEATURE && !absent.is_empty() {
             format!(
                 "these members have not been seen since this node started, and may be too old to enforce this policy; start \
                  them, or `p2pctl cluster forget` them: {}",
@@ -131,7 +131,7 @@ impl PolicyKeeper {
     /// The members whose release lacks `feature`. Those that are down count, since they may return.
     pub fn too_old<'a>(view: &'a View, feature: &str) -> impl Iterator<Item = &'a str> {
         // A stopped node would refuse all calls on its return, only for a name or a key that it cannot parse.
-        let counts_stopped = [HYPHENS_FEATURE, INTERFACES_FEATURE].contains(&feature);
+        let counts_stopped = [HYPHENS_FEATURE, V0_7_FEATURE].contains(&feature);
         let members = view.members.iter().filter(move |(_, member)| {
             !member.evicted && (counts_stopped || member.state != MemberState::Left)
         });
@@ -179,10 +179,10 @@ impl PolicyKeeper {
     }
 }
 
-/// Whether a workload of the `held` policy has `interface`.
-async fn has_interfaces(held: Option<&Revision>) -> Result<bool, Fault> {
+/// Whether the `held` policy has a key of 0.7.0.
+async fn needs_0_7(held: Option<&Revision>) -> Result<bool, Fault> {
     let document = held.map(|held| held.content.document.clone()).unwrap_or_default();
-    let has_key = move || parse(&document).is_ok_and(|it| it.policy.feature() == INTERFACES_FEATURE);
+    let has_key = move || parse(&document).is_ok_and(|it| it.policy.feature() == V0_7_FEATURE);
     tokio::task::spawn_blocking(has_key).await.map_err(Fault::internal)
 }
 

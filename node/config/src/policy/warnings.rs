@@ -3,7 +3,7 @@
 use super::{Document, by_line};
 use p2p_core::{
     NodeId, Protocol, Scope, ServiceName,
-    policy::{InterfaceGlob, Labels, NameGlob},
+    policy::{InterfaceGlob, Labels, NameGlob, Route},
     suggest::nearest,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,8 +70,30 @@ impl Document {
             };
             Some((*line, warning?))
         });
-        let all: BTreeSet<_> = found.take(WARNINGS_MAX).chain(self.shadowed.iter().cloned()).collect();
+        let all: BTreeSet<_> = found
+            .chain(self.dropped_keys())
+            .take(WARNINGS_MAX)
+            .chain(self.shadowed.iter().cloned())
+            .collect();
         by_line(all.into_iter().collect())
+    }
+
+    /// A warning for each route that lacks keys of the wider one that its methods would follow without it.
+    fn dropped_keys(&self) -> impl Iterator<Item = (u64, String)> {
+        let routes = self.policy.routes.entries().iter().zip(&self.routed);
+        routes.clone().enumerate().filter_map(move |(at, (narrow, methods))| {
+            methods.globs().iter().find_map(|glob| {
+                let mut later = routes.clone().skip(at + 1);
+                let (wide, _) = later.find(|(_, scope)| scope.globs().iter().any(|it| it.covers(glob) && it != glob))?;
+                let lost: Vec<_> = keys_of(wide).filter(|key| keys_of(narrow).all(|kept| kept != *key)).collect();
+                let warning = format!(
+                    "{glob} loses {} of the route in line {}, because only the first matching route counts; set that here, too",
+                    lost.join(" and "),
+                    wide.line
+                );
+                (!lost.is_empty()).then_some((narrow.line, warning))
+            })
+        })
     }
 
     fn odd_subject(&self, subject: &str) -> Option<String> {
@@ -90,6 +112,20 @@ impl Document {
         };
         Some(format!("{subject} is the subject of a token; did you mean {meant}?"))
     }
+}
+
+/// The keys that `route` sets.
+fn keys_of(route: &Route) -> impl Iterator<Item = &'static str> {
+    let Route { line: _, split, timeout, idempotent, hash_on, queue_timeout, long_poll } = route;
+    let keys = [
+        ("split", !split.is_empty()),
+        ("timeout", timeout.is_some()),
+        ("idempotent", idempotent.is_some()),
+        ("hash_on", hash_on.is_some()),
+        ("queue_timeout", queue_timeout.is_some()),
+        ("long_poll", long_poll.is_some()),
+    ];
+    keys.into_iter().filter_map(|(key, is_set)| is_set.then_some(key))
 }
 
 fn did_you_mean(meant: Option<impl std::fmt::Display>) -> String {

@@ -39,8 +39,8 @@ pub const PROVIDERS_FEATURE: &str = "policy-providers";
 pub const LISTENERS_FEATURE: &str = "policy-listeners";
 /// The same for documents with a hyphen in the name of a service or method. It implies those above.
 pub const HYPHENS_FEATURE: &str = "policy-hyphens";
-/// The feature for documents in which a workload has `interface`. It implies those above.
-pub const INTERFACES_FEATURE: &str = "policy-interfaces";
+/// The feature for documents with a key of 0.7.0: `interface`, `queue_timeout` or `long_poll`. It implies those above.
+pub const V0_7_FEATURE: &str = "policy-0.7";
 /// The feature of nodes that ask each other which version they enforce, and do not look for it in records.
 pub const AWAIT_FEATURE: &str = "policy-await";
 
@@ -143,8 +143,11 @@ impl Policy {
     /// The feature that a node needs to read it.
     pub fn feature(&self) -> &'static str {
         let lacks_user = self.workloads.values().any(|workload| workload.user.is_empty());
-        if self.workloads.values().any(|workload| workload.interface.is_some()) {
-            INTERFACES_FEATURE
+        let waits = |route: &Route| route.queue_timeout.is_some() || route.long_poll.is_some();
+        if self.workloads.values().any(|workload| workload.interface.is_some())
+            || self.routes.entries().iter().any(waits)
+        {
+            V0_7_FEATURE
         } else if self.access.has_hyphens() || self.providers.has_hyphens() || self.routes.has_hyphens() {
             HYPHENS_FEATURE
         } else if lacks_user || self.routes.entries().iter().any(Route::hashes_on_entry_node) {

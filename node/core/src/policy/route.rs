@@ -23,6 +23,10 @@ pub struct Route {
     pub idempotent: Option<bool>,
     /// The request header whose value chooses the instance, in lower case.
     pub hash_on: Option<String>,
+    /// How long a call waits while no instance can take it.
+    pub queue_timeout: Option<Duration>,
+    /// Whether a server holds the calls on purpose, until it has something to say.
+    pub long_poll: Option<bool>,
 }
 
 /// The instances with some labels, and their share of the calls.
@@ -84,6 +88,16 @@ impl Route {
     /// Whether the calls of one entry node stay together.
     pub fn hashes_on_entry_node(&self) -> bool {
         self.hash_on.as_deref() == Some(Self::ENTRY_NODE)
+    }
+
+    /// How long a call may wait for an instance; `None` if it may not.
+    pub fn queues_for(&self) -> Option<Duration> {
+        self.queue_timeout.filter(|timeout| !timeout.is_zero())
+    }
+
+    /// Whether its calls are long polls.
+    pub fn is_long_poll(&self) -> bool {
+        self.long_poll == Some(true)
     }
 
     /// Whether it has a say in the choice of the instance.
@@ -209,6 +223,8 @@ impl fmt::Display for Route {
                         if idempotent { "idempotent" } else { "not idempotent" }.to_owned()
                     }),
                 )
+                .chain(self.queues_for().map(|timeout| format!("queue timeout {timeout:?}")))
+                .chain(self.is_long_poll().then(|| "long poll".to_owned()))
                 .collect();
         write!(
             f,

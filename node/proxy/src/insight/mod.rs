@@ -13,8 +13,8 @@ mod trail;
 
 pub use listeners::ListenerActivity;
 pub use records::{AccessLog, Tap};
-pub(crate) use trail::Trail;
 pub use trail::{INSTANCE, Tracked};
+pub(crate) use trail::{Trail, reason_in};
 
 use crate::registry::traffic::Traffic;
 use http::HeaderValue;

@@ -52,6 +52,7 @@ struct Known {
     tcp: bool,
     /// Whether it resumes a connection that was counted before.
     is_resumed: bool,
+    is_long_poll: bool,
     attempts: u32,
     node: Option<NodeId>,
     /// `NODE/INSTANCE`, if that has a name.
@@ -108,6 +109,11 @@ impl Trail {
         known.name_instance(instance);
     }
 
+    /// Lets the call count as a stream, whose duration and deadline say nothing about the service.
+    pub(crate) fn note_long_poll(&self) {
+        lock(&self.known).is_long_poll = true;
+    }
+
     /// Notes the response that the caller gets, which need not be that of the last attempt.
     pub(crate) fn served(&self, node: &NodeId, headers: &HeaderMap) {
         let mut known = lock(&self.known);
@@ -135,6 +141,7 @@ impl Trail {
     fn end(&self, now: Instant) -> End {
         let known = lock(&self.known);
         let is_stream = match &known.http {
+            _ if known.is_long_poll => true,
             Some(http) => http.is_stream,
             None => !matches!(self.streaming, StreamingKind::Unary | StreamingKind::Unspecified),
         };
@@ -200,7 +207,7 @@ impl Trail {
 }
 
 /// The reason of a node in the status of `headers`. It is one of ours, since a service could put any text there.
-fn reason_in(headers: &HeaderMap) -> Option<Reason> {
+pub(crate) fn reason_in(headers: &HeaderMap) -> Option<Reason> {
     let info = status::read(headers)?.get_details_error_info().filter(|info| info.domain == ERROR_DOMAIN)?;
     let reason = Reason::ALL.into_iter().find(|reason| reason.row().word == info.reason)?;
     // With this header a service has responded, and may have passed on the status of a call of its own.

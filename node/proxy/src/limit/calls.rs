@@ -1,6 +1,7 @@
 //! Limits on concurrent calls, in total and per client.
 
 use super::{
+    Client,
     count::{Count, Full},
     keys::Key,
 };
@@ -79,6 +80,9 @@ pub(super) struct Calls {
     tcp_clients: Count,
     tcp_max: AtomicUsize,
     tcp_open: Gauge,
+    /// The calls, and the TCP connections, that wait for an instance. They count above, too.
+    queues: [Count; 2],
+    queued: Gauge,
     watching: Gauge,
     refused: Family<Labels, Counter>,
     under_way: Gauge,
@@ -88,7 +92,8 @@ impl Calls {
     /// Admits no calls until [`Self::limit_to`] sets the limits.
     pub(super) fn register(registry: &mut Registry) -> Arc<Self> {
         let refused = Family::<Labels, Counter>::default();
-        for limit in ["node", "client", "connection", "peer", "strangers", "watches", "vital", "tcp"] {
+        for limit in ["node", "client", "connection", "peer", "strangers", "watches", "vital", "tcp", "queue"]
+        {
             drop(refused.get_or_create(&Labels { limit }));
         }
         let under_way = Gauge::default();
@@ -114,6 +119,12 @@ impl Calls {
             "tcp_connections",
             "Connections of TCP services that enter or end at this node",
             tcp_open.clone(),
+        );
+        let queued = Gauge::default();
+        registry.register(
+            "calls_queued",
+            "Calls and TCP connections that wait for an instance (queue_timeout)",
+            queued.clone(),
         );
         let watching = Gauge::default();
         registry.register("health_watches", "Streams that watch health", watching.clone());
@@ -151,6 +162,8 @@ impl Calls {
             tcp_clients: Count::default(),
             tcp_max: AtomicUsize::new(0),
             tcp_open,
+            queues: Default::default(),
+            queued,
             watching,
             refused,
             under_way,
@@ -256,6 +269,30 @@ impl Calls {
         Slot { calls: self.clone(), kind: Kind::Tcp { client }, key: self.tcp.add(node) }
     }
 
+    /// Counts a call or a TCP connection of `client` that waits for an instance. Those get half of each limit, so that calls of
+    /// other services go on.
+    pub(super) fn enter_queue(self: &Arc<Self>, client: &Client, is_tcp: bool) -> Result<Slot, Fault> {
+        let half = |limit: &AtomicUsize| limit.load(Ordering::Relaxed) / 2;
+        let ((room, room_key), (own, own_key)) = match is_tcp {
+            true => ((half(&self.tcp_max), "connections_max"), (usize::MAX, "")),
+            false => ((half(&self.all_max), "calls_max"), (half(&self.client_max), "calls_per_client_max")),
+        };
+        // Strangers have only half of the node's room to begin with.
+        let room = if client.is_stranger() { room / 2 } else { room };
+        let key = self.queues[usize::from(is_tcp)].enter(client, room, own).map_err(|full| {
+            let (who, count, key) = match full {
+                Full::Client => ("client", own, own_key),
+                Full::All => ("node", room, room_key),
+            };
+            let why = format!(
+                "no instance can take the call now, and this {who} has {count} calls waiting already ({key})"
+            );
+            self.refuse("queue", Reason::NoProvider, why)
+        })?;
+        self.queued.inc();
+        Ok(Slot { calls: self.clone(), kind: Kind::Queued { is_tcp }, key })
+    }
+
     fn watch(self: &Arc<Self>, client: impl Hash) -> Result<Slot, Fault> {
         let refused = |reason, message| Err(self.refuse("watches", reason, message));
         match self.watches.enter(client, WATCHES_MAX, WATCHES_PER_CLIENT) {
@@ -330,6 +367,7 @@ enum Kind {
     IdentifiedWatch,
     Vital,
     Tcp { client: Key },
+    Queued { is_tcp: bool },
 }
 
 /// A call in progress, until this is dropped.
@@ -362,6 +400,10 @@ impl Drop for Slot {
                 calls.tcp_clients.leave(client);
                 calls.tcp_open.dec();
                 calls.tcp.leave(key);
+            }
+            Kind::Queued { is_tcp } => {
+                calls.queued.dec();
+                calls.queues[usize::from(is_tcp)].leave(key);
             }
         }
     }
@@ -444,6 +486,21 @@ mod tests {
         assert_eq!(fill(("n", "a")).len(), 16);
         drop(pool);
         assert!(calls.tcp.is_empty() && calls.tcp_clients.is_empty());
+    }
+
+    #[test]
+    fn waiting_calls_take_half_of_each_limit() {
+        let calls = calls(12, 8);
+        calls.limit_tcp_to(NonZeroU32::new(32).unwrap());
+        let fill = |client: &Client, is_tcp| {
+            Vec::from_iter(std::iter::from_fn(|| calls.enter_queue(client, is_tcp).ok()))
+        };
+        let slots = [(1, false), (2, false), (1, true)].map(|(uid, is_tcp)| fill(&Client::User(uid), is_tcp));
+        assert_eq!(slots.each_ref().map(Vec::len), [4, 2, 16]);
+        assert_eq!(calls.queued.get(), 22);
+        drop(slots);
+        assert_eq!(fill(&Client::at([192, 0, 2, 1].into()), false).len(), 3);
+        assert!(calls.queues.iter().all(Count::is_empty) && calls.queued.get() == 0);
     }
 
     #[test]

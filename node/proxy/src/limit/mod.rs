@@ -278,6 +278,11 @@ impl<C: Clock + Clone> Limits<C> {
         self.calls.enter_tcp(caller.connection.peer(), Client::of(caller))
     }
 
+    /// Counts a call or a TCP connection of `caller` as waiting for an instance.
+    pub(crate) fn enter_queue(&self, caller: &Caller, is_tcp: bool) -> Result<Slot, Fault> {
+        self.calls.enter_queue(&Client::of(caller), is_tcp)
+    }
+
     /// Counts a connection that `caller` resumes. It was admitted before, so no limit applies.
     pub fn resume_connection(&self, caller: &Caller) -> Slot {
         self.calls.keep_tcp(caller.connection.peer(), Client::of(caller))

@@ -17,6 +17,7 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
+use tokio::time::Instant;
 
 const FILE: &str = "known_services.json";
 /// The maximum number of names that are kept.
@@ -184,32 +185,51 @@ impl Registry {
 
     /// Waits while `method` lacks a provider because a node may be restarting, and returns it once it has one.
     pub async fn await_restart(&self, method: &Method) -> Option<Arc<Method>> {
-        self.await_restart_until(method, Method::is_provided).await
+        let found = self.await_provider(&method.info.path, None, Method::is_provided).await;
+        found.filter(|found| found.protocol() == method.protocol())
     }
 
-    pub(crate) async fn await_restart_until(
+    /// Waits until the method `path` `is_ready`, and returns it. Gives up unless a provider's node may be restarting, or the
+    /// call is `queued_until` later and an instance may return.
+    pub(crate) async fn await_provider(
         &self,
-        method: &Method,
+        path: &MethodPath,
+        queued_until: Option<Instant>,
         is_ready: impl Fn(&Method) -> bool,
     ) -> Option<Arc<Method>> {
-        let _held = self.held_calls.guard();
-        let mut updates = self.updates();
-        let wait = async {
-            loop {
-                // Before the lookup, or a provider that returns in between would be missed.
-                let is_restarting = self.is_restarting(method.info.path.service());
-                if let Some(found) = self.find(method.info.path.as_wire()).filter(|found| is_ready(found)) {
-                    return Some(found);
-                }
-                if !is_restarting {
-                    return None;
-                }
-                tokio::time::timeout(UPDATE_PAUSE, updates.changed()).await.ok();
+        let (began, mut updates, mut held) = (Instant::now(), self.updates(), Some(self.held_calls.guard()));
+        loop {
+            // Before the lookup, or a provider that returns in between would be missed.
+            let is_restarting =
+                began.elapsed() < MemberView::RESTART_TIMEOUT_MAX && self.is_restarting(path.service());
+            let left =
+                queued_until.filter(|_| self.may_return(path)).map(|end| end.duration_since(Instant::now()));
+            if let Some(found) = self.find(path.as_wire()).filter(|found| is_ready(found)) {
+                return Some(found);
             }
+            let pause = if is_restarting {
+                held.get_or_insert_with(|| self.held_calls.guard());
+                UPDATE_PAUSE
+            } else {
+                // A stopping node keeps its listeners open only for calls that wait for another node.
+                held = None;
+                left.filter(|left| !left.is_zero())?.min(UPDATE_PAUSE)
+            };
+            tokio::time::timeout(pause, updates.changed()).await.ok();
+        }
+    }
+
+    /// Whether an instance may serve `path` again: the method may exist, and not all of its instances are disabled.
+    fn may_return(&self, path: &MethodPath) -> bool {
+        let (view, service) = (self.cluster(), path.service());
+        let is_enabled = |record: &ServiceRecord| {
+            let mut states = record.instances.iter().map(|instance| instance.state()).chain([record.state()]);
+            states.any(|state| state != ServiceState::Disabled)
         };
-        let found = tokio::time::timeout(MemberView::RESTART_TIMEOUT_MAX, wait).await.ok().flatten();
-        // The call was admitted as one of this kind.
-        found.filter(|found| found.protocol() == method.protocol())
+        let publishers = names(service).map(|name| self.publishers(&view, &name)).find(|all| !all.is_empty());
+        publishers.is_none_or(|all| {
+            all.iter().any(|(node, _, record)| is_enabled(record) && !self.is_ignored(node, service))
+        }) && (self.absent(path.as_wire()).is_some() || self.find(path.as_wire()).is_some())
     }
 
     /// Whether a call waits for a restarting provider.

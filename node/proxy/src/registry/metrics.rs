@@ -120,6 +120,7 @@ pub struct Begun {
     part: Part,
     /// The slot that tracks its age, if it is unary.
     place: Option<Place>,
+    is_long_poll: bool,
 }
 
 impl MethodMetrics {
@@ -166,7 +167,17 @@ impl MethodMetrics {
                 None
             }
         };
-        Begun { part, place }
+        Begun { part, place, is_long_poll: false }
+    }
+
+    /// Counts a request that has `begun` as a stream, and leaves its duration out.
+    #[doc(hidden)]
+    pub fn note_long_poll(&self, begun: &mut Begun) {
+        begun.is_long_poll = true;
+        if let Some(place) = begun.place.take() {
+            self.0.under_way.unary.end(place);
+            self.0.under_way.streams.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Counts a request that has ended.
@@ -187,8 +198,12 @@ impl MethodMetrics {
         }
         let of = &self.0.of[begun.part as usize];
         of.codes[code as usize].fetch_add(1, Ordering::Relaxed);
-        of.durations.observe(duration);
-        self.called(code, duration);
+        if !begun.is_long_poll {
+            of.durations.observe(duration);
+            self.called(code, duration);
+        } else if let Some(traffic) = &self.0.traffic {
+            traffic.ended(StreamingKind::Server, code, duration);
+        }
     }
 
     /// Counts a call that arrived as part of a request for another method: a generic call.

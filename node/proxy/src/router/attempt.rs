@@ -51,6 +51,8 @@ pub(super) struct Attempt {
     settled: bool,
     /// Whether a server may have processed an earlier attempt of its call.
     pub(super) is_repetition: bool,
+    /// Whether its caller may give up at any time, which says nothing about the endpoint.
+    pub(super) is_long_poll: bool,
     is_cut_by_server: bool,
     /// Whether its endpoint is known to be down, so that an ejection would only add an alarm.
     tries_closed_port: bool,
@@ -68,19 +70,25 @@ fn now() -> Moment {
 
 impl Attempt {
     /// `key` is what ties the call to `provider`, if it was not balanced.
-    pub(super) fn start(provider: &Arc<Endpoint>, method: &Method, key: Option<u64>) -> Self {
+    pub(super) fn start(
+        provider: &Arc<Endpoint>,
+        method: &Method,
+        workload: CallKind,
+        key: Option<u64>,
+    ) -> Self {
         provider.in_flight.fetch_add(1, Relaxed);
         let began = now();
         Self {
             provider: provider.clone(),
             method: method.balancer().clone(),
-            workload: method.workload(),
+            workload,
             rules: method.protocol().rules(),
-            ticket: provider.state.begin(began, method.balancer(), method.workload(), key),
+            ticket: provider.state.begin(began, method.balancer(), workload, key),
             began,
             answered: None,
             settled: false,
             is_repetition: false,
+            is_long_poll: false,
             is_cut_by_server: false,
             tries_closed_port: method.tries_closed_ports,
             code: Code::Cancelled,
@@ -225,9 +233,14 @@ impl Attempt {
         let is_unremarkable = has_lasted && !matches!(outcome, CallOutcome::Reset | CallOutcome::Success);
         let outcome = if is_unremarkable { CallOutcome::ClientError } else { outcome };
         // A caller that gives up before a response is due says nothing about the endpoint.
-        let is_early = outcome == CallOutcome::Cancelled
-            && self.answered.is_none()
-            && self.method.is_early(now.since(self.began));
+        let is_early = match outcome {
+            CallOutcome::Cancelled | CallOutcome::Timeout if self.is_long_poll => true,
+            _ => {
+                outcome == CallOutcome::Cancelled
+                    && self.answered.is_none()
+                    && self.method.is_early(now.since(self.began))
+            }
+        };
         // Nor does a request that has failed elsewhere, too.
         let outcome = if is_early || (self.is_cut_by_server && self.is_repetition) {
             CallOutcome::Planned
@@ -286,7 +299,7 @@ mod tests {
         let lost =
             || p2p_runtime::error::Fault::new(p2p_runtime::error::Reason::ProviderLost, "down").to_status();
         let answers = |status: Status| {
-            Attempt::start(&process, &method, None).head(&status.into_http::<Body>());
+            Attempt::start(&process, &method, method.workload(), None).head(&status.into_http::<Body>());
             process.snapshot().circuit
         };
         for _ in 0..4 {

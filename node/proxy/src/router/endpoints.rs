@@ -4,7 +4,7 @@ use crate::{
     endpoint::{Endpoint, moment},
     registry::Method,
 };
-use p2p_core::balancer::{Candidate, Gate, Picker, Rotation, Subchannel, Tiers};
+use p2p_core::balancer::{CallKind, Candidate, Gate, Picker, Rotation, Subchannel, Tiers};
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -86,6 +86,7 @@ impl<'a> Endpoints<'a> {
     pub(super) fn pick(
         self,
         method: &'a Method,
+        workload: CallKind,
         deadline: Option<Instant>,
         has_zone: impl FnOnce() -> bool,
     ) -> Option<usize> {
@@ -102,7 +103,7 @@ impl<'a> Endpoints<'a> {
         let now = Instant::now();
         let picker = Picker {
             method: state,
-            workload: method.workload(),
+            workload,
             timeout: deadline.map(|deadline| deadline.saturating_duration_since(now)),
             tiers,
             rotation: self.rotation.unwrap_or(rotation),

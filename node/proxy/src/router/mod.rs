@@ -9,6 +9,7 @@
 //! | `mod` | the [`Router`], which finds the endpoints of a call and leaves all else to the parts below |
 //! | `endpoints` | the endpoints of a call, in their order for the balancer |
 //! | `steer` `explain` | those among them that a route of the policy selects; why |
+//! | `queue` | calls that wait while no instance can take them |
 //! | `retry` `hedge` | the retry loop, which asks the balancer for each attempt's endpoint; attempts beside one that has stalled |
 //! | `running` `resend` | the attempts in progress; the request, kept for further attempts |
 //! | `resume` | calls that resume a TCP connection at the one endpoint that has it |
@@ -22,6 +23,7 @@
 
 use crate::{
     insight::{Insight, Trail},
+    limit::Limits,
     registry::{Endpoint, LocalHandler, Method, Registry},
     upstream::{Seat, TcpInstance},
 };
@@ -61,6 +63,7 @@ pub mod messages;
 mod metrics;
 mod observer;
 mod outcome;
+mod queue;
 mod resend;
 mod resume;
 mod retry;
@@ -80,6 +83,7 @@ use p2p_transport::{
     head::{self, HEAD_MAX},
     tcp::Parked,
 };
+use queue::{Queue, Queueing};
 use retry::Call;
 use steer::Steering;
 use timeout::Deadlines;
@@ -110,6 +114,7 @@ pub struct Router {
     generic: Generic,
     deadlines: Deadlines,
     steering: Steering,
+    queue: Queue,
     descriptors: Descriptors,
     close_notices: Arc<CloseNotices>,
     insight: Arc<Insight>,
@@ -130,9 +135,11 @@ impl Router {
         let entry_node =
             HeaderValue::from_str(registry.node().as_str()).unwrap_or(HeaderValue::from_static("node"));
         let own_metrics = RouterMetrics::new(&registry, max_message_bytes, metrics);
+        let steering = Steering::new(registry.clone(), auth.clone());
         Self {
             deadlines: Deadlines::new(auth.clone(), default_timeout, own_metrics.time_limit.clone()),
-            steering: Steering::new(registry.clone(), auth.clone()),
+            queue: Queue::new(registry.clone(), auth.clone(), steering.clone()),
+            steering,
             descriptors: Descriptors::new(registry.clone(), pool.clone(), metrics),
             close_notices: CloseNotices::new(registry.clone(), pool.clone()),
             insight: Arc::new(Insight::new(registry.node().clone(), metrics)),
@@ -188,6 +195,17 @@ impl Router {
         method: &'a Method,
         caller: &'a Arc<Caller>,
         deadline: Option<Instant>,
+        request: Box<Request<Body>>,
+    ) -> Result<impl Future<Output = Result<(Response<Body>, NodeId), Fault>> + Send + 'a, Fault> {
+        self.dispatch_as(Queueing::ByRoute, method, caller, deadline, request)
+    }
+
+    fn dispatch_as<'a>(
+        &'a self,
+        queueing: Queueing,
+        method: &'a Method,
+        caller: &'a Arc<Caller>,
+        deadline: Option<Instant>,
         mut request: Box<Request<Body>>,
     ) -> Result<impl Future<Output = Result<(Response<Body>, NodeId), Fault>> + Send + 'a, Fault> {
         let (here, forwarded) = (self.registry.node(), caller.forwarded_by.is_some());
@@ -196,9 +214,13 @@ impl Router {
         let local = method.local.as_ref().or(method.draining.as_ref().filter(|_| forwarded));
         let local = local.filter(|_| target.as_ref().is_none_or(|target| target == here));
         let processes = local.map_or(&[][..], |_| &method.instances);
-        let (mut idempotent, mut plan) = (method.is_repeatable(), None);
+        let (mut idempotent, mut is_long_poll, mut plan) = (method.is_repeatable(), false, None);
         if let Some(route) = self.auth.cluster_policy().route(method.access, method.info.path.as_str()) {
-            idempotent = route.idempotent.unwrap_or(idempotent);
+            if route.queues_for().is_some() && queueing == Queueing::ByRoute && !forwarded && target.is_none()
+            {
+                return Ok(Either::Right(queue::dispatch(self, method, caller, deadline, request).boxed()));
+            }
+            (idempotent, is_long_poll) = (route.idempotent.unwrap_or(idempotent), route.is_long_poll());
             let drawn = steer::Drawn::take(request.headers_mut()).filter(|_| forwarded);
             // A caller that names a node has overruled the route.
             if route.steers() && target.is_none() && forwarded == drawn.is_some() {
@@ -238,7 +260,7 @@ impl Router {
             None => Endpoints::of(method, forwarded),
         };
         let key = if target.is_some() { Some(0) } else { plan.as_ref().and_then(|plan| plan.key) };
-        let call = Call { router: self, method, caller, deadline, endpoints, idempotent, key };
+        let call = Call { router: self, method, caller, deadline, endpoints, idempotent, is_long_poll, key };
         Ok(Either::Right(match plan {
             None => async move { call.run(request).await }.boxed(),
             Some(plan) => {
@@ -346,7 +368,49 @@ impl Router {
 
     /// Waits while `method` [cannot be routed](Self::can_route) because a node may be restarting, and returns it once it can.
     pub async fn await_restart(&self, method: &Method) -> Option<Arc<Method>> {
-        self.registry.await_restart_until(method, |found| self.can_route(found)).await
+        let found =
+            self.registry.await_provider(&method.info.path, None, |found| self.can_route(found)).await;
+        found.filter(|found| found.protocol() == method.protocol())
+    }
+
+    /// Lets calls wait for their route's `queue_timeout`, within `limits`.
+    #[doc(hidden)]
+    pub fn open_queue(&self, limits: Arc<Limits>) {
+        self.queue.limit_by(limits);
+    }
+
+    /// Waits while `method` [cannot be routed](Self::can_route), for a node's restart or the route's `queue_timeout`. Returns
+    /// the method once it can be.
+    ///
+    /// # Errors
+    ///
+    /// Too many calls wait, or `caller` has lost its access meanwhile.
+    #[doc(hidden)]
+    pub async fn await_provider(
+        &self,
+        method: &Method,
+        caller: &Caller,
+    ) -> Result<Option<Arc<Method>>, Fault> {
+        self.queue.await_provider(method, caller).await
+    }
+
+    /// [`Self::await_provider`] for a method that is not in the registry. Only `queue_timeout` lets its calls wait.
+    #[doc(hidden)]
+    pub async fn await_method(
+        &self,
+        path: &MethodPath,
+        caller: &Caller,
+    ) -> Result<Option<Arc<Method>>, Fault> {
+        self.queue.await_method(path, caller).await
+    }
+
+    /// Whether a route says that the calls of `method` are long polls.
+    #[doc(hidden)]
+    pub fn is_long_poll(&self, method: &Method) -> bool {
+        self.auth
+            .cluster_policy()
+            .route(method.access, method.info.path.as_str())
+            .is_some_and(Route::is_long_poll)
     }
 
     /// What a TCP connection calls in place of a `method` that has no provider for it: the instances whose port was closed.

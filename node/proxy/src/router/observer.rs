@@ -21,7 +21,10 @@ pub(super) struct Observer {
 impl Observer {
     /// Takes the extensions out of `request`, since no endpoint may see them.
     pub(super) fn take_from(call: &Call<'_>, request: &mut Request<Body>) -> Self {
-        let trail = request.extensions_mut().remove();
+        let trail: Option<Arc<Trail>> = request.extensions_mut().remove();
+        if let Some(trail) = trail.as_ref().filter(|_| call.is_long_poll) {
+            trail.note_long_poll();
+        }
         let has_client = call.method.protocol().rules().carries_http && call.is_entry();
         let client = has_client.then(|| ClientConnection::take_from(request)).flatten();
         let is_from_caller = std::mem::take(request.extensions_mut()).get::<Arc<Caller>>().is_some();

@@ -50,7 +50,7 @@ pub(super) fn here(
         trail.attempt(router.registry.node(), name);
     }
     let response = seat.resume(parked, request.into_body())?;
-    let tracked = Attempt::start(&endpoint, method, Some(0)).track(Ok(response));
+    let tracked = Attempt::start(&endpoint, method, method.workload(), Some(0)).track(Ok(response));
     let mut response = router.served_here(tracked.or_else(|error| error.result)?);
     response.headers_mut().extend(name.map(|name| (INSTANCE, name.clone())));
     Ok(response)
@@ -69,6 +69,15 @@ pub(super) async fn at(
     let endpoint =
         endpoint.ok_or_else(|| Fault::new(Reason::NoProvider, format!("{provider} is not back yet")))?;
     let endpoints = Endpoints::only(&endpoint);
-    let call = Call { router, method, caller, deadline: None, endpoints, idempotent: false, key: Some(0) };
+    let call = Call {
+        router,
+        method,
+        caller,
+        deadline: None,
+        endpoints,
+        idempotent: false,
+        is_long_poll: false,
+        key: Some(0),
+    };
     Ok(call.run(request).await?.0)
 }

@@ -25,7 +25,7 @@ use http::{Request, Response};
 use p2p_auth::auth::Caller;
 use p2p_core::{
     NodeId,
-    balancer::{Attempts, RetryReason},
+    balancer::{Attempts, CallKind, RetryReason},
     method::StreamingKind,
 };
 use p2p_runtime::error::Fault;
@@ -47,6 +47,8 @@ pub(super) struct Call<'a> {
     pub(super) endpoints: Endpoints<'a>,
     /// Whether it may be repeated after it may have been processed.
     pub(super) idempotent: bool,
+    /// Whether its server holds it on purpose.
+    pub(super) is_long_poll: bool,
     /// What ties it to one endpoint, if it is not balanced.
     pub(super) key: Option<u64>,
 }
@@ -80,8 +82,8 @@ impl Call<'_> {
 
         let mut attempts = Attempts::new(endpoints.tiers(), self.idempotent);
         let (mut running, mut failure) = (Running::new(), Failure { began, reported: None });
-        let first =
-            endpoints.pick(method, self.deadline.map(Instant::into_std), || router.registry.has_zone());
+        let deadline = self.deadline.map(Instant::into_std);
+        let first = endpoints.pick(method, self.workload(), deadline, || router.registry.has_zone());
         let mut next = first.map(|endpoint| attempts.first_at(endpoint));
         observer.worked_since(began.into_std());
         let (response, endpoint) = loop {
@@ -123,6 +125,11 @@ impl Call<'_> {
         }
         observer.served(self, endpoint);
         Ok((response, endpoints.get(endpoint).node.clone()))
+    }
+
+    /// The kind of the call for the balancer, to which the duration of a long poll says nothing.
+    pub(super) fn workload(&self) -> CallKind {
+        if self.is_long_poll { CallKind::Stream } else { self.method.workload() }
     }
 
     /// Whether the call entered the cluster here. Only that node repeats failed calls, or retries would multiply.

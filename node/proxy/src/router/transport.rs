@@ -63,8 +63,8 @@ impl Call<'_> {
             (self.endpoints.get(index), self.method.info.streaming == StreamingKind::Unary);
         let span = self.span(endpoint, request.headers_mut());
         let is_repetition = self.idempotent && resend::is_repetition(request.headers_mut());
-        let mut attempt = Attempt::start(endpoint, self.method, self.key);
-        attempt.is_repetition = is_repetition;
+        let mut attempt = Attempt::start(endpoint, self.method, self.workload(), self.key);
+        (attempt.is_repetition, attempt.is_long_poll) = (is_repetition, self.is_long_poll);
         if !self.endpoints.steered.is_empty() && !matches!(endpoint.transport, Transport::Peer) {
             request.headers_mut().remove(SUBSET);
         } else if self.endpoints.rank(index) == Rank::Eligible {
@@ -84,7 +84,9 @@ impl Call<'_> {
                 self.caller.identify(request.headers_mut(), &self.router.entry_node);
                 // The pool dials and sends in one step, so the request may be on its way from here on.
                 sent.set(Some(&Arc::default()));
-                let response = Box::pin(upstream.send_http(request.into_streaming(), is_repetition)).await;
+                let response =
+                    Box::pin(upstream.send_http(request.into_streaming(), is_repetition, self.is_long_poll))
+                        .await;
                 attempt.track(response).map(|response| self.router.served_here(response))
             }
             Transport::Upstream(upstream) => {

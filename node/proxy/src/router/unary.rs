@@ -161,7 +161,7 @@ impl UnaryCall<'_> {
         if router.can_route(self.method) {
             return Ok(None);
         }
-        within(self.deadline, Box::pin(router.await_restart(self.method))).await
+        within(self.deadline, Box::pin(router.await_provider(self.method, self.caller))).await?
     }
 
     /// Sends the call with a message in proto3 JSON, and returns the response as JSON.
@@ -228,6 +228,7 @@ impl UnaryCall<'_> {
                     deadline,
                     endpoints: Endpoints::only(provider),
                     idempotent: method.is_repeatable(),
+                    is_long_poll: router.is_long_poll(method),
                     key: Some(0),
                 };
                 within(deadline, Box::pin(call.run(request))).await??

@@ -6,8 +6,10 @@ use crate::rpc::{
     cluster::{self, unix_seconds},
     members, services,
 };
+use p2p_cluster::policy::PolicyKeeper;
 use p2p_core::{
     NodeId,
+    policy::V0_7_FEATURE,
     stats::{
         EJECTED, FAILING, OVERLOADED, Table,
         findings::{self, Kind},
@@ -72,6 +74,13 @@ fn own_upstream<'a>(
     own.filter(|upstream| upstream.state() == ServiceState::Serving)
 }
 
+/// Whether `upstream` hangs. While a member is too old for `long_poll`, a health URL is the only way to excuse long polls.
+fn hangs(parts: &Parts, upstream: &UpstreamInfo) -> bool {
+    let has_url = upstream.health.parse::<crate::config::HealthCheck>().is_err();
+    let lacks_key = || PolicyKeeper::too_old(&parts.gossip.view().borrow(), V0_7_FEATURE).next().is_some();
+    upstream.hangs && !(has_url && lacks_key())
+}
+
 /// What this node finds wrong with an instance, apart from the results of calls.
 fn problem(
     parts: &Parts,
@@ -92,7 +101,7 @@ fn problem(
             format!("{} (a standby needs `standby: true` in `services`, or --standby)", upstream.problem),
         )),
         Some(upstream) if !upstream.healthy => Some((FAILING, upstream.problem.clone())),
-        Some(upstream) if upstream.hangs => {
+        Some(upstream) if hangs(parts, upstream) => {
             Some((FAILING, "it responds to no request, and its callers give up".to_owned()))
         }
         _ if !provider.ejection.is_empty() && (own.is_some() || is_sole()) => {
@@ -141,7 +150,7 @@ pub(super) fn of_node(parts: &Parts) -> Stats {
         for provider in &service.providers {
             let (problem, why) = problem(parts, service, provider).unwrap_or_default();
             if !problem.is_empty() {
-                let hangs = own_upstream(parts, service, provider).is_some_and(|it| it.hangs);
+                let hangs = own_upstream(parts, service, provider).is_some_and(|it| hangs(parts, it));
                 table.add(&StatsRow { problem: problem.to_owned(), why, hangs, ..row_of(service, provider) });
             }
         }

@@ -23,9 +23,14 @@ struct Messages {
     responded_at: AtomicU32,
     /// Whether it is an HTTP request, other than one whose response has turned out to be endless.
     is_finite: AtomicBool,
+    is_long_poll: bool,
 }
 
 impl Activity {
+    pub(in crate::server) fn new(is_long_poll: bool) -> Self {
+        Self(Arc::new(Messages { is_long_poll, ..Messages::default() }))
+    }
+
     /// Counts a message of the response.
     pub(in crate::server) fn note(&self) {
         let count = self.0.count.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
@@ -49,9 +54,13 @@ impl Activity {
         self.0.responded_at.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether it is no stream, as far as is known. Without a schema, a gRPC call `may_be_unary` until it has responded.
+    /// Whether it is no stream, as far as is known. Without a schema, a gRPC call `may_be_unary` until it has responded. Until
+    /// then, a long poll counts as a stream.
     pub(in crate::server) fn ends_by_itself(&self, may_be_unary: bool) -> bool {
-        self.is_finite() || (may_be_unary && !self.has_responded())
+        match self.has_responded() {
+            true => self.is_finite(),
+            false => !self.0.is_long_poll && (self.is_finite() || may_be_unary),
+        }
     }
 
     /// Waits until no message has passed for `pause`, and the last one was not the client's.

@@ -65,12 +65,23 @@ where
             Route::Method(method) => {
                 let source;
                 (*deadline, source) = deadline_of(stack, method, caller, request.headers());
+                let is_long_poll = stack.router.is_long_poll(method);
                 if let Some(call) = &mut exchange.call {
                     call.set_deadline(*deadline);
+                    if is_long_poll {
+                        call.note_long_poll();
+                    }
                 }
                 // A tunnel has a signal of its own.
                 let shutdown = request.extensions().get().unwrap_or(&stack.shutdown);
-                ends = Ends::of_call(stack, method, caller, *deadline, shutdown, exchange.resumable.as_ref());
+                ends = Ends::of_call(
+                    stack,
+                    (method, is_long_poll),
+                    caller,
+                    *deadline,
+                    shutdown,
+                    exchange.resumable.as_ref(),
+                );
                 ends.cutoff.source = source;
                 ends.registration = register(stack, method, caller, ends.activity.as_ref());
                 if asks_on(method.info.streaming) && !request.body().is_end_stream() {
@@ -154,7 +165,7 @@ fn deadline_of(
 #[derive(Default)]
 struct Ends {
     cutoff: Cutoff,
-    /// Set for streams of user services.
+    /// Set for streams and long polls of user services.
     activity: Option<Activity>,
     registration: Option<Registration>,
 }
@@ -162,7 +173,7 @@ struct Ends {
 impl Ends {
     fn of_call(
         stack: &Stack,
-        method: &Method,
+        (method, is_long_poll): (&Method, bool),
         caller: &Arc<Caller>,
         deadline: Option<Instant>,
         shutdown: &ShutdownWatch,
@@ -173,7 +184,7 @@ impl Ends {
         let limit = (stream && !path.is_reserved())
             .then(|| method.idle_timeout(stack.stream_idle_timeout()))
             .flatten();
-        let activity = (stream && !path.is_reserved()).then(Activity::default);
+        let activity = (is_long_poll || (stream && !path.is_reserved())).then(|| Activity::new(is_long_poll));
         let is_http = method.protocol().rules().carries_http;
         if let Some(activity) = &activity {
             activity.set_finite(is_http);

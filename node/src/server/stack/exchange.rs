@@ -1,6 +1,6 @@
 //! A request on its way through the stack, and the response that ends it.
 
-use super::{HttpLabels, Stack, kind::Asked, steps};
+use super::{HttpLabels, Stack, kind::Asked, steps, unlisted};
 use crate::{
     auth::{CALL_ID, Caller, Connection},
     error::{Fault, Reason},
@@ -145,6 +145,12 @@ impl<'a> Exchange<'a> {
         mut self,
         result: Result<Response<AnswerBody>, Fault>,
     ) -> Response<AnswerBody> {
+        let result = match result {
+            Err(fault) if matches!(self.target, Target::Unlisted(_)) => {
+                Box::pin(unlisted::retry(&mut self, fault)).await
+            }
+            result => result,
+        };
         let mut response = match result {
             Ok(response) => response,
             Err(fault) => self.refuse(fault).await,

@@ -224,7 +224,7 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
         Controlled::set((target, &args.at), ServiceState::Draining, args.wait, session, output).await?;
     if was_last(&service, target) {
         output.note(&format!(
-            "warning: this was the last healthy instance of {}; new calls fail until one serves",
+            "warning: this was the last healthy instance of {}; new calls fail until one serves, or wait if their route has a queue_timeout",
             target.name
         ));
     }

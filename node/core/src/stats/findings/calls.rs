@@ -65,7 +65,7 @@ fn hung(instances: &[&StatsRow]) -> Option<Finding> {
     let service = &instances.iter().find(|row| row.hangs && !is_withdrawn(&row.state))?.service;
     instances.iter().all(|row| row.hangs || !is_serving(row)).then(|| {
         let fix = "restart its server, or repair what that waits for; if it has only long polls that their clients end, \
-                   give it a `health_url`";
+                   give their route in the policy `long_poll: true`";
         Kind::ServiceHung.of_service(service, "it hangs".to_owned(), "its callers time out", fix.to_owned())
     })
 }

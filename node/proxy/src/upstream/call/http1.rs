@@ -29,6 +29,7 @@ impl Upstream {
         self: &Arc<Self>,
         call: Box<Request<Body>>,
         is_repetition: bool,
+        is_long_poll: bool,
     ) -> Result<Response<Body>, Box<AttemptError>> {
         let slot = self.take_slot()?;
         let owner = Owner::of(call.headers(), self.settings.share_connections);
@@ -60,7 +61,7 @@ impl Upstream {
         let is_safe = request.method().is_safe();
         let upload = Upload::watch(request.body_mut(), length);
         let expectation = Expectation::of(&mut request);
-        let awaited = self.traffic.responses.await_one();
+        let awaited = self.traffic.responses.await_one().unless(is_long_poll);
         let sent = self.unless_drained(pin!(pool.send(connection, request))).await;
         awaited.end();
         let (mut response, mut connection) = match sent {

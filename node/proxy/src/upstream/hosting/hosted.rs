@@ -268,10 +268,7 @@ impl Hosted {
             checked: self.checked.is_some(),
             standby: self.is_standby(),
             declines: self.has_declined,
-            // A check tells a hang from long polls that only their clients end.
-            hangs: spec.health_url.is_none()
-                && !self.is_refusing()
-                && self.upstream.traffic.responses.have_ceased(),
+            hangs: !self.is_refusing() && self.upstream.traffic.responses.have_ceased(),
             starting: self.starting_since.is_some_and(|since| since.elapsed() < START_GRACE),
         }
     }

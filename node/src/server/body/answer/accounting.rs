@@ -88,6 +88,7 @@ pub(in crate::server) struct Call {
     code: Option<Code>,
     outcome: CallOutcome,
     timeout: Option<Duration>,
+    is_long_poll: bool,
     act: Option<Box<Act>>,
     /// The call's span, if it is traced.
     pub(super) span: Option<Box<Span>>,
@@ -105,6 +106,7 @@ impl Call {
             code: None,
             outcome: CallOutcome::Cancelled,
             timeout: None,
+            is_long_poll: false,
             act: None,
             span: None,
             tracked: None,
@@ -113,6 +115,11 @@ impl Call {
 
     pub(in crate::server) fn set_deadline(&mut self, deadline: Option<Instant>) {
         self.timeout = deadline.map(|deadline| deadline - self.started);
+    }
+
+    pub(in crate::server) fn note_long_poll(&mut self) {
+        self.is_long_poll = true;
+        self.method.metrics.note_long_poll(&mut self.counted);
     }
 
     /// Attaches an audited act, which is logged when the call ends, however it does.
@@ -143,8 +150,8 @@ impl Drop for Call {
         if let Some(act) = &mut self.act {
             act.ended(code_word(code));
         }
-        let is_stream =
-            !matches!(self.method.info.streaming, StreamingKind::Unary | StreamingKind::Unspecified);
+        let is_stream = self.is_long_poll
+            || !matches!(self.method.info.streaming, StreamingKind::Unary | StreamingKind::Unspecified);
         let outcome = self
             .tracked
             .as_deref()
