@@ -1,7 +1,9 @@
 """A replica's registration: its health URL over TLS, and what registering again drops."""
 
+import os
 import re
 import shlex
+import signal
 import socket
 import ssl
 import subprocess
@@ -15,24 +17,69 @@ from nodes import wait_for
 
 from .test_health import serve
 
+PIPES = {"stdin": subprocess.DEVNULL, "capture_output": True}
+
 
 @pytest.fixture
 def register(pair, stack):
     server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     command = ["p2pctl", "--endpoint", pair.provider.address, *pair.cluster.tls_arguments("admin"), "services"]
     command += ["register", "db", f"--upstream=tcp://127.0.0.1:{server.getsockname()[1]}"]
-    return lambda *flags: subprocess.run([*command, *flags], capture_output=True, text=True).stderr
+    return lambda *flags, **streams: subprocess.run([*command, *flags], text=True, **streams or PIPES).stderr
 
 
 def test_registering_again_names_the_flags_that_restore_what_it_drops(register):
     flags = ["--lease=0", "--health-url=http://127.0.0.1:9/primary", "--health-interval=7s", "--max-concurrent=9"]
-    assert "sees all callers as local" in register(*flags, "--stream-idle-timeout=1h", "--label=site=a b")
+    assert "sees all callers as local" in register(*flags, "--standby", "--stream-idle-timeout=1h", "--label=site=a b")
     stored = Path("provider/service_state.json").read_text()
     advice = re.findall("register again and add (.*)", register())
     assert "drops" not in register(*shlex.split(" ".join(advice)))
     assert Path("provider/service_state.json").read_text() == stored
     register("--health-url=http://127.0.0.1:9/primary?key=Secret")
     assert "Secret" not in register()
+
+
+def test_a_terminal_is_asked_before_a_health_url_is_dropped(register, stack):
+    keyboard, terminal = (stack.enter_context(os.fdopen(it, "wb", buffering=0)) for it in os.openpty())
+
+    def has_url_after(typed, *flags):
+        register("--health-url=http://127.0.0.1:9/primary")
+        keyboard.write(typed)
+        register(*flags, stdin=terminal, stderr=terminal, timeout=20)
+        return "/primary" in Path("provider/service_state.json").read_text()
+
+    assert has_url_after(b"n\n") and has_url_after(b"", "--instance=other")
+    assert not has_url_after(b"y\n") and not has_url_after(b"", "--yes")
+
+
+def test_switches_outlast_a_restart_and_are_refused_where_they_do_not_apply(pair, register, released_binaries):
+    assert "check_bodies is for `protocol: http`" in register("--no-check-bodies")
+    register("--standby")
+    pair.provider = pair.restart(pair.provider, signal.SIGTERM)
+    assert "add --standby" in register()
+    pair.provider.stop()
+    old = pair.cluster.start("provider", released_binaries / "p2p-node", port=pair.provider.port)
+    wait_for(old.ready, "the older node is ready")
+    assert "too old for these flags" in register("--standby")
+
+
+def test_a_disallow_that_takes_nothing_away_ends_with_what_was_meant(pair, register):
+    def last_line(*arguments):
+        command = ["p2pctl", "--endpoint", pair.entry.address, *pair.cluster.tls_arguments("admin"), "policy"]
+        return subprocess.run([*command, *arguments], text=True, check=True, **PIPES).stderr.splitlines()[-1:]
+
+    last_line("default", "deny")
+    last_line("allow", "db.orders", "--caller=billing")
+    assert last_line("disallow", "db.order", "--caller=billing") == ["Nothing was taken away; did you mean db.orders?"]
+    assert last_line("disallow", "db.orders", "--caller=biling") == [
+        "Nothing was taken away from biling; did you mean billing?"
+    ]
+    register()
+    pair.awaits("db", "serving")
+    last_line("allow", "db", "--caller=billing")
+    assert last_line("disallow", "db/Conect", "--caller=billing")[0].endswith("db/Conect; did you mean db/Connect?")
+    assert "Nothing" not in str(last_line("disallow", "db.orders", "--caller=billing"))
+    assert last_line("disallow", "db.orders", "--caller=billing") == ["Nothing was taken away."]
 
 
 def test_an_https_health_url_is_verified_also_after_a_rollback(pair, register, stack, released_binaries):

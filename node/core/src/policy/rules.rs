@@ -2,6 +2,7 @@
 
 use crate::{Scope, scope::MethodGlob};
 use foldhash::HashMap;
+use std::collections::BTreeSet;
 
 /// Entries, each for some methods of user services.
 #[derive(Clone, Debug)]
@@ -86,6 +87,15 @@ impl<T> Rules<T> {
             Some(service) => Some(service.to_owned()),
             None => start.ends_with('.').then(|| format!("{start}*")),
         })
+    }
+
+    /// What entries name, as the argument of a command: `shop.Orders`, `shop.Orders/Get` or `shop.*`. Sorted.
+    pub fn names(&self) -> BTreeSet<String> {
+        let starts = self.index.values().flatten().map(|(start, _)| &**start);
+        let methods =
+            starts.filter(|start| start.split_once('/').is_some_and(|(_, method)| !method.is_empty()));
+        let with_services = methods.flat_map(|path| path.split('/').take(1).chain([path]));
+        self.services().chain(with_services.map(str::to_owned)).collect()
     }
 
     pub(super) fn has_hyphens(&self) -> bool {

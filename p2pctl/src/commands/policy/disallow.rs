@@ -2,7 +2,7 @@
 
 use super::{
     edit::{EditOptions, refused},
-    methods,
+    methods, slips,
     who::check_declared,
 };
 use crate::{
@@ -17,6 +17,7 @@ use p2p_core::{
     scope::MethodGlob,
 };
 use p2pctl_edit::policy::{Admission, Draft, Methods, argument, listed, workload_entry};
+use std::sync::OnceLock;
 
 /// Takes a caller's access to a service away
 ///
@@ -46,7 +47,9 @@ pub(super) async fn run(args: &DisallowArgs, session: &Session<'_>, output: &Out
     let callers: Vec<_> =
         args.workload.iter().map(workload_entry).chain(args.callers.iter().cloned()).collect();
     let named = Methods { glob: args.service.clone(), protocol: None };
+    let before = OnceLock::new();
     let edit = async |draft: &mut Draft, _: &[String]| {
+        before.get_or_init(|| draft.policy().access.clone());
         callers
             .iter()
             .filter_map(Allow::workload)
@@ -71,7 +74,13 @@ pub(super) async fn run(args: &DisallowArgs, session: &Session<'_>, output: &Out
         Ok(())
     };
     let (draft, exit) = args.edit.run(session, output, edit).await?;
-    args.edit.note_next_step(output);
+    if draft.is_changed() {
+        args.edit.note_next_step(output);
+    }
+    let before = before.into_inner().unwrap_or_default();
+    if let Some(note) = slips::note(&before, draft.is_changed(), &args.service, &callers, session).await {
+        output.note(&note);
+    }
     Ok(if still_admitted(&draft, &named, &callers).is_empty() { exit } else { Exit::Degraded })
 }
 

@@ -31,6 +31,11 @@ pub(super) fn among(services: &[ServiceInfo], glob: &MethodGlob) -> Methods {
 
 /// The protocol of the service, if a cluster can be reached that has it.
 pub(super) async fn registered_protocol(glob: &MethodGlob, session: &Session<'_>) -> Option<Protocol> {
+    among(&registered(session).await?, glob).protocol
+}
+
+/// The services, if a cluster can be reached.
+pub(super) async fn registered(session: &Session<'_>) -> Option<Vec<ServiceInfo>> {
     let list = async { session.connect().await.ok()?.list_services().await.ok() };
-    among(&tokio::time::timeout(CLUSTER_TIMEOUT, list).await.ok()??, glob).protocol
+    tokio::time::timeout(CLUSTER_TIMEOUT, list).await.ok()?
 }

@@ -10,6 +10,7 @@ mod edit;
 mod get;
 mod history;
 pub(super) mod methods;
+mod slips;
 mod who;
 
 use crate::{error::Outcome, output::Output, session::Session};

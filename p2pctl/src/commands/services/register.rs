@@ -4,11 +4,12 @@ use super::{list, switches::Switches, upstreams, with_instance};
 use crate::{
     commands::labels,
     error::{Exit, Failure, Outcome},
-    output::{Detail, Output, quoted},
+    output::{Detail, Output, confirm, quoted},
     session::Session,
 };
 use anyhow::Context as _;
 use clap::Args;
+use p2p_client::Connection;
 use p2p_core::{Protocol, ServiceName, namespace::Namespace};
 use p2p_node::{
     config::{
@@ -24,7 +25,7 @@ use p2p_proto::v1::{
 };
 use std::{
     fs::File,
-    io::Read as _,
+    io::{self, IsTerminal as _, Read as _},
     num::NonZeroU32,
     path::{Path, PathBuf},
     time::Duration,
@@ -120,12 +121,18 @@ pub(crate) struct RegisterArgs {
     labels: Vec<(String, String)>,
     #[command(flatten)]
     switches: Switches,
+    /// Do not ask at a terminal before dropping the health URL of an earlier registration
+    #[arg(long, short)]
+    yes: bool,
 }
 
 /// Runs the verb.
 pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let request = request(args)?;
     let connection = session.connect().await?;
+    if args.health_url.is_none() && !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal() {
+        confirm_dropped_health_urls(args, &connection, session).await?;
+    }
     let mut extended = RegisterUpstreamRequest::default();
     extended.tls_cert_file = args.tls_cert.as_deref().map(absolute).transpose()?.unwrap_or_default();
     extended.tls_key_file = args.tls_key.as_deref().map(absolute).transpose()?.unwrap_or_default();
@@ -147,6 +154,10 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     let response = response.map_err(|failure| {
         if args.protocol == Some(Protocol::Http) && failure.message.starts_with("write http://") {
             Failure { message: "this node is too old for HTTP services; upgrade it".to_owned(), ..failure }
+        } else if !args.switches.0.is_empty() && failure.exit == Exit::NotFound {
+            let message =
+                "this node is too old for these flags; upgrade it, or list the service in its configuration";
+            Failure { message: message.to_owned(), ..failure }
         } else {
             failure
         }
@@ -179,6 +190,37 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     output.note(&hint(described.unwrap_or(&service), args.instance.as_str(), &methods));
     output.note(&format!("Next, on each client's host: {}", next_command(args)));
     Ok(Exit::Success)
+}
+
+/// Asks before a registration loses its health URL. A warning would come too late: the URL may be all that keeps clients off a
+/// standby, and pools keep their connections.
+async fn confirm_dropped_health_urls(
+    args: &RegisterArgs,
+    connection: &Connection,
+    session: &Session<'_>,
+) -> Result<(), Failure> {
+    let prefix = args.namespace.as_ref().map(|it| format!("{it}.")).unwrap_or_default();
+    let is_replaced = |earlier: &UpstreamInfo| match &args.name {
+        Some(name) => earlier.name == format!("{prefix}{name}"),
+        None => earlier.name.starts_with(&prefix) && earlier.url == args.upstream.to_string(),
+    };
+    // A deploy user may be allowed to register, but not to list.
+    let services = session.answer(connection.list_services()).await.unwrap_or_default();
+    let mut registered = services
+        .iter()
+        .flat_map(upstreams)
+        .filter(|it| !it.configured && it.instance == args.instance.as_str());
+    let Some(earlier) = registered.find(|it| is_replaced(it) && it.health.parse::<HealthCheck>().is_err())
+    else {
+        return Ok(());
+    };
+    let (name, url) = (with_instance(&earlier.name, &earlier.instance), &earlier.health);
+    confirm(
+        &format!(
+            "{name} has the health URL {url}. Without --health-url, it gets calls even as a standby. Drop the URL?"
+        ),
+        false,
+    )
 }
 
 fn next_command(args: &RegisterArgs) -> String {

@@ -1,0 +1,72 @@
+//! The last line of a `policy disallow` that has missed its aim. Its exit code does not show a mistyped name, because a
+//! repeated command must succeed.
+
+use super::methods;
+use crate::session::Session;
+use p2p_core::{
+    Protocol, ServiceName,
+    policy::{Allow, Rule, Rules},
+    scope::MethodGlob,
+    suggest::nearest,
+};
+use p2p_proto::v1::ServiceInfo;
+use std::collections::BTreeSet;
+
+const NOTHING: &str = "Nothing was taken away";
+
+/// Says what was not taken from `callers`, given the `rules` before the command and whether it `has_changed` them.
+pub(super) async fn note(
+    rules: &Rules<Rule>,
+    has_changed: bool,
+    service: &MethodGlob,
+    callers: &[Allow],
+    session: &Session<'_>,
+) -> Option<String> {
+    let (name, named) = (service.to_string().trim_end_matches("/*").to_owned(), rules.names());
+    if !named.contains(&name) {
+        // Under a wider rule, a mistyped name gets a rule of its own. Only the cluster can tell that it names nothing.
+        let known = if has_changed {
+            names_of(&name, &methods::registered(session).await.unwrap_or_default())
+        } else {
+            named
+        };
+        if let Some(meant) = meant_by(&name, &known).filter(|_| !has_changed || !name.contains('*')) {
+            let why = if has_changed {
+                format!(" from a running service, since no node provides {name}")
+            } else {
+                String::new()
+            };
+            return Some(format!("{NOTHING}{why}; did you mean {meant}?"));
+        }
+    }
+    let listed = rules.entries().iter().flat_map(|rule| &rule.allow).map(Allow::to_string).collect();
+    // The name of a workload was checked against its declaration.
+    let mut others = callers.iter().filter(|caller| caller.workload().is_none()).map(Allow::to_string);
+    let slip = others.find_map(|caller| {
+        Some(format!("{NOTHING} from {caller}; did you mean {}?", meant_by(&caller, &listed)?))
+    });
+    slip.or_else(|| (!has_changed).then(|| format!("{NOTHING}.")))
+}
+
+/// The one of the `known` names that is close to `name`, unless that is known itself.
+fn meant_by<'a>(name: &str, known: &'a BTreeSet<String>) -> Option<&'a str> {
+    nearest(name, known.iter().map(String::as_str)).filter(|_| !known.contains(name))
+}
+
+/// The names of `services` and of their methods. One without a schema may have any, and so the one that is `asked` for.
+fn names_of(asked: &str, services: &[ServiceInfo]) -> BTreeSet<String> {
+    let asked_service = asked.split_once('/').map_or(asked, |(service, _)| service);
+    let mut names = BTreeSet::new();
+    for service in services {
+        let fixed = service.protocol.parse().ok().and_then(Protocol::fixed_methods).unwrap_or_default();
+        let includes_asked =
+            ServiceName::or_pattern(&service.name).is_ok_and(|name| name.includes(asked_service));
+        if includes_asked && fixed.is_empty() && service.methods.is_empty() {
+            names.insert(asked.to_owned());
+        }
+        let methods = service.methods.iter().map(String::as_str).chain(fixed.iter().copied());
+        names
+            .extend(methods.map(|method| format!("{}/{method}", service.name)).chain([service.name.clone()]));
+    }
+    names
+}
