@@ -303,6 +303,12 @@ def check_lost_uplink(nodes: dict[str, Process]) -> None:
         fails_no_call(client, "desk", what, fault, 25)
         next(stream)
     requests.put(None)
+
+    def is_cut_off() -> bool:
+        return all(it["state"] in ("down", "left") for host, it in members("a").items() if host not in ("a", "desk"))
+
+    # A call waits for a restart only if no other provider is left, and a suspect one counts.
+    wait_for(is_cut_off, "a has given up the other providers", 60, 0.3)
     fails_no_call(client, "desk", "it restarts", lambda: in_background(partial(restart, nodes, "desk")), 10)
     [in_cloud] = in_background(partial(fails_no_call, stub("hub"), "shop", "the office returns", lambda: None, 20))
     fails_no_call(client, "desk", "the uplink returns", partial(on, "nat-a", "nft delete table ip cut"), 20)
