@@ -5,6 +5,7 @@ import json
 import os
 import queue
 import signal
+import socket
 import sys
 import threading
 import time
@@ -191,6 +192,22 @@ def test_a_wait_ends_with_its_timeout_a_disabled_service_or_lost_access(pair, st
     pair.cluster.p2pctl("policy", "disallow", "web", "--workload=app")
     pair.services("enable", "web")
     assert request.result() != 204 and not Path("served").exists()
+
+
+def test_a_stopping_entry_node_refuses_and_logs_the_calls_that_still_wait(new_cluster, stack, pool):
+    pair = Pair(new_cluster("entry", "provider", shutdown_grace="1s"))
+    web, port = gunicorn(pair, stack)
+    tcp_port = pair.offer("raw", web.port)
+    pair.route(QUEUED)
+    for name in "web", "raw":
+        pair.services("drain", name, "--wait=0")
+        pair.awaits(name, "draining")
+    request = pool.submit(post, port)
+    stack.enter_context(socket.create_connection(("127.0.0.1", tcp_port))).sendall(b"a line\n")
+    await_queued(pair.entry, 2)
+    pair.entry.stop()
+    assert request.result() == 503
+    assert "no instance has taken the call of raw/Connect" in Path(pair.entry.log).read_text()
 
 
 def test_a_full_queue_leaves_the_client_room_for_other_services(new_cluster, stack, pool):

@@ -178,6 +178,7 @@ impl<'a> Stop<'a> {
     pub(super) async fn cut_over(&self, server: JoinHandle<()>, ends: Option<TunnelEnds>) {
         let NodeParts { shutdown, shared: Parts { gossip, router, .. }, .. } = self.node;
         let began = Instant::now();
+        router.close_queue();
         shutdown.advance(Phase::Draining);
         // Gossip streams would never end by themselves.
         if timeout(FAREWELL, gossip.leave()).await.is_err() {

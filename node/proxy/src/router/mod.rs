@@ -379,6 +379,12 @@ impl Router {
         self.queue.limit_by(limits);
     }
 
+    /// Fails the calls that wait for their `queue_timeout`, so that their clients learn that nothing was sent.
+    #[doc(hidden)]
+    pub fn close_queue(&self) {
+        self.queue.close();
+    }
+
     /// Waits while `method` [cannot be routed](Self::can_route), for a node's restart or the route's `queue_timeout`. Returns
     /// the method once it can be.
     ///

@@ -18,7 +18,10 @@ use std::{
     sync::{Arc, OnceLock},
     time::Duration,
 };
-use tokio::time::{Instant, sleep_until};
+use tokio::{
+    sync::SetOnce,
+    time::{Instant, sleep_until},
+};
 use tonic::body::Body;
 
 /// The pause after attempts that reached no server, although an instance is still listed as serving.
@@ -35,6 +38,7 @@ pub(super) struct Queue {
     steering: Steering,
     /// Without limits, no call waits for its `queue_timeout`.
     limits: OnceLock<Arc<Limits>>,
+    closed: SetOnce<()>,
 }
 
 /// A call's place in the queue.
@@ -45,11 +49,15 @@ struct Place {
 
 impl Queue {
     pub(super) fn new(registry: Arc<Registry>, auth: Arc<Auth>, steering: Steering) -> Self {
-        Self { registry, auth, steering, limits: OnceLock::new() }
+        Self { registry, auth, steering, limits: OnceLock::new(), closed: SetOnce::new() }
     }
 
     pub(super) fn limit_by(&self, limits: Arc<Limits>) {
         self.limits.get_or_init(|| limits);
+    }
+
+    pub(super) fn close(&self) {
+        self.closed.set(()).ok();
     }
 
     /// Waits for an instance of `method`.
@@ -94,7 +102,14 @@ impl Queue {
         place: Option<Place>,
     ) -> Waited {
         let until = place.as_ref().map(|place| place.until);
-        let found = self.registry.await_provider(path, until, |found| self.steering.can_route(found)).await;
+        let found = tokio::select! {
+            biased;
+            found = self.registry.await_provider(path, until, |found| self.steering.can_route(found)) => found,
+            _ = self.closed.wait(), if until.is_some() => {
+                let why = format!("this node is stopping, and no instance has taken the call of {path}; nothing was sent");
+                return Err(Fault::new(Reason::NoProvider, why));
+            }
+        };
         let Some(found) = found.filter(|found| protocol.is_none_or(|it| it == found.protocol())) else {
             return Ok(None);
         };

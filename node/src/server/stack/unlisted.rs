@@ -11,7 +11,6 @@ use crate::{
     registry::Part,
     router::{GRPC_TIMEOUT, grpc_timeout, timeout_header, within},
     server::body::answer::{AnswerBody, Call},
-    shutdown::Phase,
 };
 use http::Response;
 use std::{future::pending, sync::Arc};
@@ -29,11 +28,9 @@ pub(super) async fn retry(exchange: &mut Exchange<'_>, fault: Fault) -> Result<R
     let timeout = exchange.request.headers().get(GRPC_TIMEOUT).and_then(grpc_timeout);
     let deadline = timeout.and_then(|timeout| Instant::from_std(caller.arrived).checked_add(timeout));
     let withdrawn = stack.auth().withdrawn(&caller).unwrap_or_else(|| Box::pin(pending()));
-    let mut shutdown = stack.shutdown();
     let found = tokio::select! {
         biased;
         withdrawn = withdrawn => return Err(withdrawn),
-        () = shutdown.reached(Phase::Draining) => None,
         found = within(deadline, stack.router.await_method(&path, &caller)) => found??,
     };
     let Some(method) = found else { return Err(fault) };

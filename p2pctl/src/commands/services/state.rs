@@ -239,8 +239,9 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
     if settled {
         return Ok(Exit::Success);
     }
+    let advice = if args.end_streams { "" } else { ". For streams and long polls, add --end-streams" };
     Err(Failure::timed_out(format!(
-        "{} calls to {name} were still in flight after {}; it keeps draining, and `p2pctl services list` shows them",
+        "{} calls to {name} were still in flight after {}; it keeps draining, and `p2pctl services list` shows them{advice}",
         in_flight(&service, target),
         format_duration(args.wait)
     )))
