@@ -225,6 +225,22 @@ def test_a_full_queue_leaves_the_client_room_for_other_services(new_cluster, sta
     await_queued(pair.entry, 0)
 
 
+def test_large_waiting_calls_stay_within_the_budget_and_block_no_other_on_their_channel(new_cluster, stack):
+    budget = 32 << 20
+    pair = Pair(new_cluster("entry", "provider", buffer_max_bytes=budget))
+    prices, ask = grpc_server(pair, stack)
+    pair.services("register", prices.name, f"--upstream=http://127.0.0.1:{prices.port}", "--namespace=other")
+    pair.cluster.p2pctl("policy", "allow", f"other.{prices.name}", "--workload=app")
+    pair.route(QUEUED)
+    pair.services("drain", prices.name)
+    calls = [ask.future(bytes(1 << 20), timeout=120) for _ in range(100)]
+    await_queued(pair.entry, len(calls))
+    assert ask(b"", timeout=PATIENCE, metadata=[("p2p-namespace", "other")]) == b""
+    assert 0 < pair.entry.metric("p2p_buffered_bytes") <= budget
+    pair.services("enable", prices.name)
+    assert [len(call.result()) for call in calls] == [1 << 20] * len(calls)
+
+
 def test_calls_wait_for_a_host_whose_node_starts_before_its_servers(pair, stack, pool):
     (web, port), (prices, ask) = gunicorn(pair, stack), grpc_server(pair, stack)
     pair.route(QUEUED)
