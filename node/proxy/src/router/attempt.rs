@@ -233,9 +233,9 @@ impl Attempt {
         let is_unremarkable = has_lasted && !matches!(outcome, CallOutcome::Reset | CallOutcome::Success);
         let outcome = if is_unremarkable { CallOutcome::ClientError } else { outcome };
         // A caller that gives up before a response is due says nothing about the endpoint.
-        let is_early = match outcome {
-            CallOutcome::Cancelled | CallOutcome::Timeout if self.is_long_poll => true,
-            _ => {
+        let is_early = match self.is_long_poll {
+            true => matches!(outcome, CallOutcome::Cancelled | CallOutcome::Timeout),
+            false => {
                 outcome == CallOutcome::Cancelled
                     && self.answered.is_none()
                     && self.method.is_early(now.since(self.began))
