@@ -319,9 +319,12 @@ def check_lost_uplink(nodes: dict[str, Process]) -> None:
         raise Trouble(f"running nodes were declared down on their own side of the uplink: {found}")
 
 
-def check_leaving_the_subnet() -> None:
+def check_leaving_the_subnet(nodes: dict[str, Process]) -> None:
     """Without a common zone, a host on another subnet is not tried."""
     on("a", f"ip route add {namespaces.LAN}.3 via {namespaces.LAN}.1")
+    # A node chooses the path when it dials, which it need not while its connection lasts.
+    restart(nodes, "desk")
+    wait_for(partial(succeeds, stub("a"), "desk"), "desk serves", 60, 0.3)
     wait_for(lambda: members("a")["desk"].get("via"), "a no longer shows desk as direct", 60, 0.3)
 
 
@@ -406,7 +409,7 @@ def isolated(arguments: argparse.Namespace) -> None:
         check_released()
     share = check_office_paths(nodes, arguments.released)
     check_lost_uplink(nodes)
-    check_leaving_the_subnet()
+    check_leaving_the_subnet(nodes)
     table["all nodes restart at once"] = f"{measure_parallel_restart(nodes):.1f} s"
     print("| fault | calls resume after |\n|---|---|", *(f"| {row} | {it} |" for row, it in table.items()), sep="\n")
     print(f"\nbytes within an office that take its uplink: {share}")
