@@ -79,7 +79,7 @@ pub(crate) fn members(parts: &Parts) -> Vec<NodeInfo> {
     parts.gossip.roll_call().with(|roll, view| listed(parts, roll, view, |_| true))
 }
 
-/// Those of the [`members`] that `view` lacks, or that are `wanted`.
+/// The [`members`] that `view` lacks, and the members of `view` that are `wanted`.
 pub(super) fn listed(
     parts: &Parts,
     roll: &Roll,

@@ -102,7 +102,8 @@ impl RegistryService for Methods {
         request: Request<RegisterWithSettingsRequest>,
     ) -> Result<Response<RegisterServiceResponse>, Status> {
         let (_, extensions, RegisterWithSettingsRequest { upstream, switches, .. }) = request.into_parts();
-        let (request, caller) = (upstream.unwrap_or_default(), caller(&extensions)?);
+        let request = upstream.unwrap_or_default();
+        let caller = caller(&extensions)?;
         let by = caller.principal.to_string();
         let name = request.service.as_ref().map_or("", |service| &service.name);
         let prefix =

@@ -79,7 +79,7 @@ impl RollCall {
         self.with(|roll, view| roll.absent(view).map(|(node, it)| (node.clone(), it.clone())).collect())
     }
 
-    /// Those of `nodes` that this node does not expect to be running.
+    /// The names in `nodes` of the members that this node does not expect to be running.
     pub fn unexpected(&self, mut nodes: Vec<String>) -> Vec<String> {
         self.with(|roll, view| {
             nodes.retain(|node| node.parse().is_ok_and(|node| !roll.expects_running(view, &node)))

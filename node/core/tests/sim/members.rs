@@ -113,10 +113,12 @@ impl History {
     fn run(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.world.run(secs(1));
-            let (now, unix_ms) = (self.world.now, self.world.unix_ms(0));
+            let now = self.world.now;
+            let unix_ms = self.world.unix_ms(0);
             for index in Vec::from_iter(self.world.running().map(|(index, _)| index)) {
                 let engine = &mut self.world.processes[index].engine;
-                let (view, is_signed) = (engine.view().clone(), signed(engine));
+                let view = engine.view().clone();
+                let is_signed = signed(engine);
                 let host = &mut self.hosts[index];
                 host.roll.follow(&view, unix_ms, &is_signed);
                 for (node, member) in view.members.iter().filter(|(node, _)| !is_ephemeral(number(node))) {
@@ -197,7 +199,8 @@ impl History {
 
 #[test]
 fn each_node_expects_the_permanent_members_that_nobody_has_retired() {
-    let (mut missing, mut retired) = (0, 0);
+    let mut missing = 0;
+    let mut retired = 0;
     for seed in 0..100 {
         let mut history = History {
             world: World::new(seed),

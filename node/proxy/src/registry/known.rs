@@ -197,7 +197,9 @@ impl Registry {
         queued_until: Option<Instant>,
         is_ready: impl Fn(&Method) -> bool,
     ) -> Option<Arc<Method>> {
-        let (began, mut updates, mut held) = (Instant::now(), self.updates(), Some(self.held_calls.guard()));
+        let began = Instant::now();
+        let mut updates = self.updates();
+        let mut held = Some(self.held_calls.guard());
         loop {
             // Before the lookup, or a provider that returns in between would be missed.
             let is_restarting =
@@ -221,7 +223,8 @@ impl Registry {
 
     /// Whether an instance may serve `path` again: the method may exist, and not all of its instances are disabled.
     fn may_return(&self, path: &MethodPath) -> bool {
-        let (view, service) = (self.cluster(), path.service());
+        let view = self.cluster();
+        let service = path.service();
         let is_enabled = |record: &ServiceRecord| {
             let mut states = record.instances.iter().map(|instance| instance.state()).chain([record.state()]);
             states.any(|state| state != ServiceState::Disabled)

@@ -30,7 +30,8 @@ impl Call<'_> {
         let overdue = self.method.protocol().rules().hedges_silent_server
             && self.method.balancer().is_worth_hedging(waited);
         for attempt in running.all() {
-            let (endpoint, connection) = (attempt.endpoint, attempt.sent.get());
+            let endpoint = attempt.endpoint;
+            let connection = attempt.sent.get();
             if connection.is_some() {
                 reason = RetryReason::Stalled;
             }

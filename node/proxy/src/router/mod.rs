@@ -214,7 +214,9 @@ impl Router {
         let local = method.local.as_ref().or(method.draining.as_ref().filter(|_| forwarded));
         let local = local.filter(|_| target.as_ref().is_none_or(|target| target == here));
         let processes = local.map_or(&[][..], |_| &method.instances);
-        let (mut idempotent, mut is_long_poll, mut plan) = (method.is_repeatable(), false, None);
+        let mut idempotent = method.is_repeatable();
+        let mut is_long_poll = false;
+        let mut plan = None;
         if let Some(route) = self.auth.cluster_policy().route(method.access, method.info.path.as_str()) {
             if route.queues_for().is_some() && queueing == Queueing::ByRoute && !forwarded && target.is_none()
             {
@@ -463,7 +465,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// It is not alive, or cannot be reached.
+    /// The provider is not alive, or cannot be reached.
     pub async fn resume_at(
         &self,
         provider: &NodeId,

@@ -129,7 +129,8 @@ pub(super) async fn dispatch(
     deadline: Option<Instant>,
     mut request: Box<Request<Body>>,
 ) -> Result<(Response<Body>, NodeId), Fault> {
-    let (replay, extensions) = (Replay::of(&mut request), request.extensions().clone());
+    let replay = Replay::of(&mut request);
+    let extensions = request.extensions().clone();
     let mut renewed: Option<Arc<Method>> = None;
     loop {
         let method = renewed.as_deref().unwrap_or(method);

@@ -81,7 +81,8 @@ impl Call<'_> {
         let can_hedge = self.idempotent && request.is_complete();
 
         let mut attempts = Attempts::new(endpoints.tiers(), self.idempotent);
-        let (mut running, mut failure) = (Running::new(), Failure { began, reported: None });
+        let mut running = Running::new();
+        let mut failure = Failure { began, reported: None };
         let deadline = self.deadline.map(Instant::into_std);
         let first = endpoints.pick(method, self.workload(), deadline, || router.registry.has_zone());
         let mut next = first.map(|endpoint| attempts.first_at(endpoint));
@@ -104,7 +105,8 @@ impl Call<'_> {
                 }
                 // A retry takes the place of the failed attempt.
                 Event::Failed(failed) => {
-                    let (endpoint, reason) = (failed.endpoint, failed.error.reason);
+                    let endpoint = failed.endpoint;
+                    let reason = failed.error.reason;
                     failure.record(failed, &mut attempts);
                     next = request.rewind().then(|| self.retry(&mut attempts, endpoint, reason)).flatten();
                     let Some(next) = next else { continue };

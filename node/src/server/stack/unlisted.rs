@@ -24,7 +24,8 @@ pub(super) async fn retry(exchange: &mut Exchange<'_>, fault: Fault) -> Result<R
     let (Target::Unlisted(path), Some(caller)) = (&exchange.target, caller.filter(|_| may_wait)) else {
         return Err(fault);
     };
-    let (path, stack) = (path.clone(), exchange.stack);
+    let path = path.clone();
+    let stack = exchange.stack;
     let timeout = exchange.request.headers().get(GRPC_TIMEOUT).and_then(grpc_timeout);
     let deadline = timeout.and_then(|timeout| Instant::from_std(caller.arrived).checked_add(timeout));
     let withdrawn = stack.auth().withdrawn(&caller).unwrap_or_else(|| Box::pin(pending()));

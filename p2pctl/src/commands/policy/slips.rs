@@ -22,7 +22,8 @@ pub(super) async fn note(
     callers: &[Allow],
     session: &Session<'_>,
 ) -> Option<String> {
-    let (name, named) = (service.to_string().trim_end_matches("/*").to_owned(), rules.names());
+    let name = service.to_string().trim_end_matches("/*").to_owned();
+    let named = rules.names();
     if !named.contains(&name) {
         // Under a wider rule, a mistyped name gets a rule of its own. Only the cluster can tell that it names nothing.
         let known = if has_changed {

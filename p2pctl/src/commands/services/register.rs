@@ -214,7 +214,8 @@ async fn confirm_dropped_health_urls(
     else {
         return Ok(());
     };
-    let (name, url) = (with_instance(&earlier.name, &earlier.instance), &earlier.health);
+    let name = with_instance(&earlier.name, &earlier.instance);
+    let url = &earlier.health;
     confirm(
         &format!(
             "{name} has the health URL {url}. Without --health-url, it gets calls even as a standby. Drop the URL?"

@@ -63,7 +63,7 @@ enum Provision {
     /// It serves, or will after its restart.
     Serving,
     Withdrawn,
-    /// It has left, and may not be expected back.
+    /// The member has left, and may not be expected back.
     Left,
     Broken(&'static str),
 }

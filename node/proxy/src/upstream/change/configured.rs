@@ -77,7 +77,8 @@ impl Configured {
         settings: &Settings,
         names: &[ServiceName],
     ) -> Result<(), Fault> {
-        let (this, address) = (self.clone(), settings.upstream.to_string());
+        let this = self.clone();
+        let address = settings.upstream.to_string();
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
         let commit = tokio::spawn(async move {
             let store = &this.hosting.store;
