@@ -177,6 +177,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.StatsRow.earlier_calls", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_failed", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_slow", "#[serde(skip)]")
+        .field_attribute("p2p.v1.StatsRow.last_failure_ms", "#[serde(skip)]")
+        .field_attribute("p2p.v1.StatsRow.last_success_ms", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_errors", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.durations", "#[serde(skip)]")
         .type_attribute("p2p.v1.CallRecord", json)

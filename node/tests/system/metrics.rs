@@ -20,6 +20,7 @@ compressed if `Accept-Encoding` includes gzip. Values are in base units, such as
 those of the HTTP endpoints, codes and statuses those of gRPC and HTTP.
 - **Processes**: the series of a service with an upstream exist while the service is configured or registered at the node.
 - **Number of series**: at most 512 methods are counted by name (`p2p_methods_limit`), all others together as method `other`. \
+Services have the same limit, and share `(others)`. \
 Requests for unknown methods are counted without a name. No label names a peer, address or client.
 - **Relays**: `p2p_peer_connections_relayed{via}` is the exception. This \
 gauge of the node's connections through each relay has series only while there are some, so the tables omit it.
@@ -48,7 +49,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "generic_",
             "broadcast",
             "descriptor",
-            "services_",
+            "service",
             "http_",
             "hop_",
             "methods",

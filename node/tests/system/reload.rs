@@ -104,12 +104,15 @@ async fn who_may_what_where_the_node_stands_and_what_it_logs_follow_a_reload() {
     let (mut node, admin) = start(&certificates).await;
     let stranger = certificates.stranger(&node).await;
     assert_eq!(ask(&stranger, 1).await, [401]);
+    // Only the first of several failures is a warning.
     let bad_token = async || {
-        let asked = stranger.http(true).get(stranger.url("/cluster/nodes")).bearer_auth("no.such.token");
-        assert_eq!(asked.send().await.expect("an answer").status(), 401);
+        for _ in 0..2 {
+            let asked = stranger.http(true).get(stranger.url("/cluster/nodes")).bearer_auth("no.such.token");
+            assert_eq!(asked.send().await.expect("an answer").status(), 401);
+        }
     };
     bad_token().await;
-    assert!(!node.log().contains("authentication failed"), "{}", node.log());
+    assert!(!node.log().contains("authentication failed again"), "{}", node.log());
 
     let open = "[{methods: [p2p.v1.ClusterService/ListNodes], allow: [anonymous, authenticated]}]";
     let adjust = |config: NodeConfig| {
@@ -132,7 +135,7 @@ async fn who_may_what_where_the_node_stands_and_what_it_logs_follow_a_reload() {
     })
     .await;
     bad_token().await;
-    node.logs("authentication failed").await;
+    node.logs("authentication failed again").await;
 
     node.config.keys.remove("access");
     node.reloads(|config| config, "applied=\"access\"").await;

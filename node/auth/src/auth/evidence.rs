@@ -8,12 +8,12 @@ use super::{
 };
 use crate::{
     revocation::{LiveConnection, UsedToken},
-    token::{AccessToken, TokenRefusal, Verifier},
+    token::{AccessToken, TokenRefusal, Verifier, claimed_subject},
 };
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
 use p2p_config::Listener;
 use p2p_core::{
-    ClusterId, NodeId, Principal, SpiffeId,
+    ClusterId, NodeId, Principal, SpiffeId, Subject,
     policy::{ActsAs, Requester},
 };
 use p2p_identity::PeerCertificate;
@@ -422,14 +422,30 @@ impl Caller {
 pub(super) enum Failure {
     #[error(transparent)]
     Token(#[from] TokenRefusal),
+    /// The token in this header has a valid signature, so its claims can be believed.
+    #[error("{0}")]
+    GenuineToken(TokenRefusal, HeaderValue),
     #[error("p2p-principal is not a SPIFFE id of this cluster")]
     Assertion,
 }
 
 impl Failure {
+    fn of_token(refusal: TokenRefusal, header: &HeaderValue) -> Self {
+        match matches!(refusal, TokenRefusal::Expired | TokenRefusal::NotYetValid | TokenRefusal::Revoked) {
+            true => Self::GenuineToken(refusal, header.clone()),
+            false => Self::Token(refusal),
+        }
+    }
+
+    /// Whose token was refused, if that is proven.
+    pub(super) fn subject(&self) -> Option<Subject> {
+        let Self::GenuineToken(_, header) = self else { return None };
+        claimed_subject(bearer::text(header))
+    }
+
     pub(super) fn word(&self) -> &'static str {
         match self {
-            Self::Token(refusal) => refusal.word(),
+            Self::Token(refusal) | Self::GenuineToken(refusal, _) => refusal.word(),
             Self::Assertion => ASSERTION,
         }
     }
@@ -437,7 +453,7 @@ impl Failure {
     pub(super) fn to_fault(&self) -> Fault {
         match self {
             Self::Assertion => Fault::new(Reason::InvalidArgument, self.to_string()),
-            Self::Token(refusal) => {
+            Self::Token(refusal) | Self::GenuineToken(refusal, _) => {
                 let mut fault = Fault::new(Reason::Unauthenticated, refusal.public());
                 fault.refused_token = true;
                 fault
@@ -461,7 +477,9 @@ pub(super) fn authenticate(
     let shown = match reading.take(headers, forwarded_by.is_some())? {
         None => None,
         Some(header) => {
-            let token = verifier.verify(bearer::text(&header), now)?;
+            let token = verifier
+                .verify(bearer::text(&header), now)
+                .map_err(|refusal| Failure::of_token(refusal, &header))?;
             connection.rests_on(&token);
             // Checked again, because a revocation in between did not find this connection.
             verifier.check(&token)?;

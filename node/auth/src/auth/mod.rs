@@ -56,12 +56,13 @@ use http::{HeaderMap, HeaderName, header::AUTHORIZATION};
 use metrics::AuthMetrics;
 use p2p_config::{AccessRules, Allow, Network};
 use p2p_core::{
-    ClusterId, Principal,
+    ClusterId, Principal, Subject,
     policy::{Rule, Rules},
 };
 use p2p_identity::schedule;
 use p2p_runtime::{
     error::{Fault, Reason},
+    log::Throttle,
     telemetry::Metrics,
 };
 use rustls_pki_types::UnixTime;
@@ -92,6 +93,7 @@ pub struct Auth {
     callers: Callers,
     mark: TokenMark,
     metrics: AuthMetrics,
+    failure_lines: Throttle,
 }
 
 /// The configured part of the policy, replaced as a whole.
@@ -118,6 +120,7 @@ impl Auth {
             callers: metrics.register(Callers::register),
             mark,
             metrics: metrics.register(AuthMetrics::register),
+            failure_lines: Throttle::new(),
         }
     }
 
@@ -198,7 +201,13 @@ impl Auth {
         };
         caller.map(identified).map_err(|failure| {
             self.metrics.failed(failure.word());
-            p2p_runtime::debug!(peer.address = %connection.address, error = %failure, "authentication failed");
+            let subject = failure.subject();
+            let subject = subject.as_ref().map(Subject::as_str);
+            if let Some(count) = self.failure_lines.admit((address, failure.word(), subject)) {
+                p2p_runtime::warn!(peer.address = %address, subject, error = %failure, count, "authentication failed");
+            } else {
+                p2p_runtime::debug!(peer.address = %address, subject, error = %failure, "authentication failed again");
+            }
             failure.to_fault()
         })
     }

@@ -3,7 +3,7 @@
 
 use super::{refusal::TokenRefusal, verifier::Minter};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use p2p_core::NodeId;
+use p2p_core::{NodeId, Subject};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 
@@ -101,6 +101,11 @@ impl<'a> Claims<'a> {
         serde_json::from_slice(json)
             .map_err(|error| refusal(&error, "its claims are not those of an access token"))
     }
+}
+
+/// The subject that the token `compact` names, without any verification.
+pub(crate) fn claimed_subject(compact: &str) -> Option<Subject> {
+    Claims::read(&Parts::split(compact).ok()?.claims).ok()?.sub?.parse().ok()
 }
 
 fn refusal(error: &serde_json::Error, otherwise: &'static str) -> TokenRefusal {

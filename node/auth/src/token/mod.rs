@@ -29,6 +29,7 @@ pub mod signers;
 pub(crate) mod tests;
 pub mod verifier;
 
+pub(crate) use claims::claimed_subject;
 #[doc(hidden)]
 pub use delegation::Delegation;
 pub use issuer::{IssueError, Issuer, KeepSigners, NewAccessToken, StoredSigner};

@@ -136,6 +136,8 @@ fn add(to: &mut StatsRow, from: &StatsRow) {
     if (0.0..1e12).contains(&from.calls_per_second) {
         to.calls_per_second += from.calls_per_second;
     }
+    to.last_failure_ms = to.last_failure_ms.max(from.last_failure_ms);
+    to.last_success_ms = to.last_success_ms.max(from.last_success_ms);
     to.tcp |= from.tcp;
     to.http |= from.http;
     to.hangs |= from.hangs;
@@ -170,6 +172,12 @@ fn slot_at(now: Moment) -> u64 {
 }
 
 impl Window {
+    /// `moment` as the rows of [`Self::at`] keep it. [`Self::rows`] makes it relative, since nodes share no clock.
+    #[doc(hidden)]
+    pub fn stamp(moment: Moment) -> i64 {
+        i64::try_from(moment.since(Moment::at(Duration::ZERO)).as_millis()).unwrap_or(i64::MAX)
+    }
+
     /// The table for what happens `now`.
     pub fn at(&mut self, now: Moment) -> &mut Table {
         let number = slot_at(now);
@@ -196,6 +204,12 @@ impl Window {
                 row
             })
         });
-        rows.map(move |row| StatsRow { calls_per_second: row.calls as f64 / seconds, ..row })
+        let relative = move |stamp: i64| stamp.saturating_sub(Self::stamp(now));
+        rows.map(move |row| StatsRow {
+            calls_per_second: row.calls as f64 / seconds,
+            last_failure_ms: row.last_failure_ms.map(relative),
+            last_success_ms: row.last_success_ms.map(relative),
+            ..row
+        })
     }
 }

@@ -50,6 +50,8 @@ pub(super) fn slow_calls(row: &StatsRow) -> u64 {
 pub(crate) struct Context {
     /// It has enough recent calls to show that a problem is over.
     is_busy: bool,
+    /// A call has worked since the last failure. A pool that has reconnected ends no calls, so it is never busy.
+    has_recovered: bool,
     /// UNIMPLEMENTED is a release's fault, and not a caller's: the same method also works, or none does.
     lacks_methods: bool,
 }
@@ -64,6 +66,9 @@ impl Context {
         });
         Self {
             is_busy: any("service", |row| row.calls.saturating_sub(row.earlier_calls) >= CALLS_MIN),
+            has_recovered: any("service", |row| {
+                row.last_failure_ms.is_some() && row.last_success_ms > row.last_failure_ms
+            }),
             lacks_methods: has_none || has_lost_one,
         }
     }
@@ -77,7 +82,7 @@ impl Context {
             recently_failed = recently_failed.saturating_add(recent_count(row, UNIMPLEMENTED));
         }
         // An ejected instance gets no calls that could fail.
-        let is_over = self.is_busy && recently_failed == 0 && row.problem != EJECTED;
+        let is_over = (self.is_busy || self.has_recovered) && recently_failed == 0 && row.problem != EJECTED;
         if failed < CALLS_MIN || is_over {
             return None;
         }

@@ -4,15 +4,18 @@
 //! |---|---|
 //! | `mod` | the calls in flight, and the statistics of those that have ended |
 //! | `trail` | what is learned about one call on its way |
+//! | `totals` | the metrics by service |
 //! | `records` | the records of single calls, for taps and the access log |
 //! | `listeners` | the connections and the last refusal of each listener |
 
 mod listeners;
 mod records;
+mod totals;
 mod trail;
 
 pub use listeners::ListenerActivity;
 pub use records::{AccessLog, Tap};
+pub(crate) use totals::ServiceCollector;
 pub use trail::{INSTANCE, Tracked};
 pub(crate) use trail::{Trail, reason_in};
 
@@ -48,6 +51,8 @@ const ROWS_MAX: usize = 1024;
 struct Shard {
     in_flight: Slab<Arc<Trail>>,
     ended: Window,
+    /// What was counted since the last scrape.
+    unexported: totals::Totals,
 }
 
 /// The statistics and records of one node.
@@ -115,7 +120,14 @@ impl Insight {
             let rows = shard.ended.rows(now);
             drop(shard);
             rows.for_each(|row| table.add(&row));
-            in_flight.iter().for_each(|trail| trail.count(&mut table, |row| row.in_flight += 1));
+            for trail in in_flight {
+                let opened =
+                    trail.stream_opened().map(|at| Window::stamp(self.moment(at)) - Window::stamp(now));
+                trail.count(&mut table, |row| {
+                    row.in_flight += 1;
+                    row.last_success_ms = row.last_success_ms.max(opened);
+                });
+            }
         }
         table
     }

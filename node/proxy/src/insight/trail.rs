@@ -9,7 +9,7 @@ use p2p_core::{
     MethodPath, NodeId,
     method::StreamingKind,
     outcome::{CallOutcome, http_error_name},
-    stats::{Key, NOWHERE, Table, durations},
+    stats::{Key, NOWHERE, Table, Window, durations},
 };
 use p2p_proto::v1::{CallRecord, StatsRow};
 use p2p_runtime::{
@@ -54,6 +54,7 @@ struct Known {
     is_resumed: bool,
     is_long_poll: bool,
     attempts: u32,
+    has_response: bool,
     node: Option<NodeId>,
     /// `NODE/INSTANCE`, if that has a name.
     instance: Option<String>,
@@ -81,6 +82,15 @@ struct End {
     /// The name of its status, unless that is a success.
     error: Option<&'static str>,
     is_stream: bool,
+}
+
+impl End {
+    /// Whether the caller was served. Callers that are denied, or give up on a hung server, are not, although no call fails.
+    fn is_success(&self, known: &Known) -> bool {
+        self.error.is_none()
+            || (self.outcome == CallOutcome::ClientError && known.reason.is_none())
+            || (self.outcome == CallOutcome::Cancelled && (self.is_stream || known.has_response))
+    }
 }
 
 impl Known {
@@ -118,6 +128,7 @@ impl Trail {
     pub(crate) fn served(&self, node: &NodeId, headers: &HeaderMap) {
         let mut known = lock(&self.known);
         known.node = Some(node.clone());
+        known.has_response = true;
         known.name_instance(headers.get(INSTANCE));
         if let Some(http) = &mut known.http {
             http.status = http_call::status(headers).map(|status| status.as_u16());
@@ -137,14 +148,24 @@ impl Trail {
         });
     }
 
-    /// Its status and outcome if it ends at `now`.
-    fn end(&self, now: Instant) -> End {
-        let known = lock(&self.known);
-        let is_stream = match &known.http {
+    fn is_stream(&self, known: &Known) -> bool {
+        match &known.http {
             _ if known.is_long_poll => true,
             Some(http) => http.is_stream,
             None => !matches!(self.streaming, StreamingKind::Unary | StreamingKind::Unspecified),
-        };
+        }
+    }
+
+    /// When the call began, if an instance has taken it and it may rightly stay open.
+    pub(super) fn stream_opened(&self) -> Option<Instant> {
+        let known = lock(&self.known);
+        (known.has_response || (known.attempts > 0 && self.is_stream(&known))).then_some(self.began)
+    }
+
+    /// Its status and outcome if it ends at `now`.
+    fn end(&self, now: Instant) -> End {
+        let known = lock(&self.known);
+        let is_stream = self.is_stream(&known);
         if let Some(status) = known.http_status() {
             return End {
                 code: Code::Ok,
@@ -255,8 +276,17 @@ impl Tracked {
         let (insight, trail, shard) = (self.insight.clone(), self.trail.clone(), self.shard);
         tcp::counted(body, move |bytes| {
             let now = insight.moment(Instant::now());
-            trail.count(lock(&insight.shards[shard]).ended.at(now), |row| {
-                *if is_request { &mut row.request_bytes } else { &mut row.response_bytes } += bytes as u64;
+            let [request, response] = if is_request { [bytes as u64, 0] } else { [0, bytes as u64] };
+            let responded = (response > 0).then(|| Window::stamp(now));
+            let mut shard = lock(&insight.shards[shard]);
+            trail.count(shard.ended.at(now), |row| {
+                row.request_bytes += request;
+                row.response_bytes += response;
+                row.last_success_ms = row.last_success_ms.max(responded);
+            });
+            shard.unexported.update(trail.path.service(), |total| {
+                total.request_bytes += request;
+                total.response_bytes += response;
             });
         })
     }
@@ -293,21 +323,36 @@ impl Drop for Tracked {
     fn drop(&mut self) {
         let Self { insight, trail, shard, place } = &*self;
         let now = Instant::now();
-        let End { code, outcome, error, is_stream } = trail.end(now);
+        let end = trail.end(now);
+        let is_success = end.is_success(&lock(&trail.known));
+        let End { code, outcome, error, is_stream } = end;
+        let moment = insight.moment(now);
+        let stamp = Some(Window::stamp(moment));
         let failed = outcome.class().failed;
         let duration = now - trail.began;
         let bucket = (!is_stream).then(|| durations::bucket(duration) as u32);
         let is_new = error.is_some() || !lock(&trail.known).is_resumed;
         let mut shard = lock(&insight.shards[*shard]);
         shard.in_flight.remove(*place);
-        trail.count(shard.ended.at(insight.moment(now)), |row| {
+        trail.count(shard.ended.at(moment), |row| {
             row.calls += u64::from(is_new);
-            row.failed += u64::from(failed);
+            if failed {
+                row.failed += 1;
+                row.last_failure_ms = stamp;
+            } else if is_success {
+                row.last_success_ms = stamp;
+            }
             if let Some(error) = error {
                 *row.errors.entry(error.to_owned()).or_default() += 1;
             }
             if let Some(bucket) = bucket {
                 *row.durations.entry(bucket).or_default() += 1;
+            }
+        });
+        shard.unexported.update(trail.path.service(), |total| {
+            *if is_success { &mut total.successes } else { &mut total.failures } += u64::from(is_new);
+            if let Some(error) = error {
+                *total.errors.entry(error).or_default() += 1;
             }
         });
         drop(shard);

@@ -13,7 +13,7 @@ use p2p_proto::v1::{MemberState, ServiceRecord, ServiceState};
 use p2p_runtime::error::{Fault, Reason};
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -54,7 +54,7 @@ impl LastProvider {
 }
 
 /// The names under which `service` may be published, the most specific first.
-fn names(service: &str) -> impl Iterator<Item = String> {
+pub(crate) fn names(service: &str) -> impl Iterator<Item = String> {
     std::iter::once(service.to_owned()).chain(packages(service).map(|package| format!("{package}.*")))
 }
 
@@ -131,6 +131,13 @@ impl KnownServices {
 }
 
 impl Registry {
+    /// The names and patterns of the cluster's user services, including those whose hosts are away.
+    pub(crate) fn service_names(&self) -> BTreeSet<String> {
+        let published: Vec<_> = self.upkeep().first_publishers().map(|(name, _)| name.to_string()).collect();
+        let own = self.records().into_iter().map(|record| record.name);
+        self.remembered.load().services.keys().cloned().chain(published).chain(own).collect()
+    }
+
     /// Whether the cluster has, or may have, a user service of this name. Unlike [`Self::absent`], this is cheap.
     #[doc(hidden)]
     pub fn knows_service(&self, path: &MethodPath) -> bool {

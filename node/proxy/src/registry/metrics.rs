@@ -43,9 +43,8 @@ const METHODS_MAX: usize = 512;
 const OTHER: &str = "other";
 /// The number of gRPC codes, 0 to 16.
 const CODES: usize = 17;
-/// Upper bounds of the histogram's buckets. Each is a line for each called method, which is most of a large cluster's metrics;
-/// hence only one bound above a second.
-const BOUNDS: [Duration; 9] = [
+/// Upper bounds of the histogram's buckets. Each is a line for each called method, which is most of a large cluster's metrics.
+const BOUNDS: [Duration; 12] = [
     Duration::from_micros(300),
     Duration::from_millis(1),
     Duration::from_millis(3),
@@ -54,7 +53,10 @@ const BOUNDS: [Duration; 9] = [
     Duration::from_millis(100),
     Duration::from_millis(300),
     Duration::from_secs(1),
+    Duration::from_secs(3),
     Duration::from_secs(10),
+    Duration::from_secs(30),
+    Duration::from_secs(100),
 ];
 
 /// This node's role for a request.
@@ -114,13 +116,20 @@ struct OfPart {
     durations: Durations,
 }
 
+impl OfPart {
+    fn was_called(&self) -> bool {
+        self.codes.iter().any(|count| count.load(Ordering::Relaxed) > 0)
+    }
+}
+
 /// A request that has begun.
 #[derive(Debug)]
 pub struct Begun {
     part: Part,
     /// The slot that tracks its age, if it is unary.
     place: Option<Place>,
-    is_long_poll: bool,
+    /// Whether its duration says nothing about the service.
+    is_stream: bool,
 }
 
 impl MethodMetrics {
@@ -167,13 +176,13 @@ impl MethodMetrics {
                 None
             }
         };
-        Begun { part, place, is_long_poll: false }
+        Begun { part, place, is_stream: false }
     }
 
     /// Counts a request that has `begun` as a stream, and leaves its duration out.
     #[doc(hidden)]
-    pub fn note_long_poll(&self, begun: &mut Begun) {
-        begun.is_long_poll = true;
+    pub fn note_stream(&self, begun: &mut Begun) {
+        begun.is_stream = true;
         if let Some(place) = begun.place.take() {
             self.0.under_way.unary.end(place);
             self.0.under_way.streams.fetch_add(1, Ordering::Relaxed);
@@ -198,7 +207,7 @@ impl MethodMetrics {
         }
         let of = &self.0.of[begun.part as usize];
         of.codes[code as usize].fetch_add(1, Ordering::Relaxed);
-        if !begun.is_long_poll {
+        if !begun.is_stream {
             of.durations.observe(duration);
             self.called(code, duration);
         } else if let Some(traffic) = &self.0.traffic {
@@ -222,7 +231,7 @@ impl MethodMetrics {
     /// The roles to report: those in which requests may arrive, and those in which some have.
     fn parts(&self) -> impl Iterator<Item = (&'static str, &OfPart)> {
         let provided = self.0.provided.load(Ordering::Relaxed);
-        let shown = move |part, of: &OfPart| part == Part::Entry || provided || !of.durations.is_empty();
+        let shown = move |part, of: &OfPart| part == Part::Entry || provided || of.was_called();
         PARTS
             .into_iter()
             .zip(&self.0.of)
@@ -348,11 +357,12 @@ fn encode_faults(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Resu
 }
 
 fn encode_durations(methods: &[Named], encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-    let help = "Time from a request's headers to the end of its answer, for methods that were called.";
+    let help =
+        "Time from a request's headers to the end of its response, except for streams, long polls and TCP.";
     let seconds = Some(&Unit::Seconds);
     let mut family = encoder.encode_descriptor("request_duration", help, seconds, MetricType::Histogram)?;
     for (name, counts) in methods {
-        for (part, of) in counts.parts().filter(|(_, of)| !of.durations.is_empty()) {
+        for (part, of) in counts.parts().filter(|(_, of)| of.was_called()) {
             let labels = [("method", &**name), ("at", part)];
             of.durations.encode(family.encode_family(&labels)?)?;
         }

@@ -29,6 +29,7 @@ mod upkeep;
 pub use crate::endpoint::{Endpoint, Endpoint as Provider, Snapshot};
 #[doc(hidden)]
 pub use known::KnownServices;
+pub(crate) use known::names;
 pub use metrics::{Begun, MethodMetrics, Part};
 #[doc(hidden)]
 pub use overruled::{Cause, Overruled};

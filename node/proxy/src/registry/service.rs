@@ -76,6 +76,14 @@ pub struct LocalService {
 }
 
 impl LocalService {
+    /// The number of its instances that pass their check, and are not drained.
+    pub(crate) fn healthy_instances(&self) -> usize {
+        match self.processes.is_empty() {
+            true => usize::from(self.state == ServiceState::Serving),
+            false => self.processes.iter().filter(|it| it.state == ServiceState::Serving).count(),
+        }
+    }
+
     /// A tonic service with the schema that describes it.
     ///
     /// # Errors

@@ -22,7 +22,7 @@
 //! | `observer` `metrics` | what is recorded of a call, such as the time that a hop adds; the metrics |
 
 use crate::{
-    insight::{Insight, Trail},
+    insight::{Insight, ServiceCollector, Trail},
     limit::Limits,
     registry::{Endpoint, LocalHandler, Method, Registry},
     upstream::{Seat, TcpInstance},
@@ -136,13 +136,16 @@ impl Router {
             HeaderValue::from_str(registry.node().as_str()).unwrap_or(HeaderValue::from_static("node"));
         let own_metrics = RouterMetrics::new(&registry, max_message_bytes, metrics);
         let steering = Steering::new(registry.clone(), auth.clone());
+        let insight = Arc::new(Insight::new(registry.node().clone(), metrics));
+        let by_service = ServiceCollector::new(insight.clone(), registry.clone());
+        metrics.register(|metrics| metrics.register_collector(Box::new(by_service)));
         Self {
             deadlines: Deadlines::new(auth.clone(), default_timeout, own_metrics.time_limit.clone()),
             queue: Queue::new(registry.clone(), auth.clone(), steering.clone()),
             steering,
             descriptors: Descriptors::new(registry.clone(), pool.clone(), metrics),
             close_notices: CloseNotices::new(registry.clone(), pool.clone()),
-            insight: Arc::new(Insight::new(registry.node().clone(), metrics)),
+            insight,
             generic: Generic::new(metrics),
             metrics: own_metrics,
             registry,

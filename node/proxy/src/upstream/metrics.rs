@@ -60,6 +60,7 @@ pub(super) struct UpstreamMetrics {
     refused: Family<ReasonLabels, Counter>,
     in_flight: Family<ServiceLabels, Gauge>,
     healthy: Family<ServiceLabels, Gauge>,
+    drained: Family<ServiceLabels, Gauge>,
 }
 
 impl UpstreamMetrics {
@@ -103,6 +104,11 @@ impl UpstreamMetrics {
             "Whether an upstream passes its health check and its methods are known",
             metrics.healthy.clone(),
         );
+        registry.register(
+            "upstream_drained",
+            "Whether an upstream is drained or disabled",
+            metrics.drained.clone(),
+        );
         metrics
     }
 
@@ -115,6 +121,7 @@ impl UpstreamMetrics {
             checks: counters(&self.checks, service, problems()),
             in_flight: self.in_flight.get_or_create_owned(&labels),
             healthy: self.healthy.get_or_create_owned(&labels),
+            drained: self.drained.get_or_create_owned(&labels),
         }
     }
 
@@ -136,6 +143,7 @@ impl UpstreamMetrics {
             self.requests.remove(&labels);
         }
         self.healthy.remove(&service_labels(service));
+        self.drained.remove(&service_labels(service));
         self.in_flight.remove(&service_labels(service));
     }
 }
@@ -150,6 +158,7 @@ pub(super) struct ServiceMetrics {
     /// Calls that it has not answered completely.
     pub(super) in_flight: Gauge,
     healthy: Gauge,
+    pub(super) drained: Gauge,
 }
 
 impl ServiceMetrics {
@@ -223,7 +232,7 @@ mod tests {
         let service = UpstreamId::parse("ci.Run1").expect("a name");
         let of_service = metrics.of(&service);
         let reasons = of_service.calls.len() + of_service.checks.len() + of_service.requests.len();
-        assert_eq!(shown(), reasons + 2, "each from the start, and two gauges");
+        assert_eq!(shown(), reasons + 3, "each from the start, and three gauges");
         metrics.forget(&service);
         assert_eq!(shown(), 0);
         of_service.call_failed("lost");

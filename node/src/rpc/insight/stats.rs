@@ -226,7 +226,9 @@ pub(crate) async fn of_cluster(parts: &Parts) -> Stats {
     let Gathered { table, admitted, reported } =
         gathered.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     let rows = table.into_report();
-    let findings = findings::of_cluster(&nodes, &rows, &admitted, reported, unix_seconds());
+    let now = unix_seconds();
+    let findings = findings::of_cut_off_node(parts.facts.node.as_str(), &nodes, &missing, &reported, now)
+        .unwrap_or_else(|| findings::of_cluster(&nodes, &rows, &admitted, reported, now));
     let degraded = Some(!findings.is_empty());
     Stats {
         rows,

@@ -69,7 +69,7 @@ where
                 if let Some(call) = &mut exchange.call {
                     call.set_deadline(*deadline);
                     if is_long_poll {
-                        call.note_long_poll();
+                        call.note_stream();
                     }
                 }
                 // A tunnel has a signal of its own.

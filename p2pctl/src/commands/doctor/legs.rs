@@ -1,6 +1,7 @@
 //! Broken connections between nodes, as each node reports them.
 
 use super::Finding;
+use p2p_core::stats::findings;
 use p2p_proto::v1::{ExamineResponse, Leg, MemberState};
 use std::collections::BTreeMap;
 
@@ -14,24 +15,11 @@ pub(super) struct Seen<'a> {
     pub(super) legs: &'a [Leg],
 }
 
-/// The finding if a node reaches none of its members. With only one, that is as likely to be the other's fault.
+/// The finding if a node reaches none of its members.
 pub(super) fn cut_off(examined: &ExamineResponse) -> Option<Finding> {
-    let silent: Vec<&Leg> =
-        examined.legs.iter().filter(|leg| !leg.reason.is_empty() && leg.via.is_empty()).collect();
-    let [first, _, ..] = silent[..] else { return None };
-    (silent.len() == examined.called as usize).then(|| Finding {
-        check: "cut_off".into(),
-        subject: examined.node_id.clone(),
-        what: format!(
-            "it reaches none of the {} other members ({}: {})",
-            silent.len(),
-            first.node_id,
-            first.reason
-        ),
-        why: "it can call only its own services, and cannot tell which members are really down".into(),
-        fix: "check the network and the firewall of its host, and run `p2pctl doctor` on another host"
-            .to_owned(),
-    })
+    let silent = examined.legs.iter().filter(|leg| !leg.reason.is_empty() && leg.via.is_empty());
+    let silent: Vec<_> = silent.map(|leg| (leg.node_id.as_str(), leg.reason.as_str())).collect();
+    findings::cut_off(&examined.node_id, examined.called as usize, &silent).as_ref().map(Finding::from)
 }
 
 /// Reports each member that some node cannot reach.

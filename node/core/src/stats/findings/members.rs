@@ -45,6 +45,20 @@ pub fn of_members(members: &[NodeInfo], unix_seconds: i64) -> impl Iterator<Item
     })
 }
 
+/// The finding if all `others` of `node` are `silent`, each for its reason. With only one, that is as likely the other's fault.
+pub fn cut_off(node: &str, others: usize, silent: &[(&str, &str)]) -> Option<Finding> {
+    let [(first, reason), _, ..] = silent else { return None };
+    (silent.len() == others).then(|| {
+        Kind::CutOff.finding(
+            node,
+            format!("it reaches none of the {others} other members ({first}: {reason})"),
+            "it can call only its own services, and cannot tell which members are really down",
+            "check the network and the firewall of its host, and run `p2pctl doctor` on another host"
+                .to_owned(),
+        )
+    })
+}
+
 fn absent(NodeInfo { node_id, .. }: &NodeInfo) -> Finding {
     Kind::NodeAbsent.finding(
         node_id,
@@ -115,8 +129,8 @@ pub(super) fn without_provider(members: &[NodeInfo], unix_seconds: i64) -> Vec<F
             continue;
         }
         let fix = format!(
-            "start its host, or repair what fails its check; if it is retired, \
-             `p2pctl services deregister {}` there, or `p2pctl cluster forget` a host that is gone",
+            "start its host, or repair what fails its check; if it is off on purpose, `p2pctl services drain {0}` there; \
+             if it is retired, `p2pctl services deregister {0}` there, or `p2pctl cluster forget` a host that is gone",
             quoted(service)
         );
         let what = format!("it has no provider: {}", reasons.join(", "));

@@ -13,12 +13,12 @@ mod tests;
 
 pub use calls::{admitted_in, of_calls};
 #[doc(hidden)]
-pub use members::of_members;
+pub use members::{cut_off, of_members};
 pub use members::{has_provider, of_dropped_data, of_listener, of_member};
 
 use crate::ServiceName;
-use p2p_proto::v1::{Finding, NodeInfo, StatsRow};
-use std::collections::BTreeSet;
+use p2p_proto::v1::{Finding, MemberState, NodeInfo, StatsRow};
+use std::collections::{BTreeMap, BTreeSet};
 
 const FINDINGS_MAX: usize = 256;
 /// The limit of findings that one node reports about itself.
@@ -30,6 +30,9 @@ const TEXT_MAX: usize = 600;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Kind {
+    /// The reporting node reaches no other member.
+    #[doc(hidden)]
+    CutOff,
     /// No instance of a service serves.
     NoProvider,
     /// The access rules admit none of the callers of a service.
@@ -69,6 +72,7 @@ pub enum Kind {
 impl Kind {
     /// All kinds.
     pub const ALL: &[Self] = &[
+        Self::CutOff,
         Self::NoProvider,
         Self::AllDenied,
         Self::ServiceFailing,
@@ -91,6 +95,7 @@ impl Kind {
     /// Its name in [`Finding::check`] and in metrics.
     pub fn name(self) -> &'static str {
         match self {
+            Self::CutOff => "cut_off",
             Self::NoProvider => "no_provider",
             Self::AllDenied => "all_denied",
             Self::ServiceFailing => "service_failing",
@@ -143,7 +148,7 @@ impl Kind {
 pub fn severity(check: &str) -> &'static str {
     match matches!(
         Kind::named(check),
-        Some(Kind::NoProvider | Kind::AllDenied | Kind::ServiceFailing | Kind::ServiceHung)
+        Some(Kind::CutOff | Kind::NoProvider | Kind::AllDenied | Kind::ServiceFailing | Kind::ServiceHung)
     ) {
         true => "critical",
         false => "warning",
@@ -210,6 +215,35 @@ pub fn of_cluster(
     findings.extend(of_calls(rows, members));
     let mut findings = one_per_cause(findings);
     findings.extend(calls::all_denied(rows, admitted));
+    completed(findings, members, reported, unix_seconds)
+}
+
+/// The list of `node` if it is cut off; `silent` has the members that did not respond, with the reasons. The list has nothing
+/// about services, which the other members may still reach.
+#[doc(hidden)]
+pub fn of_cut_off_node(
+    node: &str,
+    members: &[NodeInfo],
+    silent: &BTreeMap<String, String>,
+    reported: &[Finding],
+    unix_seconds: i64,
+) -> Option<Vec<Finding>> {
+    let others =
+        members.iter().filter(|it| it.node_id != node && !it.evicted && it.state() != MemberState::Left);
+    // Late responses alone may be due to load.
+    others.clone().find(|it| it.state() == MemberState::Down)?;
+    let silent: Vec<_> = silent.iter().map(|(member, why)| (member.as_str(), why.as_str())).collect();
+    let found = cut_off(node, others.count(), &silent)?;
+    Some(completed(vec![found], members, reported.to_vec(), unix_seconds))
+}
+
+/// Adds the findings about nodes, and puts the most urgent first.
+fn completed(
+    mut findings: Vec<Finding>,
+    members: &[NodeInfo],
+    reported: Vec<Finding>,
+    unix_seconds: i64,
+) -> Vec<Finding> {
     findings.extend(of_members(members, unix_seconds));
     findings.extend(reported);
     findings.sort_by_cached_key(|it| (Kind::named(&it.check), it.subject.clone()));

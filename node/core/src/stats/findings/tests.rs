@@ -44,6 +44,12 @@ fn rows(phases: &[(u64, &[Call])]) -> Vec<StatsRow> {
                 let duration = Duration::from_millis(if is_late { 1000 } else { 5 });
                 *row.durations.entry(durations::bucket(duration) as u32).or_default() += 1;
                 row.failed += u64::from(outcome.class().failed);
+                let stamp = Some(Window::stamp(Moment::at(now)));
+                if outcome.class().failed {
+                    row.last_failure_ms = stamp;
+                } else if outcome == CallOutcome::Success {
+                    row.last_success_ms = stamp;
+                }
                 if outcome != CallOutcome::Success {
                     *row.errors.entry((*status).to_owned()).or_default() += 1;
                 }
@@ -77,6 +83,16 @@ proptest! {
         let what = of_cluster(&[], &rows(&phases[..2]), &BTreeSet::new(), Vec::new(), 0).remove(0).what;
         prop_assert!(what.contains("the instance w1 is"), "{what}");
         prop_assert_eq!(kinds(&[], &rows(&phases), 0), NONE);
+    }
+
+    #[test]
+    fn one_success_ends_the_failure_of_a_quiet_service_for_good(before in 1..30_u64, during in 5..90_u64, quiet in 19..45_u64) {
+        let after = |last: &[Call]| {
+            let failed = ["Get", "w1", "web", "UNAVAILABLE"];
+            kinds(&[], &rows(&[(before, &[SERVED]), (during, &[failed]), (1, last), (quiet, &[])]), 0)
+        };
+        prop_assert_eq!(after(&[SERVED]), NONE);
+        prop_assert_eq!(after(&[]), ["service_failing"]);
     }
 
     #[test]
@@ -195,4 +211,25 @@ fn calls_that_fail_because_of_a_drain_name_it() {
     assert!(of_calls(&rows, &[])[0].what.ends_with("w1 is draining"));
     rows.push(instance("w2", "serving", false));
     assert!(!of_calls(&rows, &[])[0].what.contains("draining"));
+}
+
+#[test]
+fn a_node_is_cut_off_if_none_of_several_members_responds() {
+    use MemberState::{Alive, Down, Left};
+    let found = |others: &[MemberState], silent: usize| {
+        let named = |(number, state): (usize, &MemberState)| NodeInfo {
+            node_id: format!("n{number}"),
+            ..host(*state, None)
+        };
+        let members: Vec<_> = [Alive].iter().chain(others).enumerate().map(named).collect();
+        let silent = members[1..=silent].iter().map(|it| (it.node_id.clone(), String::new())).collect();
+        Vec::from_iter(
+            of_cut_off_node("n0", &members, &silent, &[], 99).into_iter().flatten().map(|it| it.check),
+        )
+    };
+    assert_eq!(found(&[Down, Down, Left], 2), ["cut_off", "node_down", "node_down"]);
+    assert_eq!(found(&[Down, Alive], 2), ["cut_off", "node_down"]);
+    assert_eq!(found(&[Down, Down, Alive], 2), NONE);
+    assert_eq!(found(&[Alive, Alive], 2), NONE);
+    assert_eq!(found(&[Down, Left], 1), NONE);
 }

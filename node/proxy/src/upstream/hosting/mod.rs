@@ -32,7 +32,7 @@ use crate::{
 use admission::Admission;
 use hosted::{FirstLook, Hosted, offer};
 use p2p_core::{ServiceName, balancer::Condition, instance::Check};
-use p2p_proto::v1::{Coverage, UpstreamInfo};
+use p2p_proto::v1::{Coverage, ServiceState, UpstreamInfo};
 use p2p_runtime::{error::Fault, telemetry::Metrics};
 use p2p_transport::lock;
 use std::{
@@ -188,6 +188,7 @@ impl Hosting {
     fn update(&self, services: &mut HostedById, id: &UpstreamId) -> bool {
         let Some(hosted) = services.get(id) else { return false };
         let (upstream, state, unresponsive) = (&hosted.upstream, hosted.state(), hosted.is_last_resort());
+        upstream.metrics.drained.set((hosted.asked != ServiceState::Serving).into());
         let is_barred = hosted.problem.is_some() && upstream.settings.health_url.is_some() && !unresponsive;
         upstream.traffic.barred.store(is_barred, Ordering::SeqCst);
         let ends_streams = upstream.protocol().rules().obeys_health_url;

@@ -88,7 +88,7 @@ pub(in crate::server) struct Call {
     code: Option<Code>,
     outcome: CallOutcome,
     timeout: Option<Duration>,
-    is_long_poll: bool,
+    is_stream: bool,
     act: Option<Box<Act>>,
     /// The call's span, if it is traced.
     pub(super) span: Option<Box<Span>>,
@@ -98,7 +98,11 @@ pub(in crate::server) struct Call {
 impl Call {
     pub(in crate::server) fn start(method: Arc<Method>, part: Part) -> Self {
         let started = Instant::now();
-        let counted = method.metrics.begin(part, started.into_std());
+        let mut counted = method.metrics.begin(part, started.into_std());
+        let is_stream = !matches!(method.info.streaming, StreamingKind::Unary | StreamingKind::Unspecified);
+        if is_stream {
+            method.metrics.note_stream(&mut counted);
+        }
         Self {
             method,
             counted,
@@ -106,7 +110,7 @@ impl Call {
             code: None,
             outcome: CallOutcome::Cancelled,
             timeout: None,
-            is_long_poll: false,
+            is_stream,
             act: None,
             span: None,
             tracked: None,
@@ -117,9 +121,10 @@ impl Call {
         self.timeout = deadline.map(|deadline| deadline - self.started);
     }
 
-    pub(in crate::server) fn note_long_poll(&mut self) {
-        self.is_long_poll = true;
-        self.method.metrics.note_long_poll(&mut self.counted);
+    /// Marks a long poll, a WebSocket or an event stream, whose duration is no latency.
+    pub(in crate::server) fn note_stream(&mut self) {
+        self.is_stream = true;
+        self.method.metrics.note_stream(&mut self.counted);
     }
 
     /// Attaches an audited act, which is logged when the call ends, however it does.
@@ -132,8 +137,11 @@ impl Call {
         self.tracked = tracked;
     }
 
-    /// Records the gRPC status, if these headers or trailers contain one.
+    /// Records what the headers or trailers of the response say.
     pub(in crate::server) fn note(&mut self, headers: &HeaderMap) {
+        if self.method.protocol().rules().carries_http && p2p_transport::http_call::is_endless(headers) {
+            self.note_stream();
+        }
         if let Some(status) = p2p_transport::status::code(headers) {
             self.code = Some(Code::from_bytes(status.as_bytes()));
             self.outcome = call_outcome(headers).unwrap_or(self.outcome);
@@ -150,12 +158,10 @@ impl Drop for Call {
         if let Some(act) = &mut self.act {
             act.ended(code_word(code));
         }
-        let is_stream = self.is_long_poll
-            || !matches!(self.method.info.streaming, StreamingKind::Unary | StreamingKind::Unspecified);
         let outcome = self
             .tracked
             .as_deref()
-            .map_or(self.outcome.with_timeout(self.timeout, is_stream), Tracked::outcome);
+            .map_or(self.outcome.with_timeout(self.timeout, self.is_stream), Tracked::outcome);
         if let Some(span) = &mut self.span {
             span.finish(code, outcome);
         }

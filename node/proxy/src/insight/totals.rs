@@ -1,0 +1,160 @@
+//! The metrics by service. Unlike those by method, they count what the statistics count, and outlast a service's hosts.
+
+use super::Insight;
+use crate::registry::Registry;
+use p2p_transport::lock;
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, EncodeMetric as _},
+    metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
+};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, Mutex},
+};
+
+/// The limit of services that are counted by name.
+const SERVICES_MAX: usize = 512;
+/// The label of all further services, and of names that callers have made up.
+const OTHERS: &str = p2p_core::stats::OTHERS;
+
+/// The sums of one service.
+#[derive(Debug, Default)]
+pub(super) struct Total {
+    pub(super) successes: u64,
+    pub(super) failures: u64,
+    /// Calls by the name of their status, unless it is OK.
+    pub(super) errors: BTreeMap<&'static str, u64>,
+    pub(super) request_bytes: u64,
+    pub(super) response_bytes: u64,
+}
+
+impl Total {
+    fn add(&mut self, more: Self) {
+        self.successes += more.successes;
+        self.failures += more.failures;
+        self.request_bytes += more.request_bytes;
+        self.response_bytes += more.response_bytes;
+        for (status, count) in more.errors {
+            *self.errors.entry(status).or_default() += count;
+        }
+    }
+
+    fn by_code(&self) -> Vec<(&'static str, u64)> {
+        let ok = self.successes + self.failures - self.errors.values().sum::<u64>();
+        self.errors.clone().into_iter().chain([("OK", ok)]).collect()
+    }
+}
+
+/// Sums by service.
+#[derive(Debug, Default)]
+pub(super) struct Totals(BTreeMap<String, Total>);
+
+impl Totals {
+    pub(super) fn update(&mut self, service: &str, change: impl FnOnce(&mut Total)) {
+        if let Some(total) = self.0.get_mut(service) {
+            return change(total);
+        }
+        let name = if self.0.len() <= SERVICES_MAX { service } else { OTHERS };
+        change(self.0.entry(name.to_owned()).or_default());
+    }
+
+    /// Encodes a counter that has one more `label`, with the `values` of each service.
+    fn encode<I: IntoIterator<Item = (&'static str, u64)>>(
+        &self,
+        encoder: &mut DescriptorEncoder<'_>,
+        [name, label, help]: [&str; 3],
+        values: impl Fn(&Total) -> I,
+    ) -> fmt::Result {
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for (service, total) in &self.0 {
+            for (value, count) in values(total) {
+                let labels = [("service", service.as_str()), (label, value)];
+                ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Moves the sums of the threads into the exported ones at each scrape, so that no call has to look up its series.
+#[derive(Debug)]
+pub(crate) struct ServiceCollector {
+    insight: Arc<Insight>,
+    registry: Arc<Registry>,
+    exported: Mutex<Totals>,
+}
+
+impl ServiceCollector {
+    pub(crate) fn new(insight: Arc<Insight>, registry: Arc<Registry>) -> Self {
+        Self { insight, registry, exported: Mutex::default() }
+    }
+
+    fn refresh(&self, exported: &mut Totals) {
+        let known = self.registry.service_names();
+        exported.0.retain(|name, _| name == OTHERS || known.contains(name));
+        // Series begin at zero, because `rate()` ignores a first value.
+        for name in std::iter::once(OTHERS).chain(known.iter().map(String::as_str)) {
+            exported.update(name, |_| {});
+        }
+        for shard in &self.insight.shards {
+            let new = std::mem::take(&mut lock(shard).unexported);
+            // The statistics also have the node's own Echo.
+            for (service, more) in new.0.into_iter().filter(|(service, _)| !service.starts_with("p2p.")) {
+                let name = crate::registry::names(&service).find(|name| known.contains(name));
+                exported.update(name.as_deref().unwrap_or(OTHERS), |total| total.add(more));
+            }
+        }
+    }
+}
+
+impl Collector for ServiceCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut totals = lock(&self.exported);
+        self.refresh(&mut totals);
+        let help =
+            "Calls and TCP connections that entered here and have ended, by whether their caller was served.";
+        totals.encode(&mut encoder, ["service_requests", "result", help], |it| {
+            [("success", it.successes), ("failure", it.failures)]
+        })?;
+        let help = "The calls of service_requests by gRPC code or HTTP error.";
+        totals.encode(&mut encoder, ["service_responses", "code", help], Total::by_code)?;
+        let help = "Bytes of the TCP connections that entered here, counted as they pass.";
+        totals.encode(&mut encoder, ["service_tcp_bytes", "direction", help], |it| {
+            [("request", it.request_bytes), ("response", it.response_bytes)]
+        })?;
+
+        let help = "Instances at this node that are healthy and not drained.";
+        let mut family =
+            encoder.encode_descriptor("service_healthy_instances", help, None, MetricType::Gauge)?;
+        let local = self.registry.local();
+        for service in totals.0.keys().map(String::as_str).filter(|name| *name != OTHERS) {
+            let healthy = local.get(service).map_or(0, |it| it.healthy_instances());
+            ConstGauge::new(healthy as u64).encode(family.encode_family(&[("service", service)])?)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_core::method::StreamingKind;
+    use p2p_runtime::telemetry::Metrics;
+
+    #[test]
+    fn names_that_callers_make_up_share_one_series() {
+        let metrics = Metrics::default();
+        let insight = Arc::new(Insight::new("w1".parse().unwrap(), &metrics));
+        for number in 0..3 * SERVICES_MAX {
+            drop(insight.track(&format!("made.Up{number}/Get").parse().unwrap(), StreamingKind::Unary, None));
+        }
+        assert!(insight.shards.iter().all(|shard| lock(shard).unexported.0.len() <= SERVICES_MAX + 2));
+        let registry = Arc::new(Registry::new(insight.node.clone(), &metrics));
+        let mut exported = Totals::default();
+        ServiceCollector::new(insight, registry).refresh(&mut exported);
+        assert_eq!(Vec::from_iter(exported.0.keys()), [OTHERS]);
+        assert_eq!(exported.0[OTHERS].by_code(), [("CANCELLED", 3 * SERVICES_MAX as u64), ("OK", 0)]);
+    }
+}
