@@ -7,6 +7,16 @@ groups:
   # one for some seconds. P2pNodeDown and P2pMembersFlap cover node_down and node_suspect, with more detail.
   - name: p2p-findings
     rules:
+      # Such a node exports no findings about services.
+      - alert: P2pNodeCutOff
+        expr: max by (cluster_id, node_id) (p2p_findings{kind="cut_off"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Node {{ $labels.node_id }} of {{ $labels.cluster_id }} reaches no other node; it is cut off, or all of them are down
+          action: Check the network and the firewall of its host, and run `p2pctl doctor` on another host.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodecutoff
+
       - alert: P2pNoProvider
         expr: max by (cluster_id, service) (p2p_findings{kind="no_provider"}) > 0
         for: 1m
@@ -17,13 +27,23 @@ groups:
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnoprovider
 
       - alert: P2pServiceFails
-        expr: max by (cluster_id, service) (p2p_findings{kind="service_failing"}) > 0
+        expr: max by (cluster_id, service) (p2p_findings{kind="service_failing"}) > 0 unless on (cluster_id, service) ALERTS{alertname="P2pServiceFlaps"}
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: Calls of {{ $labels.service }} in {{ $labels.cluster_id }} fail, time out or are shed
           action: Run `p2pctl services stats {{ $labels.service }} --by instance`.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pservicefails
+
+      # Outages that are each too short for the two alerts above. It begins while calls fail, if they also did for a minute in
+      # all between 2 and 12 minutes ago, and nothing else has paged. It lasts until none has failed for three minutes.
+      - alert: P2pServiceFlaps
+        expr: (service:p2p_findings:failing and count_over_time(service:p2p_findings:failing[10m:5s] offset 2m) >= 12 unless on (cluster_id, service) max_over_time(ALERTS{alertname=~"P2pNoProvider|P2pServiceFails|P2pServiceHangs",alertstate="firing"}[2m])) or (max_over_time(service:p2p_findings:failing[3m]) and on (cluster_id, service) ALERTS{alertname="P2pServiceFlaps"})
+        labels: { severity: critical }
+        annotations:
+          summary: Calls of {{ $labels.service }} in {{ $labels.cluster_id }} fail again and again
+          action: Its server probably keeps crashing, so read its log. `p2pctl services list -o wide` names the hosts.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceflaps
 
       # The finding itself takes 15 s, and planned work does not cause it.
       - alert: P2pServiceHangs
@@ -145,7 +165,7 @@ groups:
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pdiscoveryfails
 
       - alert: P2pNodeDown
-        expr: up{job="p2p"} == 0 and on (cluster_id) up{job="p2p"} == 1
+        expr: up{job="p2p"} == 0 and on (cluster_id) node:p2p_connected:up
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -157,7 +177,7 @@ groups:
       # any coordinator target count as 0. Silence this alert for a cluster that is meant to have no coordinator, or of which this
       # Prometheus scrapes only workers.
       - alert: P2pNoCoordinator
-        expr: (sum by (cluster_id) (cluster:p2p_nodes:up{role="coordinator"}) or 0 * sum by (cluster_id) (cluster:p2p_nodes:up{role="worker"})) == 0 and on (cluster_id) up{job="p2p"} == 1
+        expr: (sum by (cluster_id) (cluster:p2p_nodes:up{role="coordinator"}) or 0 * sum by (cluster_id) (cluster:p2p_nodes:up{role="worker"})) == 0 and on (cluster_id) node:p2p_connected:up
         for: 5m
         labels: { severity: critical }
         annotations:

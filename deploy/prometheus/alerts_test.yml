@@ -242,6 +242,44 @@ tests:
               action: "Run `p2pctl doctor` to see which, and why."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodeimpaired
 
+  # scripts/e2e/test_pages.py generates crash loops and single outages.
+  - name: a server that keeps crashing pages once
+    interval: 1m
+    input_series:
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="service_failing",service="api"}', values: "1 0 1 0 1 0x10" }
+    promql_expr_test:
+      - { expr: 'count(service:p2p_findings:failing)', eval_time: 5m, exp_samples: [] }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: P2pServiceFlaps
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, service: api, severity: critical }
+            exp_annotations:
+              summary: "Calls of api in shop fail again and again"
+              action: "Its server probably keeps crashing, so read its log. `p2pctl services list -o wide` names the hosts."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceflaps
+      - { eval_time: 8m, alertname: P2pServiceFlaps, exp_alerts: [] }
+
+  # Prometheus scrapes the cluster `local` through its node w1, and the cluster `direct` without a node.
+  - name: a node that is cut off raises one alert, which names it
+    interval: 1m
+    input_series:
+      - { series: 'up{job="p2p",cluster_id="local",node_id="w1",role="worker"}', values: "1x20" }
+      - { series: 'up{job="p2p",cluster_id="local",node_id="c1",role="coordinator"}', values: "0x20" }
+      - { series: 'p2p_findings{cluster_id="local",node_id="w1",kind="cut_off"}', values: "1x20" }
+      - { series: 'up{job="p2p",cluster_id="direct",node_id="w1",role="worker"}', values: "1x20" }
+      - { series: 'up{job="p2p",cluster_id="direct",node_id="c1",role="coordinator"}', values: "1x20" }
+      - { series: 'p2p_findings{cluster_id="direct",node_id="w1",kind="cut_off"}', values: "1x20" }
+      - { series: 'p2p_members{cluster_id="direct",node_id="w1",state="alive"}', values: "1x20" }
+      - { series: 'p2p_members{cluster_id="direct",node_id="c1",state="alive"}', values: "2x20" }
+    promql_expr_test:
+      - expr: count by (alertname, node_id) (ALERTS)
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="P2pNodeCutOff",node_id="w1"}', value: 2 }]
+      - expr: count by (cluster_id, node_id) (node:p2p_connected:up)
+        eval_time: 15m
+        exp_samples: [{ labels: '{cluster_id="direct",node_id="c1"}', value: 1 }]
+
   - name: planned work fires no alert, and leaves none pending
     interval: 1m
     input_series:

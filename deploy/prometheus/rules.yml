@@ -1,7 +1,7 @@
 # Recording rules for the dashboards in deploy/grafana and the alerts beside this file.
 #
 # A routed call is counted by both nodes that it passes, at="entry" and at="provider"; these rules count it once, as its caller
-# saw it. Latencies exclude methods that last as long as their connection (gossip, peer streams).
+# saw it. Nodes before 0.7.0 also time their own streams, which these rules leave out.
 
 groups:
   - name: p2p-recorded-calls
@@ -27,13 +27,19 @@ groups:
         expr: sum by (cluster_id, route) (rate(p2p_routed_calls_total[5m]))
       - record: cluster:p2p_retries:rate5m
         expr: sum by (cluster_id, reason) (rate(p2p_retries_total[5m]))
+      # Has a series while calls of a service fail, whichever of the two findings says so.
+      - record: service:p2p_findings:failing
+        expr: max by (cluster_id, service) (p2p_findings{kind="service_failing"} > 0 or p2p_findings{kind="no_provider"} > 0 and on (cluster_id, service) label_replace(method:p2p_request_faults:rate5m > 0, "service", "$1", "method", "([^/]*).*"))
 
   - name: p2p-recorded-cluster
     rules:
+      # The nodes whose word on the others counts: those that are scraped, and not cut off.
+      - record: node:p2p_connected:up
+        expr: up{job="p2p"} == 1 unless on (cluster_id, node_id) p2p_findings{kind="cut_off"} > 0
       - record: cluster:p2p_nodes:up
         expr: sum by (cluster_id, role) (up{job="p2p"})
       - record: cluster:p2p_members_alive:spread
-        expr: max by (cluster_id) (p2p_members{state="alive"}) - min by (cluster_id) (p2p_members{state="alive"})
+        expr: max by (cluster_id) (p2p_members{state="alive"}) - min by (cluster_id) (p2p_members{state="alive"} unless on (cluster_id, node_id) p2p_findings{kind="cut_off"} > 0)
       - record: node:p2p_gossip_sent_bytes:rate5m
         expr: sum by (cluster_id, node_id) (rate(p2p_gossip_bytes_total{direction="sent"}[5m]))
       - record: cluster:p2p_gossip_compression:ratio5m
