@@ -1,16 +1,20 @@
 #!/usr/bin/env python3
 """Checks that dashboards, rules and alerts query only metrics that exist: every metric, label and value of a closed label in
 deploy/grafana and deploy/prometheus must be in docs/metrics.md (which a test compares with a node) or be recorded by a rule.
-Also checks that the dashboards match make_dashboards.py, and that each alert has a severity, a summary, an action, a test,
+Also checks that the dashboards match lib/dashboards.py, and that each alert has a severity, a summary, an action, a test,
 and a link to its entry in docs/alerts.md.
-Needs only python3. Prints what is wrong and exits with 1 if anything is."""
+Prints what is wrong and exits with 1 if anything is."""
 
 import json
 import os
 import re
 import sys
 
-import make_dashboards
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "lib"))
+import released
+
+released.enter_grpc_environment()
+import dashboards
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 PROMETHEUS = os.path.join("deploy", "prometheus")
@@ -24,7 +28,8 @@ OF_PROMETHEUS = {
 # Words in expressions that are not metrics.
 WORDS = set(
     "abs sum min max count avg by without on ignoring and or unless rate increase changes absent round time timestamp vector "
-    "histogram_quantile label_values bool offset group_left group_right".split()
+    "histogram_quantile label_values bool offset group_left group_right label_replace end max_over_time last_over_time "
+    "count_over_time".split()
 )
 SERIES = re.compile(r"(?<![\w:.$])([a-zA-Z_:][\w:]*)\s*(?:\{([^{}]*)\})?")
 MATCHER = re.compile(r'(\w+)\s*(=~|!~|!=|=)\s*"((?:[^"\\]|\\.)*)"')
@@ -59,6 +64,7 @@ def check(where, expression, known, recorded):
     # Remove grouping clauses, which name no series. Matchers in braces are checked with their metric.
     bare = re.sub(r"\b(?:by|without|on|ignoring)\s*\([^)]*\)", " ", expression)
     bare = re.sub(r"label_values\(((?:[^(){}]|\{[^}]*\})*), \w+\)", r"\1", bare)
+    bare = re.sub(r', "[^"]*"', "", bare)
     bare = re.sub(r"\[[^\]]*\]", "", bare)
     for name, braces in SERIES.findall(bare):
         if name in WORDS:
@@ -122,10 +128,12 @@ def main():
                 FINDINGS.extend(f"{file}: {name} has no {what}" for what, how in wanted.items() if not re.search(how, entry))
             if not re.search(rf"(?<![\w:]){re.escape(name)}(?![\w:])", tests):
                 FINDINGS.append(f"{file}: {name} has no test in alerts_test.yml")
-    for name in make_dashboards.DASHBOARDS:
-        text = read("deploy", "grafana", f"{name}.json")
-        if text != make_dashboards.text(name):
-            FINDINGS.append(f"deploy/grafana/{name}.json is out of date; run scripts/make_dashboards.py")
+    for kind in known["p2p_findings"]["kind"] ^ dashboards.FINDINGS.keys():
+        FINDINGS.append(f"the finding {kind} is only in one of p2p_findings and lib/dashboards.py")
+    for name, generated in dashboards.files().items():
+        text = read("deploy", "grafana", name)
+        if text != generated:
+            FINDINGS.append(f"deploy/grafana/{name} is out of date; run scripts/make_dashboards.py")
         for panel, expression in expressions_of(json.loads(text)):
             check(f"{name}: {panel}", expression, known, recorded)
             count += 1

@@ -5,7 +5,8 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-pytest=$(grep ^pytest== scripts/requirements.txt)
+# Packages whose types mypy checks against.
+mapfile -t libraries < <(grep -E '^(pytest|grafana-foundation-sdk)==' scripts/requirements.txt)
 ruff_version=0.17.8
 mypy_version=2.5.0
 # Both Debian 12 and conda-forge have this version.
@@ -21,9 +22,10 @@ has() {
     "$1" --version 2>/dev/null | grep -Fw "$2" >/dev/null
 }
 
-if ! has ruff "$ruff_version" || ! has mypy "$mypy_version" || [[ ! -e $tools/venv/bin/pytest ]]; then
+if ! has ruff "$ruff_version" || ! has mypy "$mypy_version" ||
+    ! "$tools/venv/bin/python" -c 'import pytest, grafana_foundation_sdk' 2>/dev/null; then
     python3 -m venv "$tools/venv"
-    "$tools/venv/bin/pip" install -q --disable-pip-version-check "ruff==$ruff_version" "mypy==$mypy_version" "$pytest"
+    "$tools/venv/bin/pip" install -q --disable-pip-version-check "ruff==$ruff_version" "mypy==$mypy_version" "${libraries[@]}"
 fi
 if ! has shellcheck "$shellcheck_version"; then
     if command -v micromamba >/dev/null; then

@@ -1,4 +1,4 @@
-"""Whenever callers get no service, `doctor` on a coordinator and an alert name the cause.
+"""Whenever callers get no service, `doctor` on a coordinator and an alert name the cause, and the dashboard shows it.
 
 Each test is one fault of the host `app`, whose gRPC, HTTP and TCP services the host `web` calls.
 """
@@ -6,6 +6,9 @@ Each test is one fault of the host `app`, whose gRPC, HTTP and TCP services the 
 import json
 import signal
 import sys
+import time
+from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -15,6 +18,8 @@ from alarms import Alarms
 from ledger import Ledger
 from nodes import ROOT, Trouble, wait_for
 from released import run
+
+from .support import panels
 
 pytestmark = [pytest.mark.namespaces, pytest.mark.release]
 
@@ -96,6 +101,7 @@ def set_up(hosts):
     web.start("clients", f"{PROGRAM} keep-calling", "shop")
     query = "curl -fsS http://127.0.0.1:9090/api/v1/query?query=p2p_findings"
     wait_for(lambda: "no_provider" in coordinator.run(query), "Prometheus scrapes", pause=1)
+    wait_for(lambda: panels.shown(coordinator, "Calls").keys() == SERVICES.keys(), "calls are counted", pause=1)
     assert reports(coordinator) == set()
     return coordinator, app, web
 
@@ -113,12 +119,91 @@ def await_reports(coordinator, wanted):
         pytest.fail(f"wanted {sorted(wanted)}, got {sorted(reports(coordinator))}")
 
 
+def eventually(check):
+    """Repeats assertions until Prometheus has had the time to scrape a whole window."""
+    deadline = time.monotonic() + 3 * panels.RATE_SECONDS
+    while time.monotonic() < deadline:
+        with suppress(AssertionError):
+            return check()
+        time.sleep(2)
+    check()
+
+
+def counted_by_clients(web, outage):
+    calls = [json.loads(line) for line in (web.folder / "clients.log").read_text().splitlines() if line[:1] == "{"]
+    calls = [it for it in calls if it["end"] > time.time() - panels.RATE_SECONDS]
+    # The kernel accepts for a frozen server. A node cannot tell that from a server that has nothing to say.
+    return [it | {"served": True} if (outage, it["protocol"]) == ("server-frozen", "tcp") else it for it in calls]
+
+
+def check_top_panels(coordinator, web, outage=""):
+    shown = partial(panels.shown, coordinator)
+    for service, protocol in (SERVICES | {".*": None}).items():
+        calls = [it for it in counted_by_clients(web, outage) if protocol in (None, it["protocol"])]
+        success = pytest.approx(sum(it["served"] for it in calls) / len(calls), abs=0.05)
+        # Without their own node, no call of the clients enters the cluster.
+        entered = 0 if outage.startswith("entry") else len(calls)
+        rate = pytest.approx(entered / panels.RATE_SECONDS, rel=0.15, abs=0.1)
+        assert shown("Success rate", service=service) == {"": success}, service
+        assert shown("Requests", service=service) == {"": rate}, service
+        assert sum(shown("Responses by code", service=service).values()) == rate, service
+        if protocol:
+            assert shown("Services", "success rate").get(service) == success
+            assert shown("Services", "requests").get(service) == rate
+        latency = shown("Latency, p99", service=service).get("")
+        durations = sorted(it["end"] - it["start"] for it in calls if it["protocol"] != "tcp" and entered)
+        if durations:
+            # Bounds of buckets differ by a factor of three, and clients also time their own work.
+            assert latency and durations[len(durations) // 2] / 3.4 - 0.05 < latency < durations[-1] * 3.4, service
+        else:
+            assert latency is None, service
+
+
+def check_tables(coordinator, outage):
+    names = OUTAGES[outage][1]
+    wanted = {f"{kind} {subject}" for subject, (kind, alert) in names.items() if alert}
+    assert wanted <= panels.shown(coordinator, "Findings").keys()
+    assert panels.shown(coordinator, "Firing alerts")[""] >= len(wanted)
+    healthy = dict.fromkeys(SERVICES, int(NO_PROVIDER not in names.values() and outage != "node-refusing"))
+    # Only the check of gRPC needs a response.
+    healthy |= {"demo.Grpc": 0} if outage == "server-frozen" else {}
+    assert panels.shown(coordinator, "Services", "healthy instances") == healthy
+    drained = dict.fromkeys(SERVICES, 1) if outage == "node-refusing" else {}
+    assert panels.shown(coordinator, "Services", "drained") == drained
+
+
+def test_the_dashboards_show_only_what_happens(prometheus, hosts):
+    coordinator, _, web = set_up(hosts)
+    eventually(lambda: check_top_panels(coordinator, web))
+    shown = {title: panels.shown(coordinator, title, legend) for title, legend in panels.queries()}
+    assert shown["Calls"].keys() == SERVICES.keys()
+    assert shown["TCP traffic"].keys() == {"response demo-tcp"}
+    assert [shown["Findings"], shown["Retries"], shown["Firing alerts"]] == [{}, {}, {"": 0}]
+
+    coordinator.stop("node", signal.SIGKILL)
+    wait_for(lambda: panels.shown(coordinator, "Firing alerts") == {"": 1}, "the alert counts", 90, pause=2)
+    assert panels.shown(coordinator, "Healthy instances") == dict.fromkeys(SERVICES, 0)
+    assert panels.shown(coordinator, "Calls") == dict.fromkeys(SERVICES, 0)
+    assert panels.shown(coordinator, "Resident memory") == {"c": 0, "app": 0, "web": 0}
+
+
+def test_a_firewall_at_the_node_of_prometheus_pages_once(prometheus, hosts):
+    coordinator, _, web = set_up(hosts)
+    firewall(coordinator, "drop")
+    await_reports(coordinator, {("c", "cut_off"), ("c", "P2pNodeCutOff")})
+    assert served(web) == set(SERVICES.values())
+    alerts = json.loads(coordinator.run("curl -fsS http://127.0.0.1:9090/api/v1/alerts"))["data"]["alerts"]
+    assert [it["labels"]["alertname"] for it in alerts if it["labels"]["severity"] == "critical"] == ["P2pNodeCutOff"]
+
+
 @pytest.mark.parametrize("outage", OUTAGES)
 def test_an_outage_is_named(prometheus, hosts, outage):
     coordinator, app, web = set_up(hosts)
     cause, names = OUTAGES[outage]
     cause(app, web)
     await_reports(coordinator, {(subject, name) for subject in names for name in names[subject] if name})
+    eventually(lambda: check_top_panels(coordinator, web, outage))
+    eventually(lambda: check_tables(coordinator, outage))
     assert served(web) == set()
 
 

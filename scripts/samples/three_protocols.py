@@ -2,9 +2,11 @@
 
 serve         after SIGUSR1, the servers refuse every request
 call          prints the protocols in which a request is served
-keep-calling  makes requests until it is stopped
+keep-calling  makes requests until it is stopped, and prints a line of JSON for each
 """
 
+import json
+import os
 import signal
 import socket
 import socketserver
@@ -78,9 +80,11 @@ def is_served(call: Callable[[], object]) -> bool:
         return False
 
 
-def keep_calling(call: Callable[[], object]) -> None:
+def keep_calling(protocol: str) -> None:
     while True:
-        is_served(call)
+        start = time.time()
+        line = {"protocol": protocol, "start": start, "served": is_served(CALLS[protocol]), "end": time.time()}
+        os.write(1, f"{json.dumps(line)}\n".encode())
         time.sleep(0.3)
 
 
@@ -90,4 +94,4 @@ if sys.argv[1] == "serve":
 elif sys.argv[1] == "call":
     print(*(protocol for protocol, call in CALLS.items() if is_served(call)))
 else:
-    list(ThreadPoolExecutor(len(CALLS)).map(keep_calling, CALLS.values()))
+    list(ThreadPoolExecutor(len(CALLS)).map(keep_calling, CALLS))
