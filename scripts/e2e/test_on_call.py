@@ -3,6 +3,7 @@
 import signal
 import socket
 import socketserver
+import subprocess
 import time
 from contextlib import closing, suppress
 from http.client import HTTPConnection
@@ -121,3 +122,10 @@ def test_a_refused_token_is_logged_once_with_its_subject(pair):
     revoked, forged = (line for line in log.read_text().splitlines() if "authentication failed" in line)
     assert "WARN" in revoked and "billing" in revoked and "revoked" in revoked
     assert "billing" not in forged and token not in log.read_text()
+
+
+def test_a_refused_certificate_is_logged(pair, new_cluster):
+    other = new_cluster("c")
+    identity = ["--cert", other.certificate("admin"), "--key", other.key("admin")]
+    assert subprocess.call(["curl", "-sk", *identity, f"https://{pair.entry.address}/health"]) != 0
+    wait_for(lambda: "authentication failed" in Path(pair.entry.log).read_text(), "the refusal is logged")

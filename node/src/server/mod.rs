@@ -313,7 +313,7 @@ impl Server {
             if let Err(refusal) = served {
                 server.metrics.refused(refusal.word());
                 static WARNINGS: p2p_runtime::log::Throttle = p2p_runtime::log::Throttle::new();
-                if matches!(refusal, accept::Refusal::Certificate(_) | accept::Refusal::Evicted(_))
+                if refusal.is_of_credentials()
                     && let Some(count) = WARNINGS.admit((address, refusal.word()))
                 {
                     tracing::warn!(peer.address = %address, error = refusal.to_string(), count, "authentication failed");

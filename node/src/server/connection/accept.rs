@@ -73,6 +73,9 @@ pub(in crate::server) enum Refusal {
     Garbage,
     #[error("{0}")]
     Handshake(String),
+    /// A handshake that has failed because of the client's certificate.
+    #[error("{0}")]
+    Untrusted(String),
     #[error("{0}")]
     Certificate(String),
     #[error("too many invalid certificates came from this address")]
@@ -84,13 +87,18 @@ pub(in crate::server) enum Refusal {
 }
 
 impl Refusal {
+    /// Whether the client has presented a certificate that this node does not accept.
+    pub(in crate::server) fn is_of_credentials(&self) -> bool {
+        matches!(self, Self::Untrusted(_) | Self::Certificate(_) | Self::Evicted(_))
+    }
+
     pub(in crate::server) fn word(&self) -> &'static str {
         match self {
             Self::Timeout => "timeout",
             Self::Preface => "preface",
             Self::PlainHttp => "plain_http",
             Self::Garbage => "garbage",
-            Self::Handshake(_) => "handshake",
+            Self::Handshake(_) | Self::Untrusted(_) => "handshake",
             Self::Certificate(_) => "certificate",
             Self::Blocked => "blocked",
             Self::Evicted(_) => "evicted",
@@ -217,13 +225,16 @@ async fn prove(
         match acceptor.accept(ReadAhead::of(tcp)).into_fallible().await {
             Ok(tls) => Ok(Box::new(tls)),
             Err((error, mut tcp)) => {
-                if shows_bad_evidence(&error) {
+                let refusal = if shows_bad_evidence(&error) {
                     failures.note_handshake(peer.ip());
-                }
+                    Refusal::Untrusted(explain::handshake(&error))
+                } else {
+                    Refusal::Handshake(explain::handshake(&error))
+                };
                 // The alert says why; a connection reset could discard it.
                 tcp.shutdown().await?;
                 linger(&mut tcp).await;
-                Err(Refusal::Handshake(explain::handshake(&error)))
+                Err(refusal)
             }
         }
     });
