@@ -1,6 +1,6 @@
 # Alerts for a P2P Core cluster. `summary` says what is wrong, `action` what to do about it, and `runbook_url` where to read more.
-# Severity is critical (callers are hurt, or will be: page), warning (within the day) or info. Planned work fires none of them.
-# alerts_test.yml tests each alert.
+# Severity is critical (callers are hurt, or will be: page), warning (within the day) or info. Planned work that fails no call
+# fires none of them. alerts_test.yml tests each alert.
 
 groups:
   # What `p2pctl doctor`, `top` and /ui show. Each coordinator exports the findings of the whole cluster; planned work may cause
@@ -18,7 +18,7 @@ groups:
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodecutoff
 
       - alert: P2pNoProvider
-        expr: max by (cluster_id, service) (p2p_findings{kind="no_provider"}) > 0
+        expr: max by (cluster_id, service) (p2p_findings{kind="no_provider"}) > 0 unless on (cluster_id, service) ALERTS{alertname="P2pServiceFlaps"}
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -35,14 +35,14 @@ groups:
           action: Run `p2pctl services stats {{ $labels.service }} --by instance`.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pservicefails
 
-      # Outages that are each too short for the two alerts above. It begins while calls fail, if they also did for a minute in
-      # all between 2 and 12 minutes ago, and nothing else has paged. It lasts until none has failed for three minutes.
+      # Takes the place of the two alerts above, which would miss short outages, and page for each long one. It begins with the
+      # third outage, once findings have said for 90 s in all that calls fail. It ends five minutes after the last.
       - alert: P2pServiceFlaps
-        expr: (service:p2p_findings:failing and count_over_time(service:p2p_findings:failing[10m:5s] offset 2m) >= 12 unless on (cluster_id, service) max_over_time(ALERTS{alertname=~"P2pNoProvider|P2pServiceFails|P2pServiceHangs",alertstate="firing"}[2m])) or (max_over_time(service:p2p_findings:failing[3m]) and on (cluster_id, service) ALERTS{alertname="P2pServiceFlaps"})
+        expr: (service:p2p_findings:failing and service:p2p_outages:repeated10m and count_over_time(service:p2p_findings:failing[10m:5s]) >= 18) or (max_over_time(service:p2p_findings:failing[5m]) and on (cluster_id, service) ALERTS{alertname="P2pServiceFlaps"})
         labels: { severity: critical }
         annotations:
           summary: Calls of {{ $labels.service }} in {{ $labels.cluster_id }} fail again and again
-          action: Its server probably keeps crashing, so read its log. `p2pctl services list -o wide` names the hosts.
+          action: Find out whether its server keeps crashing or being restarted. `p2pctl services list -o wide` names the hosts.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceflaps
 
       # The finding itself takes 15 s, and planned work does not cause it.

@@ -249,6 +249,7 @@ tests:
       - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="service_failing",service="api"}', values: "1 0 1 0 1 0x10" }
     promql_expr_test:
       - { expr: 'count(service:p2p_findings:failing)', eval_time: 5m, exp_samples: [] }
+      - { expr: 'sum(service:p2p_outages:repeated10m)', eval_time: 5m, exp_samples: [{ value: 3 }] }
     alert_rule_test:
       - eval_time: 5m
         alertname: P2pServiceFlaps
@@ -256,9 +257,9 @@ tests:
           - exp_labels: { cluster_id: shop, service: api, severity: critical }
             exp_annotations:
               summary: "Calls of api in shop fail again and again"
-              action: "Its server probably keeps crashing, so read its log. `p2pctl services list -o wide` names the hosts."
+              action: "Find out whether its server keeps crashing or being restarted. `p2pctl services list -o wide` names the hosts."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceflaps
-      - { eval_time: 8m, alertname: P2pServiceFlaps, exp_alerts: [] }
+      - { eval_time: 10m, alertname: P2pServiceFlaps, exp_alerts: [] }
 
   # Prometheus scrapes the cluster `local` through its node w1, and the cluster `direct` without a node.
   - name: a node that is cut off raises one alert, which names it

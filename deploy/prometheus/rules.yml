@@ -30,6 +30,10 @@ groups:
       # Has a series while calls of a service fail, whichever of the two findings says so.
       - record: service:p2p_findings:failing
         expr: max by (cluster_id, service) (p2p_findings{kind="service_failing"} > 0 or p2p_findings{kind="no_provider"} > 0 and on (cluster_id, service) label_replace(method:p2p_request_faults:rate5m > 0, "service", "$1", "method", "([^/]*).*"))
+      # The outages of the last ten minutes, if there were three or more. The first operand sees those that follow too closely for
+      # `service_failing` to end between them.
+      - record: service:p2p_outages:repeated10m
+        expr: max by (cluster_id, service) (count_over_time((p2p_findings{kind="no_provider"} > 0 unless p2p_findings{kind="no_provider"} offset 5s > 0)[10m:5s])) >= 3 or count_over_time((service:p2p_findings:failing unless service:p2p_findings:failing offset 5s)[10m:5s]) >= 3
 
   - name: p2p-recorded-cluster
     rules:

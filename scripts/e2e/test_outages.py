@@ -194,6 +194,8 @@ def test_a_firewall_at_the_node_of_prometheus_pages_once(prometheus, hosts):
     assert served(web) == set(SERVICES.values())
     alerts = json.loads(coordinator.run("curl -fsS http://127.0.0.1:9090/api/v1/alerts"))["data"]["alerts"]
     assert [it["labels"]["alertname"] for it in alerts if it["labels"]["severity"] == "critical"] == ["P2pNodeCutOff"]
+    for title in "Success rate", "Healthy instances":
+        wait_for(lambda title=title: not panels.shown(coordinator, title), f"{title} is unknown", pause=2)
 
 
 @pytest.mark.parametrize("outage", OUTAGES)

@@ -55,28 +55,29 @@ def check(folder, scenario):
     assert subprocess.call(["promtool", "test", "rules", file]) == 0
 
 
-def crash_loop(draw):
+def crash_loop(draw, longest_outage=END):
     period = draw.randint(20, 120)
-    down = draw.randint(period // 4, min(45, period - 10))
+    down = draw.randint(period // 4, min(longest_outage, period - 10))
     return lambda now: START <= now < 1200 and (now - START) % period < down
 
 
 def test_a_crash_loop_pages_within_five_minutes_until_it_ends(prometheus, tmp_path):
     def scenario(draw):
         paged = count(f"max(max_over_time({PAGES}[5m]))", START + 300, 1)
-        return series(draw, crash_loop(draw)), [paged, count(PAGES, 1185, 1), count(PAGES, 1200 + 240, 0)]
+        return series(draw, crash_loop(draw)), [paged, count(PAGES, 1185, 1), count(PAGES, 1200 + 360, 0)]
 
     check(tmp_path, scenario)
 
 
-def test_a_crash_loop_without_calls_pages_nobody(prometheus, tmp_path):
+def test_short_outages_without_calls_page_nobody(prometheus, tmp_path):
     never = count(f"max_over_time({PAGES}[1h])", END, 0)
-    check(tmp_path, lambda draw: (series(draw, crash_loop(draw), is_called=False), [never]))
+    check(tmp_path, lambda draw: (series(draw, crash_loop(draw, longest_outage=45), is_called=False), [never]))
 
 
-def test_a_single_outage_is_no_crash_loop(prometheus, tmp_path):
+def test_two_outages_are_no_crash_loop(prometheus, tmp_path):
     def scenario(draw):
-        end = START + draw.randint(1, 300)
-        return series(draw, lambda now: START <= now < end), [count(f"max_over_time({FLAPS}[1h])", END, 0)]
+        end, again, last = sorted(draw.sample(range(START, 600), 3))
+        inputs = series(draw, lambda now: START <= now < end or again <= now < last)
+        return inputs, [count(f"max_over_time({FLAPS}[1h])", END, 0)]
 
     check(tmp_path, scenario)

@@ -6,6 +6,7 @@ CLUSTER = 'cluster_id="$cluster"'
 NODE = f'{CLUSTER},node_id=~"$node"'
 SERVICE = f'{CLUSTER},service=~"$service"'
 UP = f'up{{job="p2p",{CLUSTER}}}'
+CONNECTED = f"node:p2p_connected:up{{{CLUSTER}}}"
 DAY = 86400
 
 ZERO_IS_RED = colours("red", (1, "green"))
@@ -66,8 +67,8 @@ ALERTS = Value("Firing alerts", f"count({FIRING_ALERTS}) or vector(0)", colours=
 def success(by: str = "") -> str:
     served = rate(f'p2p_service_requests_total{{{SERVICE},result="success"}}', by)
     # Nobody counts the calls of clients whose own node is down.
-    stranded = f"sum by ({by}) (increase({REQUESTS}[1h]) > 0 and on (node_id) {UP} == 0)"
-    return f"{served} / ({rate(REQUESTS, by)} > 0) or 0 * {stranded}"
+    stranded = f"increase({REQUESTS}[1h]) > 0 and on (node_id) {UP} == 0 and on (service) {REQUESTS}"
+    return f"{served} / ({rate(REQUESTS, by)} > 0) or 0 * sum by ({by}) ({stranded} and on () {CONNECTED})"
 
 
 def latency(quantile: float, by_service: bool = False) -> str:
@@ -100,7 +101,9 @@ def healthy() -> str:
     known = f"sum by (service) ({series} or 0 * last_over_time({series}[1d]) unless on () {UP} == 1)"
     # Nodes remember the services of retired hosts for a week, although nobody misses those.
     missed = f"p2p_findings{{{SERVICE}}} > 0 or {rate(REQUESTS, 'service')} > 0 or {drained()}"
-    return f"{known} > 0 or {known} and on (service) ({missed}) or {known} and on () {UP} == 0"
+    # Through a node that is cut off, Prometheus cannot tell what is dead.
+    lost = f"{UP} == 0 unless on () ({UP} == 1 unless on () {CONNECTED})"
+    return f"{known} > 0 or {known} and on (service) ({missed}) or {known} and on () ({lost})"
 
 
 SERVICES = [
@@ -108,13 +111,17 @@ SERVICES = [
         Value("Success rate", success(), SHARE, SUCCESS),
         "Calls that fail, are denied, or are given up before a response are no success; a 404 is one. "
         "It is 0 if no call is counted while a node is down whose clients called in the last hour.",
-        empty="no calls",
+        empty="none counted",
     ),
     stat(
         Value("Requests", f"{rate(REQUESTS)} or vector(0)", "reqps"),
         "Each call counts once, when it ends. For TCP, a call is a connection.",
     ),
-    stat(Value("Latency, p99", latency(0.99), "s"), "Without streams, long polls and TCP.", empty="no calls"),
+    stat(
+        Value("Latency, p99", latency(0.99), "s"),
+        "Without TCP, and the calls that nodes know to be streams or long polls.",
+        empty="none counted",
+    ),
     stat(ALERTS),
     table(
         "Findings",
@@ -143,7 +150,7 @@ SERVICES = [
         "Responses by code",
         Value("{{code}}", busy("p2p_service_responses_total", "code", SERVICE), "reqps"),
         good="OK",
-        bad=["UNAVAILABLE"],
+        bad=["UNAVAILABLE", "INTERNAL", "DEADLINE_EXCEEDED", "HTTP 500", "HTTP 502", "HTTP 503", "HTTP 504"],
     ),
     graph(
         "TCP traffic",

@@ -115,7 +115,8 @@ def timeline(title: str, value: Value) -> model.Panel:
     config.color = model.FieldColor(model.FieldColorModeId.THRESHOLDS)
     made = panel("state-timeline", title, "", [value], 8, 7)
     made.field_config = model.FieldConfigSource(config)
-    made.options = statetimeline.Options(show_value=common.VisibilityMode.NEVER)
+    # Merged values would hide their numbers from the tooltip.
+    made.options = statetimeline.Options(show_value=common.VisibilityMode.NEVER, merge_values=False)
     return made
 
 

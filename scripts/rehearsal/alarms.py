@@ -26,9 +26,8 @@ SECONDS = {"m": 60, "h": 3600, "d": 86400}
 
 
 def speed_up(rules: str) -> str:
-    """Shortens each `for:`, range and offset of Prometheus rules alike, so that alerts can fire in a rehearsal."""
-    duration = r"(for: |offset |\[)(\d+)([mhd])\b"
-    return re.sub(duration, lambda it: f"{it[1]}{int(it[2]) * SECONDS[it[3]] // SPEED}s", rules)
+    """Shortens each `for:` and each range of Prometheus rules alike, so that alerts can fire within a rehearsal."""
+    return re.sub(r"(for: |\[)(\d+)([mhd])\b", lambda it: f"{it[1]}{int(it[2]) * SECONDS[it[3]] // SPEED}s", rules)
 
 
 @dataclass
