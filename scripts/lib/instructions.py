@@ -5,9 +5,11 @@ On a machine whose speed varies they show differences of one per cent, which CPU
 
 import shutil
 import subprocess
+from collections.abc import Callable
+from pathlib import Path
 
 import h2load
-from nodes import Trouble, wait_for
+from nodes import Node, Trouble, wait_for
 
 CALLS = 10_000
 # At the same time, on one connection.
@@ -35,15 +37,21 @@ def per_call(cluster, name, binary, before):
 
 def counted(load, nodes):
     """Returns the instructions per call of `load` that `nodes` need together, which were started `under_callgrind`."""
-    load.send(CALLS // 10, load.at, patience=PATIENCE)
-    for node in nodes:
-        control(node, "--zero")
-    load.send(CALLS, load.at, patience=PATIENCE)
-    for node in nodes:
-        control(node, "--dump")
+    count = per_request(lambda calls: load.send(calls, load.at, patience=PATIENCE), nodes, CALLS)
     for node in nodes:
         node.stop()
-    return sum(dumped(node.cluster, node.name) for node in nodes) / CALLS
+    return count
+
+
+def per_request(send: Callable[[int], object], nodes: list[Node], requests: int) -> float:
+    """Like `counted`, for any function that sends a number of requests. The nodes keep running."""
+    send(requests // 10)
+    for node in nodes:
+        control(node, "--zero")
+    send(requests)
+    for node in nodes:
+        control(node, "--dump")
+    return sum(dumped(node) for node in nodes) / requests
 
 
 def under_callgrind(cluster, name):
@@ -51,12 +59,15 @@ def under_callgrind(cluster, name):
     return ["valgrind", "--tool=callgrind", f"--callgrind-out-file={cluster.directory}/{name}.callgrind"]
 
 
-def dumped(cluster, name):
-    # The first dump is for what came after `--zero`.
-    with open(f"{cluster.directory}/{name}.callgrind.1") as dump:
+def last_profile(node: Node) -> Path:
+    return max(Path(node.cluster.directory).glob(f"{node.name}.callgrind.*"), key=lambda it: int(it.suffix[1:]))
+
+
+def dumped(node):
+    with open(last_profile(node)) as dump:
         total = next((line for line in dump if line.startswith("summary:")), None)
     if total is None:
-        raise Trouble(f"callgrind has counted nothing for {name}")
+        raise Trouble(f"callgrind has counted nothing for {node.name}")
     return int(total.split()[1])
 
 
