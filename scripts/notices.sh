@@ -12,9 +12,3 @@ cat <<'HEAD'
 # no file of it. The standard text then applies, as other entries give it; its repository names the copyright holders.
 HEAD
 RUST_LOG=error cargo bundle-licenses --format yaml
-
-# The tool reads only the top of a crate, and this one has a C library of other authors.
-cargo metadata --locked --format-version 1 | grep -o '/[^"]*/libmimalloc-sys-[^"/]*' | sort -u | while read -r crate; do
-    echo "mimalloc: |"
-    sed 's/^/  /' "$crate"/c_src/mimalloc/*/LICENSE
-done

@@ -7,12 +7,8 @@ use p2p_node::{
 };
 use std::{io::Write as _, process::ExitCode};
 
-/// Calls allocate and free many small blocks, which glibc's allocator coalesces again and again.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
-    // Debian gives every process huge pages, which triple a node's memory. A kernel without them has nothing to turn off.
+    // Debian gives every process huge pages, of which a node would use only a part. A kernel without them has nothing to turn off.
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).ok();
     let arguments = Arguments::try_parse().unwrap_or_else(|error| app::redact_usage_error(error).exit());

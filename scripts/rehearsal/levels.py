@@ -21,7 +21,7 @@ INTERVAL = 10
 TOLERANCES = {
     "process_open_fds": 8,
     "p2p_runtime_tasks": 30,
-    "process_resident_memory_bytes": 12 << 20,
+    "process_resident_memory_bytes": 8 << 20,
     "series": 100,
     "disk_bytes": 32 << 10,
     "disk_files": 4,
