@@ -105,11 +105,14 @@ def main() -> None:
         nodes = start_nodes(cluster, listeners)
         token = cluster.p2pctl("token", "issue", "--subject=bench", f"--scope={SERVICE}/*", "--ttl=1h")
         bearer = [f"--header=authorization: Bearer {token}"]
+        # h2load encodes `authorization` anew for each call, and refers to other headers by their index.
+        indexed = [f"--header=p2p-authorization: Bearer {token}"]
         listener = f"http://127.0.0.1:{grpc}"
         loads: dict[str, Callable[[int], None]] = {
             "gRPC, a workload": partial(send_grpc, cluster, listener, []),
             "gRPC, a token at the same listener": partial(send_grpc, cluster, listener, bearer),
             "gRPC, a token at the TLS port": partial(send_grpc, cluster, nodes[0].address, bearer),
+            "gRPC, a token there that HPACK has indexed": partial(send_grpc, cluster, nodes[0].address, indexed),
             "HTTP, a kept connection": partial(send_http, http, False),
             "HTTP, a connection per request": partial(send_http, http, True),
             "TCP, a round trip": partial(send_tcp, tcp),

@@ -2,7 +2,10 @@
 
 use crate::token::TokenRefusal;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
+use http::{
+    HeaderMap, HeaderName, HeaderValue,
+    header::{AUTHORIZATION, GetAll},
+};
 use memchr::memmem::Finder;
 use p2p_core::ClusterId;
 
@@ -26,7 +29,10 @@ impl TokenMark {
     }
 
     pub(super) fn is_in(&self, value: &HeaderValue) -> bool {
-        self.0.find(value.as_bytes()).is_some()
+        let value = value.as_bytes();
+        // A token that is intact has its claims behind the first dot, which is found far sooner.
+        memchr::memchr(b'.', value).is_some_and(|dot| value[dot + 1..].starts_with(self.0.needle()))
+            || self.0.find(value).is_some()
     }
 }
 
@@ -42,10 +48,12 @@ pub(super) struct Reading<'a> {
 impl Reading<'_> {
     /// The value that presents the token, if any.
     pub(super) fn find(self, headers: &HeaderMap) -> Option<&HeaderValue> {
-        let values = || headers.get_all(AUTHORIZATION).into_iter();
-        let explicit = headers.get(CLUSTER_AUTHORIZATION);
-        let marked = || values().find(|value| self.mark.is_in(value));
-        explicit.or_else(marked).or_else(|| values().find(|value| !self.token_optional && is_bearer(value)))
+        headers.get(CLUSTER_AUTHORIZATION).or_else(|| self.find_among(&headers.get_all(AUTHORIZATION)))
+    }
+
+    fn find_among<'a>(self, values: &GetAll<'a, HeaderValue>) -> Option<&'a HeaderValue> {
+        let marked = values.iter().find(|value| self.mark.is_in(value));
+        marked.or_else(|| values.iter().find(|value| !self.token_optional && is_bearer(value)))
     }
 
     /// Removes the token, and returns it as a value for `authorization`.
@@ -57,19 +65,22 @@ impl Reading<'_> {
         headers: &mut HeaderMap,
         forwarded: bool,
     ) -> Result<Option<HeaderValue>, TokenRefusal> {
-        let Some(found) = self.find(headers).cloned() else { return Ok(None) };
-        let is_same = |value: &HeaderValue| *value == found || text(value) == text(&found);
-        let (explicit, values) = (headers.get_all(CLUSTER_AUTHORIZATION), headers.get_all(AUTHORIZATION));
-        if explicit.iter().count() > 1 || (!forwarded && values.iter().count() > 1) {
+        let before = headers.len();
+        let explicit = headers.remove(CLUSTER_AUTHORIZATION);
+        let values = headers.get_all(AUTHORIZATION);
+        let Some(found) = explicit.or_else(|| self.find_among(&values).cloned()) else { return Ok(None) };
+        if before - headers.len() > 1 || (!forwarded && values.iter().count() > 1) {
             return Err(TokenRefusal::Malformed("there are several authorization headers"));
         }
+        let is_same = |value: &HeaderValue| *value == found || text(value) == text(&found);
         let others: Vec<HeaderValue> = values.iter().filter(|value| !is_same(value)).cloned().collect();
-        if others.iter().any(|value| self.mark.is_in(value)) {
-            return Err(TokenRefusal::Malformed("the request has two different tokens of this cluster"));
-        }
-        headers.remove(CLUSTER_AUTHORIZATION);
         headers.remove(AUTHORIZATION);
-        headers.extend(others.into_iter().map(|value| (AUTHORIZATION, value)));
+        for other in others {
+            if self.mark.is_in(&other) {
+                return Err(TokenRefusal::Malformed("the request has two different tokens of this cluster"));
+            }
+            headers.append(AUTHORIZATION, other);
+        }
         let mut header = match is_bearer(&found) {
             true => found,
             false => HeaderValue::try_from(format!("{BEARER}{}", text(&found))).expect("it was a value"),
@@ -83,9 +94,13 @@ fn is_bearer(value: &HeaderValue) -> bool {
     value.as_bytes().get(..BEARER.len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case(BEARER.as_bytes()))
 }
 
-/// The token in a value, with or without its scheme; empty if it is not text.
-pub(super) fn text(value: &HeaderValue) -> &str {
+/// The token in a value, with or without its scheme.
+pub(super) fn bytes(value: &HeaderValue) -> &[u8] {
     let start = if is_bearer(value) { BEARER.len() } else { 0 };
-    // Unlike `to_str`, this checks many bytes at a time.
-    str::from_utf8(&value.as_bytes()[start..]).ok().filter(|text| text.is_ascii()).map_or("", str::trim_ascii)
+    value.as_bytes()[start..].trim_ascii()
+}
+
+/// [`bytes`] as text; empty if they are none.
+pub(super) fn text(value: &HeaderValue) -> &str {
+    str::from_utf8(bytes(value)).ok().filter(|text| text.is_ascii()).unwrap_or_default()
 }

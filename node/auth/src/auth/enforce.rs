@@ -81,7 +81,8 @@ impl PolicyState {
         {
             caller.act_as(&node.cluster, name);
         }
-        if let Some(path) = method {
+        // A token is its own proof, which no rule replaces.
+        if let Some(path) = method.filter(|_| caller.token().is_none()) {
             caller.present_as(policy.identity(&caller.requester(path), path));
         }
     }

@@ -250,7 +250,7 @@ impl Connection {
     /// carries the tokens of many callers and depends on none of them: the caller's own connection, where the call
     /// entered, is closed instead.
     fn rests_on(&self, token: &AccessToken) {
-        if let Some(live) = self.live.as_ref().filter(|_| self.peer().is_none()) {
+        if let Some(live) = &self.live {
             for (holder, issued_at, signer) in token.lineage() {
                 live.note(holder, || UsedToken { holder: holder.clone(), issued_at, signer: signer.clone() });
             }
@@ -366,6 +366,7 @@ impl Caller {
             (None, Principal::Token(holder), _) if holder.subject.is_reserved() => {
                 format!("token:{}", holder.subject)
             }
+            (None, Principal::Token(holder), _) => holder.subject.as_str().to_owned(),
             (None, principal, _) => principal.to_string(),
         }
     }
@@ -398,7 +399,11 @@ impl Caller {
     /// Tells a service of this node who calls, and where the call entered the cluster: at the forwarding node, as proven by
     /// its certificate, or else `here`. The token has been removed: it is for nodes only.
     pub fn identify(&self, headers: &mut HeaderMap, here: &HeaderValue) {
-        match &self.header {
+        self.identify_as(self.header.as_ref(), headers, here);
+    }
+
+    fn identify_as(&self, principal: Option<&HeaderValue>, headers: &mut HeaderMap, here: &HeaderValue) {
+        match principal {
             Some(header) => headers.insert(PRINCIPAL, header.clone()),
             None => headers.remove(PRINCIPAL),
         };
@@ -408,10 +413,9 @@ impl Caller {
 
     /// Tells the next node who calls: by the token, which it verifies itself, or else by name.
     pub fn pass_on(&self, headers: &mut HeaderMap, here: &HeaderValue) {
-        self.identify(headers, here);
+        self.identify_as(self.header.as_ref().filter(|_| self.shown.is_none()), headers, here);
         headers.insert(HOP, HeaderValue::from_static("1"));
         if let Some(shown) = &self.shown {
-            headers.remove(PRINCIPAL);
             headers.append(AUTHORIZATION, shown.header.clone());
         }
     }
@@ -478,11 +482,13 @@ pub(super) fn authenticate(
         None => None,
         Some(header) => {
             let token = verifier
-                .verify(bearer::text(&header), now)
+                .verify_bytes(bearer::bytes(&header), now)
                 .map_err(|refusal| Failure::of_token(refusal, &header))?;
-            connection.rests_on(&token);
-            // Checked again, because a revocation in between did not find this connection.
-            verifier.check(&token)?;
+            if connection.peer().is_none() {
+                connection.rests_on(&token);
+                // Checked again, because a revocation in between did not find this connection.
+                verifier.check(&token)?;
+            }
             Some(Shown { token, header })
         }
     };

@@ -7,18 +7,20 @@
 //! | [`refusal`] | why a token is refused: label for metrics, full message, and message for strangers |
 //! | [`signers`] | the keys of all coordinators: learned by gossip, verified by certificate, stored on disk |
 //! | [`verifier`] | [`Verifier`]: from compact text to [`AccessToken`], cached |
+//! | `cache` | verified tokens, by their whole text |
 //! | [`issuer`] | [`Issuer`]: a coordinator's signing keys, their rotation, and signing |
 //!
 //! ```text
 //! coordinator: CA ─▶ Issuer (identity_state.json) ─▶ NodeRecord.token_signers ─ gossip ─▶ every node:
 //!              Signers ◀─ certificate chain proven, name = publisher ─┘      └─▶ token_signers.json
-//! request:     Bearer text ─▶ size ─▶ cache (SHA-256) ─▶ header ─▶ kid in Signers ─▶ signature ─▶ claims
+//! request:     Bearer text ─▶ size ─▶ cache ─▶ header ─▶ kid in Signers ─▶ signature ─▶ claims
 //! ```
 //!
 //! Nodes verify tokens locally, without asking a coordinator, and the keys survive restarts, so tokens work while all
 //! coordinators are down. What a token allows is decided in `auth`, and which tokens are revoked in `revocation`; this
 //! module knows neither. The time is an argument.
 
+mod cache;
 mod claims;
 mod delegation;
 pub mod issuer;

@@ -2,17 +2,16 @@
 
 use super::{
     LEEWAY, MAX_ISSUED_AHEAD, MAX_MINTERS, MAX_TOKEN_BYTES, TYPE,
+    cache::TokenCache,
     claims::{Claims, Header, MinterClaims, Parts},
     refusal::TokenRefusal,
     signers::{Signer, Signers},
 };
-use aws_lc_rs::digest::{SHA256, digest};
 use http::HeaderValue;
 use p2p_core::{NodeId, Principal, Scope, Subject, TokenHolder};
 use p2p_identity::UnixTime;
 use p2p_runtime::telemetry::Metrics;
 use prometheus_client::metrics::counter::Counter;
-use quick_cache::sync::Cache;
 use std::{
     borrow::Cow,
     sync::{
@@ -105,8 +104,7 @@ pub struct Verifier {
     signers: Signers,
     /// Called for each verification, including cached tokens.
     objection: Box<Objection>,
-    /// Verified tokens with their generation, by SHA-256 of the compact text. Entries of an earlier generation are ignored.
-    cache: Cache<[u8; 32], (u64, Arc<AccessToken>)>,
+    cache: TokenCache,
     generation: AtomicU64,
     cached: Counter,
     verified: Counter,
@@ -125,7 +123,7 @@ impl Verifier {
             );
             registry.register("token_signers", "Keys that verify access tokens", signers.count());
         });
-        let cache = Cache::new(CACHE_LIMIT);
+        let cache = TokenCache::new();
         Self { signers, objection, cache, generation: AtomicU64::new(0), cached, verified }
     }
 
@@ -141,25 +139,33 @@ impl Verifier {
     /// The first problem found. Cheap checks come first, and the time after the signature, so that
     /// [`TokenRefusal::Expired`] implies that the token was genuine.
     pub fn verify(&self, compact: &str, now: UnixTime) -> Result<Arc<AccessToken>, TokenRefusal> {
+        self.verify_bytes(compact.as_bytes(), now)
+    }
+
+    /// [`Self::verify`] for the bytes of a header, which need no decoding if they are in the cache.
+    pub(crate) fn verify_bytes(
+        &self,
+        compact: &[u8],
+        now: UnixTime,
+    ) -> Result<Arc<AccessToken>, TokenRefusal> {
         if compact.len() > MAX_TOKEN_BYTES {
             return Err(TokenRefusal::TooLarge(compact.len()));
         }
         let now = now.as_secs();
-        let key = sha256(compact);
         // Read first, so that a result based on older keys is not cached as newer.
         let generation = self.generation.load(Ordering::Acquire);
-        if let Some((_, token)) = self.cache.get(&key).filter(|(known, _)| *known == generation) {
+        if let Some(token) = self.cache.get(compact, generation) {
             if !token.is_over(now) {
                 self.cached.inc();
                 self.check(&token)?;
                 return Ok(token);
             }
-            self.cache.remove(&key);
+            self.cache.remove(compact);
             return Err(TokenRefusal::Expired);
         }
-        let token = Arc::new(self.verify_anew(compact, now)?);
+        let token = Arc::new(self.verify_anew(str::from_utf8(compact).unwrap_or_default(), now)?);
         self.verified.inc();
-        self.cache.insert(key, (generation, token.clone()));
+        self.cache.insert(compact, generation, token.clone());
         self.check(&token)?;
         Ok(token)
     }
@@ -167,8 +173,7 @@ impl Verifier {
     /// Whether the token `compact` is in the cache, so that its signature need not be verified.
     pub fn remembers(&self, compact: &str) -> bool {
         let generation = self.generation.load(Ordering::Acquire);
-        compact.len() <= MAX_TOKEN_BYTES
-            && self.cache.get(&sha256(compact)).is_some_and(|(known, _)| known == generation)
+        compact.len() <= MAX_TOKEN_BYTES && self.cache.get(compact.as_bytes(), generation).is_some()
     }
 
     /// Refuses a verified token that was revoked since.
@@ -265,8 +270,4 @@ fn holder(subject: &str, jti: &str) -> Result<TokenHolder, TokenRefusal> {
 
 fn minter(claims: MinterClaims) -> Result<Minter, TokenRefusal> {
     Ok(Minter { holder: holder(&claims.sub, &claims.jti)?, issued_at: claims.iat, signer: claims.signer })
-}
-
-fn sha256(text: &str) -> [u8; 32] {
-    digest(&SHA256, text.as_bytes()).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }

@@ -1,0 +1,110 @@
+//! The cache of verified tokens. A hit skips the signature, so its key is the whole token, compared in constant time.
+
+use super::{AccessToken, verifier::CACHE_LIMIT};
+use quick_cache::{Equivalent, Weighter, sync::Cache};
+use std::{
+    hash::{Hash, Hasher},
+    sync::Arc,
+};
+
+/// A shorter token counts as this long, so the cache has at most [`CACHE_LIMIT`] entries, and 32 MiB of their text.
+const USUAL_BYTES: usize = 512;
+
+/// A token, and the generation of the keys that have verified it.
+type Verified = (u64, Arc<AccessToken>);
+
+/// The compact text of a token. Its hash only selects a bucket.
+struct Text<T>(T);
+
+impl<T: AsRef<[u8]>> Hash for Text<T> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write(self.0.as_ref());
+    }
+}
+
+type Key = Text<Box<[u8]>>;
+
+impl Equivalent<Key> for Text<&[u8]> {
+    fn equivalent(&self, key: &Key) -> bool {
+        constant_time_eq::constant_time_eq(self.0, &key.0)
+    }
+}
+
+impl PartialEq for Key {
+    fn eq(&self, other: &Self) -> bool {
+        Text(&*self.0).equivalent(other)
+    }
+}
+
+impl Eq for Key {}
+
+#[derive(Clone)]
+struct ByLength;
+
+impl Weighter<Key, Verified> for ByLength {
+    fn weight(&self, key: &Key, _: &Verified) -> u64 {
+        key.0.len().max(USUAL_BYTES) as u64
+    }
+}
+
+pub(super) struct TokenCache(Cache<Key, Verified, ByLength>);
+
+impl TokenCache {
+    pub(super) fn new() -> Self {
+        Self(Cache::with_weighter(CACHE_LIMIT, (CACHE_LIMIT * USUAL_BYTES) as u64, ByLength))
+    }
+
+    /// The token, unless keys of another `generation` have verified it.
+    pub(super) fn get(&self, compact: &[u8], generation: u64) -> Option<Arc<AccessToken>> {
+        self.0.get(&Text(compact)).and_then(|(known, token)| (known == generation).then_some(token))
+    }
+
+    pub(super) fn insert(&self, compact: &[u8], generation: u64, token: Arc<AccessToken>) {
+        self.0.insert(Text(compact.into()), (generation, token));
+    }
+
+    pub(super) fn remove(&self, compact: &[u8]) {
+        self.0.remove(&Text(compact));
+    }
+
+    pub(super) fn clear(&self) {
+        self.0.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::token::{
+        MAX_TOKEN_BYTES,
+        tests::{Coordinator, NOW},
+    };
+
+    #[test]
+    fn no_other_text_passes_for_a_cached_token() {
+        let coordinator = Coordinator::new("shop", "c1");
+        let token = coordinator.token("ci", "*").into_bytes();
+        coordinator.verifier.verify_bytes(&token, NOW).unwrap();
+        let key: Key = Text(token.clone().into());
+        for place in 0..token.len() {
+            let mut changed = token.clone();
+            changed[place] ^= 0x20;
+            for other in [&changed[..], &token[..place]] {
+                assert!(!Text(other).equivalent(&key), "{place}");
+                assert!(coordinator.verifier.verify_bytes(other, NOW).is_err(), "{place}");
+            }
+        }
+    }
+
+    #[test]
+    fn long_tokens_take_no_more_room_than_usual_ones() {
+        let coordinator = Coordinator::new("shop", "c1");
+        let token = coordinator.verifier.verify(&coordinator.token("ci", "*"), NOW).unwrap();
+        let cache = TokenCache::new();
+        let fitting = CACHE_LIMIT * USUAL_BYTES / MAX_TOKEN_BYTES;
+        for number in 0..2 * fitting as u64 {
+            cache.insert(&number.to_be_bytes().repeat(MAX_TOKEN_BYTES / 8), 0, token.clone());
+        }
+        assert!((fitting / 2..=fitting).contains(&cache.0.len()), "{}", cache.0.len());
+    }
+}
