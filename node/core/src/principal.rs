@@ -35,8 +35,8 @@ impl Subject {
     #[doc(hidden)]
     pub fn is_reserved(&self) -> bool {
         let is = |text: &str, words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
-        match self.0.split_once(':') {
-            Some((kind, _)) => is(kind, &["workload", "uid", "token"]),
+        match self.0.bytes().position(|byte| byte == b':') {
+            Some(colon) => is(&self.0[..colon], &["workload", "uid", "token"]),
             None => is(&self.0, &["anonymous", "authenticated", "admin", "node", "token"]),
         }
     }

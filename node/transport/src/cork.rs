@@ -91,6 +91,11 @@ impl<S: AsyncWrite, F: Fn() -> bool> Cork<S, F> {
                 *this.bulk = Some(charge);
             }
         }
+        // A batch would grow the buffer step by step, and copy it each time.
+        if self.piece.len() > PIECE_MAX / 16 && self.piece.capacity() < PIECE_MAX {
+            let piece = self.as_mut().project().piece;
+            piece.reserve_exact(PIECE_MAX - piece.len());
+        }
         Poll::Ready(Ok(length <= self.room()))
     }
 

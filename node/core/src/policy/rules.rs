@@ -11,11 +11,13 @@ pub struct Rules<T> {
     /// By the start of the paths that a glob matches (`a.b.`, `a.b.C/`, `a.b.C/D`), in lower case: each spelling of it, with
     /// its first entry. The order of the map is never seen.
     index: HashMap<Box<str>, Vec<(Box<str>, usize)>>,
+    /// The lengths of those starts, so that a lookup tries no others.
+    lengths: Vec<usize>,
 }
 
 impl<T> Default for Rules<T> {
     fn default() -> Self {
-        Self { entries: Vec::new(), index: HashMap::default() }
+        Self { entries: Vec::new(), index: HashMap::default(), lengths: Vec::new() }
     }
 }
 
@@ -36,6 +38,9 @@ impl<T> Rules<T> {
         self.entries.push(entry);
         for glob in methods.globs().iter().map(ToString::to_string) {
             let start = glob.trim_end_matches('*');
+            if !self.lengths.contains(&start.len()) {
+                self.lengths.push(start.len());
+            }
             let spellings = self.index.entry(start.to_ascii_lowercase().into()).or_default();
             if spellings.iter().all(|(known, _)| **known != *start) {
                 spellings.push((start.into(), at));
@@ -49,9 +54,11 @@ impl<T> Rules<T> {
             return Matches { exact: None, other_case: Vec::new() };
         }
         let lower = path.to_ascii_lowercase();
-        let ends = path.bytes().enumerate().filter(|(_, byte)| b"./".contains(byte)).map(|(at, _)| at + 1);
+        let is_boundary = |end: &usize| {
+            *end == path.len() || matches!(path.as_bytes().get(..*end), Some([] | [.., b'.' | b'/']))
+        };
         let (mut exact, mut other_case) = (usize::MAX, Vec::new());
-        for end in ends.chain([0, path.len()]) {
+        for end in self.lengths.iter().copied().filter(is_boundary) {
             let spellings = self.index.get(&lower[..end]).map_or(&[][..], Vec::as_slice);
             // Whoever names both spellings tells them apart.
             match spellings.iter().find(|(start, _)| **start == path[..end]) {

@@ -1,7 +1,7 @@
 //! Conversion between HTTP and the frames of a stream.
 
 use crate::head::{self, HEAD_TAKEN, OVERHEAD};
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, uri::PathAndQuery};
 use http_body_util::Full;
 use p2p_core::calls::{CHUNK_MAX, HEADERS_MAX, REQUEST_MAX, Violation};
@@ -18,17 +18,21 @@ pub const FRAME_MAX: usize = 2 * ANSWER_HEADERS_MAX + 2 * CHUNK_MAX;
 const LENGTH_MAX: usize = 4;
 
 /// Names that most calls have, and that would be parsed and allocated for each.
-static COMMON: [HeaderName; 9] = [
-    HeaderName::from_static("grpc-status"),
-    HeaderName::from_static("grpc-timeout"),
-    HeaderName::from_static("grpc-encoding"),
-    HeaderName::from_static("grpc-accept-encoding"),
-    HeaderName::from_static("p2p-call-id"),
-    HeaderName::from_static("p2p-entry-node"),
-    HeaderName::from_static("p2p-hop"),
-    HeaderName::from_static("p2p-principal"),
-    HeaderName::from_static("p2p-served-by"),
-];
+fn common_name(name: &[u8]) -> Option<HeaderName> {
+    macro_rules! one_of {
+        ($($text:literal)*) => {$(
+            if name == $text.as_bytes() {
+                return Some(const { HeaderName::from_static($text) });
+            }
+        )*};
+    }
+    one_of!("content-type" "te" "user-agent" "authorization");
+    one_of!("grpc-status" "grpc-timeout" "grpc-encoding" "grpc-accept-encoding");
+    one_of!("p2p-call-id" "p2p-entry-node" "p2p-hop" "p2p-principal" "p2p-served-by");
+    one_of!("p2p-http-connection" "p2p-http-keep" "p2p-http-status" "p2p-http-target");
+    one_of!("p2p-h-host" "p2p-h-content-length" "p2p-h-content-type");
+    None
+}
 
 /// A complete gRPC request as a call frame has it, which takes a fraction of the memory of a [`Request`].
 #[doc(hidden)]
@@ -64,20 +68,19 @@ pub fn pack(headers: &HeaderMap, max: usize) -> Option<Bytes> {
 /// `prefix`, followed by the field lines of `headers`, which have this `size`.
 fn lines_behind(prefix: &[u8], headers: &HeaderMap, size: usize) -> Bytes {
     // Room for all names and values, with two lengths for each pair, so that it never grows.
-    let mut lines =
-        BytesMut::with_capacity(prefix.len() + size - headers.len() * (OVERHEAD - 2 * LENGTH_MAX));
+    let mut lines = Vec::with_capacity(prefix.len() + size - headers.len() * (OVERHEAD - 2 * LENGTH_MAX));
     lines.extend_from_slice(prefix);
     for (name, value) in headers {
         put(&mut lines, name.as_str().as_bytes());
         put(&mut lines, value.as_bytes());
     }
-    lines.freeze()
+    lines.into()
 }
 
 /// Appends `text` behind its length, a variable-length integer (RFC 9000 § 16).
-fn put(lines: &mut BytesMut, text: &[u8]) {
+fn put(lines: &mut Vec<u8>, text: &[u8]) {
     match u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes() {
-        [0, 0, 0, low @ 0..64] => lines.extend_from_slice(&[low]),
+        [0, 0, 0, low @ 0..64] => lines.push(low),
         [0, 0, high @ 0..64, low] => lines.put_slice(&[0x40 | high, low]),
         [highest, rest @ ..] => {
             lines.put_u8(0x80 | highest);
@@ -94,8 +97,8 @@ pub(super) fn unpack(mut lines: Bytes, max: usize, usual: usize) -> Result<Heade
     let mut size = 0;
     while !lines.is_empty() {
         let length = take_length(&mut lines)?;
-        let name = match COMMON.iter().find(|name| name.as_str().as_bytes() == &lines[..length]) {
-            Some(name) => name.clone(),
+        let name = match common_name(&lines[..length]) {
+            Some(name) => name,
             None => HeaderName::from_bytes(&lines[..length]).map_err(|_| Violation::Malformed)?,
         };
         lines.advance(length);
@@ -189,7 +192,7 @@ mod tests {
             // Rarely, because almost every truncation is refused.
             end in prop::option::weighted(0.25, any::<prop::sample::Index>()),
         ) {
-            let mut lines = BytesMut::new();
+            let mut lines = Vec::new();
             for (name, value) in &pairs {
                 put(&mut lines, name.as_bytes());
                 put(&mut lines, value.as_bytes());
@@ -197,7 +200,7 @@ mod tests {
             let at = at.index(lines.len());
             lines[at] = byte;
             lines.truncate(end.map_or(lines.len(), |end| end.index(lines.len())));
-            if let Ok(headers) = unpack(lines.freeze(), HEADERS_MAX, 0) {
+            if let Ok(headers) = unpack(Bytes::from(lines), HEADERS_MAX, 0) {
                 let packed = pack(&headers, HEADERS_MAX).expect("small");
                 prop_assert_eq!(unpack(packed, HEADERS_MAX, 0), Ok(headers));
             }
@@ -215,7 +218,7 @@ mod tests {
         assert_eq!(unpack(packed, HEADERS_MAX, 0), Ok(headers));
         // Headers of a few bytes take far more in a map, so the limit counts 32 more for each.
         let line = |name: &[u8], value: usize| {
-            let mut line = BytesMut::new();
+            let mut line = Vec::new();
             put(&mut line, name);
             put(&mut line, &vec![b'x'; value]);
             line
@@ -232,9 +235,9 @@ mod tests {
     #[test]
     fn lengths_are_encoded_as_in_rfc_9000() {
         let encode = |length| {
-            let mut lines = BytesMut::new();
+            let mut lines = Vec::new();
             put(&mut lines, &vec![7; length]);
-            lines.freeze()
+            Bytes::from(lines)
         };
         for (value, encoded) in [(37, &[0x25][..]), (15_293, &[0x7b, 0xbd]), (20_000, &[0x80, 0, 0x4e, 0x20])]
         {

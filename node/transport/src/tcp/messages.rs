@@ -5,12 +5,13 @@ use crate::{
     settings::{BULK, SEND_BUFFER},
     skew::{self, SKEW},
 };
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, Bytes, BytesMut};
 use p2p_core::pump::{Ending, Signal};
 use std::{
+    cell::Cell,
     io,
     pin::Pin,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
 };
 use tokio::io::AsyncRead;
 use tokio_util::io::poll_read_buf;
@@ -26,6 +27,11 @@ pub(crate) const EMPTY: &[u8] = &[0; PREFIX];
 /// No older node sends this flag.
 const MARKER: &[u8] = &[0x80, 0, 0, 0, 0];
 
+thread_local! {
+    /// The thread's read buffer, unless a large message has taken it. Most reads find little or nothing.
+    static SPARE: Cell<Option<BytesMut>> = const { Cell::new(None) };
+}
+
 /// What has arrived at `reader`, as one message. An empty one is the end.
 pub(super) fn poll_read_message(
     reader: &mut (impl AsyncRead + Unpin),
@@ -33,14 +39,23 @@ pub(super) fn poll_read_message(
 ) -> Poll<io::Result<Bytes>> {
     // A message may have to wait for a stalled reader, so it shrinks with the windows.
     let room = (Budget::global().window_limit() as usize / 2).clamp(SEND_BUFFER, MESSAGE_MAX);
-    let mut message = skew::buffer(room - SKEW);
+    let spare = SPARE.take().filter(|spare| spare.capacity() == room - SKEW);
+    let mut message = spare.unwrap_or_else(|| skew::buffer(room - SKEW));
+    message.clear();
     message.extend_from_slice(EMPTY);
-    let read = ready!(poll_read_buf(Pin::new(reader), context, &mut message))?;
+    let Poll::Ready(read) = poll_read_buf(Pin::new(reader), context, &mut message)? else {
+        SPARE.set(Some(message));
+        return Poll::Pending;
+    };
     let length = u32::try_from(read).map_err(io::Error::other)?;
     message[1..PREFIX].copy_from_slice(&length.to_be_bytes());
+    if message.len() >= room / 4 {
+        return Poll::Ready(Ok(message.freeze()));
+    }
     // A small one must not keep the whole buffer alive while it waits.
-    let is_small = message.len() < room / 4;
-    Poll::Ready(Ok(if is_small { Bytes::copy_from_slice(&message) } else { message.freeze() }))
+    let copy = Bytes::copy_from_slice(&message);
+    SPARE.set(Some(message));
+    Poll::Ready(Ok(copy))
 }
 
 /// The message for `signal`. A close has none.

@@ -139,15 +139,15 @@ impl Call {
 
     /// Records what the headers or trailers of the response say.
     pub(in crate::server) fn note(&mut self, headers: &HeaderMap) {
-        if self.method.protocol().rules().carries_http && p2p_transport::http_call::is_endless(headers) {
-            self.note_stream();
-        }
         if let Some(status) = p2p_transport::status::code(headers) {
             self.code = Some(Code::from_bytes(status.as_bytes()));
             self.outcome = call_outcome(headers).unwrap_or(self.outcome);
             if let Some(tracked) = &self.tracked {
                 tracked.note(headers);
             }
+        } else if self.method.protocol().rules().carries_http && p2p_transport::http_call::is_endless(headers)
+        {
+            self.note_stream();
         }
     }
 }
