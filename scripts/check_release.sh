@@ -18,7 +18,10 @@ mkdir "$work/archive"
 tar --extract --gzip --file "p2p-core-$version"-*.tar.gz --directory "$work/archive" --strip-components 1
 dpkg-deb --extract "p2p-node_$version"_*.deb "$work/package"
 for notices in "$work/archive" "$work/package/usr/share/doc/p2p-node"; do
-    grep -q 'Mozilla Public License' "$notices/THIRD-PARTY-LICENSES.yaml" || { echo "$notices lacks the notices" >&2; exit 1; }
+    # The files of quick_cache and encoding_rs have unusual names.
+    for text in 'Mozilla Public License' 'file: "LICENCE.md"' 'file: "LICENSE-WHATWG"'; do
+        grep -q "$text" "$notices/THIRD-PARTY-LICENSES.yaml" || { echo "the notices in $notices lack $text" >&2; exit 1; }
+    done
 done
 for root in "$work/archive" "$work/package/usr"; do
     objdump -T "$root"/bin/* >"$work/symbols"
