@@ -70,11 +70,16 @@ gzip --no-name --best "$share"/man/man1/*.1
 "$bin/p2pctl" completions bash >"$share/bash-completion/completions/p2pctl"
 "$bin/p2pctl" completions zsh >"$share/zsh/site-functions/_p2pctl"
 "$bin/p2pctl" completions fish >"$share/fish/vendor_completions.d/p2pctl.fish"
+# Slim images drop /usr/share/doc, so no program may load a file from there.
+install -D -m 0644 -t "$share/p2p-node/prometheus" deploy/prometheus/alerts.yml deploy/prometheus/rules.yml \
+    deploy/prometheus/prometheus.yml
+sed 's|/usr/share/|/usr/local/share/|' deploy/prometheus/local.yml >"$share/p2p-node/prometheus/local.yml"
 install -m 0644 config/coordinator.yaml config/worker.yaml "$root/config/"
 install -m 0644 README.md ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE "$root/"
 [ $profile = debug ] || scripts/notices.sh >"$root/THIRD-PARTY-LICENSES.yaml"
 cp -r docs "$root/docs"
 cp -r deploy "$root/deploy"
+cp "$share/p2p-node/prometheus/local.yml" "$root/deploy/prometheus/"
 install -d "$root/proto"
 cp -r proto/p2p proto/grpc "$root/proto/"
 chmod -R u+rwX,go+rX,go-w "$root"
@@ -91,6 +96,7 @@ if command -v dpkg-deb >/dev/null; then
         "$tree/lib/systemd/system" "$tree/usr/lib/sysusers.d" "$tree/usr/lib/tmpfiles.d"
     install -m 0755 "$root/bin/p2p-node" "$root/bin/p2pctl" "$tree/usr/bin/"
     cp -r "$share"/* "$tree/usr/share/"
+    cp deploy/prometheus/local.yml "$tree/usr/share/p2p-node/prometheus/"
     # Where Debian's zsh looks for the completions of packages.
     mv "$tree/usr/share/zsh/site-functions" "$tree/usr/share/zsh/vendor-completions"
     install -m 0644 deploy/systemd/p2p-node.service "$tree/lib/systemd/system/"
@@ -100,6 +106,7 @@ if command -v dpkg-deb >/dev/null; then
     install -D -m 0644 deploy/debian/needrestart "$tree/etc/needrestart/conf.d/p2p-node.conf"
     printf '%s\n' /etc/logrotate.d/p2p-node /etc/needrestart/conf.d/p2p-node.conf >"$tree/DEBIAN/conffiles"
     install -m 0644 config/coordinator.yaml config/worker.yaml "$doc/examples/"
+    # Configurations that were copied from 0.6.0 load their rules from here.
     cp -r deploy/prometheus deploy/grafana "$doc/examples/"
     install -m 0644 README.md ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md "$doc/"
     install -D -m 0644 deploy/README.md "$doc/deploy/README.md"

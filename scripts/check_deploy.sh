@@ -46,6 +46,16 @@ tar --extract --gzip --file "$dist"/p2p-core-*.tar.gz --directory "$work/archive
 cmp "$work/archive/bin/p2p-node" "$tree/usr/bin/p2p-node"
 documented "$work/archive/share" site-functions
 
+echo "==> Prometheus finds its rules without /usr/share/doc"
+for rules in rules.yml alerts.yml; do
+    file=share/p2p-node/prometheus/$rules
+    grep -qx "  - /usr/$file" "$tree/usr/share/p2p-node/prometheus/local.yml"
+    grep -qx "  - /usr/local/$file" "$work/archive/share/p2p-node/prometheus/local.yml"
+    for copy in "$tree/usr/$file" "$work/archive/$file" "$tree/usr/share/doc/p2p-node/examples/prometheus/$rules"; do
+        cmp "deploy/prometheus/$rules" "$copy"
+    done
+done
+
 echo "==> links between installed pages"
 for pages in "$tree/usr/share/doc/p2p-node" "$work/archive"; do
     (cd "$pages" && python3 "$OLDPWD/scripts/lib/check_links.py" --installed ./*.md deploy/README.md docs/*.md docs/design/*.md)

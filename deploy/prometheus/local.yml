@@ -10,9 +10,10 @@ global:
   scrape_interval: 15s
   evaluation_interval: 15s
 
+# Prometheus ignores a missing file in silence. `promtool check config` reports it.
 rule_files:
-  - /usr/share/doc/p2p-node/examples/prometheus/rules.yml
-  - /usr/share/doc/p2p-node/examples/prometheus/alerts.yml
+  - /usr/share/p2p-node/prometheus/rules.yml
+  - /usr/share/p2p-node/prometheus/alerts.yml
 
 scrape_configs:
   - job_name: p2p

@@ -27,4 +27,4 @@ def start_without_secrets(host: Host) -> None:
     for line in recipe.splitlines():
         if line.startswith("p2pctl"):
             host.run(line)
-    start_prometheus(host, "local.yml", {"/usr/share/doc/p2p-node/examples/prometheus/": ""})
+    start_prometheus(host, "local.yml", {"/usr/share/p2p-node/prometheus/": ""})
