@@ -14,10 +14,10 @@ use p2p_transport::{
     settings::Outbound,
 };
 use rustls::ClientConfig;
-use std::{error::Error, sync::Arc};
+use std::{error::Error, io, sync::Arc};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::UnixStream,
+    net::{TcpStream, UnixStream},
 };
 use tokio_rustls::TlsConnector;
 
@@ -60,13 +60,7 @@ impl Dialler {
         if let Some(path) = endpoint.socket() {
             return self.handshake(UnixStream::connect(path).await.map_err(|error| failed(&error))?).await;
         }
-        let (host, _port) = endpoint.authority().rsplit_once(':').unwrap_or_default();
-        let connect = |address| {
-            note_resolved(host, address);
-            connect_to_node(address)
-        };
-        let tcp = self.host.connect(connect).await;
-        let tcp = tcp.map_err(|(HostError::Unresolved(error) | HostError::Connect(error))| failed(&error))?;
+        let tcp = self.connect_tcp().await.map_err(|error| failed(&error))?;
         let Some(tls) = self.tls.clone() else { return self.handshake(tcp).await };
         let name =
             server_name(endpoint).ok_or_else(|| self.unreachable("its name is not a valid host name"))?;
@@ -80,6 +74,17 @@ impl Dialler {
             return Err(other_role(endpoint, role));
         }
         self.handshake(stream).await
+    }
+
+    /// Connects to the node's port, through the proxy if there is one.
+    pub(crate) async fn connect_tcp(&self) -> io::Result<TcpStream> {
+        let (host, _port) = self.endpoint.authority().rsplit_once(':').unwrap_or_default();
+        let connect = |address| {
+            note_resolved(host, address);
+            connect_to_node(address)
+        };
+        let tcp = self.host.connect(connect).await;
+        tcp.map_err(|(HostError::Unresolved(error) | HostError::Connect(error))| error)
     }
 
     async fn handshake<S>(&self, stream: S) -> Result<Connection, ConnectError>

@@ -288,6 +288,11 @@ pub(crate) fn other_role(endpoint: &Endpoint, role: Role) -> ConnectError {
     ConnectError::Tls { endpoint: endpoint.clone(), sentence, refused_by_node: false }
 }
 
+/// A CA of the same name, as after a rotation, shows as a bad signature.
+pub(crate) fn is_of_other_ca(reason: &CertificateError) -> bool {
+    matches!(reason, CertificateError::UnknownIssuer | CertificateError::BadSignature)
+}
+
 fn certificate_sentence(reason: &CertificateError, endpoint: &Endpoint) -> String {
     let whose = format!("the certificate of the node at {endpoint}");
     if let CertificateError::NotValidForNameContext { expected, presented } = reason {
@@ -299,7 +304,7 @@ fn certificate_sentence(reason: &CertificateError, endpoint: &Endpoint) -> Strin
     if matches!(reason, CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. }) {
         return format!("{whose} is not valid yet; compare the clocks of both hosts");
     }
-    if matches!(reason, CertificateError::UnknownIssuer | CertificateError::BadSignature) {
+    if is_of_other_ca(reason) {
         return format!("{whose} was not issued by the CA that you trust");
     }
     format!("{whose} is not acceptable: {reason}")

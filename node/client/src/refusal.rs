@@ -6,10 +6,11 @@
 
 use crate::{
     connection::ConnectOptions,
-    error::{ConnectError, connect_error},
+    dial::Dialler,
+    error::{ConnectError, connect_error, is_of_other_ca},
     tls::{client_config, server_name},
 };
-use p2p_transport::connect::connect;
+use rustls::AlertDescription;
 use std::time::Duration;
 use tokio::{io::AsyncReadExt as _, time::timeout};
 use tokio_rustls::TlsConnector;
@@ -24,6 +25,28 @@ pub async fn refusal(options: &ConnectOptions) -> Option<ConnectError> {
     matches!(error, ConnectError::Tls { .. }).then_some(error)
 }
 
+/// The reasons of a failed handshake that a caller acts on. [`ConnectError::Tls`] is released, so it gains no field for them.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Distrust {
+    /// The node refuses the client's certificate as revoked.
+    Revoked,
+    /// The node's certificate is from a CA that the client does not trust.
+    OtherCa,
+}
+
+/// Why the handshake with the first endpoint of `options` fails, if for one of those reasons.
+#[doc(hidden)]
+pub async fn distrust(options: &ConnectOptions) -> Option<Distrust> {
+    let error = timeout(options.timeout, await_alert(options)).await.ok()?.err()?;
+    let cause = error.get_ref()?.downcast_ref()?;
+    if let rustls::Error::InvalidCertificate(reason) = cause {
+        return is_of_other_ca(reason).then_some(Distrust::OtherCa);
+    }
+    (*cause == rustls::Error::AlertReceived(AlertDescription::CertificateRevoked))
+        .then_some(Distrust::Revoked)
+}
+
 /// Returns the node's alert as an error, or `Ok` once the node sends anything else.
 async fn await_alert(options: &ConnectOptions) -> std::io::Result<()> {
     if options.endpoint.is_plain() {
@@ -33,7 +56,7 @@ async fn await_alert(options: &ConnectOptions) -> std::io::Result<()> {
     let (Ok(config), Some(name)) = (client_config(options), server_name(&options.endpoint)) else {
         return Ok(());
     };
-    let stream = connect(options.endpoint.authority()).await?;
+    let stream = Dialler::new(options.endpoint.clone(), None).connect_tcp().await?;
     let mut stream = TlsConnector::from(config).connect(name, stream).await?;
     stream.read(&mut [0]).await.map(drop)
 }

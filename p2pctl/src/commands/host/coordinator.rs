@@ -5,7 +5,10 @@
 //! ```
 
 use crate::{error::Failure, output::progress::waiting};
-use p2p_client::{CallError, ConnectError, ConnectOptions, Connection, ErrorKind};
+use p2p_client::{
+    CallError, ConnectError, ConnectOptions, Connection, ErrorKind,
+    refusal::{Distrust, distrust},
+};
 use p2p_core::{NodeId, Role};
 use p2p_node::{
     config::{SeedAddress, SeedHost},
@@ -90,36 +93,57 @@ impl Coordinator {
     }
 }
 
+/// Why a coordinator has not answered a member.
+#[derive(Debug)]
+pub(super) struct Unanswered {
+    pub(super) message: String,
+    pub(super) reason: Option<Distrust>,
+}
+
+impl Unanswered {
+    fn other(message: impl Into<String>) -> Self {
+        Self { message: message.into(), reason: None }
+    }
+}
+
 /// The members, as the coordinator at `address` tells them to the node with this `identity`.
 pub(super) async fn members(
     address: SocketAddr,
     identity: &NodeIdentity,
     patience: Duration,
-) -> anyhow::Result<Vec<NodeInfo>> {
-    let mut options = ConnectOptions::new(address.to_string().parse().map_err(anyhow::Error::msg)?);
+) -> Result<Vec<NodeInfo>, Unanswered> {
+    let endpoint =
+        address.to_string().parse().map_err(|error| Unanswered::other(format!("{address}: {error}")))?;
+    let mut options = ConnectOptions::new(endpoint);
     options.timeout = patience;
     options.role = Some(Role::Coordinator);
     // As between nodes, because the coordinator's certificate may lack the token's address.
     options.tls = Some(identity.peer_client_config());
-    Ok(crate::session::connect(&options).await?.list_nodes().await?)
+    let listed = async { crate::session::connect(&options).await?.list_nodes().await };
+    match listed.await {
+        Ok(members) => Ok(members),
+        Err(error) if error.kind() == ErrorKind::Tls => {
+            Err(Unanswered { message: error.to_string(), reason: distrust(&options).await })
+        }
+        Err(error) => Err(Unanswered::other(error.to_string())),
+    }
 }
 
-/// Why the coordinator at one of `addresses` refuses the certificate of `identity`, if that was revoked. A node recovers
-/// from an expiry by itself.
-pub(super) async fn revocation(
+/// Checks that the coordinator at one of `addresses` accepts the certificate of `identity`.
+pub(super) async fn check_accepted(
     addresses: Vec<SocketAddr>,
     identity: &NodeIdentity,
     patience: Duration,
-) -> anyhow::Result<Option<String>> {
+) -> Result<(), Unanswered> {
     let mut first = None;
     for address in addresses {
         match members(address, identity, patience).await {
-            Ok(_) => return Ok(None),
-            Err(error) if error.to_string().contains("revoked") => return Ok(Some(error.to_string())),
+            Ok(_) => return Ok(()),
+            Err(error) if error.reason == Some(Distrust::Revoked) => return Err(error),
             Err(error) => first = first.or(Some(error)),
         }
     }
-    Err(first.unwrap_or_else(|| anyhow::anyhow!("the coordinator's name does not resolve")))
+    Err(first.unwrap_or_else(|| Unanswered::other("the coordinator's name does not resolve")))
 }
 
 /// The addresses of those coordinators in `token` whose names resolve.

@@ -21,6 +21,7 @@ use crate::{
     session::TokenSource,
 };
 use clap::Args;
+use p2p_client::refusal::Distrust;
 use p2p_core::{ClusterId, NodeId, Role};
 use p2p_node::{
     config::advertise,
@@ -111,7 +112,8 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
                         add_coordinators(&mut draft.coordinator_addresses, members, &settings.config.node_id)
                     }
                     Err(error) => setup.steps.output().note(&format!(
-                        "warning: coordinator_addresses gets only the token's coordinator: {error}"
+                        "warning: coordinator_addresses gets only the token's coordinator: {}",
+                        error.message
                     )),
                 }
                 settings = Settings::draft(&node, draft)?;
@@ -210,15 +212,19 @@ async fn check_unneeded(
         Err(failure) => return unchecked(&failure.message),
     };
     let rejoin = how_to_rejoin(identity, files, place);
-    match coordinator::revocation(addresses, identity, patience).await {
-        Ok(None) => Ok(()),
-        Ok(Some(why)) => Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name))
-            .hint(&format!("Nothing was changed. {rejoin}"))),
-        Err(error) if error.to_string().contains("not issued by the CA") => unchecked(&format!(
-            "{error}. Either that is another cluster, or this host has missed a rotation of the CA and must join \
+    let Err(error) = coordinator::check_accepted(addresses, identity, patience).await else { return Ok(()) };
+    let why = error.message;
+    match error.reason {
+        Some(Distrust::Revoked) => {
+            Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name))
+                .hint(&format!("Nothing was changed. {rejoin}")))
+        }
+        Some(Distrust::OtherCa) => unchecked(&format!(
+            "{why}. Either that is another cluster, or this host has missed a rotation of the CA and must join \
              again. {rejoin}"
         )),
-        Err(error) => unchecked(&error.to_string()),
+        // An expired certificate is among these, because the node recovers from that by itself.
+        None => unchecked(&why),
     }
 }
 
