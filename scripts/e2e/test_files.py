@@ -192,23 +192,42 @@ def as_admin(folder: Path, address: str, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("script_first", [True, False])
-def test_the_first_steps_form_a_cluster_in_either_order(cluster, script_first):
-    folder = Path(cluster.directory, f"clone-{script_first}")
+@pytest.mark.parametrize("generate", ["bash scripts/generate_certs.sh", "p2pctl certs generate"])
+def test_the_first_steps_form_a_cluster_in_either_order(cluster, generate, script_first):
+    folder = Path(cluster.directory, "clone")
     shutil.copytree(Path(ROOT, "config"), folder / "config")
     (folder / "scripts").mkdir()
     # It is run through bash: a child of another thread may still hold the copy open, which fails an exec with ETXTBSY.
-    script = shutil.copy(Path(ROOT, "scripts/generate_certs.sh"), folder / "scripts")
+    shutil.copy(Path(ROOT, "scripts/generate_certs.sh"), folder / "scripts")
     (folder / "coordinator.yaml").write_text(
         "node_id: coordinator-1\ncoordinator_mode: true\nstate_directory: data/coordinator\n"
         "ssl_cert_file: coordinator_cert.pem\nssl_key_file: coordinator_key.pem\n"
     )
     if script_first:
-        released.run("bash", script)
+        released.run(*generate.split(), cwd=folder)
     _, seed = start(cluster, folder, "coordinator.yaml")
     if not script_first:
-        released.run("bash", script)
+        released.run(*generate.split(), cwd=folder)
     _, worker = start(cluster, folder, "config/worker.yaml", f"coordinator_addresses=[{seed}]")
-    wait_for(lambda: "coordinator-1" in as_admin(folder, worker, "cluster", "nodes"), "one cluster", pause=0.2)
+    nodes = ["p2pctl", "--context=p2p-core", f"--endpoint={worker}", "cluster", "nodes"]
+    wait_for(lambda: "coordinator-1" in released.run(*nodes), "one cluster", pause=0.2)
+
+
+def test_generate_replaces_only_its_own_copy_of_the_worker(cluster):
+    folder = Path(cluster.directory, "clone")
+    folder.mkdir()
+    generate = ["p2pctl", "certs", "generate"]
+    key = folder / "certs/worker_key.pem"
+    released.run(*generate, "--out=.", cwd=folder)
+    for _ in range(2):
+        released.run(*generate, "--force", cwd=folder)
+        assert key.read_text() == (folder / key.name).read_text()
+        assert key.stat().st_mode & 0o777 == 0o600
+    shutil.copy(cluster.certificate("ca"), folder / "certs")
+    foreign = key.read_text()
+    said = subprocess.run([*generate, "--force"], cwd=folder, capture_output=True, text=True, check=True).stderr
+    assert "another ca_cert.pem" in said
+    assert key.read_text() == foreign
 
 
 def test_an_intermediate_of_openssl_enrols_renews_and_signs_tokens(cluster):

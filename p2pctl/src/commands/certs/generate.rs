@@ -3,6 +3,7 @@
 use crate::{
     context::{CERTIFICATES, Context, Contexts},
     error::{Exit, Failure, Outcome},
+    files,
     output::{Output, table::Table},
 };
 use clap::Args;
@@ -11,6 +12,7 @@ use p2p_core::{ClusterId, NodeId, Role};
 use p2p_node::identity::{self, GenerateError, GenerateRequest, San, UnixTime};
 use serde::Serialize;
 use std::{
+    fs,
     net::SocketAddr,
     path::{Path, PathBuf},
     str::FromStr,
@@ -85,7 +87,9 @@ struct WrittenFile {
 
 /// Runs the verb.
 pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &Output) -> Outcome {
+    let asked = args.out.clone();
     follow_coordinator(&mut args, output);
+    let needs_copy = args.out != asked && Path::new("coordinator_cert.pem").exists();
     refuse_second_ca(&args)?;
     let request = GenerateRequest {
         out: args.out,
@@ -96,7 +100,16 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
         self_signed: args.self_signed,
         force: args.force,
     };
-    let files = identity::generate(&request, UnixTime::now()).map_err(failure)?;
+    let mut files = identity::generate(&request, UnixTime::now()).map_err(failure)?;
+    if needs_copy {
+        match copy_worker(&asked, request.force) {
+            Ok(copies) => files.extend(copies),
+            Err(error) => output.note(&format!(
+                "warning: config/worker.yaml expects the worker's files in {}, but they were not copied: {error}",
+                asked.display()
+            )),
+        }
+    }
     written(&files, output)?;
     let is_new = files.iter().any(|file| file.ends_with("ca_key.pem"));
     if is_new {
@@ -106,7 +119,7 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
             key.display()
         ));
         let other = request.out.with_file_name("ca_key.pem");
-        if other.exists() {
+        if other != key && other.exists() {
             output.note(&format!(
                 "This is a new cluster: nodes of the CA in {} will refuse it. To add to that one, pass its directory as --out.",
                 other.display()
@@ -157,12 +170,29 @@ fn follow_coordinator(args: &mut GenerateArgs, output: &Output) {
         return;
     }
     if ca_elsewhere(&args.out) == Some(".") {
-        output.note("Using the CA in this directory; --cluster-id creates a new cluster.");
+        output.note("Using the CA in this directory; --out with a new directory creates a new cluster.");
         args.out = ".".into();
     }
     if has_only_coordinator(&args.out) && !args.force && args.sans.is_empty() {
         args.nodes.retain(|it| it.role == Role::Worker);
     }
+}
+
+/// Copies the worker's files from the working directory to where `config/worker.yaml` expects them.
+fn copy_worker(to: &Path, force: bool) -> anyhow::Result<Vec<PathBuf>> {
+    const CA: &str = "ca_cert.pem";
+    const FILES: [&str; 3] = [CA, "worker_cert.pem", "worker_key.pem"];
+
+    let has_same_ca = fs::read(to.join(CA)).ok() == Some(fs::read(CA)?);
+    for name in FILES {
+        let may_replace = has_same_ca && (force || name == CA);
+        anyhow::ensure!(may_replace || !to.join(name).exists(), "it has another {name}");
+    }
+    fs::create_dir_all(to)?;
+    for name in FILES {
+        files::replace(&to.join(name), &fs::read_to_string(name)?, Some(&fs::metadata(name)?))?;
+    }
+    Ok(FILES.map(|name| to.join(name)).into())
 }
 
 /// Workers alone are meant for an existing cluster, which would refuse those of a new CA.
@@ -200,7 +230,7 @@ fn reached_at(mut sans: Vec<San>, endpoint: Option<&Endpoint>) -> Vec<San> {
 
 /// The context of the cluster's admin.
 fn context(request: &GenerateRequest, endpoint: Option<&Endpoint>, is_new: bool) -> Option<Context> {
-    let cert = std::fs::read(request.out.join("admin_cert.pem")).ok()?;
+    let cert = fs::read(request.out.join("admin_cert.pem")).ok()?;
     let admin = identity::inspect(&cert, UnixTime::now()).ok()?.into_iter().next()?;
     let cluster = admin.cluster_id?;
     // When a node is added later, the known endpoint is kept: the new node is not running yet.
