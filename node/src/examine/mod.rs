@@ -6,6 +6,7 @@
 //! | `legs` | which members answer this node |
 //! | `package` | files that take precedence over the package; an outdated unit |
 //! | `root` | a lost holder of the root's key, and a stalled rotation |
+//! | `seeds` | `coordinator_addresses` that lead to no coordinator |
 //! | `policy` | a missing or discarded policy, and members that cannot enforce it |
 //!
 //! A check is a function from its inputs to findings. None changes anything; the probe of the state directory
@@ -16,6 +17,7 @@ mod legs;
 mod package;
 pub(crate) mod policy;
 pub(crate) mod root;
+mod seeds;
 
 pub use package::hidden_package;
 
@@ -65,13 +67,18 @@ pub async fn examine(examined: Examined<'_>) -> ExamineResponse {
         tokio::task::spawn_blocking(move || files::all(&config, role, file.as_deref()))
     };
     let views = gossip.view();
-    let (on_disk, drift, mut legs) =
-        tokio::join!(on_disk, running.reload(true), legs::walk(gossip.pool(), node, &views));
+    let (on_disk, drift, mut legs, seeds) = tokio::join!(
+        on_disk,
+        running.reload(true),
+        legs::walk(gossip.pool(), node, &views),
+        seeds::check(role, gossip)
+    );
 
     let mut findings = on_disk.unwrap_or_default();
     findings.extend(drift.ok().and_then(|answer| drifted(&answer, running)));
     findings.extend(running.unavailable().into_iter().map(unavailable));
     findings.extend(config.listeners.iter().filter(|it| lacks_address(it)).map(without_address));
+    findings.extend(seeds);
     findings.extend(open_files(&config, running.file(), OpenFiles::now()));
     findings.extend(twin(gossip.twin_noticed(), SystemTime::now()));
     let present = gossip.pool().identity().current();

@@ -150,3 +150,28 @@ fn who_cannot_reach_whom_is_told_as_the_nodes_see_it() {
     assert_eq!(worker.status.code(), Some(6), "that all is well is not known: {note}");
     assert!(text(&worker.stdout).contains("no node could be examined"), "{}", text(&worker.stdout));
 }
+
+#[test]
+fn addresses_that_lead_to_no_coordinator_are_reported_with_those_that_do() {
+    let dev = Dev::with(2, &[("P2PNODE_RATE_LIMIT_ENABLED", "false")]);
+    let file = dev.directory.path().join("dev/worker-1/config.yaml");
+    let advice_for = |list: &str| {
+        let set =
+            ["config", "set", "coordinator_addresses", list, "--reload", "--file", file.to_str().unwrap()];
+        let output = dev.at_worker(true, &set);
+        assert!(output.status.success(), "{}", text(&output.stderr));
+        let items = findings(&dev.at_worker(true, &["doctor", "-o", "json"]));
+        let found = items.iter().find(|item| item["check"] == "coordinator_addresses")?;
+        assert_eq!(found["subject"], "worker-1");
+        Some(found["fix"].as_str().unwrap().split('\'').nth(1).unwrap().to_owned())
+    };
+    let nodes = dev.at_worker(true, &["cluster", "nodes", "-o", "json"]);
+    let nodes: Value = serde_json::from_slice(&nodes.stdout).unwrap();
+    let coordinator = nodes["items"][0]["addresses"].to_string();
+    let other_worker = nodes["items"][2]["addresses"].to_string();
+    for wrong in ["[127.0.0.1:1]", "[]", &other_worker] {
+        assert_eq!(advice_for(wrong).as_ref(), Some(&coordinator), "{wrong}");
+    }
+    assert_eq!(advice_for(&coordinator), None);
+    assert_eq!(advice_for(&coordinator.replace("127.0.0.1", "localhost")), None);
+}

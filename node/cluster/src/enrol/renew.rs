@@ -280,7 +280,7 @@ pub(super) fn names(identity: &NodeIdentity, configured: &[San]) -> Vec<San> {
 }
 
 /// The addresses of all seeds, without duplicates.
-pub(crate) async fn resolve_all(seeds: &[SeedAddress]) -> Vec<SocketAddr> {
+pub async fn resolve_all(seeds: &[SeedAddress]) -> Vec<SocketAddr> {
     let mut addresses = Vec::new();
     for seed in seeds {
         for address in resolve(seed).await {

@@ -47,7 +47,8 @@ use std::{borrow::Cow, time::Duration};
 /// --cert expire soon, whether nodes are late in renewing theirs, and
 /// whether nodes run different releases. It also asks each node, at its own address and as an admin, for its clock, the members
 /// that it reaches, and what it finds wrong with itself: configuration changes that are not in force, its state directory, file
-/// permissions, the limit of open files, another holder of its id, a CA without a backup. If connected over the socket of this
+/// permissions, the limit of open files, another holder of its id, a CA without a backup, addresses that lead to no
+/// coordinator. If connected over the socket of this
 /// host, it asks as the admin of `p2pctl init` or of a context, if it can read those files.
 #[derive(Debug, Args)]
 #[command(after_help = "\

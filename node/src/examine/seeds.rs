@@ -1,0 +1,55 @@
+//! Checks that a worker's `coordinator_addresses` lead to a coordinator.
+//!
+//! A wrong list goes unnoticed while the node remembers other members. But recovery from an expired certificate has only
+//! that list.
+
+use super::finding;
+use crate::{enrol::resolve_all, gossip::Gossip, revocation::Live};
+use futures_util::future::join_all;
+use p2p_core::Role;
+use p2p_peer::{DIAL_TIMEOUT, dial};
+use p2p_proto::v1::{Finding, MemberState};
+use std::net::SocketAddr;
+use tokio::time::timeout;
+
+/// The most coordinators that are dialled for the advice.
+const ADVISED_MAX: usize = 8;
+
+/// The finding if the list leads to no coordinator, although one can be dialled.
+pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
+    if role != Role::Worker {
+        return None;
+    }
+    let view = gossip.view().borrow().clone();
+    let coordinators = || view.members.values().filter(|it| it.role() == Role::Coordinator && !it.evicted);
+    let seeds = gossip.seeds();
+    let listed = timeout(DIAL_TIMEOUT, resolve_all(&seeds)).await.unwrap_or_default();
+    // A coordinator that is down or unreachable is another finding, and no fault of the list.
+    let mut advertised = coordinators().flat_map(|it| &it.records.node.addresses).flat_map(|it| it.parse());
+    if advertised.any(|address| listed.contains(&address)) {
+        return None;
+    }
+    let alive = coordinators().filter(|it| it.state == MemberState::Alive).filter_map(|it| it.address);
+    let alive = alive.filter(|it| *it != p2p_core::relay::OUTBOUND_ONLY).take(ADVISED_MAX).collect();
+    let (found, advised) = tokio::join!(with_coordinator(listed, gossip), with_coordinator(alive, gossip));
+    let seeds: Vec<_> = seeds.iter().map(ToString::to_string).collect();
+    (found.is_empty() && !advised.is_empty()).then(|| {
+        finding(
+            "coordinator_addresses",
+            format!("its coordinator_addresses, {seeds:?}, lead to no coordinator"),
+            "if its certificate expires while its host is off, it needs them to get a new one",
+            format!("on its host, `p2pctl config set coordinator_addresses '{advised:?}' --reload`"),
+        )
+    })
+}
+
+/// Those of `addresses` at which a coordinator of this cluster completes a handshake.
+async fn with_coordinator(addresses: Vec<SocketAddr>, gossip: &Gossip) -> Vec<String> {
+    let config = &gossip.pool().identity().current().peer_client_config();
+    let probes = addresses.into_iter().map(|address| async move {
+        let connection =
+            timeout(DIAL_TIMEOUT, dial(address, config.clone(), &Live::default())).await.ok()?.ok()?;
+        (connection.peer_certificate()?.spiffe.role == Role::Coordinator).then(|| address.to_string())
+    });
+    join_all(probes).await.into_iter().flatten().collect()
+}
