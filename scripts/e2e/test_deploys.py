@@ -273,7 +273,7 @@ def test_a_stop_ends_long_polls_without_waiting(new_cluster, stack, pool, stoppe
     assert post(port) == 204 and arrived.acquire()
     stats = json.loads(pair.cluster.p2pctl("services", "stats", "jobs", "-ojson"))["items"]
     assert [row["calls"] for row in stats if row["by"] == "service"] == [1]
-    assert not [name for name in pair.entry.metrics() if "duration" in name and "jobs" in name]
+    assert {value for name, value in pair.entry.metrics().items() if "duration" in name and "jobs" in name} == {0}
 
     poll = pool.submit(post, port)
     assert arrived.acquire(timeout=PATIENCE)
