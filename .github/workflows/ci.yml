@@ -28,3 +28,14 @@ jobs:
         with:
           init-shell: none
       - run: .ci/run
+
+  # Laptops reach services with `p2pctl services connect`.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal
+      - run: cargo +1.95 run --locked -p p2pctl -- dev --once

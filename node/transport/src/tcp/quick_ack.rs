@@ -17,6 +17,7 @@ const HEADERS_MAX: usize = 64;
 const LAST_CHUNK: &[u8] = b"\r\n0\r\n\r\n";
 
 /// Acknowledges all that was read from `stream`.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "only Linux has the option"))]
 fn acknowledge(stream: &TcpStream) {
     // This fails only for a broken socket, which the next read reports.
     #[cfg(target_os = "linux")]

@@ -1,17 +1,18 @@
 //! Why this host's node does not run, or would not start.
 
+#[cfg(target_os = "linux")]
+use super::impersonate::as_node;
 use super::{
     place::{CONFIG, Place, preflight_of},
     rights::USER,
     service::Process,
 };
-use nix::unistd::{Gid, Uid, User, getegid, geteuid, getgrouplist, getgroups, setegid, seteuid, setgroups};
 use p2p_node::config::Config;
 use rustix::{
     fs::{Access, AtFlags, CWD, accessat},
     io::Errno,
 };
-use std::{ffi::CString, fs::File, io::ErrorKind, path::Path};
+use std::{fs::File, io::ErrorKind, path::Path};
 
 /// What to say instead of a connection error, if this host is set up and its node does not run.
 pub(crate) fn why_stopped() -> Option<String> {
@@ -69,24 +70,8 @@ fn is_unwritable(file: &Path) -> bool {
         && accessat(CWD, tested, Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS)
 }
 
-/// Runs `work` with the rights of the node's user, if this is root.
-fn as_node<T>(work: impl FnOnce() -> T) -> Option<T> {
-    let user = User::from_name(USER).ok()?.filter(|_| geteuid().is_root())?;
-    let groups = getgrouplist(&CString::new(USER).ok()?, user.gid).ok()?;
-    let _root = Root { group: getegid(), groups: getgroups().ok()? };
-    setgroups(&groups).and_then(|()| setegid(user.gid)).and_then(|()| seteuid(user.uid)).ok()?;
-    Some(work())
-}
-
-/// Takes root's rights back.
-struct Root {
-    group: Gid,
-    groups: Vec<Gid>,
-}
-
-impl Drop for Root {
-    fn drop(&mut self) {
-        // Fails only where giving them up has failed, too.
-        seteuid(Uid::from_raw(0)).and(setegid(self.group)).and(setgroups(&self.groups)).ok();
-    }
+/// Only on Linux does a node run as a user of its own.
+#[cfg(not(target_os = "linux"))]
+fn as_node<T>(_work: impl FnOnce() -> T) -> Option<T> {
+    None
 }

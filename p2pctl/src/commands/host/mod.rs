@@ -8,6 +8,7 @@
 //! | [`certificates`] | the node's certificate: the existing one, or one from a new CA |
 //! | [`coordinator`] | the connection to the coordinator of a join token, checked step by step |
 //! | [`diagnosis`] | why the node does not run, or would not start |
+//! | `impersonate` | root's checks with the rights of the node's user |
 //! | [`proxy`] | the HTTP proxy of an outbound-only node |
 //! | [`rights`] | the user that the node runs as, and the owners of its files |
 //! | [`service`] | the systemd unit, and the node's process on hosts without systemd |
@@ -25,6 +26,8 @@
 mod certificates;
 mod coordinator;
 mod diagnosis;
+#[cfg(target_os = "linux")]
+mod impersonate;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod leave;

@@ -7,7 +7,7 @@ use super::{
 use crate::{error::Failure, files, output::progress::waiting};
 use rustix::{
     io::Errno,
-    process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
+    process::{Pid, Signal},
 };
 use std::{
     fs::{self, File, TryLockError},
@@ -211,15 +211,29 @@ impl Process {
     pub(super) async fn leave(self) -> Result<(), Failure> {
         let id = self.id();
         let failed = |error: Errno| Failure::other(format!("cannot stop the node, process {id}: {error}"));
-        // The descriptor refers to this very process, even if its id is reused later.
-        let process = pidfd_open(self.pid, PidfdFlags::empty()).map_err(failed)?;
+        let signal = self.signaller().map_err(failed)?;
         if !self.is_held_by(id) {
             let message =
                 format!("the node's state is in use, but not by process {id}, which the lock names");
             return Err(Failure::other(message).hint("Is it running in a container? Stop it there"));
         }
-        pidfd_send_signal(process, Signal::TERM).map_err(failed)?;
+        signal(Signal::TERM).map_err(failed)?;
         waiting("leaving the cluster", self.released()).await
+    }
+
+    /// A function that signals this very process, even if its id is reused later.
+    #[cfg(target_os = "linux")]
+    fn signaller(&self) -> Result<impl FnOnce(Signal) -> Result<(), Errno>, Errno> {
+        use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
+
+        let process = pidfd_open(self.pid, PidfdFlags::empty())?;
+        Ok(|signal| pidfd_send_signal(process, signal))
+    }
+
+    /// Other systems have no descriptor for a process.
+    #[cfg(not(target_os = "linux"))]
+    fn signaller(&self) -> Result<fn(Signal) -> Result<(), Errno>, Errno> {
+        Err(Errno::NOTSUP)
     }
 
     /// Whether the process has the lock file open: in another container, a different process may have the same id.

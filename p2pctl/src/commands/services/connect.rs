@@ -56,7 +56,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 ///
 /// Use it where no node runs, such as on a laptop. With a NAME, the port leads to that TCP or HTTP service; without --listen,
 /// standard input and output do (TCP only), as in ssh -o ProxyCommand='p2pctl services connect ssh.web1' web1. Without a NAME,
-/// it takes gRPC, Connect and gRPC-Web calls, and HTTP requests for NAME.localhost. Only your own Unix user may connect to it.
+/// it takes gRPC, Connect and gRPC-Web calls, and HTTP requests for NAME.localhost. By default, only your own Unix user may
+/// connect to it.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -75,6 +76,10 @@ pub(crate) struct ConnectArgs {
     /// The namespace of the services
     #[arg(long, value_name = "NAME")]
     namespace: Option<Namespace>,
+    /// Let every user of this machine connect, with your rights; needed where the system cannot name a connection's user, as
+    /// on macOS
+    #[arg(long, requires = "listen")]
+    allow_all_users: bool,
 }
 
 fn loopback(text: &str) -> Result<SocketAddr, &'static str> {
@@ -102,9 +107,22 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
     };
     let listener = tcp::listen(address).with_context(|| format!("cannot listen on {address}"))?;
     let address = listener.local_addr().context("the port has no address")?;
+    if !args.allow_all_users {
+        tcp::owner(address, address).map_err(users_unknown)?;
+    }
     let is_http = args.protocol.as_ref().map_or_else(OnceLock::new, |protocol| (protocol == "http").into());
     let port = Port { path, is_http: Arc::new(is_http), namespace: args.namespace.clone(), node };
-    until_interrupted(port.serve(listener, address, output)).await
+    until_interrupted(port.serve(listener, address, args.allow_all_users, output)).await
+}
+
+fn users_unknown(error: io::Error) -> Failure {
+    let cause = match error.kind() == io::ErrorKind::Unsupported {
+        true => "that takes Linux with its module tcp_diag".to_owned(),
+        false => error.to_string(),
+    };
+    Failure::other(format!("this system cannot tell which user connects to the port: {cause}")).hint(
+        "With --allow-all-users, every user of this machine may connect with your rights, as with `ssh -L`",
+    )
 }
 
 /// Standard output, which closes at the end of the server's bytes. After a failure it stays open until the process exits: ssh
@@ -188,10 +206,15 @@ impl Port {
         self,
         listener: TcpListener,
         address: SocketAddr,
+        allows_all_users: bool,
         output: &Output,
     ) -> Result<Infallible, Failure> {
         let what = self.path.as_ref().map_or("all gRPC and HTTP services", MethodPath::service);
         output.note(&format!("Listening on {address} for {what}. Ctrl-C stops it."));
+        if allows_all_users {
+            output.note("Every user of this machine may connect to it, with your rights.");
+        }
+        let own_user = Some(rustix::process::geteuid().as_raw());
         let mut connections = JoinSet::new();
         loop {
             let (stream, peer) = tokio::select! {
@@ -210,12 +233,7 @@ impl Port {
                     }
                 },
             };
-            let is_own = match tcp::owner(peer, address) {
-                // Only Linux tells; elsewhere the port is as open as that of `ssh -L`.
-                Err(_) if cfg!(not(target_os = "linux")) => true,
-                owner => owner.is_ok_and(|uid| uid == Some(rustix::process::geteuid().as_raw())),
-            };
-            match is_own {
+            match allows_all_users || tcp::owner(peer, address).is_ok_and(|user| user == own_user) {
                 true => drop(connections.spawn(self.clone().serve_one(stream))),
                 false => output.note("A connection was refused: it did not come from your Unix user, or closed too early to tell."),
             }
