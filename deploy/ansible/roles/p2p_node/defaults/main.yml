@@ -6,11 +6,9 @@ p2p_node_cluster_id: p2p-core
 p2p_node_coordinators: "{{ groups['p2p_coordinators'] }}"
 # All hosts of the cluster, whatever --limit says. No cluster is created while one of them is set up.
 p2p_node_hosts: "{{ p2p_node_coordinators + groups['p2p_workers'] | default([]) }}"
-# Where nodes look for the cluster.
-p2p_node_coordinator_addresses: >-
-  {{ p2p_node_coordinators
-     | map('extract', hostvars) | map(attribute='ansible_host', default='') | zip(p2p_node_coordinators)
-     | map('select') | map('first') | map('regex_replace', '^(.*:.*)$', '[\1]') | product([':8001']) | map('join') }}
+# Where nodes look for the cluster, as HOST:PORT. If this is empty, each keeps its list, and gains the addresses that
+# the coordinators advertise.
+p2p_node_coordinator_addresses: []
 p2p_node_name: "{{ inventory_hostname | lower }}"
 # More flags of `p2pctl init` or `join`, such as [--outbound-only] or [--advertise, 10.0.0.5].
 p2p_node_flags: []

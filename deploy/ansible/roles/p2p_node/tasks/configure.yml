@@ -25,19 +25,8 @@
     - name: Become a member
       ansible.builtin.import_tasks: member.yml
 
-    - name: Name the coordinators
-      ansible.builtin.command: >-
-        {{ p2p_node_ctl }} config set coordinator_addresses {{ p2p_node_coordinator_addresses | to_json | quote }}
-      register: p2p_node_named
-      changed_when: p2p_node_named.rc == 0 and (p2p_node_named.stdout | from_json).changed
-      # An only coordinator has no other to look for.
-      when: p2p_node_coordinators != [inventory_hostname]
-
-    # No handler: an earlier run may have ended before its reload.
-    - name: Reload the node
-      ansible.builtin.command: "{{ p2p_node_ctl }} config reload"
-      register: p2p_node_reloaded
-      changed_when: p2p_node_reloaded.rc == 0 and (p2p_node_reloaded.stdout | from_json).changed
+    - name: Name the coordinators, and reload the node
+      ansible.builtin.import_tasks: reload.yml
   rescue:
     - name: Restore the drop-in, so that the node can still start
       ansible.builtin.command:
@@ -50,3 +39,8 @@
         msg: >-
           {{ ansible_failed_result.stdout | default('') or ansible_failed_result.stderr | default('')
           or ansible_failed_result.msg }}
+
+# A node starts without a listener that it cannot open, and keeps trying.
+- name: Check the listeners
+  ansible.builtin.import_tasks: listeners.yml
+  when: not ansible_check_mode

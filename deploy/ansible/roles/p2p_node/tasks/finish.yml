@@ -6,3 +6,7 @@
 - name: Remove the services that are no longer listed
   ansible.builtin.import_tasks: configure.yml
   when: p2p_node_kept | default([]) | length > 0
+
+- name: Name the coordinators that have joined after this host
+  ansible.builtin.import_tasks: reload.yml
+  when: p2p_node_coordinators | length > 1
