@@ -223,6 +223,8 @@ def test_generate_replaces_only_its_own_copy_of_the_worker(cluster):
         released.run(*generate, "--force", cwd=folder)
         assert key.read_text() == (folder / key.name).read_text()
         assert key.stat().st_mode & 0o777 == 0o600
+    other = subprocess.run([*generate, "--out=.", "--force", "--cluster-id=other"], cwd=folder, capture_output=True)
+    assert b"Leave out --cluster-id" in other.stderr
     shutil.copy(cluster.certificate("ca"), folder / "certs")
     foreign = key.read_text()
     said = subprocess.run([*generate, "--force"], cwd=folder, capture_output=True, text=True, check=True).stderr

@@ -98,6 +98,10 @@ fn is_shell_word(text: &str) -> bool {
 
 /// A policy, on one line, that would let `caller`, who came through a listener of `node`, call `path`.
 pub(super) fn lines_to_allow(caller: &Caller, node: &NodeId, path: &str) -> Option<String> {
+    // No rule widens the scope of a token.
+    if caller.token().is_some_and(|token| !token.scope.matches(path)) {
+        return None;
+    }
     let service = path.split_once('/').map_or(path, |(service, _)| service);
     // The log would escape double quotes.
     let rule =

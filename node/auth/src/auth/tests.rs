@@ -181,6 +181,14 @@ fn a_token_that_does_not_hold_is_not_made_up_for_by_a_certificate() {
 }
 
 #[test]
+fn no_rule_is_advised_for_a_call_outside_the_scope_of_its_token() {
+    let bearer = Gate::new().bearer("shop.Orders/Get");
+    let advice = |path| listener::lines_to_allow(&bearer, &"w".parse().unwrap(), path);
+    assert!(advice("shop.Orders/Get").is_some());
+    assert_eq!(advice("shop.Orders/Put"), None);
+}
+
+#[test]
 fn a_token_may_call_exactly_what_its_scope_says() {
     let gate = Gate::new();
     let shop = gate.bearer("shop.Orders/Get demo.* p2p.v1.SystemService/GetInfo");

@@ -341,12 +341,14 @@ impl<'a> Preflight<'a> {
 
     /// Fails only if the node would: it may hold the port itself, or start with a capability that this process lacks.
     fn bind(&mut self, key: &str, address: SocketAddr) -> io::Result<()> {
+        let node = probe::running_node(&self.previous.unwrap_or(self.config).state_directory);
         let Err(error) = probe::port(address) else {
-            let hint = hardening::port_hint(address.port()).filter(|_| self.context == Context::Unit);
+            let hint = hardening::port_hint(address.port()).filter(|_| {
+                self.context == Context::Unit && !node.as_deref().is_some_and(probe::may_bind_low_ports)
+            });
             self.warnings.extend(hint.map(|hint| format!("{key}: {address}: {hint}")));
             return Ok(());
         };
-        let node = probe::running_node(&self.previous.unwrap_or(self.config).state_directory);
         let holds = node.as_ref().and_then(|node| probe::holds_port(node, address.port()));
         // A process with more capabilities cannot be inspected, and a restart for a new port may bring them.
         let may_be_privileged =

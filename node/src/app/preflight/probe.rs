@@ -24,6 +24,14 @@ pub(super) fn running_node(state_directory: &Path) -> Option<PathBuf> {
     Some(PathBuf::from(format!("/proc/{pid}"))).filter(|process| process.exists())
 }
 
+/// Whether `process` has `CAP_NET_BIND_SERVICE`.
+pub(super) fn may_bind_low_ports(process: &Path) -> bool {
+    const NET_BIND_SERVICE: u64 = 1 << 10;
+    let status = fs::read_to_string(process.join("status")).unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap_or_default();
+    u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & NET_BIND_SERVICE != 0)
+}
+
 /// Whether `process` has a TCP socket on `port`; `None` if this user may not look.
 pub(super) fn holds_port(process: &Path, port: u16) -> Option<bool> {
     let descriptors = fs::read_dir(process.join("fd")).ok()?.flatten();

@@ -56,7 +56,9 @@ pub(in crate::server) fn check<B>(
     let authority = authority(request);
     let host = host_of(authority);
     if !is_listed(host) && host::may_be_of_a_site(host) {
-        let text = format!("this port does not accept the name {host}; add it to a listener's `hosts`");
+        let text = format!(
+            "this port does not accept the name {host}; add it to a listener's `hosts`, with --host of `p2pctl listeners add`"
+        );
         return Err(Fault::new(Reason::Denied, text));
     }
     let origin = text(request, header::ORIGIN);

@@ -48,7 +48,7 @@ pub(super) fn foreign_page(listener: &Listener, origin: Option<&HeaderValue>) ->
 pub(super) fn lan_name(host: &str) -> String {
     format!(
         "any web page could have caused a request of this host's user for {host}; use localhost or 127.0.0.1, or add that \
-         name to the listener's `hosts`"
+         name to the listener's `hosts`, with --host of `p2pctl listeners add`"
     )
 }
 

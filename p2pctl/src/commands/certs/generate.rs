@@ -9,7 +9,7 @@ use crate::{
 use clap::Args;
 use p2p_client::Endpoint;
 use p2p_core::{ClusterId, NodeId, Role};
-use p2p_node::identity::{self, GenerateError, GenerateRequest, San, UnixTime};
+use p2p_node::identity::{self, CaError, GenerateError, GenerateRequest, San, UnixTime};
 use serde::Serialize;
 use std::{
     fs,
@@ -252,6 +252,8 @@ pub(super) fn failure(error: GenerateError) -> Failure {
             Failure::usage(message)
         }
         GenerateError::NoCa(_) => Failure::not_found(message),
+        GenerateError::Ca(CaError::OtherCluster { .. }) => Failure::other(message)
+            .hint("Leave out --cluster-id to use that CA, or name a new directory with --out"),
         GenerateError::Exists(_)
         | GenerateError::HalfCa { .. }
         | GenerateError::NotADirectory(_)

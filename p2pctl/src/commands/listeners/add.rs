@@ -116,7 +116,10 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
             ));
         }
         exposure(listen, workload).iter().for_each(|note| output.note(note));
-        output.note(&format!("Next, as an admin: {next}"));
+        // A listener without a name may serve only Prometheus, which needs no rule.
+        if args.name.is_some() {
+            output.note(&format!("If no rule admits its clients yet, run as an admin: {next}"));
+        }
     }
     Ok(Exit::Success)
 }
@@ -246,7 +249,7 @@ async fn check_open(listen: SocketAddr, session: &Session<'_>) -> Result<(), Fai
     let stats = session.answer(connection.node_stats()).await?;
     if stats.listeners.iter().any(|it| !it.open && it.listen == listen.to_string()) {
         return Err(
-            Failure::other(format!("{listen} is configured, but not open")).hint("`p2pctl health` says why")
+            Failure::other(format!("{listen} is configured, but not open")).hint("`p2pctl doctor` says why")
         );
     }
     Ok(())

@@ -108,7 +108,7 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
         };
         let address = if args.workload.iter().any(has_containers) { "0.0.0.0:PORT" } else { "PORT" };
         output.note(&format!(
-            "Next: connect to the listener on the workload's nodes. To add one: p2pctl listeners add {service} --listen {address}"
+            "If the workload's nodes have no listener for it yet, run there: p2pctl listeners add {service} --listen {address}"
         ));
     }
     Ok(exit)

@@ -225,7 +225,14 @@ async fn confirm_dropped_health_urls(
 }
 
 fn next_command(args: &RegisterArgs) -> String {
-    let name = args.name.as_ref().map(|name| format!(" {}", quoted(name.as_str()))).unwrap_or_default();
+    // A listener for gRPC reaches all services, which a name would hide.
+    let has_own_port = args.upstream.protocol(args.protocol).is_ok_and(|it| !it.is_grpc());
+    let name = args
+        .name
+        .as_ref()
+        .filter(|_| has_own_port)
+        .map(|name| format!(" {}", quoted(name.as_str())))
+        .unwrap_or_default();
     let namespace = args.namespace.as_ref().map(|it| format!(" --namespace {it}")).unwrap_or_default();
     format!("p2pctl listeners add{name}{namespace} --listen PORT")
 }
