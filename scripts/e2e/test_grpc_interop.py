@@ -13,7 +13,6 @@ from proxy_pairs import listens
 
 VERSION = "1.33.3"
 PROGRAMS = servers.TOOLS / f"grpc-go-{VERSION}"
-PACKAGES = ["golang-1.19-go", "golang-1.19-src", "golang-google-grpc-dev", "golang-github-golang-protobuf-1-5-dev"]
 # The others need Google's credentials or a balancer in the client.
 CASES = [
     "empty_unary",
@@ -35,7 +34,7 @@ CASES = [
 
 def build(work):
     """Only Debian's source package has the two programs."""
-    usr = servers.unpack_with_dependencies(*PACKAGES)
+    go = servers.install_grpc_go(work)
     # Few machines list source packages, so apt gets lists of its own, from the same mirror.
     archives = ["apt-get", "indextargets", "--format=deb-src $(REPO_URI) $(RELEASE) main", "Origin: Debian"]
     (work / "sources.list").write_text(released.run(*archives, "Codename: bookworm").splitlines()[0])
@@ -53,14 +52,6 @@ def build(work):
     source = work / "src/google.golang.org/grpc"
     source.mkdir(parents=True)
     released.run("tar", "-xf", archive, "--strip-components=1", "-C", source)
-    os.environ.update(
-        GO111MODULE="off",
-        CGO_ENABLED="0",
-        GOROOT=f"{usr}/lib/go-1.19",
-        GOPATH=f"{work}:{usr}/share/gocode:/usr/share/gocode",
-        GOCACHE=f"{work}/cache",
-    )
-    go = usr / "lib/go-1.19/bin/go"
     released.run(go, "build", "-o", f"{PROGRAMS}/", "./interop/client", "./interop/server", cwd=source)
 
 

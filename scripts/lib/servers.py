@@ -84,6 +84,20 @@ def install_from_npm(folder: Path, packages: list[str]) -> None:
     os.environ["NODE_PATH"] = f"{folder}/node_modules"
 
 
+def install_grpc_go(work: Path) -> Path:
+    """Returns a Go that builds without modules, from Debian's libraries and those in `work`."""
+    libraries = ["golang-google-grpc-dev", "golang-github-golang-protobuf-1-5-dev"]
+    usr = unpack_with_dependencies("golang-1.19-go", "golang-1.19-src", *libraries)
+    os.environ.update(
+        GO111MODULE="off",
+        CGO_ENABLED="0",
+        GOROOT=f"{usr}/lib/go-1.19",
+        GOPATH=f"{work}:{usr}/share/gocode:/usr/share/gocode",
+        GOCACHE=f"{work}/cache",
+    )
+    return usr / "lib/go-1.19/bin/go"
+
+
 def install_etcd() -> None:
     os.environ["ETCDCTL_API"] = "3"
     install_from_debian(["etcd-server", "etcd-client"], ["etcd", "etcdctl"])

@@ -1,0 +1,157 @@
+"""The examples of docs/clients.md, with one name at two nodes. Each runs eight loops, and prints a line per call."""
+
+import os
+import re
+import sys
+import time
+from concurrent import futures
+from functools import partial
+from glob import glob
+from pathlib import Path
+
+import grpc
+import pytest
+
+import servers
+from nodes import ROOT, wait_for
+from released import run
+
+PAGE = Path(ROOT, "docs/clients.md").read_text()
+NAME = "mesh.shop.example"
+ENTRIES = {"entry-1": "127.0.0.2", "entry-2": "127.0.0.3"}
+PYTHON = """
+import grpc, os, threading
+token = os.environ["TOKEN"]
+%s
+def loop():
+    while True:
+        channel.unary_unary("/shop.Prices/Ask")(b"", timeout=20)
+        os.write(1, b"served\\n")
+for _ in range(8): threading.Thread(target=loop).start()
+"""
+GO = """
+package main
+import ("context"; "fmt"; "os"; "google.golang.org/grpc"; "google.golang.org/grpc/credentials"
+    "google.golang.org/grpc/metadata"; "google.golang.org/protobuf/types/known/emptypb")
+func main() {
+    token := os.Getenv("TOKEN")
+    %s
+    if err != nil { panic(err) }
+    for i := 0; i < 8; i++ { go func() { for {
+        if err := conn.Invoke(ctx, "/shop.Prices/Ask", &emptypb.Empty{}, &emptypb.Empty{}); err != nil { panic(err) }
+        fmt.Println("served")
+    } }() }
+    select {}
+}
+"""
+JS = """
+const grpc = require("@grpc/grpc-js"), Prices = grpc.Client, token = process.env.TOKEN;
+%s
+const loop = () => client.makeUnaryRequest("/shop.Prices/Ask", it => it, it => it, Buffer.alloc(0), metadata, error => {
+  if (error) throw error;
+  console.log("served");
+  loop();
+});
+for (let i = 0; i < 8; i++) loop();
+"""
+JAVA = """
+import io.grpc.*; import io.grpc.stub.*; import java.io.InputStream;
+public class Client implements MethodDescriptor.Marshaller<String> {
+  public InputStream stream(String it) { return InputStream.nullInputStream(); }
+  public String parse(InputStream it) { return ""; }
+  public static void main(String[] arguments) {
+    var token = System.getenv("TOKEN");
+    %s
+    var ask = MethodDescriptor.newBuilder(new Client(), new Client()).setFullMethodName("shop.Prices/Ask")
+        .setType(MethodDescriptor.MethodType.UNARY).build();
+    for (int i = 0; i < 8; i++) new Thread(() -> { while (true) {
+      ClientCalls.blockingUnaryCall(channel, ask, CallOptions.DEFAULT, "");
+      System.out.println("served");
+    } }).start();
+  }
+}
+"""
+
+
+@pytest.fixture(params=["python", *(pytest.param(it, marks=pytest.mark.release) for it in ("go", "js", "java"))])
+def client(request, tmp_path, stack):
+    """The command of a client that trusts public.pem in `tmp_path`. Fixtures can still reach the network."""
+    language = request.param
+    source = tmp_path / f"Client.{language}"
+    example = re.search(f"```{language}\n(.*?)```", PAGE, re.DOTALL)[1]
+    source.write_text({"python": PYTHON, "go": GO, "js": JS, "java": JAVA}[language] % example)
+    new = f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN={NAME} -addext subjectAltName=DNS:{NAME}"
+    run("sh", "-c", f"{new} -keyout public.key -out public.pem 2>&1", cwd=tmp_path)
+    trusting = ["env", f"GRPC_DEFAULT_SSL_ROOTS_FILE_PATH={tmp_path}/public.pem", "GRPC_VERBOSITY=NONE"]
+    if language == "python":
+        return [*trusting, sys.executable, source]
+    if language == "js":
+        modules = servers.TOOLS / "grpc-js/node_modules"
+        if not (modules / "@grpc/grpc-js").exists():
+            servers.install_from_npm(modules.parent, ["@grpc/grpc-js@1.14.7"])
+        return [*trusting, f"NODE_PATH={modules}", "node", source]
+    if language == "go":
+        run(servers.install_grpc_go(tmp_path), "build", source, cwd=tmp_path)
+        return ["env", f"SSL_CERT_FILE={tmp_path}/public.pem", tmp_path / "Client"]
+    servers.install_from_conda("openjdk=17", "javac")
+    usr = servers.unpack_with_dependencies("libgrpc-java", "libnetty-java")
+    libraries = "grpc", "netty", "guava", "perfmark", "jctools"
+    jars = ":".join(jar for root in (usr, "/usr") for it in libraries for jar in glob(f"{root}/share/java/{it}*.jar"))
+    run("sh", "-c", "keytool -importcert -noprompt -file public.pem -keystore roots -storepass public", cwd=tmp_path)
+    store = [f"-Djavax.net.ssl.trustStore={tmp_path}/roots", "-Djavax.net.ssl.trustStorePassword=public"]
+    return ["java", *store, "-cp", jars, source]
+
+
+def serve_prices(stack):
+    """Returns a list that gets the entry node of each call."""
+    entered = []
+
+    def ask(_request, context):
+        entered.append(dict(context.invocation_metadata())["p2p-entry-node"])
+        # Calls are in flight whenever a node stops.
+        time.sleep(0.02)
+        return b""
+
+    prices = grpc.method_handlers_generic_handler("shop.Prices", {"Ask": grpc.unary_unary_rpc_method_handler(ask)})
+    server = grpc.server(futures.ThreadPoolExecutor(10), [prices])
+    server.add_insecure_port("127.0.0.1:50051")
+    server.start()
+    stack.callback(server.stop, 0)
+    return entered
+
+
+@pytest.mark.namespaces
+def test_a_client_without_a_node_loses_no_call_when_its_node_stops(client, new_cluster, binaries, tmp_path, stack):
+    cluster = new_cluster("provider", *ENTRIES)
+    Path("hosts").write_text("".join(f"{ip} {NAME}\n" for ip in ENTRIES.values()))
+    run("mount", "--bind", "hosts", "/etc/hosts")
+    entered = serve_prices(stack)
+    service = {"name": "shop.Prices", "upstream": "http://127.0.0.1:50051"}
+    wait_for(cluster.start("provider", settings={"services": [service]}).ready, "the provider is ready")
+    cluster.p2pctl("policy", "default", "deny")
+    cluster.p2pctl("policy", "allow", "shop.Prices", "--caller=till")
+    os.environ["TOKEN"] = cluster.p2pctl("token", "issue", "--subject=till", "--scope=shop.Prices/*", "--ttl=30d")
+
+    def start(name):
+        public = {"public_cert_file": f"{tmp_path}/public.pem", "public_key_file": f"{tmp_path}/public.key"}
+        address = {"bind_address": ENTRIES[name], "advertise_addresses": [ENTRIES[name]]}
+        node = cluster.start(name, port=8001, settings=public | address)
+        retrying = ["curl", "-sf", "--retry", "30", "--retry-delay", "1", "--retry-all-errors"]
+        at = ["--cacert", public["public_cert_file"], "--resolve", f"{NAME}:8001:{ENTRIES[name]}"]
+        run(*retrying, *at, f"https://{NAME}:8001/readyz")
+        return node
+
+    def has_served(count):
+        lines = Path("client.log").read_text().split("\n")[:-1]
+        assert [line for line in lines if line != "served"] == []
+        return len(lines) >= count
+
+    nodes = {name: start(name) for name in ENTRIES}
+    cluster.run("client", client)
+    wait_for(lambda: has_served(50), "the first calls", 60)
+    for _ in range(4):
+        used = entered[-1]
+        nodes[used].stop()
+        wait_for(partial(has_served, len(entered) + 50), "calls at the other node")
+        assert entered[-1] != used
+        nodes[used] = start(used)
