@@ -83,6 +83,16 @@ fn plain(text: &str) -> String {
     escaped.collect::<Vec<_>>().join("`")
 }
 
+/// Turns each word such as `docs/services.md` into a link.
+fn with_links(text: &str) -> String {
+    let words =
+        text.split(' ').map(|word| match word.strip_prefix("docs/").filter(|it| it.ends_with(".md")) {
+            Some(page) => format!("[{page}]({page})"),
+            None => word.to_owned(),
+        });
+    words.collect::<Vec<_>>().join(" ")
+}
+
 /// Like [`plain`], for a table cell, where a bar must be escaped even in code.
 fn cell(text: &str) -> String {
     plain(text).replace('|', "\\|").replace('\n', " ")
@@ -98,10 +108,10 @@ fn the_page_of_configuration_explains_every_key() {
             assert!(missing.remove(name), "{name} is no key, or in two sections");
             let key = config::keys().iter().find(|key| key.name == name).expect("a key");
             let default = if key.default.is_empty() { String::new() } else { format!(" {}", key.default) };
-            let doc = plain(key.doc);
+            let doc = with_links(&plain(key.doc));
             let when = effect::when(key.takes_effect);
             let expected = plain(key.expected);
-            write!(page, "\n### {name}\n\n`{name}:{default}` · {expected} · takes effect {when}\n\n{doc}\n")
+            write!(page, "\n### {name}\n\n`{name}:{default}` · {expected} · {when}\n\n{doc}\n")
                 .expect("text");
         }
     }
@@ -244,20 +254,32 @@ fn the_page_of_the_api_says_who_may_what() {
         }
     }
     let pool = DescriptorPool::decode(p2p_proto::DESCRIPTORS).expect("descriptors");
+    let mut between_nodes = String::from("\n## Between nodes\n\nOnly nodes may call these methods.\n\n");
     for service in pool.services() {
         let (name, file) = (service.full_name(), service.parent_file());
-        let about = comment(&file, service.path()).unwrap_or_default().replace('\n', " ");
-        write!(page, "\n## {name}\n\n{about} [{0}](../proto/{0})\n\n", file.name()).expect("text");
-        page.push_str("| method | callers | |\n|---|---|---|\n");
+        let mut rows = String::new();
+        let mut internal = Vec::new();
         for method in service.methods() {
             let text = comment(&file, method.path()).unwrap_or_default().replace('\n', " ");
             assert!(!text.is_empty(), "{} has no comment in {}", method.full_name(), file.name());
             let first = text.split_inclusive(". ").next().unwrap_or_default().trim_end();
-            let who = who(access_of(&format!("{name}/{}", method.name())));
-            writeln!(page, "| `{}` | {who} | {} |", method.name(), cell(first)).expect("text");
+            match access_of(&format!("{name}/{}", method.name())) {
+                Access::Node => internal.push(format!("`{}`", method.name())),
+                access => writeln!(rows, "| `{}` | {} | {} |", method.name(), who(access), cell(first))
+                    .expect("text"),
+            }
+        }
+        if !internal.is_empty() {
+            writeln!(between_nodes, "- [{name}](../proto/{}): {}", file.name(), internal.join(", "))
+                .expect("text");
+        }
+        if !rows.is_empty() {
+            let about = comment(&file, service.path()).unwrap_or_default().replace('\n', " ");
+            write!(page, "\n## {name}\n\n{about} [{0}](../proto/{0})\n\n", file.name()).expect("text");
+            write!(page, "| method | callers | |\n|---|---|---|\n{rows}").expect("text");
         }
     }
-    assert_page("api.md", &page);
+    assert_page("api.md", &(page + &between_nodes));
 }
 
 fn who(access: Access) -> &'static str {
@@ -265,8 +287,8 @@ fn who(access: Access) -> &'static str {
         Access::Public => "anyone",
         Access::Proven => "anyone with a valid certificate or token",
         Access::Authenticated => "nodes, admins, tokens whose scope includes it",
-        Access::Member => "nodes, admins, tokens whose scope names it",
-        Access::Minter => "admins, tokens whose scope names it",
+        Access::Member => "nodes, admins, tokens",
+        Access::Minter => "admins, tokens",
         Access::Node => "nodes",
         Access::Admin => "admins",
     }

@@ -53,12 +53,7 @@ settings! {
     listen_socket: Option<PathBuf> = "", at start;
 
     /// Ports without TLS, through which programs on this host call services: a list such as [{listen: "127.0.0.1:8000"},
-    /// {listen: "127.0.0.1:15432", service: db.orders}]. Without `service` a port speaks gRPC, Connect and gRPC-Web, in its
-    /// `namespace` if it has one; it also reaches HTTP services as NAME.localhost. With `service` it carries TCP, or HTTP with
-    /// `protocol: http`. `hosts` lists further names to accept in Host, and `allowed_origins` the origins of other web
-    /// pages that may use its HTTP services. The caller is the workload of the connecting Unix user, or that of a container's
-    /// bridge if the address is another than loopback, such as 0.0.0.0. With `workload`, all callers are that one.
-    /// A bare port or localhost:PORT means 127.0.0.1.
+    /// {listen: "127.0.0.1:15432", service: db.orders}]. docs/listeners.md has a table of the fields.
     listeners: Vec<super::Listener> = "[]", at reload;
 
     /// Whether this node is a coordinator, which also enrols nodes, issues access tokens and signs
@@ -75,8 +70,9 @@ settings! {
     /// more than your longest reboot takes, and set it on all nodes: each one judges for itself.
     member_absent_after: Duration = "10m", at reload;
 
-    /// The addresses of any nodes of the cluster, as "IP:port" (an IPv6 address in brackets) or "host:port".
-    /// Two or three that are rarely down are best. Names are resolved again at each attempt. The first node
+    /// The addresses of coordinators, as "IP:port" (an IPv6 address in brackets) or "host:port".
+    /// Any member leads to the cluster, but an expired certificate recovers only at a coordinator.
+    /// Names are resolved again at each attempt. The first node
     /// needs none until there is a second coordinator. At most 64. A second coordinator also needs a
     /// join token for its first start: without one it founds a CA of its own, and never joins.
     coordinator_addresses: Vec<SeedAddress> = "[]", at reload;
@@ -376,15 +372,7 @@ settings! {
     access: AccessRules = "[]", at reload;
 
     /// Processes, in any language, that provide services through this node: a list of mappings such as {name:
-    /// shop.Orders, upstream: "http://127.0.0.1:50051"}. `name` may be a pattern such as shop.*; without it,
-    /// all services of the process are provided. `instance` tells apart several processes of a service.
-    /// `upstream` may also be unix:PATH, or https:// with `tls_ca`, and with `tls_cert` and `tls_key` if it demands a
-    /// client certificate; `protocol: http` is for REST APIs, whose `health_url` may be a path, and tcp://HOST:PORT for any other
-    /// protocol but gRPC. `namespace` keeps it apart from services of the same
-    /// name. A schema is optional: it comes from gRPC
-    /// `reflection`, from `descriptors`, or from `proto` files with `import_paths`. `health` is auto, grpc,
-    /// tcp or none, checked every `health_interval` (5s); or give a `health_url`. Further fields: `max_concurrent`, `timeout`,
-    /// `stream_idle_timeout`, `labels`, `standby`, and for HTTP `share_connections` and `check_bodies`. At most 128;
+    /// shop.Orders, upstream: "http://127.0.0.1:50051"}. docs/services.md has a table of the fields. At most 128;
     /// `p2pctl services register` adds others while the node runs.
     services: Services = "[]", at reload;
 
