@@ -9,8 +9,8 @@
 # missing, or fail if the variable CI is set.
 # grpcurl and Redis come from conda-forge, into target/interop, if micromamba is installed.
 #
-# Arguments: --clone (use a new clone of the last commit, built as the pages say), --install (as root: install Go with the command
-# in grpc.md, for the parts that need it), --binaries DIR (with DIR/examples; default: build them in the release profile),
+# Arguments: --clone (use a new clone of the last commit, built as the pages say), --install (as root: install Debian's Go and its
+# gRPC, for the parts that need it), --binaries DIR (with DIR/examples; default: build them in the release profile),
 # --links-only, --tutorial-only (with the two nodes by hand)
 set -eu
 cd "$(dirname "$0")/.."
@@ -51,7 +51,8 @@ python3 scripts/lib/check_blocks.py README.md ARCHITECTURE.md deploy/README.md d
 
 if [ -n "$install" ]; then
     echo "==> Debian's packages"
-    DEBIAN_FRONTEND=noninteractive python3 scripts/lib/run_docs.py --folder "$work" --only install docs/grpc.md
+    DEBIAN_FRONTEND=noninteractive apt-get install --yes golang-go protobuf-compiler protoc-gen-go protoc-gen-go-grpc \
+        golang-google-grpc-dev golang-github-golang-protobuf-1-5-dev
 fi
 
 if [ -z "$bin" ]; then

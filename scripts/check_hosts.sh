@@ -219,8 +219,8 @@ server.add_insecure_port("127.0.0.1:50051")
 server.start()
 server.wait_for_termination()'
 await db-1 open bash -c ': </dev/tcp/127.0.0.1/50051 && echo open'
-follow README.md#reach-a-database docs/first-cluster.md#reach-a-database docs/first-cluster.md#reach-a-rest-api \
-    docs/first-cluster.md#reach-a-grpc-service docs/first-cluster.md#add-a-second-instance
+follow docs/first-cluster.md#reach-a-database docs/first-cluster.md#reach-a-rest-api \
+    docs/first-cluster.md#reach-a-grpc-service docs/first-cluster.md#add-a-second-instance README.md#reach-a-database
 await web-1 welcome runuser -u shop -- curl --silent http://127.0.0.1:18080/
 await web-1 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/127.0.0.1/15432'
 

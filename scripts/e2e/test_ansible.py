@@ -1,5 +1,6 @@
 """The role in deploy/ansible, over SSH to Debian hosts that run systemd."""
 
+import json
 import os
 import re
 import shutil
@@ -166,11 +167,36 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     namespaces.create_bridge()
     for host in HOSTS:
         boot(host, debian, stack)
+    # The coordinator's address for SSH is not the one that it advertises.
+    namespaces.on("c-1", f"ip address add {namespaces.SUBNET}.101/32 dev lo")
+    run("sed", "-i", f"s/{HOSTS['c-1']}$/{namespaces.SUBNET}.101/", "inventory.yml")
     assert all(play("--check"))
     assert all(play())
     assert (query("www-data"), query("nobody")) == ("42\n", "")
     assert play() == [0, 0, 0]
     assert all("p2pjoin1." not in on(host, "journalctl").stdout for host in HOSTS)
+
+    def coordinators():
+        return json.loads(on("web-1", "p2pctl config get coordinator_addresses -ojson").stdout)["value"]
+
+    assert coordinators() == [f"{HOSTS['c-1']}:8001"]
+    play("--limit=web-1", '-e{"p2p_node_coordinator_addresses": ["127.0.0.1:1"]}')
+    assert "lead to no coordinator" in on("web-1", "p2pctl doctor -ojson").stdout
+    play("--limit=web-1")
+    assert coordinators() == ["127.0.0.1:1", f"{HOSTS['c-1']}:8001"]
+
+    # A node starts without a listener that it cannot open.
+    on_port_80 = ["--limit=web-1", '-e{"p2p_node_listeners": [{"listen": 80}]}']
+    assert on("web-1", "systemctl stop p2p-node").returncode == 0
+    play(*on_port_80, succeeds=False)
+    settings = re.search(r"Not all listeners are open.* set (\S+) and (\S+)", Path("play.log").read_text())
+    override = "install -D /dev/stdin /etc/systemd/system/p2p-node.service.d/override.conf && systemctl daemon-reload"
+    lines = f"[Service]\n{settings[1]}\n{settings[2]}"
+    assert on("web-1", f"echo '{lines}' | {override} && systemctl restart p2p-node").returncode == 0
+    play(*on_port_80)
+    added = on("web-1", "p2pctl listeners add --listen 81")
+    assert added.returncode == 0 and "capability" not in added.stderr
+    play("--limit=web-1")
 
     # A mistake stops at the first host, and leaves it as it was.
     assert len(play('-e{"p2p_node_listeners": [{"listen": "nowhere"}]}', succeeds=False)) == 1
@@ -225,3 +251,11 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     assert on("db-1", remedy).returncode == 0
     assert "precedence" not in on("db-1", f"dpkg --remove p2p-node && {install}").stderr
     assert on("db-1", "systemctl is-enabled p2p-node").returncode == 0
+
+    # The manual's unit joins a new host.
+    wipe("db-1")
+    unit = re.search("```ini\n(.*?)```", Path(ROOT, "docs/joining.md").read_text(), re.DOTALL)[1]
+    token = on("c-1", "p2pctl cluster join-token create --node db-1 --replace").stdout
+    files = f"echo '{unit}' >/etc/systemd/system/join.service && echo '{token}' >/root/join-token"
+    assert on("db-1", f"{files} && timeout 90 systemctl start join").returncode == 0
+    assert on("db-1", "systemctl is-active p2p-node && ! test -e /root/join-token").returncode == 0

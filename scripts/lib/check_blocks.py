@@ -12,7 +12,6 @@ from pages import anchor, special, steps
 CALLS = {
     None: (["scripts/check_docs.sh"], "follow"),
     "clone": (["scripts/check_docs.sh"], "--only clone"),
-    "install": (["scripts/check_docs.sh"], "--only install"),
     "host": (["scripts/check_hosts.sh", "scripts/check_containers.sh"], "follow"),
 }
 

@@ -4,7 +4,6 @@
     ```sh exit=69         the same, but it must exit with this code
     ```sh background      runs in a separate shell until the end of the page; the next ```text must appear within 30 s
     ```sh clone           check_docs.sh --clone runs it in a new clone, before everything else
-    ```sh install         check_docs.sh --install runs it as root, before everything else
     ```sh host=NAME       check_hosts.sh or check_containers.sh runs it as root on this host, where its story needs it
     ```console            the same for a session on several hosts: lines `HOST$ COMMAND`, with the output below, if any. A word with
                           `…` in a command stands for the last one like it that was printed
@@ -24,7 +23,7 @@ Lines for other actions of the reader:
 import re
 
 # Options of blocks that only run when asked for.
-SPECIAL = ("clone", "install", "host", "skip")
+SPECIAL = ("clone", "host", "skip")
 STEP = re.compile(
     r"^(?:#+ (?P<heading>[^\n]+)|<!-- (?P<action>needs|stop|running|instead|type): (?P<what>[^\n]*) -->"
     r"|```(?P<language>\S*)(?P<info>[^\n]*)\n(?P<body>.*?)^```)$",
