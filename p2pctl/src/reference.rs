@@ -263,10 +263,11 @@ fn the_page_of_the_api_says_who_may_what() {
             let text = comment(&file, method.path()).unwrap_or_default().replace('\n', " ");
             assert!(!text.is_empty(), "{} has no comment in {}", method.full_name(), file.name());
             let first = text.split_inclusive(". ").next().unwrap_or_default().trim_end();
-            match access_of(&format!("{name}/{}", method.name())) {
-                Access::Node => internal.push(format!("`{}`", method.name())),
-                access => writeln!(rows, "| `{}` | {} | {} |", method.name(), who(access), cell(first))
-                    .expect("text"),
+            let access = access_of(&format!("{name}/{}", method.name()));
+            if access == Access::Node {
+                internal.push(format!("`{}`", method.name()));
+            } else {
+                writeln!(rows, "| `{}` | {} | {} |", method.name(), who(access), cell(first)).expect("text");
             }
         }
         if !internal.is_empty() {
