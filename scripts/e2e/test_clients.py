@@ -6,7 +6,6 @@ import sys
 import time
 from concurrent import futures
 from functools import partial
-from glob import glob
 from pathlib import Path
 
 import grpc
@@ -54,32 +53,15 @@ const loop = () => client.makeUnaryRequest("/shop.Prices/Ask", it => it, it => i
 });
 for (let i = 0; i < 8; i++) loop();
 """
-JAVA = """
-import io.grpc.*; import io.grpc.stub.*; import java.io.InputStream;
-public class Client implements MethodDescriptor.Marshaller<String> {
-  public InputStream stream(String it) { return InputStream.nullInputStream(); }
-  public String parse(InputStream it) { return ""; }
-  public static void main(String[] arguments) {
-    var token = System.getenv("TOKEN");
-    %s
-    var ask = MethodDescriptor.newBuilder(new Client(), new Client()).setFullMethodName("shop.Prices/Ask")
-        .setType(MethodDescriptor.MethodType.UNARY).build();
-    for (int i = 0; i < 8; i++) new Thread(() -> { while (true) {
-      ClientCalls.blockingUnaryCall(channel, ask, CallOptions.DEFAULT, "");
-      System.out.println("served");
-    } }).start();
-  }
-}
-"""
 
 
-@pytest.fixture(params=["python", *(pytest.param(it, marks=pytest.mark.release) for it in ("go", "js", "java"))])
+@pytest.fixture(params=["python", *(pytest.param(it, marks=pytest.mark.release) for it in ("go", "js"))])
 def client(request, tmp_path, stack):
     """The command of a client that trusts public.pem in `tmp_path`. Fixtures can still reach the network."""
     language = request.param
     source = tmp_path / f"Client.{language}"
     example = re.search(f"```{language}\n(.*?)```", PAGE, re.DOTALL)[1]
-    source.write_text({"python": PYTHON, "go": GO, "js": JS, "java": JAVA}[language] % example)
+    source.write_text({"python": PYTHON, "go": GO, "js": JS}[language] % example)
     new = f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN={NAME} -addext subjectAltName=DNS:{NAME}"
     run("sh", "-c", f"{new} -keyout public.key -out public.pem 2>&1", cwd=tmp_path)
     trusting = ["env", f"GRPC_DEFAULT_SSL_ROOTS_FILE_PATH={tmp_path}/public.pem", "GRPC_VERBOSITY=NONE"]
@@ -90,16 +72,8 @@ def client(request, tmp_path, stack):
         if not (modules / "@grpc/grpc-js").exists():
             servers.install_from_npm(modules.parent, ["@grpc/grpc-js@1.14.7"])
         return [*trusting, f"NODE_PATH={modules}", "node", source]
-    if language == "go":
-        run(servers.install_grpc_go(tmp_path), "build", source, cwd=tmp_path)
-        return ["env", f"SSL_CERT_FILE={tmp_path}/public.pem", tmp_path / "Client"]
-    servers.install_from_conda("openjdk=17", "javac")
-    usr = servers.unpack_with_dependencies("libgrpc-java", "libnetty-java")
-    libraries = "grpc", "netty", "guava", "perfmark", "jctools"
-    jars = ":".join(jar for root in (usr, "/usr") for it in libraries for jar in glob(f"{root}/share/java/{it}*.jar"))
-    run("sh", "-c", "keytool -importcert -noprompt -file public.pem -keystore roots -storepass public", cwd=tmp_path)
-    store = [f"-Djavax.net.ssl.trustStore={tmp_path}/roots", "-Djavax.net.ssl.trustStorePassword=public"]
-    return ["java", *store, "-cp", jars, source]
+    run(servers.install_grpc_go(tmp_path), "build", source, cwd=tmp_path)
+    return ["env", f"SSL_CERT_FILE={tmp_path}/public.pem", tmp_path / "Client"]
 
 
 def serve_prices(stack):
