@@ -31,7 +31,7 @@ ENDS_WITH_NODE = "a stream or long poll ends with a node on its way (operating.m
 ENDED_BY_DRAIN = "drain --end-streams ends streams (services.md)"
 PORTS_PAUSE = "a restart closes the TLS port, and pauses the listeners (operating.md)"
 LASTING = (*STREAMS, "poll")
-# listeners.md promises that TCP connections survive it.
+# databases.md promises that TCP connections survive it.
 OUTAGE = 15
 Operation = Callable[[Company, Random], None]
 OPERATIONS: dict[str, Operation] = {}
@@ -415,7 +415,7 @@ def short_outage(company: Company, random: Random) -> None:
 
     start = time.monotonic()
     company.ledger.may_fail.append(
-        Window("a certificate expires in an outage (listeners.md)", may_expire, end=start + CERTIFICATE_TTL)
+        Window("a certificate expires in an outage (databases.md)", may_expire, end=start + CERTIFICATE_TTL)
     )
     # When the network returns, a relay may connect before TCP repeats its attempt on the direct path.
     detour = Window("the direct path is not back yet", lambda it: company.entry_of(it) == host.name)
