@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Injects faults into the path grpcio client -> node -> node -> grpcio server, with default timeouts and limits.
 
-  table [ROW...]   each fault once, in a fresh cluster; prints the table of docs/benchmarks.md
+  table [ROW...]   each fault once, in a fresh cluster; prints the table of docs/design/routing.md
   random           overlapping faults in five nodes, of which one provider stays healthy and reachable
 
 Exit code 1 if a call fails that must not, or if one that is not idempotent is executed twice; the logs are kept then.

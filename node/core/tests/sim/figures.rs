@@ -1,4 +1,4 @@
-//! Measures clusters of any size and prints CSV, for docs/benchmarks.md.
+//! Measures clusters of any size and prints CSV, for docs/design/gossip.md.
 
 use crate::{TICK, converges, secs, world::World};
 use p2p_proto::v1::MemberState;
