@@ -260,21 +260,25 @@ def check_office_paths(nodes: dict[str, Process], old: Path | None) -> str:
     """Returns the share of the bytes between a and desk that takes the uplink."""
     from stock_pb2 import Item
 
-    relayed = ["b", "vault", *(["attic"] if old else [])]
-    for host in "desk", *relayed[1:]:
+    relayed = ["b", "vault"]
+    older = ["attic"] if old else []
+    for host in "desk", "vault", *older:
         start(host, f"{host}.stock", sys.executable, SAMPLES / "stock_server.py", "50051")
         join(host, services=[STOCK])
         nodes[host] = start_node(host, old / "p2p-node" if old and host == "attic" else "p2p-node")
     # desk finds a at the address of b.
-    for host in "a", *relayed:
+    for host in "a", *relayed, *older:
         check_streams(stub(host), "desk")
-    for host in relayed:
+    for host in *relayed, *older:
         check_streams(stub("desk"), host)
     wait_for(lambda: f"{namespaces.LAN}.3:8001 direct" in ctl("a", "cluster", "nodes"), "a reaches desk directly")
     if direct := [host for host in relayed if members("desk")[host].get("local_address")]:
         raise Trouble(f"desk shows as direct: {direct}")
     if complaints := re.findall(r".* (?:WARN|ERROR) .*(?:peer::relay|192\.168\.).*", Path("desk.log").read_text()):
         raise Trouble(f"desk complains: {complaints}")
+    # Later steps need desk to be the only provider that a reaches on its LAN.
+    for host in older:
+        nodes[host].stop()
     before = uplink_bytes()
     for _ in range(10):
         stub("a").Get(Item(name="x" * 500_000), timeout=30, metadata=[("p2p-target-node", "desk")])

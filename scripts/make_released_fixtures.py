@@ -34,6 +34,7 @@ default: deny
 workloads:
   orders: {nodes: ["w*"], user: 1234}
   reports: {nodes: ["w*"]}
+  compose: {nodes: ["w*"], interface: br-shop}
 access:
   - methods: ["shop.Orders/*"]
     allow: ["workload:orders", admin, alice]
@@ -50,6 +51,9 @@ routes:
     timeout: 2s
     idempotent: true
     hash_on: x-user-id
+  - methods: ["shop-api/GET"]
+    queue_timeout: 5s
+    long_poll: true
 tests:
   - {from: "workload:orders", method: shop.Orders/Get, expect: allow}
   - {node: c1, provides: shop.Orders, expect: deny}
@@ -122,9 +126,9 @@ def register_services() -> None:
         "db.cache --upstream tcp://127.0.0.1:6379",
         "db.orders --upstream tcp://127.0.0.1:5432 --health-url http://127.0.0.1:8008/primary",
         f"db.standby --upstream tcp://127.0.0.1:5434 --health-url https://127.0.0.1:8009/replica {tls}",
-        "db.read-only --upstream tcp://127.0.0.1:5433",
+        "db.read-only --upstream tcp://127.0.0.1:5433 --health-url http://127.0.0.1:8010/ --standby",
         "shop-api --protocol http --upstream http://127.0.0.1:8080 --health-url /healthz",
-        "shop-files --protocol http --upstream unix:/srv/files.sock",
+        "shop-files --protocol http --upstream unix:/srv/files.sock --share-connections --no-check-bodies",
     ):
         p2pctl(f"services register {registration}", "w1")
     p2pctl("services drain shop.Prices", "w1")
@@ -145,13 +149,20 @@ def forget_a_host() -> None:
     p2pctl("cluster forget spot", "c1")
 
 
+def stop_a_host() -> None:
+    resting = start("resting", "--join", p2pctl("cluster join-token create --node resting", "c1"))
+    wait_for(lambda: all(http(it, "/cluster/nodes").count('"state":"alive"') > len(PORTS) for it in PORTS), "it joins")
+    resting.stop()
+
+
 def write_nodes() -> None:
     p2pctl("certs generate --out c1 --cluster-id shop --node c1:coordinator")
     nodes = {"c1": start("c1")}
     services_of_w1 = "shop.*", "staging.*", "db.*", "shop-api", "shop-files"
     grants = " ".join(f"--allow-service {it}" for it in services_of_w1)
-    for name, options in ("c2", "--role coordinator"), ("w1", grants):
-        nodes[name] = start(name, "--join", p2pctl(f"cluster join-token create --node {name} {options}", "c1"))
+    # The pattern makes w1 ephemeral.
+    for name, options in ("c2", "--node c2 --role coordinator"), ("w1", f"--node w* {grants}"):
+        nodes[name] = start(name, "--join", p2pctl(f"cluster join-token create {options}", "c1"))
     p2pctl("cluster join-token create --uses 5 --ttl 7d", "c1")
     p2pctl("cluster join-token create --node web-* --uses 100 --ttl 30d --allow-service shop-api", "c1")
     unwanted = json.loads(p2pctl("cluster join-token create -o json", "c1"))
@@ -167,6 +178,7 @@ def write_nodes() -> None:
     p2pctl("cluster evict stolen-1 --unknown --yes", "c1")
     p2pctl("certs revoke --admin ann", "c1")
     forget_a_host()
+    stop_a_host()
     converge(3)
     # A clean stop saves the members and merges the journal. Later revocations are only in the journal.
     for name in PORTS:

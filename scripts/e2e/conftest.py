@@ -69,6 +69,12 @@ def released_binaries(pytestconfig: pytest.Config) -> Path:
     return released.binaries(pytestconfig.getoption("released"))
 
 
+@pytest.fixture(scope="session")
+def node_0_6() -> Path:
+    """The last node that knows neither `policy-0.7`, switches nor ephemeral members."""
+    return released.build(released.source("17c2f31c")) / "p2p-node"
+
+
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:
     """What ends with the test, including its changes to the environment."""

@@ -18,7 +18,7 @@ import grpc
 import pytest
 
 import namespaces
-from nodes import ROOT, Trouble, program, wait_for
+from nodes import ROOT, Trouble, wait_for
 from released import run
 from service_manager import ServiceManager
 
@@ -356,14 +356,15 @@ def test_a_listener_with_a_workload_is_reported_where_its_address_misleads(site)
 
 
 @pytest.mark.namespaces
-def test_the_first_interface_waits_for_members_that_could_not_read_it(site, released_binaries):
+@pytest.mark.release
+def test_the_first_interface_waits_for_members_that_could_not_read_it(site, node_0_6):
     def refusal():
         with pytest.raises(Trouble) as refused:
             site.allow("shop", "--interface=br-shop")
         return str(refused.value)
 
     site = site()
-    old = site.cluster.start("old", program(released_binaries, "p2p-node"))
+    old = site.cluster.start("old", node_0_6)
     wait_for(lambda: old.ready() and site.coordinator.states().get("old") == "alive", "the old node is a member")
     assert refusal().endswith("evict them: old")
     old.stop()
@@ -372,11 +373,12 @@ def test_the_first_interface_waits_for_members_that_could_not_read_it(site, rele
 
 
 @pytest.mark.namespaces
-def test_an_old_member_that_joins_later_keeps_no_access_from_being_taken_away(site, released_binaries):
+@pytest.mark.release
+def test_an_old_member_that_joins_later_keeps_no_access_from_being_taken_away(site, node_0_6):
     site = site()
     site.allow("shop", "--interface=br-shop")
     network("br-shop", 18)
-    old = site.cluster.start("old", program(released_binaries, "p2p-node"))
+    old = site.cluster.start("old", node_0_6)
     wait_for(lambda: site.coordinator.states().get("old") == "alive", "the old node is a member")
     old.stop()
     session = connect("br-shop", HOST, TCP)

@@ -169,8 +169,7 @@ def test_the_name_of_a_worker_that_has_left_is_free_after_a_restart(new_cluster)
     await_alive([*nodes, join(cluster, "two", token)])
 
 
-def test_the_latest_release_takes_over_the_list_and_hands_it_back(new_cluster, released_binaries):
-    old = program(released_binaries, "p2p-node")
+def assert_list_after_rollback(new_cluster, old, expected):
     cluster = new_cluster("c", "stopped", "crashed")
     first, stopped, crashed = nodes = list(map(cluster.start, ["c", "stopped", "crashed"]))
     await_alive(nodes)
@@ -180,15 +179,26 @@ def test_the_latest_release_takes_over_the_list_and_hands_it_back(new_cluster, r
     first.stop()
 
     first = restart(cluster, first, old)
-    assert first.states() == {"c": "alive", "crashed": "down"}
+    assert first.states() == expected
     first.stop()
-    # The stopped host may have retired meanwhile, which that release would not have noted.
-    assert restart(cluster, first).states() == {"c": "alive", "crashed": "down"}
+    assert restart(cluster, first).states() == expected
 
 
-def test_a_worker_that_joins_at_the_latest_release_is_not_missed(new_cluster, released_binaries):
+def test_the_latest_release_takes_over_the_list_and_hands_it_back(new_cluster, released_binaries):
+    expected = {"c": "alive", "crashed": "down", "stopped": "left"}
+    assert_list_after_rollback(new_cluster, program(released_binaries, "p2p-node"), expected)
+
+
+@pytest.mark.release
+def test_a_rollback_to_0_6_drops_stopped_members(new_cluster, node_0_6):
+    """They may have retired meanwhile, which that release would not have noted."""
+    assert_list_after_rollback(new_cluster, node_0_6, {"c": "alive", "crashed": "down"})
+
+
+@pytest.mark.release
+def test_a_worker_that_joins_at_0_6_is_not_missed(new_cluster, node_0_6):
     cluster = new_cluster("c", "w")
-    nodes = [cluster.start("c", program(released_binaries, "p2p-node")), cluster.start("w")]
+    nodes = [cluster.start("c", node_0_6), cluster.start("w")]
     await_alive(nodes)
     worker = join(cluster, "one", cluster.p2pctl("cluster", "join-token", "create", "--node=web-*"))
     await_alive([*nodes, worker])

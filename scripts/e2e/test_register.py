@@ -57,9 +57,17 @@ def test_switches_outlast_a_restart_and_are_refused_where_they_do_not_apply(pair
     register("--standby")
     pair.provider = pair.restart(pair.provider, signal.SIGTERM)
     assert "add --standby" in register()
+    register("--standby")
     pair.provider.stop()
     old = pair.cluster.start("provider", released_binaries / "p2p-node", port=pair.provider.port)
     wait_for(old.ready, "the older node is ready")
+    assert "add --standby" in register()
+
+
+@pytest.mark.release
+def test_a_node_of_0_6_refuses_switches(pair, register, node_0_6):
+    pair.provider.stop()
+    wait_for(pair.cluster.start("provider", node_0_6, port=pair.provider.port).ready, "the older node is ready")
     assert "too old for these flags" in register("--standby")
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from nodes import ROOT, Trouble
 
-COMMIT = "17c2f31c"
+COMMIT = "eab7b9d7"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(ROOT, "target"))).resolve()
 WORK = TARGET / "released"
 REQUIREMENTS = Path(ROOT, "scripts/requirements.txt")
@@ -25,11 +25,11 @@ def run(*command: str | Path, cwd: str | Path | None = None) -> str:
     return done.stdout.strip()
 
 
-def source() -> Path:
+def source(commit: str = COMMIT) -> Path:
     """Returns a folder with the source. A shallow clone needs `git fetch --unshallow` first."""
-    folder, archive = WORK / COMMIT, WORK / "source.tar"
+    folder, archive = WORK / commit, WORK / f"{commit}.tar"
     folder.mkdir(parents=True, exist_ok=True)
-    run("git", "archive", "--output", archive, COMMIT, cwd=ROOT)
+    run("git", "archive", "--output", archive, commit, cwd=ROOT)
     run("tar", "-xf", archive, "-C", folder)
     return folder
 
@@ -45,7 +45,7 @@ def cargo(workspace: Path, *arguments: str) -> Path:
     """
     if version(workspace) == version(Path(ROOT)):
         raise Trouble(f"raise the version in Cargo.toml: Cargo would take the crates of {COMMIT} for this tree's")
-    output = WORK / "target"
+    output = WORK / f"target-{version(workspace)}"
     run(
         "cargo",
         *arguments,

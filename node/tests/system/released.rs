@@ -16,8 +16,9 @@ use std::{
 use tempfile::TempDir;
 
 /// Its interface includes those of the releases before it.
-const LATEST: &str = "17c2f31c";
-const RELEASES: [&str; 7] = ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", LATEST];
+const LATEST: &str = "eab7b9d7";
+const RELEASES: [&str; 8] =
+    ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", LATEST];
 
 /// `first` and the releases after it.
 fn since(first: &str) -> &[&str] {
@@ -156,6 +157,19 @@ async fn either_marker_keeps_a_node_closed_that_has_lost_its_policy() {
             let (mut node, _http, _home) = start_without(release, "c1", &["state/policy.json", marker]).await;
             node.logs("it has held one, but policy.json is missing").await;
         }
+    }
+}
+
+#[tokio::test]
+async fn stopped_members_retirements_and_the_mark_of_a_join_still_count() {
+    for release in since("eab7b9d7") {
+        let (_node, http, _home) = start(release, "w1").await;
+        let listed = call(&http, "p2p.v1.ClusterService/ListNodes", &json!({})).await;
+        let member =
+            |name| listed["result"]["nodes"].as_array().unwrap().iter().find(|it| it["nodeId"] == name);
+        assert_eq!(member("w1").unwrap()["ephemeral"], true, "{listed:#}");
+        assert_eq!(member("resting").unwrap()["state"], "MEMBER_STATE_LEFT", "{listed:#}");
+        assert_eq!(member("spot"), None);
     }
 }
 

@@ -4,7 +4,8 @@ use crate::support::{p2pctl, text};
 use std::{fs, path::Path, process::Command};
 use tempfile::TempDir;
 
-const RELEASES: [&str; 7] = ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c"];
+const RELEASES: [&str; 8] =
+    ["f5b34c1", "14e6974", "6daf612", "38bfc5d3", "8425918a", "3cfdbcd8", "17c2f31c", "eab7b9d7"];
 
 /// A copy of the fixtures of `release` that only this user can read.
 fn fixtures(release: &str) -> TempDir {
@@ -72,7 +73,7 @@ fn the_configuration_of_a_host_loads() {
 fn verbs_and_flags_remain() {
     let home = tempfile::tempdir().unwrap();
     for (verb, flags) in
-        include_str!("../released/17c2f31c/flags.txt").lines().map(|line| line.split_once(':').unwrap())
+        include_str!("../released/eab7b9d7/flags.txt").lines().map(|line| line.split_once(':').unwrap())
     {
         let help = run(home.path(), &format!("{verb} --help"));
         for flag in flags.split_whitespace() {

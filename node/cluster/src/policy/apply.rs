@@ -236,6 +236,8 @@ mod tests {
             member("evicted", MemberState::Down, true, &[]),
         ]);
         assert_eq!(Vec::from_iter(PolicyKeeper::too_old(&view, FEATURE)), ["down", "old"]);
-        assert!(PolicyKeeper::too_old(&view, p2p_core::policy::HYPHENS_FEATURE).any(|node| node == "left"));
+        for feature in [HYPHENS_FEATURE, V0_7_FEATURE] {
+            assert!(PolicyKeeper::too_old(&view, feature).any(|node| node == "left"));
+        }
     }
 }

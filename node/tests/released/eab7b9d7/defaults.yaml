@@ -1,9 +1,12 @@
+node_id_from_certificate: false
 cluster_id: null
 port: 8001
 bind_address: "0.0.0.0"
 listen_socket: null
 listeners: []
 coordinator_mode: false
+ephemeral: null
+member_absent_after: "10m"
 coordinator_addresses: []
 join_token_file: null
 advertise_addresses: []
