@@ -29,6 +29,9 @@ LIFETIMES = {
     "token_signer_ttl": f"{3 * TOKEN_TTL}s",
     "coordinator_ca_ttl": f"{9 * TOKEN_TTL}s",
 }
+# These nodes have as many call threads as on a large host, whatever this machine has.
+LARGE_HOSTS = ("web-1", "app-1")
+CALL_THREADS_MAX = 8
 HEAL_TIMEOUT = 45
 # A request may still be sent to a killed node until its reset has arrived.
 RESET_DELAY = 1
@@ -132,6 +135,8 @@ class Company:
         # Few relays, so that it is known which connections a stopping node may cut.
         settings = LIFETIMES if host in self.coordinators else {"relay_enabled": False}
         host.configure(connection_idle_timeout="40s", **settings)
+        if host.name in LARGE_HOSTS:
+            host.configure(call_threads=CALL_THREADS_MAX)
         host.start_node()
         self.nodes[host.name] = host
         if host not in self.coordinators:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from http.client import HTTPException
 
-from company import Company
+from company import CALL_THREADS_MAX, LARGE_HOSTS, Company
 from host import Host
 from nodes import Trouble
 
@@ -21,6 +21,7 @@ INTERVAL = 10
 TOLERANCES = {
     "process_open_fds": 8,
     "p2p_runtime_tasks": 30,
+    # This finds leaks, and follows the allocator: it is about twice what a trimmed heap of glibc grows.
     "process_resident_memory_bytes": 8 << 20,
     "series": 100,
     "disk_bytes": 32 << 10,
@@ -33,7 +34,7 @@ CONNECTION_COSTS = {"process_open_fds": 1, "p2p_runtime_tasks": 6}
 CLUSTER = "the cluster"
 CLUSTER_TOLERANCES = {"connections outside pools": 24, "tunnels without a connection": 6}
 # A pool's limits for one peer: a connection per call thread and one for gossip; those for TCP services, or for legs.
-CALL_CONNECTIONS = min(len(os.sched_getaffinity(0)), 8) + 1
+CALL_THREADS = min(len(os.sched_getaffinity(0)), CALL_THREADS_MAX)
 TCP_CONNECTIONS = 12
 # The longest average time between two expiries: a dozen in ten minutes. A CA must outlast three signers.
 PERIODS = {"certificate": 50, "token signer": 50, "CA": 150}
@@ -109,9 +110,10 @@ class Levels:
         unused = total("p2p_relay_tunnels") - total("p2p_peer_connections_relayed")
         self.samples[CLUSTER, "tunnels without a connection"].append(max(unused, 0))
 
-    def pool_limit(self) -> int:
+    def pool_limit(self, group: str) -> int:
+        threads = CALL_THREADS_MAX if group in LARGE_HOSTS else CALL_THREADS
         tcp_peers = {*self.company.providers["db.orders"], *self.company.coordinators}
-        return len(self.company.nodes) * CALL_CONNECTIONS + len(tcp_peers) * TCP_CONNECTIONS
+        return len(self.company.nodes) * (threads + 1) + len(tcp_peers) * TCP_CONNECTIONS
 
     def tolerances(self, group: str) -> dict[str, float]:
         if group == CLUSTER:
@@ -145,8 +147,8 @@ class Levels:
             yield "sampling has failed"
             return
         for group in self.groups:
-            if (most := max(self.samples[group, "p2p_peer_connections"])) > self.pool_limit():
-                yield f"the pool of {group} had {most} connections, above its limit of {self.pool_limit()}"
+            if (most := max(self.samples[group, "p2p_peer_connections"])) > self.pool_limit(group):
+                yield f"the pool of {group} had {most} connections, above its limit of {self.pool_limit(group)}"
         for group in *self.groups, CLUSTER:
             for name, tolerance in self.tolerances(group).items():
                 if self.growth(group, name) > tolerance:

@@ -86,6 +86,16 @@ def apply_and_roll_back_policy(company: Company, random: Random) -> None:
 
 
 @operation
+def read_slowly(company: Company, _random: Random) -> None:
+    """Without a trim, each thread of the node would keep about 5 MiB."""
+    host = company.nodes["web-1"]
+    resident = host.processes["node"].rss_bytes
+    before = resident()
+    host.run(f"{sys.executable} {HERE / 'slow_readers.py'}", "shop")
+    wait_for(lambda: resident() < before + (16 << 20), f"{host.name} returns the memory of slow readers", pause=1)
+
+
+@operation
 def mistype_policy(company: Company, random: Random) -> None:
     """It locks all callers out of the databases."""
     host = random.choice(company.coordinators)

@@ -27,6 +27,10 @@ class Orders:
             context.abort(getattr(grpc.StatusCode, fault, grpc.StatusCode.CANCELLED), "a bad release")
         return self.Get(order, context)
 
+    def Export(self, _order: Any, _context: Any) -> Iterator[Any]:
+        # It fits into a node's window, so a slow reader holds no thread here.
+        yield orders_pb2.Order(host="x" * 250_000)
+
     def Watch(self, order: Any, context: Any) -> Iterator[Any]:
         while context.is_active():
             yield self.Get(order, context)

@@ -13,6 +13,7 @@
 //! | `upkeep` | renewal of certificates, and reloads when their files change |
 //! | [`preflight`] | whether a configuration will work |
 //! | [`reload`] | applying a configuration, at start and at reloads |
+//! | `buffers` `trim` | the budget for buffered data; returning free memory to the kernel |
 //! | `systemd` | notifications to the service manager |
 //! | `run` | a node as a process: configuration, signals, exit codes |
 //! | `arguments` `name` | the command line of that process; its name in a container |
@@ -35,6 +36,7 @@ mod start;
 mod state;
 mod stop;
 mod systemd;
+mod trim;
 mod tunnel_ends;
 mod upkeep;
 

@@ -20,6 +20,8 @@ pub use durations::Durations;
 pub use log::standard_levels;
 pub use log::{LogFilter, start_logging, stderr_is_journal};
 pub use panics::count_panics;
+#[doc(hidden)]
+pub use process::resident_bytes;
 pub use text::Format;
 
 use prometheus_client::{encoding::text as open_metrics, metrics::info::Info, registry::Registry};

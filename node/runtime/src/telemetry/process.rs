@@ -33,6 +33,13 @@ impl Collector for Process {
     }
 }
 
+/// The memory of this process in RAM; 0 without `/proc`.
+#[doc(hidden)]
+pub fn resident_bytes() -> usize {
+    let stat = fs::read_to_string("/proc/self/stat").ok().and_then(|text| Stat::parse(&text));
+    stat.map_or(0, |stat| stat.resident_pages as usize * rustix::param::page_size())
+}
+
 /// Figures from `/proc`, see proc_pid_stat(5).
 #[derive(Debug, PartialEq)]
 struct Facts {

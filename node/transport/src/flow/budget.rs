@@ -10,6 +10,7 @@ use std::{
     },
     task::Waker,
 };
+use tokio::sync::Notify;
 
 /// The size of a budget that nobody has set, in bytes.
 const DEFAULT_SIZE: usize = 256 << 20;
@@ -24,6 +25,7 @@ pub struct Budget {
     window_limit: AtomicU32,
     /// The connections, to be woken when the limit falls: an idle one could otherwise take a burst with its old window.
     connections: Mutex<BTreeMap<usize, Waker>>,
+    changed_under_load: Notify,
 }
 
 impl Budget {
@@ -34,6 +36,7 @@ impl Budget {
             lent: AtomicUsize::new(0),
             window_limit: AtomicU32::new(WINDOW_MAX),
             connections: Mutex::new(BTreeMap::new()),
+            changed_under_load: Notify::const_new(),
         }
     }
 
@@ -62,6 +65,12 @@ impl Budget {
     /// The largest window that a stream may have now.
     pub fn window_limit(&self) -> u32 {
         self.window_limit.load(Relaxed)
+    }
+
+    /// Waits until the held bytes change while more than an eighth of the budget is in use. Wakes one waiter only.
+    #[doc(hidden)]
+    pub async fn changed_under_load(&self) {
+        self.changed_under_load.notified().await;
     }
 
     /// Counts `bytes` as held, until the result is dropped.
@@ -123,7 +132,10 @@ impl Charge {
 
     pub(crate) fn set(&mut self, bytes: usize) {
         if bytes != self.bytes {
-            self.budget.held.fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
+            let before = self.budget.held.fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
+            if before > self.budget.size() / 8 {
+                self.budget.changed_under_load.notify_one();
+            }
             self.bytes = bytes;
             self.budget.review();
         }

@@ -1,0 +1,162 @@
+"""A node with the threads of a large host stays within its documented size."""
+
+import asyncio
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+import grpc
+import pytest
+
+from nodes import PATIENCE, free_ports, wait_for
+
+MIB = 1 << 20
+BUDGET = 64 * MIB
+THREADS = 8
+STREAMS = 300
+CHUNK = bytes(1 << 16)
+ENDLESS = b"content-length: 1000000000\r\n\r\n"
+KEEP_ALIVE = b"GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n"
+# Without probes, grpcio keeps its windows small, so the data waits in the nodes.
+OPTIONS = [("grpc.use_local_subchannel_pool", 1), ("grpc.http2.bdp_probe", 0)]
+
+
+def memory(node, field):
+    return 1024 * int(Path(f"/proc/{node.pid}/status").read_text().partition(f"{field}:")[2].split()[0])
+
+
+class Grpc:
+    """Streams of which one side writes without end, and the other reads nothing."""
+
+    def __init__(self, is_upload):
+        self.is_upload = is_upload
+
+    async def serve(self, port):
+        async def respond(_requests, context):
+            while not self.is_upload:
+                await context.write(CHUNK)
+            await asyncio.Future()
+
+        methods = {"Move": grpc.stream_stream_rpc_method_handler(respond)}
+        handler = grpc.method_handlers_generic_handler("shop.Files", methods)
+        self.server = grpc.aio.server(handlers=[handler], options=OPTIONS)
+        self.server.add_insecure_port(f"127.0.0.1:{port}")
+        await self.server.start()
+
+    async def stall(self, port):
+        async def call(channel):
+            stream = channel.stream_stream("/shop.Files/Move")()
+            await stream.write(b"")
+            while self.is_upload:
+                await stream.write(CHUNK)
+            raise AssertionError(await stream.details())
+
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", OPTIONS) as channel:
+            await asyncio.gather(*(call(channel) for _ in range(STREAMS)))
+
+    async def stop(self):
+        await self.server.stop(None)
+
+
+class Sockets:
+    """The same over HTTP/1.1, which also serves as the bytes of a TCP service."""
+
+    def __init__(self, is_upload):
+        self.is_upload = is_upload
+        self.writers = []
+
+    async def converse(self, writer, head, writes):
+        self.writers.append(writer)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, len(CHUNK))
+        writer.write(head)
+        while writes:
+            writer.write(CHUNK)
+            await writer.drain()
+        await writer.wait_closed()
+
+    def small_socket(self):
+        """The kernel sizes a sender's buffer by the segment, and would take megabytes on loopback."""
+        made = socket.socket()
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
+        return made
+
+    async def serve(self, port):
+        async def respond(reader, writer):
+            with suppress(OSError, EOFError):
+                await reader.readuntil(b"\r\n\r\n")
+                head = b"" if self.is_upload else b"HTTP/1.1 200 OK\r\n" + ENDLESS
+                await self.converse(writer, head, not self.is_upload)
+
+        listener = self.small_socket()
+        listener.bind(("127.0.0.1", port))
+        self.server = await asyncio.start_server(respond, sock=listener, backlog=STREAMS)
+
+    async def stall(self, port):
+        async def request():
+            client = self.small_socket()
+            client.connect(("127.0.0.1", port))
+            _reader, writer = await asyncio.open_connection(sock=client)
+            head = b"PUT / HTTP/1.1\r\nhost: localhost\r\n" + (ENDLESS if self.is_upload else b"\r\n")
+            await self.converse(writer, head, self.is_upload)
+
+        try:
+            await asyncio.gather(*(request() for _ in range(STREAMS)))
+        finally:
+            while self.writers:
+                self.writers.pop().transport.abort()
+
+    async def stop(self):
+        self.server.close()
+
+
+SLOW = [("grpc", "upload"), ("http", "download"), ("http", "upload"), ("tcp", "download"), ("tcp", "upload")]
+
+
+@pytest.mark.parametrize(
+    ("protocol", "direction"), [("grpc", "download"), *(pytest.param(*it, marks=pytest.mark.release) for it in SLOW)]
+)
+def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, direction):
+    upstream, port, idle = free_ports(3)
+    cluster = new_cluster("entry", "provider", call_threads=THREADS, buffer_max_bytes=BUDGET, rate_limit_enabled=False)
+    name = "shop.Files" if protocol == "grpc" else "files"
+    url = f"{'tcp' if protocol == 'tcp' else 'http'}://127.0.0.1:{upstream}"
+    service = {"name": name, "upstream": url, "protocol": protocol, "health": "none"}
+    listener = {"listen": port} | ({} if protocol == "grpc" else {"service": name, "protocol": protocol})
+    programs = (Grpc if protocol == "grpc" else Sockets)(direction == "upload")
+    nodes = []
+
+    def start():
+        nodes.append(cluster.start("entry", settings={"listeners": [listener | {"workload": "app"}, {"listen": idle}]}))
+        nodes.append(cluster.start("provider", settings={"services": [service]}))
+        wait_for(lambda: nodes[0].ready() and " serving" in cluster.p2pctl("services", "list"), "it serves", pause=0.2)
+        Path("policy.yaml").write_text(
+            'workloads: {app: {nodes: [entry]}}\naccess: [{methods: ["*"], allow: ["workload:app"]}]'
+        )
+        cluster.p2pctl("policy", "apply", "policy.yaml")
+
+    def await_buffered(condition, what):
+        wait_for(lambda: condition(max(it.metric("p2p_buffered_bytes") for it in nodes)), what, 2 * PATIENCE, 0.5)
+
+    async def stall_on_each_thread():
+        await programs.serve(upstream)
+        await asyncio.to_thread(start)
+        for _ in range(THREADS):
+            clients = asyncio.create_task(programs.stall(port))
+            await asyncio.to_thread(await_buffered, lambda it: it > BUDGET / 2, "buffers fill")
+            assert not (await asyncio.wait([clients], timeout=1))[0], clients.exception()
+            clients.cancel()
+            await asyncio.to_thread(await_buffered, lambda it: it < MIB, "buffers empty")
+            # A new connection goes to the thread that has the fewest.
+            stack.enter_context(socket.create_connection(("127.0.0.1", idle))).sendall(KEEP_ALIVE)
+        await programs.stop()
+
+    asyncio.run(stall_on_each_thread())
+    peaks = [(memory(it, "VmHWM") - memory(it, "RssFile")) // MIB for it in nodes]
+    wait_for(lambda: all(memory(it, "RssAnon") < 48 * MIB for it in nodes), "the heaps shrink", 15)
+    print(f"heaps: {peaks} MiB at the peak, then {[memory(it, 'RssAnon') // MIB for it in nodes]}")
+    assert max(peaks) * MIB <= 2 * BUDGET
+
+
+@pytest.mark.release
+def test_a_round_that_is_spread_out_finds_a_failure_at_the_last_member(script, binaries):
+    script("bench/scale.py", "--only=findings", "--members=400", "--node", binaries / "p2p-node")
