@@ -2,9 +2,10 @@
 """What a change costs a node as its cluster grows. docs/benchmarks.md has the methods.
 
 - crowd: one real node serves calls among thousands of synthetic members, whose signed records change.
+- findings: the memory and connections of that node, a coordinator, while it is scraped.
 - policy: what real nodes receive for one `p2pctl policy apply`.
 
-Needs h2load. Loopback only; takes about three minutes after the build.
+Needs h2load. Loopback only; takes about ten minutes after the build.
 """
 
 import argparse
@@ -33,6 +34,8 @@ SPLIT = f"""routes:
 """
 CHANGES_PER_SECOND, CALLS_PER_SECOND, CONNECTIONS = 50, 2000, 4
 FEW = 50
+FINDINGS_ROUNDS = 3
+DIALS = 'p2p_peer_dials_total{result="ok"}'
 RECEIVED = 'p2p_gossip_bytes_total{direction="received"}'
 
 
@@ -85,7 +88,6 @@ def calls(node: Node) -> tuple[float, float]:
 
 
 def crowd(arguments: argparse.Namespace, folder: str) -> None:
-    memory = {}
     for members in FEW, arguments.members:
         with among(folder, arguments.node, members) as (node, others):
             calm, changing, shares = [], [], []
@@ -96,14 +98,35 @@ def crowd(arguments: argparse.Namespace, folder: str) -> None:
                 shares.append(busy(node, 2))
                 os.kill(others.pid, signal.SIGUSR1)
                 time.sleep(0.5)
-            memory[members] = node.rss_bytes()
             if not knows(node, members + 1):
                 raise Trouble("the node has lost members")
         p99, cpu = (statistics.median(column) for column in zip(*calm, strict=True))
         ratio = statistics.median(one[0] / other[0] for one, other in zip(changing, calm, strict=True))
         print(
             f"{members} members: changes take {statistics.median(shares):.1%} of a core; a call takes {cpu:.0f} us "
-            f"of CPU time; p99 {p99:.0f} us, and {ratio:.2f} times that during changes; {memory[members] / 1e6:.1f} MB"
+            f"of CPU time; p99 {p99:.0f} us, and {ratio:.2f} times that during changes"
+        )
+
+
+def findings(arguments: argparse.Namespace, folder: str) -> None:
+    memory = {}
+    for members in FEW, arguments.members:
+        with among(folder, arguments.node, members) as (node, _):
+            samples = []
+            # The first scrape has started the rounds. A tenth more covers those that run late.
+            end = time.monotonic() + 1.1 * FINDINGS_ROUNDS * max(5, 0.02 * members)
+            while time.monotonic() < end:
+                samples.append(node.metrics())
+                time.sleep(1)
+            status = Path(f"/proc/{node.pid}/status").read_text()
+            memory[members] = 1024 * int(status.partition("VmHWM:")[2].split()[0])
+        found = {name: value for name, value in samples[-1].items() if name.startswith("p2p_findings") and value}
+        if list(found.values()) != [1] or "instance_failing" not in str(found):
+            raise Trouble(f"the last member's failing instance should be the one finding: {found}")
+        usual = statistics.median(it["process_resident_memory_bytes"] for it in samples)
+        print(
+            f"{members} members: {usual / 1e6:.1f} MB, and {memory[members] / 1e6:.1f} MB at the peak; at most "
+            f"{max(it['process_open_fds'] for it in samples):.0f} open files; {samples[-1][DIALS]:.0f} dials"
         )
     print(f"{(memory[arguments.members] - memory[FEW]) / (arguments.members - FEW) / 1000:.1f} KB per member")
 
@@ -144,7 +167,7 @@ def policy(arguments: argparse.Namespace, folder: str) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (crowd, policy)}
+    parts = {part.__name__: part for part in (crowd, findings, policy)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=parts)
     parser.add_argument("--members", type=int, default=5000, help="number of synthetic members (default 5000)")

@@ -61,7 +61,8 @@ impl PeerPool {
         self.monitored((node.clone(), address), |place| self.slot_for(place, &Class::Transfers)).await
     }
 
-    /// A connection to ask for metrics or statistics. It pushes no connection of calls out of the pool.
+    /// A connection to ask for metrics or statistics. It pushes no connection of calls out of the pool, and a
+    /// failed dial does not make the peer unreachable.
     ///
     /// # Errors
     ///
@@ -72,7 +73,26 @@ impl PeerPool {
         address: SocketAddr,
     ) -> Result<PeerConnection, Arc<DialError>> {
         self.slots.attach(self);
-        self.monitored((node.clone(), address), |place| self.slots.for_monitoring(place)).await
+        let place = (node.clone(), address);
+        self.across_relay_restart(&place, || Self::get_from(self.slots.for_monitoring(&place), Paths::Any))
+            .await
+    }
+
+    /// [`Self::connection_for_monitoring`] for one visit of many. A new connection stays out of the pool, and its dial ends
+    /// with this future.
+    #[doc(hidden)]
+    pub async fn connection_for_visit(
+        self: &Arc<Self>,
+        node: &NodeId,
+        address: SocketAddr,
+    ) -> Result<PeerConnection, Arc<DialError>> {
+        let place = (node.clone(), address);
+        match self.slots.existing(&place).and_then(|slot| slot.peek(PeerConnection::clone)) {
+            Some(open) => Ok(open),
+            None => Ok(self
+                .checked(address, self.relays.paths.reach(self, &place, &Class::Calls, Paths::Any))
+                .await?),
+        }
     }
 }
 
@@ -124,17 +144,29 @@ impl PeerPool {
         place: Place,
         slot_of: impl Fn(&Place) -> Arc<PeerSlot>,
     ) -> Result<PeerConnection, Arc<DialError>> {
+        let get = || {
+            let slot = slot_of(&place);
+            slot.connector().has_calls.store(true, Ordering::Relaxed);
+            Self::get_from(slot, Paths::Any)
+        };
+        self.across_relay_restart(&place, get).await.inspect(|connection| self.monitor(connection))
+    }
+
+    /// Repeats `get` while it fails only because a relay is restarting.
+    async fn across_relay_restart<F: Future<Output = Result<PeerConnection, Arc<DialError>>>>(
+        &self,
+        place: &Place,
+        get: impl Fn() -> F,
+    ) -> F::Output {
         let mut first_failure = None;
         let mut held = None;
         loop {
-            let slot = slot_of(&place);
-            slot.connector().has_calls.store(true, Ordering::Relaxed);
-            match Self::get_from(slot, Paths::Any).await {
+            match get().await {
                 Err(_)
-                    if self.relays.paths.awaits_relay(self, &place)
+                    if self.relays.paths.awaits_relay(self, place)
                         && first_failure.get_or_insert_with(Instant::now).elapsed()
                             < MemberView::RESTART_TIMEOUT_MAX => {}
-                result => return result.inspect(|connection| self.monitor(connection)),
+                result => return result,
             }
             held.get_or_insert_with(|| self.relays().held_calls.guard());
             sleep(RELAY_PAUSE).await;

@@ -238,3 +238,28 @@ async fn answers_to_calls_that_were_taken_back_end_no_other() {
     let kept = tokio::time::timeout(Duration::from_secs(30), kept).await.expect("in time");
     assert!(kept.unwrap(), "it has its answer");
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_call_marks_a_silent_peer_unreachable() {
+    let directory = tempfile::tempdir().unwrap();
+    let pool = pool(directory.path(), 8);
+    let node = "w".parse().unwrap();
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = silent.local_addr().unwrap();
+    let unreachable = pool.unreachable();
+    pool.connection_for_monitoring(&node, address).await.unwrap_err();
+    pool.connection_for_visit(&node, address).await.unwrap_err();
+    assert!(!unreachable.has_changed().unwrap());
+    pool.connection_for_call(&node, address).await.unwrap_err();
+    assert!(unreachable.has_changed().unwrap());
+}
+
+#[tokio::test]
+async fn a_visit_leaves_no_connection_open() {
+    let directory = tempfile::tempdir().unwrap();
+    let pool = pool(directory.path(), 8);
+    let (address, ended) = accepting(&pool).await;
+    drop(pool.connection_for_visit(&"c".parse().unwrap(), address).await.unwrap());
+    ends(ended).await;
+    assert_eq!(pool.slots.open(), 0);
+}

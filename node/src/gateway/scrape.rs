@@ -29,9 +29,12 @@ pub(super) async fn of_member(
         parts.gossip.pool().connection_for_monitoring(node, address).await.map_err(|error| failed(&error))?;
     let mut request = Request::new(Body::empty());
     *request.uri_mut() = Uri::from_static("/metrics");
-    let _waiting = connection.liveness().wait();
-    let response =
-        connection.channel().oneshot(request).await.map_err(|_| failed(&"the connection broke"))?;
+    let response = connection
+        .as_ref()
+        .unmonitored()
+        .oneshot(request)
+        .await
+        .map_err(|_| failed(&"the connection broke"))?;
     if response.status() != StatusCode::OK {
         return Err(failed(&response.status()));
     }

@@ -1,22 +1,31 @@
-//! Requests that this node makes to others on an admin's behalf.
+//! Requests that this node makes to others, for an admin or for its findings. Their failures never change routing.
 
 use super::Parts;
 use futures_util::{StreamExt as _, stream};
 use p2p_core::NodeId;
+use p2p_peer::{DIAL_TIMEOUT, DialError, PeerConnection};
 use p2p_transport::connection::Connection;
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
-use tonic::{Response, Status};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
+use tonic::{Code, Response, Status};
 
 /// The maximum number of members that are asked at a time.
 const AT_ONCE: usize = 256;
 
+type Responses<T> = Vec<(NodeId, Result<T, Status>)>;
+
+fn address_of(parts: &Parts, node: &NodeId) -> Result<SocketAddr, Status> {
+    let address = parts.gossip.view().borrow().members.get(node).and_then(|member| member.address);
+    address.ok_or_else(|| Status::unavailable("its address is not known"))
+}
+
+fn channel(dialled: Result<PeerConnection, Arc<DialError>>) -> Result<Connection, Status> {
+    dialled.map(|it| it.as_ref().unmonitored()).map_err(|error| Status::unavailable(error.to_string()))
+}
+
 /// A connection to a live member.
 pub(super) async fn connect(parts: &Parts, node: &NodeId) -> Result<Connection, Status> {
-    let address = parts.gossip.view().borrow().members.get(node).and_then(|member| member.address);
-    let address = address.ok_or_else(|| Status::unavailable("its address is not known"))?;
-    let connection = parts.gossip.pool().connection_for_monitoring(node, address).await;
-    connection.map(|connection| connection.channel()).map_err(|error| Status::unavailable(error.to_string()))
+    channel(parts.gossip.pool().connection_for_monitoring(node, address_of(parts, node)?).await)
 }
 
 /// The response of each of `nodes` to `request`, all within `timeout`.
@@ -25,16 +34,71 @@ pub(super) async fn ask<T, F: Future<Output = Result<Response<T>, Status>>>(
     nodes: Vec<NodeId>,
     timeout: Duration,
     request: impl Fn(&NodeId, Connection) -> F,
-) -> Vec<(NodeId, Result<T, Status>)> {
+) -> Responses<T> {
     let (deadline, request) = (Instant::now() + timeout, &request);
     let ask = |node: NodeId| async move {
-        let response =
-            timeout_at(deadline, async { request(&node, connect(parts, &node).await?).await }).await;
-        let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
-        (node, response.map(Response::into_inner))
+        let response = before(deadline, async { request(&node, connect(parts, &node).await?).await }).await;
+        (node, response)
     };
     // Unordered, so that a silent member holds up no others.
     let mut responses: Vec<_> = stream::iter(nodes).map(ask).buffer_unordered(AT_ONCE).collect().await;
     responses.sort_by(|(one, _), (other, _)| one.cmp(other));
     responses
+}
+
+/// [`ask`] for more members than the pool should hold: starts one request per `pause`, and keeps no new connection. Each
+/// member has the time for a dial on top of `timeout`.
+pub(super) async fn ask_in_turn<T, F: Future<Output = Result<Response<T>, Status>>>(
+    parts: &Parts,
+    nodes: Vec<NodeId>,
+    pause: Duration,
+    timeout: Duration,
+    request: impl Fn(&NodeId, Connection) -> F,
+) -> Responses<T> {
+    let request = &request;
+    let ask = |(_, node): (Instant, NodeId)| async move {
+        let visit = async {
+            let dialled = parts.gossip.pool().connection_for_visit(&node, address_of(parts, &node)?).await;
+            request(&node, channel(dialled)?).await
+        };
+        let response = before(Instant::now() + DIAL_TIMEOUT + timeout, visit).await;
+        (node, response)
+    };
+    let mut turns = interval(pause);
+    // A node that has stalled must not catch up in a burst.
+    turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let turns = stream::poll_fn(move |context| turns.poll_tick(context).map(Some));
+    turns.zip(stream::iter(nodes)).map(ask).buffer_unordered(AT_ONCE).collect().await
+}
+
+/// The number of members that gave no response at all.
+pub(super) fn count_silent<T>(responses: &Responses<T>) -> usize {
+    let errors = responses.iter().filter_map(|(_, response)| response.as_ref().err());
+    errors.filter(|status| matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable)).count()
+}
+
+/// Runs `request` until `deadline`. `timeout_at` alone would poll a late request once, which starts a dial.
+async fn before<T>(
+    deadline: Instant,
+    request: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Status> {
+    if Instant::now() >= deadline {
+        return Err(Status::deadline_exceeded("no time was left to ask it"));
+    }
+    let response = timeout_at(deadline, request).await;
+    response.map_err(|_| Status::deadline_exceeded("no response in time"))?.map(Response::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn no_request_starts_after_its_deadline() {
+        let deadline = Instant::now() + Duration::from_secs(1);
+        assert_eq!(before(deadline, async { Ok(Response::new(7)) }).await.unwrap(), 7);
+        let silent = before::<()>(deadline, std::future::pending()).await;
+        let late = before::<()>(deadline, async { panic!("it has started") }).await;
+        assert_eq!([silent, late].map(|it| it.unwrap_err().code()), [Code::DeadlineExceeded; 2]);
+    }
 }

@@ -97,12 +97,14 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
         return Err(Fault::new(Reason::Precondition, message));
     }
     let listed = parts.gossip.roll_call().with(|roll, view| roll.last_epoch(view, &node));
-    let elsewhere = last_epoch_elsewhere(parts, &node).await;
+    let (elsewhere, silent) = last_epoch_elsewhere(parts, &node).await;
     let known = member.map(|it| it.epoch).or(listed).or_else(|| parts.enrolment.last_epoch(&node));
     let Some(epoch) = known.or(elsewhere) else {
         let absent = parts.gossip.roll_call().absent();
         let hint = meant(&node, view.members.keys().chain(absent.keys()));
-        return Err(Fault::new(Reason::NotFound, format!("no node {node} is known here{hint}")));
+        let gap =
+            if silent > 0 { format!(" ({silent} of the members did not respond)") } else { String::new() };
+        return Err(Fault::new(Reason::NotFound, format!("no node {node} is known here{gap}{hint}")));
     };
     let retire = Notice::Retire(node.clone(), listed.max(elsewhere).map_or(epoch, |last| last.max(epoch)));
     let (receipt, too_old) = announce(parts, &[Notice::Forget(node.clone(), epoch), retire]).await?;
@@ -117,7 +119,8 @@ async fn forget(parts: &Parts, node: &str, by: &Principal) -> Result<ForgetNodeR
 }
 
 /// The highest epoch of `node` that a live member knows. This coordinator may have missed its last start, or all of them.
-async fn last_epoch_elsewhere(parts: &Parts, node: &NodeId) -> Option<Epoch> {
+/// Also returns the number of members that did not respond.
+async fn last_epoch_elsewhere(parts: &Parts, node: &NodeId) -> (Option<Epoch>, usize) {
     let view = parts.gossip.view().borrow().clone();
     let live = view.members.iter().filter(|(other, member)| member.serves() && **other != parts.facts.node);
     let ask = |_: &NodeId, connection| async {
@@ -127,10 +130,11 @@ async fn last_epoch_elsewhere(parts: &Parts, node: &NodeId) -> Option<Epoch> {
     };
     let responses =
         members::ask(parts, live.map(|(other, _)| other.clone()).collect(), ASK_TIMEOUT, ask).await;
+    let silent = members::count_silent(&responses);
     let epochs =
         responses.into_iter().filter_map(|(_, response)| response.ok()?.epochs.remove(node.as_str()));
     // A running member could not refute a retirement that is too far ahead.
-    epochs.map(Epoch).filter(|epoch| !epoch.is_too_far_ahead(p2p_runtime::unix_ms())).max()
+    (epochs.map(Epoch).filter(|epoch| !epoch.is_too_far_ahead(p2p_runtime::unix_ms())).max(), silent)
 }
 
 async fn keep_bans(parts: &Parts, coordinator: &str, dry_run: bool) -> Result<KeepBansResponse, Fault> {

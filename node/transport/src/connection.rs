@@ -114,6 +114,20 @@ struct Inner {
     stalled: GuardCount,
     /// Ends probes, which would keep a dead connection open.
     released: DropGuard,
+    /// Whether a late response starts a probe.
+    expects_responses: bool,
+}
+
+impl Inner {
+    fn new(wire: Arc<Wire>) -> Self {
+        Self {
+            wire,
+            reserved: AtomicUsize::new(0),
+            stalled: GuardCount::default(),
+            released: CancellationToken::new().drop_guard(),
+            expects_responses: true,
+        }
+    }
 }
 
 impl Connection {
@@ -159,12 +173,13 @@ impl Connection {
     }
 
     fn over(wire: Arc<Wire>) -> Self {
-        Self(Arc::new(Inner {
-            wire,
-            reserved: AtomicUsize::new(0),
-            stalled: GuardCount::default(),
-            released: CancellationToken::new().drop_guard(),
-        }))
+        Self(Arc::new(Inner::new(wire)))
+    }
+
+    /// A handle whose late responses are no evidence against the server. Pools do not count it as a user.
+    #[doc(hidden)]
+    pub fn unmonitored(&self) -> Self {
+        Self(Arc::new(Inner { expects_responses: false, ..Inner::new(self.0.wire.clone()) }))
     }
 
     /// A reference that does not keep it open.
@@ -296,7 +311,9 @@ impl Connection {
             }
         };
         let wire = wire.clone();
-        wire.liveness.expect();
+        if self.0.expects_responses {
+            wire.liveness.expect();
+        }
         Ok(async move {
             // Its task may still be closing it when the retry looks for a connection.
             let response = response.await.inspect_err(|error| {

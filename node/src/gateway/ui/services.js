@@ -51,7 +51,7 @@ function drawServices() {
   const services = allServices();
   const missing = Object.keys(stats?.missing ?? {});
   $("scope").textContent = !stats ? "their calls are not shown to you"
-    : `whole cluster, last minute${missing.length ? `, without the calls that entered at ${missing.slice(0, 5).join(", ")}${missing.length > 5 ? " and more" : ""}` : ""}`;
+    : `whole cluster, last minute${missing.length ? `, without the calls that entered at ${missing.slice(0, 5).join(", ")}${missing.length > 5 ? ` and ${missing.length - 5} more` : ""}` : ""}`;
   if (!services.length) {
     const how = "p2pctl services register NAME --upstream URL";
     return put($("services"), el("caption", {}, "None yet. ", el("code", {}, how), " adds one."));

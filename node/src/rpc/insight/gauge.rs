@@ -9,10 +9,13 @@ use prometheus_client::{
     metrics::{MetricType, gauge::ConstGauge},
 };
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::sleep,
+};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Each refresh asks all members, so a large cluster gets fewer.
+/// Each refresh asks all members, so a large cluster gets fewer, and each is spread over its interval.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
@@ -60,10 +63,20 @@ pub(crate) fn export_findings(parts: Parts, metrics: &Metrics) -> impl Future<Ou
             scraped.notified().await;
             loop {
                 let members = u32::try_from(parts.gossip.view().borrow().members.len()).unwrap_or(u32::MAX);
-                tokio::time::sleep(REFRESH_INTERVAL.max(INTERVAL_PER_MEMBER * members)).await;
-                let found =
-                    if is_reporter(&parts) { super::of_cluster(&parts).await.findings } else { Vec::new() };
+                let interval = INTERVAL_PER_MEMBER * members;
+                let pause = (interval > REFRESH_INTERVAL).then_some(INTERVAL_PER_MEMBER);
+                // Members that have left or are down make a round shorter than its interval.
+                let rest = sleep(interval);
+                if pause.is_none() {
+                    sleep(REFRESH_INTERVAL).await;
+                }
+                let found = if is_reporter(&parts) {
+                    super::stats::gather(&parts, pause).await.findings
+                } else {
+                    Vec::new()
+                };
                 sender.send_replace(found);
+                rest.await;
             }
         };
         tokio::select! {

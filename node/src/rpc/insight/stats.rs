@@ -26,7 +26,7 @@ use std::{
 
 /// How long members have to respond.
 const TIMEOUT: Duration = Duration::from_millis(1500);
-/// The limit of rows in the cluster's statistics.
+/// The limit of rows in the cluster's statistics, beyond those of the published instances.
 const ROWS_MAX: usize = 8192;
 /// The limit of services that one member reports as admitting calls.
 const ADMITTED_MAX: usize = 1024;
@@ -175,8 +175,7 @@ struct Gathered {
 }
 
 impl Gathered {
-    fn add(&mut self, node: &NodeId, stats: &Stats) {
-        stats.rows.iter().for_each(|row| self.table.add(row));
+    fn add(&mut self, node: &NodeId, stats: Stats) {
         let of_old_node = findings::admitted_in(&stats.rows).filter(|_| !stats.has_findings);
         let names = stats
             .admitted
@@ -185,29 +184,49 @@ impl Gathered {
             .filter(|it| p2p_core::ServiceName::or_pattern(it).is_ok());
         self.admitted.extend(names.take(ADMITTED_MAX).cloned());
         self.reported.extend(findings::reported_by(node.as_str(), &stats.findings));
+        stats.rows.into_iter().for_each(|row| self.add_row(row));
     }
+
+    /// Leaves out the row's state, which only the signed records at the end of the round may set.
+    fn add_row(&mut self, row: StatsRow) {
+        self.table.add(&StatsRow { state: String::new(), ..row });
+    }
+}
+
+/// A row with the state of each published instance.
+fn instances(published: Vec<ServiceInfo>) -> impl Iterator<Item = StatsRow> {
+    published.into_iter().flat_map(|service| {
+        let row =
+            |it: &ServiceProvider| StatsRow { state: it.state().word().to_owned(), ..row_of(&service, it) };
+        service.providers.iter().map(row).collect::<Vec<_>>()
+    })
+}
+
+/// The other members that are not evicted, with their states.
+fn others<'a>(parts: &Parts, members: &'a [NodeInfo]) -> impl Iterator<Item = (&'a String, MemberState)> {
+    let others = members.iter().filter(|it| !it.evicted && it.node_id != parts.facts.node.as_str());
+    others.map(|member| (&member.node_id, member.state()))
 }
 
 /// The statistics of all members, judged.
 pub(crate) async fn of_cluster(parts: &Parts) -> Stats {
-    let (mut table, mut missing, mut asked) = (Table::new(ROWS_MAX), BTreeMap::new(), Vec::new());
-    // First, so that no member's rows can crowd these out.
-    for service in &services::list(parts) {
-        for provider in &service.providers {
-            table.add(&StatsRow { state: provider.state().word().to_owned(), ..row_of(service, provider) });
-        }
-    }
+    gather(parts, None).await
+}
+
+/// [`of_cluster`], which asks the members in turn if a `pause` between them is given.
+pub(super) async fn gather(parts: &Parts, pause: Option<Duration>) -> Stats {
+    let asked = others(parts, &members_as_routed(parts))
+        .filter(|(_, state)| matches!(state, MemberState::Alive | MemberState::Suspect))
+        .filter_map(|(node, _)| node.parse().ok())
+        .collect();
+    let published = services::list(parts);
+    let table = Table::new(published.iter().map(|service| service.providers.len()).sum::<usize>() + ROWS_MAX);
     let mut gathered = Gathered { table, admitted: BTreeSet::new(), reported: Vec::new() };
-    let own = of_node(parts);
-    gathered.add(&parts.facts.node, &own);
-    let nodes = members_as_routed(parts);
-    for member in nodes.iter().filter(|it| !it.evicted && it.node_id != parts.facts.node.as_str()) {
-        match member.state() {
-            MemberState::Alive | MemberState::Suspect => asked.extend(member.node_id.parse().ok()),
-            MemberState::Down => drop(missing.insert(member.node_id.clone(), "it is down".to_owned())),
-            MemberState::Left | MemberState::Unspecified => {}
-        }
-    }
+    // First, so that no member's rows can crowd these out.
+    instances(published).for_each(|row| gathered.add_row(row));
+    let mut own = of_node(parts);
+    let listeners = std::mem::take(&mut own.listeners);
+    gathered.add(&parts.facts.node, own);
     // Each response is added as it arrives, so that they are not all held at once.
     let gathered = std::sync::Mutex::new(gathered);
     let ask = |node: &NodeId, connection| {
@@ -216,27 +235,42 @@ pub(crate) async fn of_cluster(parts: &Parts) -> Stats {
         async move {
             let response =
                 InsightServiceClient::new(connection).get_node_stats(GetNodeStatsRequest::default()).await?;
-            Ok(response.map(|stats| p2p_transport::lock(gathered).add(&node, &stats)))
+            Ok(response.map(|stats| p2p_transport::lock(gathered).add(&node, stats)))
         }
     };
-    let responses = members::ask(parts, asked, TIMEOUT, ask).await;
-    missing.extend(
-        responses.iter().filter_map(|(node, result)| Some((node.to_string(), why(result.as_ref().err()?)))),
-    );
-    let Gathered { table, admitted, reported } =
-        gathered.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let responses = match pause {
+        Some(pause) => members::ask_in_turn(parts, asked, pause, TIMEOUT, ask).await,
+        None => members::ask(parts, asked, TIMEOUT, ask).await,
+    };
+    let failed =
+        responses.into_iter().filter_map(|(node, result)| Some((node.to_string(), why(&result.err()?))));
+    let gathered = gathered.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
+    Stats { listeners, ..judge(parts, gathered, failed.collect()) }
+}
+
+/// Judges a round by the present membership. `failed` has the members that gave no statistics, with the reasons.
+fn judge(parts: &Parts, gathered: Gathered, mut failed: BTreeMap<String, String>) -> Stats {
+    let Gathered { mut table, admitted, mut reported } = gathered;
+    instances(services::list(parts)).for_each(|row| table.add(&row));
+    // The table goes before the members are listed, since each takes megabytes in a large cluster.
     let rows = table.into_report();
+    let nodes = members_as_routed(parts);
+    let mut missing = BTreeMap::new();
+    let mut running = BTreeSet::from([parts.facts.node.as_str()]);
+    for (node, state) in others(parts, &nodes) {
+        match state {
+            MemberState::Alive | MemberState::Suspect => {
+                running.insert(node);
+                missing.extend(failed.remove_entry(node));
+            }
+            MemberState::Down => drop(missing.insert(node.clone(), "it is down".to_owned())),
+            MemberState::Left | MemberState::Unspecified => {}
+        }
+    }
+    reported.retain(|finding| running.contains(finding.subject.as_str()));
     let now = unix_seconds();
     let findings = findings::of_cut_off_node(parts.facts.node.as_str(), &nodes, &missing, &reported, now)
         .unwrap_or_else(|| findings::of_cluster(&nodes, &rows, &admitted, reported, now));
     let degraded = Some(!findings.is_empty());
-    Stats {
-        rows,
-        missing,
-        findings,
-        degraded,
-        has_findings: true,
-        listeners: own.listeners,
-        ..Stats::default()
-    }
+    Stats { rows, missing, findings, degraded, has_findings: true, ..Stats::default() }
 }

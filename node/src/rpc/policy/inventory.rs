@@ -14,15 +14,15 @@ use p2p_proto::v1::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long members have to look up users. One that is silent causes no warning.
+/// How long members have to look up users.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of users that one host looks up; each may be a request to a directory service.
 const USERS_MAX: usize = 256;
 /// The maximum number of nodes that a warning names.
 const NAMED_MAX: usize = 5;
 
-/// Also returns `CheckPolicyResponse.same_user`.
-pub(super) async fn of(parts: &Parts, policy: &Policy) -> (Inventory, BTreeMap<String, String>) {
+/// Also returns `CheckPolicyResponse.same_user`, and the number of members that did not look up their users.
+pub(super) async fn of(parts: &Parts, policy: &Policy) -> (Inventory, BTreeMap<String, String>, usize) {
     let view = parts.gossip.view().borrow().clone();
     let members = || view.members.iter().filter(|(_, member)| !member.evicted);
     let mut inventory =
@@ -56,6 +56,7 @@ pub(super) async fn of(parts: &Parts, policy: &Policy) -> (Inventory, BTreeMap<S
         members::ask(parts, hosts.map(|(node, _)| node.clone()).collect(), LOOKUP_TIMEOUT, ask),
         tokio::time::timeout(LOOKUP_TIMEOUT, find_users(users_at(here))),
     );
+    let silent = members::count_silent(&asked);
     let found = asked.into_iter().filter_map(|(node, response)| Some((node, response.ok()?)));
     let mut same_user = BTreeMap::new();
     for (node, FindUsersResponse { unknown, uids }) in found.chain([(here.clone(), own.unwrap_or_default())])
@@ -69,7 +70,7 @@ pub(super) async fn of(parts: &Parts, policy: &Policy) -> (Inventory, BTreeMap<S
             nodes.extend((nodes.len() < NAMED_MAX).then(|| node.clone()));
         }
     }
-    (inventory, same_user)
+    (inventory, same_user, silent)
 }
 
 /// Looks up `names` on this host.

@@ -85,7 +85,7 @@ impl Policies {
         let document = tokio::task::spawn_blocking(move || review(&text)).await.map_err(Fault::internal)?;
         let document =
             document.map_err(|mistakes| Fault::new(Reason::InvalidArgument, mistakes.to_string()))?;
-        let (inventory, same_user) = inventory::of(&self.parts, &document.policy).await;
+        let (inventory, same_user, silent) = inventory::of(&self.parts, &document.policy).await;
         let warnings = tokio::task::spawn_blocking(move || document.warnings(Some(&inventory))).await;
         let mut warnings = warnings.map_err(Fault::internal)?;
         warnings.extend(same_user.iter().map(|(one, other)| {
@@ -94,6 +94,11 @@ impl Policies {
                 one.min(other)
             )
         }));
+        if silent > 0 {
+            warnings.push(format!(
+                "Unix users were not checked on {silent} of the members, which did not respond in time"
+            ));
+        }
         Ok(CheckPolicyResponse { warnings, same_user })
     }
 }

@@ -1,8 +1,9 @@
 //! Thousands of synthetic members around one real node, for scripts/bench/scale.py. Each has its own certificate, key and port
-//! on loopback.
+//! on loopback. The last one reports a failing instance.
 
 mod gossip;
 mod member;
+mod stats;
 
 use clap::Parser;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -14,6 +15,7 @@ use p2p_core::{ClusterId, Epoch};
 use p2p_identity::{Ca, UnixTime};
 use p2p_proto::v1::gossip_service_server::GossipServiceServer;
 use rcgen::{KeyPair, PublicKeyData as _};
+use stats::Report;
 use std::{
     cell::RefCell,
     io::{self, Write as _},
@@ -28,7 +30,8 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 use tokio_rustls::TlsAcceptor;
-use tonic::codegen::Service as _;
+use tonic::{codegen::Service as _, server::Grpc};
+use tonic_prost::ProstCodec;
 
 /// Prints the address of a seed. SIGUSR1 starts the changes of records, and stops them again
 #[derive(Debug, Parser)]
@@ -57,11 +60,25 @@ fn issuer(Arguments { cluster, ca, ca_key, .. }: &Arguments) -> anyhow::Result<C
     Ok(Ca::from_issuer_pem(&p2p_identity::pem::to_text(&der), &key.serialize_pem())?)
 }
 
-async fn serve(tcp: TcpStream, tls: rustls::ServerConfig, service: Service) -> anyhow::Result<()> {
+async fn serve(
+    tcp: TcpStream,
+    tls: rustls::ServerConfig,
+    service: Service,
+    report: Report,
+) -> anyhow::Result<()> {
     tcp.set_nodelay(true)?;
     let (tls, server) =
         (TlsAcceptor::from(Arc::new(tls)).accept(tcp).await?, GossipServiceServer::new(service));
-    let service = service_fn(move |request| server.clone().call(request));
+    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+        let mut server = server.clone();
+        let report = report.clone();
+        async move {
+            match request.uri().path() {
+                stats::PATH => Ok(Grpc::new(ProstCodec::default()).unary(report, request).await),
+                _ => server.call(request).await,
+            }
+        }
+    });
     Ok(http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(tls), service).await?)
 }
 
@@ -89,7 +106,9 @@ async fn main() -> anyhow::Result<()> {
     loop {
         tokio::select! {
             Some((number, tcp)) = accepted.recv() => {
-                tokio::spawn(serve(tcp, crowd.borrow().members[number].tls()?, Service(number, opening.clone())));
+                let member = &crowd.borrow().members[number];
+                let report = Report(member.stats(number + 1 == arguments.members));
+                tokio::spawn(serve(tcp, member.tls()?, Service(number, opening.clone()), report));
             }
             Some(stream) = opened.recv() => streams.push(gossip::converse(&crowd, stream)),
             Some(_ended) = streams.next() => {}

@@ -10,7 +10,8 @@ use p2p_core::{
 };
 use p2p_identity::{Ca, LeafRequest, UnixTime, Validity, key::NodeKey};
 use p2p_proto::v1::{
-    Coverage, DigestEntry, NodeRecord, OwnerState, ServiceMethod, ServiceRecord, ServiceState, StreamingKind,
+    Coverage, DigestEntry, NodeRecord, OwnerState, ServiceMethod, ServiceRecord, ServiceState, Stats,
+    StatsRow, StreamingKind,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use std::net::SocketAddr;
@@ -108,6 +109,19 @@ impl Member {
         let is_serving = service.state() == ServiceState::Serving;
         service.set_state(if is_serving { ServiceState::Draining } else { ServiceState::Serving });
         self.seal()
+    }
+
+    /// Its statistics, in which its first service fails if `is_failing`.
+    pub(crate) fn stats(&self, is_failing: bool) -> Stats {
+        let row = is_failing.then(|| StatsRow {
+            service: self.records.services[0].name.clone(),
+            by: "instance".to_owned(),
+            name: self.life.node.to_string(),
+            problem: p2p_core::stats::FAILING.to_owned(),
+            why: "it refuses connections".to_owned(),
+            ..StatsRow::default()
+        });
+        Stats { rows: row.into_iter().collect(), has_findings: true, ..Stats::default() }
     }
 
     pub(crate) fn version(&self) -> DigestEntry {

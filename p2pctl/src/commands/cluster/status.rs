@@ -41,6 +41,8 @@ struct Report {
     status: ClusterStatus,
     findings: Vec<Finding>,
     degraded: bool,
+    /// The number of members whose statistics the findings lack.
+    missing_members: usize,
 }
 
 /// Runs the verb.
@@ -62,11 +64,14 @@ impl Watched for Report {
         Ok(Self {
             degraded: stats::is_degraded(&status, Some(&stats)),
             findings: stats::findings(&stats),
+            missing_members: stats.missing.len(),
             status,
         })
     }
 
     fn lasting(mut self) -> Self {
+        // The count of a large cluster differs each time.
+        self.missing_members = self.missing_members.min(1);
         for found in &mut self.findings {
             found.what.clear();
             found.summary.clear();
@@ -79,7 +84,7 @@ impl Watched for Report {
     }
 }
 
-fn table(Report { status, findings, degraded }: &Report) -> Table {
+fn table(Report { status, findings, degraded, missing_members }: &Report) -> Table {
     let mut lines = Table::lines("");
     let (word, tone) = stats::verdict(*degraded);
     let ClusterStatus { alive, suspect, down, left, .. } = status;
@@ -100,6 +105,9 @@ fn table(Report { status, findings, degraded }: &Report) -> Table {
         if !is_own_problem && !status.problems.contains(&found.summary) {
             lines.row(vec!["finding".into(), Cell::new(found.summary.as_str(), Tone::Warn)]);
         }
+    }
+    if let Some(gap) = stats::gap(*missing_members) {
+        lines.row(vec!["missing".into(), gap.into()]);
     }
     lines
 }
@@ -126,7 +134,8 @@ mod tests {
         let findings = ["shop.Stock has no provider", "worker-2 is down"]
             .map(|summary| Finding { summary: summary.into(), ..Finding::default() });
         assert_eq!(
-            table(&Report { status, findings: findings.into(), degraded: true }).render(false),
+            table(&Report { status, findings: findings.into(), degraded: true, missing_members: 1 })
+                .render(false),
             "\
 cluster       p2p-dev
 status        degraded
@@ -136,6 +145,7 @@ services      2
 seen by       coordinator-1
 problem       worker-2 is down
 finding       shop.Stock has no provider
+missing       the calls and findings of 1 of the members; `p2pctl services stats` says why
 "
         );
     }

@@ -143,8 +143,11 @@ async fn of_cluster(
     let nodes: Vec<NodeInfo> = session.answer(entry.list_nodes()).await?;
     let stats = waiting("asking for the statistics of calls", entry.stats("")).await;
     let stats = stats.inspect_err(|error| output.note(&format!("Calls were not examined: {error}")));
-    let mut findings: Vec<_> =
-        stats::findings(&stats.unwrap_or_default()).iter().map(Finding::from).collect();
+    let stats = stats.unwrap_or_default();
+    if let Some(gap) = stats::gap(stats.missing.len()) {
+        output.note(&format!("This report lacks {gap}."));
+    }
+    let mut findings: Vec<_> = stats::findings(&stats).iter().map(Finding::from).collect();
     match waiting("asking for leases", leases::ending(&entry, output, now)).await {
         Ok(ending) => ending.into_iter().for_each(|lease| leases::add(lease, &mut findings)),
         Err(error) => output.note(&format!("Leases were not examined: {error}")),

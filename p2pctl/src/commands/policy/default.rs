@@ -87,7 +87,10 @@ fn locked_out(policy: &Policy, stats: &Stats) -> Vec<String> {
         }
     }
     if !stats.missing.is_empty() {
-        warnings.push(format!("the callers at {} are unknown", listed(stats.missing.keys())));
+        warnings.push(format!(
+            "the callers at {} of the members are unknown; `p2pctl services stats` says why",
+            stats.missing.len()
+        ));
     }
     warnings
 }

@@ -48,6 +48,9 @@ struct Report {
     missing: BTreeMap<String, String>,
 }
 
+/// The maximum number of missing members that get a line each.
+const NAMED_MAX: usize = 10;
+
 /// Runs the verb.
 pub(crate) async fn run(args: &StatsArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let connection = session.connect().await?;
@@ -64,10 +67,23 @@ pub(crate) async fn run(args: &StatsArgs, session: &Session<'_>, output: &Output
     if report.items.is_empty() {
         output.note("No such calls within the last minute; `p2pctl services list` shows the services.");
     }
-    for (node, why) in &report.missing {
+    for (node, why) in report.missing.iter().take(NAMED_MAX) {
         output.note(&printable(&format!("The calls that entered at {node} are missing: {why}")));
     }
+    if report.missing.len() > NAMED_MAX {
+        output.note(&format!(
+            "In all, the calls of {} members are missing; `-o json` lists them.",
+            report.missing.len()
+        ));
+    }
     Ok(Exit::Success)
+}
+
+/// Says that a verdict lacks the statistics of `missing` members.
+pub(crate) fn gap(missing: usize) -> Option<String> {
+    (missing > 0).then(|| {
+        format!("the calls and findings of {missing} of the members; `p2pctl services stats` says why")
+    })
 }
 
 /// The node's findings. For one before 0.3.0, those that follow from its statistics.

@@ -43,7 +43,10 @@ pub(super) fn figures(row: &StatsRow, has_tcp: bool) -> impl Iterator<Item = Cel
 
 pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View, setting: &Setting) {
     let services = rows::services(model, &view.filter);
-    let title = title("SERVICES", services.len(), model.services.len());
+    let mut title = title("SERVICES", services.len(), model.services.len());
+    if let Some(missing @ 1..) = model.stats.as_ref().map(|stats| stats.missing.len()) {
+        title += &format!(", nodes missing: {missing}");
+    }
     let widest = services.iter().map(|service| service.name.len()).max().unwrap_or(0).max(title.len());
     let mut columns = vec![Column::text("STATE", 11)];
     let has_tcp = model.calls_by("service").any(|row| row.tcp);
