@@ -1,6 +1,11 @@
 //! What the parts of the engine have in common. State that only one part needs is private to that part.
 
-use super::{Effect, Event, ban::Evictions, output::Output, pace::Pace, patience::Patience};
+use super::{
+    Effect, Event,
+    limits::{pace::Pace, patience::Patience},
+    output::Output,
+    revoke::ban::Evictions,
+};
 use crate::{
     ClusterId, NodeId,
     membership::{LifeId, Membership},
@@ -11,7 +16,7 @@ use rand::rngs::StdRng;
 use std::{net::SocketAddr, sync::Arc};
 
 /// The engine lends this to the part that handles an input.
-pub(super) struct Context {
+pub(crate) struct Context {
     pub(super) cluster: ClusterId,
     pub(super) keyring: Arc<dyn Keyring + Send + Sync>,
     pub(super) rng: StdRng,

@@ -16,76 +16,52 @@
 //!
 //! | part | what it decides |
 //! |---|---|
-//! | `own` `defence` | when this node signs a new state, and when it takes a higher epoch |
-//! | `discovery` `neighbours` | when to dial the seeds, and who receives news and probes |
-//! | `dissemination` | which states are accepted, pushed, offered and requested |
-//! | `anti_entropy` `members` `missing` | how records and member lists are compared, and gaps are filled |
+//! | `spread/` | how records and the policy reach every node |
+//! | `members/` | whom this node talks to, and what its [`View`] shows of each member |
+//! | `revoke/` | how revocations are signed, spread and dropped, and who is evicted |
+//! | `limits/` | how much work a peer can cause |
 //! | [`expected`] `roll` `retirement` | what is saved of a member, which ones a node expects, and when a coordinator retires one |
-//! | `roster` `gone` `evidence` | what the [`View`] shows of a member, why, and for how long |
-//! | `revoke` `ban` | how revocations are signed, spread and dropped, and who is evicted |
-//! | `policy` | which version of the policy this node holds |
-//! | `interval` `pace` `patience` `throttle` | how often to compare, and the limits on each peer |
+//! | `hello` `effect` `output` `view` | what the engine and its caller exchange |
 
-mod accusation;
-mod agreement;
-mod anti_entropy;
-mod ban;
 mod context;
-mod defence;
-mod discovery;
-mod dissemination;
 mod effect;
-mod evidence;
 pub mod expected;
-mod gone;
 mod hello;
-mod interval;
+mod limits;
 mod members;
-mod missing;
-mod neighbours;
 mod output;
-mod own;
-mod pace;
-mod patience;
-mod policy;
 #[doc(hidden)]
 pub mod retirement;
 mod revoke;
 #[doc(hidden)]
 pub mod roll;
-mod roster;
-mod shape;
-mod states;
+mod spread;
 #[cfg(test)]
 mod tests;
-mod throttle;
 mod view;
-mod wanted;
 
 pub use effect::{Effect, Event, FrameError};
-pub use evidence::{EVIDENCE_LIMIT, EVIDENCE_PER_MEMBER, Evidence};
 pub use hello::{HelloMismatch, PROTOCOL_MAX, PROTOCOL_MIN, Peer, hello, negotiate};
-pub use interval::IntervalSettings;
+pub use limits::shape::{MessageError, decode};
 #[doc(hidden)]
-pub use policy::HeldPolicy;
-pub use shape::{MessageError, decode};
+pub use limits::throttle::Throttle;
+pub use members::evidence::{EVIDENCE_LIMIT, EVIDENCE_PER_MEMBER, Evidence};
+pub use spread::interval::IntervalSettings;
 #[doc(hidden)]
-pub use throttle::Throttle;
+pub use spread::policy::HeldPolicy;
 pub use view::{MemberView, View};
 
-use anti_entropy::AntiEntropy;
 use context::Context;
-use defence::Defence;
-use discovery::Discovery;
-use dissemination::Dissemination;
-use evidence::EvidenceLog;
-use gone::Gone;
-use interval::AdaptiveInterval;
-use missing::Missing;
-use neighbours::Neighbours;
-use own::OwnState;
-use revoke::Revocations;
-use roster::Roster;
+use limits::{pace::Pace, patience::Patience};
+use members::{
+    accusation, defence::Defence, discovery::Discovery, evidence::EvidenceLog, gone::Gone,
+    neighbours::Neighbours, roster::Roster,
+};
+use revoke::{Revocations, ban::Evictions};
+use spread::{
+    anti_entropy::AntiEntropy, dissemination::Dissemination, interval::AdaptiveInterval, missing::Missing,
+    own::OwnState, policy,
+};
 
 use crate::{
     ClusterId, Epoch, Moment, NodeId,
@@ -172,9 +148,9 @@ impl Engine {
             rng,
             membership,
             store: Store::new(config.cluster.clone()),
-            evictions: ban::Evictions::default(),
-            patience: patience::Patience::default(),
-            responses: pace::Pace::of_answers(),
+            evictions: Evictions::default(),
+            patience: Patience::default(),
+            responses: Pace::of_answers(),
             output: output::Output::default(),
         };
         Self {

@@ -6,7 +6,7 @@
 use super::{
     MemberView, View,
     expected::{ExpectedMember, ExpectedMembers},
-    gone::PURGE_AFTER,
+    members::gone::PURGE_AFTER,
 };
 use crate::{Epoch, NodeId, ServiceName};
 use p2p_proto::v1::{MemberState, ServiceState};

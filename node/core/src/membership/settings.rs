@@ -100,7 +100,7 @@ pub(super) fn config(members: usize) -> foca::Config {
         remove_down_after: Some(REMEMBER_DOWN),
         max_packet_size: NonZeroUsize::new(MAX_PACKET).unwrap_or(one),
         notify_down_members: true,
-        // Exchanges compare the known members over open connections instead; see `gossip::members`.
+        // Exchanges compare the known members over open connections instead; see `gossip::members::lists`.
         periodic_announce: None,
         periodic_announce_to_down_members: Some(PeriodicParams {
             frequency: Duration::from_secs(20),

@@ -8,7 +8,8 @@ use super::{Revocations, signer};
 use crate::{
     Moment, NodeId,
     gossip::{
-        Effect, Event, FrameError, PUSH_DELAY, context::Context, neighbours::Neighbours, states::chunks,
+        Effect, Event, FrameError, PUSH_DELAY, context::Context, members::neighbours::Neighbours,
+        spread::states::chunks,
     },
     revocation::SegmentRefusal,
 };

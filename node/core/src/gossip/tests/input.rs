@@ -4,8 +4,8 @@ mod limits;
 mod own;
 
 use super::super::{
-    Effect, Engine, EngineConfig, Event, FrameError, IntervalSettings, Peer, decode, hello, negotiate,
-    neighbours::fan_out,
+    Effect, Engine, EngineConfig, Event, FrameError, IntervalSettings, Peer, decode, hello,
+    members::neighbours::fan_out, negotiate,
 };
 use crate::{
     Epoch, Moment,

@@ -1,7 +1,7 @@
 //! Whom nodes connect to while a cluster starts.
 
 use super::{Net, secs};
-use crate::{gossip::neighbours::fan_out, testing::life};
+use crate::{gossip::members::neighbours::fan_out, testing::life};
 use std::time::Duration;
 
 #[test]

@@ -5,7 +5,7 @@ mod reissue;
 use super::{Event, measured, net::Net, secs};
 use crate::{
     ClusterId, Moment, NodeId, Role, SpiffeId,
-    gossip::{Effect, Engine, FrameError, anti_entropy::COMPARE_SOON},
+    gossip::{Effect, Engine, FrameError, spread::anti_entropy::COMPARE_SOON},
     membership::Reason,
     revocation::{EXPIRY_GRACE, MAX_ENTRIES},
     testing::{START_MS, certificate, cluster, life, node, records},

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     Epoch,
-    gossip::{Effect, Event, dissemination::REFUSED_OF_ONE, output::QUEUE_LIMIT},
+    gossip::{Effect, Event, output::QUEUE_LIMIT, spread::dissemination::REFUSED_OF_ONE},
     testing::{START_MS, at_ms, life, node, records},
 };
 use p2p_proto::v1::{

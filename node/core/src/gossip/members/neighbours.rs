@@ -10,8 +10,7 @@
 //! While many nodes join, most of the sample is soon replaced, and each neighbour costs a handshake. So a node then takes only a
 //! few, and makes up for the pushes that it misses by comparing often.
 
-use super::context::Context;
-use crate::{Moment, NodeId, membership::LifeId};
+use crate::{Moment, NodeId, gossip::context::Context, membership::LifeId};
 use rand::{RngExt as _, seq::IteratorRandom as _};
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -35,7 +34,7 @@ const GUEST_TIME: Duration = Duration::from_secs(10);
 const GUESTS: usize = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct Neighbours {
+pub(crate) struct Neighbours {
     chosen: Vec<NodeId>,
     /// The present sample, which takes effect at `redraw_at`.
     drawn: Vec<NodeId>,
@@ -53,7 +52,7 @@ pub(super) struct Neighbours {
 
 impl Neighbours {
     /// The number of members.
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.met.len()
     }
 
@@ -62,7 +61,7 @@ impl Neighbours {
     }
 
     /// If so, pushes may have missed this node, because nodes had few neighbours.
-    pub(super) fn grew_recently(&self, now: Moment) -> bool {
+    pub(crate) fn grew_recently(&self, now: Moment) -> bool {
         self.grew_within(now, 2 * GROWTH_PAUSE)
     }
 
@@ -89,7 +88,7 @@ impl Neighbours {
     }
 
     /// The present lives of the neighbours.
-    pub(super) fn chosen(&self, cx: &Context) -> Vec<LifeId> {
+    pub(crate) fn chosen(&self, cx: &Context) -> Vec<LifeId> {
         if cx.membership.has_left() {
             return Vec::new();
         }
@@ -97,17 +96,17 @@ impl Neighbours {
     }
 
     /// The present lives of the guests that are no neighbours.
-    pub(super) fn guests(&self, cx: &Context) -> Vec<LifeId> {
+    pub(crate) fn guests(&self, cx: &Context) -> Vec<LifeId> {
         lives(cx, self.guests.iter().map(|(node, _)| node).filter(|node| !self.chosen.contains(node)))
     }
 
     /// Those who receive news: the neighbours and the guests.
-    pub(super) fn audience(&self, cx: &Context) -> Vec<LifeId> {
+    pub(crate) fn audience(&self, cx: &Context) -> Vec<LifeId> {
         [self.chosen(cx), self.guests(cx)].concat()
     }
 
     /// Makes `node`, which has just connected, a guest.
-    pub(super) fn welcome(&mut self, now: Moment, node: &NodeId) {
+    pub(crate) fn welcome(&mut self, now: Moment, node: &NodeId) {
         self.guests.retain(|(guest, _)| guest != node);
         self.guests.push_back((node.clone(), now + GUEST_TIME));
         if self.guests.len() > GUESTS {
@@ -116,7 +115,7 @@ impl Neighbours {
     }
 
     /// Updates the sample after a member has appeared, disappeared or changed.
-    pub(super) fn update(&mut self, cx: &mut Context, node: &NodeId) {
+    pub(crate) fn update(&mut self, cx: &mut Context, node: &NodeId) {
         match (cx.takes_part(node), self.met.contains(node)) {
             (true, false) => {
                 self.met.insert(node.clone());
@@ -136,14 +135,14 @@ impl Neighbours {
     }
 
     /// Whether the active view changes now although no member has.
-    pub(super) fn rotates(&self, now: Moment) -> bool {
+    pub(crate) fn rotates(&self, now: Moment) -> bool {
         let guest_leaves = self.guests.front().is_some_and(|(_, until)| now >= *until);
         guest_leaves || now >= self.rotate_at || (now >= self.redraw_at && self.chosen != self.drawn)
     }
 
     /// Fills missing places, regularly replaces a neighbour, and tells failure detection whom to probe. `expected` is as for
     /// [`Self::choose`].
-    pub(super) fn refill(&mut self, cx: &mut Context, now: Moment, expected: usize) {
+    pub(crate) fn refill(&mut self, cx: &mut Context, now: Moment, expected: usize) {
         let wanted = fan_out(self.met.len());
         if now >= self.rotate_at {
             self.rotate_at = now + ROTATE_PAUSE;
@@ -169,6 +168,6 @@ fn lives<'a>(cx: &Context, nodes: impl Iterator<Item = &'a NodeId>) -> Vec<LifeI
 /// The number of random members to which a change is pushed, and to which each of them passes it on once. With ln(n) + c of
 /// them, all n members hear of it with probability exp(-exp(-c)) (Eugster et al. 2004, "Epidemic information dissemination
 /// in distributed systems"). With log2(n) + 4, c is about 4 or more: 98 % at n = 16, 99.8 % at n = 1,000.
-pub(super) fn fan_out(members: usize) -> usize {
+pub(crate) fn fan_out(members: usize) -> usize {
     members.max(1).ilog2() as usize + 4
 }

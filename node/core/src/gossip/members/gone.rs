@@ -13,7 +13,7 @@ use std::{
 };
 
 /// How long members that are gone are remembered.
-pub(super) const PURGE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const PURGE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many others must have forgotten a member that this node has never known alive.
 const WITNESSES: usize = 2;
 /// How long the result of verifying a member's records is reused.
@@ -21,7 +21,7 @@ const VERIFIED_FOR: Duration = Duration::from_secs(30);
 
 /// The members that are gone. See the module documentation.
 #[derive(Debug, Default)]
-pub(super) struct Gone(BTreeMap<NodeId, End>);
+pub(crate) struct Gone(BTreeMap<NodeId, End>);
 
 /// The end of a member.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ struct End {
 
 impl Gone {
     /// Records that `node` is down or has left. `witnessed` says whether this node has known it alive.
-    pub(super) fn add(&mut self, now: Moment, node: NodeId, witnessed: bool) {
+    pub(crate) fn add(&mut self, now: Moment, node: NodeId, witnessed: bool) {
         // A member that leaves after it was declared down has ended only once.
         self.0.entry(node).or_insert(End {
             noticed: now,
@@ -49,12 +49,12 @@ impl Gone {
     }
 
     /// Records that `node` is a member again.
-    pub(super) fn remove(&mut self, node: &NodeId) {
+    pub(crate) fn remove(&mut self, node: &NodeId) {
         self.0.remove(node);
     }
 
     /// Records that `peer` has forgotten `node`.
-    pub(super) fn forgotten_by(&mut self, peer: &NodeId, node: &NodeId) {
+    pub(crate) fn forgotten_by(&mut self, peer: &NodeId, node: &NodeId) {
         if let Some(end) = self.0.get_mut(node)
             && end.forgotten_by.len() < WITNESSES
         {
@@ -63,7 +63,7 @@ impl Gone {
     }
 
     /// Whether `node` is gone, and its records no longer pass `verify`.
-    pub(super) fn is_untrusted(&mut self, now: Moment, node: &NodeId, verify: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn is_untrusted(&mut self, now: Moment, node: &NodeId, verify: impl FnOnce() -> bool) -> bool {
         let Some(end) = self.0.get_mut(node) else { return false };
         end.verified.take_if(|(at, _)| now.since(*at) >= VERIFIED_FOR);
         let (_, is_trusted) = *end.verified.get_or_insert_with(|| (now, verify()));
@@ -71,7 +71,7 @@ impl Gone {
     }
 
     /// Takes the members that must be forgotten now.
-    pub(super) fn take_due(&mut self, now: Moment) -> Vec<NodeId> {
+    pub(crate) fn take_due(&mut self, now: Moment) -> Vec<NodeId> {
         let is_due = |end: &End| {
             now.since(end.noticed) > PURGE_AFTER || !end.witnessed && end.forgotten_by.len() >= WITNESSES
         };

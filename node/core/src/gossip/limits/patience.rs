@@ -25,7 +25,7 @@ const PEERS_LIMIT: usize = crate::membership::MAX_LIVES;
 
 /// What peers have recently sent that was refused, or that accuses others.
 #[derive(Debug, Default)]
-pub(super) struct Patience {
+pub(crate) struct Patience {
     /// Refused states, and when each was last verified.
     refused: BTreeMap<Hash, Moment>,
     oldest: VecDeque<Hash>,
@@ -37,22 +37,22 @@ pub(super) struct Patience {
 
 impl Patience {
     /// Whether states and revocations from `peer` are ignored for now.
-    pub(super) fn is_spent(&self, now: Moment, peer: &NodeId) -> bool {
+    pub(crate) fn is_spent(&self, now: Moment, peer: &NodeId) -> bool {
         self.debts.get(peer).is_some_and(|until| until.since(now) > REFUSAL_DEBT)
     }
 
     /// Whether this very state was refused a moment ago.
-    pub(super) fn knows(&self, now: Moment, state: &Hash) -> bool {
+    pub(crate) fn knows(&self, now: Moment, state: &Hash) -> bool {
         self.refused.get(state).is_some_and(|at| now.since(*at) < REFUSED_PAUSE)
     }
 
     /// Whether no refused states are remembered, so that states need not be hashed.
-    pub(super) fn is_fresh(&self) -> bool {
+    pub(crate) fn is_fresh(&self) -> bool {
         self.refused.is_empty()
     }
 
     /// Records that a state or revocations from `peer` were refused.
-    pub(super) fn wear(&mut self, now: Moment, peer: &NodeId) {
+    pub(crate) fn wear(&mut self, now: Moment, peer: &NodeId) {
         if self.debts.len() < PEERS_LIMIT || self.debts.contains_key(peer) {
             let until = self.debts.entry(peer.clone()).or_default();
             *until = (*until).max(now) + REFUSAL_COST;
@@ -60,7 +60,7 @@ impl Patience {
     }
 
     /// Records that a state from `peer` was refused. Returns whether it had been refused before.
-    pub(super) fn refused(&mut self, now: Moment, peer: &NodeId, state: Hash) -> bool {
+    pub(crate) fn refused(&mut self, now: Moment, peer: &NodeId, state: Hash) -> bool {
         self.wear(now, peer);
         if self.refused.insert(state, now).is_some() {
             return true;
@@ -75,7 +75,7 @@ impl Patience {
     }
 
     /// Decides whether an accusation by `peer` against `node` counts, in a cluster of `members`.
-    pub(super) fn accuses(&mut self, now: Moment, peer: &NodeId, node: &NodeId, members: usize) -> Accusing {
+    pub(crate) fn accuses(&mut self, now: Moment, peer: &NodeId, node: &NodeId, members: usize) -> Accusing {
         if self.accused.len() >= PEERS_LIMIT && !self.accused.contains_key(peer) {
             return Accusing::TooMany;
         }
@@ -92,7 +92,7 @@ impl Patience {
     }
 
     /// Forgets entries that no longer matter.
-    pub(super) fn tidy(&mut self, now: Moment) {
+    pub(crate) fn tidy(&mut self, now: Moment) {
         self.debts.retain(|_, until| *until > now);
         self.accused.retain(|_, accused| accused.values().any(|at| now.since(*at) < ACCUSED_PAUSE));
     }
@@ -100,7 +100,7 @@ impl Patience {
 
 /// The verdict on an accusation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Accusing {
+pub(crate) enum Accusing {
     /// It counts.
     Heard,
     /// It was already heard a moment ago.

@@ -1,22 +1,21 @@
 //! The messages that carry and request owners' states, whichever part sends them.
 
-use super::context::Context;
-use crate::NodeId;
+use crate::{NodeId, gossip::context::Context};
 use p2p_proto::v1::{OwnerStates, StatesRequest, gossip_message::Kind};
 
 /// Up to this many states in a response are passed on like pushed ones. More are a snapshot, of which none is.
-pub(super) const REPAIRED_PASSED_ON: usize = 4;
+pub(crate) const REPAIRED_PASSED_ON: usize = 4;
 /// The maximum number of bytes of states or revocations in a message.
 const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Sends the stored states of `owners`. `answer` says that `to` has asked for them, or lacks them.
-pub(super) fn send(cx: &mut Context, to: &NodeId, owners: &[NodeId], answer: bool) {
+pub(crate) fn send(cx: &mut Context, to: &NodeId, owners: &[NodeId], answer: bool) {
     for states in chunks(owners.iter().filter_map(|owner| Some(&cx.store.get(owner)?.state))) {
         cx.send_known(to, Kind::States(OwnerStates { states, answer, ..OwnerStates::default() }));
     }
 }
 
-pub(super) fn request(cx: &mut Context, from: &NodeId, owners: &[NodeId]) {
+pub(crate) fn request(cx: &mut Context, from: &NodeId, owners: &[NodeId]) {
     if !owners.is_empty() {
         let owners = owners.iter().map(NodeId::to_string).collect();
         cx.send_known(from, Kind::StatesRequest(StatesRequest { owners }));
@@ -24,7 +23,7 @@ pub(super) fn request(cx: &mut Context, from: &NodeId, owners: &[NodeId]) {
 }
 
 /// Groups `items` into the contents of messages, of [`CHUNK_BYTES`] at most unless a single item is larger.
-pub(super) fn chunks<'a, T: prost::Message + Clone + 'a>(items: impl Iterator<Item = &'a T>) -> Vec<Vec<T>> {
+pub(crate) fn chunks<'a, T: prost::Message + Clone + 'a>(items: impl Iterator<Item = &'a T>) -> Vec<Vec<T>> {
     let mut chunks: Vec<Vec<T>> = Vec::new();
     let mut bytes = 0;
     for item in items {

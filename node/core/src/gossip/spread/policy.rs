@@ -1,8 +1,9 @@
 //! Spreading the cluster's policy. Only stamps are pushed and compared; the document goes to whoever lacks it.
 
-use super::{Peer, View, context::Context, neighbours::Neighbours, wanted::Wanted};
+use super::wanted::Wanted;
 use crate::{
     Moment, NodeId,
+    gossip::{Peer, View, context::Context, members::neighbours::Neighbours},
     policy::{PolicyRefusal, Revision},
 };
 use p2p_proto::v1::{PolicyOffer, PolicyStamp, gossip_message::Kind};
@@ -35,7 +36,7 @@ impl PartialEq for HeldPolicy {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Replica {
+pub(crate) struct Replica {
     held: HeldPolicy,
     /// When this node, in contact with a peer, first knew of the discarded version, in Unix milliseconds.
     conflict_noticed_ms: Option<u64>,
@@ -45,23 +46,23 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    pub(super) fn held(&self) -> &HeldPolicy {
+    pub(crate) fn held(&self) -> &HeldPolicy {
         &self.held
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Moment> {
+    pub(crate) fn next_deadline(&self) -> Option<Moment> {
         self.wanted.next_deadline()
     }
 
     /// Repeats the requests that have had no response.
-    pub(super) fn tick(&mut self, cx: &mut Context, now: Moment) {
+    pub(crate) fn tick(&mut self, cx: &mut Context, now: Moment) {
         for peer in self.wanted.take_due(now).keys() {
             self.send_stamp(cx, peer);
         }
     }
 
     /// Takes a verified version, and spreads it if it is newer.
-    pub(super) fn adopt(&mut self, cx: &mut Context, new: Arc<Revision>, neighbours: &Neighbours) {
+    pub(crate) fn adopt(&mut self, cx: &mut Context, new: Arc<Revision>, neighbours: &Neighbours) {
         if Revision::order(&new.stamp) <= Revision::order(&self.stamp()) {
             return;
         }
@@ -87,7 +88,7 @@ impl Replica {
     }
 
     /// Tells `peer` which version this node holds, if any.
-    pub(super) fn offer(&self, cx: &mut Context, peer: &NodeId) {
+    pub(crate) fn offer(&self, cx: &mut Context, peer: &NodeId) {
         if self.held.current.is_some() {
             self.send_stamp(cx, peer);
         }
@@ -100,7 +101,7 @@ impl Replica {
 
     /// Sends the document to a peer that has just connected and may lack it. That precedes all records, so a node that knows
     /// any member also knows the policy.
-    pub(super) fn introduce(&self, cx: &mut Context, peer: &Peer, view: &View) {
+    pub(crate) fn introduce(&self, cx: &mut Context, peer: &Peer, view: &View) {
         let Some(held) = &self.held.current else { return };
         let member =
             view.members.get(&peer.identity.node).filter(|it| it.current && it.epoch == peer.identity.epoch);
@@ -110,7 +111,7 @@ impl Replica {
         cx.send(&peer.identity, Kind::Policy(offer));
     }
 
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &mut self,
         cx: &mut Context,
         now: Moment,

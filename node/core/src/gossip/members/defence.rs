@@ -8,9 +8,9 @@
 //!
 //! A node that was retired while it was only cut off takes a higher epoch, too, so that others expect it again.
 
-use super::{Effect, Event, context::Context, own::OwnState};
 use crate::{
     Epoch, Moment,
+    gossip::{Effect, Event, context::Context, spread::own::OwnState},
     membership::{Life, epoch_above},
     record::Version,
 };
@@ -23,7 +23,7 @@ const CONFLICT_WINDOW: Duration = Duration::from_secs(60);
 const CLAIM_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub(super) struct Defence {
+pub(crate) struct Defence {
     /// The newest state in this node's name that others have sent.
     heard: Option<Version>,
     /// The highest epoch of this node that a peer's hello has mentioned, or that a refused state makes necessary.
@@ -38,12 +38,12 @@ pub(super) struct Defence {
 
 impl Defence {
     /// Records that a peer has sent a new state in this node's name.
-    pub(super) fn heard(&mut self, cx: &Context) {
+    pub(crate) fn heard(&mut self, cx: &Context) {
         self.heard = cx.store.full_version(cx.node());
     }
 
     /// Records an unproven claim that this node has had `epoch`.
-    pub(super) fn told(&mut self, epoch: Option<Epoch>) {
+    pub(crate) fn told(&mut self, epoch: Option<Epoch>) {
         self.told = self.told.max(epoch);
     }
 
@@ -61,7 +61,7 @@ impl Defence {
     }
 
     /// Takes a higher epoch if that is due. Returns whether it has: the records must then be published again.
-    pub(super) fn raise_epoch(
+    pub(crate) fn raise_epoch(
         &mut self,
         cx: &mut Context,
         now: Moment,
@@ -101,13 +101,13 @@ impl Defence {
     }
 
     /// The address of the process for whose sake this one keeps quiet.
-    pub(super) fn rival(&self, cx: &Context, now: Moment, own: &OwnState) -> Option<SocketAddr> {
+    pub(crate) fn rival(&self, cx: &Context, now: Moment, own: &OwnState) -> Option<SocketAddr> {
         self.proved_life(cx, own).filter(|_| now < self.quiet_until && now >= self.resumes_at)?;
         cx.store.get(cx.node())?.view.node.addresses.first()?.parse().ok()
     }
 
     /// Ends the silence at once.
-    pub(super) fn resume(&mut self, cx: &mut Context, now: Moment) {
+    pub(crate) fn resume(&mut self, cx: &mut Context, now: Moment) {
         self.quiet_until = now;
         self.resumes_at = now + CONFLICT_WINDOW;
         cx.membership.hold(now);

@@ -8,7 +8,7 @@ use p2p_proto::v1::{Revocation, revocation::What};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
-pub(super) struct Evictions {
+pub(crate) struct Evictions {
     bans: Bans,
     /// The starts of members that are not expected back, with the expiry of their notices.
     forgotten: BTreeMap<(NodeId, Epoch), u64>,
@@ -18,12 +18,12 @@ pub(super) struct Evictions {
 }
 
 impl Evictions {
-    pub(super) fn bans(&self) -> &Bans {
+    pub(crate) fn bans(&self) -> &Bans {
         &self.bans
     }
 
     /// Records a coordinator's statements about nodes. Evictions take effect with the next [`Self::decide`].
-    pub(super) fn hear(&mut self, signer: &NodeId, entries: &[Revocation]) {
+    pub(crate) fn hear(&mut self, signer: &NodeId, entries: &[Revocation]) {
         for entry in entries {
             if let Some(What::Node(eviction)) = &entry.what {
                 self.bans.hear(signer, eviction);
@@ -40,33 +40,33 @@ impl Evictions {
     }
 
     /// As [`Bans::decide`].
-    pub(super) fn decide(&mut self) -> Option<BTreeSet<NodeId>> {
+    pub(crate) fn decide(&mut self) -> Option<BTreeSet<NodeId>> {
         let before = self.bans.decide()?;
         self.changed.extend(before.symmetric_difference(self.bans.banned()).cloned());
         Some(before)
     }
 
     /// Takes the nodes about which there is news.
-    pub(super) fn take_changed(&mut self) -> BTreeSet<NodeId> {
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<NodeId> {
         std::mem::take(&mut self.changed)
     }
 
-    pub(super) fn is_forgotten(&self, node: &NodeId, epoch: Epoch) -> bool {
+    pub(crate) fn is_forgotten(&self, node: &NodeId, epoch: Epoch) -> bool {
         self.forgotten.contains_key(&(node.clone(), epoch))
     }
 
     /// The epoch up to which `node` is retired, if that includes `epoch`.
-    pub(super) fn retirement(&self, node: &NodeId, epoch: Epoch) -> Option<Epoch> {
+    pub(crate) fn retirement(&self, node: &NodeId, epoch: Epoch) -> Option<Epoch> {
         self.retired.get(node).copied().filter(|highest| epoch <= *highest)
     }
 
     /// Drops the notice about a member that is back, so that its next failure is news.
-    pub(super) fn returned(&mut self, node: &NodeId, epoch: Epoch) {
+    pub(crate) fn returned(&mut self, node: &NodeId, epoch: Epoch) {
         self.forgotten.remove(&(node.clone(), epoch));
     }
 
     /// Drops the notices that have expired.
-    pub(super) fn expire(&mut self, unix_s: u64) {
+    pub(crate) fn expire(&mut self, unix_s: u64) {
         self.forgotten.retain(|_, expires_at| !has_expired(*expires_at, unix_s));
     }
 }

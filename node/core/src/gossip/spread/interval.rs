@@ -48,7 +48,7 @@ impl IntervalSettings {
 
 /// The present interval, and the load that adjusts it.
 #[derive(Debug)]
-pub(super) struct AdaptiveInterval {
+pub(crate) struct AdaptiveInterval {
     settings: IntervalSettings,
     current: Duration,
     load: f64,
@@ -58,22 +58,22 @@ pub(super) struct AdaptiveInterval {
 }
 
 impl AdaptiveInterval {
-    pub(super) fn new(settings: IntervalSettings) -> Self {
+    pub(crate) fn new(settings: IntervalSettings) -> Self {
         Self { settings, current: settings.current, load: 0.0, frames: 0, since: None }
     }
 
     /// The present interval between digest exchanges.
-    pub(super) fn current(&self) -> Duration {
+    pub(crate) fn current(&self) -> Duration {
         self.current
     }
 
     /// Frames per second over the last complete period; zero before the first one has ended.
-    pub(super) fn load(&self) -> f64 {
+    pub(crate) fn load(&self) -> f64 {
         self.load
     }
 
     /// Counts a received frame. `None` stands for a kind that only newer releases know.
-    pub(super) fn count(&mut self, kind: Option<&Kind>) {
+    pub(crate) fn count(&mut self, kind: Option<&Kind>) {
         let counts = match kind {
             Some(Kind::Membership(_) | Kind::Accusation(_)) => false,
             Some(
@@ -93,12 +93,12 @@ impl AdaptiveInterval {
     }
 
     /// The time when [`Self::tick`] has something to do.
-    pub(super) fn next_deadline(&self) -> Moment {
+    pub(crate) fn next_deadline(&self) -> Moment {
         self.since.map_or(Moment::default(), |since| since + PERIOD)
     }
 
     /// At the end of a period, measures the load and adjusts the interval.
-    pub(super) fn tick(&mut self, now: Moment) {
+    pub(crate) fn tick(&mut self, now: Moment) {
         let since = *self.since.get_or_insert(now);
         let elapsed = now.since(since);
         if elapsed >= PERIOD {

@@ -25,7 +25,7 @@ struct Fetch<V> {
 
 /// The requests in flight, by subject `K`, whose versions are `V`.
 #[derive(Debug)]
-pub(super) struct Wanted<K, V> {
+pub(crate) struct Wanted<K, V> {
     fetches: BTreeMap<K, Fetch<V>>,
     /// No fetch is due earlier.
     due: Option<Moment>,
@@ -38,12 +38,12 @@ impl<K, V> Default for Wanted<K, V> {
 }
 
 impl<K: Ord + Clone, V> Wanted<K, V> {
-    pub(super) fn next_deadline(&self) -> Option<Moment> {
+    pub(crate) fn next_deadline(&self) -> Option<Moment> {
         self.due.filter(|_| !self.fetches.is_empty())
     }
 
     /// Notes that `peer` has a `version` that this node lacks. Returns whether to request it now.
-    pub(super) fn offered(&mut self, now: Moment, subject: &K, peer: &NodeId, version: V) -> bool {
+    pub(crate) fn offered(&mut self, now: Moment, subject: &K, peer: &NodeId, version: V) -> bool {
         if let Some(Fetch { offers, .. }) = self.fetches.get_mut(subject) {
             match offers.iter().position(|(known, _)| known == peer) {
                 Some(at) => offers[at].1 = version,
@@ -61,7 +61,7 @@ impl<K: Ord + Clone, V> Wanted<K, V> {
     }
 
     /// Notes that a version has arrived, which may not be the newest that was offered. Returns whether any was wanted.
-    pub(super) fn arrived(&mut self, now: Moment, subject: &K, is_news: impl Fn(&V) -> bool) -> bool {
+    pub(crate) fn arrived(&mut self, now: Moment, subject: &K, is_news: impl Fn(&V) -> bool) -> bool {
         let Some(fetch) = self.fetches.get_mut(subject) else { return false };
         fetch.offers.retain(|(_, version)| is_news(version));
         if fetch.offers.is_empty() {
@@ -74,7 +74,7 @@ impl<K: Ord + Clone, V> Wanted<K, V> {
     }
 
     /// The subjects to request now from each peer, in place of requests without a response.
-    pub(super) fn take_due(&mut self, now: Moment) -> BTreeMap<NodeId, Vec<K>> {
+    pub(crate) fn take_due(&mut self, now: Moment) -> BTreeMap<NodeId, Vec<K>> {
         let mut requests = BTreeMap::<NodeId, Vec<K>>::new();
         if self.due.is_none_or(|due| due > now) {
             return requests;

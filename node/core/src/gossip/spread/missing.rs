@@ -1,7 +1,10 @@
 //! Active members whose present records have not arrived by themselves, and the requests for them.
 
-use super::{context::Context, neighbours::Neighbours, states};
-use crate::{Moment, NodeId};
+use super::states;
+use crate::{
+    Moment, NodeId,
+    gossip::{context::Context, members::neighbours::Neighbours},
+};
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,7 +20,7 @@ const ASKED: usize = 256;
 const FROM_OWNERS: u32 = 10;
 
 #[derive(Debug)]
-pub(super) struct Missing {
+pub(crate) struct Missing {
     owners: BTreeSet<NodeId>,
     due: Moment,
     pause: Duration,
@@ -25,20 +28,20 @@ pub(super) struct Missing {
 }
 
 impl Missing {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { owners: BTreeSet::new(), due: Moment::default(), pause: PAUSE, requests: 0 }
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.owners.len()
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Moment> {
+    pub(crate) fn next_deadline(&self) -> Option<Moment> {
         (!self.owners.is_empty()).then_some(self.due)
     }
 
     /// Decides anew whether the records of `node` are missing.
-    pub(super) fn update(&mut self, cx: &Context, node: &NodeId) {
+    pub(crate) fn update(&mut self, cx: &Context, node: &NodeId) {
         let is_expected = node != cx.node()
             && !cx.is_banned(node)
             && (cx.membership.is_active(node) || cx.membership.awaits(node));
@@ -51,25 +54,25 @@ impl Missing {
     }
 
     /// Notes a new state of `owner`. If it was missing, the others are probably on their way too.
-    pub(super) fn arrived(&mut self, now: Moment, owner: &NodeId) {
+    pub(crate) fn arrived(&mut self, now: Moment, owner: &NodeId) {
         if self.owners.contains(owner) {
             self.wait(now);
         }
     }
 
     /// Gives the records time to arrive by themselves.
-    pub(super) fn wait(&mut self, now: Moment) {
+    pub(crate) fn wait(&mut self, now: Moment) {
         self.pause = PAUSE;
         self.due = now + PAUSE;
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.owners.clear();
     }
 
     /// Requests the records if that is due: usually all from one neighbour, and regularly some from their owners. They are
     /// chosen at random, so that a few that never respond do not hold up the others.
-    pub(super) fn tick(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
+    pub(crate) fn tick(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
         if self.next_deadline().is_none_or(|due| now < due) {
             return;
         }

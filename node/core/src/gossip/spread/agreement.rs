@@ -5,14 +5,14 @@ use std::time::Duration;
 
 /// The outcome of comparisons with other nodes.
 #[derive(Debug, Default)]
-pub(super) struct Agreement {
+pub(crate) struct Agreement {
     /// The first comparison that found a difference since the last one that found none.
     since: Option<Moment>,
 }
 
 impl Agreement {
     /// Records a comparison of another node's digest with this node's records.
-    pub(super) fn compared(&mut self, now: Moment, same: bool) {
+    pub(crate) fn compared(&mut self, now: Moment, same: bool) {
         match same {
             true => self.since = None,
             false => drop(self.since.get_or_insert(now)),
@@ -20,7 +20,7 @@ impl Agreement {
     }
 
     /// How long every comparison has found a difference; zero if the last one found none.
-    pub(super) fn differs_for(&self, now: Moment) -> Duration {
+    pub(crate) fn differs_for(&self, now: Moment) -> Duration {
         self.since.map(|since| now.since(since)).unwrap_or_default()
     }
 }

@@ -2,14 +2,18 @@
 
 use super::{
     agreement::Agreement,
-    context::Context,
-    gone::Gone,
-    members::{MemberLists, send_list},
-    neighbours::Neighbours,
     states::{self, REPAIRED_PASSED_ON},
 };
 use crate::{
     Moment, NodeId,
+    gossip::{
+        context::Context,
+        members::{
+            gone::Gone,
+            lists::{MemberLists, send_list},
+            neighbours::Neighbours,
+        },
+    },
     membership::LifeId,
     record::{Comparison, Hash, MAX_RANGES},
 };
@@ -21,7 +25,7 @@ use std::{
 };
 
 /// The delay of an additional comparison after a change of members.
-pub(super) const COMPARE_SOON: Duration = Duration::from_secs(1);
+pub(crate) const COMPARE_SOON: Duration = Duration::from_secs(1);
 /// How long a peer is not sent the states of a snapshot again. Both ends of a new stream begin a comparison, and a peer asks
 /// again while they are on their way.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(3);
@@ -30,7 +34,7 @@ const SNAPSHOT_PAUSE: Duration = Duration::from_secs(3);
 const NEIGHBOURS_SILENT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-pub(super) struct AntiEntropy {
+pub(crate) struct AntiEntropy {
     due: Moment,
     exchanges: usize,
     /// The states of which each peer was just sent many, and when that began.
@@ -41,30 +45,30 @@ pub(super) struct AntiEntropy {
 
 impl AntiEntropy {
     /// When [`Self::exchange`] is due.
-    pub(super) fn next_deadline(&self) -> Moment {
+    pub(crate) fn next_deadline(&self) -> Moment {
         self.due
     }
 
-    pub(super) fn reschedule(&mut self, at: Moment) {
+    pub(crate) fn reschedule(&mut self, at: Moment) {
         self.due = at;
     }
 
     /// Schedules a comparison soon after members have changed, since others may know more.
-    pub(super) fn compare_soon(&mut self, cx: &Context, now: Moment) {
+    pub(crate) fn compare_soon(&mut self, cx: &Context, now: Moment) {
         self.due = self.due.min(now + cx.membership.stretch(COMPARE_SOON));
     }
 
-    pub(super) fn differs_for(&self, now: Moment) -> Duration {
+    pub(crate) fn differs_for(&self, now: Moment) -> Duration {
         self.agreement.differs_for(now)
     }
 
     /// Notes a new stream with `peer`. What was sent over an earlier one may be lost.
-    pub(super) fn connected(&mut self, peer: &NodeId) {
+    pub(crate) fn connected(&mut self, peer: &NodeId) {
         self.snapshots.remove(peer);
     }
 
     /// Begins a comparison with a peer that was just met.
-    pub(super) fn open(cx: &mut Context, peer: &LifeId) {
+    pub(crate) fn open(cx: &mut Context, peer: &LifeId) {
         let digest = cx.store.opening(cx.keyring.as_ref());
         cx.send(peer, Kind::Digest(digest));
         send_list(cx, peer);
@@ -72,7 +76,7 @@ impl AntiEntropy {
 
     /// Begins a comparison with the next neighbour, and returns it. `waited` is how long this node has had records of an owner
     /// that failure detection does not know.
-    pub(super) fn exchange(
+    pub(crate) fn exchange(
         &mut self,
         cx: &mut Context,
         now: Moment,
@@ -94,7 +98,7 @@ impl AntiEntropy {
     }
 
     /// Sends what `peer` lacks, requests what this node lacks, and describes the ranges that are still undecided.
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &mut self,
         cx: &mut Context,
         now: Moment,
@@ -121,7 +125,7 @@ impl AntiEntropy {
     }
 
     /// Sends `to` the states of `owners`, or as many as it may receive for now.
-    pub(super) fn respond(
+    pub(crate) fn respond(
         &mut self,
         cx: &mut Context,
         now: Moment,
@@ -146,7 +150,7 @@ impl AntiEntropy {
         states::send(cx, to, &owners, true);
     }
 
-    pub(super) fn tidy(&mut self, now: Moment) {
+    pub(crate) fn tidy(&mut self, now: Moment) {
         self.snapshots.retain(|_, (at, _)| now.since(*at) < SNAPSHOT_PAUSE);
     }
 }

@@ -1,20 +1,20 @@
 //! Reports of refused connections, exchanged between members.
 
-use super::{FrameError, context::Context, patience::Accusing};
 use crate::{
     Epoch, Moment, NodeId,
+    gossip::{FrameError, context::Context, limits::patience::Accusing},
     membership::{Accusation, LifeId},
 };
 use p2p_proto::v1::{self, gossip_message::Kind};
 
 /// Sends the accusations that failure detection has made.
-pub(super) fn send(cx: &mut Context) {
+pub(crate) fn send(cx: &mut Context) {
     while let Some((to, accusation)) = cx.membership.next_accusation() {
         cx.send(&to, Kind::Accusation(message(&accusation)));
     }
 }
 
-pub(super) fn receive(
+pub(crate) fn receive(
     cx: &mut Context,
     now: Moment,
     peer: &NodeId,

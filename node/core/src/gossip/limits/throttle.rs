@@ -30,7 +30,7 @@ impl Throttle {
     }
 
     /// Records a batch that stands for another `interval`.
-    pub(super) fn count_as(&mut self, now: Moment, interval: Duration) {
+    pub(crate) fn count_as(&mut self, now: Moment, interval: Duration) {
         self.empty_at = self.empty_at.max(now).min(now + self.interval * BURST) + interval;
     }
 }

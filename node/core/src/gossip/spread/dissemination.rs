@@ -1,15 +1,15 @@
 //! How new states spread: the owner pushes its state, the others offer its version, and whoever lacks it requests it.
 
 use super::{
-    Event, FrameError, PUSH_DELAY, Throttle,
-    context::Context,
-    neighbours::Neighbours,
-    pace::Pace,
     states::{self, REPAIRED_PASSED_ON},
     wanted::Wanted,
 };
 use crate::{
     Epoch, Moment, NodeId,
+    gossip::{
+        Event, FrameError, PUSH_DELAY, Throttle, context::Context, limits::pace::Pace,
+        members::neighbours::Neighbours,
+    },
     membership::epoch_above,
     record::{Hash, Heading, Merge, Refusal, Version, entry, hash_of, read_entry},
 };
@@ -18,15 +18,15 @@ use prost::Message as _;
 use std::{collections::BTreeMap, time::Duration};
 
 /// The feature in a node's record that says that it takes versions in place of states.
-pub(super) const VERSIONS_FEATURE: &str = "versions";
+pub(crate) const VERSIONS_FEATURE: &str = "versions";
 /// The maximum number of versions in a message.
 const VERSIONS_PER_MESSAGE: usize = 2048;
 /// The number of refused states after which the rest of a message is ignored.
-pub(super) const REFUSED_OF_ONE: usize = 64;
+pub(crate) const REFUSED_OF_ONE: usize = 64;
 /// The interval between pushes while changes keep coming. Neighbours push at different times, so news still travels much faster.
 const PUSH_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) struct Dissemination {
+pub(crate) struct Dissemination {
     /// Owners whose newest state is still to be pushed, with the peer that sent it.
     unpushed: BTreeMap<NodeId, Option<NodeId>>,
     push_at: Option<Moment>,
@@ -37,17 +37,17 @@ pub(super) struct Dissemination {
 
 /// What a message of states has brought.
 #[derive(Debug, Default)]
-pub(super) struct Received {
+pub(crate) struct Received {
     /// The owners of the states that were new.
-    pub(super) owners: Vec<NodeId>,
+    pub(crate) owners: Vec<NodeId>,
     /// The epoch that this node must reach, because others hold a state in its name with another role.
-    pub(super) own_epoch: Option<Epoch>,
+    pub(crate) own_epoch: Option<Epoch>,
     /// Set if the rest of the message was ignored, because the peer's states were refused so often.
-    pub(super) error: Option<FrameError>,
+    pub(crate) error: Option<FrameError>,
 }
 
 impl Dissemination {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             unpushed: BTreeMap::new(),
             push_at: None,
@@ -57,18 +57,18 @@ impl Dissemination {
         }
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Moment> {
+    pub(crate) fn next_deadline(&self) -> Option<Moment> {
         self.push_at.into_iter().chain(self.wanted.next_deadline()).min()
     }
 
     /// Schedules the push of a state that this node has published.
-    pub(super) fn published(&mut self, cx: &Context, now: Moment) {
+    pub(crate) fn published(&mut self, cx: &Context, now: Moment) {
         self.unpushed.insert(cx.node().clone(), None);
         self.push_by(now);
     }
 
     /// Stores the states that are new and valid, and requests the versions that are offered and new.
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &mut self,
         cx: &mut Context,
         now: Moment,
@@ -131,7 +131,7 @@ impl Dissemination {
     }
 
     /// Pushes what is due, and repeats the requests that have had no response.
-    pub(super) fn tick(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
+    pub(crate) fn tick(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
         if self.push_at.is_some_and(|at| at <= now) {
             self.push(cx, now, neighbours);
         }
@@ -141,14 +141,14 @@ impl Dissemination {
     }
 
     /// Pushes what waits, for the last time.
-    pub(super) fn flush(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
+    pub(crate) fn flush(&mut self, cx: &mut Context, now: Moment, neighbours: &Neighbours) {
         if self.push_at.is_some() {
             self.push(cx, now, neighbours);
         }
         self.push_at = None;
     }
 
-    pub(super) fn tidy(&mut self, now: Moment) {
+    pub(crate) fn tidy(&mut self, now: Moment) {
         self.pace.tidy(now);
     }
 

@@ -1,8 +1,8 @@
 //! Keeps the [`View`] up to date. Membership decides who is visible and in which state; the store holds what they publish.
 
-use super::{MemberView, View, context::Context};
 use crate::{
     Moment, NodeId,
+    gossip::{MemberView, View, context::Context},
     membership::{LifeId, Liveness},
     record::RecordView,
     snapshots::Snapshots,
@@ -17,7 +17,7 @@ use std::{
 /// How long an owner that failure detection has not mentioned is not shown, since it may be about to join.
 const UNSEEN_GRACE: Duration = Duration::from_secs(10);
 
-pub(super) struct Roster {
+pub(crate) struct Roster {
     view: Snapshots<View>,
     /// Whether `view` has changed since it was last taken.
     has_changed: bool,
@@ -35,8 +35,8 @@ pub(super) struct Roster {
 }
 
 impl Roster {
-    /// `keep` is [`EngineConfig::keep`](super::EngineConfig::keep).
-    pub(super) fn new(keep: fn(MemberView) -> Arc<MemberView>) -> Self {
+    /// `keep` is [`EngineConfig::keep`](crate::gossip::EngineConfig::keep).
+    pub(crate) fn new(keep: fn(MemberView) -> Arc<MemberView>) -> Self {
         Self {
             view: Snapshots::default(),
             has_changed: false,
@@ -49,33 +49,33 @@ impl Roster {
         }
     }
 
-    pub(super) fn view(&self) -> &Arc<View> {
+    pub(crate) fn view(&self) -> &Arc<View> {
         self.view.current()
     }
 
-    pub(super) fn has_changed(&self) -> bool {
+    pub(crate) fn has_changed(&self) -> bool {
         self.has_changed
     }
 
-    pub(super) fn take_view(&mut self) -> &Arc<View> {
+    pub(crate) fn take_view(&mut self) -> &Arc<View> {
         self.has_changed = false;
         self.view()
     }
 
     /// Whether the view has another live member, and all owners whose records are here.
-    pub(super) fn is_complete(&self, cx: &Context) -> bool {
+    pub(crate) fn is_complete(&self, cx: &Context) -> bool {
         let members = &self.view().members;
         self.unmet.keys().all(|node| members.contains_key(node))
             && members.iter().any(|(node, member)| node != cx.node() && member.serves())
     }
 
     /// Notes that the entry of `node` may have changed.
-    pub(super) fn mark(&mut self, node: NodeId) {
+    pub(crate) fn mark(&mut self, node: NodeId) {
         self.dirty.insert(node);
     }
 
     /// Notes a new state of `owner`. If failure detection does not know its present start yet, it will in a moment.
-    pub(super) fn arrived(&mut self, cx: &Context, now: Moment, owner: NodeId) {
+    pub(crate) fn arrived(&mut self, cx: &Context, now: Moment, owner: NodeId) {
         let started = cx.store.get(&owner).map(|owner| owner.epoch);
         let known = cx.membership.get(&owner).map(|(life, _)| life.epoch);
         if known < started {
@@ -84,12 +84,12 @@ impl Roster {
         self.mark(owner);
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Moment> {
+    pub(crate) fn next_deadline(&self) -> Option<Moment> {
         self.hidden_until
     }
 
     /// Marks the hidden owners that must be shown now.
-    pub(super) fn tick(&mut self, now: Moment) {
+    pub(crate) fn tick(&mut self, now: Moment) {
         if self.hidden_until.is_some_and(|until| until <= now) {
             let shown = self.hidden.extract_if(.., |_, until| *until <= now);
             self.dirty.extend(shown.map(|(node, _)| node));
@@ -98,7 +98,7 @@ impl Roster {
     }
 
     /// Takes the nodes that need an [`Self::update`].
-    pub(super) fn take_dirty(&mut self, cx: &mut Context, now: Moment) -> BTreeSet<NodeId> {
+    pub(crate) fn take_dirty(&mut self, cx: &mut Context, now: Moment) -> BTreeSet<NodeId> {
         self.dirty.append(&mut cx.evictions.take_changed());
         cx.membership.introduce(now, self.dirty.iter().filter(|node| cx.store.get(node).is_some()));
         self.dirty.append(&mut cx.membership.take_changed());
@@ -110,7 +110,7 @@ impl Roster {
     }
 
     /// Updates the entry of `node`. Returns its state before and after, if they differ.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         cx: &mut Context,
         now: Moment,
@@ -132,7 +132,7 @@ impl Roster {
         (from != Some(to)).then_some((from, to))
     }
 
-    pub(super) fn remove(&mut self, node: NodeId) {
+    pub(crate) fn remove(&mut self, node: NodeId) {
         self.unmet.remove(&node);
         self.view.edit([node.clone()]).members.remove(&node);
         self.has_changed = true;
@@ -204,7 +204,7 @@ impl Roster {
     }
 
     /// For how long this node has had records of an owner that failure detection must hear of, or it is shown as down.
-    pub(super) fn awaits_life_for(&self, now: Moment) -> Option<Duration> {
+    pub(crate) fn awaits_life_for(&self, now: Moment) -> Option<Duration> {
         self.unmet.values().map(|since| now.since(*since)).filter(|waited| *waited < UNSEEN_GRACE).max()
     }
 

@@ -24,7 +24,7 @@ const DEBT: Duration = Duration::from_secs(4);
 
 /// The time until which each node is in debt.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(crate) struct Pace {
     until: BTreeMap<NodeId, Moment>,
     largest: Duration,
     smallest: Duration,
@@ -32,23 +32,23 @@ pub(super) struct Pace {
 
 impl Pace {
     /// Limits the states that are passed on, per owner.
-    pub(super) fn of_owners() -> Self {
+    pub(crate) fn of_owners() -> Self {
         Self { until: BTreeMap::new(), largest: LARGEST, smallest: SMALLEST }
     }
 
     /// Limits the answers, per peer that asks.
-    pub(super) fn of_answers() -> Self {
+    pub(crate) fn of_answers() -> Self {
         Self { until: BTreeMap::new(), largest: LARGEST_ANSWER, smallest: SMALLEST_ANSWER }
     }
 
     /// The time from which more may be sent on account of `node`.
-    pub(super) fn due(&self, node: &NodeId) -> Moment {
+    pub(crate) fn due(&self, node: &NodeId) -> Moment {
         let until = self.until.get(node).copied().unwrap_or_default();
         Moment::at(until.elapsed().saturating_sub(DEBT))
     }
 
     /// Records that `bytes` were sent on account of `node`.
-    pub(super) fn count(&mut self, now: Moment, node: &NodeId, bytes: usize) {
+    pub(crate) fn count(&mut self, now: Moment, node: &NodeId, bytes: usize) {
         let cost = self.cost(bytes);
         let until = self.until.entry(node.clone()).or_default();
         *until = (*until).max(now) + cost;
@@ -59,7 +59,7 @@ impl Pace {
     }
 
     /// How many items of these `sizes` may be sent now. They are recorded as sent.
-    pub(super) fn grant(&mut self, now: Moment, node: &NodeId, sizes: impl Iterator<Item = usize>) -> usize {
+    pub(crate) fn grant(&mut self, now: Moment, node: &NodeId, sizes: impl Iterator<Item = usize>) -> usize {
         let owed = self.until.get(node).map(|until| until.since(now)).unwrap_or_default();
         let (mut things, mut bytes) = (0, 0);
         for size in sizes {
@@ -75,7 +75,7 @@ impl Pace {
     }
 
     /// Forgets nodes that are no longer in debt.
-    pub(super) fn tidy(&mut self, now: Moment) {
+    pub(crate) fn tidy(&mut self, now: Moment) {
         self.until.retain(|_, until| *until > now);
     }
 }

@@ -1,8 +1,9 @@
 //! This node's own records, and the states in which it publishes them.
 
-use super::{context::Context, dissemination::VERSIONS_FEATURE};
+use super::dissemination::VERSIONS_FEATURE;
 use crate::{
     Moment,
+    gossip::context::Context,
     record::{Merge, OwnRecords, Refusal, Version},
 };
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 const CUT_OFF_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(super) struct OwnState {
+pub(crate) struct OwnState {
     records: OwnRecords,
     sequence: u64,
     /// The last state that this life has published.
@@ -19,21 +20,21 @@ pub(super) struct OwnState {
 }
 
 impl OwnState {
-    pub(super) fn records(&self) -> &OwnRecords {
+    pub(crate) fn records(&self) -> &OwnRecords {
         &self.records
     }
 
-    pub(super) fn version(&self) -> Option<Version> {
+    pub(crate) fn version(&self) -> Option<Version> {
         self.version
     }
 
     /// Starts the sequence of a new epoch, whose first state is due even if the records stay the same.
-    pub(super) fn restart_sequence(&mut self) {
+    pub(crate) fn restart_sequence(&mut self) {
         self.sequence = 0;
     }
 
     /// Signs and stores `records`. Returns whether that made a new state.
-    pub(super) fn publish(
+    pub(crate) fn publish(
         &mut self,
         cx: &mut Context,
         now: Moment,

@@ -1,6 +1,7 @@
 //! Revocations at this node: restored from disk, signed in its name, and dropped once they have expired. [`exchange`]
 //! spreads them.
 
+pub(super) mod ban;
 mod clock;
 mod exchange;
 

@@ -1,8 +1,8 @@
 //! A bounded log of the evidence for and against members.
 
-use super::{Event, View, context::Context};
 use crate::{
     Moment, NodeId,
+    gossip::{Event, View, context::Context},
     membership::{Liveness, Reason},
     tag::ByNode,
 };
@@ -31,7 +31,7 @@ pub struct Evidence {
 
 /// The newest evidence, ordered from oldest to newest. A flapping member displaces only its own entries.
 #[derive(Debug)]
-pub(super) struct EvidenceLog {
+pub(crate) struct EvidenceLog {
     entries: VecDeque<Arc<Evidence>>,
     /// The number of entries per member.
     counts: ByNode<usize>,
@@ -39,7 +39,7 @@ pub(super) struct EvidenceLog {
 }
 
 impl EvidenceLog {
-    pub(super) fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize) -> Self {
         Self { entries: VecDeque::new(), counts: ByNode::default(), limit }
     }
 
@@ -65,16 +65,16 @@ impl EvidenceLog {
         }
     }
 
-    pub(super) fn about(&self, node: &NodeId) -> Vec<Arc<Evidence>> {
+    pub(crate) fn about(&self, node: &NodeId) -> Vec<Arc<Evidence>> {
         self.entries.iter().filter(|entry| entry.node == *node).cloned().collect()
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Evidence>> {
+    pub(crate) fn all(&self) -> Vec<Arc<Evidence>> {
         self.entries.iter().cloned().collect()
     }
 
     /// Adds what failure detection has found since the last call.
-    pub(super) fn add_findings(&mut self, cx: &mut Context, now: Moment, unix_ms: u64, view: &View) {
+    pub(crate) fn add_findings(&mut self, cx: &mut Context, now: Moment, unix_ms: u64, view: &View) {
         while let Some(finding) = cx.membership.next_finding() {
             // An evicted member is shown as down until it is readmitted, so further findings are irrelevant.
             if finding.node == *cx.node() || cx.is_banned(&finding.node) {
@@ -102,7 +102,7 @@ impl EvidenceLog {
     }
 
     /// Adds a change of state that was caused by records or revocations, of which failure detection does not know.
-    pub(super) fn add_change(
+    pub(crate) fn add_change(
         &mut self,
         cx: &mut Context,
         unix_ms: u64,

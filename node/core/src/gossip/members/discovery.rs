@@ -1,7 +1,10 @@
 //! When to look for members beyond those that are known to live.
 
-use super::{Effect, context::Context};
-use crate::{Moment, membership::LifeId};
+use crate::{
+    Moment,
+    gossip::{Effect, context::Context},
+    membership::LifeId,
+};
 use rand::seq::IteratorRandom as _;
 use std::time::Duration;
 
@@ -11,20 +14,20 @@ const LONELY_PAUSE: Duration = Duration::from_secs(1);
 const SEED_PAUSE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(super) struct Discovery {
+pub(crate) struct Discovery {
     due: Moment,
 }
 
 impl Discovery {
-    pub(super) fn next_deadline(&self) -> Moment {
+    pub(crate) fn next_deadline(&self) -> Moment {
         self.due
     }
 
-    pub(super) fn reschedule(&mut self, at: Moment) {
+    pub(crate) fn reschedule(&mut self, at: Moment) {
         self.due = at;
     }
 
-    pub(super) fn tick(&mut self, cx: &mut Context, now: Moment) {
+    pub(crate) fn tick(&mut self, cx: &mut Context, now: Moment) {
         if now < self.due {
             return;
         }

@@ -1,7 +1,6 @@
 //! Comparison of member lists, for changes that gossip has missed or never told a newcomer.
 
-use super::context::Context;
-use crate::{Moment, NodeId, membership::LifeId};
+use crate::{Moment, NodeId, gossip::context::Context, membership::LifeId};
 use bytes::Bytes;
 use p2p_proto::v1::{Digest, gossip_message::Kind};
 use std::{collections::BTreeMap, time::Duration};
@@ -10,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 const LIST_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-pub(super) struct MemberLists {
+pub(crate) struct MemberLists {
     roll: Option<Roll>,
     /// When each peer was last sent a list.
     listed: BTreeMap<NodeId, Moment>,
@@ -25,7 +24,7 @@ struct Roll {
 
 impl MemberLists {
     /// The hash of the members that this node knows.
-    pub(super) fn hash(&mut self, cx: &Context) -> Bytes {
+    pub(crate) fn hash(&mut self, cx: &Context) -> Bytes {
         let (version, own) = cx.membership.roll_version();
         if let Some(roll) = self.roll.as_ref().filter(|roll| roll.version == version && roll.own == *own) {
             return roll.hash.clone();
@@ -36,7 +35,7 @@ impl MemberLists {
     }
 
     /// Sends the member list to a peer whose hash differs. If the peer still knows more, it then sends its own.
-    pub(super) fn compare(&mut self, cx: &mut Context, now: Moment, peer: &NodeId, theirs: &Digest) {
+    pub(crate) fn compare(&mut self, cx: &mut Context, now: Moment, peer: &NodeId, theirs: &Digest) {
         // A list costs more than the question.
         self.listed.retain(|_, at| now.since(*at) < LIST_PAUSE);
         if theirs.members.len() != 16 || self.listed.contains_key(peer) {
@@ -55,7 +54,7 @@ impl MemberLists {
     }
 }
 
-pub(super) fn send_list(cx: &mut Context, to: &LifeId) {
+pub(crate) fn send_list(cx: &mut Context, to: &LifeId) {
     for part in cx.membership.list_for(to) {
         cx.send(to, Kind::MemberList(part));
     }
