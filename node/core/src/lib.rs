@@ -32,6 +32,8 @@
 //! [`revocation`] → effects and a new [`gossip::View`] of the cluster.
 
 pub mod balancer;
+#[doc(hidden)]
+pub mod bucket;
 pub mod calls;
 #[doc(hidden)]
 pub mod flow;

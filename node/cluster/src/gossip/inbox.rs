@@ -1,7 +1,7 @@
 //! Limits on received gossip. What exceeds them waits at the peer, not here.
 
 use super::metrics::GossipMetrics;
-use p2p_core::{NodeId, wire::MAX_FRAME};
+use p2p_core::{Moment, NodeId, bucket::LeakyBucket, wire::MAX_FRAME};
 use p2p_proto::v1::GossipFrame;
 use std::{
     collections::HashMap,
@@ -25,6 +25,7 @@ pub(super) struct Inbox {
     pub(super) metrics: GossipMetrics,
     room: Arc<Semaphore>,
     allowances: Arc<Mutex<HashMap<NodeId, Arc<Allowance>>>>,
+    start: Instant,
 }
 
 /// Room for one message, released on drop.
@@ -33,17 +34,22 @@ pub(super) type Room = OwnedSemaphorePermit;
 impl Inbox {
     pub(super) fn new(metrics: GossipMetrics) -> Self {
         let room = Arc::new(Semaphore::new(ROOM));
-        Self { metrics, room, allowances: Arc::default() }
+        Self { metrics, room, allowances: Arc::default(), start: Instant::now() }
+    }
+
+    fn now(&self) -> Moment {
+        Moment::at(self.start.elapsed())
     }
 
     /// The budget of `peer`, shared by all its streams and calls.
     pub(super) fn allowance(&self, peer: &NodeId) -> Arc<Allowance> {
-        let now = Instant::now();
+        let now = self.now();
         let mut allowances = locked(&self.allowances);
         // Keeps those of peers with a stream, and those still overdrawn: reopening a stream must not reset the budget.
-        allowances.retain(|_, allowance| Arc::strong_count(allowance) > 1 || *locked(&allowance.0) > now);
-        let unused = || Arc::new(Allowance(Mutex::new(now)));
-        allowances.entry(peer.clone()).or_insert_with(unused).clone()
+        allowances.retain(|_, allowance| {
+            Arc::strong_count(allowance) > 1 || !locked(&allowance.0).level(now).is_zero()
+        });
+        allowances.entry(peer.clone()).or_default().clone()
     }
 
     /// Waits until `frame` may be decoded: until the peer's budget allows it and there is room among all messages.
@@ -56,7 +62,7 @@ impl Inbox {
         let said = usize::try_from(frame.uncompressed_length).unwrap_or(MAX_FRAME);
         let bytes = frame.payload.len().max(said).min(MAX_FRAME);
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let wait = allowance.take(Instant::now(), bytes);
+        let wait = allowance.take(self.now(), bytes);
         if !wait.is_zero() {
             p2p_runtime::debug!(peer.id = %peer, ?wait, "the peer sends more than its share; reading it more slowly");
             self.metrics.slowed.inc();
@@ -71,17 +77,15 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The instant up to which a peer has used its time budget.
-#[derive(Debug)]
-pub(super) struct Allowance(Mutex<Instant>);
+/// What a peer has used of its time budget.
+#[derive(Debug, Default)]
+pub(super) struct Allowance(Mutex<LeakyBucket>);
 
 impl Allowance {
     /// Charges a frame of `bytes` bytes. Returns how long to wait before decoding it.
-    fn take(&self, now: Instant, bytes: u32) -> Duration {
+    fn take(&self, now: Moment, bytes: u32) -> Duration {
         let cost = FRAME_TIME.max(Duration::from_secs(1) * bytes / BYTES_PER_SECOND);
-        let mut used = locked(&self.0);
-        *used = (*used).max(now) + cost;
-        used.saturating_duration_since(now).saturating_sub(BURST)
+        locked(&self.0).add(now, cost).saturating_sub(BURST)
     }
 }
 
@@ -91,15 +95,15 @@ mod tests {
 
     #[test]
     fn a_peer_may_send_much_at_once_and_little_for_ever() {
-        let now = Instant::now();
-        let frames = Allowance(Mutex::new(now));
+        let now = Moment::default();
+        let frames = Allowance::default();
         let at_once = (0..10_000).take_while(|_| frames.take(now, 100).is_zero()).count();
         assert_eq!(at_once, 2_000);
         let later = now + Duration::from_secs(10);
         let after = (0..10_000).take_while(|_| frames.take(later, 100).is_zero()).count();
         assert!((1_990..=2_000).contains(&after), "{after}");
 
-        let bytes = Allowance(Mutex::new(now));
+        let bytes = Allowance::default();
         let at_once = (0..100).take_while(|_| bytes.take(now, BYTES_PER_SECOND).is_zero()).count();
         assert_eq!(at_once, 8);
         let frame = u32::try_from(MAX_FRAME).expect("small");
@@ -116,7 +120,7 @@ mod tests {
         drop(one);
         let two = inbox.allowance(&w2);
         assert_eq!(locked(&inbox.allowances).len(), 1, "forgotten with the last stream");
-        assert!(two.take(Instant::now(), BYTES_PER_SECOND).is_zero());
+        assert!(two.take(inbox.now(), BYTES_PER_SECOND).is_zero());
         drop(two);
         drop(inbox.allowance(&w1));
         assert_eq!(locked(&inbox.allowances).len(), 2, "unless some of it was just used up");

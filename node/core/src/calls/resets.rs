@@ -1,7 +1,7 @@
 //! Detection of clients that cancel calls as soon as they have made them (rapid reset, CVE-2023-44487).
 
 use super::CALLS_MAX;
-use crate::Moment;
+use crate::{Moment, bucket::LeakyBucket};
 use std::time::Duration;
 
 /// How many calls a client may keep cancelling immediately per [`RESETS_WINDOW`] without being cut off.
@@ -16,12 +16,11 @@ pub const AT_ONCE: Duration = Duration::from_millis(50);
 /// their cancellations, and each may count twice.
 const BURST_PER_STREAM: u32 = 4;
 
-/// Judges the rate at which one client cancels calls immediately: a leaky bucket.
+/// Judges the rate at which one client cancels calls immediately.
 #[derive(Debug)]
 pub struct Resets {
     burst: u32,
-    /// When the bucket will be empty.
-    empty_at: Moment,
+    bucket: LeakyBucket,
 }
 
 impl Default for Resets {
@@ -33,7 +32,10 @@ impl Default for Resets {
 impl Resets {
     /// For a client that may have this many concurrent calls.
     pub fn for_streams(streams: u32) -> Self {
-        Self { burst: streams.saturating_mul(BURST_PER_STREAM).max(RESETS_MAX), empty_at: Moment::default() }
+        Self {
+            burst: streams.saturating_mul(BURST_PER_STREAM).max(RESETS_MAX),
+            bucket: LeakyBucket::default(),
+        }
     }
 
     /// Records a call cancelled at `now`, `after` it was made. Returns whether there are too many.
@@ -42,8 +44,7 @@ impl Resets {
             return false;
         }
         let each = RESETS_WINDOW / RESETS_MAX;
-        self.empty_at = self.empty_at.max(now) + each;
-        self.empty_at.since(now) > each * self.burst
+        self.bucket.add(now, each) > each * self.burst
     }
 }
 

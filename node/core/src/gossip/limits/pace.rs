@@ -7,7 +7,7 @@
 //! Similarly, a question of a few bytes can ask for everything. A stolen node could repeat it without end, and a node that
 //! did nothing but answer would miss probes, too. So answers are limited per peer, which asks again for the rest.
 
-use crate::{Moment, NodeId, record::MAX_OWNER_BYTES};
+use crate::{Moment, NodeId, bucket::LeakyBucket, record::MAX_OWNER_BYTES};
 use std::{collections::BTreeMap, time::Duration};
 
 /// The cost of passing on an owner's state of the largest size. Half the size costs half as much.
@@ -22,10 +22,10 @@ const SMALLEST_ANSWER: Duration = Duration::from_millis(8);
 /// and 16 MiB of answers to be sent, as much as may wait for a peer.
 const DEBT: Duration = Duration::from_secs(4);
 
-/// The time until which each node is in debt.
+/// The debt of each node.
 #[derive(Debug)]
 pub(crate) struct Pace {
-    until: BTreeMap<NodeId, Moment>,
+    debts: BTreeMap<NodeId, LeakyBucket>,
     largest: Duration,
     smallest: Duration,
 }
@@ -33,25 +33,23 @@ pub(crate) struct Pace {
 impl Pace {
     /// Limits the states that are passed on, per owner.
     pub(crate) fn of_owners() -> Self {
-        Self { until: BTreeMap::new(), largest: LARGEST, smallest: SMALLEST }
+        Self { debts: BTreeMap::new(), largest: LARGEST, smallest: SMALLEST }
     }
 
     /// Limits the answers, per peer that asks.
     pub(crate) fn of_answers() -> Self {
-        Self { until: BTreeMap::new(), largest: LARGEST_ANSWER, smallest: SMALLEST_ANSWER }
+        Self { debts: BTreeMap::new(), largest: LARGEST_ANSWER, smallest: SMALLEST_ANSWER }
     }
 
     /// The time from which more may be sent on account of `node`.
     pub(crate) fn due(&self, node: &NodeId) -> Moment {
-        let until = self.until.get(node).copied().unwrap_or_default();
-        Moment::at(until.elapsed().saturating_sub(DEBT))
+        self.debts.get(node).copied().unwrap_or_default().falls_to(DEBT)
     }
 
     /// Records that `bytes` were sent on account of `node`.
     pub(crate) fn count(&mut self, now: Moment, node: &NodeId, bytes: usize) {
         let cost = self.cost(bytes);
-        let until = self.until.entry(node.clone()).or_default();
-        *until = (*until).max(now) + cost;
+        self.debts.entry(node.clone()).or_default().add(now, cost);
     }
 
     fn cost(&self, bytes: usize) -> Duration {
@@ -60,7 +58,7 @@ impl Pace {
 
     /// How many items of these `sizes` may be sent now. They are recorded as sent.
     pub(crate) fn grant(&mut self, now: Moment, node: &NodeId, sizes: impl Iterator<Item = usize>) -> usize {
-        let owed = self.until.get(node).map(|until| until.since(now)).unwrap_or_default();
+        let owed = self.debts.get(node).map(|debt| debt.level(now)).unwrap_or_default();
         let (mut things, mut bytes) = (0, 0);
         for size in sizes {
             if owed + self.cost(bytes) > DEBT {
@@ -76,7 +74,7 @@ impl Pace {
 
     /// Forgets nodes that are no longer in debt.
     pub(crate) fn tidy(&mut self, now: Moment) {
-        self.until.retain(|_, until| *until > now);
+        self.debts.retain(|_, debt| !debt.level(now).is_zero());
     }
 }
 
@@ -104,7 +102,7 @@ mod tests {
         assert_eq!(passed_on(&mut pace, "b", MAX_OWNER_BYTES / 2), 28);
         assert_eq!(passed_on(&mut pace, "c", 1_000), 140);
         pace.tidy(at_ms(200_000));
-        assert!(pace.until.is_empty());
+        assert!(pace.debts.is_empty());
     }
 
     #[test]
@@ -117,6 +115,6 @@ mod tests {
         let short = (0..10_000).filter(|_| pace.grant(at_ms(200_000), &peer, [100].into_iter()) == 1);
         assert_eq!(short.count(), 500);
         assert_eq!(pace.grant(at_ms(200_000), &node("other"), std::iter::empty()), 0);
-        assert_eq!(pace.until.len(), 1, "an empty answer costs nothing");
+        assert_eq!(pace.debts.len(), 1, "an empty answer costs nothing");
     }
 }

@@ -1,7 +1,7 @@
 //! Limits on invalid data from one peer. Verifying signatures takes time, and suspicions cause unrest, so a peer that sends
 //! bad ones without end gets less and less of both.
 
-use crate::{Moment, NodeId, record::Hash};
+use crate::{Moment, NodeId, bucket::LeakyBucket, record::Hash};
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
@@ -29,8 +29,7 @@ pub(crate) struct Patience {
     /// Refused states, and when each was last verified.
     refused: BTreeMap<Hash, Moment>,
     oldest: VecDeque<Hash>,
-    /// The time until which each peer is in debt.
-    debts: BTreeMap<NodeId, Moment>,
+    debts: BTreeMap<NodeId, LeakyBucket>,
     /// The members that each peer has accused, and when.
     accused: BTreeMap<NodeId, BTreeMap<NodeId, Moment>>,
 }
@@ -38,7 +37,7 @@ pub(crate) struct Patience {
 impl Patience {
     /// Whether states and revocations from `peer` are ignored for now.
     pub(crate) fn is_spent(&self, now: Moment, peer: &NodeId) -> bool {
-        self.debts.get(peer).is_some_and(|until| until.since(now) > REFUSAL_DEBT)
+        self.debts.get(peer).is_some_and(|debt| debt.level(now) > REFUSAL_DEBT)
     }
 
     /// Whether this very state was refused a moment ago.
@@ -54,8 +53,7 @@ impl Patience {
     /// Records that a state or revocations from `peer` were refused.
     pub(crate) fn wear(&mut self, now: Moment, peer: &NodeId) {
         if self.debts.len() < PEERS_LIMIT || self.debts.contains_key(peer) {
-            let until = self.debts.entry(peer.clone()).or_default();
-            *until = (*until).max(now) + REFUSAL_COST;
+            self.debts.entry(peer.clone()).or_default().add(now, REFUSAL_COST);
         }
     }
 
@@ -93,7 +91,7 @@ impl Patience {
 
     /// Forgets entries that no longer matter.
     pub(crate) fn tidy(&mut self, now: Moment) {
-        self.debts.retain(|_, until| *until > now);
+        self.debts.retain(|_, debt| !debt.level(now).is_zero());
         self.accused.retain(|_, accused| accused.values().any(|at| now.since(*at) < ACCUSED_PAUSE));
     }
 }

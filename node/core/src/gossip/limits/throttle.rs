@@ -1,27 +1,27 @@
 //! Batches that grow with the rate of changes: a single change is passed on soon, a steady stream a few times a second.
 
-use crate::Moment;
+use crate::{Moment, bucket::LeakyBucket};
 use std::time::Duration;
 
 /// How many batches may follow each other without a pause.
 const BURST: u32 = 8;
 
-/// When the next batch may go: a leaky bucket.
+/// When the next batch may go.
 #[derive(Debug)]
 pub struct Throttle {
     interval: Duration,
-    empty_at: Moment,
+    bucket: LeakyBucket,
 }
 
 impl Throttle {
     /// For one batch per `interval` in the long run.
     pub fn new(interval: Duration) -> Self {
-        Self { interval, empty_at: Moment::default() }
+        Self { interval, bucket: LeakyBucket::default() }
     }
 
     /// The earliest time for the next batch.
     pub fn due(&self) -> Moment {
-        Moment::at(self.empty_at.elapsed().saturating_sub(self.interval * BURST))
+        self.bucket.falls_to(self.interval * BURST)
     }
 
     /// Records a batch.
@@ -31,7 +31,8 @@ impl Throttle {
 
     /// Records a batch that stands for another `interval`.
     pub(crate) fn count_as(&mut self, now: Moment, interval: Duration) {
-        self.empty_at = self.empty_at.max(now).min(now + self.interval * BURST) + interval;
+        self.bucket.cap(now, self.interval * BURST);
+        self.bucket.add(now, interval);
     }
 }
 
