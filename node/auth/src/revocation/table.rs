@@ -39,6 +39,7 @@ struct Tables {
     retired: BTreeMap<NodeId, Epoch>,
     subjects: HashMap<Box<str>, Subject>,
     banned: BTreeSet<NodeId>,
+    version: u64,
 }
 
 impl Tables {
@@ -162,7 +163,15 @@ impl Revocations {
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, Tables> {
-        self.tables.write().unwrap_or_else(PoisonError::into_inner)
+        let mut tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);
+        tables.version += 1;
+        tables
+    }
+
+    /// A number that rises whenever an entry may have changed.
+    #[doc(hidden)]
+    pub fn version(&self) -> u64 {
+        self.read().version
     }
 
     /// Whether revocations may be missing, so that no token can be accepted.

@@ -9,7 +9,8 @@ use p2p_persist::GossipFile;
 use p2p_runtime::unix_ms;
 use p2p_transport::lock;
 use std::{
-    sync::{Arc, Mutex},
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 use tokio::{
@@ -24,11 +25,22 @@ const UPDATE_PAUSE: Duration = Duration::from_secs(2);
 /// The pause after an update is this long for each member, because each one reads and may write all of them.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(50);
 
+/// The list, with the inputs from which it was last computed.
+#[derive(Debug)]
+struct Computed {
+    roll: Roll,
+    view: Arc<View>,
+    revocations: u64,
+    is_booting: bool,
+    /// The Unix times, in ms, for which the list holds.
+    valid: Range<u64>,
+}
+
 /// The members that this node expects.
 #[derive(Debug)]
 pub struct RollCall {
     own: NodeId,
-    roll: Mutex<Roll>,
+    computed: Mutex<Computed>,
     started: Instant,
     view: watch::Receiver<Arc<View>>,
     revocations: Arc<Revocations>,
@@ -40,7 +52,13 @@ impl RollCall {
         let saved = if setup.may_have_peers { setup.file.expected() } else { ExpectedMembers::new() };
         Arc::new(Self {
             own: setup.own.node.clone(),
-            roll: Mutex::new(Roll::new(saved, unix_ms())),
+            computed: Mutex::new(Computed {
+                roll: Roll::new(saved, unix_ms()),
+                view: Arc::default(),
+                revocations: 0,
+                is_booting: true,
+                valid: 0..0,
+            }),
             started: Instant::now(),
             view,
             revocations: setup.revoking.table.clone(),
@@ -51,21 +69,41 @@ impl RollCall {
     /// Sets `member_absent_after`.
     #[doc(hidden)]
     pub fn set_absent_after(&self, time: Duration) {
-        lock(&self.roll).absent_after = time;
+        let mut computed = lock(&self.computed);
+        computed.roll.absent_after = time;
+        computed.valid = 0..0;
     }
 
-    /// Brings the list up to date, and lets `read` use it with the view that it follows.
+    /// Lets `read` use the present list, with the view that it follows.
     #[doc(hidden)]
-    pub fn with<T>(&self, read: impl FnOnce(&mut Roll, &View) -> T) -> T {
-        let mut roll = lock(&self.roll);
+    pub fn with<T>(&self, read: impl FnOnce(&Roll, &View) -> T) -> T {
+        let computed = self.current();
+        read(&computed.roll, &computed.view)
+    }
+
+    /// Locks the list, and recomputes it after a change or a deadline.
+    fn current(&self) -> MutexGuard<'_, Computed> {
+        let mut last = lock(&self.computed);
         let view = self.view.borrow().clone();
-        roll.follow(&view, unix_ms(), |node, epoch| self.is_dismissed(node, epoch));
-        if self.started.elapsed() >= BOOT_GRACE {
-            for node in roll.give_up(|node| !view.members.contains_key(node), unix_ms()) {
-                p2p_runtime::warn!(member = %node, "a member from before this node's start has not returned");
-            }
+        let revocations = self.revocations.version();
+        let is_booting = self.started.elapsed() < BOOT_GRACE;
+        let now = unix_ms();
+        if Arc::ptr_eq(&last.view, &view)
+            && last.revocations == revocations
+            && last.is_booting == is_booting
+            && last.valid.contains(&now)
+        {
+            return last;
         }
-        read(&mut roll, &view)
+        last.roll.follow(&view, now, |node, epoch| self.is_dismissed(node, epoch));
+        for node in last.roll.give_up(|node| !is_booting && !view.members.contains_key(node), now) {
+            p2p_runtime::warn!(member = %node, "a member from before this node's start has not returned");
+        }
+        last.valid = now..last.roll.next_deadline(now);
+        last.view = view;
+        last.revocations = revocations;
+        last.is_booting = is_booting;
+        last
     }
 
     /// Whether a coordinator has retired or evicted this start of `node`. One before 0.7.0 only signs that it is forgotten.
@@ -101,14 +139,16 @@ impl RollCall {
     /// Saves the list if it has changed. Returns false after a failure, which is logged.
     pub async fn save(self: &Arc<Self>) -> bool {
         let this = self.clone();
-        let list = move |roll: &mut Roll, own: &NodeId| {
-            roll.is_unsaved = false;
-            roll.to_save(own)
+        let save = move || {
+            this.file.expect(|| {
+                let roll = &mut this.current().roll;
+                roll.is_unsaved = false;
+                roll.to_save(&this.own)
+            })
         };
-        let save = move || this.file.expect(|| this.with(|roll, _| list(roll, &this.own)));
         let failure = super::memory::failure(tokio::task::spawn_blocking(save).await);
         if let Some(error) = &failure {
-            lock(&self.roll).is_unsaved = true;
+            lock(&self.computed).roll.is_unsaved = true;
             p2p_runtime::error!(error, "the expected members could not be saved");
         }
         failure.is_none()

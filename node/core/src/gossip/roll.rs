@@ -104,6 +104,15 @@ impl Roll {
         self.is_unsaved |= self.members.len() != before;
     }
 
+    /// The first time after `unix_ms` at which [`Self::follow`] may change the list although its other inputs are the same.
+    pub fn next_deadline(&self, unix_ms: u64) -> u64 {
+        let spans = [self.absent_after.as_millis(), PURGE_AFTER.as_millis() + 1];
+        let spans = spans.map(|span| u64::try_from(span).unwrap_or(u64::MAX));
+        let ends = self.members.values().filter_map(|member| member.down_since);
+        let deadlines = ends.flat_map(|end| spans.map(|span| end.saturating_add(span)));
+        deadlines.filter(|at| *at > unix_ms).min().unwrap_or(u64::MAX)
+    }
+
     /// Declares the members down that were running before this start, and of which it `is_unheard`. Returns them.
     pub fn give_up(&mut self, is_unheard: impl Fn(&NodeId) -> bool, unix_ms: u64) -> Vec<NodeId> {
         let mut down = Vec::new();

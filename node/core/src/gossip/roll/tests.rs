@@ -130,3 +130,19 @@ fn the_deprecated_list_declares_a_silent_member_down() {
     assert_eq!(Vec::from_iter(absent.members().values().map(|it| it.down_since)), [Some(7)]);
     assert_eq!(["db", "gone"].map(|name| absent.expects(&View::default(), &node(name))), [true, false]);
 }
+
+#[test]
+fn time_changes_the_list_only_at_its_deadlines() {
+    let mut roll =
+        having_seen([member("new", Left, permanent()), member("old", Down, NodeRecord::default())]);
+    let mut now = 0;
+    for _ in ["new is overdue", "old expires"] {
+        now = roll.next_deadline(now);
+        roll.is_unsaved = false;
+        follow(&mut roll, [], now - 1);
+        assert!(!roll.is_unsaved);
+        follow(&mut roll, [], now);
+        assert!(roll.is_unsaved);
+    }
+    assert_eq!(roll.next_deadline(now), u64::MAX);
+}
